@@ -129,12 +129,14 @@ class Commit(Effect):
         is_copy: whether a synchronisation made them. InvalidateAll follows.
         message: the operation that made them, if it was one.
         is_own: whether this node had sent it.
+        ticket: the local caller who asked for it, if one still waits.
     """
 
     changes: Final[tuple[Change, ...]]
     is_copy: Final[bool]
     message: Final[Applied | None]
     is_own: Final[bool]
+    ticket: Final[Ticket | None]
 
     def __init__(
         self,
@@ -142,11 +144,13 @@ class Commit(Effect):
         is_copy: bool = False,
         message: Applied | None = None,
         is_own: bool = False,
+        ticket: Ticket | None = None,
     ) -> None:
         self.changes = changes
         self.is_copy = is_copy
         self.message = message
         self.is_own = is_own
+        self.ticket = ticket
 
 
 @value(frozen=True, slots=True)
@@ -249,7 +253,13 @@ class Application(Protocol):
     is_idempotent: bool
 
     def deliver(
-        self, sender: Member, subtype: int, payload: bytes, time_s: int, now_s: int
+        self,
+        sender: Member,
+        subtype: int,
+        payload: bytes,
+        time_s: int,
+        now_s: int,
+        ticket: Ticket | None = None,
     ) -> Delivery:
         """Apply a message; all members apply the same messages in the same order.
 
@@ -259,6 +269,7 @@ class Application(Protocol):
             payload: what follows the 24 bytes of header.
             time_s: the sender's clock when it sent the message.
             now_s: our clock.
+            ticket: the local caller who waits for this message, if there is one.
 
         Raises:
             ProtocolError: the message is refused; a local caller gets -EPERM.

@@ -382,7 +382,7 @@ class Replica:
         core = self._core
         if not self.is_standalone or core.me is None:
             return [core.message(subtype, payload, now_s, ticket)]
-        result, effects = self._application.deliver(core.me, subtype, payload, now_s, now_s)
+        result, effects = self._application.deliver(core.me, subtype, payload, now_s, now_s, ticket)
         return [*effects, Answer(ticket, result)] if ticket is not None else list(effects)
 
     def _relies_on_reverted(self, operation: Operation, now_s: int) -> bool:

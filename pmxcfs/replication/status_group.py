@@ -14,7 +14,15 @@ from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import Member, Pid, value
 from pmxcfs.log import get_logger
 from pmxcfs.replication.core import Mode
-from pmxcfs.replication.events import Comparison, Connected, Delivery, Effect, GroupEvent, Send
+from pmxcfs.replication.events import (
+    Comparison,
+    Connected,
+    Delivery,
+    Effect,
+    GroupEvent,
+    Send,
+    Ticket,
+)
 from pmxcfs.replication.machine import Machine
 from pmxcfs.replication.monitor import Monitor, Waiting, WatchEvent
 from pmxcfs.status.log_entry import LogEntry
@@ -43,7 +51,13 @@ class StatusApplication:
         self.me: Member | None = None
 
     def deliver(
-        self, sender: Member, subtype: int, payload: bytes, time_s: int, now_s: int
+        self,
+        sender: Member,
+        subtype: int,
+        payload: bytes,
+        time_s: int,
+        now_s: int,
+        ticket: Ticket | None = None,
     ) -> Delivery:
         """Apply another member's message. Our own were applied before they were sent.
 

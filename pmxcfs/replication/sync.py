@@ -118,8 +118,11 @@ class Deliveries:
         core = self._core
         is_own = sender == core.me
         payload = data[wire.NORMAL_BYTES :]
+        ticket = core.callers.ticket_of.get(count) if is_own else None
         try:
-            result, effects = core.application.deliver(sender, subtype, payload, time_s, now_s)
+            result, effects = core.application.deliver(
+                sender, subtype, payload, time_s, now_s, ticket
+            )
         except ProtocolError:
             if is_own:
                 core.effects += core.callers.settle(count, -EPERM, core.outgoing.repeated)

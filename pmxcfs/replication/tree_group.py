@@ -21,6 +21,7 @@ from pmxcfs.replication.events import (
     MarkUnshared,
     PublishCorosyncConf,
     Send,
+    Ticket,
     TreeShared,
 )
 from pmxcfs.replication.sync import choose_source
@@ -105,7 +106,13 @@ class TreeApplication:
         _warn_of_limits(self._gauge.read(memdb.tree))
 
     def deliver(
-        self, sender: Member, subtype: int, payload: bytes, time_s: int, now_s: int
+        self,
+        sender: Member,
+        subtype: int,
+        payload: bytes,
+        time_s: int,
+        now_s: int,
+        ticket: Ticket | None = None,
     ) -> Delivery:
         """Apply an operation of ``sender``, with the sender's time ``time_s``.
 
@@ -145,7 +152,7 @@ class TreeApplication:
             message = Applied(
                 root.version, root.writer, root.mtime, sender.node_id, time_s, subtype, payload
             )
-            effects.append(Commit(outcome.changes, message=message, is_own=is_own))
+            effects.append(Commit(outcome.changes, message=message, is_own=is_own, ticket=ticket))
             if isinstance(operation, Write):
                 self.applied_bytes += len(operation.data)
                 if operation.offset and not operation.data and not self.is_standalone:

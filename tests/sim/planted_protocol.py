@@ -21,9 +21,9 @@ from tests.sim.survival import AcknowledgedSurvives
 def apply_without_quorum(patch):
     deliver = TreeApplication.deliver
 
-    def deliver_anyway(self, sender, subtype, payload, time_s, now_s):
+    def deliver_anyway(self, *message):
         is_quorate, self.is_quorate = self.is_quorate, True
-        delivery = deliver(self, sender, subtype, payload, time_s, now_s)
+        delivery = deliver(self, *message)
         self.is_quorate = is_quorate
         return delivery
 

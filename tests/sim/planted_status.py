@@ -30,9 +30,9 @@ def apply_own_entries_again(patch):
     """A log that takes whatever comes to it for news."""
     deliver = StatusApplication.deliver
 
-    def deliver_own_too(self, sender, subtype, payload, time_s, now_s):
+    def deliver_own_too(self, *message):
         me, self.me = self.me, None
-        delivery = deliver(self, sender, subtype, payload, time_s, now_s)
+        delivery = deliver(self, *message)
         self.me = me
         return delivery
 

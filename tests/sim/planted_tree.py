@@ -44,9 +44,9 @@ def measure_locks_by_a_clock_that_is_set(patch):
 def apply_everything_twice(patch):
     deliver = TreeApplication.deliver
 
-    def deliver_twice(self, sender, subtype, payload, time_s, now_s):
-        first = deliver(self, sender, subtype, payload, time_s, now_s)
-        second = deliver(self, sender, subtype, payload, time_s, now_s)
+    def deliver_twice(self, *message):
+        first = deliver(self, *message)
+        second = deliver(self, *message)
         return second[0], (*first[1], *second[1])
 
     patch.setattr(TreeApplication, "deliver", deliver_twice)

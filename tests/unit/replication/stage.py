@@ -50,7 +50,7 @@ class Script:
         self.synced = None
         self.updates = None
 
-    def deliver(self, sender, subtype, payload, time_s, now_s):
+    def deliver(self, sender, subtype, payload, time_s, now_s, ticket=None):
         is_odd = sender != ME and (subtype, time_s, now_s) != (SUBTYPE, SENT_S, NOW_S)
         self._note("deliver", f"{sender.node_id}:{payload.decode('latin1')}{'?' * is_odd}")
         return self.result, self.effects.get("deliver", ())
