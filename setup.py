@@ -43,6 +43,9 @@ COLD = {
 }
 """What no change runs through there; leaving it out saves a third of the compiler's time."""
 
+HOT_IN_HISTORY = ("authors", "commits")
+"""The part of the history that runs in the event loop. The rest runs in a thread or in tools."""
+
 
 def missing() -> list[str]:
     """Return the Debian packages without which the extensions and our dependencies don't build."""
@@ -89,7 +92,7 @@ def hot_modules() -> list[str]:
         for room in COMPILED
         for path in sorted(Path("pmxcfs", room).glob("*.py"))
         if path.stem not in COLD and is_taken(path)
-    ]
+    ] + [f"pmxcfs/history/{name}.py" for name in HOT_IN_HISTORY]
 
 
 def compiled() -> list[Extension]:

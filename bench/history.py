@@ -21,9 +21,9 @@ from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.providers import open_lab
 
 from bench.fs import program_with
-from pmxcfs.admin.changes import ChangeFeed
-from pmxcfs.admin.history_recorder import history_recorded
-from pmxcfs.node.commits import Commits
+from pmxcfs.history.commits import Commits
+from pmxcfs.history.feed import ChangeFeed
+from pmxcfs.history.recorder import history_recorded
 from pmxcfs.replication.events import Commit
 from pmxcfs.tree.operations import Create, Rename, Write
 from pmxcfs.tree.state import Memdb

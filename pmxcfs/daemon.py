@@ -11,9 +11,7 @@ from functools import partial
 import trio
 
 from pmxcfs.admin.answers import Inquiries, Troubles
-from pmxcfs.admin.changes import ChangeFeed
 from pmxcfs.admin.control import SOCKET_NAME, StatusSocket
-from pmxcfs.admin.history_recorder import HistoryRecorder, history_recorded
 from pmxcfs.admin.metrics_listener import Exposition, MetricsListener
 from pmxcfs.admin.state import node_name
 from pmxcfs.errors import (
@@ -25,15 +23,17 @@ from pmxcfs.errors import (
 )
 from pmxcfs.fuse.mount import Mount, MountError, mounted
 from pmxcfs.fuse.operations import PmxcfsOperations
+from pmxcfs.history.authors import Authors
+from pmxcfs.history.commits import Commits
+from pmxcfs.history.feed import ChangeFeed
+from pmxcfs.history.recorder import HistoryRecorder, history_recorded
 from pmxcfs.ids import LOCAL_NODE_ID, Member, Pid, value
 from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.ipc.server import IpcService
 from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.log import get_logger
 from pmxcfs.node import virtual_files
-from pmxcfs.node.authors import Authors
 from pmxcfs.node.cluster_identity import address_of, is_removed
-from pmxcfs.node.commits import Commits
 from pmxcfs.node.driver import Driver, LoopbackGroup
 from pmxcfs.node.fsync import (
     DurableDriver,

@@ -17,18 +17,18 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from pmxcfs.admin.changes import ChangeFeed
 from pmxcfs.admin.conf_state import look_at_host
 from pmxcfs.admin.control import CONTROL_NAME, Answerer, ControlSocket, RefusedError, Reply, Request
-from pmxcfs.admin.history import Missed, Seen
-from pmxcfs.admin.history_recorder import HistoryRecorder
 from pmxcfs.admin.node_report import LostTreeReport, NodeReport, ServiceReport
 from pmxcfs.admin.state import Asked, Files, node_name, status_report
+from pmxcfs.history.authors import Author
+from pmxcfs.history.database import Missed, Seen
+from pmxcfs.history.feed import ChangeFeed
+from pmxcfs.history.recorder import HistoryRecorder
 from pmxcfs.ids import NodeId
 from pmxcfs.kept.common_trees import MERGED_TREES, note_of
 from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.node import virtual_files
-from pmxcfs.node.authors import Author
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import FsyncWait
 from pmxcfs.node.status_driver import StatusDriver

@@ -6,8 +6,8 @@ from pathlib import Path
 import apsw
 import pytest
 
-from pmxcfs.admin.history import Seen, reading
-from pmxcfs.admin.history_store import HistoryStore
+from pmxcfs.history.database import Seen, reading
+from pmxcfs.history.store import HistoryStore
 from tests.golden.recordings import unpack
 
 STATES = Path(__file__).parent / "vectors/state"

@@ -15,7 +15,10 @@ from typing import Annotated
 
 import typer
 
-from pmxcfs.admin.history import (
+from pmxcfs.cli.ctl.client import AnswerError, UnreachableError, ask
+from pmxcfs.cli.ctl.people import change_line, is_by_web, web_user
+from pmxcfs.cli.output import moment, notes, out, plural, printable, shell_word
+from pmxcfs.history.database import (
     ForeignHistoryError,
     History,
     Recorded,
@@ -23,9 +26,6 @@ from pmxcfs.admin.history import (
     is_secret,
     reading,
 )
-from pmxcfs.cli.ctl.client import AnswerError, UnreachableError, ask
-from pmxcfs.cli.ctl.people import change_line, is_by_web, web_user
-from pmxcfs.cli.output import moment, notes, out, plural, printable, shell_word
 from pmxcfs.options import HISTORY_NAME, MOUNTPOINT, STATE_DIR
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, for programs.")]

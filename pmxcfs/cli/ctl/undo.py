@@ -11,7 +11,6 @@ from typing import Annotated
 
 import typer
 
-from pmxcfs.admin.history import History, Recorded, UnknownRevisionError, is_secret
 from pmxcfs.cli.ctl.history import (
     HistoryError,
     MountPoint,
@@ -23,8 +22,9 @@ from pmxcfs.cli.ctl.history import (
     revision_of,
 )
 from pmxcfs.cli.ctl.people import author_of
-from pmxcfs.cli.ctl.undo_plan import DIRECTORY, State, UndoStep, last_changes, steps_to_undo
 from pmxcfs.cli.output import moment, notes, out, plural, printable, shell_word
+from pmxcfs.history.database import History, Recorded, UnknownRevisionError, is_secret
+from pmxcfs.history.plan import DIRECTORY, State, UndoStep, last_changes, steps_to_undo
 from pmxcfs.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import mount_on
 
@@ -321,7 +321,7 @@ def _place(path: bytes, mountpoint: Path) -> Path:
 
 
 def _state_at(place: Path) -> State:
-    """Return what is there: see ``undo_plan.State``."""
+    """Return what is there: see ``plan.State``."""
     try:
         return sha256(place.read_bytes()).digest()
     except IsADirectoryError:

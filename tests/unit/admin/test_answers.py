@@ -9,14 +9,14 @@ import trio.testing
 
 from pmxcfs.admin import answers as inquiries_module
 from pmxcfs.admin.answers import Inquiries
-from pmxcfs.admin.changes import ChangeFeed
 from pmxcfs.admin.control import RefusedError, Request
 from pmxcfs.errors import StorageError, TemporaryStorageError
+from pmxcfs.history.authors import Author
+from pmxcfs.history.commits import Commits
+from pmxcfs.history.feed import ChangeFeed
 from pmxcfs.ids import LOCAL_NODE_ID, Member, NodeId, Pid
 from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.node import virtual_files
-from pmxcfs.node.authors import Author
-from pmxcfs.node.commits import Commits
 from pmxcfs.node.driver import Driver, LoopbackGroup
 from pmxcfs.node.fsync import FsyncWait
 from pmxcfs.node.status_driver import StatusDriver

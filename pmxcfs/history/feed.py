@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 import trio
 
-from pmxcfs.admin.history import Missed, RecordedAuthor, Seen
-from pmxcfs.node.commits import Commits
+from pmxcfs.history.commits import Commits
+from pmxcfs.history.database import Missed, RecordedAuthor, Seen
 from pmxcfs.replication.events import Answer, Commit, Effect, Ticket
 from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, Inode
 from pmxcfs.tree.tree import Tree

@@ -3,8 +3,8 @@
 import pytest
 import trio
 
-from pmxcfs.node import commits as module
-from pmxcfs.node.commits import Commits
+from pmxcfs.history import commits as module
+from pmxcfs.history.commits import Commits
 
 
 class Follower:

@@ -7,9 +7,9 @@ from hashlib import sha256
 import pytest
 import typer
 
-from pmxcfs.admin.history import Recorded
 from pmxcfs.cli.ctl.undo import moment_of
-from pmxcfs.cli.ctl.undo_plan import DIRECTORY, last_changes, steps_to_undo
+from pmxcfs.history.database import Recorded
+from pmxcfs.history.plan import DIRECTORY, last_changes, steps_to_undo
 
 FILE = b"storage.cfg"
 GUEST, MOVED = b"nodes/a/lxc/100.conf", b"nodes/b/lxc/100.conf"

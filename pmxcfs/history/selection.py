@@ -8,8 +8,8 @@ it is left alone. This runs in the history's thread, so that the event loop has 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from pmxcfs.admin.changes import News, action_of, path_of, seen_of
-from pmxcfs.admin.history import Seen
+from pmxcfs.history.database import Seen
+from pmxcfs.history.feed import News, action_of, path_of, seen_of
 from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, Inode, is_lock_path
 
 BUSY_AFTER = 5

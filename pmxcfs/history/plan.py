@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 
-from pmxcfs.admin.history import Recorded
+from pmxcfs.history.database import Recorded
 
 PAUSE_S_MAX = 5
 """Changes of a directory by one person belong together if no pause between them is longer."""

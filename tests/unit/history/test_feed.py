@@ -3,9 +3,9 @@
 import pytest
 import trio
 
-from pmxcfs.admin.changes import QUEUE_MAX, ChangeFeed
-from pmxcfs.admin.history import Missed, Seen
-from pmxcfs.node.commits import Commits
+from pmxcfs.history.commits import Commits
+from pmxcfs.history.database import Missed, Seen
+from pmxcfs.history.feed import QUEUE_MAX, ChangeFeed
 from pmxcfs.replication.events import Commit
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from pmxcfs.tree.state import Memdb

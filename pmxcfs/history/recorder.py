@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from pmxcfs.admin.changes import News
-from pmxcfs.admin.history import Missed, Seen
-from pmxcfs.admin.history_selection import CALM_S, Selection, first_undecided
-from pmxcfs.admin.history_store import WRITE_ERRORS, HistoryStore
+from pmxcfs.history.database import Missed, Seen
+from pmxcfs.history.feed import News
+from pmxcfs.history.selection import CALM_S, Selection, first_undecided
+from pmxcfs.history.store import WRITE_ERRORS, HistoryStore
 from pmxcfs.log import get_logger
 from pmxcfs.tree.entry import Change, Entry
 

@@ -17,7 +17,7 @@ from time import monotonic
 import trio
 
 from pmxcfs.errors import OperationError
-from pmxcfs.node.commits import Commits
+from pmxcfs.history.commits import Commits
 from pmxcfs.process.coroutines import Future
 from pmxcfs.process.event_loop import plain_calls
 from pmxcfs.replication.events import Ticket

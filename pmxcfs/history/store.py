@@ -15,7 +15,7 @@ from pathlib import Path
 
 import apsw
 
-from pmxcfs.admin.history import ForeignHistoryError, Missed, Seen, is_secret, open_history
+from pmxcfs.history.database import ForeignHistoryError, Missed, Seen, is_secret, open_history
 from pmxcfs.log import get_logger
 
 log = get_logger("main")

@@ -5,10 +5,10 @@ import time
 
 import pytest
 
-from pmxcfs.admin.changes import News
-from pmxcfs.admin.history import reading
-from pmxcfs.admin.history_recorder import HISTORY_QUEUE_MAX, HistoryRecorder
-from pmxcfs.admin.history_store import HistoryStore
+from pmxcfs.history.database import reading
+from pmxcfs.history.feed import News
+from pmxcfs.history.recorder import HISTORY_QUEUE_MAX, HistoryRecorder
+from pmxcfs.history.store import HistoryStore
 from pmxcfs.replication.events import Commit
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from pmxcfs.tree.state import Memdb

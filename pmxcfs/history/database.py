@@ -1,6 +1,6 @@
 """The history of changes: an SQLite file beside the database.
 
-The daemon only writes it (``history_store``), and ``pmxcfs-ctl`` reads it. A power failure costs at
+The daemon only writes it (``store``), and ``pmxcfs-ctl`` reads it. A power failure costs at
 most its last seconds.
 
 Source: docs/protocol/interfaces.md, "History".

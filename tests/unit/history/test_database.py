@@ -7,14 +7,14 @@ from hashlib import sha256
 
 import pytest
 
-from pmxcfs.admin.history import (
+from pmxcfs.history.database import (
     ForeignHistoryError,
     Seen,
     UnknownRevisionError,
     reading,
 )
-from pmxcfs.admin.history_recorder import history_recorded
-from pmxcfs.admin.history_store import HistoryStore
+from pmxcfs.history.recorder import history_recorded
+from pmxcfs.history.store import HistoryStore
 
 MIB = 2**20
 PATH = b"storage.cfg"

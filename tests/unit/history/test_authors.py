@@ -5,8 +5,8 @@ import os
 import pytest
 import trio
 
-from pmxcfs.node.authors import NO_LOGIN, Authors, program_of
-from pmxcfs.node.commits import Commits
+from pmxcfs.history.authors import NO_LOGIN, Authors, program_of
+from pmxcfs.history.commits import Commits
 from pmxcfs.replication.events import Ticket
 
 UPID = "task UPID:pve1:000A1B2C:00D4E5F6:66A7B8C9"
@@ -114,7 +114,7 @@ async def test_a_command_line_that_can_not_be_read_delays_nobody(processes):
 
 
 async def test_a_process_is_looked_at_again_only_if_it_is_another(processes, monkeypatch):
-    monkeypatch.setattr("pmxcfs.node.authors.KNOWN_S", 0)
+    monkeypatch.setattr("pmxcfs.history.authors.KNOWN_S", 0)
     processes.add(7, "ha-lrm", "ha-lrm")
     stat = processes.directory / "7/stat"
     stat.write_text(f"7 (ha-lrm) S 1{' 0' * 17} 100 0")
