@@ -36,7 +36,6 @@ COLD = {
     # Start, upkeep, and what runs in a thread: compiled code would not let the event loop run.
     *("database", "former", "leftovers", "loading", "opening", "storage_care"),
     *("config_file", "mount", "through_pyfuse3", "mountpoint", "installation"),
-    *("conf_text", "conf_values", "rules", "likely_mistakes", "this_host", "device"),
     *("instance", "logging", "start_checks", "systemd"),
     "proxy",  # runs as a program
     *("__init__", "ffi_build"),

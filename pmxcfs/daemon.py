@@ -14,6 +14,7 @@ from pmxcfs.admin.answers import Inquiries, Troubles
 from pmxcfs.admin.control import SOCKET_NAME, StatusSocket
 from pmxcfs.admin.metrics_listener import Exposition, MetricsListener
 from pmxcfs.admin.state import node_name
+from pmxcfs.conf.identity import address_of, is_removed
 from pmxcfs.errors import (
     NO_THREAD,
     DamagedDatabaseError,
@@ -33,7 +34,6 @@ from pmxcfs.ipc.server import IpcService
 from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.log import get_logger
 from pmxcfs.node import virtual_files
-from pmxcfs.node.cluster_identity import address_of, is_removed
 from pmxcfs.node.driver import Driver, LoopbackGroup
 from pmxcfs.node.fsync import (
     DurableDriver,

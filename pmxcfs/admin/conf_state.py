@@ -4,12 +4,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from pmxcfs.admin.node_report import ConfFlaw, ConfReport, RefusedConf
-from pmxcfs.corosync.conf_text import Configuration, Node, read, version_of, without_mark
-from pmxcfs.corosync.device import has_device
-from pmxcfs.corosync.gate import Refusal
-from pmxcfs.corosync.likely_mistakes import likely_mistakes
-from pmxcfs.corosync.rules import addresses_of, problems
-from pmxcfs.corosync.this_host import (
+from pmxcfs.conf.device import has_device
+from pmxcfs.conf.gate import Refusal
+from pmxcfs.conf.likely_mistakes import likely_mistakes
+from pmxcfs.conf.rules import addresses_of, problems
+from pmxcfs.conf.text import Configuration, Node, read, version_of, without_mark
+from pmxcfs.conf.this_host import (
     KEPT_INFIX,
     has_address,
     is_debians_sample,

@@ -23,9 +23,9 @@ from pmxcfs.admin.node_report import (
     TreeReport,
     WaitReport,
 )
+from pmxcfs.conf.identity import awaited
 from pmxcfs.ids import NodeId, value
 from pmxcfs.node.callers import CALLERS_MAX
-from pmxcfs.node.cluster_identity import awaited
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import FsyncWait
 from pmxcfs.node.status_driver import StatusDriver

@@ -19,10 +19,10 @@ from pathlib import Path
 
 import trio
 
-from pmxcfs.corosync.conf_text import ConfProblem, version_of, without_mark
+from pmxcfs.conf.rules import exchange, problems
+from pmxcfs.conf.text import ConfProblem, version_of, without_mark
+from pmxcfs.conf.this_host import KEPT_INFIX, is_listed, lack_of_host
 from pmxcfs.corosync.handle import in_worker, with_notice
-from pmxcfs.corosync.rules import exchange, problems
-from pmxcfs.corosync.this_host import KEPT_INFIX, is_listed, lack_of_host
 from pmxcfs.log import get_logger
 from pmxcfs.process.files import write_whole
 

@@ -8,10 +8,7 @@ from pathlib import Path
 
 import trio
 
-from pmxcfs.corosync.cmap import CLUSTER_NAME_KEY, NODE_PREFIX, CmapHandle, Value
-from pmxcfs.corosync.handle import CorosyncError, ask_in_time, close_in_time
-from pmxcfs.log import get_logger
-from pmxcfs.node.cluster_identity import (
+from pmxcfs.conf.identity import (
     Cluster,
     JoinDecision,
     cluster_of,
@@ -21,6 +18,9 @@ from pmxcfs.node.cluster_identity import (
     may_found,
     tree_cluster,
 )
+from pmxcfs.corosync.cmap import CLUSTER_NAME_KEY, NODE_PREFIX, CmapHandle, Value
+from pmxcfs.corosync.handle import CorosyncError, ask_in_time, close_in_time
+from pmxcfs.log import get_logger
 from pmxcfs.node.driver import Driver
 
 log = get_logger("dcdb")

@@ -16,7 +16,7 @@ from typing import Protocol
 
 import trio
 
-from pmxcfs.corosync.gate import ConfGate
+from pmxcfs.conf.gate import ConfGate
 from pmxcfs.errors import OperationError, StorageError
 from pmxcfs.ids import LOCAL_NODE_ID, Member
 from pmxcfs.log import get_logger

@@ -4,10 +4,10 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from pmxcfs.conf.identity import cluster_of
 from pmxcfs.errors import StorageError
 from pmxcfs.ids import LOCAL_NODE_ID
 from pmxcfs.log import get_logger
-from pmxcfs.node.cluster_identity import cluster_of
 from pmxcfs.node.timer import now_s
 from pmxcfs.options import Options
 from pmxcfs.process.instance import StartError

@@ -5,9 +5,9 @@ from itertools import count, islice
 
 import pytest
 
-from pmxcfs.corosync.conf_text import Configuration, read, version_of
-from pmxcfs.corosync.rules import problems
-from tests.unit.corosync.slips import slips
+from pmxcfs.conf.rules import problems
+from pmxcfs.conf.text import Configuration, read, version_of
+from tests.unit.conf.slips import slips
 
 ACCEPTED, REFUSED = 3, 3
 HOST_FILE = "/etc/corosync/corosync.conf"

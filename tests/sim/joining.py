@@ -4,8 +4,7 @@ Node 1 has founded a cluster and has files that must survive. The others are as 
 corosync runs on the sample of its package, and their trees may have been in use.
 """
 
-from pmxcfs.ids import NodeId
-from pmxcfs.node.cluster_identity import (
+from pmxcfs.conf.identity import (
     JoinDecision,
     cluster_of,
     is_to_change,
@@ -13,6 +12,7 @@ from pmxcfs.node.cluster_identity import (
     may_found,
     tree_cluster,
 )
+from pmxcfs.ids import NodeId
 from pmxcfs.node.loading import load
 from pmxcfs.tree.newcomer import COROSYNC_CONF
 from pmxcfs.tree.operations import Create, Write

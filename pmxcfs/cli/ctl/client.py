@@ -18,7 +18,7 @@ from typing import Any
 
 from pmxcfs.admin.node_report import CONTROL_VERSION
 from pmxcfs.advice import Advice
-from pmxcfs.corosync.device import device_votes_in
+from pmxcfs.conf.device import device_votes_in
 from pmxcfs.errors import ExitStatus
 from pmxcfs.options import Options
 
@@ -182,7 +182,7 @@ def obstacles(options: Options) -> Iterator[Advice]:
     """Yield everything that would prevent a start now, in the order of the daemon's checks."""
     # Here, since they bring SQLite and the event loop along.
     from pmxcfs.cli.db.check import damage_of
-    from pmxcfs.corosync.this_host import another_node
+    from pmxcfs.conf.this_host import another_node
     from pmxcfs.process import start_checks
 
     if os.geteuid() != 0:

@@ -29,11 +29,11 @@ from pmxcfs.cli.ctl.client import (
     obstacles,
 )
 from pmxcfs.cli.ctl.cluster import command_line as cluster
-from pmxcfs.cli.ctl.cluster.conf import ConfError
 from pmxcfs.cli.ctl.cluster.host import VerbError
 from pmxcfs.cli.ctl.cluster.invitation import InvitationError
 from pmxcfs.cli.ctl.diagnosis import Findings, findings
 from pmxcfs.cli.output import add_version, notes, out
+from pmxcfs.conf.editing import ConfError
 from pmxcfs.options import MOUNTPOINT, RUN_DIR, STATE_DIR, Options
 from pmxcfs.process.files import mount_on
 

@@ -3,7 +3,7 @@
 import os
 
 from pmxcfs.admin.conf_state import conf_state, look_at_host
-from tests.unit.corosync.slips import GOOD
+from tests.unit.conf.slips import GOOD
 
 TEXT = GOOD.replace("/var/log/corosync/corosync.log", "log")
 

@@ -2,9 +2,10 @@
 
 import pytest
 
-from pmxcfs.cli.ctl.cluster import conf, host
+from pmxcfs.cli.ctl.cluster import host
 from pmxcfs.cli.ctl.cluster.invitation import Invitation, InvitationError
 from pmxcfs.cli.ctl.command_line import main
+from pmxcfs.conf import editing as conf
 from tests.golden.command_line import CommandLine
 
 FOUNDED = conf.with_node(

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import trio
 
+from pmxcfs.conf.text import version_of
 from pmxcfs.corosync import config_file as host_config
-from pmxcfs.corosync.conf_text import version_of
 from pmxcfs.corosync.config_file import HostFile, PublishResult, judge
 from tests.logs import capture_logs
 

@@ -8,8 +8,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from pmxcfs.admin.node_report import ConfFlaw
-from pmxcfs.cli.ctl.cluster import conf, host
+from pmxcfs.cli.ctl.cluster import host
 from pmxcfs.cli.ctl.cluster.host import TREE_CONF, VerbError
+from pmxcfs.conf import editing as conf
 from pmxcfs.options import MOUNTPOINT
 
 LOCK = MOUNTPOINT / "priv/lock/file-corosync_conf"

@@ -11,10 +11,11 @@ import time
 import uuid
 from pathlib import Path
 
-from pmxcfs.cli.ctl.cluster import changes, conf, host
+from pmxcfs.cli.ctl.cluster import changes, host
 from pmxcfs.cli.ctl.cluster.host import CONF, COROSYNC, KEY, PMXCFS, TREE_CONF, VerbError
 from pmxcfs.cli.ctl.cluster.invitation import Invitation
 from pmxcfs.cli.output import notes, out, plural
+from pmxcfs.conf import editing as conf
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import write_whole
 

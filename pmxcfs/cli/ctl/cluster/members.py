@@ -9,11 +9,12 @@ import time
 from pathlib import Path
 
 from pmxcfs.cli.ctl.client import votes_in
-from pmxcfs.cli.ctl.cluster import changes, conf, host
+from pmxcfs.cli.ctl.cluster import changes, host
 from pmxcfs.cli.ctl.cluster.host import KEY, TREE_CONF, VerbError
 from pmxcfs.cli.ctl.cluster.invitation import Invitation
 from pmxcfs.cli.output import notes, out
-from pmxcfs.corosync.rules import is_encrypted
+from pmxcfs.conf import editing as conf
+from pmxcfs.conf.rules import is_encrypted
 from pmxcfs.options import MOUNTPOINT
 
 EDITOR = "editor"

@@ -5,8 +5,8 @@ from itertools import islice
 
 import pytest
 
-from pmxcfs.corosync.rules import problems
-from tests.unit.corosync.slips import GOOD, slips
+from pmxcfs.conf.rules import problems
+from tests.unit.conf.slips import GOOD, slips
 
 COUNT = 25
 HOST = "hostname node1; ip link set lo up; ip address add 10.97.0.1/24 dev lo; "

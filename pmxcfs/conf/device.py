@@ -4,7 +4,7 @@ import re
 import subprocess
 from pathlib import Path
 
-from pmxcfs.corosync.conf_text import Configuration, read
+from pmxcfs.conf.text import Configuration, read
 
 COMMAND = ("corosync-quorumtool", "-s", "-i")
 ANSWER_S_MAX = 5.0

@@ -5,8 +5,8 @@ import socket
 from collections.abc import Sequence
 from pathlib import Path
 
-from pmxcfs.corosync.conf_text import Configuration, ConfProblem, Node, read, visible
-from pmxcfs.corosync.rules import addresses_of, ip_of, is_encrypted
+from pmxcfs.conf.rules import addresses_of, ip_of, is_encrypted
+from pmxcfs.conf.text import Configuration, ConfProblem, Node, read, visible
 
 KEY_BYTES_MIN = 128
 KEPT_INFIX = ".replaced-"

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from pmxcfs.corosync.conf_text import Configuration, ConfProblem, Section, read
-from pmxcfs.corosync.rules import problems
+from pmxcfs.conf.rules import problems
+from pmxcfs.conf.text import Configuration, ConfProblem, Section, read
 
 TEMPLATE = """\
 totem {{

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches
 
-from pmxcfs.corosync.conf_text import KEY, Configuration, ConfProblem, Section, Setting, as_number
+from pmxcfs.conf.text import KEY, Configuration, ConfProblem, Section, Setting, as_number
 
 LINKS_MAX = 8
 UINT8_MAX, UINT16_MAX, UINT32_MAX, UINT64_MAX = (2**bits - 1 for bits in (8, 16, 32, 64))

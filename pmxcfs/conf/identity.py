@@ -18,7 +18,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from enum import Enum, auto
 
-from pmxcfs.corosync import conf_text
+from pmxcfs.conf import text as conf_text
 from pmxcfs.ids import NodeId, value
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.replica import Replica

@@ -2,8 +2,8 @@
 
 import pytest
 
-from pmxcfs.corosync import device
-from tests.unit.corosync.slips import GOOD
+from pmxcfs.conf import device
+from tests.unit.conf.slips import GOOD
 
 DEVICE = GOOD.replace("quorum {", "quorum {\n  device {\n    model: net\n  }")
 PRINTED = """\

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from functools import lru_cache
 
-from pmxcfs.corosync.conf_text import (
+from pmxcfs.conf.text import (
     Configuration,
     ConfProblem,
     Node,
@@ -22,7 +22,7 @@ from pmxcfs.corosync.conf_text import (
     read,
     visible,
 )
-from pmxcfs.corosync.conf_values import LINKS_MAX, problems_of_values
+from pmxcfs.conf.values import LINKS_MAX, problems_of_values
 
 KNET_NODE_ID_END = 65536
 

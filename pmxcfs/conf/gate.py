@@ -8,9 +8,9 @@ import time
 from errno import EINVAL
 from pathlib import Path
 
-from pmxcfs.corosync.conf_text import Configuration, ConfProblem, Node, read, visible, without_mark
-from pmxcfs.corosync.rules import addresses_of, exchange, problems
-from pmxcfs.corosync.this_host import lack_of_host
+from pmxcfs.conf.rules import addresses_of, exchange, problems
+from pmxcfs.conf.text import Configuration, ConfProblem, Node, read, visible, without_mark
+from pmxcfs.conf.this_host import lack_of_host
 from pmxcfs.errors import OperationError
 from pmxcfs.ids import value
 from pmxcfs.log import get_logger

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from functools import lru_cache
 
-from pmxcfs.corosync.conf_text import Configuration, ConfProblem, read, visible
-from pmxcfs.corosync.conf_values import KNOWN_NUMBERS, KNOWN_WORDS
+from pmxcfs.conf.text import Configuration, ConfProblem, read, visible
+from pmxcfs.conf.values import KNOWN_NUMBERS, KNOWN_WORDS
 
 SIMILAR = 0.8
 """How alike a key has to be to a known one to be a misspelling of it."""

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.node.cluster_identity import Cluster, Host, JoinDecision, cluster_of, judge
+from pmxcfs.conf.identity import Cluster, Host, JoinDecision, cluster_of, judge
 
 ONE, TWO = Host("node1", 1, "10.97.0.1"), Host("node2", 2, "10.97.0.2")
 DEMO = Cluster("demo", frozenset({ONE, TWO}))

@@ -2,9 +2,9 @@
 
 import pytest
 
-from pmxcfs.corosync.likely_mistakes import likely_mistakes
-from pmxcfs.corosync.rules import problems
-from tests.unit.corosync.slips import GOOD
+from pmxcfs.conf.likely_mistakes import likely_mistakes
+from pmxcfs.conf.rules import problems
+from tests.unit.conf.slips import GOOD
 
 
 @pytest.mark.parametrize(

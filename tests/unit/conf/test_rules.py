@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.corosync.rules import exchange, problems
+from pmxcfs.conf.rules import exchange, problems
 
 GOOD = (Path(__file__).parents[2] / "golden" / "vectors" / "corosync.conf").read_text()
 DEVICE = "provider: corosync_votequorum\n  device {\n    model: net\n    net {\n    }\n  }"
