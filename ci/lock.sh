@@ -18,8 +18,8 @@ pin() {
 }
 
 pin development pyproject.toml --extra dev
-pin daemon pyproject.toml --extra pyfuse3 --constraint ci/locked/development.txt
+pin daemon pyproject.toml --constraint ci/locked/development.txt
 pin build ci/locked/build.in --constraint ci/locked/development.txt
-pin lab pyproject.toml --extra lab ci/locked/lab.in --no-emit-package rrdtool-bindings \
+pin lab pyproject.toml --extra lab ci/locked/lab.in --no-emit-package rrdtool-bindings --no-emit-package pyfuse3 \
     --constraint ci/locked/build.txt
 pin mutants pyproject.toml --extra mutants --constraint ci/locked/development.txt

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Make this checkout ready to build, test and run: Debian packages, .venv, the cffi extension.
 #
-# setup.sh lab: only what a lab on this machine needs, in a third of the time. What is missing is installed when a target asks.
+# setup.sh lab: only what a lab on this machine needs, which takes less time. What is missing is installed when a target asks.
 # Python comes first, so that pip can work while apt brings the rest.
 # May be run twice, twice at once, and again after a kill -9 anywhere. Nothing to do takes under a second.
 # PYTHON=python3.12 chooses the interpreter; else it is the system's own, if it suits. SKIP_APT=1 leaves the system's packages to you.
@@ -216,15 +216,17 @@ install_wheels() {
 }
 
 build_the_rest() {
+    pip_install "what builds packages" --no-deps --require-hashes -r ci/locked/build.txt
     if [ "$FOR" = lab ]; then
         export PMXCFS_WITHOUT_RRD=1
+        sed -n '/^pyfuse3==/,/# via/p' ci/locked/daemon.txt >build/pyfuse3.txt
+        pip_install "pyfuse3" --no-deps --no-build-isolation --require-hashes -r build/pyfuse3.txt
     else
-        pip_install "what builds packages" --no-deps --require-hashes -r ci/locked/build.txt
         pip_install "Python packages" --no-deps --no-build-isolation --require-hashes -r ci/locked/development.txt
-        modules=", pyfuse3, rrdtool"
+        modules=", rrdtool"
     fi
     pip_install "pmxcfs and its extensions" --no-build-isolation --no-deps -e .
-    "$VENV/bin/python" -c "import apsw, trio, pmxcfs._corosync, pmxcfs._libfuse${modules:-}" >>"$LOG" 2>&1 || {
+    "$VENV/bin/python" -c "import apsw, pyfuse3, trio, pmxcfs._corosync, pmxcfs._libfuse${modules:-}" >>"$LOG" 2>&1 || {
         last_lines
         fail "the Python packages are there, but do not import."
     }
