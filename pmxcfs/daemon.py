@@ -49,7 +49,7 @@ from pmxcfs.node.status_driver import StatusDriver, recording
 from pmxcfs.node.storage_care import Stored, looked_after, opened
 from pmxcfs.node.timer import count_repetitions, now_s, steady_s
 from pmxcfs.node.virtual_files import status_files
-from pmxcfs.options import MOUNTPOINT, FuseBinding, Options
+from pmxcfs.options import MOUNTPOINT, Options
 from pmxcfs.process import event_loop, instance, start_checks
 from pmxcfs.process.instance import StartError
 from pmxcfs.process.logging import DebugSwitch
@@ -274,7 +274,6 @@ async def _serve(process: _Process, node: _Node) -> None:
             operations,
             options.mountpoint,
             options.fuse_binding,
-            keeps_mounts=options.keeps_mounts,
             moves_files_to=options.state_dir if options.mountpoint == MOUNTPOINT else None,
         ) as mount,
         _stopped_by_signals(mount, process.supervisor),
@@ -341,10 +340,7 @@ def _operations(process: _Process, node: _Node, ipc: IpcService) -> PmxcfsOperat
     operations = PmxcfsOperations(
         node.driver, virtual, gid=process.gid, ignores_chmod=process.options.ignores_chmod
     )
-    if (
-        process.options.fuse_binding is FuseBinding.LOWLEVEL
-    ):  # the other one does not tell which process asks
-        operations.authors = node.authors
+    operations.authors = node.authors
     return operations
 
 

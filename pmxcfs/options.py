@@ -55,7 +55,6 @@ class Options:
 
     ``node_name`` is the host name up to its first dot unless given, as ``has_given_name`` tells.
     ``fsync_wait_s`` is how long fsync waits for a majority of the cluster; with 0 it never does.
-    ``keeps_mounts`` is whether nothing may be unmounted that is mounted below the mount point.
     ``ignores_chmod`` is whether every chmod and chown succeeds, and changes nothing.
     ``history_mib`` is how large the history of changes may become; with 0 there is none.
     ``ignored`` are reasons why parts of the command line were left out.
@@ -79,7 +78,6 @@ class Options:
     history_mib: int = HISTORY_MIB
     fuse_binding: FuseBinding = FuseBinding.LOWLEVEL
     gathers_writes: bool = False
-    keeps_mounts: bool = False
     ignores_chmod: bool = False
     ignored: tuple[str, ...] = ()
 
@@ -202,7 +200,6 @@ def parse(arguments: list[str], *, is_service: bool = False) -> Options:
         metrics_listen=found.metrics_listen,
         fuse_binding=found.fuse_binding,
         gathers_writes=found.gather_writes,
-        keeps_mounts=found.keep_mounts,
         ignores_chmod=found.ignore_chmod,
         is_local=found.local,
         is_foreground=found.foreground,
@@ -305,9 +302,7 @@ def command_line() -> argparse.ArgumentParser:
     parser.add_argument(
         "--keep-mounts",
         action="store_true",
-        help="never unmount anything below the mount point, such as mounts of systemd's "
-        "InaccessiblePaths=. Files that other nodes remove may then stay visible for a second, "
-        "and opening files is slower",
+        help="no longer has any effect: mounts on directories below the mount point always stay",
     )
     parser.add_argument(
         "--ignore-chmod",

@@ -163,3 +163,9 @@ def pytest_make_collect_report(
         report.outcome = "failed"
         report.longrepr = f"skipped in a run that allows no skip (--require): {report.longrepr}"
     return report
+
+
+@pytest.fixture(scope="session", params=["lowlevel", "pyfuse3"])
+def binding(request):
+    """Run a test once with each binding to the kernel. These are the tests of the mount."""
+    return request.param

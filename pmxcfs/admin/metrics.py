@@ -54,18 +54,6 @@ class Carrier(Protocol):
         """The traffic so far."""
 
 
-class CacheCounters(Protocol):
-    """The kernel's cache of the mount."""
-
-    @property
-    def invalidation_counts(self) -> Mapping[str, int]:
-        """How often the kernel was told to invalidate something, by what that was."""
-
-    @property
-    def waiting(self) -> int:
-        """How many invalidations are outstanding."""
-
-
 class MountCounters(Protocol):
     """The mount's counters."""
 
@@ -74,8 +62,8 @@ class MountCounters(Protocol):
         """Counts of the kernel's requests."""
 
     @property
-    def cache(self) -> CacheCounters:
-        """The kernel's cache."""
+    def notifications(self) -> int:
+        """How often the kernel was told to ask for attributes again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,7 +196,7 @@ class NodeCollector(Collector):
             "pmxcfs_kernel_invalidations",
             "How often the kernel was told to drop cached data.",
             "what",
-            self._parts.mount.cache.invalidation_counts,
+            {"attributes": self._parts.mount.notifications, "names": 0},
         )
         yield request_durations(
             "pmxcfs_ipc_request_duration_seconds",
@@ -309,7 +297,7 @@ class NodeCollector(Collector):
             "callers": driver.caller_count,
             "database": driver.queued,
             "held": driver.replica.held,
-            "invalidations": parts.mount.cache.waiting,
+            "invalidations": 0,  # the kernel is told at once
             "rrd": len(parts.rrd),
         }
         if parts.durable is not None:

@@ -90,8 +90,6 @@ class RequestRunner:
 
     def run(self, request: "CData", name: str, reply: Reply, handler: Handler) -> None:
         """Run a request until its answer, or until it has to wait for the group."""
-        if self.operations.authors is not None:
-            self.operations.asker = lib.pmxcfs_asker(request)
         runner = CoroutineRunner(self._answer(request, name, reply, handler, perf_counter_ns()))
         runner.run()
         if runner.awaited is not None:
@@ -100,13 +98,11 @@ class RequestRunner:
     def run_in_task(self, request: "CData", name: str, reply: Reply, handler: Handler) -> None:
         """Run a request that waits for more than the group."""
         began_ns = perf_counter_ns()
-        asker = 0 if self.operations.authors is None else lib.pmxcfs_asker(request)
         patience = trio.CancelScope()
         self._wait(request, patience.cancel)
 
         async def result() -> object:
             with patience:
-                self.operations.asker = asker
                 return await handler
             raise OperationError(EINTR)
 
@@ -183,14 +179,17 @@ class RequestRunner:
 
 
 def _refuse(request: "CData", error: Exception) -> int:
-    """Answer with an error: EIO if it is no OperationError but a defect."""
-    if isinstance(error, OperationError):
-        errno = error.errno
-    else:
-        errno = EIO
-        log.error("a request of the kernel failed", exc_info=error)
+    errno = errno_of(error)
     lib.fuse_reply_err(request, errno)
     return errno
+
+
+def errno_of(error: Exception) -> int:
+    """Return the answer to a request that has failed. A defect of ours is logged, and is EIO."""
+    if isinstance(error, OperationError):
+        return error.errno
+    log.error("a request of the kernel failed", exc_info=error)
+    return EIO
 
 
 _HARMLESS = {
@@ -208,15 +207,15 @@ _HARMLESS_BITS = sum(1 << (number - 1) for number in _HARMLESS)
 _FROM_A_KEYBOARD_BITS = 1 << (signal.SIGINT - 1)
 
 
-def is_being_killed(thread: int) -> bool:
+def is_being_killed(thread: int, *, unseen: bool = True) -> bool:
     """Whether a signal that would end the thread is pending, or a Ctrl-C even if it is handled.
 
-    This is assumed of an invisible thread: it has ended, or is in another pid namespace.
+    ``unseen`` is the answer for a thread that has ended, or is in another pid namespace.
     """
     try:
         lines = Path(f"/proc/{thread}/status").read_bytes().split(b"\n")  # names are any bytes
     except OSError:
-        return True
+        return unseen
     bits = {
         name: int(value, 16)
         for name, _, value in (line.partition(b":") for line in lines)

@@ -78,8 +78,8 @@ class Group(Protocol):
 class KernelCache(Protocol):
     """The kernel's cache of the tree; never blocks."""
 
-    def invalidate(self, changes: Sequence[Change], *, is_own: bool = False) -> None:
-        """Invalidate these entries; ``is_own`` means that this node has changed them."""
+    def invalidate(self, changes: Sequence[Change], ticket: Ticket | None) -> None:
+        """Follow the changes of one operation; a ticket means that a local caller asked for it."""
 
     def invalidate_all(self) -> None:
         """Invalidate everything, modes included."""
@@ -88,7 +88,7 @@ class KernelCache(Protocol):
 class NoKernelCache:
     """Used while nothing is mounted."""
 
-    def invalidate(self, changes: Sequence[Change], *, is_own: bool = False) -> None:
+    def invalidate(self, changes: Sequence[Change], ticket: Ticket | None) -> None:
         """Do nothing."""
 
     def invalidate_all(self) -> None:
@@ -442,7 +442,7 @@ class Driver:
             if isinstance(effect, Commit):
                 has_changes = True
                 if not effect.is_copy:
-                    self._cache.invalidate(effect.changes, is_own=effect.is_own)
+                    self._cache.invalidate(effect.changes, effect.ticket)
             elif isinstance(effect, Answer):
                 on_result = self._callers.pop(effect.ticket, None)
                 if on_result is not None:

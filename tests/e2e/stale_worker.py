@@ -82,7 +82,7 @@ def looks_at(path):
     mapping = mmap.mmap(held, 0, mmap.MAP_SHARED, mmap.PROT_READ)
 
     def mapped():
-        os.stat(path)  # noqa: PTH116
+        os.fstat(held)
         return mapping[:]
 
     yield lambda: os.pread(held, 100_000, 0)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from pmxcfs_lab.provider import Capability
 
-from pmxcfs.fuse.attributes import CACHE_S
+from pmxcfs.fuse.inodes import CACHE_S
 from tests.e2e import stale_worker
 
 from .nodes import PYTHON

@@ -1,4 +1,4 @@
-"""A real mount of the real daemon, standalone, one for all tests; each test gets a directory.
+"""A real mount of the real daemon, standalone, one for each binding; each test gets a directory.
 
 Every test ends with the check that the daemon is alive and complained of nothing.
 """
@@ -9,6 +9,7 @@ import pytest
 
 from bench.slow_disk import SlowDisk
 from tests.fuse.daemon import Daemon
+from tests.fuse.mounted_node import Node
 
 
 def pytest_collection_modifyitems(items):
@@ -19,8 +20,8 @@ def pytest_collection_modifyitems(items):
 
 
 @pytest.fixture(scope="session")
-def shared_daemon(tmp_path_factory):
-    daemon = Daemon(tmp_path_factory.mktemp("pmxcfs"))
+def shared_daemon(tmp_path_factory, binding):
+    daemon = Daemon(tmp_path_factory.mktemp("pmxcfs"), binding=binding)
     daemon.start("-l")
     yield daemon
     assert daemon.stop() == 0
@@ -52,12 +53,16 @@ def place(mount, request):
 
 
 @pytest.fixture
-def new_daemon(tmp_path):
-    """Return a maker of daemons that this test starts and stops as it likes."""
+def new_daemon(tmp_path, request):
+    """Return a maker of daemons that this test starts and stops as it likes.
+
+    They have the default binding, unless the test uses the fixture ``binding``.
+    """
     made = []
+    binding = request.getfixturevalue("binding") if "binding" in request.fixturenames else None
 
     def make():
-        daemon = Daemon(tmp_path)
+        daemon = Daemon(tmp_path, binding=binding)
         made.append(daemon)
         return daemon
 
@@ -66,6 +71,12 @@ def new_daemon(tmp_path):
         daemon.kill()
         daemon.detach()
         assert not daemon.is_mounted
+
+
+@pytest.fixture
+def node(tmp_path, binding):
+    """Return a node that can be mounted in this process."""
+    return Node(tmp_path / "mnt", binding)
 
 
 @pytest.fixture

@@ -21,7 +21,8 @@ _COMPLAINTS = ("] warning:", "] error:", "] crit:")
 class Daemon:
     """One daemon; start it, use ``mountpoint``, stop it."""
 
-    def __init__(self, directory, node_name=NODE_NAME):
+    def __init__(self, directory, node_name=NODE_NAME, binding=None):
+        self.binding = binding
         self.node_name = node_name
         self.mountpoint = directory / "mnt"
         self.state_dir = directory / "state"
@@ -53,6 +54,7 @@ class Daemon:
             *("--rrdcached-socket", str(self.rrdcached_socket)),
             *("--nodename", self.node_name),
             *("--ipc-name", self.ipc_name),
+            *(("--fuse-binding", self.binding) if self.binding else ()),
         ]
 
     @property

@@ -5,14 +5,18 @@ import errno
 import os
 import stat
 import subprocess
+import time
+from contextlib import closing
+from itertools import islice
 
 import pytest
 import trio
 
+from pmxcfs.cli.ctl.client import follow
 from pmxcfs.fuse.mount import MountLostError
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.options import FuseBinding
-from tests.fuse.test_kernel_memory import Node
+from tests.fuse.mounted_node import Node
 
 
 def _fields(found):
@@ -73,8 +77,8 @@ def _synced(path):
 
 
 async def _answers_through(binding, mountpoint):
-    node = Node(mountpoint)
-    async with node.running(binding):
+    node = Node(mountpoint, binding)
+    async with node.running():
         return await node.call(_answers, mountpoint)
 
 
@@ -89,22 +93,21 @@ async def test_both_bindings_answer_alike(tmp_path):
 async def test_a_reply_that_cannot_be_made_is_an_eio_and_not_a_hanging_caller(
     tmp_path, monkeypatch
 ):
-    node = Node(tmp_path / "mnt")
-    async with node.running(FuseBinding.LOWLEVEL):
+    node = Node(tmp_path / "mnt", FuseBinding.LOWLEVEL)
+    async with node.running():
         monkeypatch.setattr(PmxcfsOperations, "readlink", lambda *_: None)
         with pytest.raises(OSError, match="Input/output error"):
             await node.call(os.readlink, node.mountpoint / "local")
 
 
 @pytest.mark.unmounts
-@pytest.mark.parametrize("binding", FuseBinding)
 async def test_a_connection_that_was_cut_is_told_from_an_unmount(tmp_path, binding):
     mountpoint, control = tmp_path / "mnt", tmp_path / "control"
     control.mkdir()
 
     async def serve_until(end):
-        node = Node(mountpoint)
-        async with node.running(binding):
+        node = Node(mountpoint, binding)
+        async with node.running():
             await node.call(os.listdir, mountpoint)
             await node.call(end)
             await trio.sleep(10)
@@ -121,3 +124,35 @@ async def test_a_connection_that_was_cut_is_told_from_an_unmount(tmp_path, bindi
     with trio.move_on_after(1) as waiting:
         await serve_until(lambda: subprocess.run(["umount", mountpoint], check=True))
     assert waiting.cancelled_caught
+
+
+@pytest.mark.everyday
+async def test_a_defect_of_ours_costs_one_caller_an_eio(node, monkeypatch):
+    async with node.running():
+        monkeypatch.setattr(PmxcfsOperations, "statfs", lambda _: 1 / 0)
+        with pytest.raises(OSError, match="Input/output error"):
+            await node.call(os.statvfs, node.mountpoint)
+        assert node.operations.requests.errors == {("statfs", errno.EIO): 1}
+        assert await node.stat("local")
+
+
+@pytest.mark.everyday
+def test_a_lock_is_refreshed_at_any_moment_of_a_second(mount):
+    """Just after a full second the kernel's own clock still shows the one before."""
+    lock = mount / "priv/lock/refreshed"
+    lock.parent.mkdir(parents=True, exist_ok=True)
+    end_s = int(time.time()) + 3.05
+    while time.time() < end_s:
+        lock.mkdir()
+        os.utime(lock)
+        lock.rmdir()
+
+
+@pytest.mark.everyday
+def test_every_kind_of_change_is_recorded_with_its_program(daemon, place):
+    with closing(follow(daemon.run_dir, "watch", path=place.name)) as watching:
+        next(watching)
+        for command in ("touch f", "tee -a f", "truncate -s 3 f", "mv f g", "rm g", "mkdir d"):
+            subprocess.run(command.split(), input=b"text", cwd=place, check=True)
+        programs = [told["change"]["program"] for told in islice(watching, 7)]
+    assert programs == ["touch", "touch", "tee", "truncate", "mv", "rm", "mkdir"]

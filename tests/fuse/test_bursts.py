@@ -15,6 +15,7 @@ def write_files(daemon, round_):
 
 def test_a_daemon_that_is_killed_in_a_burst_has_all_of_it_after_its_next_start(
     new_daemon,
+    binding,
 ):
     texts = {}
     log = []
@@ -33,6 +34,7 @@ def test_a_daemon_that_is_killed_in_a_burst_has_all_of_it_after_its_next_start(
 
 def test_after_a_clean_end_the_database_has_it_all_and_nothing_lies_beside_it(
     new_daemon,
+    binding,
 ):
     daemon = new_daemon()
     daemon.start("-l")

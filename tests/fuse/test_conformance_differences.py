@@ -177,14 +177,6 @@ def _no_file_takes_the_place_of_a_directory_of_guests():
     place.mkdir()
 
 
-def _two_contents_of_a_second_differ_by_nanoseconds():
-    for turn in range(3):
-        Path("file").write_bytes(b"%d" % turn)
-        os.utime("file", (7, 7))
-        assert Path("file").stat().st_mtime_ns == 7_000_000_000 + turn
-        assert Path("file").stat().st_ctime_ns == 7_000_000_000
-
-
 def _a_write_at_the_limit_is_short():
     descriptor = os.open("file", os.O_RDWR)
     assert os.pwrite(descriptor, b"xx", MEBIBYTE - 1) == 1
@@ -213,9 +205,6 @@ DIFFERENCES = {
     "no directory takes a guest's place": _no_directory_takes_a_guests_place,
     "no file takes the place of a directory of guests": (
         _no_file_takes_the_place_of_a_directory_of_guests
-    ),
-    "two contents of a second differ by nanoseconds": (
-        _two_contents_of_a_second_differ_by_nanoseconds
     ),
     "a write at the limit is short": _a_write_at_the_limit_is_short,
 }

@@ -95,6 +95,7 @@ def test_a_path_of_150_levels_goes_through_every_call(place):
 
 def test_a_deep_tree_and_strange_names_survive_a_restart(
     new_daemon,
+    binding,
 ):
     daemon = new_daemon()
     daemon.start("-l")

@@ -17,6 +17,7 @@ BAD = GOOD.replace("nodeid: 3", "nodeid: 2")
 
 def test_a_bad_text_replaces_no_good_one_and_its_writer_is_told(
     new_daemon,
+    binding,
 ):
     daemon = new_daemon()
     daemon.start("-l")
@@ -41,7 +42,7 @@ def test_a_bad_text_replaces_no_good_one_and_its_writer_is_told(
 
 
 @pytest.mark.parametrize("is_draft", [True, False], ids=["by mv", "in place"])
-def test_a_host_without_a_cluster_does_not_take_the_list_of_one(new_daemon, is_draft):
+def test_a_host_without_a_cluster_does_not_take_the_list_of_one(new_daemon, binding, is_draft):
     daemon = new_daemon()
     daemon.start()
     conf, draft = daemon.mountpoint / "corosync.conf", daemon.mountpoint / "corosync.conf.new"

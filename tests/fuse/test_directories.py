@@ -32,14 +32,15 @@ def test_exactly_one_of_many_makes_a_lock(place):
     assert len(winners) == 1
 
 
-def test_entries_have_their_kind_and_number_in_a_listing(place):
+def test_entries_have_their_kind_and_number_in_a_listing(place, binding):
     (place / "d").mkdir()
     (place / "f").touch()
     found = {entry.name: entry for entry in os.scandir(place)}
     assert found["d"].is_dir(follow_symlinks=False)
     assert found["f"].is_file(follow_symlinks=False)
-    for name, entry in found.items():
-        assert entry.inode() == (place / name).stat().st_ino
+    if binding == "lowlevel":  # pyfuse3 lists the kernel's ids, see docs/guarantees.md
+        for name, entry in found.items():
+            assert entry.inode() == (place / name).stat().st_ino
 
 
 def test_a_long_listing_is_complete_and_has_no_name_twice(place):

@@ -14,13 +14,13 @@ from subprocess import DEVNULL, PIPE
 import pytest
 import trio
 
-from pmxcfs.fuse import requests
+from pmxcfs.fuse import requests, through_pyfuse3
 from pmxcfs.fuse.requests import is_being_killed
 from pmxcfs.node.driver import Group
 from pmxcfs.replication.events import Delivered
 from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX
 from pmxcfs.tree.operations import Create
-from tests.fuse.test_kernel_memory import ME, Node
+from tests.fuse.mounted_node import ME
 
 GONE_WITHIN_S = OWN_MESSAGE_S_MAX / 3
 """Far from the bound of those who were not interrupted, whatever else this machine does."""
@@ -71,11 +71,6 @@ class HeldGroup(Group):
     async def wait_for_majority(self):
         self.asked.set()
         await trio.sleep_forever()
-
-
-@pytest.fixture
-def node(tmp_path):
-    return Node(tmp_path / "mnt")
 
 
 @asynccontextmanager
@@ -131,12 +126,13 @@ async def test_a_signal_that_is_only_to_be_told_takes_nobody_out_of_a_change(
     """Clients take the cluster's locks under an alarm that they handle."""
     seen = []
 
-    def looking(thread):
-        seen.append(is_being_killed(thread))
+    def looking(thread, **how):
+        seen.append(is_being_killed(thread, **how))
         return seen[-1]
 
-    monkeypatch.setattr(requests, "GRACE_S", 0.0)
-    monkeypatch.setattr(requests, "is_being_killed", looking)
+    for module in (requests, through_pyfuse3):
+        monkeypatch.setattr(module, "GRACE_S", 0.1)
+        monkeypatch.setattr(module, "is_being_killed", looking)
     async with held(node) as group:
         process = await start(node, group, "mkdir")
         process.send_signal(harmless)

@@ -118,6 +118,7 @@ def test_moving_into_a_private_directory_hides_a_file_at_once(mount):
 @pytest.mark.needs("corosync")
 def test_without_quorum_everything_is_read_only_and_stays_readable(
     new_daemon,
+    binding,
 ):
     daemon = new_daemon()
     daemon.start("-l")

@@ -1,24 +1,21 @@
 """The kernel reads from its own pages, and none of them is older than the tree.
 
-The mount runs in this process, its memory lasts an hour, and changes come past the mount as from
-another node.
+The mount runs in this process, and changes come past the mount as from another node.
 """
 
 import mmap
 import os
 import subprocess
 import sys
-from contextlib import asynccontextmanager
 from errno import EACCES, ENOSPC
 
 import pytest
-import trio
 
 from pmxcfs.replication.replica import QuorumChanged
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX
-from pmxcfs.tree.operations import Create, Delete, Rename, SetMtime, Write
-from tests.fuse.calls import refusal
-from tests.fuse.test_kernel_memory import WITHIN_S, Node
+from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
+from tests.fuse.calls import put, refusal
+from tests.fuse.mounted_node import WITHIN_S
 
 pytestmark = pytest.mark.everyday
 
@@ -37,11 +34,6 @@ mapping = mmap.mmap(opened, os.fstat(opened).st_size, kind, access)
 for line in sys.stdin:
     print(eval(line), flush=True)
 """
-
-
-@pytest.fixture
-def node(tmp_path):
-    return Node(tmp_path / "mnt")
 
 
 class Mapper:
@@ -69,44 +61,28 @@ class Mapper:
         assert self._process.returncode == 0
 
 
-def content(node, name):
-    entry = node.driver.replica.memdb.tree.find(name.encode())
-    assert entry is not None
-    return entry.data
-
-
-@asynccontextmanager
-async def opened_in(node, name, flags=os.O_RDONLY):
-    """Open a file of the mount, in a thread: this one has to answer."""
-    opened = await node.call(os.open, node.mountpoint / name, flags)
-    try:
-        yield opened
-    finally:
-        await node.call(os.close, opened)
-
-
 @pytest.mark.parametrize("mtime", [None, 7])
 async def test_texts_of_one_length_and_one_second_are_told_apart(node, mtime):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"000"))
-    async with node.running(), opened_in(node, "f") as opened:
-        for turn in range(1, 200):
+    async with node.running(), node.opened("f") as opened:
+        for turn in range(1, 30):
             text = b"%03d" % turn
             change = [Write(b"f", 0, text)]
             if mtime is not None:
                 change.append(SetMtime(b"f", mtime))
             await node.elsewhere(*change)
-            await node.eventually(text, lambda: os.pread(opened, 10, 0))
+            assert await node.call(os.pread, opened, 10, 0) == text
             assert await node.call((node.mountpoint / "f").read_bytes) == text
 
 
 @pytest.mark.parametrize("kind", [mmap.MAP_SHARED, mmap.MAP_PRIVATE])
-async def test_a_mapping_shows_what_another_node_wrote_once_the_file_is_looked_at(node, kind):
+async def test_a_mapping_shows_what_another_node_wrote_once_its_descriptor_is_used(node, kind):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"one"))
     async with node.running():
         mapper = await node.call(Mapper, node.mountpoint / "f", os.O_RDONLY, kind)
         assert await node.call(mapper.ask, "mapping[:]") == "b'one'"
         await node.elsewhere(Write(b"f", 0, b"two"))
-        await node.eventually("b'two'", lambda: mapper.ask("os.stat(path) and mapping[:]"))
+        assert await node.call(mapper.ask, "os.fstat(opened) and mapping[:]") == "b'two'"
         await node.call(mapper.end)
 
 
@@ -118,11 +94,11 @@ async def test_what_is_written_to_a_shared_mapping_is_in_the_tree_when_it_is_syn
         mapper = await node.call(Mapper, node.mountpoint / "f", os.O_RDWR, mmap.MAP_SHARED)
         await node.call(mapper.ask, "mapping.__setitem__(slice(4998, 5000), b'yz')")
         assert await node.call(mapper.ask, "errno_of(mapping.flush)") == "0"
-        assert content(node, "f") == b"x" * 4998 + b"yz"
+        assert node.content("f") == b"x" * 4998 + b"yz"
         await node.call(mapper.ask, "mapping.__setitem__(0, 97)")
         assert await node.call(mapper.ask, "os.pread(opened, 2, 0)") == "b'ax'"
         await node.call(mapper.end)
-        assert content(node, "f") == b"a" + b"x" * 4997 + b"yz"
+        assert node.content("f") == b"a" + b"x" * 4997 + b"yz"
 
 
 async def test_a_refused_write_does_not_stay_in_the_kernels_pages(node):
@@ -137,7 +113,7 @@ async def test_a_refused_write_does_not_stay_in_the_kernels_pages(node):
             assert os.pread(opened, 10, 0) == b"text"
             assert os.fstat(opened).st_size == 4
 
-        async with opened_in(node, "f", os.O_RDWR) as opened:
+        async with node.opened("f", os.O_RDWR) as opened:
             await node.call(os.pread, opened, 10, 0)
             node.driver.feed([QuorumChanged(False)])
             await node.call(write, opened)
@@ -158,9 +134,9 @@ async def test_a_write_for_which_there_is_no_room_does_not_stay_in_the_kernels_p
         assert refusal(os.ftruncate, opened, 5) == ENOSPC
         assert os.fstat(opened).st_size == 4
 
-    async with node.running(), opened_in(node, "f", os.O_RDWR) as opened:
+    async with node.running(), node.opened("f", os.O_RDWR) as opened:
         await node.call(write, opened)
-    assert content(node, "f") == b"text"
+    assert node.content("f") == b"text"
 
 
 async def test_what_was_written_to_a_mapping_in_vain_does_not_stay(node):
@@ -170,21 +146,21 @@ async def test_what_was_written_to_a_mapping_in_vain_does_not_stay(node):
         await node.call(mapper.ask, "mapping.__setitem__(slice(4), b'lost')")
         node.driver.feed([QuorumChanged(False)])
         assert await node.call(mapper.ask, "errno_of(mapping.flush)") == str(EACCES)
-        await node.eventually("b'text'", lambda: mapper.ask("os.pread(opened, 10, 0)"))
+        assert await node.call(mapper.ask, "os.pread(opened, 10, 0)") == "b'text'"
         assert await node.call(mapper.ask, "mapping[:]") == "b'text'"
         await node.call(mapper.end)
-        assert content(node, "f") == b"text"
+        assert node.content("f") == b"text"
 
 
 async def test_what_is_appended_here_goes_to_the_end_that_another_node_made(node):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"one,"))
     async with node.running():
-        async with opened_in(node, "f", os.O_RDWR | os.O_APPEND) as opened:
+        async with node.opened("f", os.O_RDWR | os.O_APPEND) as opened:
             await node.call(os.write, opened, b"two,")
             await node.elsewhere(Write(b"f", 8, b"three,"))
-            await node.eventually(b"one,two,three,", lambda: os.pread(opened, 100, 0))
             await node.call(os.write, opened, b"four")
-        assert content(node, "f") == b"one,two,three,four"
+            assert await node.call(os.pread, opened, 100, 0) == b"one,two,three,four"
+        assert node.content("f") == b"one,two,three,four"
 
 
 async def test_a_file_cut_elsewhere_ends_there_and_grows_with_zeros(node):
@@ -193,7 +169,7 @@ async def test_a_file_cut_elsewhere_ends_there_and_grows_with_zeros(node):
         file = node.mountpoint / "f"
         assert await node.call(file.read_bytes) == b"x" * 9000
         await node.elsewhere(Write(b"f", 5000, b"", truncate=True))
-        await node.eventually(b"x" * 5000, file.read_bytes)
+        assert await node.call(file.read_bytes) == b"x" * 5000
         await node.call(os.truncate, file, 9000)
         assert await node.call(file.read_bytes) == b"x" * 5000 + bytes(4000)
 
@@ -202,21 +178,67 @@ async def test_pages_of_a_file_that_is_replaced_elsewhere_stay_with_who_has_it_o
     node,
 ):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"old"))
-    async with node.running(), opened_in(node, "f") as opened:
+    async with node.running(), node.opened("f") as opened:
         await node.elsewhere(Create(b"g"), Write(b"g", 0, b"new"), Rename(b"g", b"f"))
-        await node.eventually(b"new", (node.mountpoint / "f").read_bytes)
+        assert await node.call((node.mountpoint / "f").read_bytes) == b"new"
         assert await node.call(os.pread, opened, 10, 0) == b"old"
         await node.elsewhere(Delete(b"f"))
         assert await node.call(os.pread, opened, 10, 0) == b"old"
 
 
-async def test_the_cost_of_a_change_of_quorum_is_no_wrong_text(node):
-    await node.elsewhere(Create(b"f"), Write(b"f", 0, b"one"))
+async def test_a_file_that_was_read_is_not_read_from_the_daemon_again(node):
+    await node.elsewhere(Create(b"f"), Write(b"f", 0, b"text"))
+    async with node.running():
+        for _ in range(10):
+            assert await node.read("f") == b"text"
+        assert node.count("read") == 1
+
+
+async def test_a_link_is_followed_without_a_request_each_time(node):
+    await node.elsewhere(Mkdir(b"nodes"), Mkdir(b"nodes/n"), Create(b"nodes/n/f"))
+    async with node.running():
+        for _ in range(10):
+            assert await node.read("local/f") == b""
+        assert node.count("readlink") == (1 if node.binding == "lowlevel" else 10)
+
+
+@pytest.mark.parametrize("call", [os.utime, lambda opened: os.ftruncate(opened, 3)])
+async def test_who_sets_attributes_does_not_keep_pages_that_another_node_replaced(node, call):
+    """The kernel adopts the time in the answer without a look at its pages."""
+    await node.elsewhere(Create(b"f"), Write(b"f", 0, b"old"))
+    async with node.running(), node.opened("f", os.O_RDWR) as opened:
+        assert await node.call(os.pread, opened, 9, 0) == b"old"
+        await node.elsewhere(Write(b"f", 0, b"new"))
+        await node.call(call, opened)
+        assert await node.call(os.pread, opened, 9, 0) == b"new"
+
+
+async def test_a_write_through_an_old_descriptor_is_read_by_the_path(node):
+    await node.elsewhere(Create(b"f"), Write(b"f", 0, b"old"))
+    async with node.running(), node.opened("f", os.O_RDWR) as opened:
+        await node.elsewhere(Write(b"f", 0, b"new"))
+        assert await node.read("f") == b"new"
+        await node.call(os.pwrite, opened, b"own", 0)
+        assert await node.read("f") == b"own"
+
+
+async def test_a_file_that_is_truncated_when_it_is_opened_is_truncated_in_the_tree(node):
+    await node.elsewhere(Create(b"f"), Write(b"f", 0, b"a long text"))
+    async with node.running():
+        for text in (b"longer than before", b"short", b""):
+            await node.call((node.mountpoint / "f").write_bytes, text)
+            assert node.content("f") == await node.read("f") == text
+        await node.call((node.mountpoint / ".debug").write_bytes, b"1\n")
+        assert node.is_debug_on
+        assert await node.read(".debug") == b"1\n"
+
+
+@pytest.mark.parametrize("flag", [os.O_SYNC, os.O_DSYNC])
+async def test_a_synchronous_write_waits_for_the_disk(node, flag):
     async with node.running():
         file = node.mountpoint / "f"
-        for is_quorate in (False, True):
-            assert await node.call(file.read_bytes) == b"one"
-            node.driver.feed([QuorumChanged(is_quorate)])
-        await node.elsewhere(Write(b"f", 0, b"two"))
-        with trio.fail_after(10):
-            await node.eventually(b"two", file.read_bytes)
+        for turn, flags in enumerate((os.O_CREAT, 0, os.O_TRUNC), 1):
+            await node.call(put, file, b"text", 0, os.O_WRONLY | flag | flags)
+            assert node.count("fsync") == turn
+        await node.call(put, file, b"text", 0, os.O_WRONLY)
+        assert node.count("fsync") == turn

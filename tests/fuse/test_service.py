@@ -168,7 +168,7 @@ def test_options_and_signals_have_their_effect(tmp_path):
         file.chmod(0o600)
         assert file.read_text() == "text"
         assert (service.mountpoint / ".debug").read_text() == "1\n"
-        assert 'count{request="open"} ' in metrics(service)  # as names are never invalidated
+        assert 'pmxcfs_kernel_invalidations_total{what="names"} 0' in metrics(service)
         assert stat.S_IMODE(open_to_all.stat().st_mode) == 0o600
         assert service.stop(signal.SIGINT) == 0
         assert (service.run_dir / "cfs-restart-flag").exists()

@@ -4,12 +4,14 @@ The mounts' operations stand on simulated nodes: real drivers and replicas, and 
 apart and comes together again.
 """
 
+import stat
+
 import pytest
 
 from pmxcfs.errors import OperationError
+from pmxcfs.fuse.attributes import ROOT_ID
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.ids import NodeId
-from pmxcfs.tree.entry import ROOT_INODE
 from tests.coroutines import start
 from tests.sim.world import World
 
@@ -19,11 +21,10 @@ ONE, TWO, THREE = (NodeId(number) for number in (1, 2, 3))
 class MountedWorld(World):
     """Three nodes, of which the third has a mount."""
 
-    def __init__(self, *, is_silent):
+    def __init__(self):
         super().__init__(3)
         self.settle()
         self.fs = PmxcfsOperations(self.nodes[THREE].running.driver, [], gid=0)
-        self.fs.silence_opens(is_silent)
 
     def call(self, request):
         """Do a request of the third node's kernel, letting that node read what it has to."""
@@ -37,9 +38,9 @@ class MountedWorld(World):
             raise errors[0]
         return answers[0]
 
-    def make(self, name, parent=ROOT_INODE):
+    def make(self, name, parent=ROOT_ID):
         """Make a file through the mount, and have it open."""
-        return self.call(self.fs.create(parent, name.encode(), 0o640, 0)).inode
+        return self.call(self.fs.create(parent, name.encode(), stat.S_IFREG, 0)).number
 
     def number(self, node_id, path):
         """Return the inode of a path in a node's tree."""
@@ -55,20 +56,20 @@ class MountedWorld(World):
         assert self.text(THREE, "/more") is not None
 
 
-@pytest.fixture(params=["told", "silent"])
-def world(request):
-    return MountedWorld(is_silent=request.param == "silent")
+@pytest.fixture
+def world():
+    return MountedWorld()
 
 
 async def test_what_is_open_never_touches_the_file_that_has_its_number(world):
     world.isolate(THREE)
     draft = world.make("draft")  # nobody has told it yet that quorum is lost
-    world.call(world.fs.write(draft, 0, b"before"))
+    world.call(world.fs.write(draft, 0, b"before", False, 0))
     world.write(ONE, "/theirs", "kept")
     world.come_together()
-    assert world.number(ONE, b"theirs") == world.number(THREE, b"theirs") == draft
+    assert world.number(THREE, b"theirs") + 1 == world.fs.getattr(draft).st_ino
 
-    world.call(world.fs.write(draft, 0, b"DRAFT."))
+    world.call(world.fs.write(draft, 0, b"DRAFT.", False, 0))
     assert world.fs.read(draft, 0, 100) == b"DRAFT."
     world.write(TWO, "/theirs", "changed")
     world.settle()
@@ -76,13 +77,12 @@ async def test_what_is_open_never_touches_the_file_that_has_its_number(world):
     world.isolate(TWO)
     world.heal()
     world.settle()
-    world.call(world.fs.write(draft, 6, b"more"))
+    world.call(world.fs.write(draft, 6, b"more", False, 0))
     assert world.fs.read(draft, 0, 100) == b"DRAFT.more"
     assert world.fs.getattr(draft).st_nlink == 0
 
-    found = world.fs.lookup(ROOT_INODE, b"theirs")
-    assert (found.inode, found.st_size, found.st_nlink) == (draft, len("changed"), 1)
-    assert found.generation == 1
+    found = world.fs.lookup(ROOT_ID, b"theirs")
+    assert (found.st_size, found.st_nlink) == (len("changed"), 1)
     world.settle()
     assert {world.text(node_id, "/theirs") for node_id in (ONE, TWO, THREE)} == {"changed"}
     assert {world.text(node_id, "/draft") for node_id in (ONE, TWO, THREE)} == {None}
@@ -90,16 +90,15 @@ async def test_what_is_open_never_touches_the_file_that_has_its_number(world):
 
 async def test_a_directory_of_the_same_number_hides_no_other_file(world):
     world.isolate(THREE)
-    mine = world.call(world.fs.mkdir(ROOT_INODE, b"mine", 0o750)).inode
+    mine = world.call(world.fs.mkdir(ROOT_ID, b"mine", 0)).number
     conf = world.make("conf", mine)
     world.mkdir(ONE, "/theirs")
     world.settle()
     world.write(ONE, "/theirs/conf", "kept")
     world.come_together()
-    assert world.number(THREE, b"theirs") == mine
-    assert world.number(THREE, b"theirs/conf") == conf
+    assert world.number(THREE, b"theirs/conf") + 1 == world.fs.getattr(conf).st_ino
 
-    world.call(world.fs.write(conf, 0, b"mine"))
+    world.call(world.fs.write(conf, 0, b"mine", False, 0))
     with pytest.raises(OperationError):
         world.fs.lookup(mine, b"conf")
     world.settle()

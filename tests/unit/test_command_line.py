@@ -72,8 +72,8 @@ def test_wrong_words_end_with_a_status_that_no_crash_has(arguments, status, caps
 @pytest.mark.parametrize("is_first", [False, True])
 def test_a_service_runs_without_what_it_does_not_understand_and_names_it(words, named, *, is_first):
     """Else a change of the release would leave a node without its file system."""
-    right = ["--history", "64", "--keep-mounts"]
+    right = ["--history", "64", "--keep-mounts", "--ignore-chmod"]
     options = parse(["-f", *words, *right] if is_first else ["-f", *right, *words], is_service=True)
-    assert (options.history_mib, options.keeps_mounts, options.is_local) == (64, True, False)
+    assert (options.history_mib, options.ignores_chmod, options.is_local) == (64, True, False)
     assert named in options.ignored[0]
     assert options.state_dir == Path("/var/lib/pve-cluster")

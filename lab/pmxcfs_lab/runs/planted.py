@@ -16,12 +16,12 @@ from typing import Any
 
 from pmxcfs.__main__ import main as run_daemon
 from pmxcfs.errors import OperationError
+from pmxcfs.fuse.attributes import InodeId
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.node.driver import Driver
 from pmxcfs.process.coroutines import Future
-from pmxcfs.tree.entry import Inode
 from pmxcfs.tree.guests import GuestList
 from pmxcfs.tree.locks import LockTable
 from pmxcfs.tree.operations import Operation, Rename, Write
@@ -59,7 +59,7 @@ def bug(
 
 @bug("survival", PmxcfsOperations, "rename")
 async def _skip_some_renames(
-    rename: Method, self: PmxcfsOperations, parent: Inode, name: bytes, *target: object
+    rename: Method, self: PmxcfsOperations, parent: InodeId, name: bytes, *target: object
 ) -> None:
     if not name.startswith(b"draft") or next(turn) % 20:
         await rename(self, parent, name, *target)
@@ -80,11 +80,11 @@ def _break_locks_at_once(*_: object) -> bool:
 
 @bug("progress", PmxcfsOperations, "mkdir", on="node3")
 async def _refuse_all_locks(
-    mkdir: Method, self: PmxcfsOperations, parent: Inode, name: bytes, mode: int
+    mkdir: Method, self: PmxcfsOperations, parent: InodeId, name: bytes, caller: int
 ) -> object:
-    if self._path(parent, name).startswith(LOCKS):
+    if self.inodes.directory(parent).below(name).startswith(LOCKS):
         raise OperationError(EEXIST)
-    return await mkdir(self, parent, name, mode)
+    return await mkdir(self, parent, name, caller)
 
 
 @bug("guests", GuestList, "conflicts_with")

@@ -1,24 +1,29 @@
 """A file system without kernel and disk: real operations, a real driver, a group of one."""
 
 from errno import ENOENT
+from stat import S_IFREG
 
 import pytest
 
 from pmxcfs.errors import OperationError
-from pmxcfs.fuse.kernel_cache import Invalidator
+from pmxcfs.fuse.attributes import ROOT_ID
 from pmxcfs.fuse.operations import PmxcfsOperations, Wanted
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.node.driver import Driver, LoopbackGroup
 from pmxcfs.node.virtual_files import debug_switch, node_links, read_only
+from pmxcfs.replication.events import Delivered
 from pmxcfs.replication.replica import QuorumChanged, Replica
-from pmxcfs.tree.entry import ROOT_INODE
-from pmxcfs.tree.operations import Create, Mkdir, Write
+from pmxcfs.replication.tree_group import TREE_PROTOCOL_VERSION
+from pmxcfs.replication.wire import encode_normal
+from pmxcfs.tree.operations import Create, Mkdir, Write, encode_operation
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.disks import Disk
 
 NOW_S = 1_700_000_000
 GID = 33
+CALLER = 0
+OTHER = Member(NodeId(0), Pid(43))
 
 
 class SpyDriver(Driver):
@@ -38,31 +43,10 @@ class SpyDriver(Driver):
         return result
 
 
-class RecordingInvalidator(Invalidator):
-    """Notes the invalidations, as if the kernel obeyed at once."""
-
-    def __init__(self):
-        self.inodes = []
-        self.names_invalidated = 0
-        self.knows_names = False
-
-    @property
-    def invalidates_names(self):
-        return self.knows_names
-
-    def add(self, inodes):
-        added = list(inodes)
-        self.inodes += added
-        self.confirmed.update(added)
-
-    def invalidate_names(self):
-        self.names_invalidated += 1
-
-
 class Scene:
     """The operations and what is around them; paths are texts, for short tests."""
 
-    def __init__(self, kind=PmxcfsOperations):
+    def __init__(self):
         self.version_text = b"version 1"
         self.is_debug = False
         replica = Replica(Memdb(Tree.new(), NOW_S), node_name="alone", standalone=True)
@@ -75,9 +59,7 @@ class Scene:
             read_only(b".version", lambda: self.version_text),
             debug_switch(lambda: self.is_debug, self._turn_debug),
         ]
-        self.fs = kind(self.driver, virtual, gid=GID)
-        self.invalidator = RecordingInvalidator()
-        self.fs.cache.attach(self.invalidator)
+        self.fs = PmxcfsOperations(self.driver, virtual, gid=GID)
 
     def _turn_debug(self, is_on):
         self.is_debug = is_on
@@ -118,19 +100,45 @@ class Scene:
         return found
 
     async def find(self, path):
-        """Look a path up as the kernel does; return the inode number."""
-        number = ROOT_INODE
+        """Look a path up as the kernel does; return its id."""
+        number = ROOT_ID
         for name in filter(None, path.split("/")):
-            number = (await self.lookup(number, name.encode())).inode
+            number = (await self.lookup(number, name.encode())).number
         return number
 
-    async def open(self, path, flags=0):
-        return await self.fs.open(await self.find(path), flags)
+    async def write(self, number, offset, data):
+        return await self.fs.write(number, offset, data, False, CALLER)
+
+    async def create(self, parent, name):
+        return await self.fs.create(parent, name, S_IFREG | 0o640, CALLER)
+
+    def before_next_delivery(self, *operations):
+        """Have the group deliver another node's changes before our next one."""
+
+        def deliver():
+            self.driver.before_delivery = lambda: None
+            self.deliver(*operations)
+
+        self.driver.before_delivery = deliver
+
+    def deliver(self, *operations):
+        for operation in operations:
+            subtype, payload = encode_operation(operation)
+            header = encode_normal(subtype, TREE_PROTOCOL_VERSION, NOW_S, 1)
+            self.driver.feed([Delivered(OTHER, header + payload)])
+
+    async def take_over(self, *paths):
+        """Replace the tree by one in which these files were made, as a synchronisation does."""
+        other = Scene()
+        for path in paths:
+            await other.make(path, b"kept")
+        self.driver.replica.memdb.replace(other.driver.replica.memdb.tree, NOW_S)
+        self.fs.inodes.invalidate_all()
 
     async def setattr(self, path, **wanted):
-        """Set size, mode, uid, gid, atime_s or mtime_s."""
+        """Set size, mode, uid, gid or mtime_s."""
         number = path if isinstance(path, int) else await self.find(path)
-        return await self.fs.setattr(number, Wanted(**wanted))
+        return await self.fs.setattr(number, Wanted(**wanted), CALLER)
 
 
 class refused:  # noqa: N801  (reads as a word in a with statement)

@@ -2,7 +2,7 @@
 
 import stat
 
-from pmxcfs.tree.entry import ROOT_INODE
+from pmxcfs.fuse.attributes import ROOT_ID
 from pmxcfs.tree.operations import Rename
 from pmxcfs.tree.tree import Tree
 from tests.unit.fuse.scene import Scene
@@ -34,6 +34,6 @@ async def test_the_root_shows_neither_time_nor_quorum():
     scene = Scene()
     await scene.make("f", b"")
     scene.set_quorate(False)
-    root = scene.fs.getattr(ROOT_INODE)
+    root = scene.fs.getattr(ROOT_ID)
     assert (root.st_mode, root.st_nlink, root.st_size) == (stat.S_IFDIR | 0o755, 2, 0)
-    assert root.st_mtime_ns == 0
+    assert root.mtime_s == 0

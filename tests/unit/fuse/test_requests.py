@@ -1,9 +1,8 @@
-"""What the caller of a request hears, by either binding, and that every request is counted."""
+"""What the caller of a request hears, and that every request is counted."""
 
 from errno import EINTR, EIO, ENOENT
 from types import SimpleNamespace
 
-import pyfuse3
 import pytest
 import trio
 import trio.testing
@@ -11,13 +10,10 @@ import trio.testing
 from pmxcfs._libfuse import ffi, lib
 from pmxcfs.errors import OperationError
 from pmxcfs.fuse import lowlevel, requests
-from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.fuse.requests import GRACE_S, LOOK_PERIOD_S, RequestRunner
-from pmxcfs.fuse.through_pyfuse3 import handlers
 from pmxcfs.process.coroutines import Future
 from tests.unit.fuse.scene import Scene
 
-CONTEXT = None
 NOBODY = 0
 """A thread that is not there."""
 
@@ -94,7 +90,7 @@ async def test_an_answer_that_cannot_be_given_is_an_eio(kernel):
 async def test_a_callback_that_fails_leaves_nobody_without_an_answer(kernel, monkeypatch):
     monkeypatch.setattr(kernel.operations, "fsync", None)  # it cannot be called
     lowlevel.answer_with(kernel.requests)
-    lib.pmxcfs_on_fsync(ffi.NULL, 2, 0)
+    lib.pmxcfs_on_fsync(ffi.NULL, 2)
     assert kernel.refused == [EIO]
 
 
@@ -175,36 +171,3 @@ async def test_who_is_interrupted_is_let_go_once_he_has_waited_and_wants_out(
     assert kernel.answers == {}, "it may be about to be answered"
     await trio.sleep(GRACE_S / 2 + LOOK_PERIOD_S)
     assert kernel.answers == {1: EINTR}
-
-
-class Broken(PmxcfsOperations):
-    """Operations of which some fail."""
-
-    def getattr(self, inode):
-        raise ZeroDivisionError
-
-    async def fsync(self, fh):
-        await trio.sleep_forever()
-
-
-class TestThroughPyfuse3:
-    """The other binding hears and counts the same."""
-
-    async def refused(self, answer):
-        with pytest.raises(pyfuse3.FUSEError) as refusal:
-            await answer
-        return refusal.value.errno
-
-    async def test_a_defect_of_ours_costs_one_caller_an_eio(self):
-        fs = Scene(Broken).fs
-        assert await self.refused(handlers(fs).getattr(pyfuse3.ROOT_INODE, CONTEXT)) == EIO
-        assert fs.requests.errors == {("getattr", EIO): 1}
-
-    async def test_cancellation_is_not_an_error(self):
-        fs = Scene(Broken).fs
-        with trio.CancelScope() as scope:
-            scope.cancel()
-            await handlers(fs).fsync(pyfuse3.ROOT_INODE, datasync=False)
-        assert scope.cancelled_caught
-        assert sum(fs.requests.durations["fsync"].counts) == 1
-        assert not fs.requests.errors

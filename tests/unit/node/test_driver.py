@@ -53,7 +53,7 @@ class Cache:
     def __init__(self):
         self.invalidated = []
 
-    def invalidate(self, changes, *, is_own=False):
+    def invalidate(self, changes, ticket):
         self.invalidated += changes
 
     def invalidate_all(self):

@@ -3,12 +3,13 @@
 import os
 import time
 from collections import Counter
+from errno import ENOENT
 
 import trio
 
-from pmxcfs.fuse import lowlevel
 from pmxcfs.fuse.operations import PmxcfsOperations
-from tests.fuse.test_kernel_memory import Node
+from tests.fuse.calls import refusal
+from tests.fuse.mounted_node import Node
 
 CALLERS = 8
 CALLS = 4
@@ -17,7 +18,7 @@ IN_ONE_TURN_MAX = 2
 
 
 def hold_the_loop():
-    time.sleep(lowlevel.TURN_US / 1e6)
+    time.sleep(0.001)
 
 
 async def test_requests_that_take_long_are_not_taken_in_a_row(tmp_path, monkeypatch):
@@ -40,10 +41,10 @@ async def test_requests_that_take_long_are_not_taken_in_a_row(tmp_path, monkeypa
 
     def ask(caller):
         for call in range(CALLS):
-            assert not os.path.lexists(node.mountpoint / f"nothing-{caller}-{call}")
+            assert refusal(os.stat, node.mountpoint / f"nothing-{caller}-{call}") == ENOENT
 
     monkeypatch.setattr(PmxcfsOperations, "lookup", answer_slowly)
-    node = Node(tmp_path / "mnt")
+    node = Node(tmp_path / "mnt", "lowlevel")
     async with node.running(), trio.open_nursery() as nursery:
         nursery.start_soon(count_turns)
         async with trio.open_nursery() as callers:

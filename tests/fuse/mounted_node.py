@@ -1,0 +1,95 @@
+"""A mount in this process, so that a test can change the tree as another node would."""
+
+import os
+from contextlib import asynccontextmanager, suppress
+
+import trio
+
+from pmxcfs.fuse.mount import mounted
+from pmxcfs.fuse.operations import PmxcfsOperations
+from pmxcfs.ids import Member, NodeId, Pid
+from pmxcfs.node.driver import Driver, LoopbackGroup
+from pmxcfs.node.virtual_files import debug_switch, node_links
+from pmxcfs.options import FuseBinding
+from pmxcfs.replication.replica import QuorumChanged, Replica
+from pmxcfs.tree.state import Memdb
+from pmxcfs.tree.tree import Tree
+from tests.disks import Disk
+
+WITHIN_S = 60
+ME = Member(NodeId(1), Pid(1))
+
+
+class Node:
+    """The only node of a cluster. Calls into the mount run in threads, since this one answers."""
+
+    def __init__(self, mountpoint, binding):
+        self.mountpoint = mountpoint
+        self.binding = FuseBinding(binding)
+        self.is_debug_on = False
+        replica = Replica(Memdb(Tree.new(), 0), node_name="n", standalone=False)
+        self.driver = Driver(replica, Disk(), lambda: 1_700_000_000, lambda: 0)
+        group = LoopbackGroup(ME, self.driver.feed)
+        self.driver.attach(group)
+        self.driver.feed([QuorumChanged(True)])
+        group.start()
+        switch = debug_switch(lambda: self.is_debug_on, self._turn_debug)
+        self.operations = PmxcfsOperations(self.driver, [switch, *node_links("n")], gid=33)
+
+    def _turn_debug(self, is_on):
+        self.is_debug_on = is_on
+
+    def mounted(self):
+        return mounted(self.operations, self.mountpoint, self.binding)
+
+    @asynccontextmanager
+    async def running(self):
+        async with self.mounted() as mount, trio.open_nursery() as nursery:
+            nursery.start_soon(mount.serve)
+            try:
+                yield
+            finally:
+                mount.stop()
+
+    async def elsewhere(self, *operations):
+        """Change the tree without any request of our kernel."""
+        for operation in operations:
+            await self.driver.submit(operation)
+
+    def take_over(self, *operations):
+        """Replace the tree by one that these operations have made, as a synchronisation does."""
+        other = Memdb(Tree.new(), 0)
+        for operation in operations:
+            assert other.apply(operation, 1, 5, 5).result >= 0
+        self.driver.replica.memdb.replace(other.tree, 5)
+        self.operations.inodes.invalidate_all()
+
+    async def call(self, function, *arguments):
+        return await trio.to_thread.run_sync(function, *arguments, abandon_on_cancel=True)
+
+    @asynccontextmanager
+    async def opened(self, name, flags=0):
+        descriptor = await self.call(os.open, self.mountpoint / name, flags)
+        try:
+            yield descriptor
+        finally:
+            await self.call(os.close, descriptor)
+
+    async def read(self, name):
+        """Return what a program reads; None if there is no such file."""
+        with suppress(FileNotFoundError):
+            return await self.call((self.mountpoint / name).read_bytes)
+
+    async def stat(self, name):
+        """Return what lstat says; None if there is no such name."""
+        with suppress(FileNotFoundError):
+            return await self.call(os.lstat, self.mountpoint / name)
+
+    def content(self, name):
+        """Return what the tree has."""
+        return self.driver.replica.memdb.tree.find(name.encode()).data
+
+    def count(self, *kinds):
+        """Count the requests of some kinds so far."""
+        durations = self.operations.requests.durations
+        return sum(sum(durations[kind].counts) for kind in kinds if kind in durations)

@@ -1,0 +1,68 @@
+"""The mount ends in order, whatever its requests are doing."""
+
+import pytest
+import trio
+
+from pmxcfs.fuse import mount as session
+from pmxcfs.process.coroutines import Future
+from pmxcfs.process.files import mount_on
+
+pytestmark = pytest.mark.everyday
+
+
+async def test_requests_under_way_are_answered_before_the_mount_ends(node):
+    may_go_on, is_under_way = Future[None](), trio.Event()
+    submit = node.driver.submit
+
+    async def slowly(operation):
+        is_under_way.set()
+        await may_go_on
+        return await submit(operation)
+
+    node.driver.submit = slowly
+    async with node.mounted() as mount, trio.open_nursery() as tasks:
+        tasks.start_soon(mount.serve)
+        tasks.start_soon(_mkdir, node, [])
+        await is_under_way.wait()
+        mount.stop()
+        may_go_on.set(None)
+    assert node.driver.replica.memdb.tree.find(b"d") is not None
+
+
+async def test_a_request_that_is_never_answered_does_not_keep_the_mount(node, monkeypatch):
+    monkeypatch.setattr(session, "ANSWERING_S_MAX", 0.01)
+    too_late, is_under_way = Future[None](), trio.Event()
+
+    async def never(operation):
+        is_under_way.set()
+        await too_late
+        pytest.fail("there is no session any more to answer by")
+
+    node.driver.submit = never
+    outcomes = []
+    async with (
+        trio.open_nursery() as callers,
+        node.mounted() as mount,
+        trio.open_nursery() as tasks,
+    ):
+        tasks.start_soon(mount.serve)
+        callers.start_soon(_mkdir, node, outcomes)
+        await is_under_way.wait()
+        mount.stop()
+    too_late.set(None)
+    assert outcomes == [1]
+    assert mount_on(node.mountpoint) is None
+
+
+async def _mkdir(node, outcomes):
+    """Make a directory in another process: a thread of ours could not be killed in there."""
+    command = ["mkdir", str(node.mountpoint / "d")]
+    ended = await trio.run_process(command, check=False, capture_stderr=True)
+    outcomes.append(ended.returncode)
+
+
+async def test_an_error_in_the_block_unmounts_too(node):
+    with pytest.raises(ZeroDivisionError):
+        async with node.mounted():
+            raise ZeroDivisionError
+    assert mount_on(node.mountpoint) is None

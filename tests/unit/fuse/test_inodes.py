@@ -1,0 +1,156 @@
+"""What an id stands for, in races and corners that a test cannot bring about on a real mount."""
+
+from errno import EFBIG, ENOENT, ESTALE
+
+import pytest
+
+from pmxcfs.fuse import inodes
+from pmxcfs.fuse.attributes import ROOT_ID
+from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX, NAME_BYTES_MAX
+from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
+from tests.unit.fuse.scene import Scene, refused
+
+
+@pytest.fixture
+async def scene():
+    scene = Scene()
+    await scene.make("f", b"old")
+    return scene
+
+
+def names(scene, number):
+    _, listing = scene.fs.readdir(scene.fs.opendir(number), 0)
+    return [name for name, *_ in listing.names]
+
+
+async def test_a_write_through_an_id_keeps_it(scene):
+    number = await scene.find("f")
+    await scene.write(number, 0, b"own")
+    await scene.setattr(number, size=2)
+    assert await scene.find("f") == number
+
+
+async def test_a_change_just_before_the_kernels_own_write_is_not_taken_for_that(scene):
+    number = await scene.find("f")
+    scene.before_next_delivery(Write(b"f", 3, b" and theirs"))
+    await scene.write(number, 0, b"own")
+    assert await scene.find("f") != number
+
+
+async def test_an_id_is_given_up_if_its_write_has_reached_another_file(scene):
+    """Changes go by path. The kernel has cached the bytes for the file that is the backup now."""
+    number = await scene.find("f")
+    scene.before_next_delivery(Rename(b"f", b"f~"), Create(b"f"))
+    await scene.write(number, 0, b"own")
+    assert (scene.content("f"), scene.content("f~")) == (b"own", b"old")
+    assert await scene.find("f~") != number
+
+
+async def test_what_others_move_before_a_change_is_decided_is_changed_at_its_new_place(scene):
+    """A guest that is migrated while its configuration is being written."""
+    number = await scene.find("f")
+    scene.before_next_delivery(Rename(b"f", b"g"))
+    assert await scene.write(number, 3, b"er") == 2
+    assert scene.content("g") == b"older"
+    scene.before_next_delivery(Rename(b"g", b"h"))
+    await scene.setattr(number, size=3)
+    assert scene.content("h") == b"old"
+
+
+async def test_a_write_that_loses_the_race_with_a_removal_is_not_lost_for_the_writer(scene):
+    number = await scene.find("f")
+    scene.before_next_delivery(Delete(b"f"))
+    assert await scene.write(number, 3, b"er") == 2
+    assert scene.fs.read(number, 0, 100) == b"older"
+
+
+async def test_a_removed_file_still_takes_changes_but_nobody_else_sees_them(scene):
+    number = await scene.find("f")
+    await scene.others(Delete(b"f"))
+    await scene.write(number, 5, b"xyz")
+    assert scene.fs.read(number, 0, 100) == b"old\0\0xyz"
+    await scene.setattr(number, size=4, mtime_s=9)
+    attributes = scene.fs.getattr(number)
+    assert (attributes.st_size, attributes.mtime_s, attributes.st_nlink) == (4, 9, 0)
+    assert scene.driver.sent == []
+    with refused(EFBIG):
+        await scene.write(number, FILE_SIZE_BYTES_MAX, b"x")
+
+
+async def test_a_removed_file_is_kept_until_the_kernel_has_forgotten_every_answer(scene):
+    number, _ = await scene.find("f"), await scene.find("f")
+    await scene.others(Delete(b"f"))
+    scene.fs.inodes.forget(number, 1)
+    assert scene.fs.read(number, 0, 9) == b"old"
+    scene.fs.inodes.forget(number, 1)
+    with refused(ESTALE):
+        scene.fs.read(number, 0, 9)
+
+
+async def test_the_files_that_were_removed_last_are_kept_within_a_bound(scene, monkeypatch):
+    monkeypatch.setattr(inodes, "ORPHANS_BYTES_MAX", 10)
+    numbers = []
+    for name in "abc":
+        await scene.make(name, b"1234")
+        numbers.append(await scene.find(name))
+        await scene.others(Delete(name.encode()))
+    with refused(ESTALE):
+        scene.fs.read(numbers[0], 0, 9)
+    assert [scene.fs.read(number, 0, 9) for number in numbers[1:]] == [b"1234", b"1234"]
+
+
+async def test_an_open_file_follows_a_synchronisation_that_has_it_at_the_same_path(scene):
+    number = await scene.find("f")
+    await scene.take_over("f")
+    await scene.write(number, 0, b"K")
+    assert scene.fs.read(number, 0, 9) == scene.content("f") == b"Kept"
+
+
+@pytest.mark.parametrize(("mine", "theirs"), [("draft", "theirs"), ("a/conf", "b/conf")])
+async def test_an_open_file_never_touches_another_that_has_got_its_inode_number(mine, theirs):
+    """Nodes that are cut off from each other give the same numbers to different entries."""
+    scene = Scene()
+    await scene.make(mine, b"mine")
+    number, inode = await scene.find(mine), scene.entry(mine).inode
+    await scene.take_over(theirs)
+    assert scene.entry(theirs).inode == inode
+    await scene.others(Write(theirs.encode(), 4, b"!"))
+    await scene.write(number, 0, b"MY")
+    assert scene.fs.read(number, 0, 9) == b"MYne"
+    assert scene.fs.read(await scene.find(theirs), 0, 9) == scene.content(theirs) == b"kept!"
+
+
+async def test_a_directory_that_has_gone_has_no_names_and_takes_none(scene):
+    await scene.make("d")
+    number = await scene.find("d")
+    handle = scene.fs.opendir(number)
+    await scene.others(Delete(b"d"))
+    with refused(ENOENT):
+        await scene.create(number, b"f")
+    assert scene.fs.readdir(handle, 0)[1].names == []
+
+
+async def test_a_name_that_the_kernel_does_not_take_spoils_no_listing(scene):
+    """Databases and members may have some."""
+    long, longest = b"l" * (NAME_BYTES_MAX + 1), b"b" * NAME_BYTES_MAX
+    await scene.others(Mkdir(b"d"), Create(b"d/" + long), Create(b"d/" + longest))
+    assert names(scene, await scene.find("d")) == [b".", b"..", longest]
+
+
+async def test_the_root_shows_virtual_objects_first_and_once(scene):
+    await scene.others(Mkdir(b"local"))
+    assert (
+        b" ".join(names(scene, ROOT_ID)) == b". .. local qemu-server lxc openvz .version .debug f"
+    )
+
+
+async def test_a_status_file_gets_a_new_id_with_a_new_text_and_the_old_one_keeps_its_own(scene):
+    first = await scene.find(".version")
+    assert await scene.find(".version") == first
+    scene.version_text = b"version 2"
+    second = await scene.find(".version")
+    scene.set_quorate(False)
+    assert [scene.fs.read(number, 0, 99) for number in (first, second)] == [
+        b"version 1",
+        b"version 2",
+    ]
