@@ -111,8 +111,9 @@ run-selftest: setup ## plant a bug for each invariant of the lab's runs, which m
 soak-mount: setup ## random operations on a mount, compared with files in memory: SEED=1 OPERATIONS=100000
 	@$(BIN)/python -m tests.fuse.soak_alone $(if $(SEED),--seed $(SEED)) $(if $(OPERATIONS),--ops $(OPERATIONS))
 
-staleness: setup ## read on three nodes while all write: nobody may read replaced content: READS=1000000
-	@STALENESS_READS=$(or $(READS),200000) $(BIN)/pytest -s --require=root,fuse,corosync tests/e2e/test_staleness.py
+staleness: setup ## take turns under a lock, and read while all nodes write: nobody may read replaced content: TURNS=2000 SEED=1 READS=200000
+	@TURNS=$(or $(TURNS),2000) SEED=$(SEED) STALENESS_READS=$(or $(READS),200000) \
+	    $(BIN)/pytest -s --require=root,fuse,corosync tests/e2e/test_turns.py tests/e2e/test_staleness.py
 
 sim-selftest: setup ## plant bugs in the simulator, and show which check finds each
 	@$(BIN)/python -m tests.sim.selftest

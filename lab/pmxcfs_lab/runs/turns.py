@@ -1,0 +1,175 @@
+"""What a program does in its turn under a lock: it looks at a folder, and changes it at random.
+
+The model of the folder is a dictionary. It knows nothing of caches, so whatever a look finds that
+the model lacks was wrong. The runs and ``tests/e2e/test_turns.py`` use it on the nodes, so it needs
+the standard library only.
+"""
+
+import hashlib
+import os
+import stat
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+
+Model = dict[str, str | None]
+"""The text of each file, and None for each directory, by their paths below the folder."""
+
+DIRECTORIES = ("d", "e", "f", "d/d")
+FILES = tuple(f"{place}{name}" for place in ("", "d/", "e/", "d/d/") for name in ("a", "b", "a~"))
+"""Few names, so that each is used again while the kernels remember it."""
+
+LENGTHS = (0, 12, 12, 12, 40, 5000, 70_000)
+"""Many texts are equally long, so that neither size nor time tells them apart."""
+
+APPENDED_UP_TO_BYTES = 200_000
+
+
+def look(folder: Path, chance: Random) -> Model:
+    """Return what is in a folder. Where two ways to ask disagree, the result has both answers.
+
+    The order is random, since one call can refresh what the kernel tells the next one.
+    """
+    texts: Model = {}
+    sizes: dict[str, int | None] = {}
+    listed: set[str] = set()
+
+    def read(name: str) -> None:
+        texts[name] = (folder / name).read_bytes().decode(errors="replace")
+
+    def measure(name: str) -> None:
+        found = (folder / name).stat()
+        sizes[name] = None if stat.S_ISDIR(found.st_mode) else found.st_size
+
+    def list_names(name: str) -> None:
+        listed.update(str(path.relative_to(folder)) for path in (folder / name).iterdir())
+
+    calls: list[tuple[Callable[[str], None], str]] = [(read, name) for name in FILES]
+    calls += [(measure, name) for name in (*FILES, *DIRECTORIES)]
+    calls += [(list_names, name) for name in ("", *DIRECTORIES)]
+    chance.shuffle(calls)
+    for call, name in calls:
+        with suppress(FileNotFoundError):
+            call(name)
+    found = texts | {name: None for name, size in sizes.items() if size is None}
+    for name in {*found, *sizes, *listed}:
+        text = found.get(name)
+        size = None if text is None else len(text)
+        if name not in found or name not in listed or sizes.get(name, "none") != size:
+            found[f"{name}?"] = f"read {size}, stat {sizes.get(name)}, listed {name in listed}"
+    return found
+
+
+def change(folder: Path, model: Model, chance: Random) -> str:
+    """Make one random change in a folder and in its model; return what it was."""
+    while True:
+        way = chance.choice(_WAYS)
+        name, other = chance.sample(DIRECTORIES if way in _OF_DIRECTORIES else FILES, 2)
+        places = {path.rpartition("/")[0] for path in (name, other)} - {""}
+        text = (f"{chance.getrandbits(32):08x}-" * 8000)[: chance.choice(LENGTHS)]
+        if places <= model.keys() and way(folder, model, name, other, text):
+            return f"{way.__name__.strip('_')} {name} {other} {text[:9]}{len(text)}"
+
+
+def digest(model: Model) -> str:
+    """Return a short text that is the same for equal models only."""
+    return hashlib.sha256(repr(sorted(model.items())).encode()).hexdigest()[:16]
+
+
+# Each way returns false, without a change, if the model does not allow it.
+
+
+def _rewrite(folder: Path, model: Model, name: str, other: str, text: str) -> bool:
+    (folder / name).write_text(text)
+    model[name] = text
+    return True
+
+
+def _overwrite(folder: Path, model: Model, name: str, other: str, text: str) -> bool:
+    old = model.get(name)
+    if old is None:
+        return False
+    offset = max(0, len(old) - len(text))
+    with (folder / name).open("r+") as file:
+        file.seek(offset)
+        file.write(text)
+    model[name] = old[:offset] + text
+    return True
+
+
+def _append(folder: Path, model: Model, name: str, other: str, text: str) -> bool:
+    old = model.get(name) or ""
+    if len(old) > APPENDED_UP_TO_BYTES:
+        return False
+    with (folder / name).open("a") as file:
+        file.write(text)
+    model[name] = old + text
+    return True
+
+
+def _shorten(folder: Path, model: Model, name: str, other: str, text: str) -> bool:
+    old = model.get(name)
+    if old is None:
+        return False
+    os.truncate(folder / name, len(old) // 2)
+    model[name] = old[: len(old) // 2]
+    return True
+
+
+def _move(folder: Path, model: Model, name: str, other: str, text: str) -> bool:
+    if name not in model:
+        return False
+    (folder / name).rename(folder / other)
+    model[other] = model.pop(name)
+    return True
+
+
+def _replace(folder: Path, model: Model, name: str, other: str, text: str) -> bool:
+    return _rewrite(folder, model, other, name, text) and _move(folder, model, other, name, text)
+
+
+def _back_up(folder: Path, model: Model, name: str, other: str, text: str) -> bool:
+    return _move(folder, model, name, other, text) and _rewrite(folder, model, name, other, text)
+
+
+def _remove(folder: Path, model: Model, name: str, other: str, text: str) -> bool:
+    if name not in model:
+        return False
+    (folder / name).unlink()
+    del model[name]
+    return True
+
+
+def _make_directory(folder: Path, model: Model, name: str, other: str, text: str) -> bool:
+    if name in model:
+        return False
+    (folder / name).mkdir()
+    model[name] = None
+    return True
+
+
+def _remove_directory(folder: Path, model: Model, name: str, other: str, text: str) -> bool:
+    if name not in model:
+        return False
+    _empty(folder, model, name)
+    (folder / name).rmdir()
+    del model[name]
+    return True
+
+
+def _move_directory(folder: Path, model: Model, name: str, other: str, text: str) -> bool:
+    if name not in model or other in model or other.startswith(f"{name}/"):
+        return False
+    _empty(folder, model, name)  # only empty directories can be moved
+    return _move(folder, model, name, other, text)
+
+
+def _empty(folder: Path, model: Model, directory: str) -> None:
+    for name in sorted((name for name in model if name.startswith(f"{directory}/")), reverse=True):
+        (Path.rmdir if model.pop(name) is None else Path.unlink)(folder / name)
+
+
+_OF_FILES = (_rewrite, _overwrite, _append, _shorten, _move, _replace, _back_up, _remove)
+_OF_DIRECTORIES = (_make_directory, _make_directory, _remove_directory, _move_directory)
+_WAYS = (*_OF_FILES, *_OF_FILES, *_OF_DIRECTORIES)
