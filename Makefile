@@ -19,6 +19,9 @@ DISK ?=
 TEST_LIMIT_S ?= 2400
 VM_NODES ?= 1
 TEST_LEVELS := $(wildcard $(addprefix tests/,unit property golden sim fuse cluster e2e))
+KERNELS ?= 6.1 6.12 newest
+MOUNT_TESTS := tests/e2e/test_turns.py $(wildcard $(patsubst %,tests/fuse/test_%.py, \
+    bindings conformance_* directories files modes other_nodes pages refusals soak status_files unmounting))
 TESTS_BY = timeout --foreground --kill-after=20 $(TEST_LIMIT_S) $(1) $(if $(ARGS),,-n 2 --dist loadgroup) \
     --require=root,fuse,corosync,rrdcached
 PYTEST = $(call TESTS_BY,$(BIN)/pytest)
@@ -84,6 +87,12 @@ test: setup ## a selection of all tests, with a mount and a cluster, in four to 
 test-all: compile ## the rest of the tests, in less than twenty minutes (the longest lab tests are in make e2e)
 	@$(PYTEST) -m 'not everyday' $(filter-out tests/e2e,$(TEST_LEVELS)) $(ARGS) $(NONE_CHOSEN) || $(OVERDUE)
 	@$(PYTEST_COMPILED) -m 'not everyday' $(filter tests/e2e,$(TEST_LEVELS)) $(ARGS) $(NONE_CHOSEN) || $(OVERDUE)
+
+test-kernels: setup ## the tests of the mount under Debian's kernels in qemu, eight minutes each: KERNELS='6.1 6.12 newest'
+	@# Bytecode first: the emulated processor would need minutes for it.
+	@$(BIN)/python -m compileall -q pmxcfs lab/pmxcfs_lab && $(BIN)/pytest -q --collect-only $(MOUNT_TESTS) >/dev/null
+	@for kernel in $(KERNELS); do ci/kernels.sh $$kernel \
+	    $(BIN)/pytest -q --require=root,fuse,corosync -m everyday $(MOUNT_TESTS) $(ARGS) || exit; done
 
 test-pve: setup ## Proxmox's own programs on clusters of this daemon, of the C daemon (PMXCFS_REFERENCE) and of both: PVE_PERL_LIB=path
 	@$(BIN)/pytest -v --require=root,fuse,corosync tests/pve $(ARGS)

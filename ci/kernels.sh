@@ -1,0 +1,134 @@
+#!/usr/bin/env bash
+# Run a command under one of Debian's kernels: kernels.sh 6.1|6.12|newest COMMAND...
+#
+# qemu boots the kernel without KVM and without a network. Its root is this machine's, read-only, below a layer in memory.
+# So the command finds this checkout and all programs, and changes nothing. The exit status is the command's.
+# This needs root on Debian. The kernel comes from the mirror that apt uses, and stays in build/kernels.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+readonly KERNEL=${1:-} FOLDER=$PWD/build/kernels/${1:-} LIMIT_S=${KERNEL_LIMIT_S:-1800}
+readonly BOOT_MODULES='virtio_pci 9pnet_virtio 9p overlay'
+
+say() { printf 'kernels: %s\n' "$*" >&2; }
+fail() { say "$@"; exit 2; }
+
+[ $# -ge 2 ] || fail "usage: ci/kernels.sh 6.1|6.12|newest COMMAND..."
+shift
+case $KERNEL in
+6.1) suites=bookworm ;;
+6.12) suites=trixie ;;
+newest) suites='trixie-backports unstable experimental' ;;
+*) fail "there is no kernel $KERNEL: choose 6.1, 6.12 or newest" ;;
+esac
+
+architecture=$(dpkg --print-architecture)
+case $architecture in
+amd64) package=qemu-system-x86 console=ttyS0 qemu=(qemu-system-x86_64 -M q35 -cpu qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt) ;;
+arm64) package=qemu-system-arm console=ttyAMA0 qemu=(qemu-system-aarch64 -M virt -cpu cortex-a72) ;;
+*) fail "only amd64 and arm64 are supported, not $architecture" ;;
+esac
+
+# apt with sources and lists of its own, so that the machine's stay as they are.
+own_apt() {
+    "$1" -o "Dir::Etc::SourceList=$FOLDER/apt/sources.list" -o Dir::Etc::SourceParts=/dev/null -o "Dir::State::Lists=$FOLDER/apt/lists" \
+        -o Dir::State::Status=/dev/null -o "Dir::Cache=$FOLDER/apt" -o APT::Sandbox::User=root -o Acquire::Languages=none "${@:2}"
+}
+
+# The parts of the kernel that a package depends on. New kernels come in several.
+parts_of() { own_apt apt-cache show "$1" | sed -n '/^$/q; s/^Depends: //p' | grep -oE 'linux-(image|base|binary|modules)-[0-9][^ ,]*' || true; }
+
+download() {
+    local mirror suite version image
+    mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
+    rm -rf "$FOLDER"
+    mkdir -p "$FOLDER/apt/lists/partial"
+    for suite in $suites; do
+        echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] ${mirror:-http://deb.debian.org/debian} $suite main"
+    done >"$FOLDER/apt/sources.list"
+    own_apt apt-get -q update || true  # a mirror may lack one of the suites
+    version=$(own_apt apt-cache madison "linux-image-$architecture" | awk 'NR == 1 { print $3 }')
+    image=$(parts_of "linux-image-$architecture=${version:?the mirror has no kernel in $suites}")
+    # shellcheck disable=SC2046  # one argument per package is meant
+    (cd "$FOLDER/apt" && own_apt apt-get -q download "$image" $(parts_of "$image"))
+    for file in "$FOLDER"/apt/*.deb; do dpkg-deb -x "$file" "$FOLDER/root"; done
+    rm -rf "$FOLDER/apt"
+}
+
+# An initramfs that mounts the root, and starts the script that a run has put into the shared folder.
+make_initramfs() {
+    local tree=$FOLDER/initramfs modules release file
+    modules=$(find "$FOLDER/root" -type d -path '*/lib/modules/*' -prune -print -quit)
+    release=${modules##*/}
+    depmod -b "${modules%/lib/modules/*}" "$release"
+    ln -s "${modules%/*}" "$FOLDER/modules"
+    cp "$(find "$FOLDER/root" -type f -name 'vmlinuz*' -print -quit)" "$FOLDER/vmlinuz"
+    mkdir -p "$tree"/{bin,modules,host,memory,new}
+    cp /bin/busybox "$tree/bin"
+    { ldd /bin/busybox || true; } | { grep -o '/[^ ]*' || true; } | xargs -r cp --parents -t "$tree"
+    {
+        echo '#!/bin/busybox sh'
+        echo 'set -e; export PATH=/bin; /bin/busybox --install -s /bin'
+        # shellcheck disable=SC2086  # one argument per module is meant
+        for file in $(modprobe -d "${modules%/lib/modules/*}" -S "$release" -a --show-depends $BOOT_MODULES |
+            awk '$1 == "insmod" && !seen[$2]++ { print $2 }'); do
+            xz -dcf "$file" >"$tree/modules/${file##*/}.ko"
+            echo "insmod /modules/${file##*/}.ko"
+        done
+        cat <<'END'
+mount -t 9p -o ro,trans=virtio,version=9p2000.L,cache=loose,msize=512000 host /host
+mount -t tmpfs tmpfs /memory
+mkdir /memory/upper /memory/work
+mount -t overlay -o lowerdir=/host,upperdir=/memory/upper,workdir=/memory/work overlay /new
+mount -t proc proc /new/proc
+mount -t sysfs sysfs /new/sys
+mount -t devtmpfs devtmpfs /new/dev
+mkdir -p /new/dev/shm /new/dev/pts
+mount -t devpts devpts /new/dev/pts
+for folder in run dev/shm; do mount -t tmpfs tmpfs /new/$folder; done
+ln -s /proc/self/fd /new/dev/fd
+mkdir /new/run/job
+mount -t 9p -o trans=virtio,version=9p2000.L job /new/run/job
+exec switch_root /new /bin/bash /run/job/script
+END
+    } >"$tree/init"
+    chmod +x "$tree/init"
+    (cd "$tree" && find . | cpio --quiet -o -H newc) >"$FOLDER/initrd.new"
+    mv "$FOLDER/initrd.new" "$FOLDER/initrd"
+}
+
+# corosync's real-time priority would starve everything else on an emulated processor.
+write_script() {
+    cat <<END
+export PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LC_ALL=C.UTF-8 TERM=dumb TMPDIR=/dev/shm
+mkdir -p /lib/modules && mount --bind ${FOLDER@Q}/modules /lib/modules
+modprobe -a fuse veth bridge && chmod 666 /dev/fuse
+ip link set lo up
+cd ${PWD@Q}
+echo "kernels: Linux \$(uname -r) has booted"
+setpriv --bounding-set -sys_nice ${*@Q} </dev/null 2>&1 | cat
+echo \${PIPESTATUS[0]} >/run/job/status
+sync
+busybox poweroff -f
+END
+}
+
+ci/want.sh "${qemu[0]}" "$package" && ci/want.sh busybox busybox-static && ci/want.sh cpio cpio && ci/want.sh depmod kmod &&
+    ci/want.sh xz xz-utils
+mkdir -p build/kernels
+if [ ! -e "$FOLDER/initrd" ]; then
+    say "getting Linux $KERNEL; details go to $FOLDER.log"
+    trap 'tail -n 5 "$FOLDER.log" >&3; say "Linux $KERNEL could not be prepared" 2>&3' EXIT
+    exec 3>&2
+    { download; make_initramfs; } >"$FOLDER.log" 2>&1
+fi
+job=$(mktemp -d)
+trap 'rm -rf "$job"' EXIT
+write_script "$@" >"$job/script"
+timeout --foreground "$LIMIT_S" "${qemu[@]}" -accel tcg,thread=multi -smp 2 -m 3072 -nic none -display none -monitor none \
+    -serial stdio -no-reboot -kernel "$FOLDER/vmlinuz" -initrd "$FOLDER/initrd" \
+    -append "console=$console quiet loglevel=1 panic=-1 mitigations=off" \
+    -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap \
+    -virtfs "local,path=$job,mount_tag=job,security_model=none" </dev/null | sed -u 's/\r$//' || true
+[ -s "$job/status" ] || fail "the command has not ended under Linux $KERNEL: the machine has failed, or $LIMIT_S s are over"
+say "Linux $KERNEL took $SECONDS s"
+exit "$(cat "$job/status")"
