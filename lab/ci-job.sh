@@ -3,7 +3,8 @@
 #
 # Root on Debian 12 or 13 with /dev/fuse. SEED and SCENARIO choose what happens (`pmxcfs-lab scenarios`), REPORT is the
 # folder to keep: report.html, the nodes' logs, their databases. Exit status 3: an invariant did not hold.
+# Arguments go to `pmxcfs-lab run`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 make --no-print-directory setup
-exec .venv/bin/pmxcfs-lab run --scenario "${SCENARIO:-brisk}" --seed "${SEED:-1}" --folder "${REPORT:-build/lab-report}"
+exec .venv/bin/pmxcfs-lab run --scenario "${SCENARIO:-brisk}" --seed "${SEED:-1}" --folder "${REPORT:-build/lab-report}" "$@"

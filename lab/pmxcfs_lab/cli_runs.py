@@ -13,6 +13,7 @@ from typing import Annotated
 
 import typer
 
+from pmxcfs.options import FuseBinding
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.plan import Options, make_plan, parse_assignments
 from pmxcfs_lab.providers import DEFAULT, open_lab
@@ -68,6 +69,9 @@ def run(
     plant: Annotated[
         str | None, typer.Option(help="Plant a bug that this validator must find.")
     ] = None,
+    fuse_binding: Annotated[
+        FuseBinding | None, typer.Option(help="How our daemons talk to the kernel.")
+    ] = None,
 ) -> None:
     """Run a scenario in a new lab, judge the result, and print how to repeat it.
 
@@ -90,6 +94,8 @@ def run(
     words += ["--provider", provider, "--scenario", scenario]
     words += [word for text in binaries for word in ("--binary", text)]
     words += ["--switch" if switch else "--no-switch"]
+    daemon = () if fuse_binding is None else ("--fuse-binding", fuse_binding.value)
+    words += daemon
     if plant is not None:
         binaries = [str(_with_bug(plant, folder))]
         words += ["--plant", plant]
@@ -103,7 +109,7 @@ def run(
     of_all = [text for text in binaries if "=" not in text]
     of_node = {f"node{number}": path for path in of_all for number in range(1, count + 1)}
     of_node |= parse_assignments([text for text in binaries if "=" in text], "PATH")
-    options = Options(switch=switch, disk=chosen.disk and provider == DEFAULT)
+    options = Options(switch=switch, disk=chosen.disk and provider == DEFAULT, daemon=daemon)
     plan = make_plan(name, count, of_node, options=options)
     traffic = tuple(kind.title for kind in chosen.traffic)
     programs = {node.name: node.binary for node in plan.nodes}

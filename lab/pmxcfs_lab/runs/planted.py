@@ -17,6 +17,7 @@ from typing import Any
 from pmxcfs.__main__ import main as run_daemon
 from pmxcfs.errors import OperationError
 from pmxcfs.fuse.attributes import InodeId
+from pmxcfs.fuse.inodes import Inodes
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.kept.lost_trees import LostTrees
@@ -85,6 +86,11 @@ async def _refuse_all_locks(
     if self.inodes.directory(parent).below(name).startswith(LOCKS):
         raise OperationError(EEXIST)
     return await mkdir(self, parent, name, caller)
+
+
+@bug("turns", Inodes, "_drop_listing")
+def _keep_old_listings(*_: object) -> None:
+    pass
 
 
 @bug("guests", GuestList, "conflicts_with")

@@ -16,17 +16,22 @@ import os
 import runpy
 import struct
 import sys
+import time
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import redirect_stdout
+from contextlib import redirect_stdout, suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from pmxcfs_lab.runs import text
+from pmxcfs_lab.runs import text, turns
 from pmxcfs_lab.runs.session import IpcClient, Order, Session, padded
 
 BOUND_S = 45.0
-BOUNDS_S: Mapping[str, float] = {"update": 90.0, "fsync": 30.0, "view": 20.0, "ask": 20.0}
+BOUNDS_S: Mapping[str, float] = {
+    **dict.fromkeys(("update", "turn-change"), 90.0),
+    "fsync": 30.0, "view": 20.0, "ask": 20.0,
+}
 """How long a call may take, by its name if it is not `BOUND_S`.
 
 A change is answered after 30 s at the latest, an fsync after 10 (docs/guarantees.md,
@@ -180,6 +185,54 @@ class Locks(Traffic):
 
 
 @dataclass(frozen=True, slots=True)
+class Turns(Traffic):
+    """Three clients take a lock in turn, look at a folder, and change it at random.
+
+    Between its turns each reads the folder without the lock, and keeps files open.
+    """
+
+    every_s: float = 0.15
+    era_s: float = 8.0  # then come another lock and folder, since a fault can leave a lock behind
+    held: int = 6  # how many files a client keeps open
+
+    def nodes(self, names: Sequence[str]) -> Sequence[str]:
+        return self.on or names[:3]
+
+    def run(self, session: Session) -> None:
+        held: deque[int] = deque()
+        while session.goes_on(self.every_s):
+            name = f"{self.title}.{int((time.monotonic() - session.order.began_s) / self.era_s)}"
+            self._take_turn(session, f"{text.LOCKS}/{name}", f"{text.FILES}/{name}")
+            path = f"{text.FILES}/{name}/{session.chance.choice(turns.FILES)}"
+            session.call("turn-peek", path, partial(self._peek, session, path, held))
+
+    def _take_turn(self, session: Session, lock: str, folder: str) -> None:
+        mount, chance = session.mount, session.chance
+        if isinstance(session.call("lock", lock, lambda: (mount / lock).mkdir()), OSError):
+            return
+        found = session.call(
+            "turn-look", folder, lambda: turns.look(mount / folder, chance), shows=turns.digest
+        )
+        if not isinstance(found, OSError):
+
+            def change() -> turns.Model:
+                (mount / folder).mkdir(exist_ok=True)
+                turns.change(mount / folder, found, chance)
+                return found
+
+            session.call("turn-change", folder, change, shows=turns.digest)
+        session.call("unlock", lock, lambda: (mount / lock).rmdir())
+
+    def _peek(self, session: Session, path: str, held: deque[int]) -> None:
+        while len(held) >= self.held:
+            with suppress(OSError):  # its daemon has ended
+                os.close(held.popleft())
+        with suppress(FileNotFoundError):
+            held.append(os.open(session.mount / path, os.O_RDONLY))
+            os.read(held[-1], 100_000)
+
+
+@dataclass(frozen=True, slots=True)
 class Guests(Traffic):
     """Three clients make, migrate and remove guests of the same few numbers."""
 
@@ -269,6 +322,7 @@ EVERYDAY: tuple[Traffic, ...] = (
     big_files(),
     Reads(),
     Locks(),
+    Turns(),
     Guests(),
     Status(),
     Asks(),

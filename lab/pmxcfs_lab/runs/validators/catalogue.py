@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.runs.run_data import Facts, Finding
 from pmxcfs_lab.runs.run_format import Examined, Violation
-from pmxcfs_lab.runs.validators import files, guests, locks, nodes
+from pmxcfs_lab.runs.validators import files, guests, locks, nodes, turns
 
 BY_NAME: Mapping[str, Callable[[Facts, Finding], None]] = {
     judge.__name__: judge
@@ -15,6 +15,7 @@ BY_NAME: Mapping[str, Callable[[Facts, Finding], None]] = {
         files.merging,
         locks.holders,
         locks.progress,
+        turns.turns,
         guests.guests,
         nodes.equality,
         nodes.keeping,

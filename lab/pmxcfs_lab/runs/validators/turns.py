@@ -1,0 +1,51 @@
+"""Whoever takes a lock finds what the last holder has left.
+
+Each look and each change of a ``Turns`` client is recorded with a digest of the whole folder.
+Source: docs/guarantees.md, "What the holder of a lock sees".
+"""
+
+from operator import attrgetter
+
+from pmxcfs_lab.runs.durability import LossRules
+from pmxcfs_lab.runs.run_data import Call, Facts, Finding, grouped
+
+
+def turns(facts: Facts, finding: Finding) -> None:
+    """The holder of a lock sees the last holder's work, and no path is stale.
+
+    A look is excused if the last change before it failed or may be lost, or if one of the two
+    nodes runs another daemon: the C daemon and earlier releases don't promise this.
+    """
+    losses = LossRules(facts)
+
+    def counts(call: Call) -> bool:
+        return call.is_ok and losses.is_promised(call) and _is_ours(facts, call)
+
+    for call in facts.named("turn-look", "turn-change", "turn-peek"):
+        if call.errno == "ESTALE" and _is_ours(facts, call):
+            finding.violated_by(call, f"{call.client} got ESTALE in {call.path}")
+    for calls in grouped(facts.named("turn-look", "turn-change"), attrgetter("path")).values():
+        changes = [call for call in calls if call.name == "turn-change"]
+        for look in (call for call in calls if call.name == "turn-look" and call.is_ok):
+            before = [change for change in changes if change.began_s <= look.ended_s]
+            if not before:
+                continue
+            last = before[-1]
+            is_settled = all(change.ended_s < last.began_s for change in before[:-1])
+            if not (is_settled and last.ended_s < look.began_s and counts(last) and counts(look)):
+                finding.excused += 1
+                continue
+            finding.examined += 1
+            if look.value != last.value:
+                words = f"{look.client} did not find in {look.path} what {last.client} had left"
+                finding.violated_by(look, words)
+
+
+def _is_ours(facts: Facts, call: Call) -> bool:
+    """Whether the node of a call ran this daemon. One with a planted bug counts as ours."""
+    is_replaced = any(
+        span.kind == "other_binary" and span.hits(call.node) and span.began_s <= call.ended_s
+        for span in facts.spans
+    )
+    is_other = facts.run.binaries.get(call.node) and " --plant " not in facts.run.command
+    return not is_replaced and not is_other

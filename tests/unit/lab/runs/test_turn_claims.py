@@ -1,0 +1,35 @@
+"""What the validator of turns finds, and what it lets pass."""
+
+import pytest
+
+FOLDER = "lab/turns.0"
+
+
+def turn(story, node, at_s, found, left, outcome="ok"):
+    who = {"client": node, "node": node}
+    story.call("turn-look", FOLDER, at_s, at_s + 0.1, value=found, **who)
+    story.call("turn-change", FOLDER, at_s + 0.2, at_s + 0.3, value=left, outcome=outcome, **who)
+
+
+def test_a_holder_that_finds_an_earlier_state_is_named(story):
+    turn(story, "node1", 1, "a", "b")
+    turn(story, "node2", 2, "b", "c")
+    turn(story, "node1", 3, "b", "d")
+    assert story.complaint("turns") == f"node1 did not find in {FOLDER} what node2 had left"
+    assert story.finding("turns").examined == 2
+
+
+@pytest.mark.parametrize("why", ["unknown outcome", "cut off", "another daemon"])
+def test_a_change_that_nobody_promises_to_show_is_excused(story, why):
+    turn(story, "node1", 1, "a", "b", "unknown" if why == "unknown outcome" else "ok")
+    turn(story, "node2", 2, "a", "c")
+    if why == "cut off":
+        story.fault(1, 5, "isolate", node="node1")
+    elif why == "another daemon":
+        story.binaries["node2"] = "/usr/bin/pmxcfs"
+    assert (story.violations("turns"), story.finding("turns").excused) == ([], 1)
+
+
+def test_a_stale_path_is_found_also_without_the_lock(story):
+    story.call("turn-peek", f"{FOLDER}/a", 1, 2, outcome="unknown", errno="ESTALE")
+    assert story.complaint("turns") == f"c1 got ESTALE in {FOLDER}/a"
