@@ -94,6 +94,7 @@ add_unit() {
     sed "s|@BINDIR@|$PREFIX/bin|" packaging/systemd/pve-cluster.service >"$TARGET/pve-cluster.service"
     place "$TARGET/pve-cluster.service" "$UNITDIR/pve-cluster.service" 644
     rm "$TARGET/pve-cluster.service"
+    place packaging/systemd/corosync.conf "$UNITDIR/corosync.service.d/pmxcfs.conf" 644
 }
 
 install_all() {

@@ -163,6 +163,7 @@ async def _live(process: _Process) -> None:
     with opened(options) as stored:
         replica = _replica(options, stored)
         driver = Driver(replica, stored.storage, clock=time.time, steady_clock=steady_s)
+        driver.conf_gate.host_file = options.corosync_conf
         driver.conf_gate.is_alone = replica.is_standalone and not options.is_local
         status = await _status(options, replica)
         async with (

@@ -62,6 +62,7 @@ class RefusedConf(TypedDict):
     time_s: int
     problems: Sequence[ConfFlaw]
     is_anothers: NotRequired[bool]
+    has_draft: NotRequired[bool]
 
 
 class ConfReport(TypedDict):
@@ -70,6 +71,7 @@ class ConfReport(TypedDict):
     Attributes:
         tree_flaw: why corosync cannot work with the tree's file.
         doubts: likely mistakes in it, which corosync accepts.
+        ignored: its lines that have no effect, and look like no mistake.
         lack: what this host lacks for it.
         host_flaw: why corosync cannot work with the host's file.
         differences: settings that are not the same in both.
@@ -84,6 +86,7 @@ class ConfReport(TypedDict):
     tree_config_version: int | None
     tree_flaw: str | None
     doubts: Sequence[str]
+    ignored: NotRequired[Sequence[str]]
     lack: str | None
     host_config_version: int | None
     host_flaw: str | None
@@ -100,6 +103,9 @@ class MemberReport(TypedDict):
     """A configured node.
 
     Attributes:
+        ip: the address of its host's name, as in ``.members``.
+        addresses: those of its links in corosync.conf.
+        is_invited: whether it has got an invitation, and has no vote yet.
         in_ring: whether corosync reaches it.
         in_group: whether its daemon is in the tree's group.
         in_status_group: whether it is in the group for metrics and the log.
@@ -111,6 +117,8 @@ class MemberReport(TypedDict):
     name: str
     is_this_node: bool
     ip: str | None
+    addresses: NotRequired[Sequence[str]]
+    is_invited: NotRequired[bool]
     votes: int
     in_ring: bool
     in_group: bool

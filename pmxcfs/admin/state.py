@@ -23,7 +23,7 @@ from pmxcfs.admin.node_report import (
     TreeReport,
     WaitReport,
 )
-from pmxcfs.conf.identity import awaited
+from pmxcfs.conf.identity import awaited, listed_hosts
 from pmxcfs.ids import NodeId, value
 from pmxcfs.node.callers import CALLERS_MAX
 from pmxcfs.node.driver import Driver
@@ -169,7 +169,9 @@ def _cluster(membership: ClusterMembers, conf: ConfReport) -> ClusterReport | No
 def _corosync_conf(driver: Driver, files: Files) -> ConfReport:
     entry = driver.replica.memdb.tree.find(COROSYNC_CONF)
     text, in_use = (None, 0) if entry is None else (entry.data, entry.version)
-    return conf_state(text, in_use, files.conf, driver.conf_gate.refusal)
+    refusal = driver.conf_gate.refusal
+    draft = None if refusal is None else driver.replica.memdb.tree.find(refusal.path.encode())
+    return conf_state(text, in_use, files.conf, refusal, has_draft=draft is not None)
 
 
 def _nodes(membership: ClusterMembers) -> Sequence[ClusterNode]:
@@ -183,11 +185,14 @@ def _member(
     ip = membership.ip_of(node.name)
     measured_s = status.node.status.measured_s.get(node.name)
     pids = [member.pid for member in replica.members if member.node_id == node.node_id]
+    host = listed_hosts(replica).get(node.node_id)
     return {
         "node_id": node.node_id,
         "name": node.name,
         "is_this_node": _is_this(node, replica),
         "ip": None if ip is None else ip.decode(errors="replace"),
+        "addresses": () if host is None else host.addresses,
+        "is_invited": host is not None and host.is_invited,
         "votes": node.votes,
         "in_ring": node.node_id in replica.ring,
         "in_group": bool(pids),

@@ -4,7 +4,7 @@ import re
 import subprocess
 from pathlib import Path
 
-from pmxcfs.conf.text import Configuration, read
+from pmxcfs.conf.text import settings_of
 
 COMMAND = ("corosync-quorumtool", "-s", "-i")
 ANSWER_S_MAX = 5.0
@@ -16,21 +16,13 @@ def device_votes_in(text: str) -> int:
     return int(row[1]) if row else 0
 
 
-def has_device(text: bytes) -> bool:
-    """Whether a corosync.conf names a quorum device."""
-    configuration = read(text)
-    return isinstance(configuration, Configuration) and bool(
-        configuration.value("quorum.device.model")
-    )
-
-
 def device_votes(corosync_conf: Path) -> int | None:
     """Return the votes that the device gives now; None without one, or if that is unknown.
 
     Takes some seconds at most.
     """
     try:
-        if not has_device(corosync_conf.read_bytes()):
+        if not settings_of(corosync_conf.read_bytes()).has_device:
             return None
         answer = subprocess.run(
             COMMAND,

@@ -1,12 +1,14 @@
 """Edits the text of a corosync.conf, and keeps all other lines as they are."""
 
+import re
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from pmxcfs.conf.rules import problems
-from pmxcfs.conf.text import Configuration, ConfProblem, Section, read
+from pmxcfs.conf.text import Configuration, ConfProblem, Section, host_of, read
 
-TEMPLATE = """\
+_WORD = re.compile(r"[^\s{}#]+")
+
+_TEMPLATE = """\
 totem {{
   version: 2
   cluster_name: {name}
@@ -33,14 +35,16 @@ class ConfError(Exception):
     """The text cannot be used, or not be changed in this way; the text says why."""
 
 
-@dataclass(frozen=True, slots=True)
-class Node:
-    """A host in the list."""
+def template(name: str, uuid: str) -> str:
+    """Return the text of a new cluster, without hosts."""
+    if not _WORD.fullmatch(name):
+        raise ConfError(f"{name!r} cannot be the name of a cluster: use one word")
+    return _TEMPLATE.format(name=name, uuid=uuid)
 
-    name: str
-    node_id: int
-    votes: int
-    addresses: tuple[str, ...]
+
+def encoded(text: str) -> bytes:
+    """Return the bytes of a text, also those that are not UTF-8."""
+    return text.encode(errors="surrogateescape")
 
 
 def parsed(text: str) -> Configuration:
@@ -49,39 +53,25 @@ def parsed(text: str) -> Configuration:
     Raises:
         ConfError: it cannot be read.
     """
-    found = read(text.encode(errors="surrogateescape"))
+    found = read(encoded(text))
     if isinstance(found, ConfProblem):
         raise ConfError(f"corosync.conf cannot be read: {found}")
     return found
 
 
-def flaws(text: str) -> list[str]:
-    """Return why corosync could not work with a text; nothing if it can."""
-    return [str(problem) for problem in problems(text.encode(errors="surrogateescape"))]
-
-
-def nodes_in(text: str) -> list[Node]:
-    """Return the listed hosts."""
-    nodes = []
-    for node in parsed(text).nodes:
-        values = {key: setting.value for key, setting in node.items()}
-        links = sorted(key for key in values if key.startswith("ring") and key.endswith("_addr"))
-        addresses = tuple(values[key] for key in links)
-        name = values.get("name", addresses[0] if addresses else "")
-        votes = int(values.get("quorum_votes", "1"))
-        nodes.append(Node(name, int(values.get("nodeid", "0")), votes, addresses))
-    return nodes
-
-
-def node_called(text: str, name: str) -> Node | None:
-    """Return a listed host by its name."""
-    return next((node for node in nodes_in(text) if node.name == name), None)
+def flaws(text: str, in_use: str = "") -> list[str]:
+    """Return why a text is certain to fail, without what the text in use has too."""
+    return [str(problem) for problem in problems(encoded(text), encoded(in_use))]
 
 
 def raised(text: str, above: int = 0) -> str:
     """Return the text with a new config_version, higher than its own and than ``above``."""
+    return with_version(text, max(parsed(text).version, above) + 1)
+
+
+def with_version(text: str, version: int) -> str:
+    """Return the text with this config_version."""
     found = parsed(text)
-    version = max(found.version, above) + 1
     setting = found.settings.get("totem.config_version")
     if setting is not None:
         return _replaced(text, setting.line, f"config_version: {version}")
@@ -91,22 +81,26 @@ def raised(text: str, above: int = 0) -> str:
     return _inserted(text, totem.line, [f"  config_version: {version}"])
 
 
-def with_node(text: str, name: str, addresses: Sequence[str], votes: int) -> str:
-    """Return the text with another host, which gets an unused id."""
-    nodes = nodes_in(text)
-    for node in nodes:
-        if taken := set(node.addresses) & set(addresses):
-            raise ConfError(f"{node.name} has the address {min(taken)} already")
-    links = _links(text)
+def with_node(text: str, name: str, addresses: Sequence[str], *, is_invited: bool = False) -> str:
+    """Return the text with another host, which gets an unused id, and no vote if it is invited."""
+    hosts = parsed(text).hosts
+    for host in hosts:
+        if taken := set(host.addresses) & set(addresses):
+            raise ConfError(f"{host.name} already has the address {min(taken)}")
+    links = hosts[0].links if hosts else (0,)
     if len(addresses) != len(links):
-        raise ConfError(f"the cluster has {len(links)} links: give {name} an address for each")
-    node_id = max((node.node_id for node in nodes), default=0) + 1
+        count = "1 link" if len(links) == 1 else f"{len(links)} links"
+        raise ConfError(f"the cluster has {count}: give {name} one address for each link")
+    for word in (name, *addresses):
+        if not _WORD.fullmatch(word):
+            raise ConfError(f"{word!r} cannot be the name or the address of a host")
+    node_id = max((host.node_id for host in hosts), default=0) + 1
     lines = [
         "  node {",
         f"    name: {name}",
         f"    nodeid: {node_id}",
-        f"    quorum_votes: {votes}",
-        *(f"    {link}: {address}" for link, address in zip(links, addresses, strict=True)),
+        *(["    quorum_votes: 0", "    invited: yes"] if is_invited else ["    quorum_votes: 1"]),
+        *(f"    ring{link}_addr: {each}" for link, each in zip(links, addresses, strict=True)),
         "  }",
     ]
     lists = [each for each in parsed(text).text.sections if each.path == "nodelist"]
@@ -124,48 +118,23 @@ def without_node(text: str, name: str) -> str:
 
 
 def with_votes(text: str, name: str, votes: int) -> str:
-    """Return the text with another number of votes for a host."""
+    """Return the text with another number of votes for a host, which is then no longer invited."""
+    marks = {each.line for each in _section_of(text, name).settings if each.key == "invited"}
+    text = "\n".join(line for at, line in enumerate(text.split("\n"), start=1) if at not in marks)
     section = _section_of(text, name)
-    for setting in section.settings:
+    for setting in reversed(section.settings):
         if setting.key == "quorum_votes":
             return _replaced(text, setting.line, f"quorum_votes: {votes}")
     return _inserted(text, section.line, [f"    quorum_votes: {votes}"])
-
-
-def only_at_start(before: str, after: str) -> list[str]:
-    """Return which changes a running corosync refuses, or ignores until it is restarted."""
-    found = []
-    old, new = parsed(before), parsed(after)
-    for path in ("totem.transport", "totem.cluster_name", "totem.ip_version"):
-        if old.value(path) != new.value(path):
-            found.append(f"{path.partition('.')[2]} only changes when all corosyncs are restarted")
-    places = {node["nodeid"].value: node for node in old.nodes if "nodeid" in node}
-    for node in new.nodes:
-        earlier = places.get(node["nodeid"].value) if "nodeid" in node else None
-        for key in node.keys() & (earlier or {}).keys():
-            is_address = key.startswith("ring") and key.endswith("_addr")
-            if is_address and earlier is not None and earlier[key].value != node[key].value:
-                found.append(
-                    f"{key} {earlier[key].value} is in use, and cannot change: add the new address "
-                    "as another link to all nodes first, then remove this one"
-                )
-    return found
-
-
-def _links(text: str) -> list[str]:
-    """Return the keys of addresses that every host has."""
-    found = parsed(text).nodes
-    keys = found[0].keys() if found else {"ring0_addr"}
-    return sorted(key for key in keys if key.startswith("ring") and key.endswith("_addr"))
 
 
 def _section_of(text: str, name: str) -> Section:
     for section in parsed(text).text.everything():
         values = {setting.key: setting.value for setting in section.settings}
         is_node = section.path == "nodelist.node"
-        if is_node and values.get("name", values.get("ring0_addr")) == name:
+        if is_node and host_of(values).name == name:
             return section
-    raise ConfError(f"corosync.conf lists no {name}")
+    raise ConfError(f"corosync.conf does not list {name}")
 
 
 def _end_of(text: str, section: Section) -> int:

@@ -5,19 +5,21 @@ but it reaches no host either.
 """
 
 import time
-from errno import EINVAL
+from errno import EBADMSG
 from pathlib import Path
 
-from pmxcfs.conf.rules import addresses_of, exchange, problems
-from pmxcfs.conf.text import Configuration, ConfProblem, Node, read, visible, without_mark
-from pmxcfs.conf.this_host import lack_of_host
+from pmxcfs.conf.rules import problems
+from pmxcfs.conf.text import ConfProblem, Host, settings_of, visible, without_mark
+from pmxcfs.conf.this_host import lack_of_host, text_in_use
 from pmxcfs.errors import OperationError
 from pmxcfs.ids import value
 from pmxcfs.log import get_logger
+from pmxcfs.options import COROSYNC_CONF
 
 log = get_logger("dcdb")
 
-HOST_DIRECTORY = Path("/etc/corosync")
+REFUSED = EBADMSG
+"""`mv` prints "Bad message". For EINVAL it would speak of "a subdirectory of itself"."""
 
 
 @value(frozen=True, slots=True)
@@ -25,9 +27,9 @@ class Refusal:
     """A text that was refused.
 
     Attributes:
-        path: of the draft.
-        problems: why, in the order of its lines.
-        time_s: when, in UNIX seconds.
+        path: the path of the draft in the tree.
+        problems: the reasons, in the order of their lines.
+        time_s: when it was refused, in UNIX seconds.
         in_use: the version of the entry that stays in use; 0 if there is none.
         is_anothers: whether it is another cluster's, and not one with which corosync cannot work.
     """
@@ -46,34 +48,36 @@ class ConfGate:
         refusal: the last one. It matters until the file's entry has another version.
         is_alone: whether this host is in no cluster. A text with other hosts would then make it
             join their cluster, whose tree might be replaced by this host's.
+        host_file: the host's corosync.conf.
     """
 
     def __init__(self) -> None:
         self.refusal: Refusal | None = None
         self.is_alone = False
-        self._own: list[Node] = []  # the last hosts of the tree's file, which may be cut off now
+        self.host_file: Path = COROSYNC_CONF
+        self._own: list[Host] = []  # the last hosts of the tree's file, which may be cut off now
 
     def check(self, path: bytes, text: bytes, in_use: int, present: bytes = b"") -> None:
         """Accept a draft, or refuse it.
 
         Args:
-            path: of the draft.
-            text: what it says. An empty one changes no host.
+            path: the path of the draft in the tree.
+            text: what the draft says. An empty one changes no host.
             in_use: the version of the present file's entry, 0 without one.
             present: what the present file says.
 
         Raises:
-            OperationError: EINVAL, as corosync could not work with the text, or it is another
+            OperationError: EBADMSG, as corosync could not work with the text, or it is another
                 cluster's.
         """
         self.check_hosts(path, text, in_use, present)
-        text = without_mark(text)
-        found = problems(text) if text else []
-        if not found and text:
-            others = lack_of_host(text, HOST_DIRECTORY), exchange(without_mark(present), text)
-            found = [problem for problem in others if problem is not None]
-        if found:
+        if text and (found := self.problems_of(text, present)):
             self._refuse(path, found, in_use)
+
+    def problems_of(self, text: bytes, present: bytes = b"") -> list[ConfProblem]:
+        """Return why a text is certain to fail, without what the text in use has too."""
+        text, used = without_mark(text), text_in_use(self.host_file) or without_mark(present)
+        return problems(text, used) or lack_of_host(text, self.host_file.parent, used)
 
     def check_hosts(self, path: bytes, text: bytes, in_use: int, present: bytes) -> None:
         """Refuse a text with other hosts if this one is in no cluster; also one written in place.
@@ -81,15 +85,15 @@ class ConfGate:
         Args: as for ``check``.
 
         Raises:
-            OperationError: EINVAL.
+            OperationError: EBADMSG.
         """
         if not self.is_alone:
             return
-        self._own = _hosts_in(present) or self._own
-        hosts = _hosts_in(text)
+        self._own = [*settings_of(present).hosts] or self._own
+        hosts = settings_of(text).hosts
         if len(hosts) < 2 or any(_is_same(own, host) for own in self._own for host in hosts):
             return
-        names = ", ".join(visible(_name_of(host)) for host in hosts)
+        names = ", ".join(visible(host.name) for host in hosts)
         sentence = f"this host is in no cluster, and its files could replace those of {names}"
         remedy = "use pmxcfs-ctl cluster join, or pvecm add on Proxmox VE"
         self._refuse(path, [ConfProblem(None, sentence, remedy)], in_use, is_anothers=True)
@@ -106,20 +110,9 @@ class ConfGate:
             reason=str(found[0]),
             more=len(found) - 1,
         )
-        raise OperationError(EINVAL)
+        raise OperationError(REFUSED)
 
 
-def _hosts_in(text: bytes) -> list[Node]:
-    configuration = read(without_mark(text))
-    return list(configuration.nodes) if isinstance(configuration, Configuration) else []
-
-
-def _name_of(host: Node) -> str:
-    known = host.get("name") or host.get("ring0_addr")
-    return "?" if known is None else known.value
-
-
-def _is_same(one: Node, other: Node) -> bool:
+def _is_same(one: Host, other: Host) -> bool:
     """Whether a host of a cluster that grows is the one that began it."""
-    ours, theirs = ({each.value for each in addresses_of(host).values()} for host in (one, other))
-    return _name_of(one) == _name_of(other) and bool(ours & theirs)
+    return one.name == other.name and not set(one.addresses).isdisjoint(other.addresses)

@@ -13,33 +13,14 @@ from winning, in whatever order its corosync and its daemon are configured and s
 Source: docs/protocol/replication.md, "Newcomers".
 """
 
-import ipaddress
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from enum import Enum, auto
 
-from pmxcfs.conf import text as conf_text
+from pmxcfs.conf.text import Host, host_of, ip_of, is_sample, settings_of
 from pmxcfs.ids import NodeId, value
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.replica import Replica
 from pmxcfs.tree.newcomer import COROSYNC_CONF
-
-
-@value(frozen=True, slots=True)
-class Host:
-    """A host in a cluster's list."""
-
-    name: str
-    node_id: int
-    address: str
-
-    @property
-    def is_loopback(self) -> bool:
-        """Whether no other host can reach it, as in the sample that Debian installs."""
-        try:
-            return ipaddress.ip_address(self.address).is_loopback
-        except ValueError:
-            return self.address == "localhost"
 
 
 @value(frozen=True, slots=True)
@@ -53,7 +34,12 @@ class Cluster:
     @property
     def is_sample(self) -> bool:
         """Whether no host can ever join, as with the sample that Debian installs."""
-        return bool(self.hosts) and all(host.is_loopback for host in self.hosts)
+        return is_sample(self.hosts)
+
+    @property
+    def identities(self) -> frozenset[tuple[str, int, str]]:
+        """What tells its hosts from others: name, id and first address, but not their votes."""
+        return frozenset((host.name, host.node_id, host.address) for host in self.hosts)
 
     @property
     def node_ids(self) -> frozenset[NodeId]:
@@ -68,10 +54,10 @@ class Cluster:
         if self.uuid is not None and self.uuid == other.uuid:
             return False
         if self.is_sample or other.is_sample:
-            return self.hosts != other.hosts
+            return self.identities != other.identities
         are_uuids_known = self.uuid is not None and other.uuid is not None
         if are_uuids_known or self.name != other.name:
-            return not self.hosts & other.hosts
+            return not self.identities & other.identities
         return not any(_is_same(ours, theirs) for ours in self.hosts for theirs in other.hosts)
 
 
@@ -83,23 +69,14 @@ def _is_same(one: Host, other: Host) -> bool:
 
 def cluster_of(text: bytes) -> Cluster | None:
     """Return which cluster a corosync.conf describes; None if it lists no hosts."""
-    found = conf_text.read(text)
-    if isinstance(found, conf_text.ConfProblem):
-        return None
-    nodes = [{key: each.value for key, each in node.items()} for node in found.nodes]
-    hosts = hosts_of(nodes)
+    found = settings_of(text)
     name, uuid = found.value("totem.cluster_name"), found.value("totem.cluster_uuid")
-    return Cluster(name, hosts, uuid) if hosts else None
+    return Cluster(name, frozenset(found.hosts), uuid) if found.hosts else None
 
 
 def hosts_of(nodes: Iterable[Mapping[str, str]]) -> frozenset[Host]:
     """Return the hosts of a list, whose settings are given by their keys."""
-    hosts = set()
-    for node in nodes:
-        address = node.get("ring0_addr") or node.get("ring1_addr", "")
-        node_id = conf_text.as_number(node.get("nodeid", "")) or 0
-        hosts.add(Host(node.get("name", address), node_id, address))
-    return frozenset(hosts)
+    return frozenset(map(host_of, nodes))
 
 
 class JoinDecision(Enum):
@@ -122,7 +99,7 @@ def judge(own: Cluster | None, host: Cluster | None, running: Cluster | None) ->
     """
     if own is None or running is None or len(running.hosts) == 1:
         return JoinDecision.JOIN
-    is_host_running = host is not None and host.hosts == running.hosts
+    is_host_running = host is not None and host.identities == running.identities
     if host is not None and is_host_running:
         running = host  # whose text has the UUID, too
     if not own.is_another_than(running):
@@ -143,13 +120,18 @@ def tree_cluster(replica: Replica) -> Cluster | None:
     return None if conf is None else cluster_of(conf.data)
 
 
+def listed_hosts(replica: Replica) -> dict[int, Host]:
+    """Return the hosts in the corosync.conf of a node's tree, by their ids."""
+    cluster = tree_cluster(replica)
+    return {} if cluster is None else {host.node_id: host for host in cluster.hosts}
+
+
 def address_of(replica: Replica) -> str | None:
     """Return the IP address that the tree's corosync.conf has for this node, if it has one."""
     cluster = tree_cluster(replica)
     for host in cluster.hosts if cluster is not None else ():
-        if host.name == replica.node_name and not host.is_loopback:
-            with suppress(ValueError):
-                return str(ipaddress.ip_address(host.address))
+        if host.name == replica.node_name and not host.is_loopback and ip_of(host.address):
+            return str(ip_of(host.address))
     return None
 
 
@@ -184,6 +166,6 @@ def may_found(replica: Replica, running: Cluster | None) -> bool:
     if not replica.is_newcomer or replica.mode is not Mode.SYNCED or not replica.members:
         return False
     own, present = tree_cluster(replica), {member.node_id for member in replica.members}
-    if own is None or running is None or own.hosts != running.hosts:
+    if own is None or running is None or own.identities != running.identities:
         return False
     return replica.node_id == min(present) and own.node_ids <= present

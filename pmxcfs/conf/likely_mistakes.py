@@ -1,60 +1,181 @@
-"""Finds what corosync accepts in a corosync.conf, but hardly anybody means.
+"""Finds what corosync accepts in a corosync.conf, although it was probably not meant.
 
-Such a text is used, since it is valid, but ``pmxcfs-ctl explain`` reports it.
+The daemon uses such a text. ``pmxcfs-ctl explain`` reports the lines, and ``cluster edit`` asks.
 """
 
+import re
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from functools import lru_cache
+from itertools import chain, islice
 
-from pmxcfs.conf.text import Configuration, ConfProblem, read, visible
-from pmxcfs.conf.values import KNOWN_NUMBERS, KNOWN_WORDS
+from pmxcfs.conf.text import Configuration, ConfProblem, addresses_of, settings_of, visible
+from pmxcfs.conf.values import KNOWN_NUMBERS, KNOWN_WORDS, LINKS_MAX, UINT8_MAX
 
 SIMILAR = 0.8
-"""How alike a key has to be to a known one to be a misspelling of it."""
+"""How alike a word has to be to a known one to be a misspelling of it."""
+
+FINDINGS_MAX = 50
 
 _OTHER_KEYS: Mapping[str, str] = {
-    "totem": "cluster_name cluster_uuid secauth keyfile key clear_node_high_bit vsftype rrp_mode "
-    "block_unlisted_ips cancel_token_hold_on_retransmit interface",
-    "totem.interface": "bindnetaddr mcastaddr broadcast knet_transport ringnumber member",
-    "quorum": "auto_tie_breaker_node cancel_wait_for_all device",
-    "quorum.device": "model net heuristics",
-    "nodelist.node": "name " + " ".join(f"ring{link}_addr" for link in range(8)),
+    "totem": "cluster_name cluster_uuid secauth keyfile key clear_node_high_bit ip_dscp "
+    "block_unlisted_ips cancel_token_hold_on_retransmit",
+    "totem.interface": "bindnetaddr mcastaddr broadcast knet_transport",
+    "quorum": "auto_tie_breaker_node cancel_wait_for_all",
+    "quorum.device": "model",
+    "nodelist": "",
+    "nodelist.node": "name invited " + " ".join(f"ring{link}_addr" for link in range(LINKS_MAX)),
+    "logging": "logfile",
+    "system": "priority state_dir",
+    "": "",
 }
+_KEYS = {
+    section: {*keys.split()}
+    | {
+        path.rpartition(".")[2]
+        for path in (*KNOWN_NUMBERS, *KNOWN_WORDS)
+        if path.rpartition(".")[0] == section
+    }
+    for section, keys in _OTHER_KEYS.items()
+}
+"""The keys that corosync reads, by the path of their section."""
+
+_SECTIONS = (
+    *filter(None, _KEYS),
+    *("totem.interface.member", "quorum.device.net", "quorum.device.heuristics", "uidgid"),
+    *("logging.logger_subsys", "logging.logging_daemon", "resources", "nozzle", "pload"),
+)
+_DROPPED = re.compile(r"rrp_.*|vsftype|ringnumber")
+"""The keys of corosync 2, which the files of old clusters still have."""
+
+_DSCP = re.compile(r"cs[0-7]|af[1-4][1-3]|ef|[1-5]?[0-9]|6[0-3]|0[0-7]{1,2}|0[xX][0-3]?[0-9a-fA-F]")
+
+_USUAL = {"totem.netmtu": (576, 65536), "totem.window_size": (1, 16_000)}
+"""Far outside of these ranges corosync crashes or stalls, since its buffers have fixed sizes."""
 
 
-@lru_cache(maxsize=2)
-def likely_mistakes(text: bytes) -> tuple[ConfProblem, ...]:
-    """Return the lines of a sound text that probably do not do what they were written for."""
-    configuration = read(text)
-    if isinstance(configuration, ConfProblem):
-        return ()
-    return (*_of_two_node(configuration), *_of_keys(configuration))
+def likely_mistakes(text: bytes) -> list[ConfProblem]:
+    """Return the lines that probably do not do what they were written for."""
+    return [problem for problem, is_harmless in _findings(text) if not is_harmless]
 
 
-def _of_two_node(configuration: Configuration) -> Iterator[ConfProblem]:
-    """Corosync says that it ignores the option then, but does not once the network is cut."""
-    count = len(configuration.nodes)
+def ignored_lines(text: bytes) -> list[ConfProblem]:
+    """Return the lines that corosync ignores, and that look like no slip."""
+    return [problem for problem, is_harmless in _findings(text) if is_harmless]
+
+
+@lru_cache(maxsize=4)
+def _findings(text: bytes) -> list[tuple[ConfProblem, bool]]:
+    """Return the findings in the order of their lines, each with whether it is harmless."""
+    found = settings_of(text)
+    mistakes = chain(_of_sections(found), _of_hosts(found), _of_quorum(found), _of_values(found))
+    every = chain(((each, False) for each in mistakes), _of_keys(found))
+    return sorted(islice(every, FINDINGS_MAX), key=lambda each: each[0].line or 0)
+
+
+def _of_sections(configuration: Configuration) -> Iterator[ConfProblem]:
+    """Report sections that corosync takes for something else."""
+    for section in configuration.text.everything():
+        parent, _, name = section.path.rpartition(".")
+        if section.path in ("", *_SECTIONS) or parent not in _KEYS:
+            continue
+        homes = {path.rpartition(".")[2]: path.rpartition(".")[0] for path in _SECTIONS}
+        sentence = f"corosync ignores the section `{visible(name)}` {_within(parent)}"
+        if name in homes:
+            yield ConfProblem(section.line, sentence, f"move it {_into(homes[name])}")
+        elif near := get_close_matches(name.lower(), homes, n=1, cutoff=SIMILAR):
+            yield ConfProblem(section.line, sentence, f"write `{near[0]} {{`")
+        elif parent == "nodelist":
+            yield ConfProblem(section.line, sentence, "write `node {`")
+    lists = [each for each in configuration.text.sections if each.path == "nodelist"]
+    if len(lists) > 1:
+        sentence = "a second nodelist replaces the first nodes of the one before"
+        yield ConfProblem(lists[1].line, sentence, "write all nodes into one nodelist { }")
+
+
+def _within(section: str) -> str:
+    return f"in {section.rpartition('.')[2]} {{ }}" if section else "outside of all sections"
+
+
+def _into(section: str) -> str:
+    return f"into {section.rpartition('.')[2]} {{ }}" if section else "out of all other sections"
+
+
+def _of_hosts(configuration: Configuration) -> Iterator[ConfProblem]:
+    names, seen = {host.name for host in configuration.hosts}, set()
+    for node, host in zip(configuration.nodes, configuration.hosts, strict=True):
+        if host.name in seen and "name" in node:
+            sentence = f"two nodes have the name {visible(host.name)}"
+            yield ConfProblem(node["name"].line, sentence, "give each the name of its host")
+        seen.add(host.name)
+        for address in addresses_of(node).values():
+            if address.value in names and address.value != host.name:
+                sentence = f"the address of {visible(host.name)} is the name of another node"
+                yield ConfProblem(address.line, sentence, "write the host's own address")
+
+
+def _of_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
+    """Report two_node with more nodes: corosync says that it ignores it, but not after a cut."""
+    count = len(configuration.hosts)
     if count > 2 and configuration.number("quorum.two_node"):
         sentence = f"with two_node and {count} nodes, each part of a cut network can be writable"
         line = configuration.settings["quorum.two_node"].line
-        yield ConfProblem(line, sentence, "delete the line")
+        yield ConfProblem(line, sentence, "delete this line")
 
 
-def _of_keys(configuration: Configuration) -> Iterator[ConfProblem]:
+def _of_values(configuration: Configuration) -> Iterator[ConfProblem]:
+    """Report values that fail only with some versions, or only under load."""
+    settings = configuration.settings
+    if (dscp := settings.get("totem.ip_dscp")) and not _DSCP.fullmatch(dscp.value):
+        sentence = f"corosync 3.1.10 does not start with ip_dscp: {visible(dscp.value)}"
+        yield ConfProblem(dscp.line, sentence, "write 0 to 63, or a name in lower case, like af41")
+    for link in configuration.links.values():
+        count = link.get("knet_pong_count")
+        if count and count.value.isdecimal() and int(count.value) > UINT8_MAX:
+            sentence = f"corosync 3.1.8 and later may not start with knet_pong_count: {count.value}"
+            yield ConfProblem(count.line, sentence, f"write 1 to {UINT8_MAX}")
+    for path, (least, most) in _USUAL.items():
+        if (number := configuration.number(path)) and not least <= number <= most:
+            sentence = f"corosync may crash or stall with {settings[path].key}: {number}"
+            yield ConfProblem(settings[path].line, sentence, f"write {least} to {most}")
+    if (secauth := settings.get("totem.secauth")) and secauth.value not in ("on", "off"):
+        sentence = f"corosync takes `secauth: {visible(secauth.value)}` for off"
+        yield ConfProblem(secauth.line, sentence, "write `secauth: on` or `secauth: off`")
+
+
+def _of_keys(configuration: Configuration) -> Iterator[tuple[ConfProblem, bool]]:
     for section in configuration.text.everything():
-        if section.path not in _OTHER_KEYS:
-            continue
-        prefix = f"{section.path}."
-        known = {*_OTHER_KEYS[section.path].split()}
-        known |= {
-            path.removeprefix(prefix)
-            for path in (*KNOWN_NUMBERS, *KNOWN_WORDS)
-            if path.startswith(prefix)
-        }
-        for setting in section.settings:
-            if setting.key in known:
+        for setting in section.settings if section.path in _KEYS else ():
+            key, known = setting.key, _KEYS[section.path]
+            sentence = f"corosync ignores `{visible(key)}`"
+            if why := _why_unused(section.path, key, configuration):
+                yield ConfProblem(setting.line, f"{sentence} {why}", "delete this line"), True
+            elif key in known:
                 continue
-            if near := get_close_matches(setting.key.lower(), known, n=1, cutoff=SIMILAR):
-                sentence = f"corosync does not know `{visible(setting.key)}`"
-                yield ConfProblem(setting.line, sentence, f"write `{near[0]}`")
+            elif home := next((path for path, keys in _KEYS.items() if key in keys), None):
+                sentence += f" {_within(section.path)}"
+                yield ConfProblem(setting.line, sentence, f"move it {_into(home)}"), False
+            elif near := get_close_matches(key.lower(), known, n=1, cutoff=SIMILAR):
+                yield ConfProblem(setting.line, sentence, f"write `{near[0]}`"), False
+            else:
+                remedy = "delete this line, unless a newer corosync or another program reads it"
+                yield ConfProblem(setting.line, sentence, remedy), True
+
+
+def _why_unused(section: str, key: str, configuration: Configuration) -> str | None:
+    """Return when corosync ignores a real option, if that is so in this text."""
+    transport = configuration.transport
+    if _DROPPED.fullmatch(key) or (section, key) == ("totem", "nodeid"):
+        return "since version 3"
+    if key not in _KEYS[section]:
+        return None
+    if key == "bindnetaddr" and any(host.addresses for host in configuration.hosts):
+        return "if the nodes have addresses"
+    is_for_knet = key.startswith("knet_") or key == "link_mode"
+    if (is_for_knet and transport != "knet") or (key == "mcastaddr" and transport != "udp"):
+        return f"with the transport {transport}"
+    if key == "two_node" and configuration.number("quorum.auto_tie_breaker"):
+        return "beside auto_tie_breaker"
+    if key == "votes" and section == "quorum":
+        return "if there is a nodelist"
+    return None

@@ -1,30 +1,38 @@
-"""Says which texts of corosync.conf keep corosync from starting, or a cluster from its quorum.
+"""Says which texts of corosync.conf are certain to fail, with corosync 3.1.7 to 3.1.10.
 
-The result depends on the text alone, so all nodes agree. What corosync accepts and can work with
-has no problem: other transports, names instead of addresses, and keys that only newer versions
-know. What depends on the host, such as a name to resolve or a file with a key, is not judged.
+A text fails if corosync does not start on a listed host, if a listed host can never reach the
+others, or if all of them together have no quorum. The result depends on the text alone, so all
+nodes agree. No name is resolved, and no file is looked at.
 
 Source: docs/compatibility.md, "corosync.conf".
 """
 
-import ipaddress
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from functools import lru_cache
+from itertools import chain, islice
 
 from pmxcfs.conf.text import (
     Configuration,
     ConfProblem,
+    Host,
     Node,
     Setting,
+    addresses_of,
     as_number,
+    ip_of,
+    not_in_use,
     read,
     visible,
 )
 from pmxcfs.conf.values import LINKS_MAX, problems_of_values
 
 KNET_NODE_ID_END = 65536
+NODES_MAX = 384
+KEY_BYTES_MIN = 128
+PROBLEMS_MAX = 100
+"""How many are looked for in one step, so that a huge text is refused quickly."""
 
 _LINK_KEYS = frozenset(
     {
@@ -33,70 +41,48 @@ _LINK_KEYS = frozenset(
         *("knet_pong_count", "knet_transport"),
     }
 )
-_NODE_KEYS = frozenset({"name", "nodeid", "ring0_addr"})
-_RING = re.compile(r"ring([0-9]|[1-9][0-9]+)_addr")
 
-_HOST_NAME = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]*[A-Za-z0-9_.])?", re.ASCII)
-_ALMOST_IP = re.compile(r"0x[0-9a-f]+|(.*\.)?[0-9][^.]*", re.IGNORECASE)
-"""The last part of a host's name begins with a letter."""
+_NO_HOST_NAME = re.compile(r"[0-9.]*|.*[\s,;:/#\[\]\"'].*")
+"""A mistyped IP address, or one with a prefix length, a port, quotes or a comment."""
 
-_CRASHES_OUTSIDE = {"totem.netmtu": (100, 2_000_000), "totem.window_size": (1, 16_000)}
-"""Corosync crashes beyond about these values, since its buffers have fixed sizes."""
+_FATAL = {
+    "totem.netmtu": (range(1, 91), range(2_000_000, 2**32)),
+    "totem.window_size": (range(17_000, 2**31),),
+}
+"""Values with which corosync crashes or forms no ring, since its buffers have fixed sizes."""
 
 TIMEOUT_MS_MIN = 30
 HOLD_MS_MIN = 14
 
 
-def problems(text: bytes) -> list[ConfProblem]:
-    """Return why a cluster could not work with this text, in the order of its lines.
+def problems(text: bytes, in_use: bytes = b"") -> list[ConfProblem]:
+    """Return why a cluster could not work with a text, in the order of its lines.
 
-    After a line that is against the grammar, corosync reads no further; neither does this.
+    Args:
+        text: the text to judge. After a line that is against the grammar, nothing more is read.
+        in_use: the text that the host has now. Its own problems are not reported, since the
+            cluster evidently lives with them, and must be able to change other lines.
     """
-    return [*_problems(text)]
+    known = [*chain(*_steps(in_use))] if in_use else []
+    new = (not_in_use(step, text, known, in_use) for step in _steps(text))
+    return next(filter(None, new), [])
 
 
-@lru_cache(maxsize=8)  # the same texts are judged again whenever somebody looks at the state
-def _problems(text: bytes) -> tuple[ConfProblem, ...]:
-    configuration = read(text)
-    if isinstance(configuration, ConfProblem):
-        return (configuration,)
-    found = [*problems_of_values(configuration)]
-    if not found:  # the next checks need valid values
-        found += _of_totem(configuration)
-        found += _of_nodes(configuration)
-    if not found:
-        found += [*_of_links(configuration), *_of_timing(configuration)]
-        found += _of_quorum(configuration)
-    return tuple(sorted(found, key=lambda problem: problem.line or 0))
-
-
-def exchange(old: bytes, new: bytes) -> ConfProblem | None:
-    """Return a name or address that two nodes have exchanged since an earlier text.
-
-    Each text is valid by itself, but with the new one each of both hosts would take the other's
-    place in the list, and be missing after its next start.
-    """
-    before, after = read(old), read(new)
-    if isinstance(before, ConfProblem) or isinstance(after, ConfProblem):
-        return None
-    old_nodes, new_nodes = _by_id(before), _by_id(after)
-    for node_id in old_nodes.keys() & new_nodes.keys():
-        for key, setting in new_nodes[node_id].items():
-            for other_id in (old_nodes.keys() & new_nodes.keys()) - {node_id}:
-                other = old_nodes[other_id].get(key)
-                is_identity = key == "name" or _RING.fullmatch(key)
-                if is_identity and other is not None and other.value == setting.value:
-                    sentence = f"{visible(setting.value)} was the {key} of nodeid {other_id}"
-                    remedy = f"leave each node its own `{key}`, or change one node at a time"
-                    return ConfProblem(setting.line, sentence, remedy)
-    return None
-
-
-def _by_id(configuration: Configuration) -> dict[int, Node]:
-    ids = [
-        (as_number(node["nodeid"].value), node) for node in configuration.nodes if "nodeid" in node
-    ]
-    return {node_id: node for node_id, node in ids if node_id}
+@lru_cache(maxsize=4)
+def _steps(text: bytes) -> list[list[ConfProblem]]:
+    """Return the problems in groups. Those of a later group may follow from an earlier one's."""
+    found = read(text)
+    if isinstance(found, ConfProblem):
+        return [[found]]
+    if len(found.nodes) > NODES_MAX:
+        sentence = f"there are {len(found.nodes)} nodes"
+        return [[ConfProblem(None, sentence, f"list at most {NODES_MAX}, corosync's limit")]]
+    steps = (
+        problems_of_values(found),
+        chain(_of_totem(found), _of_nodes(found)),
+        chain(_of_links(found), _of_timing(found), _of_quorum(found)),
+    )
+    return [[*islice(step, PROBLEMS_MAX)] for step in steps]
 
 
 # The section totem.
@@ -113,44 +99,29 @@ def _of_totem(configuration: Configuration) -> Iterator[ConfProblem]:
     if configuration.number("totem.version") != 2:
         line = version.line if version else _misspelt("version", totem.settings) or totem.line
         yield ConfProblem(line, "totem has no version 2", "write `version: 2` in totem { }")
-    for key, (least, most) in _CRASHES_OUTSIDE.items():
-        number, setting = configuration.number(key), configuration.settings.get(key)
-        if setting is not None and number and not least <= number <= most:
-            sentence = f"corosync crashes with {setting.key}: {number}"
-            yield ConfProblem(
-                setting.line, sentence, f"write {least} to {most}, or delete this line"
-            )
-    cipher, digest = _encryption(configuration)
+    for path, ranges in _FATAL.items():
+        if any(configuration.number(path) in each for each in ranges):
+            setting = configuration.settings[path]
+            sentence = f"corosync crashes with {setting.key}: {visible(setting.value)}"
+            yield ConfProblem(setting.line, sentence, "delete this line")
+    key = configuration.settings.get("totem.key")
+    is_key_used = configuration.is_encrypted and "totem.keyfile" not in configuration.settings
+    if key and is_key_used and len(key.value.encode(errors="surrogateescape")) < KEY_BYTES_MIN - 1:
+        sentence = f"the key has fewer than {KEY_BYTES_MIN - 1} characters"
+        yield ConfProblem(key.line, sentence, "delete this line, and use corosync-keygen")
+    cipher, digest = configuration.encryption
     if cipher != "none" and digest == "none":
         found = configuration.settings.get("totem.crypto_cipher")
         line = found.line if found else totem.line
         yield ConfProblem(
             line, "a crypto_cipher needs a crypto_hash", "write `crypto_hash: sha256`"
         )
-    if _transport(configuration) != "knet" and (cipher, digest) != ("none", "none"):
+    if configuration.transport != "knet" and configuration.is_encrypted:
         line = configuration.settings["totem.transport"].line
         sentence = "only the transport knet can encrypt"
         yield ConfProblem(
             line, sentence, "write `transport: knet`, or no crypto_cipher and crypto_hash"
         )
-
-
-def _encryption(configuration: Configuration) -> tuple[str, str]:
-    """Return the cipher and the hash."""
-    is_secure = configuration.value("totem.secauth") == "on"
-    return (
-        configuration.value("totem.crypto_cipher") or ("aes256" if is_secure else "none"),
-        configuration.value("totem.crypto_hash") or ("sha256" if is_secure else "none"),
-    )
-
-
-def is_encrypted(configuration: Configuration) -> bool:
-    """Whether corosync needs a key."""
-    return _encryption(configuration) != ("none", "none")
-
-
-def _transport(configuration: Configuration) -> str:
-    return configuration.value("totem.transport") or "knet"
 
 
 def _misspelt(key: str, settings: Sequence[Setting]) -> int | None:
@@ -169,39 +140,9 @@ def _of_nodes(configuration: Configuration) -> Iterator[ConfProblem]:
         remedy = "write nodelist { } with a node { } for each host: name, nodeid and ring0_addr"
         yield ConfProblem(None, "there is no list of nodes", remedy)
         return
-    lists = [[*each.values()] for each in configuration.node_lists]
-    if _plain(nodes) not in map(_plain, lists):
-        line = min(each.line for each in lists[-1][0].values()) if lists[-1] else None
-        sentence = "a second nodelist replaces the first nodes of the one before"
-        yield ConfProblem(line, sentence, "write all nodes into one nodelist { }")
-        return
-    yield from _of_misplaced(configuration)
     for node in nodes:
         yield from _of_node(node, configuration, nodes)
     yield from _of_doubles(nodes)
-
-
-def _of_misplaced(configuration: Configuration) -> Iterator[ConfProblem]:
-    """Report nodes that corosync takes for something else, or for a part of another."""
-    for section in configuration.text.everything():
-        parent, _, name = section.path.rpartition(".")
-        keys = {setting.key for setting in section.settings}
-        if section.path == "nodelist.node" and not section.items:
-            yield ConfProblem(section.line, "this node is empty", "delete it")
-        elif name == "node" and parent != "nodelist" and keys & _NODE_KEYS:
-            sentence = (
-                f"this node is in section {visible(parent)}" if parent else "this node is alone"
-            )
-            yield ConfProblem(
-                section.line, sentence, "write it into nodelist { }, and `}` before it"
-            )
-        elif parent == "nodelist" and name != "node" and keys & _NODE_KEYS:
-            sentence = f"corosync ignores `{visible(name)}` in the list of nodes"
-            yield ConfProblem(section.line, sentence, "write `node {`")
-
-
-def _plain(nodes: Sequence[Node]) -> list[dict[str, str]]:
-    return [{key: setting.value for key, setting in node.items()} for node in nodes]
 
 
 def _of_node(
@@ -209,7 +150,10 @@ def _of_node(
 ) -> Iterator[ConfProblem]:
     line, called = min(each.line for each in node.values()), _called(node)
     addresses = addresses_of(node)
-    if not addresses:
+    is_multicast = configuration.transport == "udp" and "bindnetaddr" in configuration.links.get(
+        0, {}
+    )
+    if not addresses and not is_multicast:
         line = _misspelt("ring0_addr", [*node.values()]) or line
         yield ConfProblem(
             line, f"{called} has no address", "write `ring0_addr: ADDRESS` in its node { }"
@@ -222,8 +166,10 @@ def _of_node(
             yield ConfProblem(address.line, sentence, "take a lower number")
         yield from _of_address(address, configuration, is_alone=len(nodes) == 1)
     node_id = as_number(node["nodeid"].value) if "nodeid" in node else 0
-    is_knet = _transport(configuration) == "knet"
-    if not node_id and (is_knet or any(_is_ipv6(each.value) for each in addresses.values())):
+    is_knet = configuration.transport == "knet"
+    if not node_id and (
+        is_knet or any(_version_of(each.value) == 6 for each in addresses.values())
+    ):
         line = (
             node["nodeid"].line
             if "nodeid" in node
@@ -248,80 +194,66 @@ def _called(node: Node) -> str:
     return "a node" if known is None else f"node {visible(known.value)}"
 
 
-def addresses_of(node: Node) -> dict[int, Setting]:
-    """Return a node's addresses by the number of their link."""
-    found = ((_RING.fullmatch(key), setting) for key, setting in node.items())
-    return {int(match[1]): setting for match, setting in found if match is not None}
-
-
-def ip_of(value: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """Return a literal address; None for a name, which only a host can resolve."""
-    try:
-        return ipaddress.ip_address(value)
-    except ValueError:
-        return None
-
-
-def _is_ipv6(value: str) -> bool:
-    return isinstance(ip_of(value), ipaddress.IPv6Address)
+def _version_of(address: str) -> int | None:
+    """Return 4 or 6 for a literal address, and None for a name."""
+    literal = ip_of(address)
+    return None if literal is None else literal.version
 
 
 def _of_address(
     setting: Setting, configuration: Configuration, *, is_alone: bool
 ) -> Iterator[ConfProblem]:
     """Check an address by itself."""
-    value, address = setting.value, ip_of(setting.value)
-    transport = _transport(configuration)
-    family = configuration.value("totem.ip_version") or ("ipv4" if transport == "udp" else "")
+    value, address = visible(setting.value), ip_of(setting.value)
+    default = "ipv4" if configuration.transport == "udp" else ""
+    family = configuration.value("totem.ip_version") or default
     remedy = f"write `{setting.key}: ADDRESS`, with the host's own address"
     if address is None:
-        if not _HOST_NAME.fullmatch(value) or _ALMOST_IP.fullmatch(value):
-            yield ConfProblem(
-                setting.line, f"`{visible(value)}` is no address and no host name", remedy
-            )
-    elif address.is_unspecified or address.is_multicast or value == "255.255.255.255":
-        yield ConfProblem(setting.line, f"{value} is no host's address", remedy)
-    elif address.is_loopback and not is_alone:
-        yield ConfProblem(setting.line, f"other nodes cannot reach {value}", remedy)
+        if _NO_HOST_NAME.fullmatch(setting.value):
+            sentence = f"`{value}` is neither an IP address nor a host name"
+            yield ConfProblem(setting.line, sentence, remedy)
+    elif address.is_loopback or address.is_unspecified or address.is_multicast:
+        if not is_alone:
+            yield ConfProblem(setting.line, f"other nodes cannot reach {value}", remedy)
     elif family in ("ipv4", "ipv6") and family != f"ipv{address.version}":
-        sentence = f"{value} is no {family} address, which totem {{ }} demands"
-        yield ConfProblem(
-            setting.line, sentence, f"write `ip_version: ipv{address.version}` in totem"
-        )
+        sentence = f"{value} is an IPv{address.version} address, but ip_version is {family}"
+        if not _has_family(configuration.hosts, setting.key, int(family[-1])):
+            remedy = "write `ip_version: ipv4-6` in totem { }, which allows both"
+        yield ConfProblem(setting.line, sentence, remedy)
+
+
+def _has_family(hosts: Sequence[Host], key: str, version: int) -> bool:
+    """Whether some host has an IPv4 or IPv6 address on the link of a key such as ring0_addr."""
+    link = int(key.removeprefix("ring").removesuffix("_addr"))
+    return any(_version_of(host.by_link.get(link, "")) == version for host in hosts)
 
 
 def _of_doubles(nodes: Sequence[Node]) -> Iterator[ConfProblem]:
-    """Report what two nodes have in common, but must not."""
+    """Report an id or an address that two nodes have."""
     owners: dict[tuple[str, object], Node] = {}
     for node in nodes:
-        own: dict[tuple[str, object], Setting] = {}
-        for link_address in addresses_of(node).values():
-            value = link_address.value
-            own["address", ip_of(value) or value.lower()] = link_address
-        for key in ("nodeid", "name"):
-            if key in node and node[key].value not in ("", "0"):
-                value = node[key].value
-                own[key, as_number(value) if key == "nodeid" else value] = node[key]
+        own: dict[tuple[str, object], Setting] = {
+            ("address", ip_of(each.value) or each.value.lower()): each
+            for each in addresses_of(node).values()
+        }
+        if "nodeid" in node and (node_id := as_number(node["nodeid"].value)):
+            own["nodeid", node_id] = node["nodeid"]
         for what, setting in own.items():
-            if what in owners:
-                other = _called(owners[what])
-                sentence = f"{what[0]} {visible(setting.value)} is also that of {other}"
-                if owners[what].get("name") == node.get("name") or what[0] == "name":
-                    sentence = f"two nodes have the {what[0]} {visible(setting.value)}"
-                own_value = f": {_free_id(nodes)}`" if what[0] == "nodeid" else ": ...` of its own"
-                remedy = f"write `{setting.key}{own_value}"
-                yield ConfProblem(setting.line, sentence, remedy)
-            owners.setdefault(what, node)
+            other = owners.setdefault(what, node)
+            if other is not node:
+                sentence = f"{what[0]} {visible(setting.value)} is also that of {_called(other)}"
+                unused = _free_id(nodes) if what[0] == "nodeid" else "ADDRESS"
+                yield ConfProblem(setting.line, sentence, f"write `{setting.key}: {unused}`")
 
 
 # Links between the nodes.
 
 
 def _of_links(configuration: Configuration) -> Iterator[ConfProblem]:
-    nodes, transport = configuration.nodes, _transport(configuration)
-    links = {link for node in nodes for link in addresses_of(node)}
+    nodes, transport = configuration.nodes, configuration.transport
+    links = {link for node in nodes for link in addresses_of(node) if link < LINKS_MAX}
     for node in nodes:
-        for link in sorted(links - set(addresses_of(node))):
+        for link in sorted(links - set(addresses_of(node))) if transport != "udp" else ():
             line = min(each.line for each in node.values())
             sentence = f"{_called(node)} has no ring{link}_addr, and other nodes have one"
             yield ConfProblem(line, sentence, f"write `ring{link}_addr: ADDRESS` in its node {{ }}")
@@ -331,7 +263,6 @@ def _of_links(configuration: Configuration) -> Iterator[ConfProblem]:
             yield ConfProblem(line, sentence, "write `name: HOST` in its node { }")
     for link in sorted(links):
         yield from _of_families([addresses_of(node).get(link) for node in nodes])
-        yield from _of_host_names(nodes, link)
     if transport != "knet" and len(links) > 1:
         line = min(
             addresses_of(node)[link].line for node in nodes for link in addresses_of(node) if link
@@ -349,7 +280,7 @@ def _of_links(configuration: Configuration) -> Iterator[ConfProblem]:
         known = [each for key, each in settings.items() if key in _LINK_KEYS]
         if transport == "udp":
             known = [each for each in known if each.key == "bindnetaddr"]
-        if known and link not in links:
+        if known and links and link not in links:
             sentence = f"interface {{ }} is about link {link}, but no node has a ring{link}_addr"
             yield ConfProblem(known[0].line, sentence, "delete that interface { }")
         yield from _of_link(settings, transport)
@@ -365,23 +296,10 @@ def _of_families(addresses: Sequence[Setting | None]) -> Iterator[ConfProblem]:
             yield ConfProblem(setting.line, sentence, "write addresses of one kind for a link")
 
 
-def _of_host_names(nodes: Sequence[Node], link: int) -> Iterator[ConfProblem]:
-    """Report an address that is neither a number, as the others on this link, nor a known name."""
-    of_nodes = [(node, addresses_of(node)[link]) for node in nodes if link in addresses_of(node)]
-    names = {node["name"].value.lower() for node in nodes if "name" in node}
-    if all(ip_of(setting.value) is None for _, setting in of_nodes):
-        return
-    for node, setting in of_nodes:
-        value, own = setting.value.lower(), node["name"].value.lower() if "name" in node else ""
-        if ip_of(value) is None and not (own and value.startswith(own.partition(".")[0])):
-            sentence = f"{visible(setting.value)} is not the address of {_called(node)}"
-            if value in names:
-                sentence = f"{visible(setting.value)} is another node"
-            remedy = f"write `{setting.key}: ADDRESS`, as for the other nodes"
-            yield ConfProblem(setting.line, sentence, remedy)
-
-
 def _of_link(settings: Mapping[str, Setting], transport: str) -> Iterator[ConfProblem]:
+    port = settings.get("mcastport")
+    if port is not None and as_number(port.value) == 0:
+        yield ConfProblem(port.line, "mcastport cannot be 0", "delete this line")
     ttl, priority = settings.get("ttl"), settings.get("knet_link_priority")
     if ttl is not None and transport != "udp" and as_number(ttl.value) != 1:
         yield ConfProblem(ttl.line, f"{transport} has no ttl", "delete this line")
@@ -417,8 +335,12 @@ def _of_timing(configuration: Configuration) -> Iterator[ConfProblem]:
         if value_ms < least_ms:
             own = configuration.settings.get(f"totem.{key}")
             line = own or configuration.settings.get("totem.token")
-            sentence = f"{key} is {value_ms} ms, and corosync needs {least_ms} ms"
-            remedy = f"write `{key}: {least_ms}` or more" if own else "write a longer `token`"
+            sentence = f"{key} is {value_ms} ms, but corosync needs at least {least_ms} ms"
+            remedy = (
+                f"write `{key}: {least_ms}` or more"
+                if own and key != "token"
+                else "write a longer `token`, in milliseconds"
+            )
             yield ConfProblem(line.line if line else None, sentence, remedy)
             return  # the others depend on it
     warning = configuration.settings.get("totem.token_warning")
@@ -445,12 +367,9 @@ def _of_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
             where, "there is no quorum provider, so no node would be writable", remedy
         )
         return
-    votes = [
-        as_number(node["quorum_votes"].value) or 0 if "quorum_votes" in node else 1
-        for node in configuration.nodes
-    ]
+    votes = [host.votes for host in configuration.hosts]
     expected = configuration.number("quorum.expected_votes")
-    if configuration.value("quorum.device.model"):
+    if configuration.has_device:
         for key in ("two_node", "last_man_standing", "auto_tie_breaker", "allow_downscale"):
             if is_on(key):
                 yield ConfProblem(
@@ -471,10 +390,11 @@ def _of_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
     ):
         sentence = "auto_tie_breaker and last_man_standing exclude each other with odd votes"
         yield ConfProblem(line("last_man_standing"), sentence, "delete this line")
-    if not sum(votes):
-        where = next(node["quorum_votes"].line for node in configuration.nodes)
+    if votes and not any(votes) and not configuration.device_votes:
+        where = configuration.nodes[0]["quorum_votes"].line
         yield ConfProblem(where, "no node has a vote", "write `quorum_votes: 1`")
-    yield from _of_expected_votes(configuration, sum(votes), expected)
+    if not any(map(is_on, ("auto_tie_breaker", "allow_downscale", "expected_votes_tracking"))):
+        yield from _of_expected_votes(configuration, sum(votes), expected)
 
 
 def _of_expected_votes(
@@ -486,6 +406,7 @@ def _of_expected_votes(
     needs_all = configuration.number("quorum.wait_for_all", configuration.number("quorum.two_node"))
     if setting is None or expected <= votes:
         return
-    if needs_all or (expected + 2) // 2 > votes:
+    needed = 1 if configuration.number("quorum.two_node") else (expected + 2) // 2
+    if needs_all or needed > votes:
         sentence = f"all nodes together have {votes} votes, too few for expected_votes: {expected}"
         yield ConfProblem(setting.line, sentence, "delete this line: corosync counts the nodes")

@@ -7,9 +7,13 @@ Source: docs/compatibility.md, "corosync.conf".
 """
 
 import codecs
+import ipaddress
 import re
-from collections.abc import Iterator, Mapping, Sequence
+import socket
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import lru_cache
 
 from pmxcfs.ids import value
 
@@ -17,14 +21,17 @@ LINE_BYTES_MAX = 510
 """Corosync refuses longer ones, line feed not counted."""
 
 PATH_CHARACTERS_MAX = 253
-_BLANKS = " \t"
+_BLANKS = " \t\udca0"
+"""The last is the non-breaking space of Latin-1, which corosync skips from 3.1.8 on."""
+
+_RING = re.compile(r"ring([0-9]+)_addr")
 KEY = re.compile(r"[A-Za-z0-9._/:-]+")
 _VERSION = re.compile(rb"^[ \t]*config_version[ \t]*:[ \t]*([0-9]+)", re.MULTILINE)
 
 
 @value(frozen=True, slots=True)
 class ConfProblem:
-    """Why corosync cannot work with a text.
+    """Why corosync cannot work with a text, or what is probably wrong with it.
 
     Attributes:
         line: where, from 1; None if it is about the whole text.
@@ -81,7 +88,76 @@ class Section:
 
 
 Node = dict[str, Setting]
-"""The settings of one node, by key."""
+"""The settings of one section ``node``, by key. Only the checks need them, for their lines."""
+
+
+@value(frozen=True, slots=True)
+class Host:
+    """A host in a cluster's list.
+
+    Attributes:
+        name: its ``name``, or else its first address.
+        node_id: its ``nodeid``, or 0 if it has none.
+        addresses: IP addresses or names, one for each of its links.
+        votes: its ``quorum_votes``.
+        links: the numbers of its links.
+        is_invited: whether it has got an invitation, and has not joined yet.
+    """
+
+    name: str
+    node_id: int
+    addresses: tuple[str, ...]
+    votes: int = 1
+    links: tuple[int, ...] = (0,)
+    is_invited: bool = False
+
+    @property
+    def address(self) -> str:
+        """The address of its first link; empty if it has none."""
+        return self.addresses[0] if self.addresses else ""
+
+    @property
+    def by_link(self) -> dict[int, str]:
+        """Its addresses by the number of their link."""
+        return dict(zip(self.links, self.addresses, strict=True))
+
+    @property
+    def is_loopback(self) -> bool:
+        """Whether no other host can reach it, as in the sample that Debian installs."""
+        address = ip_of(self.address)
+        return self.address == "localhost" if address is None else address.is_loopback
+
+
+def host_of(values: Mapping[str, str]) -> Host:
+    """Return the host with these settings, which come from a text or from a running corosync."""
+    found = {int(ring[1]): values[key] for key in values if (ring := _RING.fullmatch(key))}
+    links = tuple(sorted(found))
+    addresses = tuple(found[link] for link in links)
+    votes = as_number(values.get("quorum_votes", "1")) or 0
+    return Host(
+        values.get("name") or next(iter(addresses), ""),
+        as_number(values.get("nodeid", "")) or 0,
+        addresses,
+        votes,
+        links,
+        values.get("invited") == "yes" and not votes,
+    )
+
+
+def addresses_of(node: Node) -> dict[int, Setting]:
+    """Return the lines with a node's addresses, by the number of their link."""
+    return {int(ring[1]): node[key] for key in node if (ring := _RING.fullmatch(key))}
+
+
+def ip_of(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """Return a literal address as the C library reads it; None for a name."""
+    with suppress(ValueError):
+        literal = ipaddress.ip_address(address)
+        return getattr(literal, "ipv4_mapped", None) or literal
+    if re.fullmatch(r"[0-9][0-9a-fA-FxX.]*", address):  # such as 10.1, or 010.0.0.1
+        with suppress(OSError):
+            return ipaddress.IPv4Address(socket.inet_aton(address))
+    return None
 
 
 @value(frozen=True, slots=True)
@@ -93,12 +169,16 @@ class Configuration:
         settings: all outside of nodes and links, by path and key, such as ``totem.token``.
         node_lists: the nodes of each ``nodelist``, by their place in it.
         links: the settings of ``totem { interface { } }``, by link number.
+        nodes: those that count. The nodes of a second list replace the first's, from its beginning.
+        hosts: the same as values, in the same order.
     """
 
     text: Section
     settings: Mapping[str, Setting]
     node_lists: Sequence[Mapping[int, Node]]
     links: Mapping[int, Mapping[str, Setting]]
+    nodes: Sequence[Node]
+    hosts: Sequence[Host]
 
     def value(self, path: str) -> str | None:
         """Return a setting's value; None if there is none."""
@@ -110,19 +190,53 @@ class Configuration:
         number = as_number(self.value(path) or "")
         return default if number is None else number
 
-    @property
-    def nodes(self) -> list[Node]:
-        """The nodes. Those of a second list replace the first's, from its beginning."""
-        merged: dict[int, Node] = {}
-        for nodes in self.node_lists:
-            for place, node in nodes.items():
-                merged[place] = merged.get(place, {}) | node
-        return [merged[place] for place in sorted(merged)]
+    def host(self, name: str) -> Host | None:
+        """Return a listed host by its name."""
+        return next((host for host in self.hosts if host.name == name), None)
 
     @property
     def version(self) -> int:
         """The ``config_version``, 0 if there is none."""
         return self.number("totem.config_version")
+
+    @property
+    def transport(self) -> str:
+        """How corosync sends: ``knet``, ``udpu`` or ``udp``."""
+        return self.value("totem.transport") or "knet"
+
+    @property
+    def encryption(self) -> tuple[str, str]:
+        """The cipher and the hash."""
+        is_secure = self.value("totem.secauth") == "on"
+        return (
+            self.value("totem.crypto_cipher") or ("aes256" if is_secure else "none"),
+            self.value("totem.crypto_hash") or ("sha256" if is_secure else "none"),
+        )
+
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether corosync needs a key."""
+        return self.encryption != ("none", "none")
+
+    @property
+    def has_device(self) -> bool:
+        """Whether there is a quorum device."""
+        return bool(self.value("quorum.device.model"))
+
+    @property
+    def device_votes(self) -> int:
+        """The votes that the quorum device has while it works."""
+        return self.number("quorum.device.votes", len(self.hosts) - 1) if self.has_device else 0
+
+    @property
+    def is_sample(self) -> bool:
+        """Whether it describes no cluster, like the file that Debian installs."""
+        return is_sample(self.hosts)
+
+
+def is_sample(hosts: Iterable[Host]) -> bool:
+    """Whether no other host can ever join these, as with the sample that Debian installs."""
+    return {host.is_loopback for host in hosts} == {True}
 
 
 def as_number(value: str) -> int | None:
@@ -130,6 +244,7 @@ def as_number(value: str) -> int | None:
     return int(value) if re.fullmatch(r"[ \t\r\v\f]*[+-]?[0-9]+", value, re.ASCII) else None
 
 
+@lru_cache(maxsize=4)  # every check and every look at the state asks for the same few texts
 def read(text: bytes) -> Configuration | ConfProblem:
     """Return a text's settings, or the first line that is against corosync's grammar."""
     problem = _problem_of_encoding(text)
@@ -137,6 +252,26 @@ def read(text: bytes) -> Configuration | ConfProblem:
         return problem
     root = _sections(text)
     return root if isinstance(root, ConfProblem) else _configuration(root)
+
+
+def settings_of(text: bytes) -> Configuration:
+    """Return a text's settings; a text that is against the grammar has none."""
+    found = read(without_mark(text))
+    return found if isinstance(found, Configuration) else _configuration(Section("", 1))
+
+
+def not_in_use(
+    found: Iterable[ConfProblem], text: bytes, known: Iterable[ConfProblem], in_use: bytes
+) -> list[ConfProblem]:
+    """Return the problems of a text, without those that the text in use has with the same line."""
+
+    def essence(problem: ConfProblem, lines: Sequence[bytes]) -> tuple[str, bytes]:
+        return problem.sentence, lines[problem.line - 1].strip() if problem.line else b""
+
+    lines, lines_in_use = text.split(b"\n"), in_use.split(b"\n")
+    inherited = {essence(problem, lines_in_use) for problem in known}
+    new = (problem for problem in found if essence(problem, lines) not in inherited)
+    return sorted(new, key=lambda problem: problem.line or 0)
 
 
 def without_mark(text: bytes) -> bytes:
@@ -202,17 +337,17 @@ def _item(words: str, within: Section, line: int) -> Setting | Section | ConfPro
     if opening:
         name = name.strip(_BLANKS).rstrip(f"{_BLANKS}:{{") or name.strip(_BLANKS)
         if not name:
-            return ConfProblem(line, "a section without a name", "write `name {`")
+            return ConfProblem(line, "this section has no name", "write `name {`")
         if rest.strip(_BLANKS):
-            return ConfProblem(line, "something stands behind `{`", "put it on the next line")
+            return ConfProblem(line, "there is text after `{`", "put it on the next line")
         if len(prefix + name) > PATH_CHARACTERS_MAX:
             return ConfProblem(line, "the section's name is too long", "shorten it")
         return Section(prefix + name, line)
     key, colon, value = words.partition(":")
     if colon:
         key, value = key.strip(_BLANKS), value.strip(_BLANKS)
-        if not key:
-            return ConfProblem(line, "a value without a key", "write `key: value`")
+        if not key and not prefix:  # in a section, only 3.1.10 refuses it
+            return ConfProblem(line, "this value has no key", "write `key: value`")
         if not KEY.fullmatch(prefix + key) or not 3 <= len(prefix + key) <= PATH_CHARACTERS_MAX:
             sentence = f"`{visible(prefix + key)}` cannot be a key"
             return ConfProblem(
@@ -221,10 +356,12 @@ def _item(words: str, within: Section, line: int) -> Setting | Section | ConfPro
         return Setting(key, value, line)
     if words == "}":
         if not within.path:
-            return ConfProblem(line, "a section ends here that has not begun", "delete this `}`")
+            return ConfProblem(
+                line, "this `}` ends a section that has not begun", "delete this `}`"
+            )
         return None
     if "}" in words:
-        return ConfProblem(line, "something stands beside `}`", "put `}` on a line of its own")
+        return ConfProblem(line, "there is text beside `}`", "put `}` on a line of its own")
     remedy = "write `name {`, `key: value` or `}`, and `#` before a comment"
     return ConfProblem(line, f"corosync cannot read `{visible(words)}`", remedy)
 
@@ -252,7 +389,13 @@ def _configuration(root: Section) -> Configuration:
             case path:
                 prefix = f"{path}." if path else ""
                 settings |= {prefix + each.key: each for each in section.settings}
-    return Configuration(root, settings, node_lists, links)
+    merged: dict[int, Node] = {}
+    for listed in node_lists:
+        for place, node in listed.items():
+            merged.setdefault(place, {}).update(node)
+    nodes = [merged[place] for place in sorted(merged)]
+    hosts = [host_of({key: each.value for key, each in node.items()}) for node in nodes]
+    return Configuration(root, settings, node_lists, links, nodes, hosts)
 
 
 def _add_link(section: Section, links: dict[int, dict[str, Setting]]) -> None:

@@ -1,118 +1,179 @@
-"""Finds this host in a list of nodes, as corosync does: by its name, else by its addresses."""
+"""Finds this host in a list, as corosync does, and says what it lacks for a text."""
 
+import array
+import fcntl
+import grp
+import ipaddress
 import os
+import pwd
 import socket
-from collections.abc import Sequence
+import struct
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
-from pmxcfs.conf.rules import addresses_of, ip_of, is_encrypted
-from pmxcfs.conf.text import Configuration, ConfProblem, Node, read, visible
+from pmxcfs.conf.rules import KEY_BYTES_MIN
+from pmxcfs.conf.text import (
+    Configuration,
+    ConfProblem,
+    Host,
+    as_number,
+    ip_of,
+    not_in_use,
+    settings_of,
+    visible,
+)
 
-KEY_BYTES_MIN = 128
 KEPT_INFIX = ".replaced-"
 """In the names of replaced files: ``corosync.conf.replaced-TIME``."""
+
+MADE_AT_START = (Path("/var/log/corosync"), Path("/var/lib/corosync"))
+"""The directories that systemd creates for newer corosyncs, each time it starts one."""
+
+_SIOCGIFCONF = 0x8912
+_IFREQ_BYTES = 16 + struct.calcsize("LLHBBB0L")
+_IPV4_ADDRESSES_MAX = 4096
+
+Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+
+
+def text_in_use(host_file: Path) -> bytes:
+    """Return the text of the host's file; nothing if there is none, or only Debian's sample."""
+    try:
+        text = host_file.read_bytes()
+    except OSError:
+        return b""
+    return b"" if settings_of(text).is_sample else text
 
 
 def is_listed(text: bytes, *, may_resolve: bool = True) -> bool:
     """Whether a corosync.conf has this host.
 
     Args:
-        text: a configuration without problems.
+        text: the file's content.
         may_resolve: whether a name server may be asked, which can take seconds. If not, a list with
             names for addresses counts as one with this host.
     """
-    configuration = read(text)
-    if not isinstance(configuration, Configuration):
-        return False
-    nodes = configuration.nodes
-    if own_node(nodes, may_resolve=may_resolve) is not None:
+    hosts = settings_of(text).hosts
+    if own_host(hosts, may_resolve=may_resolve) is not None:
         return True
-    addresses = [each.value for node in nodes for each in addresses_of(node).values()]
-    return not may_resolve and any(ip_of(address) is None for address in addresses)
+    return not may_resolve and any(ip_of(each) is None for host in hosts for each in host.addresses)
 
 
-def lack_of_host(text: bytes, directory: Path) -> ConfProblem | None:
-    """Return what this host lacks for corosync to start with a text.
-
-    Nothing is reported if corosync is not installed.
-
-    Args:
-        text: a configuration without problems.
-        directory: of corosync's files.
-    """
-    configuration = read(text)
-    if not isinstance(configuration, Configuration) or not directory.is_dir():
-        return None
-    for path, setting in configuration.settings.items():
-        log = Path(setting.value)
-        is_log = path.startswith("logging.") and setting.key == "logfile" and log.is_absolute()
-        if is_log and (log.is_dir() or not log.parent.is_dir()):
-            sentence = f"corosync cannot write its log to {visible(setting.value)}"
-            remedy = "write `logfile: /var/log/corosync/corosync.log`, or create its directory"
-            return ConfProblem(setting.line, sentence, remedy)
-    if not is_encrypted(configuration) or "totem.key" in configuration.settings:
-        return None
-    key = Path(configuration.value("totem.keyfile") or directory / "authkey")
-    if key.is_file() and key.stat().st_size >= KEY_BYTES_MIN:
-        return None
-    remedy = "run corosync-keygen, and copy the key to all hosts first"
-    return ConfProblem(None, f"this host has no key in {visible(str(key))}", remedy)
-
-
-def is_debians_sample(text: bytes) -> bool:
-    """Whether this is the file with which Debian starts corosync after its installation."""
-    configuration = read(text)
-    if not isinstance(configuration, Configuration) or len(configuration.nodes) != 1:
-        return False
-    addresses = [each.value for each in addresses_of(configuration.nodes[0]).values()]
-    return addresses == ["127.0.0.1"] and configuration.value("totem.cluster_name") == "debian"
-
-
-def another_node(path: Path) -> str | None:
-    """Return the name of another node of the cluster, from corosync's file; None if alone."""
-    try:
-        configuration = read(path.read_bytes())
-    except OSError:
-        return None
-    if not isinstance(configuration, Configuration):
-        return None
-    own = own_node(configuration.nodes, may_resolve=False)
-    names = (
-        node.get("name") or node.get("ring0_addr") for node in configuration.nodes if node != own
-    )
-    return next((name.value for name in names if name is not None), None)
-
-
-def own_node(nodes: Sequence[Node], *, may_resolve: bool = True) -> Node | None:
-    """Return the settings of this host; None if it is not in the list."""
-    host = os.uname().nodename
-    for known_as in (host, host.partition(".")[0]):
-        for node in nodes:
-            names = [node[key].value for key in ("name", "ring0_addr") if key in node]
-            if known_as in names or known_as in [name.partition(".")[0] for name in names]:
-                return node
-    for node in nodes:
-        addresses = [each.value for each in addresses_of(node).values()]
-        if any(has_address(address, may_resolve=may_resolve) for address in addresses):
-            return node
+def own_host(hosts: Sequence[Host], *, may_resolve: bool = True) -> Host | None:
+    """Return this host, found by its name or else by its addresses; None if it is not listed."""
+    name = os.uname().nodename
+    for host in hosts:
+        if name in (host.name, host.address):
+            return host
+    for host in hosts:
+        short_names = (each.partition(".")[0] for each in (host.name, host.address))
+        if name.partition(".")[0] in short_names:
+            return host
+    for host in hosts:
+        if any((may_resolve or ip_of(each)) and has_address(each) for each in host.addresses):
+            return host
     return None
 
 
-def has_address(address: str, *, may_resolve: bool = True) -> bool:
-    """Whether an interface of this host has an address, which may be a name to resolve."""
-    if ip_of(address) is None and not may_resolve:
+def another_node(host_file: Path) -> str | None:
+    """Return the name of another node of the cluster, from the host's file; None if it is alone."""
+    hosts = settings_of(text_in_use(host_file)).hosts
+    own = own_host(hosts, may_resolve=False)
+    return next((host.name for host in hosts if host != own), None)
+
+
+def lack_of_host(text: bytes, directory: Path, in_use: bytes = b"") -> list[ConfProblem]:
+    """Return what this host lacks for corosync to start with a text.
+
+    Args:
+        text: the text to judge.
+        directory: where corosync has its files. Without it corosync is not installed.
+        in_use: the text that the host has now. What the host lacks for that too is not reported.
+    """
+    if not directory.is_dir():
+        return []
+    found, known = (_lacks(settings_of(each), directory) for each in (text, in_use))
+    return not_in_use(found, text, known, in_use)
+
+
+def _lacks(configuration: Configuration, directory: Path) -> Iterator[ConfProblem]:
+    for path, setting in configuration.settings.items():
+        place, shown = Path(setting.value), visible(setting.value)
+        if path.startswith("logging.") and setting.key == "logfile" and place.is_absolute():
+            if _is_directory(place) or not _is_directory(place.parent):
+                remedy = "write `logfile: /var/log/corosync/corosync.log`, or create its directory"
+                yield ConfProblem(setting.line, f"corosync cannot write its log to {shown}", remedy)
+        elif path == "system.state_dir" and place.is_absolute() and not _is_directory(place):
+            sentence = f"this host has no directory {shown}"
+            yield ConfProblem(setting.line, sentence, "create it on all hosts first")
+    for section in configuration.text.sections:
+        for setting in section.settings if section.path == "uidgid" else ():
+            kind = "user" if setting.key == "uid" else "group"
+            if as_number(setting.value) is None and not _has_account(kind, setting.value):
+                sentence = f"this host has no {kind} {visible(setting.value)}"
+                yield ConfProblem(setting.line, sentence, "create it on all hosts first")
+    keyfile = configuration.value("totem.keyfile")
+    if configuration.is_encrypted and (keyfile or "totem.key" not in configuration.settings):
+        key = Path(configuration.value("system.state_dir") or MADE_AT_START[1])
+        key = key / keyfile if keyfile else directory / "authkey"
+        if _size_of(key) < KEY_BYTES_MIN:
+            remedy = "run corosync-keygen, and copy the key to all hosts first"
+            yield ConfProblem(None, f"this host has no key in {visible(str(key))}", remedy)
+
+
+def _is_directory(path: Path) -> bool:
+    return path in MADE_AT_START or os.path.isdir(path)  # noqa: PTH112  # it never raises
+
+
+def _size_of(path: Path) -> int:
+    try:
+        return path.stat().st_size
+    except OSError:
+        return 0
+
+
+def _has_account(kind: str, name: str) -> bool:
+    try:
+        pwd.getpwnam(name) if kind == "user" else grp.getgrnam(name)
+    except (KeyError, ValueError):
         return False
+    return True
+
+
+def resolved(address: str) -> list[Address]:
+    """Return the IP addresses of a literal address or of a name; a name server may be asked."""
+    if (literal := ip_of(address.partition("%")[0])) is not None:
+        return [literal]
     try:
         found = socket.getaddrinfo(address, 0, type=socket.SOCK_DGRAM)
-    except OSError:
-        return False
-    return any(_can_bind(family, place) for family, _, _, _, place in found)
+    except (OSError, ValueError):
+        return []
+    return [ipaddress.ip_address(str(place[0]).partition("%")[0]) for *_, place in found]
 
 
-def _can_bind(family: int, place: object) -> bool:
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.bind(place)  # type: ignore[arg-type]
-        except OSError:
-            return False
-    return True
+def has_address(address: str) -> bool:
+    """Whether an interface of this host has an address, which may be a name to resolve."""
+    own = interface_addresses()
+    return any(each in own or each.is_loopback for each in resolved(address))
+
+
+def interface_addresses() -> list[Address]:
+    """Return the addresses of this host's interfaces.
+
+    Binding a socket would not tell: with ``ip_nonlocal_bind``, which keepalived needs, it succeeds
+    for any address. getifaddrs(3) needs netlink, which the daemon's unit forbids.
+    """
+    room = array.array("B", bytes(_IFREQ_BYTES * _IPV4_ADDRESSES_MAX))
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
+        answer = fcntl.ioctl(
+            asking, _SIOCGIFCONF, struct.pack("iP", len(room), room.buffer_info()[0])
+        )
+    starts = range(0, struct.unpack("iP", answer)[0], _IFREQ_BYTES)
+    found: list[Address] = [
+        ipaddress.IPv4Address(room[at + 20 : at + 24].tobytes()) for at in starts
+    ]
+    with suppress(OSError):  # IPv6 is switched off
+        rows = Path("/proc/net/if_inet6").read_bytes().splitlines()
+        found += [ipaddress.IPv6Address(int(row[:32], 16)) for row in rows]
+    return found

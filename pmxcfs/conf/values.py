@@ -1,4 +1,4 @@
-"""Says which single lines of a corosync.conf corosync refuses: their numbers and words.
+"""Says which single lines of a corosync.conf every corosync refuses for their number or word.
 
 Source: docs/compatibility.md, "corosync.conf".
 """
@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches
 
-from pmxcfs.conf.text import KEY, Configuration, ConfProblem, Section, Setting, as_number
+from pmxcfs.conf.text import KEY, Configuration, ConfProblem, Section, Setting, as_number, visible
 
 LINKS_MAX = 8
 UINT8_MAX, UINT16_MAX, UINT32_MAX, UINT64_MAX = (2**bits - 1 for bits in (8, 16, 32, 64))
@@ -22,18 +22,15 @@ KNOWN_NUMBERS: Mapping[str, tuple[int, int]] = {
         "totem",
         "version nodeid threads token token_coefficient token_retransmit token_warning hold "
         "token_retransmits_before_loss_const join send_join consensus merge downcheck "
-        "fail_recv_const seqno_unchanged_const rrp_token_expired_timeout rrp_problem_count_timeout "
-        "rrp_problem_count_threshold rrp_problem_count_mcast_threshold "
-        "rrp_autorecovery_check_timeout heartbeat_failures_allowed max_network_delay window_size "
-        "max_messages miss_count_const knet_pmtud_interval knet_mtu knet_compression_threshold "
-        "netmtu",
+        "fail_recv_const seqno_unchanged_const heartbeat_failures_allowed max_network_delay "
+        "window_size max_messages miss_count_const knet_pmtud_interval knet_mtu "
+        "knet_compression_threshold netmtu",
         UINT32_MAX,
     ),
     **_numbers("totem", "knet_compression_level", 2**31 - 1, -(2**31)),
-    **_numbers("totem", "config_version", UINT64_MAX),
-    **_numbers("totem.interface", "linknumber", LINKS_MAX - 1),
-    **_numbers("totem.interface", "mcastport", UINT16_MAX, 1),
-    **_numbers("totem.interface", "ttl knet_link_priority", UINT8_MAX),
+    **_numbers("totem", "config_version", UINT64_MAX, -UINT64_MAX),
+    **_numbers("totem.interface", "mcastport", UINT16_MAX),
+    **_numbers("totem.interface", "linknumber ttl knet_link_priority", UINT8_MAX),
     **_numbers(
         "totem.interface",
         "knet_ping_interval knet_ping_timeout knet_ping_precision knet_pong_count",
@@ -57,6 +54,12 @@ KNOWN_NUMBERS: Mapping[str, tuple[int, int]] = {
     **_numbers("resources", "process.poll_period process.memory_used.poll_period", UINT64_MAX),
 }
 """Numbers that corosync checks while it reads the line, also if a later line replaces them."""
+
+_MILLISECONDS = (
+    *("token", "token_coefficient", "token_retransmit", "hold", "join", "send_join", "consensus"),
+    *("merge", "downcheck", "max_network_delay", "knet_ping_interval", "knet_ping_timeout"),
+    *("last_man_standing_window", "timeout", "sync_timeout"),
+)
 
 _WORDS_BY_LINE: Mapping[str, Sequence[str]] = {
     "totem.ip_version": ("ipv4", "ipv6", "ipv6-4", "ipv4-6"),
@@ -98,7 +101,7 @@ _LOGGING: Mapping[str, Sequence[str]] = {
 }
 """The words for logging, both in general and for each subsystem."""
 
-KNOWN_WORDS = (*_WORDS_BY_LINE, *_WORDS)
+KNOWN_WORDS = (*_WORDS_BY_LINE, *_WORDS, *(f"logging.{key}" for key in _LOGGING))
 """The keys of all these words, by the paths of their sections."""
 
 
@@ -119,6 +122,11 @@ def problems_of_values(configuration: Configuration) -> Iterator[ConfProblem]:
             known = _LOGGING[setting.key]
             is_exact = known is not _PRIORITIES
             yield from _of_word(setting, known, is_exact=is_exact)
+        elif path == "system.priority" and setting.value not in ("", "max", "min"):
+            number = as_number(setting.value)
+            if number is None or abs(number + 0.5) > 2**31:
+                sentence = f"priority has to be max, min or a number, not `{_shown(setting)}`"
+                yield ConfProblem(setting.line, sentence, "write `priority: max`")
     for link in configuration.links.values():
         if "knet_transport" in link:
             yield from _of_word(link["knet_transport"], ("udp", "sctp"))
@@ -128,11 +136,20 @@ def _of_number(setting: Setting, least: int, most: int) -> Iterator[ConfProblem]
     number = as_number(setting.value)
     if number is not None and least <= number <= most:
         return
-    begin = re.match(r"[0-9]+(?=[ \t])", setting.value)  # a comment, or a unit
-    good = begin is not None and least <= int(begin[0]) <= most
-    remedy = f"write `{setting.key}: {begin[0]}`" if good and begin else f"write {least} to {most}"
-    sentence = f"{setting.key} has to be a number from {least} to {most}, and nothing behind it"
-    yield ConfProblem(setting.line, sentence, remedy)
+    sentence = f"{setting.key} has to be a number from {least} to {most}"
+    begin = re.match(r"([0-9]+)[ \t]*(s\b|sec)?", setting.value)  # before a comment or a unit
+    is_time = setting.key in _MILLISECONDS
+    if is_time:
+        sentence = f"{setting.key} has to be a number of milliseconds"
+    remedy = f"write `{setting.key}: NUMBER`"
+    if begin is not None and number is None:
+        meant = int(begin[1]) * (1000 if is_time and begin[2] else 1)
+        remedy = f"write `{setting.key}: {meant}`, and nothing after it"
+    yield ConfProblem(setting.line, f"{sentence}, not `{_shown(setting)}`", remedy)
+
+
+def _shown(setting: Setting) -> str:
+    return visible(setting.value)
 
 
 def _of_word(
@@ -141,7 +158,7 @@ def _of_word(
     value = setting.value if is_exact else setting.value.lower()
     if value not in known:
         near = get_close_matches(value.lower(), known, n=1) or known[:1]
-        sentence = f"{setting.key} has to be one of {', '.join(known)}"
+        sentence = f"{setting.key} has to be one of {', '.join(known)}, not `{_shown(setting)}`"
         yield ConfProblem(setting.line, sentence, f"write `{setting.key}: {near[0]}`")
 
 

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import trio
 
-from pmxcfs.conf.rules import exchange, problems
+from pmxcfs.conf.rules import problems
 from pmxcfs.conf.text import ConfProblem, version_of, without_mark
 from pmxcfs.conf.this_host import KEPT_INFIX, is_listed, lack_of_host
 from pmxcfs.corosync.handle import in_worker, with_notice
@@ -129,11 +129,11 @@ def judge(text: bytes, host_text: bytes | None) -> PublishResult:
         return PublishResult.EMPTY
     if text == host_text:
         return PublishResult.SAME
-    if problems(text):
+    if problems(text, host_text or b""):
         return PublishResult.BROKEN
     if version_of(text) == 0:
         return PublishResult.NO_VERSION
-    if version_of(text) < version_of(host_text or b"") and not problems(host_text or b""):
+    if version_of(text) < version_of(host_text or b"") and not problems(host_text or b"", text):
         return PublishResult.OLDER
     return PublishResult.WRITTEN
 
@@ -224,11 +224,11 @@ class HostFile:
         except FileNotFoundError:
             host_text = b""
         verdict = judge(text, host_text)
-        reason = problems(text)[0] if verdict is PublishResult.BROKEN else None
+        reason = problems(text, host_text)[0] if verdict is PublishResult.BROKEN else None
         if verdict is PublishResult.WRITTEN and not is_listed(text):
             verdict = PublishResult.REMOVED
         elif verdict is PublishResult.WRITTEN and host_text:
-            reason = lack_of_host(text, self._path.parent) or exchange(host_text, text)
+            reason = next(iter(lack_of_host(text, self._path.parent, host_text)), None)
             verdict = verdict if reason is None else PublishResult.LACKING
         if verdict is PublishResult.WRITTEN:
             if host_text and host_text != self._known:

@@ -26,7 +26,7 @@ def test_a_bad_text_replaces_no_good_one_and_its_writer_is_told(
         draft.write_text(text)
         if text == GOOD:
             draft.rename(conf)
-    assert refusal(draft.rename, conf) == errno.EINVAL
+    assert refusal(draft.rename, conf) == errno.EBADMSG
     assert conf.read_text() == GOOD
     assert draft.read_text() == BAD
     with conf.open("w") as file:  # an editor that writes in place
@@ -54,7 +54,7 @@ def test_a_host_without_a_cluster_does_not_take_the_list_of_one(new_daemon, bind
         else:
             conf.write_text(text)
 
-    assert refusal(put, GOOD) == errno.EINVAL
+    assert refusal(put, GOOD) == errno.EBADMSG
     assert conf not in daemon.mountpoint.iterdir()
     first = re.sub(r"(nodelist \{\s+node \{.*?\}).*?\n\}", r"\1\n}", GOOD, flags=re.DOTALL)
     for text in (first, GOOD):  # a cluster of one, which grows

@@ -10,7 +10,10 @@ from pathlib import Path
 REPOSITORY = Path(__file__).parents[2]
 BUILT = REPOSITORY / "build" / "deb"
 WITHIN_S = 60
-FETCHED = "corosync fish iputils-ping zsh"
+FETCHED = (
+    "corosync corosync-qdevice corosync-qnetd fish iproute2 iputils-ping openssh-client "
+    "openssh-server zsh"
+)
 """What else can be installed on the machines, which have no network."""
 ENVIRONMENT = {
     "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
@@ -105,13 +108,18 @@ class Machine:
 def wire(machines, addresses):
     """Put running machines into one network, by a bridge on the first of them."""
     hub = machines[0]
-    hub.ip("link", "add", "bridge", "up", "type", "bridge")
-    hub.ip("address", "add", f"{addresses[0]}/24", "dev", "bridge")
-    for number, machine in enumerate(machines[1:], start=1):
-        end = ("type", "veth", "peer", "name", "eth0", "netns", str(machine.first_process))
-        hub.ip("link", "add", f"port{number}", "master", "bridge", "up", *end)
-        machine.ip("address", "add", f"{addresses[number]}/24", "dev", "eth0")
-        machine.ip("link", "set", "eth0", "up")
+    hub.ip("link", "add", "eth0", "up", "type", "bridge")
+    hub.ip("address", "add", f"{addresses[0]}/24", "dev", "eth0")
+    for machine, address in zip(machines[1:], addresses[1:], strict=False):
+        plug(hub, machine, address)
+
+
+def plug(hub, machine, address):
+    """Put one more machine into the network of a wired one."""
+    end = ("type", "veth", "peer", "name", "eth0", "netns", str(machine.first_process))
+    hub.ip("link", "add", f"port{machine.first_process}", "master", "eth0", "up", *end)
+    machine.ip("address", "add", f"{address}/24", "dev", "eth0")
+    machine.ip("link", "set", "eth0", "up")
 
 
 def package_for(release, revision=""):

@@ -1,18 +1,25 @@
 """Bare Debian hosts, on which corosync runs on its sample, become a cluster as the manual says."""
 
+import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import pytest
 
 from tests.e2e.recipes import for_node3, is_printed, recipes_in
-from tests.package.machines import wire
+from tests.package.machines import WITHIN_S, plug, wire
 
 pytestmark = [pytest.mark.needs("root"), pytest.mark.needs("fuse")]
 
-NAMES = ("node1", "node2", "node3")
-ADDRESSES = ("10.97.0.1", "10.97.0.2", "10.97.0.3")
-FORMED_WITHIN_S = 20.0
+RECIPES = {
+    each.title: each for where in ("", "on machines") for each in recipes_in("cluster.md", where)
+}
 INSTALL = "apt-get -q -y --no-install-recommends install"
+APT = 'APT::Get::Assume-Yes "true";\nAPT::Install-Recommends "false";\n'
+SSH = "StrictHostKeyChecking no\nUserKnownHostsFile /dev/null\nLogLevel ERROR\n"
+EDIT = "pmxcfs-ctl cluster edit"
+JOIN = "pmxcfs-ctl cluster join --yes"
 CONF = """\
 totem {
   version: 2
@@ -27,69 +34,282 @@ quorum {
 """
 
 
+class Site:
+    """Machines in one network, with both packages, and with ssh as root to each other."""
+
+    def __init__(self, bare, key):
+        self._bare, self._key = bare, key
+        self.machines = {}
+
+    def add(self, number):
+        """Set up nodeN, which replaces an earlier machine of that name."""
+        name = f"node{number}"
+        if name in self.machines:
+            self.machines.pop(name).remove()
+        machine = self.machines[name] = self._bare(name)
+        others = "".join(f"10.97.0.{each} node{each}\n" for each in (1, 2, 3, 4) if each != number)
+        (machine.disk / "root/.ssh").mkdir(mode=0o700, exist_ok=True)
+        for path, text in {
+            "etc/hosts": f"127.0.0.1 localhost\n127.0.1.1 {name}\n{others}",
+            "etc/apt/apt.conf.d/unattended": APT,
+            "root/.ssh/config": SSH,
+            "root/.ssh/id_ed25519": self._key.read_text(),
+            "root/.ssh/authorized_keys": self._key.with_suffix(".pub").read_text(),
+        }.items():
+            (machine.disk / path).write_text(text)
+        machine.start()
+        if number == 1:
+            wire([machine], ["10.97.0.1"])
+        else:
+            plug(self.machines["node1"], machine, f"10.97.0.{number}")
+        machine.run(f"chmod 600 /root/.ssh/* && {INSTALL} iproute2 openssh-server /root/pmxcfs.deb")
+        [step] = RECIPES["Prepare each host"].steps
+        machine.run(step.command)
+        machine.until("systemctl is-active corosync && systemctl is-active pve-cluster")
+        return machine
+
+    def type(self, recipe):
+        """Type every command of a recipe on its machine, and compare what it prints."""
+        for step in (RECIPES[recipe] if isinstance(recipe, str) else recipe).steps:
+            give_up_s = time.monotonic() + (WITHIN_S if step.only_looks else 0)
+            while True:
+                ended = self.machines[step.node].try_to(f"exec 2>&1 </dev/null; {step.command}")
+                is_right = is_printed(ended.stdout, "\n".join(step.expected))
+                if is_right or time.monotonic() > give_up_s:
+                    break
+                time.sleep(0.3)
+            assert (ended.returncode, is_right) == (0, True), f"{step}\n{ended.stdout}"
+
+    def cluster_of(self, count):
+        """Return so many new machines that are a cluster."""
+        machines = [self.add(number) for number in range(1, count + 1)]
+        self.type("Create a cluster")
+        for recipe in (RECIPES["Add a host"], for_node3(RECIPES["Add a host"]))[: count - 1]:
+            self.type(recipe)
+        return machines
+
+
 @pytest.fixture
-def hosts(bare):
-    """Three machines in one network, on which both packages were just installed."""
-    machines = [bare(name) for name in NAMES]
-    try:
-        for machine in machines:
-            own = f"127.0.0.1 localhost\n127.0.1.1 {machine.name}\n"
-            (machine.disk / "etc/hosts").write_text(own)
-            machine.start()
-        wire(machines, ADDRESSES)
-        for machine in machines:
-            machine.run(f"{INSTALL} corosync && {INSTALL} /root/pmxcfs.deb")
-            machine.until("systemctl is-active corosync pve-cluster")
-        yield machines
-    finally:
-        for machine in machines:
-            machine.remove()
+def site(bare, tmp_path):
+    subprocess.run(
+        ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "k"], check=True
+    )
+    made = Site(bare, tmp_path / "k")
+    yield made
+    for machine in made.machines.values():
+        machine.remove()
 
 
-def carry_out(recipe, machines):
-    """Type every command of a recipe on its machine; what comes by ssh is brought in a file."""
-    by_name = dict(zip(NAMES, machines, strict=True))
-    for step in recipe.steps:
-        machine, command = by_name[step.node], step.command
-        if command.startswith("ssh "):
-            remote, _, command = command.partition(" | ")
-            _, host, words = remote.split(" ", 2)
-            sent = machine.disk / "root" / "sent"
-            sent.write_text(by_name[host].run(words) + "\n")
-            command += " </root/sent"
-        ended = machine.try_to(f"exec 2>&1; {command}")
-        assert ended.returncode == 0, f"{step.node}# {command}\n{ended.stdout}"
-        assert is_printed(ended.stdout, "\n".join(step.expected)), f"{command}\n{ended.stdout}"
+def reworded(title, *replacements):
+    """Return a recipe with other words in its commands, and without the output that they change."""
+    steps = []
+    for step in RECIPES[title].steps:
+        for old, new in replacements:
+            step = replace(
+                step, node=step.node.replace(old, new), command=step.command.replace(old, new)
+            )
+        steps.append(step if step.only_looks else replace(step, expected=()))
+    return replace(RECIPES[title], steps=tuple(steps))
 
 
-def test_two_commands_make_a_cluster_and_the_manual_does_the_rest(
-    hosts,
-):
-    create, add, _, rename, remove, *_ = recipes_in("cluster.md")
-    first, second, third = hosts
+def are_well(*machines):
+    """Wait until these are writable, with all votes and without a concern."""
+    for machine in machines:
+        machine.until("pmxcfs-ctl status && touch /etc/pve/probe")
+
+
+def refusal(machine, command):
+    """Return what a command says that has to fail."""
+    ended = machine.try_to(f"exec 2>&1; {command}")
+    assert ended.returncode == 1, ended.stdout
+    assert "Traceback" not in ended.stdout
+    return ended.stdout
+
+
+def move(site, number):
+    """Give a host the address 10.97.0.1N, as its provider does."""
+    old, new = f"10.97.0.{number}", f"10.97.0.1{number}"
+    site.machines[f"node{number}"].run(
+        f"ip address del {old}/24 dev eth0; ip address add {new}/24 dev eth0"
+    )
+    for machine in site.machines.values():
+        machine.run(f"sed -i 's/^{old} /{new} /' /etc/hosts")
+
+
+def test_hosts_are_added_replaced_renamed_and_removed_as_the_manual_says(site):
+    first, second, third = (site.add(number) for number in (1, 2, 3))
     first.run("echo kept >/etc/pve/greeting")
     for machine in (second, third):
-        machine.run("mkdir -p /etc/pve/nodes/$(hostname)/lxc && echo lost >/etc/pve/greeting")
+        machine.run("mkdir -p /etc/pve/nodes/$(hostname)/lxc && echo own >/etc/pve/greeting")
         machine.run("touch /etc/pve/nodes/$(hostname)/lxc/$(hostname | tr -d a-z)00.conf")
-    began_s = time.monotonic()
-    for recipe in (create, add):
-        carry_out(recipe, hosts)
-    assert time.monotonic() - began_s < FORMED_WITHIN_S
-    for recipe in (for_node3(add), rename):
-        carry_out(recipe, hosts)
-    for machine in hosts:
+    site.type("Create a cluster")
+    site.type("Add a host")
+    [step] = for_node3(RECIPES["Add a host"]).steps
+    third.run(third.run(step.command).partition("back: ")[2].splitlines()[0])
+    assert third.run("cat /root/before-join/greeting") == "own"
+    third = site.add(3)
+    site.type("Replace a host")
+    site.type("Rename a host")
+    for machine in (first, second, third):
         assert machine.run("cat /etc/pve/greeting") == "kept"
         assert machine.run("ls /etc/pve/nodes/*/lxc/").count(".conf") == 2
-        machine.run("pmxcfs-ctl status")
-    carry_out(remove, hosts)
+    are_well(first, second, third)
+    site.type("Remove a host")
     first.run("echo more >/etc/pve/greeting")
     assert third.run("cat /etc/pve/greeting; pmxcfs-ctl status | grep writable").startswith("kept")
+    third.run("systemctl restart pve-cluster")
+    assert "corosync" not in third.run("systemctl --failed")
 
 
-def test_a_host_that_is_configured_by_hand_in_a_silly_order_never_wins(
-    hosts,
-):
-    first, second, _ = hosts
+def test_a_cluster_of_two_gets_another_network_key_and_device_as_the_manual_says(site):
+    first, second = site.cluster_of(2)
+    for title in ("Change corosync.conf", "Move to another network", "Replace the key"):
+        site.type(title)
+    second.run("systemctl restart corosync")  # which reads the key that is on the disk
+    are_well(first, second)
+    site.add(3).run(f"{INSTALL} corosync-qnetd")
+    for machine in (first, second):
+        machine.run(f"{INSTALL} corosync-qdevice")
+    site.type("Add a QDevice")
+    second.stop()
+    first.until("pmxcfs-ctl status | grep '2 of 3 votes' && touch /etc/pve/alone")
+
+
+def test_a_host_of_three_gets_another_address_as_the_manual_says(site):
+    machines = site.cluster_of(3)
+    move(site, 3)
+    machines[2].until("pmxcfs-ctl explain | grep 'no interface here has'")
+    machines[0].until("pmxcfs-ctl status | grep '2 of 3 votes' && touch /etc/pve/probe")
+    site.type("One host has another address")
+    are_well(*machines)
+    assert "10.97.0.13" in machines[0].run("pmxcfs-ctl members")
+
+
+def test_a_cluster_of_two_gets_over_a_dead_host_a_bad_line_and_a_new_address(site):
+    first, second = site.cluster_of(2)
+    first.run("echo kept >/etc/pve/greeting && sync /etc/pve/greeting")
+    second = site.add(2)
+    first.until("pmxcfs-ctl status | grep READ-ONLY")
+    assert "node1 is read-only" in refusal(
+        second, "ssh node1 pmxcfs-ctl cluster invite x 10.97.0.9"
+    )
+    site.type(reworded("Replace a host", ("node3", "node2"), ("0.3", "0.2")))
+    are_well(first, second)
+
+    spoil = "sed 's/config_version.*/config_version: 50\\n  crypto_model: gcrypt/' corosync.conf"
+    first.run(f"cd /etc/pve && {spoil} >new && mv new corosync.conf")
+    second.until("grep gcrypt /etc/corosync/corosync.conf")
+    for machine in (first, second):
+        refusal(machine, "systemctl restart corosync")
+    assert f"{EDIT} --local" in refusal(first, "pmxcfs-ctl explain")
+    site.type("corosync starts on no node")
+    are_well(first, second)
+
+    move(site, 2)
+    first.until("pmxcfs-ctl status | grep READ-ONLY")
+    site.type(reworded("corosync starts on no node", ("/gcrypt/d", "s/10.97.0.2$/10.97.0.12/")))
+    are_well(first, second)
+    assert second.run("cat /etc/pve/greeting") == "kept"
+
+
+def test_hosts_join_at_once_and_an_old_invitation_works_or_says_what_to_type(site):
+    first, *others = (site.add(number) for number in (1, 2, 3, 4))
+    site.type("Create a cluster")
+
+    def invite(machine):
+        return f"ssh node1 pmxcfs-ctl cluster invite {machine.name} 10.97.0.{machine.name[-1]}"
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda each: each.run(f"{invite(each)} | {JOIN}"), others))
+    are_well(first, *others)
+    assert "4 of 4 votes" in first.run("pmxcfs-ctl status")
+
+    for machine in others:
+        machine.run("pmxcfs-ctl cluster leave --yes")
+    second, third, fourth = others
+    for machine in others:
+        machine.run(f"{invite(machine)} | sed 's/^/  /; s/$/\\r/' | fold >/root/invitation")
+    assert "invited, has not joined yet" in first.run("pmxcfs-ctl status")
+    second.run(f"{JOIN} </root/invitation")
+    fourth.run(f"{JOIN} </root/invitation")
+    said = refusal(third, f"{JOIN} </root/invitation")
+    assert "out of date" in said
+    third.run(said.partition("Get a new one: ")[2].splitlines()[0] + " --yes")
+    are_well(first, *others)
+
+
+def test_a_node_of_a_cluster_does_not_join_another(site):
+    first, second = site.cluster_of(2)
+    site.add(3).run("pmxcfs-ctl cluster create demo")
+    said = refusal(second, f"ssh node3 pmxcfs-ctl cluster invite node2 10.97.0.2 | {JOIN}")
+    assert "pmxcfs-ctl cluster leave" in said
+    are_well(first, second)
+
+
+def test_no_edit_stops_a_cluster_of_two_unless_it_is_forced(site):
+    first, second = site.cluster_of(2)
+
+    def edit(script, options="--yes"):
+        return f"sed -E '{script}' /etc/pve/corosync.conf | {EDIT} --file - {options}"
+
+    absent = "".join(f"node {{\\nnodeid: {n}\\nring0_addr: 10.97.0.{n}\\n}}\\n" for n in (8, 9))
+    before = first.run("cat /etc/pve/corosync.conf")
+    for script, words in {
+        "s/nodeid: 2/nodeid: 7/": "--force",
+        "s/nodeid: 1/nodeid: 7/": "--force",
+        f"/^nodelist/a {absent}": "2 of 4 votes",
+        "s/10.97.0.2/10.97.0.22/": "does not have the address",
+        "s/ring0_addr/ring1_addr/": "--force",
+        "s/name: node1/name: other/; s/10.97.0.1/10.97.0.11/": "cluster leave",
+        "s/10.97.0.2/nowhere/": "does not start",
+        "/^totem/a crypto_model: gcrypt": "does not start",
+        "/^totem/a key: short": "key",
+        "$ a system {\\npriority: high\\n}": "priority",
+        "$ a system {\\nstate_dir: /nowhere\\n}": "/nowhere",
+        "$ a uidgid {\\nuid: no-such\\n}": "no user",
+    }.items():
+        assert words in refusal(first, edit(script)), script
+    assert "write `token`" in refusal(first, edit("/^totem/a tokne: 5000", options=""))
+    assert first.run("cat /etc/pve/corosync.conf") == before
+    are_well(first, second)
+
+    first.run("mkdir /var/log/here && head -c 256 /dev/urandom >/root/key")
+    second.run("head -c 256 /dev/urandom >/root/key")
+    for script in (
+        "/^logging/a to_logfile: yes\\nlogfile: /var/log/here/log",  # which the other host lacks
+        "/^totem/a keyfile: /root/key",  # which is another one there
+    ):
+        said = refusal(first, edit(script))
+        assert "the change was reverted" in said or "copy that to the other hosts" in said, said
+        if "copy that" in said:
+            first.run("scp /etc/corosync/corosync.conf node2:/etc/corosync/")
+            for machine in (first, second):
+                machine.run("systemctl restart corosync")
+            first.until("cp /etc/corosync/corosync.conf /etc/pve/corosync.conf")
+        are_well(first, second)
+
+    for script in (
+        "s/cluster_name: demo/cluster_name: other\\n  ip_version: ipv4/",
+        "/crypto_/d; /^totem/a transport: udpu",
+        "s/transport: udpu/transport: knet/",
+    ):
+        for command in first.run(edit(script)).partition("restarted:\n")[2].splitlines():
+            first.run(command)
+        are_well(first, second)
+    assert 'cluster "other"' in second.run("pmxcfs-ctl status")
+
+    for command in (
+        first.run(edit("s/nodeid: 2/nodeid: 7/", "--force"))
+        .partition("restarted:\n")[2]
+        .splitlines()
+    ):
+        first.run(command)
+    are_well(first, second)
+    assert second.run("corosync-quorumtool -s | grep 'Node ID'").endswith("7")
+
+
+def test_a_host_that_is_configured_by_hand_in_a_silly_order_never_wins(site):
+    first, second = site.add(1), site.add(2)
 
     def conf(version, *numbers):
         node = "  node {\n    name: node%d\n    nodeid: %d\n    ring0_addr: 10.97.0.%d\n  }\n"

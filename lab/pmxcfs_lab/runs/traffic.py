@@ -30,7 +30,9 @@ from pmxcfs_lab.runs.session import IpcClient, Order, Session, padded
 BOUND_S = 45.0
 BOUNDS_S: Mapping[str, float] = {
     **dict.fromkeys(("update", "turn-change"), 90.0),
-    "fsync": 30.0, "view": 20.0, "ask": 20.0,
+    "fsync": 30.0,
+    "view": 20.0,
+    "ask": 20.0,
 }
 """How long a call may take, by its name if it is not `BOUND_S`.
 

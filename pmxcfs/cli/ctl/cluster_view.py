@@ -33,10 +33,22 @@ def sees_the_group(status: NodeReport) -> bool:
     return any(member["is_this_node"] and member["in_group"] for member in status["members"])
 
 
+def is_only_invited(member: MemberReport) -> bool:
+    """Whether a listed host has not used its invitation, and so is not missing."""
+    return member.get("is_invited", False) and not member["in_ring"]
+
+
+def addresses_of(member: MemberReport) -> list[str]:
+    """Return the addresses that corosync has for a node; an older daemon only tells its host's."""
+    return [*member.get("addresses", ())] or [each for each in (member["ip"],) if each]
+
+
 def problem_of(member: MemberReport, status: NodeReport) -> str:
     """Return why a configured node is not in all groups; empty if it is."""
     if member["is_this_node"]:
         return "" if member["in_group"] else "not in the group: see pmxcfs-ctl explain"
+    if is_only_invited(member):
+        return ""
     if not any(other["in_ring"] for other in status["members"]):
         return "unknown: this node gets no information from its own corosync"
     if member["in_ring"] and not sees_the_group(status):

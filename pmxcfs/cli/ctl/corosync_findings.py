@@ -9,8 +9,10 @@ from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl.client import Corosync
 from pmxcfs.cli.ctl.cluster_view import (
     UNREACHABLE,
+    addresses_of,
     argument,
     called,
+    is_only_invited,
     on_node,
     since,
     votes,
@@ -59,7 +61,7 @@ def causes_in_corosync(status: NodeReport, corosync: Corosync) -> Iterator[Advic
         if troubles:
             yield Advice(
                 "corosync-connection",
-                "pmxcfs has no connection to corosync, and goes on trying",
+                "pmxcfs has no connection to corosync, and keeps trying",
                 tuple(troubles),
                 ("systemctl status corosync", LOGS),
             )
@@ -117,22 +119,32 @@ def _conf(status: NodeReport) -> ConfReport:
 
 
 def _others(status: NodeReport) -> list[MemberReport]:
-    return [member for member in status["members"] if not member["is_this_node"]]
+    members = status["members"]
+    return [each for each in members if not each["is_this_node"] and not is_only_invited(each)]
 
 
 def _of_dead(status: NodeReport, troubles: list[str]) -> Advice:
-    flaw = _conf(status).get("host_flaw")
+    conf = _conf(status)
+    flaw = conf.get("host_flaw") or conf.get("lack")
     broken = [f"corosync cannot work with {HOST_CONF}: {flaw}"] if flaw else []
-    commands = [LOGS, "systemctl start corosync"]
-    if flaw and _conf(status).get("tree_flaw") is None:
-        commands.insert(1, f"cp {TREE_CONF} {HOST_CONF}")
-    elif flaw:
-        commands.insert(1, f"editor {HOST_CONF}")
-    commands += [
-        f"scp {argument(other['name'])}:{HOST_CONF} /etc/corosync/   "
-        "# if its log mentions another config version; then start it again"
-        for other in _others(status)[:1]
-    ]
+    tree, host, _ = _versions(status)
+    is_tree_sound = tree and not conf.get("tree_flaw") and not conf.get("lack")
+    correcting = f"{EDIT} --local   # tries the file with corosync, and lets you correct it"
+    if not flaw:
+        commands = [
+            LOGS,
+            "systemctl start corosync",
+            *(
+                f"scp {argument(other['name'])}:{HOST_CONF} /etc/corosync/   "
+                "# only if corosync runs there, and the log here mentions another config version"
+                for other in _others(status)[:1]
+            ),
+            correcting,
+        ]
+    elif is_tree_sound and (tree != host or conf.get("differences")):
+        commands = [f"cp {TREE_CONF} {HOST_CONF}", "systemctl start corosync"]
+    else:
+        commands = [correcting]
     return Advice(
         "corosync-dead",
         "corosync is not running on this node, so the node is cut off from its cluster",
@@ -162,17 +174,18 @@ def _of_other_address(addresses: Sequence[str], status: NodeReport) -> Advice:
         "address",
         (
             "so corosync cannot reach the other nodes, which may be working without this one",
-            "to keep the new address, write it into corosync.conf on another node, then restart "
-            "corosync on one node after the other",
+            "to keep the new address, write it into corosync.conf on a node that is writable; if "
+            "there is none, do it here with --local",
         ),
         (
             "ip -brief address",
-            f"ip address add {argument(old)}/24 dev INTERFACE   # its old address again",
+            f"ip address add {argument(old)}/PREFIX dev INTERFACE   # its old address again",
             "systemctl restart corosync",
             *(
                 f"ssh -t {argument(other['name'])} {EDIT}   # or the new one"
                 for other in _others(status)[:1]
             ),
+            f"{EDIT} --local   # the new one, if no node is writable",
         ),
     )
 
@@ -206,7 +219,7 @@ def _of_quorum(status: NodeReport, corosync: Corosync) -> Advice:
     details.append(_what_restores_quorum(present, needed, absent) if known else _NO_LIST)
     commands = [
         "corosync-cfgtool -s",
-        *(f"ping -c 3 {argument(member['ip'])}" for member in absent if member["ip"]),
+        *(f"ping -c 3 {argument(each)}" for member in absent for each in addresses_of(member)),
         *(on_node(member, "pmxcfs-ctl status") for member in absent),
     ]
     if absent and sum(member["votes"] for member in absent) >= needed:
@@ -256,7 +269,7 @@ def concerns_with_corosync(status: NodeReport, corosync: Corosync) -> Iterator[A
     if conf.get("doubts") and not conf.get("tree_flaw"):
         yield Advice(
             "corosync-conf-doubtful",
-            "corosync.conf hardly says what was meant",
+            "corosync.conf probably contains a mistake",
             tuple(conf["doubts"]),
             (EDIT,),
         )
@@ -273,7 +286,11 @@ def concerns_with_corosync(status: NodeReport, corosync: Corosync) -> Iterator[A
             "corosync-conf-lack",
             f"this host cannot use the cluster's corosync.conf: {conf['lack']}",
             ("until that is corrected, corosync does not start again on this host",),
-            (f"cp {TREE_CONF} {HOST_CONF}   # once that is corrected", "corosync-cfgtool -R"),
+            (
+                f"cp {TREE_CONF} {HOST_CONF}   # once this host has what is missing",
+                "corosync-cfgtool -R",
+                f"{EDIT}   # or to change the text",
+            ),
         )
     elif host and host > tree:
         yield _of_newer_host(status)
@@ -281,6 +298,13 @@ def concerns_with_corosync(status: NodeReport, corosync: Corosync) -> Iterator[A
         yield _of_refused_reload(tree, host, used)
     elif conf.get("differences"):
         yield _of_edited_host(status)
+    elif conf.get("host_flaw") and corosync.state == "works":
+        yield Advice(
+            "corosync-conf-doubtful",
+            "corosync runs, but would not work after a restart with its corosync.conf",
+            (str(conf["host_flaw"]),),
+            (EDIT,),
+        )
 
 
 def _versions(status: NodeReport) -> tuple[int | None, int | None, int | None]:
@@ -430,7 +454,7 @@ def _of_anothers(refused: RefusedConf, status: NodeReport) -> Advice:
 
 
 def notices_of_corosync_conf(status: NodeReport) -> Iterator[Advice]:
-    """Yield new texts that were refused, and texts of this host that were replaced."""
+    """Yield refused and replaced texts, lines without effect, and unused invitations."""
     conf = _conf(status)
     if conf.get("is_sample") and conf.get("tree_config_version") is None:
         yield _of_sample()
@@ -444,19 +468,30 @@ def notices_of_corosync_conf(status: NodeReport) -> Iterator[Advice]:
             f"{each['sentence']}; {each['remedy']}"
             for each in refused["problems"]
         ]
+        is_there = refused.get("has_draft", True)
         yield Advice(
             "corosync-conf-not-taken",
             f"a new corosync.conf was refused {duration(status['now_s'] - refused['time_s'])} ago, "
             "as corosync could not work with it",
             tuple(found),
-            (f"editor {draft}", f"mv {draft} {TREE_CONF}"),
+            (f"editor {draft}", f"{EDIT} --file {draft}") if is_there else (EDIT,),
+        )
+    if conf.get("ignored") and not conf.get("tree_flaw"):
+        sentence = "corosync.conf has lines that corosync ignores"
+        yield Advice("corosync-conf-ignored", sentence, tuple(conf["ignored"]), (EDIT,))
+    for member in filter(is_only_invited, status["members"]):
+        yield Advice(
+            "invited",
+            f"{member['name']} was invited, and has not joined yet",
+            ("it has no vote until then, so the cluster does not miss it",),
+            (f"pmxcfs-ctl cluster remove {argument(member['name'])}   # to take that back",),
         )
     if conf.get("replaced"):
         kept = str(conf["replaced"][-1])
         when = re.sub(r".*-(\d{4})(\d\d)(\d\d)-(\d\d)(\d\d)\d\d", r"\1-\2-\3 \4:\5", kept)
         yield Advice(
             "corosync-conf-replaced",
-            f"this host's corosync.conf was not the cluster's, and was replaced at {when}",
+            f"this host's corosync.conf differed from the cluster's, and was replaced on {when}",
             ("remove the copy when you no longer need it",),
             (f"diff {argument(kept)} {HOST_CONF}", f"rm {argument(kept)}"),
         )

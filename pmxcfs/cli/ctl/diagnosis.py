@@ -432,7 +432,7 @@ def _of_stray_guests(status: NodeReport) -> Iterator[Advice]:
             place, ours = (shlex.quote(f"/etc/pve/nodes/{node}") for node in (name, status["node"]))
             yield Advice(
                 "stray-guests",
-                f"{plural(count, 'guest')} of {name}, which is no node here",
+                f"{plural(count, 'guest')} of {name}, which is not a node of this cluster",
                 ("a host that is renamed or removed leaves its guests behind",),
                 (
                     f"ls {place}/*/*.conf",

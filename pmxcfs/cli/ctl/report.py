@@ -9,7 +9,14 @@ from rich.text import Text
 from pmxcfs.admin.node_report import MemberReport, NodeReport
 from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl.client import Corosync, Value
-from pmxcfs.cli.ctl.cluster_view import problem_of, sees_the_group, since, votes
+from pmxcfs.cli.ctl.cluster_view import (
+    addresses_of,
+    is_only_invited,
+    problem_of,
+    sees_the_group,
+    since,
+    votes,
+)
 from pmxcfs.cli.ctl.diagnosis import Findings
 from pmxcfs.cli.output import (
     bytes_text,
@@ -73,7 +80,7 @@ def show_members(status: NodeReport) -> None:
         table.add_row(
             str(member["node_id"]),
             _line(member["name"]) + (" *" if member["is_this_node"] else ""),
-            _line(str(member["ip"] or "-")),
+            _line(" ".join(addresses_of(member)) or "-"),
             str(member["votes"]),
             _yes(member["in_ring"]),
             _yes(in_group),
@@ -85,6 +92,8 @@ def show_members(status: NodeReport) -> None:
 def _meaning(member: MemberReport, problem: str, status: NodeReport) -> Text:
     if problem:
         return Text(problem, BAD)
+    if is_only_invited(member):
+        return Text("invited, has not joined yet", QUIET)
     if member["is_this_node"] or member["answers"]:
         return Text("ok", GOOD)
     # A query that has not come back to ourselves says nothing of the others.

@@ -28,3 +28,10 @@ def test_a_host_without_the_address_that_it_has_there_is_noticed(tmp_path):
     assert not found.is_listed
     conf.write_text(conf.read_text().replace("10.97.0.1", "127.0.0.1"))
     assert look_at_host(conf, conf.read_bytes()).absent_addresses == ()
+
+
+def test_a_name_as_the_address_raises_no_alarm(tmp_path):
+    conf = tmp_path / "corosync.conf"
+    own = TEXT.replace("name: node1", f"name: {os.uname().nodename}")
+    conf.write_text(own.replace("10.97.0.", "coro"))
+    assert look_at_host(conf, conf.read_bytes()).absent_addresses == ()

@@ -74,6 +74,24 @@ def test_a_refused_text_is_named_with_each_line_and_what_to_write():
     assert notice.details == ("line 25: nodeid 2 is also that of node2; write 3",)
 
 
+def test_a_draft_that_is_gone_is_not_named():
+    refused = {"draft": "new", "time_s": NOW_S, "problems": [], "has_draft": False}
+    assert commands(found(refused=refused)) == "pmxcfs-ctl cluster edit"
+
+
+def test_a_file_with_which_no_corosync_starts_is_not_copied_around():
+    advice = commands(found(DEAD, absent=(1, 2, 3), host_flaw="line 3: no"))
+    assert "cluster edit --local" in advice
+    assert "cp " not in advice
+
+
+def test_an_unused_invitation_is_no_missing_node():
+    invited = member(4, in_ring=False, in_group=False, votes=0, is_invited=True)
+    result = findings(status(members=[member(1), member(2), member(3), invited]), WORKS)
+    assert result.is_all_well
+    assert [notice.code for notice in result.notices] == ["invited"]
+
+
 def test_who_copies_another_clusters_text_is_told_how_to_join_it():
     problem = {"line": None, "sentence": "this host is in no cluster", "remedy": "join"}
     refused = {"draft": "new", "time_s": NOW_S, "problems": [problem], "is_anothers": True}

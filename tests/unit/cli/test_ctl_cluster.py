@@ -1,16 +1,19 @@
 """The verbs of ``pmxcfs-ctl cluster``: what they make of a corosync.conf, and what they refuse."""
 
+import hashlib
+import json
+import textwrap
+
 import pytest
 
 from pmxcfs.cli.ctl.cluster import host
 from pmxcfs.cli.ctl.cluster.invitation import Invitation, InvitationError
 from pmxcfs.cli.ctl.command_line import main
 from pmxcfs.conf import editing as conf
+from pmxcfs.conf.text import Host
 from tests.golden.command_line import CommandLine
 
-FOUNDED = conf.with_node(
-    conf.TEMPLATE.format(name="demo", uuid="u"), "node1", ["10.97.0.1"], votes=1
-)
+FOUNDED = conf.with_node(conf.template("demo", "u"), "node1", ["10.97.0.1"])
 COMMENTED = FOUNDED.replace("nodelist {", "# { ours\nnodelist {").replace(
     "quorum_votes: 1", "# quorum_votes: 7"
 )
@@ -28,17 +31,20 @@ def test_a_founded_cluster_is_one_that_corosync_can_work_with():
 
 @pytest.mark.parametrize("text", [FOUNDED, COMMENTED], ids=["as written by us", "with comments"])
 def test_a_host_comes_votes_and_goes_and_the_rest_of_the_text_stays(text):
-    invited = conf.with_node(text, "node2", ["10.97.0.2"], votes=0)
+    invited = conf.with_node(text, "node2", ["10.97.0.2"], is_invited=True)
     assert conf.flaws(invited) == []
-    assert conf.node_called(invited, "node2") == conf.Node("node2", 2, 0, ("10.97.0.2",))
+    assert conf.parsed(invited).host("node2") == Host(
+        "node2", 2, ("10.97.0.2",), 0, is_invited=True
+    )
     joined = conf.with_votes(invited, "node2", 1)
-    assert conf.node_called(joined, "node2") == conf.Node("node2", 2, 1, ("10.97.0.2",))
+    assert conf.parsed(joined).host("node2") == Host("node2", 2, ("10.97.0.2",), 1)
+    assert "invited" not in joined
     assert conf.without_node(joined, "node2") == text
 
 
 def test_a_host_without_a_number_of_votes_gets_one():
     text = conf.with_votes(COMMENTED, "node1", 0)
-    assert [node.votes for node in conf.nodes_in(text)] == [0]
+    assert [node.votes for node in conf.parsed(text).hosts] == [0]
 
 
 def test_the_version_is_raised_above_both_texts():
@@ -49,18 +55,38 @@ def test_the_version_is_raised_above_both_texts():
 
 
 def test_an_address_is_given_once_and_for_every_link():
-    with pytest.raises(conf.ConfError, match=r"node1 has the address 10\.97\.0\.1"):
-        conf.with_node(FOUNDED, "node2", ["10.97.0.1"], votes=0)
-    with pytest.raises(conf.ConfError, match="the cluster has 1 links"):
-        conf.with_node(FOUNDED, "node2", ["10.97.0.2", "10.98.0.2"], votes=0)
+    with pytest.raises(conf.ConfError, match=r"node1 already has the address 10\.97\.0\.1"):
+        conf.with_node(FOUNDED, "node2", ["10.97.0.1"], is_invited=True)
+    with pytest.raises(conf.ConfError, match="the cluster has 1 link:"):
+        conf.with_node(FOUNDED, "node2", ["10.97.0.2", "10.98.0.2"], is_invited=True)
 
 
-def test_changes_that_a_running_corosync_refuses_are_named_with_the_way_out():
-    assert conf.only_at_start(FOUNDED, FOUNDED) == []
-    (sentence,) = conf.only_at_start(FOUNDED, FOUNDED.replace("10.97.0.1", "10.50.0.1"))
-    assert "add the new address as another link" in sentence
-    (sentence,) = conf.only_at_start(FOUNDED, FOUNDED.replace("demo", "other"))
-    assert "restarted" in sentence
+@pytest.mark.parametrize("name", ["two words", "a\n}", "", "#a"])
+def test_a_name_that_would_break_the_text_is_refused(name):
+    with pytest.raises(conf.ConfError, match="cannot be the name"):
+        conf.with_node(FOUNDED, name, ["10.97.0.2"])
+
+
+@pytest.mark.parametrize(
+    "spoil",
+    [
+        lambda text: text.replace("\n", "\r\n"),
+        lambda text: text.replace("\n", "  \n\n"),
+        lambda text: textwrap.indent(text, "\t  "),
+        lambda text: "\n  ".join(text[at : at + 37] for at in range(0, len(text), 37)),
+        lambda text: " ".join(text.split()),
+    ],
+    ids=["CRLF", "blanks", "indented", "folded", "echo without quotes"],
+)
+def test_white_space_in_an_invitation_does_not_matter(spoil):
+    assert Invitation.decode(spoil(INVITATION.encode())) == INVITATION
+
+
+def test_an_invitation_with_blanks_as_earlier_releases_print_it_is_read():
+    first, body, _ = INVITATION.encode().splitlines()
+    body = json.dumps(json.loads(body))
+    last = f"end of invitation, sha256 {hashlib.sha256(body.encode()).hexdigest()}"
+    assert Invitation.decode(f"{first}\r\n  {body}\r\n{last}\r\n") == INVITATION
 
 
 def test_an_invitation_is_read_whatever_a_shell_prints_around_it():

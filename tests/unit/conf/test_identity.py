@@ -2,12 +2,13 @@
 
 import pytest
 
-from pmxcfs.conf.identity import Cluster, Host, JoinDecision, cluster_of, judge
+from pmxcfs.conf.identity import Cluster, JoinDecision, cluster_of, judge
+from pmxcfs.conf.text import Host
 
-ONE, TWO = Host("node1", 1, "10.97.0.1"), Host("node2", 2, "10.97.0.2")
+ONE, TWO = Host("node1", 1, ("10.97.0.1",)), Host("node2", 2, ("10.97.0.2",))
 DEMO = Cluster("demo", frozenset({ONE, TWO}))
-SAMPLE = Cluster("debian", frozenset({Host("node1", 1, "127.0.0.1")}))
-MOVED = frozenset({Host("node1", 1, "10.50.0.1"), Host("node2", 2, "10.50.0.2")})
+SAMPLE = Cluster("debian", frozenset({Host("node1", 1, ("127.0.0.1",))}))
+MOVED = frozenset({Host("node1", 1, ("10.50.0.1",)), Host("node2", 2, ("10.50.0.2",))})
 
 
 @pytest.mark.parametrize(
@@ -15,7 +16,7 @@ MOVED = frozenset({Host("node1", 1, "10.50.0.1"), Host("node2", 2, "10.50.0.2")}
     [
         Cluster("renamed", DEMO.hosts),
         Cluster("demo", MOVED),
-        Cluster("demo", DEMO.hosts | {Host("node3", 3, "10.97.0.3")}),
+        Cluster("demo", DEMO.hosts | {Host("node3", 3, ("10.97.0.3",))}),
         Cluster("demo", frozenset({TWO})),
         Cluster("demo", DEMO.hosts, uuid="a"),
     ],
@@ -33,8 +34,8 @@ def test_a_cluster_that_changes_stays_the_same(later):
         SAMPLE,
         Cluster("debian", SAMPLE.hosts, uuid="a"),
         Cluster("other", MOVED),
-        Cluster("demo", frozenset({Host("node2", 1, "10.97.0.2")})),
-        Cluster("demo", frozenset({Host("node2", 1, "10.97.0.2")}), uuid="a"),
+        Cluster("demo", frozenset({Host("node2", 1, ("10.97.0.2",))})),
+        Cluster("demo", frozenset({Host("node2", 1, ("10.97.0.2",))}), uuid="a"),
     ],
     ids=["Debian's sample", "a sample with a UUID", "no host in common", "made twice", "with UUID"],
 )
@@ -44,7 +45,7 @@ def test_a_tree_of_another_cluster_is_replaced_before_it_meets_others(other):
 
 
 def test_the_uuid_tells_clusters_of_the_same_name_apart():
-    hosts = frozenset({Host("node9", 1, "10.97.0.9")})
+    hosts = frozenset({Host("node9", 1, ("10.97.0.9",))})
     ours, theirs = Cluster("demo", DEMO.hosts, uuid="a"), Cluster("demo", hosts, uuid="b")
     assert ours.is_another_than(theirs)
     assert not ours.is_another_than(Cluster("new", hosts, uuid="a"))

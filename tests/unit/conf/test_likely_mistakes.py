@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.conf.likely_mistakes import likely_mistakes
+from pmxcfs.conf.likely_mistakes import ignored_lines, likely_mistakes
 from pmxcfs.conf.rules import problems
 from tests.unit.conf.slips import GOOD
 
@@ -13,6 +13,17 @@ from tests.unit.conf.slips import GOOD
         ("secauth", "secuath", "write `secauth`"),
         ("quorum_votes", "quorum_vote", "write `quorum_votes`"),
         ("provider", "two_node: 1\n  provider", "each part of a cut network can be writable"),
+        ("secauth: off", "tokne: 5000", "write `token`"),
+        ("secauth: off", "two_node: 1", "`two_node` in totem { }; move it into quorum { }"),
+        ("secauth: off", "secauth: yes", "takes `secauth: yes` for off"),
+        ("secauth: off", "ip_dscp: AF41", "3.1.10 does not start"),
+        ("secauth: off", "ip_dscp: 184", "3.1.10 does not start"),
+        ("secauth: off", "ip_dscp: af41", None),
+        ("linknumber: 0", "knet_pong_count: 256", "write 1 to 255"),
+        ("logging {", "loging {", "write `logging {`"),
+        ("name: node3", "name: node2", "two nodes have the name node2"),
+        ("10.97.0.3", "node1", "the name of another node"),
+        ("10.97.0.3", "coro3", None),
         ("secauth", "a_key_of_a_newer_version", None),
         ("secauth", "secauth", None),
     ],
@@ -24,3 +35,20 @@ def test_a_legal_line_is_accepted_and_named(old, new, words):
         [True] if words else []
     )
     assert bool(likely_mistakes(text)) is (words is not None)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "words"),
+    [
+        ("secauth: off", "rrp_mode: passive", "`rrp_mode` since version 3"),
+        ("linknumber: 0", "bindnetaddr: 10.97.0.0", "if the nodes have addresses"),
+        ("linknumber: 0", "mcastaddr: 239.1.1.1", "with the transport knet"),
+        ("transport: knet", "transport: udpu", "`link_mode` with the transport udpu"),
+        ("secauth", "a_key_of_a_newer_version", "unless a newer corosync"),
+    ],
+)
+def test_a_line_without_effect_is_named_but_no_mistake(old, new, words):
+    text = GOOD.replace(old, new, 1).encode()
+    assert (problems(text), likely_mistakes(text)) == ([], [])
+    [ignored] = ignored_lines(text)
+    assert words in str(ignored)

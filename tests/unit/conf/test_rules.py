@@ -4,11 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.conf.rules import exchange, problems
+from pmxcfs.conf.rules import problems
 
 GOOD = (Path(__file__).parents[2] / "golden" / "vectors" / "corosync.conf").read_text()
 DEVICE = "provider: corosync_votequorum\n  device {\n    model: net\n    net {\n    }\n  }"
-FOURTH = "nodelist {\n  node {\n    name: node4\n  }\n}\n"
 SECOND_LINKS = [
     (f"10.97.0.{each}\n", f"10.97.0.{each}\n    ring1_addr: fd00::{each}\n") for each in "123"
 ]
@@ -41,6 +40,8 @@ def changed(*replacements):
         changed(("ip_version: ipv4\n", "ip_version: ipv4-6\n"), *SECOND_LINKS),
         changed(("provider: corosync_votequorum", DEVICE)),
         changed(("config_version: 1\n", "")),
+        changed(("10.97.0.2", "coro2"), ("10.97.0.3", "static.3.0.97.10.clients.example.org")),
+        GOOD.replace("10.97.0.", "10g-pve"),
     ],
 )
 def test_what_corosync_can_work_with_has_no_problem(text):
@@ -55,11 +56,11 @@ def test_what_corosync_can_work_with_has_no_problem(text):
         (("nodeid: 3", "nodeld: 3"), "nodeld: 3", "node node3 has no nodeid"),
         (("ring0_addr: 10.97.0.3", "Ring0_Addr: x"), "Ring0_Addr: x", "node node3 has no address"),
         (("10.97.0.3", "10.97.0.2"), "ring0_addr: 10.97.0.2", "also that of node node2"),
-        (("10.97.0.3", "10.97.0.300"), "ring0_addr: 10.97.0.300", "no address"),
+        (("10.97.0.3", "10.97.0.300"), "ring0_addr: 10.97.0.300", "neither an IP address"),
         (("10.97.0.3", "127.0.0.1"), "ring0_addr: 127.0.0.1", "other nodes cannot reach"),
-        (("10.97.0.3", "node1"), "ring0_addr: node1", "node1 is another node"),
-        (("10.97.0.3", "fd00::3"), "ring0_addr: fd00::3", "no ipv4 address"),
-        (("name: node3", "name: node2"), "name: node2", "two nodes have the name node2"),
+        (("10.97.0.3", "fd00::3"), "ring0_addr: fd00::3", "but ip_version is ipv4"),
+        (("secauth: off", "token: 3s"), "token: 3s", "milliseconds, not `3s`; write `token: 3000`"),
+        (("system {", "system {\npriority: high"), "priority: high", "write `priority: max`"),
         (("name: node3", "ring1_addr: 10.98.0.3"), "name: node1", "no ring1_addr"),
         (("provider", "provder"), "provder: corosync_votequorum", "write `provider: "),
         (("corosync_vote", "vote"), "provider: votequorum", "write `provider: corosync_vote"),
@@ -75,7 +76,6 @@ def test_what_corosync_can_work_with_has_no_problem(text):
         (("system {", "}\nsystem {"), "}", "has not begun"),
         (("debug: off", "what"), "what", "corosync cannot read `what`"),
         (("debug: off\n}", "debug: off"), "logging {", "section `logging` has no end"),
-        (("system {", f"{FOURTH}system {{"), "name: node4", "second nodelist"),
     ],
 )
 def test_a_slip_is_named_with_its_line_and_what_to_write(replacement, place, words):
@@ -101,14 +101,23 @@ def test_what_is_no_text_for_corosync_is_named(text, words):
     assert words in str(problems(text)[0])
 
 
-@pytest.mark.parametrize(
-    ("ours", "theirs"), [("name: node2", "name: node3"), ("0_addr: 10.97.0.2", "0_addr: 10.97.0.3")]
-)
-def test_names_and_addresses_that_two_nodes_have_exchanged_are_named(ours, theirs):
-    swapped = changed((ours, "@"), (theirs, ours), ("@", theirs)).encode()
-    assert problems(swapped) == []
-    found = exchange(GOOD.encode(), swapped)
-    assert "nodeid" in found.sentence
-    assert exchange(GOOD.encode(), GOOD.replace("node3", "node4").encode()) is None
-    without_last = GOOD.replace("name: node3", "name: node9").encode()
-    assert exchange(GOOD.encode(), without_last) is None
+def test_a_problem_of_the_text_in_use_is_no_reason_to_refuse_and_hides_no_other():
+    in_use = changed(("system {", "system {\n  priority: high"))
+    grown = in_use.replace("totem {", "# one line more\ntotem {").replace("node3", "node4")
+    assert problems(grown.encode()) != []
+    assert problems(grown.encode(), in_use.encode()) == []
+    for old, new in (("high", "higher"), ("nodeid: 3", "nodeid: 2"), ("provider", "provder")):
+        assert len(problems(grown.replace(old, new).encode(), in_use.encode())) == 1
+
+
+def test_the_remedy_for_addresses_of_another_family_leads_to_a_sound_text():
+    [one] = problems(changed(("10.97.0.3", "fd00::3")).encode())
+    assert "ip_version: " not in one.remedy, "which would make the other addresses wrong"
+    text = GOOD.replace("10.97.0.", "fd00::")
+    remedy = problems(text.encode())[0].remedy.split("`")[1]
+    assert problems(text.replace("ip_version: ipv4", remedy).encode()) == []
+
+
+def test_a_huge_list_is_refused_without_a_look_at_each_node():
+    text = changed(("nodelist {", "nodelist {" + "\nnode {\nname: a\n}" * 50_000))
+    assert "list at most 384" in str(problems(text.encode())[0])

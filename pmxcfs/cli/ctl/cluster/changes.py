@@ -1,24 +1,43 @@
 """Changes the cluster's corosync.conf in the tree, and waits until corosync uses it."""
 
 import errno
+import fcntl
 import os
 import time
 from collections.abc import Callable, Iterator
+from collections.abc import Set as AbstractSet
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from pmxcfs.admin.node_report import ConfFlaw
 from pmxcfs.cli.ctl.cluster import host
-from pmxcfs.cli.ctl.cluster.host import TREE_CONF, VerbError
-from pmxcfs.conf import editing as conf
+from pmxcfs.cli.ctl.cluster.host import CONF, TREE_CONF, VerbError
+from pmxcfs.cli.output import listed, notes
+from pmxcfs.conf import editing, this_host
+from pmxcfs.conf.editing import encoded, parsed
+from pmxcfs.conf.text import version_of
 from pmxcfs.options import MOUNTPOINT
+from pmxcfs.process.files import write_whole
 
 LOCK = MOUNTPOINT / "priv/lock/file-corosync_conf"
 """What pvecm holds while it changes the file."""
 
-LOCKED_WITHIN_S = 10.0
-RELOAD_PERIOD_S = 1.0
-"""How long the other nodes have to write their files before corosync reads them."""
+OWN_LOCK = Path("/run/pmxcfs-ctl-cluster.lock")
+"""The verbs of one host take turns by this file, which names the lock that the last one held."""
+
+LOCKED_WITHIN_S = 130.0
+"""A little longer than it takes until the lock of a dead host can be broken."""
+
+FOLLOWED_WITHIN_S = 20.0
+RELOAD_PERIOD_S = 2.0
+"""How long the other nodes have to write their files before corosync is told to read them."""
+
+
+def tree_text() -> str:
+    """Return the tree's corosync.conf; nothing if there is none, or the daemon does not run."""
+    try:
+        return TREE_CONF.read_bytes().decode(errors="surrogateescape") if host.is_mounted() else ""
+    except OSError:
+        return ""
 
 
 def present() -> str:
@@ -28,59 +47,81 @@ def present() -> str:
         VerbError: this host is in no cluster.
     """
     if not host.is_mounted():
-        raise VerbError("pmxcfs does not run here: pmxcfs-ctl explain says why")
-    try:
-        return TREE_CONF.read_text(errors="surrogateescape")
-    except FileNotFoundError:
-        raise VerbError(
-            "this host is in no cluster: pmxcfs-ctl cluster create NAME makes one"
-        ) from None
+        raise VerbError(f"pmxcfs does not run on {host.name()}: pmxcfs-ctl explain there says why")
+    if not TREE_CONF.exists():
+        raise VerbError(f"{host.name()} is in no cluster: pmxcfs-ctl cluster create NAME makes one")
+    return tree_text()
 
 
-def change(edit: Callable[[str], str]) -> str:
+def change(edit: Callable[[str], str], *, is_followed: bool = True) -> str:
     """Change the cluster's corosync.conf, wait until corosync uses it, and return the new text.
 
     Args:
-        edit: as for ``publish``.
+        edit: returns the new text for the present one. If that is the same, this node does not
+            have to be writable. The version is raised here.
+        is_followed: whether to wait for corosync.
     """
-    text = publish(edit)
-    follow(text)
+    text = present()
+    if edit(text) != text:
+        with locked():
+            text = present()
+            if (after := edit(text)) != text:
+                text = put_as_newest(after)
+            if is_followed:
+                follow(text)
+    elif is_followed:
+        follow(text)
     return text
 
 
-def publish(edit: Callable[[str], str]) -> str:
-    """Change the cluster's corosync.conf, and return the new text.
-
-    Args:
-        edit: returns the new text for the present one, or the same if there is nothing to do. The
-            version is raised here.
-    """
-    with locked():
-        before = present()
-        after = edit(before)
-        if after == before:
-            return before
-        after = conf.raised(after, above=conf.parsed(before).version)
-        put(after)
-    return after
+def put_as_newest(text: str) -> str:
+    """Put a text into the tree with a version above the tree's and the host's, and return it."""
+    versions = (version_of(encoded(each)) for each in (tree_text(), host.conf_text()))
+    text = editing.raised(text, above=max(versions))
+    put(text)
+    return text
 
 
 def put(text: str) -> None:
     """Put a text into the tree.
 
     Raises:
-        VerbError: it has a flaw, or the node is read-only.
+        VerbError: it is certain to fail, or the node is read-only.
     """
-    if found := conf.flaws(text):
+    used = this_host.text_in_use(CONF)
+    lacks = this_host.lack_of_host(encoded(text), CONF.parent, used)
+    if found := editing.flaws(text, used.decode(errors="surrogateescape")) or [*map(str, lacks)]:
         raise VerbError(f"corosync could not work with this corosync.conf: {'; '.join(found)}")
     draft = TREE_CONF.with_name("corosync.conf.new")
     try:
-        draft.write_text(text, errors="surrogateescape")
+        draft.write_bytes(encoded(text))
         draft.rename(TREE_CONF)
     except OSError as error:
         with suppress(OSError):
             draft.unlink()
         raise _refusal(error) from None
+
+
+def without_daemon() -> dict[int, str]:
+    """Return the names of the nodes whose corosync is present and whose daemon is not, by id."""
+    found = host.status()
+    members = [] if found is None or not found["writable"] else found["members"]
+    return {
+        each["node_id"]: each["name"]
+        for each in members
+        if each["in_ring"] and not each["in_group"]
+    }
+
+
+def wait_until_on_host(text: str) -> None:
+    """Wait until the daemon has written a text, or a later one, to the host's file."""
+    version = parsed(text).version
+    host.wait_until(
+        lambda: version_of(encoded(host.conf_text())) >= version,
+        f"pmxcfs to write {CONF}",
+        "journalctl -u pve-cluster -n 50 says why",
+        within_s=FOLLOWED_WITHIN_S,
+    )
 
 
 def follow(text: str) -> None:
@@ -89,30 +130,83 @@ def follow(text: str) -> None:
     Raises:
         VerbError: some do not, and are named.
     """
-    version, names = conf.parsed(text).version, {n.node_id: n.name for n in conf.nodes_in(text)}
+    version, names = parsed(text).version, {each.node_id: each.name for each in parsed(text).hosts}
+    began_s = reloaded_s = time.monotonic()
+    excused, is_refused = without_daemon(), False
+    while True:
+        # A version of 0 is that of a host that is just joining, and reloads by itself.
+        used = {key: value for key, value in host.versions_in_use().items() if key not in excused}
+        late = [name for key, name in names.items() if 0 < used.get(key, 0) < version]
+        if not late and host.running_version() >= version:
+            return
+        if is_refused or time.monotonic() - began_s > FOLLOWED_WITHIN_S:
+            raise VerbError(
+                f"corosync has not loaded version {version} of corosync.conf on "
+                f"{listed(late or [host.name()])}: pmxcfs-ctl explain and journalctl -u corosync "
+                "there say why"
+            )
+        if time.monotonic() - reloaded_s > RELOAD_PERIOD_S:  # some host had not written its file
+            is_refused, reloaded_s = host.is_reload_refused(), time.monotonic()
+        time.sleep(host.POLL_S)
 
-    def late() -> list[str]:
-        used = host.versions_in_use()
-        slow = [names[each] for each in names if used.get(each, version) < version]
-        return slow if host.running_version() >= version else slow or [host.name()]
 
+def follow_or_revert(text: str, before: str, staying: AbstractSet[int]) -> None:
+    """Wait until corosync uses a text; if it does not, or loses nodes, put the old one back.
+
+    The caller holds the lock.
+
+    Args:
+        text: the new text, which is in the tree.
+        before: the text that corosync used before.
+        staying: the ids of the nodes that have to be present afterwards.
+
+    Raises:
+        VerbError: the new text is not in use. It says whether the old one is.
+    """
     try:
-        host.wait_until(lambda: not late(), f"waiting until all use version {version}", "")
-    except VerbError:
-        raise VerbError(
-            f"corosync does not use version {version} of corosync.conf on {', '.join(late())}: "
-            "journalctl -u corosync -u pve-cluster -n 50 says why there"
-        ) from None
+        follow(text)
+        _check_ring(text, staying)
+    except VerbError as failure:
+        notes.print(f"{failure}. Putting the old text back ...")
+        try:
+            _revert(editing.raised(before, above=parsed(text).version))
+        except VerbError as error:
+            raise VerbError(
+                f"the old text could not be put back on all nodes: {error}. This host has it in "
+                f"{CONF}: copy that to the other hosts, and restart corosync on all of them"
+            ) from None
+        raise VerbError("the change was reverted: corosync uses the old text again") from None
+
+
+def _check_ring(text: str, staying: AbstractSet[int]) -> None:
+    """Send a change around the ring, which returns once corosync has noticed who is cut off."""
+    try:
+        os.utime(TREE_CONF)
+    except OSError:
+        raise VerbError(f"{host.name()} became read-only with the new text") from None
+    gone = staying - host.versions_in_use().keys()
+    if names := [each.name for each in parsed(text).hosts if each.node_id in gone]:
+        raise VerbError(f"corosync lost {listed(names)} with the new text")
+
+
+def _revert(text: str) -> None:
+    """Put a text in use, first on this host alone if the tree cannot be changed without that."""
+    write_whole(CONF, encoded(text), 0o644)
+    if not host.is_writable():
+        host.is_reload_refused()
+        host.wait_until_writable(within_s=FOLLOWED_WITHIN_S)
+    put(text)
+    follow(text)
 
 
 def take_vote(name: str) -> None:
     """Take a present node's vote away, since the others would go on counting it."""
 
     def edit(text: str) -> str:
-        node = conf.node_called(text, name)
-        return conf.with_votes(text, name, 0) if node is not None and node.votes else text
+        listed_host = parsed(text).host(name)
+        return editing.with_votes(text, name, 0) if listed_host and listed_host.votes else text
 
-    if len(conf.nodes_in(present())) > 1:
+    if len(parsed(present()).hosts) > 1:
         change(edit)
 
 
@@ -128,57 +222,71 @@ def wait_until_parted() -> None:
         others = [] if found is None else [each for each in found["members"] if each["in_ring"]]
         if not any(not each["is_this_node"] for each in others):
             return True
-        time.sleep(RELOAD_PERIOD_S)
-        host.tool("corosync-cfgtool", "-R")
+        time.sleep(RELOAD_PERIOD_S / 2)
+        host.is_reload_refused()
         return False
 
     host.wait_until(
         has_parted,
-        "waiting until the others have dropped this host",
+        "the other nodes to drop this host",
         "see pmxcfs-ctl status there, then type the command again",
     )
 
 
 @contextmanager
 def locked() -> Iterator[None]:
-    """Keep others from changing the file, for two minutes at most."""
-    give_up_s = time.monotonic() + LOCKED_WITHIN_S
+    """Keep others from changing the file, for two minutes at most.
+
+    A lock that an earlier verb on this host could not release, because it was killed or the node
+    became read-only, is taken over at once.
+    """
+    with OWN_LOCK.open("a+") as own:
+        fcntl.flock(own, fcntl.LOCK_EX)
+        with suppress(OSError):
+            if OWN_LOCK.read_text() == _mark_of_lock():
+                LOCK.rmdir()
+        host.wait_until(
+            _take_lock,
+            "another change of corosync.conf to end",
+            "try again",
+            within_s=LOCKED_WITHIN_S,
+        )
+        try:
+            with suppress(OSError):
+                OWN_LOCK.write_text(_mark_of_lock())
+            yield
+        finally:
+            with suppress(OSError):
+                if OWN_LOCK.read_text() in ("", _mark_of_lock()):
+                    LOCK.rmdir()
+                own.truncate(0)
+
+
+def _mark_of_lock() -> str:
+    found = LOCK.stat()
+    return f"{found.st_ino} {found.st_mtime_ns}"
+
+
+def _take_lock() -> bool:
     try:
         LOCK.parent.mkdir(parents=True, exist_ok=True)
-        while True:
-            try:
-                LOCK.mkdir()
-                break
-            except FileExistsError:
-                if time.monotonic() > give_up_s:
-                    raise VerbError("somebody else is changing corosync.conf: try again") from None
-                with suppress(OSError):
-                    os.utime(LOCK, (0, 0))  # asks for its release, if its owner is gone
-                time.sleep(0.2)
+        LOCK.mkdir()
+    except FileExistsError:
+        with suppress(OSError):
+            os.utime(LOCK, (0, 0))  # asks for its release, if its owner is gone
+        if not host.is_writable():
+            raise _refusal(PermissionError(errno.EACCES, "")) from None
+        return False
     except OSError as error:
         raise _refusal(error) from None
-    try:
-        yield
-    finally:
-        with suppress(OSError):
-            LOCK.rmdir()
+    return True
 
 
 def _refusal(error: OSError) -> VerbError:
     if error.errno in (errno.EACCES, errno.EPERM):
-        return VerbError("this node is read-only: pmxcfs-ctl explain says why")
-    reason = error.strerror
-    if error.errno == errno.EINVAL and (found := host.status()) is not None:
-        conf = found.get("corosync_conf")
-        refused = None if conf is None else conf["refused"]
-        if refused is not None:
-            reason = "; ".join(map(_sentence, refused["problems"])) or reason
-    return VerbError(f"cannot change corosync.conf: {reason}")
-
-
-def _sentence(problem: ConfFlaw) -> str:
-    place = f"line {problem['line']}: " if problem.get("line") else ""
-    return f"{place}{problem['sentence']}; {problem['remedy']}"
+        return VerbError(f"{host.name()} is read-only: pmxcfs-ctl explain there says why")
+    reason = "pmxcfs-ctl explain says why" if error.errno == errno.EBADMSG else error.strerror
+    return VerbError(f"cannot change corosync.conf on {host.name()}: {reason}")
 
 
 def guests(except_on: str) -> tuple[int, ...]:

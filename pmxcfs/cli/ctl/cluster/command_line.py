@@ -1,11 +1,13 @@
 """The verbs of ``pmxcfs-ctl cluster``, with their help."""
 
 import sys
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from pmxcfs.cli.ctl.client import ask
+from pmxcfs.cli.ctl.cluster import edit as editor
 from pmxcfs.cli.ctl.cluster import host, joining, members
 from pmxcfs.cli.ctl.cluster.host import VerbError
 from pmxcfs.cli.ctl.cluster.invitation import Invitation
@@ -23,6 +25,8 @@ Two hosts become a cluster:
   node2# ssh node1 pmxcfs-ctl cluster invite node2 10.97.0.2 | pmxcfs-ctl cluster join
 """
 
+INVITATION_BYTES_MAX = 16 << 20
+
 app = typer.Typer(name="cluster", help=ABOUT, no_args_is_help=True, rich_markup_mode=None)
 
 IsAgreed = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
@@ -37,7 +41,7 @@ def create(
     ] = None,
     is_anew: Annotated[
         bool,
-        typer.Option("--anew", help="On a new node: wait no longer for nodes that have the files."),
+        typer.Option("--anew", help="On a new node: stop waiting for nodes that have the files."),
     ] = False,
 ) -> None:
     """Make this host the first node of a cluster.
@@ -79,8 +83,8 @@ def invite(
     """Print what a new host needs to join.
 
     The host is added to the list without a vote, so an invitation that nobody uses does no harm.
-    Typed again it prints the same. It has the cluster's key: who reads it can become root on all
-    nodes.
+    For a host that is listed already, such as one to replace, nothing is changed. The invitation
+    contains the cluster's key: anyone who has it can become root on all nodes.
 
     \b
     Example, on the new host:
@@ -92,11 +96,16 @@ def invite(
 
 
 @app.command()
-def join(is_agreed: IsAgreed = False) -> None:
+def join(
+    is_agreed: IsAgreed = False,
+    is_forced: Annotated[
+        bool, typer.Option("--force", help="Do not check first which nodes reach this host.")
+    ] = False,
+) -> None:
     """Have this host join a cluster, with an invitation from standard input.
 
     The cluster's files replace those of this host, which are kept beside the database. Its own
-    guests are brought along.
+    guests are brought along. Several hosts can join at the same time.
 
     \b
     Example:
@@ -110,22 +119,43 @@ def join(is_agreed: IsAgreed = False) -> None:
             f"pipe an invitation into this command: ssh MEMBER pmxcfs-ctl cluster invite "
             f"{host.name()} ADDRESS | pmxcfs-ctl cluster join"
         )
-    joining.join(Invitation.decode(sys.stdin.read()), is_agreed=is_agreed)
+    text = sys.stdin.buffer.read(INVITATION_BYTES_MAX).decode(errors="replace")
+    joining.join(Invitation.decode(text), is_agreed=is_agreed, is_forced=is_forced)
 
 
 @app.command()
-def edit(is_agreed: IsAgreed = False) -> None:
+def edit(
+    is_agreed: IsAgreed = False,
+    file: Annotated[
+        Path | None,
+        typer.Option(
+            "--file", metavar="FILE", help="Take the new text from FILE, or - for standard input."
+        ),
+    ] = None,
+    is_dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Only check it. The status is 1 if it is refused.")
+    ] = False,
+    is_forced: Annotated[
+        bool, typer.Option("--force", help="Use it even if the cluster loses its quorum.")
+    ] = False,
+    is_local: Annotated[
+        bool, typer.Option("--local", help="Edit this host's file, if no node is writable.")
+    ] = False,
+) -> None:
     """Edit the cluster's corosync.conf.
 
-    You edit a copy. It is only put in use if corosync can work with it, and nobody else has changed
-    the file meanwhile. The version is raised for you.
+    You edit a copy, and see the difference. This host's corosync is started on the new text in a
+    network of its own, and the text is compared with the nodes that are present. You are asked
+    about likely mistakes and restarts. Then the version is raised, and all nodes reload. If that
+    fails, the old text is put back.
 
     \b
-    Example:
+    Examples:
       EDITOR=nano pmxcfs-ctl cluster edit
+      pmxcfs-ctl cluster edit --file new.conf --dry-run
     """
     host.require_root()
-    members.edit(is_agreed=is_agreed)
+    editor.edit(editor.Request(file, is_dry_run, is_local, is_agreed, is_forced))
 
 
 @app.command()

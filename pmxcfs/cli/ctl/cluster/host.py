@@ -1,13 +1,11 @@
 """What the verbs do with this host: services, files, addresses, and questions to its operator."""
 
 import errno
-import fcntl
 import os
 import re
 import shutil
 import signal
 import socket
-import struct
 import subprocess
 import time
 from collections.abc import Callable
@@ -17,6 +15,7 @@ from pathlib import Path
 from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.cli.ctl.client import AnswerError, UnreachableError, ask, run_tool
 from pmxcfs.cli.output import notes
+from pmxcfs.conf.this_host import interface_addresses, resolved
 from pmxcfs.options import MOUNTPOINT, RUN_DIR
 from pmxcfs.process.files import mount_on
 
@@ -28,12 +27,10 @@ COROSYNC, PMXCFS = "corosync", "pve-cluster"
 
 SETTLED_WITHIN_S = 60.0
 POLL_S = 0.1
-COROSYNC_PORT = 5405
+COROSYNC_PORT, DISCARD_PORT = 5405, 9
 ARP_TABLE, ARP_INCOMPLETE = Path("/proc/net/arp"), "0x0"
 ARP_S_MAX = 3.5
 """Linux asks three times, once a second."""
-
-_SIOCGIFADDR = 0x8915
 
 
 class VerbError(Exception):
@@ -63,16 +60,12 @@ def name() -> str:
     return os.uname().nodename.partition(".")[0]
 
 
-def addresses() -> list[str]:
-    """Return the IPv4 addresses of this host's interfaces, without loopback ones."""
-    found = []
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
-        for _, interface in socket.if_nameindex():
-            request = struct.pack("256s", interface.encode()[:15])
-            with suppress(OSError):  # it has none
-                answer = fcntl.ioctl(asking, _SIOCGIFADDR, request)
-                found.append(socket.inet_ntoa(answer[20:24]))
-    return [address for address in found if not address.startswith("127.")]
+def conf_text() -> str:
+    """Return the host's corosync.conf; nothing if there is none."""
+    try:
+        return CONF.read_bytes().decode(errors="surrogateescape")
+    except OSError:
+        return ""
 
 
 def own_address() -> str:
@@ -81,36 +74,24 @@ def own_address() -> str:
     Raises:
         VerbError: it has none, or several.
     """
-    with suppress(OSError):
-        for *_, address in socket.getaddrinfo(name(), None, socket.AF_INET, socket.SOCK_STREAM):
-            if not str(address[0]).startswith("127."):
-                return str(address[0])
-    found = addresses()
+    own = [each for each in interface_addresses() if not (each.is_loopback or each.is_link_local)]
+    own = [each for each in own if each.version == 4] or own
+    found = [str(each) for each in [each for each in resolved(name()) if each in own][:1] or own]
     if len(found) != 1:
         which = f"has several addresses ({', '.join(found)})" if found else "has no address"
-        raise VerbError(f"this host {which}: name the cluster's with --address")
+        raise VerbError(f"this host {which}: name the one for the cluster with --address")
     return found[0]
 
 
-def has_address(address: str) -> bool:
-    """Whether an interface of this host has an address, which may also be a name."""
-    with suppress(OSError):
-        for family, kind, _, _, place in socket.getaddrinfo(address, 0, type=socket.SOCK_DGRAM):
-            with suppress(OSError), socket.socket(family, kind) as trying:
-                trying.bind(place)
-                return True
-    return False
-
-
 def is_silent(address: str) -> bool:
-    """Whether an IPv4 address is one of this host's network, and nobody there has it.
+    """Whether an IPv4 address is in this host's network, and no host there has it.
 
     Firewalls may drop pings and connections, but no network works without ARP. If that is
     uncertain, the answer is no.
     """
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            probe.connect((address, COROSYNC_PORT))
+            probe.connect((address, DISCARD_PORT))
             probe.send(b"")
             found = probe.getpeername()[0]
     except OSError as error:
@@ -172,11 +153,19 @@ def end(pid: int) -> None:
     """End a daemon that systemd did not start."""
     with suppress(ProcessLookupError):
         os.kill(pid, signal.SIGTERM)
-    wait_until(lambda: not is_mounted(), "waiting until pmxcfs has ended", "see ps -C pmxcfs")
+    wait_until(lambda: not is_mounted(), "pmxcfs to end", "see ps -C pmxcfs")
 
 
-def wait_until(is_true: Callable[[], bool], what: str, advice: str) -> None:
+def wait_until(
+    is_true: Callable[[], bool], what: str, advice: str, *, within_s: float = SETTLED_WITHIN_S
+) -> None:
     """Wait for something, and say so if it takes long.
+
+    Args:
+        is_true: whether it has come.
+        what: the words that follow "waiting for".
+        advice: what to do if it does not come.
+        within_s: when to give up.
 
     Raises:
         VerbError: it did not come in time.
@@ -184,22 +173,45 @@ def wait_until(is_true: Callable[[], bool], what: str, advice: str) -> None:
     began_s, is_announced = time.monotonic(), False
     while not is_true():
         waited_s = time.monotonic() - began_s
-        if waited_s > SETTLED_WITHIN_S:
-            raise VerbError(f"{what} takes too long; {advice}")
+        if waited_s > within_s:
+            raise VerbError(f"{name()} waited {within_s:.0f} s in vain for {what}: {advice}")
         if waited_s > 3 and not is_announced:
             is_announced = True
-            notes.print(f"{what} ...")
+            notes.print(f"waiting for {what} ...")
         time.sleep(POLL_S)
 
 
-def wait_until_writable() -> None:
-    """Wait until this node accepts changes in its cluster."""
+def is_writable() -> bool:
+    """Whether this node accepts changes."""
+    found = status()
+    return found is not None and found["writable"]
 
-    def is_writable() -> bool:
+
+def wait_until_writable(advice: str = "", *, within_s: float = SETTLED_WITHIN_S) -> None:
+    """Wait until this node accepts changes in its cluster.
+
+    Raises:
+        VerbError: it does not in time, or corosync has exited.
+    """
+
+    def is_member() -> bool:
         found = status()
-        return found is not None and found["writable"] and found["mode"] == "cluster"
+        if found is not None and found["writable"] and found["mode"] == "cluster":
+            return True
+        if tool("systemctl", "is-active", COROSYNC).strip() in ("failed", "inactive"):
+            raise VerbError(
+                f"{name()} cannot become writable, because corosync has exited: "
+                f"journalctl -u corosync -n 20 says why{advice}"
+            )
+        time.sleep(POLL_S)
+        return False
 
-    wait_until(is_writable, "waiting until this node is writable", "pmxcfs-ctl explain says why")
+    wait_until(
+        is_member,
+        "/etc/pve to become writable",
+        f"pmxcfs-ctl explain says why{advice}",
+        within_s=within_s,
+    )
 
 
 def tool(*command: str) -> str:
@@ -228,19 +240,40 @@ def versions_in_use() -> dict[int, int]:
     }
 
 
-def agree(question: str, *, is_agreed: bool) -> None:
-    """Ask on the terminal, also while the standard input is something else.
+def down_links() -> dict[int, set[int]]:
+    """Return the numbers of the links that corosync reports as disconnected, by node id."""
+    found: dict[int, set[int]] = {}
+    for part in tool("corosync-cfgtool", "-s").split("LINK ID ")[1:]:
+        for node_id in re.findall(r"nodeid:?\s+(\d+):\s+disconnected", part):
+            found.setdefault(int(node_id), set()).add(int(part.split()[0]))
+    return found
 
-    Raises:
-        VerbError: the answer is no, or nobody can answer.
-    """
-    if is_agreed:
-        return
+
+def is_reload_refused() -> bool:
+    """Have all corosyncs read their files; return whether this host's has refused its own."""
+    said = tool("corosync-cfgtool", "-R")
+    return said.startswith("Reloading") and "Done." not in said
+
+
+def confirms(question: str) -> bool | None:
+    """Ask on the terminal, also if the standard input is something else; None without one."""
     try:
         with Path("/dev/tty").open("r+b", buffering=0) as terminal:
             terminal.write(f"{question} [y/N] ".encode())
             answer = terminal.read(100).decode(errors="replace")
     except OSError:
-        raise VerbError(f"{question} There is no terminal to ask on: add --yes") from None
-    if answer.strip().lower() not in ("y", "yes"):
+        return None
+    return answer.strip().lower() in ("y", "yes")
+
+
+def agree(question: str, *, is_agreed: bool) -> None:
+    """Go on only if the operator agrees, by ``--yes`` or on the terminal.
+
+    Raises:
+        VerbError: the answer is no, or nobody can answer.
+    """
+    answer = is_agreed or confirms(question)
+    if answer is None:
+        raise VerbError(f"{question} There is no terminal to ask on: add --yes")
+    if not answer:
         raise VerbError("nothing was changed")

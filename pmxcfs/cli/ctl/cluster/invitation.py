@@ -3,6 +3,7 @@
 import base64
 import hashlib
 import json
+import re
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -11,7 +12,7 @@ _LAST = "end of invitation, sha256 "
 
 
 class InvitationError(Exception):
-    """The text is no invitation, or not a whole one."""
+    """The text is not an invitation, or not a whole one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +23,7 @@ class Invitation:
         node: the name of the host that is invited.
         made_s: when it was made, by the member's clock.
         conf: the cluster's corosync.conf.
-        key: of corosync; empty if the cluster does not encrypt.
+        key: corosync's key; empty if the cluster does not encrypt.
         guests: the numbers that the cluster's guests have.
     """
 
@@ -33,26 +34,44 @@ class Invitation:
     guests: tuple[int, ...] = ()
 
     def encode(self) -> str:
-        """Return the text, with a checksum at its end."""
+        """Return the text, with a checksum at its end. No white space in it has a meaning."""
         fields = {**asdict(self), "key": base64.b64encode(self.key).decode(), "version": 1}
-        body = json.dumps(fields)
-        return f"{_FIRST}\n{body}\n{_LAST}{hashlib.sha256(body.encode()).hexdigest()}\n"
+        body = json.dumps(fields, separators=(",", ":")).replace(" ", "\\u0020")
+        return f"{_FIRST}\n{body}\n{_LAST}{_digest(body)}\n"
 
     @classmethod
     def decode(cls, text: str) -> "Invitation":
-        """Read an invitation, whatever a shell has printed around it.
+        """Read an invitation, whatever a shell, a terminal or a mail has done to its white space.
 
         Raises:
             InvitationError: there is none, or it is damaged.
         """
-        _, first, rest = text.partition(f"{_FIRST}\n")
-        body, last, digest = rest.partition(f"\n{_LAST}")
+        if not text.strip():
+            raise InvitationError(
+                "the input is empty: if pmxcfs-ctl cluster invite has failed, its error is above"
+            )
+        _, first, rest = _squeezed(text).partition(_squeezed(_FIRST))
         if not first:
-            raise InvitationError("this is no invitation: pmxcfs-ctl cluster invite prints one")
-        if not last or digest.split("\n")[0].strip() != hashlib.sha256(body.encode()).hexdigest():
+            raise InvitationError(
+                f'this is not an invitation: it should begin with "{_FIRST.partition(":")[0]}". '
+                "pmxcfs-ctl cluster invite prints one on a node of the cluster"
+            )
+        squeezed, _, end = rest.partition(_squeezed(_LAST))
+        # Earlier releases wrote blanks into the line with the content.
+        bodies = (squeezed, *re.findall(r'\{"node": .*\}', text))
+        body = next((each for each in bodies if end.startswith(_digest(each))), None)
+        if body is None:
             raise InvitationError("the invitation is damaged or incomplete: print it again")
         fields: dict[str, Any] = json.loads(body)
         if fields.pop("version") != 1:
-            raise InvitationError("the invitation is of a newer pmxcfs: upgrade this host first")
+            raise InvitationError("the invitation is from a newer pmxcfs: upgrade this host first")
         key = base64.b64decode(fields.pop("key"))
         return cls(**{**fields, "guests": tuple(fields["guests"])}, key=key)
+
+
+def _squeezed(text: str) -> str:
+    return "".join(text.split())
+
+
+def _digest(body: str) -> str:
+    return hashlib.sha256(body.encode(errors="replace")).hexdigest()

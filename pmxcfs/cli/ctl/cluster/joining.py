@@ -11,17 +11,21 @@ import time
 import uuid
 from pathlib import Path
 
-from pmxcfs.cli.ctl.cluster import changes, host
+from pmxcfs.cli.ctl.cluster import calls, changes, host
 from pmxcfs.cli.ctl.cluster.host import CONF, COROSYNC, KEY, PMXCFS, TREE_CONF, VerbError
 from pmxcfs.cli.ctl.cluster.invitation import Invitation
-from pmxcfs.cli.output import notes, out, plural
-from pmxcfs.conf import editing as conf
+from pmxcfs.cli.output import listed, notes, out, plural
+from pmxcfs.conf import editing, this_host
+from pmxcfs.conf.editing import encoded, parsed
+from pmxcfs.conf.identity import cluster_of
+from pmxcfs.conf.text import Configuration, Host, settings_of
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import write_whole
 
 KEY_BYTES = 256
 CLOCK_S_MAX = 60
-SAMPLE_ADDRESS = "127.0.0.1"
+JOINED_WITHIN_S = 40.0
+BEFORE_JOIN = "/root/before-join"
 
 
 def create(cluster: str, address: str | None) -> None:
@@ -31,17 +35,23 @@ def create(cluster: str, address: str | None) -> None:
         VerbError: it is in another one, or something fails.
     """
     host.start_if_stopped()
-    text = TREE_CONF.read_text(errors="surrogateescape") if TREE_CONF.exists() else ""
-    if not text or _is_sample(text):
-        text = conf.TEMPLATE.format(name=cluster, uuid=uuid.uuid4().hex)
-        text = conf.with_node(text, host.name(), [address or host.own_address()], votes=1)
-        if found := conf.flaws(text):
+    text = changes.tree_text()
+    if not text or parsed(text).is_sample:
+        address = address or host.own_address()
+        if not this_host.has_address(address):
+            raise VerbError(f"no interface of this host has the address {address}: see ip address")
+        text = editing.with_node(
+            editing.template(cluster, uuid.uuid4().hex), host.name(), [address]
+        )
+        if parsed(text).is_sample:
+            raise VerbError(f"other hosts cannot reach {address}: choose another with --address")
+        if found := editing.flaws(text):
             raise VerbError("; ".join(found))
         write_whole(KEY, os.urandom(KEY_BYTES), 0o400)  # without it the text would be refused
         changes.put(text)
-    elif (known := conf.parsed(text).value("totem.cluster_name")) != cluster:
+    elif (known := parsed(text).value("totem.cluster_name")) != cluster:
         raise VerbError(f"this host is in the cluster {known}: pmxcfs-ctl cluster leave ends that")
-    if len(conf.nodes_in(text)) == 1:
+    if len(parsed(text).hosts) == 1:
         _use(text)
     host.wait_until_writable()
     out.print(f"{host.name()} is the first node of the cluster {cluster}. Add another host there:")
@@ -50,39 +60,62 @@ def create(cluster: str, address: str | None) -> None:
     )
 
 
-def join(invitation: Invitation, *, is_agreed: bool) -> None:
+def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
     """Have this host join a cluster, with the cluster's files instead of its own.
 
     Raises:
         VerbError: it is not the host that is invited, or something fails.
     """
-    text, me = invitation.conf, host.name()
-    node = conf.node_called(text, invitation.node)
+    cluster, me = parsed(invitation.conf), host.name()
+    node = cluster.host(invitation.node)
     assert node is not None, "an invitation lists its host"
-    _check_host(invitation, node)
-    cluster = conf.parsed(text).value("totem.cluster_name")
-    if not _has_begun(text):
-        own = (
-            {} if _is_of_same_cluster(text) else _own_guests()
-        )  # else the cluster has them already
-        question = f"Join the cluster {cluster} with {me}? Its files replace those in {MOUNTPOINT}."
-        if own:
-            question += f" {plural(len(own), 'guest')} of this host will be brought along."
-        host.agree(question, is_agreed=is_agreed)
+    _refuse_member_of_another(invitation.conf)
+    _check_host(invitation, cluster, node)
+    name, kept = cluster.value("totem.cluster_name"), None
+    # A corosync with an older version than the others' exits, but one with version 0 does not. It
+    # gets the cluster's present text with the tree.
+    text = editing.with_version(invitation.conf, 0)
+    if not _has_begun(invitation.conf, text):
+        own = {} if _is_same_cluster(host.conf_text(), text) else _own_guests()
         if taken := sorted(int(path.stem) for path in own if int(path.stem) in invitation.guests):
             numbers = ", ".join(map(str, taken))
             raise VerbError(f"the cluster has other guests with the numbers {numbers}: rename them")
+        question = f"Add this host, {me}, to the cluster {name}?"
+        question += f" The cluster's files will replace those in {MOUNTPOINT}."
+        if own:
+            question += f" {plural(len(own), 'guest')} of this host will be brought along."
+        host.agree(question, is_agreed=is_agreed)
+        if not is_forced:
+            calls.wait_for_turn(cluster, node)
         _keep_guests(own)
         host.systemctl("stop", PMXCFS, COROSYNC)
-        _set_database_aside()
+        kept = _set_database_aside()
         if invitation.key:
             write_whole(KEY, invitation.key, 0o400)
-        write_whole(CONF, text.encode(errors="surrogateescape"), 0o644)
+        write_whole(CONF, encoded(text), 0o644)
     host.systemctl("start", COROSYNC, PMXCFS)
-    host.wait_until_writable()
+    again = (
+        f". If the cluster has changed since the invitation: {calls.how_to_invite(cluster, node)}"
+    )
+    host.wait_until_writable(again, within_s=JOINED_WITHIN_S)
     changes.change(lambda now: _with_vote(now, me))
     _bring_guests()
-    out.print(f"{me} is a node of the cluster {cluster}.")
+    if kept is not None:
+        out.print(f"To get this host's other files back: pmxcfs-db extract {kept} {BEFORE_JOIN}")
+    out.print(f"{me} is a node of the cluster {name}.")
+
+
+def _refuse_member_of_another(invited_to: str) -> None:
+    """Refuse to take a host out of a cluster that counts on its vote."""
+    text = changes.tree_text() or host.conf_text()
+    own = settings_of(encoded(text))
+    me = this_host.own_host(own.hosts)
+    others = [each.name for each in own.hosts if each != me and not each.is_invited]
+    if me is not None and others and not _is_same_cluster(text, invited_to):
+        raise VerbError(
+            f"{host.name()} is a node of another cluster, {own.value('totem.cluster_name')}, with "
+            f"{listed(others)}. Take it out of that one first: pmxcfs-ctl cluster leave"
+        )
 
 
 def leave(*, is_agreed: bool) -> None:
@@ -95,7 +128,7 @@ def leave(*, is_agreed: bool) -> None:
     if found is not None and found["forced_local"]:  # an interrupted attempt has left it
         host.end(found["pid"])
     host.start_if_stopped()
-    text = TREE_CONF.read_text(errors="surrogateescape") if TREE_CONF.exists() else ""
+    text = changes.present() if TREE_CONF.exists() else ""
     if not text:
         _remove_corosync_state()
         out.print(f"{me} is in no cluster.")
@@ -105,18 +138,18 @@ def leave(*, is_agreed: bool) -> None:
     _remove_conf_from_tree()
     _remove_corosync_state()
     host.systemctl("start", PMXCFS)
-    out.print(f"{me} is in no cluster. Its files of other nodes are in {MOUNTPOINT}/nodes.")
+    out.print(f"{me} is in no cluster. Its copies of the others' files are in {MOUNTPOINT}/nodes.")
 
 
 def _part_from_others(text: str, me: str, *, is_agreed: bool) -> None:
     """Take this host out of the list, and wait until the others have read that."""
-    is_listed = conf.node_called(text, me) is not None and len(conf.nodes_in(text)) > 1
+    is_listed = parsed(text).host(me) is not None and len(parsed(text).hosts) > 1
     found = host.status()
     if is_listed and found is not None and found["quorum"]["quorate"]:
         question = f"Take {me} out of its cluster? It keeps a copy of all files."
         host.agree(question, is_agreed=is_agreed)
         changes.take_vote(me)
-        changes.publish(lambda now: conf.without_node(now, me))
+        changes.change(lambda now: editing.without_node(now, me), is_followed=False)
     elif is_listed:
         question = f"Without quorum {me} cannot tell the others that it leaves. Go on?"
         host.agree(question, is_agreed=is_agreed)
@@ -125,17 +158,23 @@ def _part_from_others(text: str, me: str, *, is_agreed: bool) -> None:
     changes.wait_until_parted()
 
 
-def _check_host(invitation: Invitation, node: conf.Node) -> None:
+def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> None:
     """Look whether this is the host that is meant, before anything is touched."""
     if invitation.node != host.name():
         raise VerbError(f"the invitation is for {invitation.node}, and this is {host.name()}")
     for address in node.addresses:
-        if not host.has_address(address):
+        if not this_host.has_address(address):
             raise VerbError(
                 f"no interface of this host has the address {address}, which corosync.conf has for "
                 f"{node.name}: pmxcfs-ctl cluster remove {node.name} on a member, and invite again"
             )
-    others = [each for each in conf.nodes_in(invitation.conf) if each.name != node.name]
+    others = [each for each in cluster.hosts if each != node]
+    for address in (address for each in others for address in each.addresses):
+        if not this_host.resolved(address):
+            raise VerbError(f"{node.name} cannot resolve {address}: add it to /etc/hosts")
+    for lack in this_host.lack_of_host(encoded(invitation.conf), CONF.parent):
+        if str(KEY) not in lack.sentence:  # which the invitation brings
+            raise VerbError(f"corosync would not start on {node.name}: {lack}")
     if others and all(host.is_silent(address) for each in others for address in each.addresses):
         names = ", ".join(f"{each.name} ({' '.join(each.addresses)})" for each in others)
         raise VerbError(f"this host's network does not reach {names}: see ip address and ip route")
@@ -147,66 +186,52 @@ def _check_host(invitation: Invitation, node: conf.Node) -> None:
 def _use(text: str) -> None:
     """Restart corosync and the daemon with a corosync.conf, unless they already use it."""
     found = host.status()
-    version = conf.parsed(text).version
-    is_used = _host_text() == text and host.running_version() == version
+    version = parsed(text).version
+    is_used = host.conf_text() == text and host.running_version() == version
     if is_used and found is not None and found["mode"] == "cluster":
         return
-    write_whole(CONF, text.encode(errors="surrogateescape"), 0o644)
+    write_whole(CONF, encoded(text), 0o644)
     host.systemctl("restart", COROSYNC, PMXCFS)
 
 
 def _with_vote(text: str, name: str) -> str:
-    node = conf.node_called(text, name)
-    return conf.with_votes(text, name, 1) if node is not None and not node.votes else text
+    node = parsed(text).host(name)
+    return editing.with_votes(text, name, 1) if node is not None and not node.votes else text
 
 
-def _is_sample(text: str) -> bool:
-    """Whether a text is the sample of Debian's package, which earlier releases took over."""
-    return all(node.addresses == (SAMPLE_ADDRESS,) for node in conf.nodes_in(text))
-
-
-def _host_text() -> str:
-    try:
-        return CONF.read_text(errors="surrogateescape")
-    except OSError:
-        return ""
-
-
-def _has_begun(text: str) -> bool:
+def _has_begun(invited_to: str, first_text: str) -> bool:
     """Whether an earlier attempt has done everything but start the services.
 
     A removed host that is invited again does not count. Its corosync.conf is older than the
     cluster's, so corosync would end, and its other files may be as old.
     """
-    has_database = (STATE_DIR / DATABASE_NAME).exists()
-    if not has_database or not _is_of_same_cluster(text):
+    text = host.conf_text()
+    if not (STATE_DIR / DATABASE_NAME).exists() or not _is_same_cluster(text, invited_to):
         return False
-    return conf.parsed(_host_text()).version >= conf.parsed(text).version
+    return text == first_text or parsed(text).version >= parsed(invited_to).version
 
 
-def _is_of_same_cluster(text: str) -> bool:
-    """Whether the host's corosync.conf is that of the same cluster, in whatever version."""
-    return _uuid_of(_host_text()) == _uuid_of(text) and _uuid_of(text) is not None
+def _is_same_cluster(one: str, other: str) -> bool:
+    """Whether two texts describe the same cluster, in whatever version."""
+    first, second = cluster_of(encoded(one)), cluster_of(encoded(other))
+    if first is None or second is None:
+        return False
+    if first.uuid or second.uuid:
+        return first.uuid == second.uuid
+    return first.name == second.name and not first.is_another_than(second)
 
 
-def _uuid_of(text: str) -> str | None:
-    try:
-        found = conf.parsed(text)
-    except conf.ConfError:
-        return None
-    return found.value("totem.cluster_uuid") or found.value("totem.cluster_name")
-
-
-def _set_database_aside() -> None:
-    """Move the database into a directory of its own, and name that."""
+def _set_database_aside() -> Path | None:
+    """Move the database into a directory of its own, and return its new path."""
     files = list(STATE_DIR.glob(f"{DATABASE_NAME}*"))
     if not files:
-        return
+        return None
     place = STATE_DIR / time.strftime("before-join-%Y%m%dT%H%M%S", time.gmtime())
     place.mkdir(mode=0o700)
     for path in files:
         path.rename(place / path.name)
     notes.print(f"the files that this host had are kept in {place / DATABASE_NAME}")
+    return place / DATABASE_NAME
 
 
 GUESTS = STATE_DIR / "guests-to-join"
@@ -245,13 +270,13 @@ def _remove_conf_from_tree() -> None:
     """Have a daemon that works alone remove the cluster's list from the tree."""
     program = shutil.which("pmxcfs")
     if program is None:
-        raise VerbError("there is no program pmxcfs")
+        raise VerbError("the program pmxcfs is not in the PATH")
     silent = subprocess.DEVNULL  # its log says that it works alone, as it is to
     daemon = subprocess.Popen([program, "-l", "-f"], stdin=silent, stdout=silent, stderr=silent)
     try:
         host.wait_until(
-            lambda: (found := host.status()) is not None and found["writable"],
-            "waiting for pmxcfs to work alone",
+            host.is_writable,
+            "pmxcfs to start without the cluster",
             "pmxcfs-ctl explain says why",
         )
         TREE_CONF.unlink(missing_ok=True)
@@ -264,3 +289,4 @@ def _remove_corosync_state() -> None:
     """Remove what corosync has of its cluster."""
     for path in (CONF, KEY, *host.STATE.glob("*")):
         path.unlink(missing_ok=True)
+    host.tool("systemctl", "reset-failed", COROSYNC)

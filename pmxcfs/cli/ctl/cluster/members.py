@@ -1,24 +1,18 @@
 """Changes the list of a cluster's hosts on one of its nodes."""
 
-import os
 import shlex
-import subprocess
 import sys
-import tempfile
 import time
-from pathlib import Path
 
 from pmxcfs.cli.ctl.client import votes_in
 from pmxcfs.cli.ctl.cluster import changes, host
-from pmxcfs.cli.ctl.cluster.host import KEY, TREE_CONF, VerbError
+from pmxcfs.cli.ctl.cluster.host import KEY, VerbError
 from pmxcfs.cli.ctl.cluster.invitation import Invitation
-from pmxcfs.cli.output import notes, out
-from pmxcfs.conf import editing as conf
-from pmxcfs.conf.rules import is_encrypted
+from pmxcfs.cli.output import out
+from pmxcfs.conf import editing
+from pmxcfs.conf.editing import ConfError, parsed
+from pmxcfs.conf.this_host import resolved
 from pmxcfs.options import MOUNTPOINT
-
-EDITOR = "editor"
-"""Debian's command for the editor that its user has chosen."""
 
 NEW_KEY = "/root/authkey"
 
@@ -36,9 +30,10 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
         )
 
     def add(text: str) -> str:
-        node = conf.node_called(text, name)
+        node = parsed(text).host(name)
         if node is None:
-            return conf.with_node(text, name, addresses, votes=0)
+            _check_addresses(addresses)
+            return editing.with_node(text, name, addresses, is_invited=True)
         if node.addresses != tuple(addresses):
             known = " ".join(node.addresses)
             raise VerbError(
@@ -47,23 +42,41 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
             )
         return text
 
-    text = changes.change(add)
-    has_key = conf.parsed(text).value("totem.crypto_cipher") not in (None, "none")
-    key = KEY.read_bytes() if has_key or KEY.exists() else b""
+    if name == host.name():
+        raise VerbError(f"{name} cannot invite itself: type this on a node of the cluster")
+    try:
+        text = changes.change(add)
+    except ConfError as error:
+        raise VerbError(f"{host.name()} cannot invite {name}: {error}") from None
+    key = KEY.read_bytes() if KEY.exists() else b""
+    if (
+        parsed(text).is_encrypted
+        and not key
+        and not parsed(text).value("totem.keyfile")
+        and not parsed(text).value("totem.key")
+    ):
+        raise VerbError(f"{host.name()} has no {KEY} to hand on: invite on another node")
     invitation = Invitation(name, int(time.time()), text, key, changes.guests(except_on=name))
     sys.stdout.write(invitation.encode())
     sys.stdout.flush()
+
+
+def _check_addresses(addresses: list[str]) -> None:
+    """Refuse a name without an address, with which no corosync would start again."""
+    for address in addresses:
+        if not resolved(address):
+            raise ConfError(f"`{address}` is not an IP address, nor a name that it can resolve")
 
 
 def remove(name: str, *, is_agreed: bool) -> None:
     """Take a host out of the list, or take back its invitation.
 
     Raises:
-        VerbError: it is this host, or the cluster has no quorum and is to have none.
+        VerbError: it is this host, or the cluster has no quorum and the operator does not force it.
     """
     if name == host.name():
         raise VerbError("this is the host itself: pmxcfs-ctl cluster leave takes it out")
-    if conf.node_called(changes.present(), name) is None:
+    if parsed(changes.present()).host(name) is None:
         out.print(f"{name} is not in the cluster.")
         return
     found = host.status()
@@ -72,7 +85,7 @@ def remove(name: str, *, is_agreed: bool) -> None:
     if _is_present(name):
         changes.take_vote(name)
     changes.change(
-        lambda text: conf.without_node(text, name) if conf.node_called(text, name) else text
+        lambda text: editing.without_node(text, name) if parsed(text).host(name) else text
     )
     out.print(f"{name} is out of the cluster. If it still runs: pmxcfs-ctl cluster leave there.")
     if (MOUNTPOINT / "nodes" / name).exists():
@@ -83,10 +96,10 @@ def remove(name: str, *, is_agreed: bool) -> None:
 def _offer_new_key(removed: str) -> None:
     """Say how to replace the key, which a removed host still has."""
     text = changes.present()
-    if not is_encrypted(conf.parsed(text)):
+    if not parsed(text).is_encrypted:
         return
     out.print(f"{removed} still has the cluster's key. If others can use it, replace the key:")
-    others = [node.name for node in conf.nodes_in(text) if node.name != host.name()]
+    others = [node.name for node in parsed(text).hosts if node.name != host.name()]
     copying = [f"scp {NEW_KEY} {shlex.quote(other)}:{KEY.parent}/" for other in others]
     for command in (
         f"corosync-keygen -k {NEW_KEY}",
@@ -107,55 +120,13 @@ def _win_quorum(name: str, *, is_agreed: bool) -> None:
     """Give the remaining hosts quorum, after asking whether the removed one is really off."""
     votes = votes_in(host.tool("corosync-quorumtool", "-s"))
     if votes is None:
-        raise VerbError("corosync does not run here: pmxcfs-ctl explain says why")
+        raise VerbError(f"corosync does not run on {host.name()}: pmxcfs-ctl explain says why")
     command = ("corosync-quorumtool", "-e", str(votes["present"]))
     host.agree(
-        f"This node has no quorum: it has {votes['present']} of {votes['expected']} votes. "
+        f"{host.name()} has no quorum: it has {votes['present']} of {votes['expected']} votes. "
         f"`{' '.join(command)}` lets it decide alone. If {name} still runs, changes on one of the "
         f"two sides will be lost. Is {name} switched off?",
         is_agreed=is_agreed,
     )
     host.tool(*command)
     host.wait_until_writable()
-
-
-def edit(*, is_agreed: bool) -> None:
-    """Let the operator edit a copy of the cluster's corosync.conf, check it, and put it in use.
-
-    Raises:
-        VerbError: the text cannot be used, or somebody else has changed it meanwhile.
-    """
-    before = changes.present()
-    with tempfile.TemporaryDirectory(prefix="pmxcfs-") as directory:
-        draft = Path(directory, "corosync.conf")
-        draft.write_text(before, errors="surrogateescape")
-        while True:
-            _open_editor(draft)
-            after = draft.read_text(errors="surrogateescape")
-            if after == before:
-                out.print("nothing was changed")
-                return
-            found = conf.flaws(after) or conf.only_at_start(before, after)
-            if not found:
-                break
-            for sentence in found:
-                notes.print(f"{sentence}.")
-            if is_agreed:
-                raise VerbError("nothing was changed")
-            host.agree("Edit it again?", is_agreed=False)
-
-    def replace(now: str) -> str:
-        if now != before:
-            raise VerbError("somebody else has changed corosync.conf meanwhile: edit it again")
-        return after
-
-    text = changes.change(replace)
-    out.print(f"corosync uses version {conf.parsed(text).version} of {TREE_CONF}.")
-
-
-def _open_editor(path: Path) -> None:
-    program = os.environ.get("VISUAL") or os.environ.get("EDITOR") or EDITOR
-    try:
-        subprocess.run([*shlex.split(program), str(path)], check=True)
-    except (OSError, subprocess.CalledProcessError) as error:
-        raise VerbError(f"the editor {program} failed, nothing was changed: {error}") from None

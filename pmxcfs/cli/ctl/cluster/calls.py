@@ -1,0 +1,109 @@
+"""Listens to the corosyncs that call a new host, to see whether its invitation is still good.
+
+Every running corosync pings all hosts of its list. So before a host starts its own, it can hear
+which nodes are up, and whether the network lets them through. That matters: a corosync that does
+not know some member of the ring never gets in, and stalls the ring each time it tries.
+"""
+
+import socket
+import struct
+import time
+from collections import Counter
+from collections.abc import Set as AbstractSet
+
+from pmxcfs.cli.ctl.cluster.host import COROSYNC_PORT, VerbError
+from pmxcfs.cli.output import listed, notes
+from pmxcfs.conf.text import Configuration, Host, as_number
+from pmxcfs.conf.this_host import interface_addresses, resolved
+
+SILENT_S_MIN = 8.0
+TURN_S_MAX = 25.0
+"""How long a host that was invited earlier may take to join, before the next one goes ahead."""
+
+
+def wait_for_turn(cluster: Configuration, own: Host) -> None:
+    """Return when this host can start corosync with the list of its invitation.
+
+    Hosts that join at the same time go in the order of their invitations, since the earlier ones
+    do not know the later ones until they have joined.
+
+    Raises:
+        VerbError: no node calls this host, or one that the invitation does not list.
+    """
+    others = [each for each in cluster.hosts if each != own]
+    earlier = {each for each in others if each.is_invited and each.node_id < own.node_id}
+    known = {str(ip): each for each in others for name in each.addresses for ip in resolved(name)}
+    # knet pings four times within the token's timeout.
+    token_ms = cluster.number("totem.token", 3000) + 650 * len(others)
+    silent_s_max = max(SILENT_S_MIN, 2 * token_ms / 1000)
+    give_up_s, awaited = 0.0, None
+    while others and (callers := _callers(cluster, own, silent_s_max)) is not None:
+        if not callers:
+            ports = listed([str(_port_of(cluster, link)) for link in own.links])
+            raise VerbError(
+                f"no corosync of the cluster reaches {own.name}. Open UDP port {ports} between all "
+                f"hosts, and see that corosync runs on {others[0].name}. If the invitation was "
+                f"taken back, get a new one: {how_to_invite(cluster, own)}"
+            )
+        if strangers := sorted(callers - known.keys()):
+            raise VerbError(
+                f"the invitation is out of date: it does not list {listed(strangers)}, whose "
+                f"corosync calls {own.name}. Get a new one: {how_to_invite(cluster, own)}\n"
+                "If that host is in another cluster, which still lists this one, add --force"
+            )
+        absent = earlier - {known[each] for each in callers}
+        if absent and absent != awaited:
+            names = listed(sorted(each.name for each in absent))
+            notes.print(f"letting {names} join first, for up to {TURN_S_MAX:.0f} s ...")
+            give_up_s, awaited = time.monotonic() + TURN_S_MAX, absent
+        if not absent or time.monotonic() > give_up_s:
+            return
+
+
+def how_to_invite(cluster: Configuration, own: Host) -> str:
+    """Return the command that makes this host join with a new invitation."""
+    member = next((each.name for each in cluster.hosts if each != own and each.votes), "MEMBER")
+    invite = f"pmxcfs-ctl cluster invite {own.name} {' '.join(own.addresses)}"
+    return f"ssh {member} {invite} | pmxcfs-ctl cluster join"
+
+
+def _port_of(cluster: Configuration, link: int) -> int:
+    port = cluster.links.get(link, {}).get("mcastport")
+    return (port and as_number(port.value)) or COROSYNC_PORT + link
+
+
+def _callers(cluster: Configuration, own: Host, silent_s_max: float) -> AbstractSet[str] | None:
+    """Return the addresses that ping this host within one round; None if that cannot be heard."""
+    transports = (
+        link["knet_transport"] for link in cluster.links.values() if "knet_transport" in link
+    )
+    if cluster.transport != "knet" or any(each.value != "udp" for each in transports):
+        return None
+    heard, is_known = set[str](), False
+    for link, name in own.by_link.items():
+        for address in set(resolved(name)) & set(interface_addresses()):
+            try:
+                heard |= _listen(str(address), _port_of(cluster, link), silent_s_max)
+            except OSError:
+                continue
+            is_known = True
+    return heard if is_known else None
+
+
+def _listen(address: str, port: int, silent_s_max: float) -> set[str]:
+    """Return who sends to a port until somebody repeats. A raw socket works beside a corosync."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    counts = Counter[str]()
+    give_up_s = time.monotonic() + silent_s_max
+    with socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_UDP) as listener:
+        listener.bind((address, 0))
+        while (left_s := give_up_s - time.monotonic()) > 0 and max(counts.values(), default=0) < 3:
+            listener.settimeout(left_s)
+            try:
+                packet, (sender, *_) = listener.recvfrom(128)
+            except TimeoutError:
+                break
+            start = (packet[0] & 15) * 4 if family == socket.AF_INET else 0  # after the IP header
+            if packet[start : start + 4] == struct.pack("!HH", port, port):
+                counts[sender.partition("%")[0]] += 1
+    return {*counts}

@@ -1,0 +1,303 @@
+"""``cluster edit``: lets a person or a script change corosync.conf without stopping the cluster.
+
+A new text is reviewed in three steps: by the rules, by this host's real corosync, and against the
+nodes that are present. Only then is it published, and it is reverted if corosync does not follow.
+"""
+
+import difflib
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from pmxcfs.cli.ctl.client import look_at_corosync
+from pmxcfs.cli.ctl.cluster import changes, host
+from pmxcfs.cli.ctl.cluster.host import CONF, TREE_CONF, VerbError
+from pmxcfs.cli.ctl.cluster_view import argument
+from pmxcfs.cli.output import listed, notes, out, printable
+from pmxcfs.conf import consequences, editing, this_host
+from pmxcfs.conf.editing import encoded, parsed
+from pmxcfs.conf.likely_mistakes import ignored_lines, likely_mistakes
+from pmxcfs.conf.text import Configuration, Host, not_in_use, settings_of, version_of, without_mark
+from pmxcfs.conf.trial import try_text
+from pmxcfs.process.files import write_whole
+from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
+
+EDITOR = "editor"
+"""Debian's command for the editor that its user has chosen."""
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """The options of the verb; its help explains them."""
+
+    file: Path | None
+    is_dry_run: bool
+    is_local: bool
+    is_agreed: bool
+    is_forced: bool
+
+
+@dataclass(slots=True)
+class Review:
+    """What speaks against a new text, as sentences.
+
+    Attributes:
+        refusals: why it cannot be used.
+        dangers: why it may stop the cluster. ``--yes`` does not answer these.
+        doubts: what a person should confirm.
+        restarts: what only takes effect when corosync is restarted.
+        lost: the present hosts that it would cut off.
+    """
+
+    refusals: list[str] = field(default_factory=list)
+    dangers: list[str] = field(default_factory=list)
+    doubts: list[str] = field(default_factory=list)
+    restarts: list[str] = field(default_factory=list)
+    lost: set[Host] = field(default_factory=set)
+
+
+def edit(request: Request) -> None:
+    """Get a new text from an editor or a file, review it, and put it in use.
+
+    Raises:
+        VerbError: the text was not put in use, or was reverted.
+    """
+    before = _present(request)
+    if request.file is not None:
+        after = _text_in(request.file)
+        _carry_out(before, after, _shown_review(before, after, request), request)
+        return
+    draft = Path(tempfile.mkdtemp(prefix="pmxcfs-"), "corosync.conf")
+    draft.write_bytes(encoded(before))
+    is_kept = False
+    try:
+        while True:
+            _open_editor(draft)
+            after = _text_in(draft)
+            is_kept = after != before
+            review = _shown_review(before, after, request)
+            if not review.refusals or request.is_agreed or not host.confirms("Edit it again?"):
+                break
+        _carry_out(before, after, review, request)
+        is_kept = is_kept and request.is_dry_run
+    finally:
+        if is_kept:
+            notes.print(f"Your text is kept in {draft}, which --file can read.")
+        else:
+            shutil.rmtree(draft.parent)
+
+
+def _present(request: Request) -> str:
+    """Return the text to change, and fail before anybody has typed in vain."""
+    if request.is_local:
+        if not (text := host.conf_text()):
+            raise VerbError(f"this host has no {CONF}")
+        return text
+    text = changes.present()
+    if not request.is_dry_run and (found := host.status()) is not None and not found["writable"]:
+        raise VerbError(
+            f"{host.name()} is read-only, and pmxcfs-ctl explain says why. If the reason is in "
+            "corosync.conf and no node is writable, use pmxcfs-ctl cluster edit --local"
+        )
+    return text
+
+
+def _text_in(path: Path) -> str:
+    try:
+        with sys.stdin.buffer if str(path) == "-" else path.open("rb") as file:
+            text = file.read(FILE_SIZE_BYTES_MAX + 1)
+    except OSError as error:
+        raise VerbError(f"cannot read {path}: {error.strerror}") from None
+    if len(text) > FILE_SIZE_BYTES_MAX:
+        raise VerbError(f"{path} is larger than 1 MiB, the limit of a file in /etc/pve")
+    return without_mark(text).decode(errors="surrogateescape")
+
+
+def _open_editor(path: Path) -> None:
+    program = os.environ.get("VISUAL") or os.environ.get("EDITOR") or EDITOR
+    try:
+        status = subprocess.run([*shlex.split(program), str(path)], check=False).returncode
+    except (OSError, ValueError) as error:
+        reason = getattr(error, "strerror", error)
+        raise VerbError(f"cannot run `{program}`: {reason}. Set EDITOR, or use --file") from None
+    if status:
+        raise VerbError(f"`{program}` ended with status {status}, so nothing was changed")
+
+
+def _is_unchanged(before: str, after: str) -> bool:
+    """Whether a text differs at most by an older version, as a script's template does."""
+    version = version_of(encoded(before))
+    is_older = 0 <= version_of(encoded(after)) < version and not editing.flaws(after)
+    return version > 0 and before == (editing.with_version(after, version) if is_older else after)
+
+
+def _shown_review(before: str, after: str, request: Request) -> Review:
+    """Print the difference, review the new text, and print what speaks against it."""
+    if _is_unchanged(before, after) and not (request.is_dry_run or request.is_local):
+        return Review()
+    old, new = before.splitlines(), after.splitlines()
+    for line in difflib.unified_diff(old, new, "in use", "new", lineterm="", n=2):
+        style = {"+": "green", "-": "red"}.get(line[0])
+        out.print(printable(encoded(line.expandtabs())), style=style)
+    review = _review(before, after, is_local=request.is_local)
+    restarts = [f"corosync must be restarted: {each}" for each in review.restarts]
+    for kind, sentences in (
+        ("Error", review.refusals),
+        ("Warning", (*review.doubts, *restarts)),
+        ("Danger", review.dangers),
+    ):
+        for sentence in sentences:
+            notes.print(f"{kind}: {printable(encoded(sentence))}.")
+    return review
+
+
+def _review(before: str, after: str, *, is_local: bool) -> Review:
+    text, used = encoded(after), this_host.text_in_use(CONF)
+    # A text with the same flaw as the one in use is left to the trial, if it can be read at all.
+    flaws = editing.flaws(after, used.decode(errors="surrogateescape"))
+    if flaws or not settings_of(text).hosts:
+        return Review(refusals=flaws or editing.flaws(after))
+    if lacks := this_host.lack_of_host(text, CONF.parent, used):
+        return Review(refusals=[*map(str, lacks)])
+    new = parsed(after)
+    if this_host.own_host(new.hosts) is None:
+        way = "pmxcfs-ctl cluster leave takes it out of the cluster"
+        return Review(refusals=[f"this host, {host.name()}, is not in the list; {way}"])
+    is_running = not is_local and host.running_version() > 0
+    old = settings_of(used if is_running else b"")
+    review = Review()
+    for find in (likely_mistakes, ignored_lines):
+        review.doubts += map(
+            str, not_in_use(find(text), text, find(encoded(before)), encoded(before))
+        )
+    _add_trial(review, after, used.decode(errors="surrogateescape") if old.hosts else "")
+    if old.hosts and not review.refusals:
+        _add_consequences(review, old, new)
+    elif not is_local and not review.refusals:
+        review.restarts.append("it does not run with the cluster's configuration")
+    return review
+
+
+def _add_trial(review: Review, after: str, in_use: str) -> None:
+    trial = try_text(after, in_use)
+    if trial.obstacle:
+        notes.print(f"The text could not be tried with this host's corosync: {trial.obstacle}")
+    if trial.failure:
+        review.refusals.append(f"this host's corosync does not start with it: {trial.failure}")
+    if trial.danger:
+        review.dangers.append(f"this host's corosync was tried with it, and {trial.danger}")
+    if trial.reload_refusal:
+        review.restarts.append(f'it refuses the reload with "{trial.reload_refusal}"')
+
+
+def _add_consequences(review: Review, old: Configuration, new: Configuration) -> None:
+    own = this_host.own_host(old.hosts)
+
+    def is_unused(owner: Host, address: str) -> bool:
+        if owner == own:
+            return not this_host.has_address(address)
+        return this_host.has_address(address) or host.is_silent(address)
+
+    presence = consequences.Presence(
+        0 if own is None else own.node_id,
+        host.versions_in_use().keys(),
+        host.down_links(),
+        look_at_corosync().device_votes,
+        is_unused,
+    )
+    if changed := consequences.needs_restart(old, new):
+        review.restarts.append(f"it reads {listed(changed)} only at its start")
+    if host.running_version() < old.version:
+        review.restarts.append(f"it has not yet loaded version {old.version} either")
+    lost = consequences.losses(old, new, presence)
+    review.lost = {*lost}
+    review.doubts += [*lost.values(), *consequences.surprises(old, new)]
+    review.doubts += [
+        f"pmxcfs does not run on {name}, so its corosync keeps the old text"
+        for name in changes.without_daemon().values()
+    ]
+    if lack := consequences.lack_of_quorum(old, new, presence, review.lost):
+        review.dangers.append(f"the cluster would become read-only: {lack}")
+
+
+def _carry_out(before: str, after: str, review: Review, request: Request) -> None:
+    if review.refusals:
+        raise VerbError("nothing was changed")
+    if request.is_dry_run:
+        if review.dangers and not request.is_forced:
+            raise VerbError("this text would only be used with --force")
+        out.print("The text can be used. Nothing was changed, as this is a dry run.")
+        return
+    if _is_unchanged(before, after):
+        out.print("nothing was changed")
+        return
+    if review.dangers and not request.is_forced:
+        if request.is_agreed or not host.confirms("This may stop the cluster. Use it anyway?"):
+            raise VerbError("nothing was changed: --force uses the text anyway")
+    elif review.doubts or review.restarts:
+        host.agree("Use this text?", is_agreed=request.is_agreed or request.is_forced)
+    if request.is_local:
+        _write_to_host(after)
+    else:
+        _publish(before, after, review)
+
+
+def _publish(before: str, after: str, review: Review) -> None:
+    with changes.locked():
+        if changes.present() != before:
+            raise VerbError("somebody else has changed corosync.conf meanwhile: edit it again")
+        used, ring = host.conf_text(), host.versions_in_use().keys()
+        text = changes.put_as_newest(after)
+        if review.restarts or review.dangers:  # corosync is not expected to follow
+            changes.wait_until_on_host(text)
+            out.print(f"{TREE_CONF} has version {parsed(text).version}.")
+            _print_restarts(
+                text, ring - changes.without_daemon().keys(), is_needed=bool(review.restarts)
+            )
+            return
+        staying = ring - {each.node_id for each in review.lost}
+        changes.follow_or_revert(text, used, staying)
+    out.print(f"corosync uses version {parsed(text).version} of {TREE_CONF}.")
+    if absent := _absent(text, staying):
+        out.print("A host that is away needs the new file before its corosync can join again:")
+        for each in absent:
+            out.print(f"    scp {CONF} {argument(each.name)}:{CONF.parent}/")
+
+
+def _absent(text: str, present: set[int]) -> list[Host]:
+    own = this_host.own_host(hosts := parsed(text).hosts)
+    return [
+        each
+        for each in hosts
+        if each != own and each.node_id not in present and not each.is_invited
+    ]
+
+
+def _print_restarts(text: str, present: set[int], *, is_needed: bool = True) -> None:
+    """Print what to type so that all corosyncs use a text, which the present hosts have."""
+    if not is_needed:
+        out.print("If the cluster is read-only now, pmxcfs-ctl explain says what to do.")
+        return
+    out.print("To put it in use, type this. Nodes may be read-only until the last has restarted:")
+    for each in _absent(text, present):
+        out.print(f"    scp {CONF} {argument(each.name)}:{CONF.parent}/")
+    own = this_host.own_host(hosts := parsed(text).hosts)
+    for each in hosts:
+        if not each.is_invited:
+            place = "" if each == own else f"ssh {argument(each.name)} "
+            out.print(f"    {place}systemctl restart corosync")
+
+
+def _write_to_host(after: str) -> None:
+    """Replace the host's file by a text with the highest version, which no daemon overwrites."""
+    known = [host.conf_text(), changes.tree_text()]
+    text = editing.raised(after, above=max(version_of(encoded(each)) for each in known))
+    write_whole(CONF, encoded(text), 0o644)
+    out.print(f"{CONF} has version {parsed(text).version}, on this host only.")
+    _print_restarts(text, set())
+    out.print(f"    cp {CONF} {TREE_CONF}   # as soon as this node is writable")

@@ -1,0 +1,137 @@
+"""Says what a change of corosync.conf does to the nodes that are present.
+
+A text can be sound by itself, and still stop the cluster that it is given to. This module compares
+it with the text before, and with what the caller has found out about the running cluster.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass
+
+from pmxcfs.conf.text import Configuration, Host
+
+_READ_AT_START = (
+    *("totem.transport", "totem.cluster_name", "totem.ip_version", "totem.ip_dscp", "totem.netmtu"),
+    *("totem.threads", "quorum.provider", "quorum.wait_for_all", "quorum.last_man_standing"),
+    *("quorum.last_man_standing_window", "quorum.auto_tie_breaker", "quorum.auto_tie_breaker_node"),
+    *("quorum.allow_downscale", "quorum.expected_votes_tracking", "system.move_to_root_cgroup"),
+    *("system.allow_knet_handle_fallback", "system.sched_rr", "system.priority"),
+    *("system.qb_ipc_type", "system.state_dir"),
+)
+"""A reload succeeds with other values for these, but corosync goes on with the old ones."""
+
+_LINK_AT_START = ("mcastport", "mcastaddr", "broadcast", "ttl")
+
+
+@dataclass(frozen=True, slots=True)
+class Presence:
+    """The running cluster, as one node sees it.
+
+    Attributes:
+        own_id: the id of that node.
+        ring: the ids of the nodes that its corosync reaches, its own too.
+        down_links: for the id of a node, the numbers of the links to it that are not connected.
+        device_votes: the votes that the quorum device gives now.
+        is_unused: whether an address is known to be no host's; it may take seconds to find out.
+    """
+
+    own_id: int
+    ring: AbstractSet[int]
+    down_links: Mapping[int, AbstractSet[int]]
+    device_votes: int
+    is_unused: Callable[[Host, str], bool]
+
+
+def successor(host: Host, new: Configuration) -> Host | None:
+    """Return what a new text lists for the same machine, which corosync finds by its name first."""
+    by_address = (each for each in new.hosts if not set(each.addresses).isdisjoint(host.addresses))
+    return new.host(host.name) or next(by_address, None)
+
+
+def needs_restart(old: Configuration, new: Configuration) -> list[str]:
+    """Return the changed settings that a running corosync accepts, but does not follow."""
+
+    def value(configuration: Configuration, path: str) -> str | None:
+        return configuration.transport if path == "totem.transport" else configuration.value(path)
+
+    found = [
+        each.partition(".")[2] for each in _READ_AT_START if value(old, each) != value(new, each)
+    ]
+    for link in sorted(set.intersection(*(_links(each) for each in (old, new)))):
+        for key in _LINK_AT_START:
+            before, after = (each.links.get(link, {}).get(key) for each in (old, new))
+            if (before and before.value) != (after and after.value):
+                found.append(f"{key} of link {link}")
+    for host in old.hosts:
+        if (later := successor(host, new)) is not None and later.node_id != host.node_id:
+            found.append(f"the nodeid of {host.name}")
+    return found
+
+
+def _links(configuration: Configuration) -> set[int]:
+    return {link for host in configuration.hosts for link in host.links}
+
+
+def losses(old: Configuration, new: Configuration, presence: Presence) -> dict[Host, str]:
+    """Return the present hosts that a change would cut off, each with a sentence that says why."""
+    found = {}
+    for host in old.hosts:
+        if host.node_id in presence.ring and (why := _why_lost(host, new, presence)):
+            found[host] = f"{host.name} is running, and would be cut off: {why}"
+    return found
+
+
+def _why_lost(host: Host, new: Configuration, presence: Presence) -> str | None:
+    later = successor(host, new)
+    if later is None:
+        return f"it is no longer listed (pmxcfs-ctl cluster remove {host.name} does that safely)"
+    if later.node_id != host.node_id:
+        return f"its corosync keeps the nodeid {host.node_id} until it is restarted"
+    before, after = host.by_link, later.by_link
+    working = before.keys() & after.keys() - presence.down_links.get(host.node_id, set())
+    if not working and host.node_id != presence.own_id:
+        return "none of the links that are connected to it now would be left"
+    moved = [after[link] for link in sorted(working) if after[link] != before[link]]
+    if (
+        moved
+        and len(moved) == len(working)
+        and all(presence.is_unused(host, each) for each in moved)
+    ):
+        return f"it does not have the address {moved[0]} yet"
+    return None
+
+
+def lack_of_quorum(
+    old: Configuration, new: Configuration, presence: Presence, lost: AbstractSet[Host]
+) -> str | None:
+    """Return by how much the present nodes would miss their quorum; None if they keep it."""
+    present = [host for host in old.hosts if host.node_id in presence.ring]
+    staying = [later for host in present if host not in lost and (later := successor(host, new))]
+    device = new.device_votes if presence.device_votes else 0
+    votes = sum(host.votes for host in staying) + device
+    listed = sum(host.votes for host in new.hosts) + new.device_votes
+    # corosync never expects fewer votes than it sees, and at the reload it still sees those lost.
+    seen = votes + sum(host.votes for host in lost)
+    expected = max(new.number("quorum.expected_votes") or listed, seen)
+    is_two_node = new.number("quorum.two_node") and len(staying) <= 2
+    needed = 1 if is_two_node else expected // 2 + 1
+    if votes >= needed:
+        return None
+    return f"the nodes that are present would have {votes} of {expected} votes, and need {needed}"
+
+
+def surprises(old: Configuration, new: Configuration) -> Iterator[str]:
+    """Yield the changes that are legal, but depend on what this host cannot see."""
+    for host in old.hosts:
+        later = new.host(host.name)
+        for other in old.hosts if later is not None else ():
+            if other != host and later and not set(later.addresses).isdisjoint(other.addresses):
+                yield f"{host.name} gets an address that was that of {other.name}"
+    keys = [
+        (each.is_encrypted, each.value("totem.keyfile"), each.value("totem.key"))
+        for each in (old, new)
+    ]
+    is_in_file = new.value("totem.keyfile") or not new.value("totem.key")
+    if keys[0] != keys[1] and new.is_encrypted and is_in_file and len(new.hosts) > 1:
+        key = new.value("totem.keyfile") or "/etc/corosync/authkey"
+        yield f"every host needs the same key in {key}, or it is cut off"

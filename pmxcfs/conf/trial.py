@@ -1,0 +1,224 @@
+"""Tries a corosync.conf with this host's real corosync, where it can neither hear nor be heard.
+
+No list of rules is complete: what starts depends on the version of corosync, on the modules of knet
+and of the kernel, and on the host's files. So ``try_text`` runs this module as a program in new
+namespaces. There it has a copy of the host's addresses on a network without any other host, and an
+empty ``/run``. It starts corosync on the new text, and then has another one reload from the old
+text to the new.
+"""
+
+import fcntl
+import json
+import os
+import re
+import resource
+import socket
+import struct
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from pmxcfs.conf.editing import encoded, parsed
+from pmxcfs.conf.text import ip_of
+from pmxcfs.conf.this_host import MADE_AT_START, interface_addresses, own_host, resolved
+
+READY_S_MAX = 15.0
+TRIAL_S_MAX = 90.0
+SETTLING_S = 0.3
+"""How long a corosync that is ready has to live on."""
+
+_APART = ("unshare", "--net", "--mount", "--ipc", "--pid", "--fork", "--kill-child")
+_SCRATCH = Path("/run")
+_CONF, _LOG, _HOSTS = _SCRATCH / "corosync.conf", _SCRATCH / "stderr", Path("/etc/hosts")
+
+_HARMLESS = """
+logging {
+  to_stderr: yes
+  to_syslog: no
+}
+system {
+  sched_rr: no
+  move_to_root_cgroup: no
+}
+resources {
+  watchdog_device: off
+}
+"""
+"""Appended to each text, since a later value replaces an earlier one. A corosync that is killed
+with an open watchdog would reset the host."""
+
+_SIOCSIFFLAGS, _SIOCSIFADDR, _SIOCSIFNETMASK, _IFF_UP = 0x8914, 0x8916, 0x891C, 1
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """What corosync did with a text. All is well if there is none of these sentences.
+
+    Attributes:
+        failure: why it does not start, in its own words.
+        reload_refusal: why a running one keeps the old text, in its own words.
+        danger: how it hung or crashed, if it did not say that the text is wrong.
+        obstacle: why the text could not be tried on this host.
+    """
+
+    failure: str | None = None
+    reload_refusal: str | None = None
+    danger: str | None = None
+    obstacle: str | None = None
+
+
+def try_text(text: str, in_use: str = "", program: str = "corosync") -> Trial:
+    """Start corosync on a text, and have one that runs on the text in use reload it.
+
+    Args:
+        text: a corosync.conf that can be read.
+        in_use: the text that corosync runs with; empty if no reload is to be tried.
+        program: the corosync to start.
+    """
+    hosts = [host for each in (text, in_use) for host in parsed(each).hosts]
+    names = {each for host in hosts for each in host.addresses if ip_of(each) is None}
+    own = own_host(parsed(text).hosts)
+    # The host may get its new address only after the change.
+    planned = [ip for each in (own.addresses if own else ()) for ip in resolved(each)]
+    order = {
+        "program": program,
+        "text": text,
+        "in_use": in_use,
+        "names": "".join(f"{ip} {name}\n" for name in names for ip in resolved(name)),
+        "addresses": [str(ip) for ip in {*interface_addresses(), *planned} if not ip.is_loopback],
+    }
+    try:
+        ended = subprocess.run(
+            [*_APART, sys.executable, "-P", "-m", __name__],
+            input=json.dumps(order),
+            capture_output=True,
+            text=True,
+            timeout=TRIAL_S_MAX,
+            check=False,
+            env={**os.environ, "PATH": f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"},
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return Trial(obstacle=str(error))
+    if ended.returncode:
+        return Trial(obstacle=ended.stderr.strip().rpartition("\n")[2] or "it was interrupted")
+    return Trial(**json.loads(ended.stdout))
+
+
+# Everything below runs in the new namespaces.
+
+
+def _try_here(program: str, text: str, in_use: str) -> Trial:
+    with _corosync(program, text) as corosync:
+        if not _becomes_ready(corosync):
+            if corosync.poll() is None:
+                return Trial(danger=f"it formed no ring within {READY_S_MAX:.0f} s")
+            return Trial(failure=_complaints(corosync))
+    if not in_use:
+        return Trial()
+    with _corosync(program, in_use) as corosync:
+        if not _becomes_ready(corosync):
+            return Trial()  # the old text says nothing about the new one
+        _LOG.write_bytes(b"")
+        _CONF.write_bytes(_harmless(text))
+        is_reloaded = _ask("corosync-cfgtool", "-R").returncode == 0
+        if not _becomes_ready(corosync):
+            return Trial(danger=f"it did not survive the reload: {_complaints(corosync)}")
+        return Trial(reload_refusal=None if is_reloaded else _complaints(corosync))
+
+
+@contextmanager
+def _corosync(program: str, text: str) -> Iterator["subprocess.Popen[bytes]"]:
+    _CONF.write_bytes(_harmless(text))
+    _LOG.write_bytes(b"")
+    with _LOG.open("ab") as log:
+        corosync = subprocess.Popen(
+            [program, "-f", "-c", _CONF], stdout=log, stderr=log, start_new_session=True
+        )
+    try:
+        yield corosync
+    finally:
+        corosync.kill()
+        corosync.wait()
+
+
+def _harmless(text: str) -> bytes:
+    """Return a text with which corosync writes none of the host's files, but misses the same."""
+    found, lines = parsed(text), text.split("\n")
+    state = Path(found.value("system.state_dir") or MADE_AT_START[1])
+    for section in found.text.everything():
+        for setting in section.settings:
+            path = state / setting.value
+            has_folder = path.parent in MADE_AT_START or path.parent.is_dir()
+            if setting.key == "logfile" and has_folder and not path.is_dir():
+                lines[setting.line - 1] = f"logfile: {_SCRATCH}/log"
+            elif setting.key == "keyfile":
+                lines[setting.line - 1] = f"keyfile: {path}"
+    if state in MADE_AT_START or state.is_dir():
+        lines += ["system {", f"state_dir: {_SCRATCH}", "}"]
+    return encoded("\n".join(lines) + _HARMLESS)
+
+
+def _becomes_ready(corosync: "subprocess.Popen[bytes]") -> bool:
+    give_up_s = time.monotonic() + READY_S_MAX
+    while corosync.poll() is None and time.monotonic() < give_up_s:
+        if "= joined" in _ask("corosync-cmapctl", "runtime.members.").stdout:
+            time.sleep(SETTLING_S)
+            return corosync.poll() is None
+        time.sleep(0.05)
+    return False
+
+
+def _ask(*command: str) -> "subprocess.CompletedProcess[str]":
+    limited = ["timeout", str(READY_S_MAX), *command]
+    return subprocess.run(limited, capture_output=True, text=True, errors="replace", check=False)
+
+
+def _complaints(corosync: "subprocess.Popen[bytes]") -> str:
+    """Return the errors in corosync's log, or else how it ended."""
+    log = _LOG.read_text(errors="replace").replace(f"{_CONF}:", "line ")
+    errors = re.findall(r"\b(?:error|crit|alert|emerg) +\[[\w ]+\] (.*)", log)
+    errors += re.findall(r"^(?:parser? error|corosync:).*", log, re.MULTILINE)
+    said = [each.strip(" .") for each in dict.fromkeys(errors) if "exiting with status" not in each]
+    status = corosync.poll() or 0
+    end = f"it crashed with signal {-status}" if status < 0 else f"it gave no reason ({status})"
+    return "; ".join(said[:3]) or end
+
+
+def _furnish(names: str, addresses: Sequence[str]) -> None:
+    """Give the namespaces their own /run, the host's addresses, and names without a name server."""
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    for place in (_SCRATCH, "/dev/shm"):
+        subprocess.run(["mount", "-n", "-t", "tmpfs", "-o", "mode=700", "trial", place], check=True)
+    if names:
+        (_SCRATCH / "hosts").write_text(names)
+        subprocess.run(["mount", "-n", "--bind", _SCRATCH / "hosts", _HOSTS], check=True)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as four:
+        fcntl.ioctl(four, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP))
+        for number, address in enumerate(addresses):
+            with suppress(OSError):  # corosync says so if it needs this one
+                _add_address(four, f"lo:{number}".encode(), address)
+
+
+def _add_address(four: socket.socket, label: bytes, address: str) -> None:
+    if ":" in address:
+        with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as six:
+            packed = socket.inet_pton(socket.AF_INET6, address)
+            fcntl.ioctl(six, _SIOCSIFADDR, struct.pack("16sIi", packed, 128, 1))
+        return
+    for request, value in ((_SIOCSIFADDR, address), (_SIOCSIFNETMASK, "255.255.255.255")):
+        packed = socket.inet_aton(value)
+        fcntl.ioctl(four, request, struct.pack("16sH2x4s16x", label, socket.AF_INET, packed))
+
+
+def _main() -> None:
+    order = json.load(sys.stdin)
+    _furnish(order["names"], order["addresses"])
+    json.dump(asdict(_try_here(order["program"], order["text"], order["in_use"])), sys.stdout)
+
+
+if __name__ == "__main__":
+    _main()

@@ -1,0 +1,63 @@
+"""What a change of corosync.conf does to the nodes that are present."""
+
+import pytest
+
+from pmxcfs.conf import editing
+from pmxcfs.conf.consequences import Presence, lack_of_quorum, losses, needs_restart, surprises
+from pmxcfs.conf.editing import parsed
+from tests.unit.conf.slips import GOOD
+
+TWO = editing.without_node(GOOD, "node3")
+SECOND_LINK = TWO.replace("0_addr: 10.97.0.1", "0_addr: 10.97.0.1\nring1_addr: 10.98.0.1").replace(
+    "0_addr: 10.97.0.2", "0_addr: 10.97.0.2\nring1_addr: 10.98.0.2"
+)
+ONLY_SECOND = SECOND_LINK.replace("ring0_addr", "# ring0_addr")
+
+
+def is_stopped(old, new, ring=(1, 2), down=None, unused=()):
+    presence = Presence(1, {*ring}, down or {}, 0, lambda _, address: address in unused)
+    lost = losses(parsed(old), parsed(new), presence).keys()
+    return lack_of_quorum(parsed(old), parsed(new), presence, lost) is not None
+
+
+@pytest.mark.parametrize(
+    "new",
+    [
+        TWO.replace("nodeid: 2", "nodeid: 7"),
+        editing.with_node(GOOD, "node4", ["10.97.0.4"]),
+        editing.without_node(TWO, "node2"),
+        ONLY_SECOND,
+    ],
+    ids=["another nodeid", "two hosts that are not up", "a running host less", "another link"],
+)
+def test_what_stops_a_cluster_of_two_is_found(new):
+    assert is_stopped(TWO, new)
+
+
+def test_a_cluster_goes_on_while_a_majority_stays():
+    assert not is_stopped(TWO, GOOD)
+    assert not is_stopped(GOOD, TWO)
+    assert not is_stopped(GOOD, GOOD.replace("nodeid: 2", "nodeid: 7"), ring=(1, 2, 3))
+    assert not is_stopped(TWO, TWO.replace("name: node2", "name: renamed"))
+
+
+def test_a_link_can_go_once_another_is_connected():
+    assert is_stopped(SECOND_LINK, ONLY_SECOND, down={2: {1}})
+    assert not is_stopped(SECOND_LINK, ONLY_SECOND, down={2: {0}})
+
+
+def test_a_new_address_counts_only_if_some_host_has_it():
+    moved = TWO.replace("10.97.0.2", "10.97.0.22")
+    assert is_stopped(TWO, moved, unused={"10.97.0.22"})
+    assert not is_stopped(TWO, moved)
+
+
+def test_settings_that_a_reload_ignores_are_named():
+    new = TWO.replace("hG", "other").replace("linknumber: 0", "mcastport: 5415")
+    assert needs_restart(parsed(TWO), parsed(new)) == ["cluster_name", "mcastport of link 0"]
+    assert needs_restart(parsed(TWO), parsed(TWO.replace("transport: knet", "token: 5000"))) == []
+
+
+def test_exchanged_addresses_are_named():
+    new = GOOD.replace("0.2", "0.x").replace("0.3", "0.2").replace("0.x", "0.3")
+    assert len([*surprises(parsed(GOOD), parsed(new))]) == 2
