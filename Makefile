@@ -95,6 +95,7 @@ test-kernels: setup ## the tests of the mount under Debian's kernels in qemu, ei
 	    $(BIN)/pytest -q --require=root,fuse,corosync -m everyday $(MOUNT_TESTS) $(ARGS) || exit; done
 
 test-pve: setup ## Proxmox's own programs on clusters of this daemon, of the C daemon (PMXCFS_REFERENCE) and of both: PVE_PERL_LIB=path
+	@ci/want.sh mmdebstrap mmdebstrap
 	@$(BIN)/pytest -v --require=root,fuse,corosync tests/pve $(ARGS)
 
 mixed: setup ## all scenarios in clusters with the C daemon: PMXCFS_REFERENCE=path (ARGS='-k isolated'), 40 minutes

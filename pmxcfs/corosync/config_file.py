@@ -6,6 +6,9 @@ A text with which corosync would not start, or the cluster would have no quorum,
 One text is written at a time. If more arrive meanwhile, only the newest waits, so a hanging disk
 blocks nobody, and the last text is always written.
 
+The program that has changed the text waits for the reload. Proxmox's programs rely on that:
+``pvecm qdevice setup`` starts the device next, which fails unless corosync knows of it.
+
 Source: docs/protocol/interfaces.md, "The host's corosync.conf".
 """
 
@@ -24,11 +27,15 @@ from pmxcfs.conf.text import ConfProblem, version_of, without_mark
 from pmxcfs.conf.this_host import KEPT_INFIX, is_listed, lack_of_host
 from pmxcfs.corosync.handle import in_worker, with_notice
 from pmxcfs.log import get_logger
+from pmxcfs.process.coroutines import Future
 from pmxcfs.process.files import write_whole
 
 Publish = Callable[
-    [bytes, bool, Callable[[], None], Callable[[float], Awaitable[bool]]], Awaitable[object]
+    [bytes, bool, Callable[[bool], None], Callable[[float], Awaitable[bool]]], Awaitable[object]
 ]
+
+CALLER_S_MAX = 10.0
+"""How long a program waits for the reload. Meanwhile the kernel locks the top directory."""
 
 
 class Publisher:
@@ -45,6 +52,10 @@ class Publisher:
         self._news = trio.Event()
         self._is_written = trio.Event()
         self._is_written.set()
+        self._is_in_effect = trio.Event()
+        self._is_in_effect.set()
+        self._callers: list[Future[None]] = []
+        self._has_callers = trio.Event()
 
     def put(self, text: bytes, *, notify: bool) -> None:
         """Publish this text next. A reload that was due for an older one remains due."""
@@ -52,7 +63,16 @@ class Publisher:
         self._notify |= notify
         if self._is_written.is_set():
             self._is_written = trio.Event()
+        if self._is_in_effect.is_set():
+            self._is_in_effect = trio.Event()
         self._news.set()
+
+    def in_effect(self) -> Future[None]:
+        """Return a future for the end of the reload that is due, if any, or of ``CALLER_S_MAX``."""
+        caller: Future[None] = Future()
+        self._callers.append(caller)
+        self._has_callers.set()
+        return caller
 
     async def settled(self) -> None:
         """Return once the last text was written or refused."""
@@ -60,22 +80,36 @@ class Publisher:
 
     async def run(self) -> None:
         """Publish whatever is put here. Runs until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._answer_callers)
+            while True:
+                await self._news.wait()
+                self._news = trio.Event()
+                text, notify = self._text, self._notify
+                self._text, self._notify = None, False
+                if text is not None:
+                    await self._publish(text, notify, self._note_written, self._is_outdated_within)
+                    self._note_written(is_reload_due=False)
+
+    async def _answer_callers(self) -> None:
         while True:
-            await self._news.wait()
-            self._news = trio.Event()
-            text, notify = self._text, self._notify
-            self._text, self._notify = None, False
-            if text is not None:
-                await self._publish(text, notify, self._note_written, self._is_outdated_within)
+            await self._has_callers.wait()
+            with trio.move_on_after(CALLER_S_MAX):
+                await self._is_in_effect.wait()
+            callers, self._callers, self._has_callers = self._callers, [], trio.Event()
+            for caller in callers:
+                caller.set(None)
 
     async def _is_outdated_within(self, seconds: float) -> bool:
         with trio.move_on_after(seconds):
             await self._news.wait()
         return self._text is not None
 
-    def _note_written(self) -> None:
+    def _note_written(self, is_reload_due: bool) -> None:
         if self._text is None:
             self._is_written.set()
+            if not is_reload_due:
+                self._is_in_effect.set()
 
 
 log = get_logger("dcdb")
@@ -166,7 +200,7 @@ class HostFile:
         self,
         text: bytes,
         notify: bool,
-        on_written: Callable[[], None],
+        on_written: Callable[[bool], None],
         is_outdated_within: Callable[[float], Awaitable[bool]],
     ) -> PublishResult:
         """Write the host's file if the tree's is not older; then make all corosyncs reload.
@@ -178,7 +212,8 @@ class HostFile:
             notify: whether corosync is to reload; only the node that made the change asks for it,
                 and only if there was a configuration before. The reload is finished even if this
                 task is cancelled, because the next start would see equal files and skip it.
-            on_written: called once the host's file was written, or the text refused.
+            on_written: called once the host's file was written, or the text refused, with whether a
+                reload follows.
             is_outdated_within: waits for some seconds, and returns whether a newer text has come.
                 Then that one causes the reload, since a program may write the file in pieces.
         """
@@ -192,13 +227,12 @@ class HostFile:
                     "cannot write corosync's configuration", path=str(self._path), error=str(error)
                 )
                 return PublishResult.NOT_WRITTEN
-            finally:
-                on_written()
             is_due = (
                 verdict in (PublishResult.WRITTEN, PublishResult.REMOVED)
                 and notify
                 and bool(old_text)
             )
+            on_written(self._is_reload_due or is_due)
             if verdict is PublishResult.BROKEN and await is_outdated_within(PIECES_S_MAX):
                 return verdict  # it was the beginning of a text that is written in pieces
             _report(verdict, self._path, text, old_text, reason)

@@ -152,5 +152,5 @@ def _publisher(driver: Driver, corosync_conf: Path) -> Publisher:
     def put(effect: PublishCorosyncConf) -> None:
         publisher.put(effect.text, notify=effect.notify)
 
-    driver.attach_publisher(put)
+    driver.attach_publisher(put, publisher.in_effect)
     return publisher

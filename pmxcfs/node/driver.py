@@ -10,6 +10,7 @@ beginning. The database is described in ``pmxcfs.node.committer``.
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from errno import EBUSY, EIO
 from time import monotonic
 from typing import Protocol
@@ -51,7 +52,7 @@ from pmxcfs.replication.events import (
     TreeShared,
 )
 from pmxcfs.replication.replica import Event, Replica
-from pmxcfs.replication.tree_group import DiskState
+from pmxcfs.replication.tree_group import DiskState, touches_corosync_conf
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Change
 from pmxcfs.tree.operations import Operation, Write
@@ -172,6 +173,7 @@ class Driver:
         self._group: Group | None = None
         self._cache: KernelCache = NoKernelCache()
         self._publish: Callable[[PublishCorosyncConf], None] = lambda effect: None
+        self._in_effect: Callable[[], Future[None]] | None = None
         self._store_common: Callable[[MergeEffect], None] = lambda effect: None
         self._tap: Callable[[Sequence[Effect]], None] | None = None
         self._tell_progress: Callable[[], None] | None = None
@@ -233,9 +235,13 @@ class Driver:
         """Set the kernel's cache, which is invalidated after each change."""
         self._cache = cache
 
-    def attach_publisher(self, publish: Callable[[PublishCorosyncConf], None]) -> None:
-        """Set the function that writes a changed corosync.conf to the host; it must not block."""
-        self._publish = publish
+    def attach_publisher(
+        self,
+        publish: Callable[[PublishCorosyncConf], None],
+        in_effect: Callable[[], Future[None]] | None = None,
+    ) -> None:
+        """Set what writes a changed corosync.conf to the host, and what its author waits for."""
+        self._publish, self._in_effect = publish, in_effect
 
     def attach_tap(self, tap: Callable[[Sequence[Effect]], None]) -> None:
         """Set the function that receives changes after their commit; it must not block."""
@@ -310,6 +316,9 @@ class Driver:
                 self._ownerless.note_not_removed(operation)
             raise OperationError(-result)
         self._has_granted = True
+        if self._in_effect is not None and touches_corosync_conf(operation):
+            with suppress(OperationError):  # the caller was interrupted, but the change is made
+                await self._in_effect()
         return result
 
     def end_overdue(self) -> None:

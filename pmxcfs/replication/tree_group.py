@@ -168,7 +168,7 @@ class TreeApplication:
                     result = -EIO
         elif outcome.expired is not None and self._is_coordinator():
             effects.append(Send(*encode_operation(outcome.expired)))
-        if outcome.result >= 0 and _touches_corosync_conf(operation):
+        if outcome.result >= 0 and touches_corosync_conf(operation):
             effects += self.publication(notify=is_own)
         return result, effects
 
@@ -430,7 +430,8 @@ def _rewriting(writes: Iterable[Write]) -> Iterator[Send]:
         yield Send(*encode_operation(write))
 
 
-def _touches_corosync_conf(operation: Operation) -> bool:
+def touches_corosync_conf(operation: Operation) -> bool:
+    """Whether an operation makes the nodes publish corosync.conf."""
     if isinstance(operation, (Create, Write)):
         return operation.path == COROSYNC_CONF
     return isinstance(operation, Rename) and operation.target == COROSYNC_CONF

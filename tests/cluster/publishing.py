@@ -21,5 +21,7 @@ if __name__ == "__main__":
     logging.basicConfig(level=logging.DEBUG)
     text = sys.stdin.buffer.read()
     file = HostFile(HOST_PATH, reload_delay_s=0)
-    verdict = trio.run(file.publish, text, "--notify" in sys.argv, lambda: None, is_outdated_within)
+    verdict = trio.run(
+        file.publish, text, "--notify" in sys.argv, lambda _: None, is_outdated_within
+    )
     print(verdict.name)

@@ -71,6 +71,13 @@ def test_a_newer_one_is_on_all_hosts_and_all_corosyncs_use_it(lab, good, writer)
     eventually(is_in_use, within_s=SETTLES_WITHIN_S)
 
 
+def test_the_program_that_publishes_one_goes_on_when_corosync_uses_it(lab, nodes, good):
+    """`pvecm qdevice setup` relies on that."""
+    version = version_of(good) + 1
+    publish(lab, "node2", with_version(good, version))
+    assert version_in_use(lab, "node2") == version
+
+
 def test_one_that_was_missed_reaches_the_host_with_the_next_start(lab, nodes, good):
     """Its corosync has run on: one that starts with an older version than the others' just ends."""
     text = with_version(good, version_of(good) + 1)

@@ -90,7 +90,7 @@ class Host:
         async def is_outdated_within(seconds):
             return self.is_outdated
 
-        return await self._file.publish(text, notify, lambda: None, is_outdated_within)
+        return await self._file.publish(text, notify, lambda _: None, is_outdated_within)
 
 
 @pytest.mark.parametrize(
@@ -180,7 +180,7 @@ def test_corosync_reloads_though_the_daemon_is_stopped_in_that_moment(host_path,
     async def stop_while_others_get_time():
         file = HostFile(host_path, reload_command=reload, reload_delay_s=0.3)
         with trio.CancelScope() as daemon:
-            await file.publish(conf(2), True, daemon.cancel, never)
+            await file.publish(conf(2), True, lambda _: daemon.cancel(), never)
 
     trio.run(stop_while_others_get_time)
     assert reloads(host_path) == 1
@@ -260,7 +260,7 @@ def test_a_reload_that_hangs_does_not_hold_up_the_end(host_path, tmp_path, monke
         file = HostFile(host_path, reload_command=command, reload_delay_s=0)
         with trio.fail_after(20):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(file.publish, conf(2), True, written.set, never)
+                nursery.start_soon(file.publish, conf(2), True, lambda _: written.set(), never)
                 await written.wait()
                 nursery.cancel_scope.cancel()
 

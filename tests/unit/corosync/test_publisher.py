@@ -1,5 +1,6 @@
 """Of several texts that wait to be published, only the newest is."""
 
+import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
@@ -17,7 +18,7 @@ class Host:
     async def publish(self, text, notify, on_written, is_outdated_within):
         self.published.append((text, notify))
         await self.may_go_on.acquire()
-        on_written()
+        on_written(notify)
         self.was_outdated = await is_outdated_within(0)
 
 
@@ -49,6 +50,23 @@ async def test_while_one_is_written_the_newest_takes_the_place_of_those_that_wai
     host.may_go_on.release()
     await wait_all_tasks_blocked()
     assert len(host.published) == 2
+
+
+@pytest.mark.parametrize(
+    ("is_reload_due", "takes_s", "waited_s"), [(True, 3, 3), (False, 3, 0), (True, 999, 10)]
+)
+async def test_a_caller_waits_for_a_reload_only_and_not_for_ever(
+    nursery, autojump_clock, is_reload_due, takes_s, waited_s
+):
+    async def publish(text, notify, on_written, is_outdated_within):
+        on_written(is_reload_due)
+        await trio.sleep(takes_s)
+
+    publisher = Publisher(publish)
+    nursery.start_soon(publisher.run)
+    publisher.put(b"text", notify=True)
+    await publisher.in_effect()
+    assert trio.current_time() == waited_s
 
 
 async def test_who_publishes_knows_whether_a_newer_text_waits(nursery):

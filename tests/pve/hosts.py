@@ -1,0 +1,120 @@
+"""Machines with systemd, ssh and Proxmox's pvecm, and either this checkout's daemon or the C one.
+
+They have the Debian release of this machine, for which the C daemon and the Perl modules are built.
+"""
+
+import hashlib
+import os
+import platform
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.package.machines import ENVIRONMENT, REPOSITORY, Machine
+
+BUILT = REPOSITORY / "build" / "pve"
+
+PACKAGES = """
+systemd systemd-sysv dbus iproute2 procps e2fsprogs openssh-server openssl rsync sqlite3 faketime
+python3 fuse3 libfuse2 libglib2.0-0 rrdcached corosync corosync-qdevice corosync-qnetd
+libanyevent-perl libauthen-pam-perl libclone-perl libcrypt-openssl-random-perl
+libcrypt-openssl-rsa-perl libdevel-cycle-perl libdigest-hmac-perl libfilesys-df-perl libjson-perl
+libjson-xs-perl liblinux-inotify2-perl libmime-base32-perl libnet-dbus-perl libnet-ip-perl
+libnet-ldap-perl libnetaddr-ip-perl librrds-perl libstring-shellquote-perl
+libterm-readline-gnu-perl libuuid-perl libwww-perl libyaml-libyaml-perl
+"""
+
+PVECM = "#!/usr/bin/perl\nuse PVE::CLI::pvecm;\nPVE::CLI::pvecm->run_cli_handler();\n"
+
+C_UNIT = """\
+[Unit]
+DefaultDependencies=no
+Wants=corosync.service rrdcached.service
+After=rrdcached.service
+Before=corosync.service
+[Service]
+Type=forking
+PIDFile=/run/pve-cluster.pid
+ExecStart=/usr/bin/pmxcfs
+KillMode=mixed
+TimeoutStopSec=10
+Restart=on-failure
+"""
+
+IDLE_UNIT = "[Service]\nType=oneshot\nExecStart=/bin/true\n"
+"""For the services of the web interface, which pvecm restarts."""
+
+
+def address_of(number):
+    """Return the address of a host, in a network that only these machines have."""
+    return f"10.98.0.{number}"
+
+
+def new_host(directory, number, count, *, is_ours):
+    """Return one of some hosts, not started yet. Root can log in from each to each."""
+    name = f"pve{number}"
+    disk = directory / name
+    subprocess.run(["cp", "-a", _base(), disk], check=True)
+    shutil.copytree(os.environ["PVE_PERL_LIB"], disk / "usr/local/lib/site_perl")
+    names = [f"{address_of(each)} pve{each}.test pve{each}\n" for each in range(1, count + 1)]
+    files = {
+        "etc/hostname": f"{name}\n",
+        "etc/hosts": "127.0.0.1 localhost\n" + "".join(names),
+        "etc/resolv.conf": "search test\n",
+        "etc/ssh/ssh_config.d/test.conf": "StrictHostKeyChecking no\nLogLevel ERROR\n",
+        "etc/systemd/system/pvedaemon.service": IDLE_UNIT,
+        "etc/systemd/system/pveproxy.service": IDLE_UNIT,
+        "etc/systemd/system/pve-cluster.service": _our_unit() if is_ours else C_UNIT,
+        "usr/bin/pvecm": PVECM,
+    }
+    for path, text in files.items():
+        (disk / path).write_text(text)
+    (disk / "usr/bin/pvecm").chmod(0o755)
+    if is_ours:
+        _add_checkout(disk)
+    else:
+        shutil.copy(os.environ["PMXCFS_REFERENCE"], disk / "usr/bin/pmxcfs")
+    return Machine(disk, name)
+
+
+def _our_unit():
+    unit = REPOSITORY / "packaging/systemd/pve-cluster.service"
+    return unit.read_text().replace("@BINDIR@", "/usr/bin")
+
+
+def _add_checkout(disk):
+    """Give a disk the source and its environment, under the paths that they have here."""
+    for source, how in ((REPOSITORY / "pmxcfs", "-a"), (Path(sys.prefix), "-al")):
+        parent = disk / source.parent.relative_to("/")
+        parent.mkdir(parents=True, exist_ok=True)
+        subprocess.run(["cp", how, source, parent], check=True)
+    for command in ("pmxcfs", "pmxcfs-ctl", "pmxcfs-db"):
+        (disk / "usr/bin" / command).symlink_to(Path(sys.prefix, "bin", command))
+
+
+def _base():
+    """Return a Debian with all packages as a directory, which is built once."""
+    # Proxmox's corosync comes without a sample configuration, and its device is not enabled.
+    prepare = """chroot "$1" sh -ec '
+        rm /etc/corosync/corosync.conf
+        systemctl disable corosync-qdevice corosync-qnetd
+        mkdir -p /etc/pve /var/log/pve/tasks /etc/systemd/system/corosync.service.d
+        printf "[Unit]\\nConditionPathExists=/etc/corosync/corosync.conf\\n" \
+            >/etc/systemd/system/corosync.service.d/condition.conf
+        ssh-keygen -q -t rsa -N "" -f /root/.ssh/id_rsa
+        cp /root/.ssh/id_rsa.pub /root/.ssh/authorized_keys'"""
+    release = platform.freedesktop_os_release()["VERSION_CODENAME"]
+    digest = hashlib.sha256(f"{PACKAGES.split()}{prepare}".encode()).hexdigest()[:8]
+    base = BUILT / f"{release}-{digest}"
+    if not base.exists():
+        draft = Path(f"{base}.new")
+        shutil.rmtree(draft, ignore_errors=True)
+        BUILT.mkdir(parents=True, exist_ok=True)
+        subprocess.run(
+            ["mmdebstrap", "--variant=minbase", f"--include={','.join(PACKAGES.split())}",
+             f"--customize-hook={prepare}", release, draft],
+            env=ENVIRONMENT, stdin=subprocess.DEVNULL, check=True, timeout=1200,
+        )  # fmt: skip
+        draft.rename(base)
+    return base

@@ -1,0 +1,147 @@
+"""Proxmox's procedures for clusters work alike on our daemon, on the C daemon, and on both.
+
+The real pvecm runs on machines with systemd. The tests of one kind of cluster are the steps of one
+story, each of which begins where the one before has ended.
+"""
+
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.package.machines import wire
+from tests.pve.hosts import BUILT, address_of, new_host
+
+pytestmark = pytest.mark.needs("root", "fuse", "perl")
+
+NUMBERS = (1, 2, 3)
+
+CLUSTERS = {"ours": (), "ours_founds": (2,), "c_founds": (1, 3), "theirs": NUMBERS}
+"""The hosts that run the C daemon."""
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param(theirs, id=name, marks=[pytest.mark.needs("reference")] if theirs else [])
+        for name, theirs in CLUSTERS.items()
+    ],
+)
+def hosts(request):
+    BUILT.mkdir(parents=True, exist_ok=True)
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=BUILT)))
+        hosts = []
+        for number in NUMBERS:
+            host = new_host(directory, number, len(NUMBERS), is_ours=number not in request.param)
+            stack.callback(host.remove)
+            host.start()
+            hosts.append(host)
+        wire(hosts, [address_of(number) for number in NUMBERS])
+        for host in hosts:
+            host.run("systemctl start pve-cluster && pvecm updatecerts")
+        yield hosts
+
+
+def shows(host, line):
+    """Wait until the status of the cluster has a line."""
+    host.until(f"pvecm status | tr -s ' ' | grep -E '^{line} ?$'")
+
+
+def share_files(hosts):
+    """Check that each host can write, and that all the others see it."""
+    for writer in hosts:
+        text = writer.run("cat /proc/sys/kernel/random/uuid")
+        writer.until(f"echo {text} >/etc/pve/greeting")
+        for reader in hosts:
+            reader.until(f"grep {text} /etc/pve/greeting")
+
+
+def has_no_lock(host):
+    return host.run("ls /etc/pve/priv/lock") == ""
+
+
+def join(host):
+    assert "successfully added node" in host.run(f"pvecm add {address_of(1)} --use_ssh")
+
+
+def test_pvecm_creates_a_cluster(hosts):
+    hosts[0].run("pvecm create demo")
+    shows(hosts[0], "Quorate: Yes")
+    share_files(hosts[:1])
+
+
+def test_pvecm_adds_a_second_host(hosts):
+    join(hosts[1])
+    shows(hosts[0], "Total votes: 2")
+    share_files(hosts[:2])
+    assert hosts[0].run("ls /etc/pve/nodes").split() == ["pve1", "pve2"]
+    assert has_no_lock(hosts[0])
+
+
+def test_pvecm_sets_up_a_device_with_which_one_of_two_hosts_can_write(hosts):
+    first, second, witness = hosts
+    witness.run("systemctl start corosync-qnetd")
+    first.run(f"pvecm qdevice setup {address_of(3)}")
+    for host in (first, second):
+        shows(host, "Total votes: 3")
+    second.run("systemctl stop corosync")
+    shows(first, "Total votes: 2")
+    share_files([first])
+    second.run("systemctl start corosync corosync-qdevice")
+    shows(second, "Total votes: 3")
+    share_files([first, second])
+
+
+def test_pvecm_removes_the_device(hosts):
+    assert "Removed Qdevice" in hosts[1].run("pvecm qdevice remove")
+    for host in hosts[:2]:
+        shows(host, "Expected votes: 2")
+        assert "device" not in host.run("cat /etc/corosync/corosync.conf")
+    share_files(hosts[:2])
+
+
+def test_pvecm_adds_a_third_host(hosts):
+    join(hosts[2])
+    shows(hosts[1], "Total votes: 3")
+    share_files(hosts)
+
+
+def test_a_host_is_separated_with_its_files_as_the_manual_of_proxmox_says(hosts):
+    first, second, leaver = hosts
+    files = leaver.run("ls -R /etc/pve/nodes")
+    leaver.run("systemctl stop pve-cluster && systemctl stop corosync")
+    leaver.run("pmxcfs -l")
+    leaver.run("rm /etc/pve/corosync.conf && rm -r /etc/corosync/*")
+    # The manual ends the daemon by its name.
+    pid = leaver.run("cat /run/pve-cluster.pid")
+    assert leaver.run(f"cat /proc/{pid}/comm") == "pmxcfs"
+    leaver.run(f"kill {pid}; systemctl start pve-cluster")
+    first.run("pvecm delnode pve3")
+    assert "Expected votes: 2" in " ".join(first.run("pvecm status").split())
+    leaver.run("rm /var/lib/corosync/*")
+    assert leaver.run("ls -R /etc/pve/nodes") == files
+    leaver.run("rm -r /etc/pve/nodes/pve1 /etc/pve/nodes/pve2")
+    share_files([leaver])
+    share_files([first, second])
+    assert first.run("ls /etc/pve/nodes").split() == ["pve1", "pve2", "pve3"]
+
+
+def test_pvecm_expected_lets_the_last_host_write_and_delete_the_other(hosts):
+    first, second, _ = hosts
+    second.stop()
+    shows(first, "Quorate: No")
+    first.until("! touch /etc/pve/greeting")
+    first.run("pvecm expected 1 && pvecm delnode pve2")
+    assert "pve2" not in first.run("cat /etc/corosync/corosync.conf")
+    assert has_no_lock(first)
+    first.run("systemctl restart corosync pve-cluster")
+    share_files([first])
+
+
+def test_a_separated_host_can_join_again(hosts):
+    first, _, leaver = hosts
+    join(leaver)
+    share_files([first, leaver])
+    assert leaver.run("ls /etc/pve/nodes").split() == ["pve1", "pve2", "pve3"]
