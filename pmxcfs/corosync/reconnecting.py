@@ -6,7 +6,7 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
-from pmxcfs.corosync.handle import CorosyncError, Handle, close_in_time, open_with_notice
+from pmxcfs.corosync.handle import Code, CorosyncError, Handle, close_in_time, open_with_notice
 from pmxcfs.ids import value
 from pmxcfs.log import Logger, get_logger
 
@@ -41,6 +41,10 @@ CALM_S = 300.0
 """After this time in the group, the next pause is short again."""
 
 
+ABSENCE_S_NORMAL = 15.0
+"""systemd starts corosync after this daemon, and stops it before. That is worth no warning."""
+
+
 @value(frozen=True, slots=True)
 class Trouble:
     """Why a service of corosync is unavailable, and since when (UNIX seconds)."""
@@ -50,7 +54,7 @@ class Trouble:
 
 
 class Restarts:
-    """Decides when to connect to a service again, and logs the first failure of a series.
+    """Decides when to connect to a service again, and warns once of a series of failures.
 
     Args:
         log: the logger of the service's domain.
@@ -66,7 +70,8 @@ class Restarts:
         self._log = log
         self._timing = timing
         self._last_attempt_s: float | None = None
-        self._is_failing = False
+        self._failing_since_s: float | None = None
+        self._has_warned = False
         self._has_connected = False
         self.trouble: Trouble | None = None
         self._left_at_s: float | None = None
@@ -112,9 +117,13 @@ class Restarts:
 
     def note_failure(self, error: CorosyncError) -> None:
         """Note that an attempt or a running service failed."""
-        if not self._is_failing:
+        now_s = trio.current_time()
+        if self._failing_since_s is None:
+            self._failing_since_s = now_s
+        is_normal = error.code == Code.LIBRARY and now_s - self._failing_since_s < ABSENCE_S_NORMAL
+        if not (is_normal or self._has_warned):
             self._log.warning("cannot use corosync, trying again until it works", error=str(error))
-        self._is_failing = True
+            self._has_warned = True
         self._note_trouble(str(error))
 
     def note_silence(self) -> None:
@@ -127,9 +136,9 @@ class Restarts:
 
     def note_success(self) -> None:
         """Note that the service works."""
-        if self._is_failing:
+        if self._has_warned:
             self._log.info("corosync works again")
-        self._is_failing = False
+        self._failing_since_s, self._has_warned = None, False
         self.trouble = None
 
     def _note_trouble(self, sentence: str) -> None:

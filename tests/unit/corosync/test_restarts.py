@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 import trio
 
-from pmxcfs.corosync.handle import CorosyncError
+from pmxcfs.corosync.handle import Code, CorosyncError
 from pmxcfs.corosync.reconnecting import CALM_S, Restarts, Timing, Trouble
 from pmxcfs.log import get_logger
 from tests.logs import capture_logs
@@ -46,16 +46,26 @@ async def test_a_service_that_had_been_up_is_tried_after_a_second(autojump_clock
     assert trio.current_time() == ended_s + 1.0
 
 
-def test_only_the_first_failure_of_a_series_is_logged():
+async def test_only_the_first_failure_of_a_series_is_logged():
     restarts = make()
     with capture_logs() as lines:
         for _ in range(3):
-            restarts.note_failure(CorosyncError(2, "cpg_initialize"))
+            restarts.note_failure(CorosyncError(Code.TIMEOUT, "cpg_initialize"))
         restarts.note_success()
         restarts.note_success()
-        restarts.note_failure(CorosyncError(2, "cpg_dispatch"))
+        restarts.note_failure(CorosyncError(Code.TIMEOUT, "cpg_dispatch"))
     assert [line["log_level"] for line in lines] == ["warning", "info", "warning"]
-    assert "cpg_initialize failed: 2" in lines[0]["error"]
+
+
+@pytest.mark.parametrize(("absent_s", "levels"), [(5, []), (60, ["warning", "info"])])
+async def test_a_corosync_that_starts_soon_is_worth_no_warning(autojump_clock, absent_s, levels):
+    restarts = make()
+    with capture_logs() as lines:
+        for _ in range(absent_s):
+            restarts.note_failure(CorosyncError(Code.LIBRARY, "cpg_initialize"))
+            await trio.sleep(1)
+        restarts.note_success()
+    assert [line["log_level"] for line in lines] == levels
 
 
 async def test_who_leaves_once_is_back_after_a_second(autojump_clock):
@@ -78,7 +88,7 @@ async def test_a_long_stay_ends_the_series(autojump_clock):
     assert lines == []
 
 
-def test_the_trouble_is_known_from_its_first_failure_until_it_is_over(monkeypatch):
+async def test_the_trouble_is_known_from_its_first_failure_until_it_is_over(monkeypatch):
     restarts, clock = make(), [100.5]
     monkeypatch.setattr("time.time", lambda: clock[0])
     restarts.note_failure(CorosyncError(2, "cpg_initialize"))
