@@ -122,6 +122,8 @@ uninstall_all() {
     if [ -z "$DESTDIR" ] && [ -e "$DATABASE-redo" ]; then
         "$PREFIX/bin/pmxcfs-db" settle "$DATABASE" || true
     fi
+    # The daemon makes the directory below its mount immutable.
+    [ -n "$DESTDIR" ] || chattr -i /etc/pve 2>/dev/null || true
     while read -r path; do rm -f "$DESTDIR$path"; done <"$LIST"
     rm -rf "$TARGET"
     if cmp -s packaging/default/pmxcfs "$DEFAULTS"; then rm "$DEFAULTS"; fi

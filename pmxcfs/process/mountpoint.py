@@ -1,11 +1,14 @@
-"""Moves files away that were written to the mount point while nothing was mounted there.
+"""Keeps the directory below the mount empty.
 
 While the daemon restarts, ``/etc/pve`` is an ordinary directory. What a program writes there then
-is on the host's disk, and the next mount would hide it.
+is on the host's disk, and the next mount would hide it. So each start moves such files
+away, and makes the directory immutable, which a copy of the disk does not preserve.
 """
 
+import fcntl
 import os
 import shutil
+import struct
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -17,6 +20,10 @@ from pmxcfs.log import get_logger
 log = get_logger("main")
 
 NAMES_SHOWN_MAX = 5
+FOUND_PREFIX = "found-below-mount-"
+
+_GET_FLAGS, _SET_FLAGS, _IMMUTABLE = 0x80086601, 0x40086602, 0x10
+"""Source: ioctl_iflags(2)."""
 
 
 @contextmanager
@@ -29,8 +36,8 @@ def uncovered(mountpoint: Path) -> Iterator[Path]:
         os.close(descriptor)
 
 
-def move_aside(below: Path, mountpoint: Path, into: Path) -> None:
-    """Move all files below a mount into a new directory, and log where they are.
+def keep_empty(below: Path, mountpoint: Path, into: Path) -> None:
+    """Move all files below a mount into a new directory, and let no program write there again.
 
     Files that cannot be moved stay hidden below the mount, and the log names them.
 
@@ -40,11 +47,29 @@ def move_aside(below: Path, mountpoint: Path, into: Path) -> None:
         into: where the new directory is made, which only root can read.
     """
     names = sorted(os.listdir(below))  # noqa: PTH208  (only the names)
-    if not names:
-        return
+    if names:
+        _set_immutable(below, is_immutable=False)
+        _move_aside(below, names, mountpoint, into)
+    if not any(below.iterdir()):  # what is left has to be removed by hand
+        _set_immutable(below, is_immutable=True)
+
+
+def _set_immutable(directory: Path, *, is_immutable: bool) -> None:
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        (flags,) = struct.unpack("i", fcntl.ioctl(descriptor, _GET_FLAGS, bytes(4)))
+        if bool(flags & _IMMUTABLE) != is_immutable:
+            fcntl.ioctl(descriptor, _SET_FLAGS, struct.pack("i", flags ^ _IMMUTABLE))
+    except OSError as error:  # containers and some file systems do not allow it
+        log.info("cannot change whether the mount point is immutable", error=error.strerror)
+    finally:
+        os.close(descriptor)
+
+
+def _move_aside(below: Path, names: Sequence[str], mountpoint: Path, into: Path) -> None:
     try:
         date = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        kept = tempfile.mkdtemp(prefix=f"found-below-mount-{date}-", dir=into)
+        kept = tempfile.mkdtemp(prefix=f"{FOUND_PREFIX}{date}-", dir=into)
         for name in names:
             shutil.move(below / name, kept)
     except OSError as error:
@@ -65,8 +90,8 @@ def move_aside(below: Path, mountpoint: Path, into: Path) -> None:
     )
 
 
-def some_of(names: Sequence[str]) -> str:
+def some_of(names: Sequence[str], at_most: int = NAMES_SHOWN_MAX) -> str:
     """Return the first names, and how many more there are."""
-    shown = ", ".join(names[:NAMES_SHOWN_MAX])
-    more = len(names) - NAMES_SHOWN_MAX
+    shown = ", ".join(names[:at_most])
+    more = len(names) - at_most
     return f"{shown} and {more} more" if more > 0 else shown

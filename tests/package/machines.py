@@ -60,7 +60,7 @@ class Machine:
     def remove(self):
         """End it, and remove its disk."""
         self.stop()
-        # The package makes the directory below the mount immutable.
+        # The daemon makes the directory below the mount immutable.
         mount_point = self.disk / "etc" / "pve"
         subprocess.run(["chattr", "-i", mount_point], capture_output=True, check=False)
         shutil.rmtree(self.disk)
