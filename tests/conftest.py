@@ -10,6 +10,7 @@ but a processor have that mark by themselves, unless they are marked ``slow``.
 
 import os
 import shutil
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -62,6 +63,14 @@ def _can_limit_processes():
     return _is_root() and parent_of_limits() is not None
 
 
+def _mounts(kind):
+    """Whether a file system of this kind can be made in a file, and mounted."""
+    if not (_is_root() and shutil.which(f"mkfs.{kind}") and Path("/dev/loop-control").exists()):
+        return False
+    is_loaded = kind in Path("/proc/filesystems").read_text().split()
+    return is_loaded or any(Path("/lib/modules", os.uname().release).glob(f"kernel/fs/{kind}"))
+
+
 def _has_reference():
     return Path(os.environ.get("PMXCFS_REFERENCE", "/nonexistent")).is_file()
 
@@ -78,6 +87,8 @@ PROBES = {
     "rrdcached": _has_rrdcached,
     # Control groups that limit the number of processes
     "pids": _can_limit_processes,
+    # File systems on loop devices
+    **{kind: partial(_mounts, kind) for kind in ("ext4", "xfs", "btrfs")},
     # A browser, for reports: `make report-test` installs it
     "chromium": _has_chromium,
     # The C daemon, for mixed clusters: PMXCFS_REFERENCE=/path/to/its/pmxcfs

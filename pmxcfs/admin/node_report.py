@@ -251,6 +251,8 @@ class ReplicaReport(TypedDict):
     queue: QueueReport
     kept_trees: Sequence[str]
     lost_trees: NotRequired[Sequence[LostTreeReport]]
+    left_out_journals: NotRequired[Sequence[str]]
+    found_below_mount: NotRequired[Sequence[str]]
     unshared_since: int | None
     restart_flag: bool
 

@@ -34,7 +34,7 @@ from pmxcfs.replication.monitor import Waiting
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.status.state import ClusterMembers, ClusterNode
-from pmxcfs.storage.database import FREE_BYTES_MIN
+from pmxcfs.storage.room import FREE_BYTES_MIN
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
 from pmxcfs.tree.locks import LOCK_LIFETIME_S
@@ -48,6 +48,8 @@ class Files:
     Attributes:
         kept_trees: paths of trees that are kept beside the database.
         lost_trees: those of them that a synchronisation has replaced.
+        left_out_journals: paths of crashed daemons' journals that did not fit the database.
+        found_below_mount: paths of directories with what was written while nothing was mounted.
         unshared_since: the version of the first change that no other node may have.
         conf: the host's corosync.conf.
     """
@@ -58,6 +60,8 @@ class Files:
     free_bytes: int | None = None
     kept_trees: tuple[str, ...] = ()
     lost_trees: tuple[LostTreeReport, ...] = ()
+    left_out_journals: tuple[str, ...] = ()
+    found_below_mount: tuple[str, ...] = ()
     rescued: str | None = None
     was_new_beside_kept_trees: bool = False
     unshared_since: int | None = None
@@ -136,6 +140,8 @@ def status_report(
             "for_quorum": replica.delayed,
         },
         "kept_trees": files.kept_trees,
+        "left_out_journals": files.left_out_journals,
+        "found_below_mount": files.found_below_mount,
         "lost_trees": files.lost_trees,
         "unshared_since": files.unshared_since,
         "restart_flag": files.restart_flag,

@@ -15,8 +15,10 @@ from pathlib import Path
 
 import apsw
 
+from pmxcfs.errors import FullDiskError
 from pmxcfs.history.database import ForeignHistoryError, Missed, Seen, is_secret, open_history
 from pmxcfs.log import get_logger
+from pmxcfs.storage.room import guard_mapping
 
 log = get_logger("main")
 
@@ -132,6 +134,7 @@ class HistoryStore:
 
     def delete_expired(self) -> float | None:
         """Delete private contents whose time is up; return when the next ones will have to go."""
+        self._check_mapping()
         now_s = self._clock()
         until_s = self._next_until_s()
         if until_s is None or until_s > now_s:
@@ -146,9 +149,14 @@ class HistoryStore:
 
     def close(self) -> None:
         """Close the file."""
+        try:
+            self._check_mapping()
+        except OSError:
+            self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
         self._connection.close(True)
 
     def _open(self) -> None:
+        self._check_mapping()
         _make_private(self._path)
         self._connection = open_history(self._path, is_writer=True)
         self._names.clear()
@@ -165,7 +173,14 @@ class HistoryStore:
         ).get
         return next_s
 
+    def _check_mapping(self) -> None:
+        try:
+            guard_mapping(self._path.parent)
+        except FullDiskError as error:
+            raise OSError(str(error)) from error
+
     def _check_room(self) -> None:
+        self._check_mapping()
         space = os.statvfs(self._path.parent)
         if space.f_bavail * space.f_frsize < FREE_BYTES_MIN:
             raise OSError(f"the disk has less than {FREE_BYTES_MIN // 2**20} MiB left")

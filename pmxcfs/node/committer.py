@@ -122,14 +122,16 @@ class Committer:
         if batch is None:
             return []
         self._storage.withdraw()
+        return self._refused(batch.effects, self.refuse(batch.error))
+
+    def refuse(self, error: TemporaryStorageError) -> list[Effect]:
+        """Refuse all changes until the database works again. Not while a batch waits."""
         log.critical(
-            "cannot write to the database: refusing changes until it works again",
-            error=str(batch.error),
+            "cannot write to the database: refusing changes until it works again", error=str(error)
         )
         self.over = trio.Event()
-        self.refusal = batch.error
-        consequences = self._replica.on_disk_refusing(self._clock())
-        return self._refused(batch.effects, consequences)
+        self.refusal = error
+        return self._replica.on_disk_refusing(self._clock())
 
     def fail(self, error: StorageError) -> list[Effect]:
         """Refuse the waiting batch and all further changes, until a restart."""

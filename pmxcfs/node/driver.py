@@ -18,7 +18,7 @@ from typing import Protocol
 import trio
 
 from pmxcfs.conf.gate import ConfGate
-from pmxcfs.errors import OperationError, StorageError
+from pmxcfs.errors import OperationError, StorageError, TemporaryStorageError
 from pmxcfs.ids import LOCAL_NODE_ID, Member
 from pmxcfs.log import get_logger
 from pmxcfs.node.callers import (
@@ -356,6 +356,10 @@ class Driver:
     def stop_waiting(self) -> None:
         """Refuse the waiting batch, and all changes until ``retry`` succeeds."""
         self._pump(self._committer.stop_waiting)
+
+    def start_refusing(self, error: TemporaryStorageError) -> None:
+        """Refuse all changes until ``retry`` succeeds; for a start, when no group is to be left."""
+        self._committer.refuse(error)
 
     def on_storage_failed(self, error: StorageError) -> None:
         """Refuse all changes until a restart, because the database is broken."""

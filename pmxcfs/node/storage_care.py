@@ -6,7 +6,7 @@ from pathlib import Path
 
 import trio
 
-from pmxcfs.errors import StorageError, TemporaryStorageError
+from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.ids import value
 from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.log import get_logger
@@ -90,7 +90,8 @@ def stored(database: Database, memdb: Memdb, lost_trees: LostTrees, path: Path) 
         storage.write_all()
         path.with_name(path.name + BASE_SUFFIX).unlink(missing_ok=True)
     except TemporaryStorageError as error:
-        log.warning("the database is not writable: changes wait for it", error=str(error))
+        storage.trouble = error
+        log.warning("cannot write to the database yet", error=str(error))
     try:
         yield storage
     finally:
@@ -103,6 +104,8 @@ async def looked_after(stored: Stored, driver: Driver) -> AsyncIterator[SharedSy
     storage = stored.storage
     syncs = SharedSync(storage.journal.sync)
     driver.fsyncs.attach(syncs.wait)
+    if isinstance(storage.trouble, FullDiskError):  # unlike a lock, that is not worth waiting for
+        driver.start_refusing(storage.trouble)
     async with trio.open_nursery() as nursery:
         await nursery.start(_watch, stored)
         nursery.start_soon(syncs.run)

@@ -28,6 +28,7 @@ log = get_logger("main")
 GROUP_NAME = "www-data"
 FUSE_DEVICE = Path("/dev/fuse")
 FREE_BYTES_MIN = 40 * 1024
+"""What a new database needs. One that exists is served from a full disk too."""
 ANSWER_S_MAX = 5.0
 """How long a check waits for a mount or a name server."""
 LOOKUP_S_MAX = 30
@@ -216,14 +217,14 @@ def _of_directory(directory: Path) -> Iterator[Advice]:
 
 
 def _of_disk(directory: Path) -> Iterator[Advice]:
-    """Yield a problem if the disk is read-only, or has no room for SQLite's temporary files."""
+    """Yield a problem if the disk is read-only, or has no room for the first database."""
     try:
         disk = os.statvfs(directory)
     except OSError:
         return  # the start creates it, or reports why not
     place = shlex.quote(str(directory))
     free_bytes = disk.f_bfree * disk.f_frsize
-    hint = "a start needs room for some small files, and nothing in the tree is lost"
+    hint = "the first start needs room for a new database"
     if disk.f_flag & os.ST_RDONLY:
         yield Advice(
             "disk-read-only",
@@ -231,6 +232,8 @@ def _of_disk(directory: Path) -> Iterator[Advice]:
             ("the kernel does that after an error of the disk",),
             ("dmesg | tail -n 30", f"findmnt --target {place}"),
         )
+    elif (directory / DATABASE_NAME).exists():
+        return
     elif free_bytes < FREE_BYTES_MIN:
         yield Advice(
             "disk-full",
@@ -241,7 +244,7 @@ def _of_disk(directory: Path) -> Iterator[Advice]:
                 f"du -xh $(df --output=target {place} | tail -n 1) | sort -h | tail",
             ),
         )
-    elif disk.f_files and not disk.f_ffree and not (directory / f"{DATABASE_NAME}-shm").exists():
+    elif disk.f_files and not disk.f_ffree:
         yield Advice(
             "disk-full",
             f"the disk of {directory} has no free inodes: it has too many files",

@@ -321,7 +321,8 @@ class Replica:
         before: Sequence[Effect] = ()
         if isinstance(event, Connected):
             self._application.me = event.me
-            if self.disk is DiskState.REFUSING:  # a synchronisation shows whether it still does
+            if self.disk is DiskState.REFUSING and not self.is_standalone:
+                # A synchronisation shows whether it still does.
                 self._application.disk = DiskState.WRITABLE
         elif isinstance(event, Disconnected):
             before = self._application.on_group_lost(now_s)

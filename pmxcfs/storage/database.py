@@ -8,10 +8,11 @@ write-ahead log.
 
 import os
 import shlex
-from collections.abc import Iterable
-from contextlib import closing, suppress
+import stat
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from shutil import disk_usage
 
 import apsw
 
@@ -33,11 +34,12 @@ from pmxcfs.storage.opening import (
     signed,
     tree_of,
 )
+from pmxcfs.storage.room import check_room, guard_mapping
 from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, EntryType
 from pmxcfs.tree.tree import Tree
 
-FREE_BYTES_MIN = 4 * 1024 * 1024
-"""Free space below which a disk counts as full: the largest file twice, with overhead."""
+ROW_BYTES = 512
+"""What a row takes besides its content, generously."""
 
 BUSY_TIMEOUT_MS = 1000
 """How long one transaction waits for other processes, in a thread."""
@@ -56,7 +58,11 @@ _SIGNS_OF_ANOTHER_FILE = (*_SIGNS_OF_DAMAGE, apsw.SQLError, DamagedDatabaseError
 class Database:
     """The open database. Open it after any fork.
 
+    SQLite needs room even to read a database in the usual way. So on a full disk it is read without
+    a write, and opened properly by the first transaction that finds room.
+
     Attributes:
+        mark: the number of the journal's half that follows what it has; 0 if none does.
         was_new: whether it had only an unchanged root when it was opened.
 
     Source: docs/protocol/filesystem.md, "Database".
@@ -70,6 +76,8 @@ class Database:
         self._left_as: os.stat_result | None = None
         self._found: Tree | None = None
         self._has_cluster = False
+        self._is_writable = True
+        self.mark = int(connection.pragma("user_version"))
         self._execute(opening.CREATE_TABLE)
         rows = "SELECT 1 FROM tree WHERE inode != 0 OR version > 1 LIMIT 1"
         self.was_new = not connection.execute(rows).fetchall()
@@ -93,23 +101,32 @@ class Database:
         try:
             _make_private(path)
             set_aside_foreign_logs(path, now_s)
-            connection = apsw.Connection(str(path))
-        except (OSError, apsw.Error) as error:
+            is_new = not path.stat().st_size
+        except OSError as error:
             raise opening.kind_of(error)(f"cannot open {path}: {error}") from error
         try:
-            found = examine(connection, path)
-            prepare(connection)
+            try:
+                return cls._open(path, now_s, has_cluster, is_writable=True)
+            except FullDiskError:
+                if is_new:
+                    raise
+                return cls._open(path, now_s, has_cluster, is_writable=False)
+        except DamagedDatabaseError as error:
+            raise _refusal(path, error, has_cluster=has_cluster) from error
+        except StorageError as error:
+            raise type(error)(f"cannot use {path}: {error}") from error
+
+    @classmethod
+    def _open(cls, path: Path, now_s: int, has_cluster: bool, *, is_writable: bool) -> "Database":
+        connect = _connect if is_writable else opening.connect_without_writing
+        with _connection_to(path, connect) as connection:
+            found = examine(connection, partial(connect, path))
+            if is_writable:
+                prepare(connection)
             database = cls(connection, now_s, path)
             database._found, database._has_cluster = found, has_cluster
-            connection.set_busy_timeout(BUSY_TIMEOUT_MS)
+            database._is_writable = is_writable
             database._left_as = path.stat()
-        except (*_SIGNS_OF_DAMAGE, DamagedDatabaseError) as error:
-            connection.close(True)
-            raise _refusal(path, error, has_cluster=has_cluster) from error
-        except (apsw.Error, OSError, StorageError) as error:
-            kind = opening.kind_of(error, connection.system_errno)
-            connection.close(True)
-            raise kind(f"cannot use {path}: {error}{_room_at(path)}") from error
         return database
 
     def load(self) -> Tree:
@@ -133,11 +150,6 @@ class Database:
         """Return the error that refuses this database for a reason, with advice."""
         return _refusal(self._path, reason, has_cluster=self._has_cluster)
 
-    @property
-    def mark(self) -> int:
-        """The number of the journal's half that follows what the database has; 0 if none does."""
-        return int(self._connection.pragma("user_version"))
-
     def commit(self, changes: Iterable[Change], mark: int | None = None) -> None:
         """Write all changes in one transaction, or none if it fails.
 
@@ -150,9 +162,11 @@ class Database:
             StorageError: the database is damaged; nothing was written.
         """
         self._found = None
+        pending = list(changes)
+        self._reach(2 * sum(map(_size_bytes, pending)))  # for the log, then for the file
         try:
             self._execute("BEGIN IMMEDIATE")
-            for change in changes:
+            for change in pending:
                 self._write(change)
             if mark is not None:
                 # With the mark before, a start can tell whether a log belongs to the file.
@@ -169,21 +183,22 @@ class Database:
                 raise
             raise self.refusal(error) from error
         self._is_pristine = False
+        self.mark = self.mark if mark is None else mark
 
-    def checkpoint(self) -> os.stat_result | None:
-        """Merge the write-ahead log into the file; return the state of that, if there is one.
+    def checkpoint(self) -> None:
+        """Merge the write-ahead log into the file.
 
         Raises:
             TemporaryStorageError: another process is reading, or the disk is full.
             StorageError: the disk has failed.
         """
+        self._reach(self._log_bytes())
         try:
             self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
         except apsw.Error as error:
             raise self._error_of(error) from error
         if self._left_as is not None:
             self._left_as = self._path.stat()
-        return self._left_as
 
     def check(self) -> None:
         """Check that the file is still in place, and was not overwritten.
@@ -208,9 +223,10 @@ class Database:
 
     def _check_content(self) -> None:
         """Read the file again on a new connection, since SQLite does not notice other content."""
+        connect = _connect if self._is_writable else opening.connect_without_writing
         try:
-            with closing(apsw.Connection(str(self._path))) as other:
-                found = examine(other, self._path)
+            with closing(connect(self._path)) as other:
+                found = examine(other, partial(connect, self._path))
                 if found is None or other.pragma("user_version") != self.mark:
                     raise DamagedDatabaseError("it contains another tree")
         except _SIGNS_OF_ANOTHER_FILE as error:
@@ -222,14 +238,37 @@ class Database:
     def give_up_file(self) -> None:
         """Leave the file as it is, because it was replaced."""
         self._left_as = None
-        self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+        if self._is_writable:
+            self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
 
     def close(self) -> None:
         """Close the database; unless another process is reading it, only one file remains."""
-        if self._left_as is not None:
-            with suppress(apsw.Error):  # the log stays, and the next start merges it
-                self._connection.wal_checkpoint()
+        if self._is_writable and self._left_as is not None:
+            try:
+                self._reach(self._log_bytes())
+                with suppress(apsw.Error):  # the log stays, and the next start merges it
+                    self._connection.wal_checkpoint()
+            except FullDiskError:
+                self.give_up_file()
         self._connection.close(True)
+
+    def _reach(self, size_bytes: int) -> None:
+        """Make sure that the connection can be used to write some bytes, or raise StorageError."""
+        if self._left_as is not None:
+            guard_mapping(self._path.parent, size_bytes)
+        if not self._is_writable:
+            check_room(self._path.parent)
+            self._connection.close(True)  # first, or it would take the new one's locks along
+            with _connection_to(self._path, _connect) as connection:
+                opening.harden(connection)
+                prepare(connection)
+            self._connection, self._is_writable = connection, True
+
+    def _log_bytes(self) -> int:
+        try:
+            return Path(f"{self._path}-wal").stat().st_size
+        except OSError:
+            return 0
 
     def _write(self, change: Change) -> None:
         before, after = change.before, change.after
@@ -265,14 +304,37 @@ def _make_private(path: Path) -> None:
     try:
         os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
     except FileExistsError:
-        path.chmod(0o600)
+        if stat.S_IMODE(path.stat().st_mode) != 0o600:  # a full disk may refuse even this
+            path.chmod(0o600)
 
 
-def _room_at(path: Path) -> str:
-    """Return a hint if the disk is full, which SQLite may report as an I/O error."""
-    free_bytes = disk_usage(path.parent).free
-    is_full = free_bytes < FREE_BYTES_MIN
-    return f"; the disk is full ({free_bytes} bytes are free)" if is_full else ""
+def _connect(path: Path) -> apsw.Connection:
+    guard_mapping(path.parent)
+    return apsw.Connection(str(path))
+
+
+@contextmanager
+def _connection_to(
+    path: Path, connect: Callable[[Path], apsw.Connection]
+) -> Iterator[apsw.Connection]:
+    """Yield a new connection. If the block fails, close it, and raise the right StorageError."""
+    connection = None
+    try:
+        connection = connect(path)
+        yield connection
+    except (apsw.Error, OSError, StorageError) as error:
+        system_errno = 0
+        if connection is not None:
+            system_errno = connection.system_errno
+            connection.close(True)
+        if isinstance(error, (*_SIGNS_OF_DAMAGE, DamagedDatabaseError)):
+            raise DamagedDatabaseError(str(error)) from error
+        check_room(path.parent)  # SQLite has many names for a file that it could not create
+        raise opening.kind_of(error, system_errno)(str(error)) from error
+
+
+def _size_bytes(change: Change) -> int:
+    return ROW_BYTES + (0 if change.after is None else len(change.after.data))
 
 
 def _refusal(path: Path, reason: Exception, *, has_cluster: bool) -> DamagedDatabaseError:
@@ -318,3 +380,6 @@ def prepare(connection: apsw.Connection) -> None:
     connection.pragma("synchronous", "full")  # what the journal drops must be on the disk
     connection.pragma("wal_autocheckpoint", 0)
     connection.pragma("cache_size", -CACHE_KIB)
+    connection.set_busy_timeout(BUSY_TIMEOUT_MS)
+    # A power failure can bring back an empty rollback journal, which SQLite ignores for ever.
+    Path(f"{connection.db_filename('main')}-journal").unlink(missing_ok=True)

@@ -11,11 +11,12 @@ from pathlib import Path
 from zlib import crc32
 
 from pmxcfs.ids import value
-from pmxcfs.storage.journal import BOOT_ID, records_in
+from pmxcfs.storage.journal import records_in
 from pmxcfs.tree.state import Applied
 
 BASE_SUFFIX = "-base"
 
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _BOOT_ID_BYTES = 16
 
 
@@ -51,24 +52,13 @@ def has_foreign_log(path: Path) -> bool:
     written = log.read_bytes()
     if written[_SALT] != base.salt:
         return False
-    sums = _sums_of(path.read_bytes())
-    if sums != base.sums:
-        return not _explains(written, base.sums, sums)
-    # The file has nothing from the log, like a backup made just before. Timestamps decide.
-    database, logged = path.stat(), log.stat()
-    if logged.st_ino != base.log_inode:
-        return False  # the whole directory is a copy
-    is_newer = database.st_mtime_ns - logged.st_mtime_ns > _TOGETHER_NS
-    return database.st_ino != base.inode or (database.st_mtime_ns != base.mtime_ns and is_newer)
+    return not _explains(written, base.sums, _sums_of(path.read_bytes()))
 
 
 _SECTOR_BYTES = 512
 _EMPTY_SECTOR = crc32(bytes(_SECTOR_BYTES))
 
-_TOGETHER_NS = 100_000_000
-"""If a database is restored with its log, both are written within this time."""
-
-_BASE = struct.Struct("<8s8sQQq")
+_BASE = struct.Struct("<8s8s24x")
 _BASE_MAGIC = b"pmxbase1"
 
 _SALT = slice(16, 24)
@@ -83,9 +73,6 @@ class _Base:
     """The state of a database when its write-ahead log began, with a checksum of each sector."""
 
     salt: bytes
-    inode: int
-    log_inode: int
-    mtime_ns: int
     sums: "array[int]"
 
     @classmethod
@@ -98,8 +85,8 @@ class _Base:
         content, checksum = text[:-4], text[-4:]
         if crc32(content).to_bytes(4, "little") != checksum or content[:8] != _BASE_MAGIC:
             return None
-        _, *fields = _BASE.unpack_from(content)
-        return cls(*fields, *[array("I", content[_BASE.size :])])
+        _, salt = _BASE.unpack_from(content)
+        return cls(salt, array("I", content[_BASE.size :]))
 
 
 def _explains(log: bytes, before: "array[int]", now: "array[int]") -> bool:

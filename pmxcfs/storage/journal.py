@@ -38,10 +38,8 @@ _NUMBER_MAX: Final = 2**31 - 1
 _AHEAD_MAX = 2**20
 """How many transactions the database can be ahead while the journal is out of use."""
 
-BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-
-_HALF: Final = struct.Struct("<8sII4Q")
-"""Magic, number, checksum of the half before, and ``Stamp``."""
+_HALF: Final = struct.Struct("<8sIIQ24x")
+"""Magic, number, checksum of the half before, and whether the database has all before this one."""
 
 _RECORD: Final = struct.Struct("<IQ5I")
 """The size of the payload, then the other fields of ``Applied`` in order."""
@@ -53,29 +51,18 @@ _MODE = 0o600
 
 
 @value(frozen=True, slots=True)
-class Stamp:
-    """What identifies the files as the daemon left them; zeros if that is unknown."""
-
-    database_inode: int = 0
-    database_mtime_ns: int = 0
-    journal_inode: int = 0
-    boot: int = 0
-
-
-@value(frozen=True, slots=True)
 class Half:
-    """One half as it was found; its stamp is from when the database had everything before it."""
+    """One half as it was found.
+
+    Attributes:
+        is_first: whether the database had everything before this half on the disk.
+    """
 
     number: int
     follows: int
-    stamp: Stamp
+    is_first: bool
     messages: list[Applied]
     checksum: int
-
-
-def this_boot() -> int:
-    """Return a number that changes whenever the machine starts."""
-    return int(BOOT_ID.read_text().replace("-", ""), 16) >> 64
 
 
 def halves_in(content: bytes) -> list[Half]:
@@ -90,10 +77,20 @@ def is_ours(halves: Sequence[Half], mark: int) -> bool:
         return True
     if not mark:  # it was closed: a journal without changes may still be there
         return not halves[-1].messages
-    first = halves[0].number
-    if len(halves) == 1 and halves[0].follows:  # a power failure has taken the half before
-        first -= 1
-    return first <= mark < halves[-1].number + _AHEAD_MAX
+    return _oldest_mark(halves) <= mark < halves[-1].number + _AHEAD_MAX
+
+
+def unstored_messages(halves: Sequence[Half]) -> list[Applied]:
+    """Return the messages that the journal's own database may have lacked."""
+    return messages_after(halves, _oldest_mark(halves)) if halves else []
+
+
+def _oldest_mark(halves: Sequence[Half]) -> int:
+    """Return the lowest mark that the database can have; an older one is that of a copy."""
+    last = halves[-1]
+    if last.is_first:
+        return last.number
+    return min(halves[0].number, last.number - 1)  # a power failure can take the half before
 
 
 def messages_after(halves: Sequence[Half], mark: int) -> list[Applied]:
@@ -114,12 +111,12 @@ def _half_in(content: memoryview) -> Half | None:
     if len(content) < _HALF_HEADER_BYTES:
         return None
     header, checksum = content[: _HALF.size], content[_HALF.size : _HALF_HEADER_BYTES]
-    magic, number, follows, *stamp = _HALF.unpack(header)
+    magic, number, follows, is_first = _HALF.unpack(header)
     if magic != MAGIC or _bytes_of(crc32(header)) != checksum:
         return None
     found = list(records_in(content[_HALF_HEADER_BYTES:], number))
     end = found[-1][1] if found else number
-    return Half(number, follows, Stamp(*stamp), [message for message, _ in found], end)
+    return Half(number, follows, bool(is_first), [message for message, _ in found], end)
 
 
 def records_in(content: memoryview, chain: int | None = None) -> Iterator[tuple[Applied, int]]:
@@ -168,7 +165,6 @@ class Journal:
         self._start = self._end = 0
         self._checksum = 0
         self._follows = 0
-        self._boot = this_boot()
 
     def append(self, messages: Sequence[Applied | None]) -> bool:
         """Append messages; return false if one is missing, or if there is no room for them."""
@@ -215,19 +211,17 @@ class Journal:
         self._number += 1
         can_go_on = self.is_open and self._is_other_free
         self.is_open = self._is_other_free = False  # also if the disk fails now
-        self.is_open = can_go_on and self._begin(Stamp())
+        self.is_open = can_go_on and self._begin(is_first=False)
         return self._number
 
-    def release(self, database: os.stat_result) -> None:
+    def release(self) -> None:
         """Note that the database has everything up to the last ``turn``, also on the disk."""
         if self._descriptor < 0:
             return
-        journal_inode = os.fstat(self._descriptor).st_ino
-        stamp = Stamp(database.st_ino, database.st_mtime_ns, journal_inode, self._boot)
         if self.is_open:
-            self._write_header(stamp)
+            self._write_header(is_first=True)
         else:
-            self.is_open = self._begin(stamp)
+            self.is_open = self._begin(is_first=True)
         self.size_bytes = self._end - self._start - _HALF_HEADER_BYTES
         self._is_other_free = True
 
@@ -282,16 +276,15 @@ class Journal:
             with suppress(OSError):  # the disk is read-only: it does no harm
                 self._path.unlink()
 
-    def _begin(self, stamp: Stamp) -> bool:
+    def _begin(self, *, is_first: bool) -> bool:
         """Begin the other half; return false if the disk is full."""
         start = HALF_BYTES - self._start
         self._follows, self._checksum = self._checksum, self._number
         self._start, self._end = start, start + _HALF_HEADER_BYTES
-        return self._write_header(stamp)
+        return self._write_header(is_first=is_first)
 
-    def _write_header(self, stamp: Stamp) -> bool:
-        files = stamp.database_inode, stamp.database_mtime_ns, stamp.journal_inode, stamp.boot
-        header = _HALF.pack(MAGIC, self._number, self._follows, *files)
+    def _write_header(self, *, is_first: bool) -> bool:
+        header = _HALF.pack(MAGIC, self._number, self._follows, is_first)
         return self._write(header + _bytes_of(crc32(header)), self._start)
 
     def _write(self, content: bytes, at: int) -> bool:

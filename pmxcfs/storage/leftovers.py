@@ -4,19 +4,25 @@ SQLite applies any write-ahead log that it finds beside a database. If a backup 
 crashed ``config.db``, the result would be a mixture of both. So the logs are first compared with
 the database's mark, and those of another database are renamed.
 
+Only the content of the files decides, never their times or inodes. A copy with the same mark has
+the same tree as the database that it has replaced, so the logs belong to it as well.
+
 Source: docs/protocol/filesystem.md, "Journal".
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.log import get_logger
 from pmxcfs.process.files import write_whole
+from pmxcfs.process.mountpoint import some_of
 from pmxcfs.storage import former
-from pmxcfs.storage.journal import SUFFIX, Half, halves_in, is_ours, messages_after, this_boot
+from pmxcfs.storage.journal import SUFFIX, halves_in, is_ours, messages_after, unstored_messages
 from pmxcfs.tree.entry import Change
+from pmxcfs.tree.operations import Rename, decode_operation
 from pmxcfs.tree.state import Applied, Memdb, apply_again
 
 log = get_logger("database")
@@ -29,8 +35,7 @@ _LOG_HEADER_BYTES = 32
 _FRAME_HEADER_BYTES = 24
 """Source: SQLite's file format, "WAL File Format"."""
 
-_TOGETHER_NS = 100_000_000
-"""Files that were restored together were written within this time."""
+PATHS_LOGGED_MAX = 20
 
 
 def read_log(database: Path, suffix: str = SUFFIX) -> bytes:
@@ -46,36 +51,21 @@ def last_number(database: Path, mark: int) -> int:
     return max([mark, *(half.number for half in halves_in(read_log(database)))])
 
 
+def mark_in(database: Path) -> int:
+    """Return the mark in a database's file. No connection of this process may have it open."""
+    with database.open("rb") as file:
+        return _number_at(_MARK_AT, file.read(_MARK_AT + 4))
+
+
 def has_foreign_log(database: Path) -> bool:
     """Whether the logs beside a database were written for another file."""
-    halves = halves_in(read_log(database))
-    with database.open("rb") as file:
-        mark = _number_at(_MARK_AT, file.read(_MARK_AT + 4))
+    halves, mark = halves_in(read_log(database)), mark_in(database)
     marks = _marks_in(_log_of(database))
     if marks and mark not in marks:
         return True
     if not halves:
         return former.has_foreign_log(database)
-    if not is_ours(halves, mark):
-        return True
-    return any(half.number == mark and _is_put_there_later(database, half) for half in halves)
-
-
-def _is_put_there_later(database: Path, half: Half) -> bool:
-    """Whether a database with the right mark is a copy that came after the crash.
-
-    Then the journal is not applied, since a restored copy should not have the last changes.
-    """
-    stamp = half.stamp
-    if not stamp.database_inode or _log_of(database):
-        return False  # the daemon was writing to the database
-    if stamp.boot != this_boot():
-        return False  # a power failure can bring back old time stamps, and a log without use
-    now, beside = database.stat(), Path(f"{database}{SUFFIX}").stat()
-    if beside.st_ino != stamp.journal_inode:
-        return False  # the whole directory is a copy
-    is_same = (now.st_ino, now.st_mtime_ns) == (stamp.database_inode, stamp.database_mtime_ns)
-    return not is_same and now.st_ctime_ns - beside.st_mtime_ns > _TOGETHER_NS
+    return not is_ours(halves, mark)
 
 
 def _log_of(database: Path) -> bytes:
@@ -114,13 +104,42 @@ def set_aside_foreign_logs(database: Path, now_s: int) -> None:
         reason = "the database was replaced after a crash: renamed the logs of the old one"
     else:
         return
-    kept = []
+    kept, messages = [], messages_of(read_log(database))
     for suffix in ("-wal", SUFFIX):
         left = Path(f"{database}{suffix}")
         if left.exists() and left.stat().st_size:
             kept.append(left.rename(f"{left}.{now_s}"))
     if kept:
-        log.warning(reason, kept=" ".join(map(str, kept)))
+        log.warning(reason, kept=" ".join(map(str, kept)), **_facts_of(messages))
+
+
+def left_out_journals(database: Path) -> list[Path]:
+    """Return the journals that a start has set aside."""
+    return sorted(database.parent.glob(f"{database.name}{SUFFIX}.*[0-9]"))
+
+
+def messages_of(journal: bytes) -> list[Applied]:
+    """Return the messages of a journal that its own database may have lacked."""
+    halves = halves_in(journal)
+    return unstored_messages(halves) if halves else former.messages_in(journal)
+
+
+def paths_of(messages: Iterable[Applied]) -> list[bytes]:
+    """Return the paths that messages change, each once, in their order."""
+    paths: list[bytes] = []
+    for message in messages:
+        with suppress(ProtocolError):
+            operation = decode_operation(message.subtype, message.payload)
+            paths.append(operation.path)
+            if isinstance(operation, Rename):
+                paths.append(operation.target)
+    return list(dict.fromkeys(paths))
+
+
+def _facts_of(left_out: Sequence[Applied]) -> dict[str, object]:
+    """Return what the log says about changes that were not applied."""
+    paths = [path.decode(errors="backslashreplace") for path in paths_of(left_out)]
+    return {"changes_left_out": len(left_out), "paths": some_of(paths, PATHS_LOGGED_MAX)}
 
 
 @dataclass(slots=True)
@@ -162,9 +181,10 @@ def replay(memdb: Memdb, database: Path, mark: int, now_s: int) -> list[Change]:
     replayed = apply_journal(content, memdb, mark, now_s)
     if replayed.left_out:
         log.warning(
-            "the journal does not match the database, which may lack these changes",
+            "another program has changed the database since the daemon crashed: "
+            "the last changes before the crash no longer fit, and are left out",
             kept=_copied(Path(f"{database}{SUFFIX}.{now_s}"), content),
-            count=len(replayed.left_out),
+            **_facts_of(replayed.left_out),
         )
     if replayed.changes:
         log.warning(

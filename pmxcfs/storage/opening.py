@@ -7,12 +7,13 @@ Source: docs/protocol/filesystem.md, "Database".
 """
 
 import re
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from errno import EDQUOT, EMFILE, ENFILE, ENOMEM, ENOSPC
 from pathlib import Path
 from typing import Any, TypeAlias
+from urllib.parse import quote_from_bytes
 
 import apsw
 
@@ -257,8 +258,27 @@ BUSY_TIMEOUT_MS = 10_000
 """How long opening waits for a locked database, as in the C daemon."""
 
 
-def examine(connection: apsw.Connection, path: Path) -> Tree | None:
+def connect_without_writing(path: Path) -> apsw.Connection:
+    """Return a connection that reads a database with its log, and needs no room on the disk.
+
+    It takes no locks, and keeps the index of the log in memory. This process must have no ordinary
+    connection to the file, whose locks would end with this one.
+    """
+    # SQLite creates a missing log, unless it is told that the file cannot change.
+    how = "vfs=unix-none" if Path(f"{path}-wal").exists() else "immutable=1"
+    uri = f"file:{quote_from_bytes(bytes(path.absolute()))}?{how}"
+    connection = apsw.Connection(uri, apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI)
+    connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+    connection.pragma("locking_mode", "exclusive")
+    return connection
+
+
+def examine(connection: apsw.Connection, connect: Callable[[], apsw.Connection]) -> Tree | None:
     """Check the schema, then read and check the whole file.
+
+    Args:
+        connection: reads the rows.
+        connect: opens another connection, which checks the pages meanwhile.
 
     Returns:
         The tree; None if the rows do not form a valid one. Loading them again gives the reason.
@@ -276,7 +296,7 @@ def examine(connection: apsw.Connection, path: Path) -> Tree | None:
     if not (is_small or connection.execute("SELECT 1 FROM tree LIMIT 1").get):
         raise DamagedDatabaseError("its table is empty, but had rows")
     with ThreadPoolExecutor(1) as thread:
-        checking = thread.submit(_check_pages, path)  # takes about as long as reading the rows
+        checking = thread.submit(_check_pages, connect)  # takes as long as reading the rows
         try:
             tree = tree_of(connection)
         except StorageError:
@@ -285,8 +305,8 @@ def examine(connection: apsw.Connection, path: Path) -> Tree | None:
     return tree
 
 
-def _check_pages(path: Path) -> None:
-    with closing(apsw.Connection(str(path))) as connection:
+def _check_pages(connect: Callable[[], apsw.Connection]) -> None:
+    with closing(connect()) as connection:
         connection.set_busy_timeout(BUSY_TIMEOUT_MS)
         harden(connection)
         if faults := page_faults(connection):

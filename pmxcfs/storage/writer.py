@@ -5,7 +5,6 @@ with others. Only what the journal cannot take waits for the database, such as t
 synchronisation brings.
 """
 
-import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import chain
@@ -45,7 +44,6 @@ class _Transaction:
     mark: int
     is_done: bool
     waiting: Sequence[Change] | None = None
-    file: os.stat_result | None = None
 
 
 class Writer:
@@ -157,7 +155,7 @@ class Writer:
                 finally:
                     self.durations.note(perf_counter_ns() - began_ns)
                     self._settle(transaction)
-                self._end(transaction)
+                self._end()
             except TemporaryStorageError as error:
                 self._note_trouble(error)
                 on_attempt()
@@ -174,7 +172,7 @@ class Writer:
         while True:
             transaction = self._begin()
             self._write(transaction)
-            self._end(transaction)
+            self._end()
             if not self._behind:
                 return
 
@@ -245,7 +243,7 @@ class Writer:
             changes = chain(transaction.behind.values(), transaction.waiting or ())
             database.commit(changes, transaction.mark)
             transaction.is_done = True
-        transaction.file = database.checkpoint()
+        database.checkpoint()
         self.journal.prepare()
 
     def _settle(self, transaction: _Transaction) -> None:
@@ -263,7 +261,7 @@ class Writer:
         self.note([Change(change.after, change.before) for change in reversed(stored)])
         raise TemporaryStorageError("refused changes have to be removed from the database")
 
-    def _end(self, transaction: _Transaction) -> None:
+    def _end(self) -> None:
         """Let the journal drop what the database has."""
         self._transaction = None
         if self._failures > FAILURES_UNSAID_MAX:
@@ -273,8 +271,8 @@ class Writer:
             log.warning("the journal was removed: creating a new one")
             self.journal.is_open = False
             self.look_soon()
-        elif transaction.file is not None:
-            self.journal.release(transaction.file)
+        else:
+            self.journal.release()
 
     def _note_trouble(self, error: TemporaryStorageError) -> None:
         self.trouble = error

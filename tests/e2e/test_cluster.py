@@ -57,6 +57,7 @@ STATE = "/var/lib/pve-cluster"
 LOG = "/var/log/pmxcfs.log"
 
 ON_SMALL_DISK = f"""
+rm -rf /run/copy
 cp -a {STATE} /run/copy && mount -t tmpfs -o size=16m tmpfs {STATE} && cp -a /run/copy/. {STATE}
 """
 
@@ -262,6 +263,28 @@ def test_a_node_with_a_full_disk_stays_away_until_it_can_keep_what_no_other_has(
         lab.wait()
         assert "config.db.lost-" in run(node, f"ls {STATE}")
         let_hours_pass("verified: the trees are equal")
+    finally:
+        end(lab, "node1", [Service.PMXCFS])
+        run(node, f"umount {STATE}")
+
+
+def test_a_node_that_starts_on_a_full_disk_serves_its_files_and_joins_when_there_is_room(
+    lab, nodes, tmp_path
+):
+    node = nodes["node1"]
+    write(node, "before", "the crash")
+    lab.kill("node1", [Service.PMXCFS])
+    run(node, f"{ON_SMALL_DISK} rm -f {STATE}/*-shm; ! cat /dev/zero >{STATE}/filler")
+    try:
+        ours = LeapingDaemon(tmp_path, PYTHON).program  # also where node1 runs the C daemon
+        lab.start("node1", [Service.PMXCFS], program=str(ours))
+        run(node, "timeout 60 sh -c 'until test -e /etc/pve/.version; do sleep 0.1; done'")
+        wait_for_text(node, "before", "the crash")
+        write(nodes["node2"], "after", "the others go on")
+        assert "Input/output error" in node.run("touch /etc/pve/refused").stderr
+        run(node, f"rm {STATE}/filler")
+        lab.wait()
+        wait_for_text(node, "after", "the others go on")
     finally:
         end(lab, "node1", [Service.PMXCFS])
         run(node, f"umount {STATE}")

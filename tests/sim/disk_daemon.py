@@ -13,6 +13,7 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from pmxcfs.errors import TemporaryStorageError
+from pmxcfs.node import loading, storage_care
 from pmxcfs.node.committer import Committer
 from pmxcfs.node.storage_care import opened
 from pmxcfs.options import Options
@@ -23,6 +24,7 @@ from pmxcfs.replication.events import (
 )
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.storage import writer
+from pmxcfs.storage.journal import Journal
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.operations import (
     Create,
@@ -100,7 +102,8 @@ class Daemon:
 
     It adds these marks to the record: ``begins 5`` before it stores state 5, ``has 5`` when that
     was acknowledged, ``synced 5`` when an fsync has returned that began after that, and ``quiet``
-    when the database alone should have everything.
+    when the database alone should have everything. ``updating`` and ``updated`` enclose each update
+    of the database.
     """
 
     def __init__(self, directory, recorder, past, rng, steps):
@@ -120,9 +123,21 @@ class Daemon:
             for module, name, value in (
                 (writer, "in_thread", self._in_thread),
                 (writer, "monotonic", trio.current_time),
+                (storage_care, "now_s", lambda: self._time_s),
+                (loading, "now_s", lambda: self._time_s),
+                (Journal, "turn", self._marking(Journal.turn, "updating")),
+                (Journal, "release", self._marking(Journal.release, "updated")),
             ):
                 stack.enter_context(patch.object(module, name, value))
             trio.run(self._live, clock=MockClock(autojump_threshold=0))
+
+    def _marking(self, method, mark):
+        def marked(journal):
+            result = method(journal)
+            self._recorder.mark(mark)
+            return result
+
+        return marked
 
     async def _live(self):
         with ExitStack() as until_closed, opened(self._options) as stored:

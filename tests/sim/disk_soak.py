@@ -17,6 +17,7 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from pathlib import Path
 from unittest.mock import patch
+from zlib import crc32
 
 from pmxcfs.cli.db.copies import take_snapshot
 from pmxcfs.errors import StorageError
@@ -48,7 +49,7 @@ IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
 LOGS = {"config.db-journal", "config.db-wal", "config.db-shm", "config.db-redo"}
 EXPECTED_WARNINGS = ("recovered changes from the journal", "the database is new and empty")
-WARNINGS_AFTER_A_COPY = ("the database was replaced after a crash", "the journal does not match")
+WARNINGS_AFTER_A_COPY = ("the database was replaced after a crash", "another program has")
 
 
 class DiskError(AssertionError):
@@ -97,10 +98,11 @@ class World:
 
     Attributes:
         starts: how many were tried.
+        trace: a checksum of the files that each of them has found, and of what it has served.
     """
 
     def __init__(self, seed, directory):
-        self.starts = 0
+        self.starts = self.trace = 0
         self._rng = random.Random(seed)
         self._directory = directory
         self._state, self._inodes = directory / "state", directory / "inodes"
@@ -112,7 +114,7 @@ class World:
         self._disk = Disk()
         self._boot = 0
         self._expected = Expected()
-        self._is_ready = False
+        self._is_ready = self._is_updating = False
         self._dropped = 0
         self._copies = []
 
@@ -128,7 +130,7 @@ class World:
             Daemon(self._state, self._recorder, self._past, rng, rng.randint(0, STEPS_MAX)).live()
         finally:
             records = self._recorder.stop()
-        start = next(at for at, record in enumerate(records) if record.kind == "m")
+        start = next(at for at, record in enumerate(records) if record.data.startswith(b"begins "))
         last = rng.randrange(rng.choice((start, len(records), len(records))))
         instants = Counter([last, *(rng.randint(0, last) for _ in range(CUTS_PER_LIFE - 1))])
         self._disk.begin()
@@ -148,6 +150,8 @@ class World:
         mark = record.data.decode()
         self._expected = expected = self._expected.after(mark)
         self._is_ready |= mark.startswith("has")
+        if mark in ("updating", "updated"):
+            self._is_updating = mark == "updating"
         if expected.has in self._past.dropped:
             self._dropped = expected.has
         if mark == "quiet":
@@ -180,13 +184,12 @@ class World:
         # What a killed process has written can still be lost with the machine's power.
         synced = self._expected.synced if cut.boot == self._boot else has
         self._disk, self._boot = cut.disk, cut.boot
-        self._is_ready, self._dropped = False, 0
+        self._is_ready, self._is_updating, self._dropped = False, False, 0
         self._expected = Expected(synced, has, has)
         self._lay_out(cut)
 
     def _lay_out(self, cut):
         lay_out(cut.left, self._state, self._inodes)
-        journal.BOOT_ID.write_text(f"{cut.boot:016x}{0:016x}")
 
     def _try(self, cut):
         """Start what a cut has left, and again after people have copied files.
@@ -224,9 +227,13 @@ class World:
                 # SQLite itself would write the log of an interrupted transaction into the copy.
                 if not is_writing and rng.random() < 0.5:
                     commands.append(LOOK)
-                # After a power failure a copy can get changes that were made after it.
-                is_certain = self._is_ready and cut.boot == self._boot and not is_writing
-                possible = {state} if is_certain else {*self._past.states}
+                # After a power failure, or a kill during an update of the database, a copy can get
+                # changes that were made after it.
+                is_killed = self._is_ready and cut.boot == self._boot
+                possible = {*self._past.states}
+                if is_killed and not (is_writing or self._is_updating):
+                    # A copy of the very bytes that are there changes nothing.
+                    possible = {served if copy == cut.left["config.db"].content else state}
                 self._do(cut, commands, possible, replaces=True)
             case "look":
                 self._do(cut, [LOOK], {served})
@@ -262,6 +269,7 @@ class World:
                     served = state_of(stored.memdb.tree)
             except StorageError as error:
                 raise DiskError(f"{cause} fails: {error}") from error
+        self.trace = crc32(f"{cause} {self._name(served)}".encode(), self.trace)
         if served not in possible:
             names = " or ".join(sorted(map(self._name, possible)))
             raise DiskError(f"{cause} serves {self._name(served)} instead of {names}: {lines}")
@@ -290,23 +298,21 @@ def _files_in(state):
 
 
 def run(seed):
-    """Let one world happen; return how many starts were tried.
+    """Let one world happen; return it.
 
     Raises:
-        DiskError: one has failed, or served something wrong.
+        DiskError: a start has failed, or served something wrong.
     """
     random.seed(seed)  # for the journal's first number
     with (
         tempfile.TemporaryDirectory(prefix="pmxcfs-disk-", dir=IN_MEMORY) as directory,
         patch.object(journal, "HALF_BYTES", HALF_BYTES),
         patch.object(journal, "RESERVED_BYTES", HALF_BYTES // 16),
-        patch.object(journal, "BOOT_ID", Path(directory) / "boot_id"),
     ):
-        journal.BOOT_ID.write_text("0")
         world = World(seed, Path(directory))
         for _ in range(LIVES):
             world.live()
-        return world.starts
+        return world
 
 
 def main(arguments):
@@ -318,18 +324,18 @@ def main(arguments):
     if not is_loaded():
         return run_recorded("tests.sim.disk_soak", arguments)
     be_quiet()
-    starts, number, progress = 0, 0, Progress(options.starts, "starts")
+    starts, number, trace, progress = 0, 0, 0, Progress(options.starts, "starts")
     while starts < options.starts:
         try:
-            starts += run(f"{options.seed}/{number}")
+            world = run(f"{options.seed}/{number}")
         except DiskError as error:
             print(f"seed {options.seed}, world {number}: {error}")
             return 1
-        number += 1
+        starts, number, trace = starts + world.starts, number + 1, trace ^ world.trace
         progress.note(starts)
     print(
         f"seed {options.seed}: {starts} starts in {number} worlds: no violation, "
-        f"{progress.speed(starts)}"
+        f"{progress.speed(starts)}, trace {trace:08x}"
     )
     return 0
 

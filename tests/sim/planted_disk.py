@@ -48,7 +48,7 @@ def drop_a_half_before_the_checkpoint(patch):
 
     def drop_first(self):
         if hasattr(self, "journal"):
-            self.journal.release(self._path.stat())
+            self.journal.release()
         return checkpoint(self)
 
     patch.setattr(Writer, "__init__", init_and_know)

@@ -3,11 +3,20 @@
 Each test starts a process that records its own writes.
 """
 
+import re
+
 from tests.sim import disk_soak, planted_disk
 
 
 def test_a_start_has_everything_after_a_kill_or_power_failure_at_any_instant():
     assert disk_soak.main(["--seed", "1", "--starts", "200"]) == 0
+
+
+def test_a_seed_repeats_a_run(capfd):
+    for _ in range(2):
+        assert disk_soak.main(["--seed", "7003", "--starts", "50"]) == 0
+    first, second = re.findall(r"trace \w+", capfd.readouterr().out)
+    assert first == second
 
 
 def test_planted_bugs_are_found():

@@ -14,12 +14,10 @@ def message(number, size_bytes=10):
 
 
 class Scene:
-    """A journal beside a file that stands for the database, with the mark that this has."""
+    """A journal, and the mark that its database has."""
 
     def __init__(self, directory):
         self.path = directory / "config.db-redo"
-        self.database = directory / "config.db"
-        self.database.touch()
         self.journal = Journal(self.path)
         self.mark = 0
         self.take_all()
@@ -31,7 +29,7 @@ class Scene:
 
     def release(self):
         self.journal.prepare()
-        self.journal.release(self.database.stat())
+        self.journal.release()
 
     @property
     def lacking(self):

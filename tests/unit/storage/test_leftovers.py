@@ -1,5 +1,6 @@
 """Whether what a killed daemon left belongs to the database, whatever people do to the files."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -12,7 +13,7 @@ from pmxcfs.cli.db.copies import take_snapshot
 from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.node.storage_care import stored
 from pmxcfs.storage.database import Database, write_database
-from pmxcfs.tree.operations import Create, Delete, Write
+from pmxcfs.tree.operations import Create, Delete, Rename, Write
 from pmxcfs.tree.state import Memdb
 from tests.crashes import crash_after
 from tests.logs import capture_logs
@@ -62,12 +63,27 @@ def test_a_backup_in_its_place_is_served_as_it_is(path, tmp_path, recipe, *, is_
 
 
 def test_a_plain_copy_of_a_quiet_daemon_is_a_backup_too(path, tmp_path):
-    """It has the mark of the database that was changed a moment later."""
     crash_after(path, brought=[Create(b"a")])
     shutil.copy(path, tmp_path / "copy.db")
     crash_after(path, Delete(b"a"))
     shutil.copy(tmp_path / "copy.db", path)
     assert files_in(path) == {"a"}
+
+
+@pytest.mark.parametrize("recipe", ["cp", "cp -p", "mv"])
+def test_a_copy_of_the_crashed_database_itself_loses_no_change(path, tmp_path, recipe):
+    crash_after(path, Create(b"b"), brought=[Create(b"a")])
+    shutil.copy(path, tmp_path / "copy.db")
+    os.utime(path.with_name("config.db-redo"), (0, 0))
+    subprocess.run([*recipe.split(), tmp_path / "copy.db", path], check=True)
+    assert files_in(path) == {"a", "b"}
+
+
+def test_an_empty_rollback_journal_does_not_stay(path):
+    crash_after(path, Create(b"a"))
+    path.with_name("config.db-journal").write_bytes(bytes(512))
+    assert files_in(path) == {"a"}
+    assert [file.name for file in path.parent.iterdir()] == ["config.db"]
 
 
 @pytest.mark.parametrize("recipe", ["cp -a", "cp -r"])
@@ -93,12 +109,16 @@ def test_check_and_snapshot_see_what_a_start_will_serve(path, tmp_path):
 
 def test_a_database_that_another_program_has_changed_gets_no_old_changes(path):
     """Such as the C daemon, which does not know the journal."""
-    crash_after(path, Create(b"lost"), brought=[Create(b"a")])
+    crash_after(path, Create(b"lost"), Rename(b"lost", b"gone"), brought=[Create(b"a")])
     other = Database.open(path, 3)
     memdb = Memdb(other.load(), 3)
     other.commit(memdb.apply(Create(b"other"), 2, 3, 3).changes)
     other.close()
-    assert files_in(path) == {"a", "other"}
+    with capture_logs() as logs:
+        assert files_in(path) == {"a", "other"}
+    [warning] = logs
+    assert warning["event"].startswith("another program has changed the database")
+    assert (warning["changes_left_out"], warning["paths"]) == (2, "lost, gone")
     assert list(path.parent.glob("config.db-redo.*")), "the changes are kept"
 
 

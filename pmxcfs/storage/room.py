@@ -1,0 +1,55 @@
+"""Asks a disk whether it has room, where SQLite cannot be left to find that out.
+
+SQLite maps the index of a write-ahead log (``-shm``) into memory, and even a reader writes to it.
+SQLite allocates one block for each page of it. That is not enough where blocks are smaller, nor on
+btrfs, where each write needs a new one. If there is none, the kernel has no way to return an error,
+and kills the process with SIGBUS.
+"""
+
+import ctypes
+import os
+import tempfile
+from errno import EDQUOT, ENOSPC
+from pathlib import Path
+
+from pmxcfs.errors import FullDiskError
+
+FREE_BYTES_MIN = 4 * 1024 * 1024
+"""Free space below which a disk counts as full: the largest file twice, with overhead."""
+
+_BTRFS = 0x9123683E
+_PAGE_BYTES = 4096
+_STATFS_WORDS_MAX = 32
+"""Source: statfs(2). The first two words are the type of the file system, and its block size."""
+
+_libc = ctypes.CDLL(None)
+
+
+def check_room(directory: Path, size_bytes: int = 0) -> None:
+    """Check that a disk can take some bytes, and ``FREE_BYTES_MIN`` more.
+
+    It allocates them for a moment, because the free space that a file system reports says nothing
+    about quotas, inodes, or the room for its own metadata.
+
+    Raises:
+        FullDiskError: it cannot.
+    """
+    try:
+        with tempfile.TemporaryFile(dir=directory) as file:
+            os.posix_fallocate(file.fileno(), 0, FREE_BYTES_MIN + size_bytes)
+    except OSError as error:
+        # Any other trouble is reported by whoever uses the disk next.
+        if error.errno in (ENOSPC, EDQUOT):
+            raise FullDiskError(f"the disk is full ({error.strerror})") from error
+
+
+def guard_mapping(directory: Path, size_bytes: int = 0) -> None:
+    """Check that SQLite can use a database, and write some bytes, without being killed.
+
+    Raises:
+        FullDiskError: it must not be used now.
+    """
+    found = (ctypes.c_ulong * _STATFS_WORDS_MAX)()
+    _libc.statfs(os.fsencode(directory), found)
+    if found[0] == _BTRFS or found[1] < _PAGE_BYTES:
+        check_room(directory, size_bytes)

@@ -1,0 +1,163 @@
+"""A full disk never keeps the files away, on the real file systems that hosts have."""
+
+import contextlib
+import errno
+import os
+import signal
+import subprocess
+from itertools import count
+
+import pytest
+from pmxcfs_lab.eventually import eventually
+
+from tests.fuse.calls import refusal
+from tests.fuse.daemon import Daemon
+
+WITHIN_S = 60
+
+SIZES = {"tmpfs": "48M", "ext4": "64M", "xfs": "320M", "btrfs": "160M"}
+"""The history is only written with 32 MiB to spare, and XFS and btrfs cannot be much smaller."""
+
+KINDS = {
+    "ext4": "ext4 -b 4096",
+    "ext4_small_blocks": "ext4 -b 1024",
+    "xfs": "xfs",
+    "btrfs": "btrfs",
+}
+
+
+class Disk:
+    """A small file system on a directory."""
+
+    def __init__(self, path):
+        self.path = path
+
+    def fill(self):
+        """Take all blocks, and then all room for new files, until nothing more comes free."""
+        names = (self.path / "filling" / str(number) for number in count())
+        (self.path / "filling").mkdir()
+        for block_bytes in (2**20, 4096, 4096):
+            with _until_full(), next(names).open("wb", buffering=0) as file:
+                while block_bytes == 2**20:
+                    os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, block_bytes)
+                while True:
+                    file.write(bytes(block_bytes))
+            subprocess.run(["sync", "--file-system", self.path], check=True)
+        with _until_full():
+            for _ in range(200):
+                next(names).touch()
+
+    def make_room(self):
+        subprocess.run(["rm", "-r", self.path / "filling"], check=True)
+        subprocess.run(["sync", "--file-system", self.path], check=True)
+
+
+@contextlib.contextmanager
+def _until_full():
+    try:
+        yield
+    except OSError as error:
+        if error.errno != errno.ENOSPC:
+            raise
+
+
+ON_LOOP_DEVICES = [
+    pytest.param(words, id=name, marks=pytest.mark.needs(words.split()[0]))
+    for name, words in KINDS.items()
+]
+
+
+@pytest.fixture(params=["tmpfs", *ON_LOOP_DEVICES])
+def disk(request, tmp_path):
+    kind, *options = request.param.split()
+    image, path = tmp_path / "image", tmp_path / "state"
+    path.mkdir()
+    source = ["-t", "tmpfs", "-o", f"size={SIZES[kind]}", "tmpfs"]
+    if kind != "tmpfs":
+        subprocess.run(["truncate", "-s", SIZES[kind], image], check=True)
+        subprocess.run([f"mkfs.{kind}", "-q", *options, image], check=True, capture_output=True)
+        source = ["-o", "loop", image]
+    subprocess.run(["mount", *source, path], check=True)
+    path.chmod(0o700)
+    yield Disk(path)
+    subprocess.run(["umount", "--lazy", path], check=True)
+    image.unlink(missing_ok=True)
+
+
+@pytest.fixture
+def daemon(disk, new_daemon):
+    """A daemon that has one file in its database, and one in its journal only."""
+    daemon = new_daemon()
+    daemon.start("-l")
+    (daemon.mountpoint / "old").write_text("old")
+    assert daemon.stop() == 0
+    daemon.start("-l")
+    (daemon.mountpoint / "recent").write_text("recent")
+    return daemon
+
+
+def files_of(daemon: Daemon):
+    paths = (path for path in daemon.mountpoint.glob("[!.]*") if not path.is_symlink())
+    return {path.name: path.read_text() for path in paths}
+
+
+def write_once_it_works(daemon):
+    def write():
+        try:
+            (daemon.mountpoint / "later").write_text("later")
+        except OSError as error:
+            raise AssertionError(daemon.log) from error
+
+    eventually(write, within_s=WITHIN_S)
+
+
+@pytest.mark.parametrize("story", ["fill kill", "fill stop start kill"])
+def test_a_start_serves_everything_and_takes_changes_once_there_is_room(disk, daemon, story):
+    steps = {
+        "fill": disk.fill,
+        "start": lambda: daemon.start("-l"),
+        "stop": lambda: daemon.stop() == 0 or pytest.fail("\n".join(daemon.log)),
+        "kill": lambda: daemon.stop(signal.SIGKILL),
+    }
+    for step in story.split():
+        steps[step]()
+    daemon.start("-l")
+    files = {"old": "old", "recent": "recent"}
+    assert files_of(daemon) == files
+    # A stop or a start can free enough for a change, as it removes logs.
+    with contextlib.suppress(OSError):
+        (daemon.mountpoint / "early").touch()
+        files["early"] = ""
+    assert files_of(daemon) == files
+    disk.make_room()
+    write_once_it_works(daemon)
+    daemon.stop(signal.SIGKILL)
+    daemon.start("-l")
+    assert files_of(daemon) == files | {"later": "later"}
+    assert daemon.stop() == 0
+
+
+def test_after_a_clean_stop_it_serves_everything_and_refuses_changes_at_once(disk, daemon):
+    assert daemon.stop() == 0
+    disk.fill()
+    daemon.start("-l")
+    assert files_of(daemon) == {"old": "old", "recent": "recent"}
+    assert refusal((daemon.mountpoint / "new").touch) == errno.EIO
+    assert not any("changes wait" in line for line in daemon.log)
+    assert daemon.stop() == 0
+
+
+@pytest.mark.parametrize("disk", ON_LOOP_DEVICES[-1:], indirect=True)
+def test_it_lives_when_the_database_is_due_on_a_full_btrfs(disk, daemon):
+    disk.fill()
+    (daemon.state_dir / "config.db").open("ab").close()  # makes it write the database now
+
+    def has_tried():
+        assert not daemon.is_running or any("stay in the journal" in line for line in daemon.log)
+
+    eventually(has_tried, within_s=WITHIN_S)
+    daemon.assert_alive()
+    assert files_of(daemon) == {"old": "old", "recent": "recent"}
+    disk.make_room()
+    write_once_it_works(daemon)
+    assert daemon.stop() == 0
