@@ -35,9 +35,11 @@ from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.timer import now_s, steady_s
 from pmxcfs.options import Options
 from pmxcfs.process.logging import DebugSwitch
+from pmxcfs.process.mountpoint import FOUND_PREFIX
 from pmxcfs.process.threads import in_thread
 from pmxcfs.replication.promise import Promise
 from pmxcfs.status.values import Table
+from pmxcfs.storage.leftovers import left_out_journals
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import is_private
 from pmxcfs.tree.newcomer import COROSYNC_CONF
@@ -180,10 +182,9 @@ class Inquiries:
     async def _files(self) -> Files:
         """Return what the disk reports, or that it does not answer."""
         options = self.options
-        paths = (options.database, options.restart_flag, options.corosync_conf)
         entry = self.driver.replica.memdb.tree.find(COROSYNC_CONF)
         text = None if entry is None else entry.data
-        look = partial(_look, *paths, self.lost_trees, text, self._merged())
+        look = partial(_look, options, self.lost_trees, text, self._merged())
         with trio.move_on_after(DISK_WAIT_S_MAX):
             return await in_thread(look, abandon_on_cancel=True, limiter=self._disk_looks)
         return Files()
@@ -295,14 +296,13 @@ class Inquiries:
 
 
 def _look(
-    database: Path,
-    restart_flag: Path,
-    corosync_conf: Path,
+    options: Options,
     lost_trees: LostTrees,
     tree_conf: bytes | None,
     merged: frozenset[str],
 ) -> Files:
     """Look at the database's files without opening it; blocks as long as the disk does."""
+    database = options.database
     space = os.statvfs(database.parent)
     kept = lost_trees.kept()
     return Files(
@@ -312,11 +312,13 @@ def _look(
         free_bytes=space.f_bavail * space.f_frsize,
         kept_trees=tuple(map(str, kept)),
         lost_trees=tuple(_lost(kept, merged)),
+        left_out_journals=tuple(map(str, left_out_journals(database))),
+        found_below_mount=tuple(map(str, sorted(options.state_dir.glob(f"{FOUND_PREFIX}*")))),
         rescued=None if lost_trees.rescued is None else str(lost_trees.rescued),
         was_new_beside_kept_trees=lost_trees.was_new_beside_kept,
         unshared_since=lost_trees.unshared_since(),
-        restart_flag=restart_flag.exists(),
-        conf=look_at_host(corosync_conf, tree_conf),
+        restart_flag=options.restart_flag.exists(),
+        conf=look_at_host(options.corosync_conf, tree_conf),
     )
 
 

@@ -397,6 +397,7 @@ def _notices(status: NodeReport) -> Iterator[Advice]:
     yield from notices_of_corosync_conf(status)
     yield from _of_silent(status)
     yield from _of_stray_guests(status)
+    yield from _of_set_aside(status)
     needed = {status["database"].get("rescued")}
     needed |= {tree["path"] for tree in status.get("lost_trees", ())}
     kept = [str(path) for path in status["kept_trees"] if path not in needed]
@@ -406,7 +407,7 @@ def _notices(status: NodeReport) -> Iterator[Advice]:
             f"{plural(len(kept), 'older tree')} kept that this node would have lost; remove what "
             "you no longer need",
             tuple(kept),
-            (f"pmxcfs-db diff {kept[-1]} {status['database']['path']}",),
+            (f"pmxcfs-db diff {kept[-1]} {status['database']['path']}", "pmxcfs-db files"),
         )
     if status["unshared_since"] is not None and (
         status["mode"] == "cluster" or status["forced_local"]
@@ -420,6 +421,25 @@ def _notices(status: NodeReport) -> Iterator[Advice]:
         yield Advice("restart-flag", "the restart flag is set: tools wait for pmxcfs to return")
     if status["debug"]:
         yield Advice("debug", "debug logging is on", (), ("pmxcfs-ctl debug off",))
+
+
+def _of_set_aside(status: NodeReport) -> Iterator[Advice]:
+    """Name what programs have written, and what a start could not put into the tree."""
+    if journals := status.get("left_out_journals"):
+        yield Advice(
+            "left-out-journal",
+            "the last changes before a crash were left out, because the database was changed or "
+            "replaced before the next start",
+            tuple(journals),
+            ("pmxcfs-db files   # names the changed paths",),
+        )
+    if directories := status.get("found_below_mount"):
+        yield Advice(
+            "found-below-mount",
+            "files were written while nothing was mounted: copy back what belongs in the tree",
+            tuple(directories),
+            ("pmxcfs-db files   # names those that the tree lacks",),
+        )
 
 
 def _of_stray_guests(status: NodeReport) -> Iterator[Advice]:

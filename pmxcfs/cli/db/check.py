@@ -19,17 +19,21 @@ from pmxcfs.cli.db.rows import (
     claims_of,
     read_contents,
 )
-from pmxcfs.cli.output import plural
+from pmxcfs.cli.output import moment, plural
 from pmxcfs.errors import StorageError
 from pmxcfs.process.start_checks import mending
 from pmxcfs.storage.database import Database
-from pmxcfs.storage.leftovers import has_foreign_log
+from pmxcfs.storage.leftovers import has_foreign_log, mark_in
 from pmxcfs.tree.entry import ROOT_INODE, Entry, Inode
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 
 PROBLEMS_SHOWN_MAX = 3
+
+_AT_LOG_MODE = 18
+_WITHOUT_LOG = b"\1"
+"""Source: SQLite's file format, "File format version numbers"."""
 
 
 def examine(database: Path, *, is_complete: bool = False) -> Examination:
@@ -49,8 +53,11 @@ def examine(database: Path, *, is_complete: bool = False) -> Examination:
         problems = list(contents.problems)
         if contents.rows:
             problems += sorted(_problems_of_rows(claims, placement), key=_inode_of)
+        of_origin = list(_missing_journal_problems(copy, placement.tree))
         if not any(problem.severity is Severity.REFUSED for problem in problems):
             problems += _what_the_daemon_says(copy)
+        if len(placement.tree) > 1 and all(each.severity is Severity.WARNING for each in problems):
+            problems += of_origin
         problems += _foreign_log_problems(database)
         if not (is_complete or problems or database.with_name(f"{database.name}-wal").exists()):
             problems += _missing_log_problems(placement.tree)
@@ -169,6 +176,27 @@ def _foreign_log_problems(database: Path) -> Iterator[DatabaseProblem]:
             "the next start renames it"
         )
         yield DatabaseProblem(Kind.FOREIGN_LOG, Severity.WARNING, sentence)
+
+
+def _missing_journal_problems(copy: Path, tree: Tree) -> Iterator[DatabaseProblem]:
+    """Detect a copy that another program has made of a running daemon's database.
+
+    A private copy loses its mark when it gets the changes of the journal. A dump has no mark at
+    all, but a database that is made from one has no write-ahead log, unlike any of a daemon.
+    """
+    with copy.open("rb") as file:
+        header = file.read(_AT_LOG_MODE + 1)
+    if mark_in(copy):
+        origin = "it was copied from a running or crashed daemon without its journal, so it"
+    elif header[_AT_LOG_MODE:] == _WITHOUT_LOG:
+        origin = "it was made from a dump; if that is of a running daemon, it"
+    else:
+        return
+    sentence = (
+        f"{origin} may lack the changes of the last minute before that, even synced ones. Its last "
+        f"change is from {moment(tree.root.mtime)}. pmxcfs-db snapshot makes complete copies"
+    )
+    yield DatabaseProblem(Kind.NO_JOURNAL, Severity.WARNING, sentence)
 
 
 def _missing_log_problems(tree: Tree) -> Iterator[DatabaseProblem]:

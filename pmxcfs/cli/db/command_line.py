@@ -3,6 +3,7 @@
 Each command imports what it needs, so that help and completions come at once.
 """
 
+import json
 import os
 import shlex
 import signal
@@ -15,11 +16,20 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from pmxcfs.cli.output import add_version, notes, out, plural, printable
+from pmxcfs.cli.output import (
+    add_version,
+    bytes_text,
+    notes,
+    out,
+    plural,
+    print_sentence,
+    printable,
+)
 from pmxcfs.errors import StorageError
-from pmxcfs.options import behind_links
+from pmxcfs.options import DATABASE_NAME, STATE_DIR, behind_links
 
 if TYPE_CHECKING:
+    from pmxcfs.cli.db.files import Item
     from pmxcfs.cli.db.repair import Examination
     from pmxcfs.tree.tree import Tree
 
@@ -375,6 +385,86 @@ def import_directory(
         notes.print(f"left out, the daemon provides it: {printable(path)}")
     build(imported.tree, database)
     out.print(f"{database} has {len(imported.tree)} entries")
+
+
+@app.command()
+def files(
+    database: Annotated[
+        Path, typer.Argument(metavar="[DB]", help="The config.db of a daemon.")
+    ] = STATE_DIR / DATABASE_NAME,
+    is_cleaning: Annotated[
+        bool, typer.Option("--clean", help="Remove everything that is spare.")
+    ] = False,
+    names: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--remove", metavar="NAME", help="Remove this one after your review; can be repeated."
+        ),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """List and clean up the files beside a database.
+
+    Each is listed with its purpose, and with one of these words. The daemon may be running.
+
+    \b
+      needed   in use; it is never removed
+      review   may have the only copy of something; --remove NAME removes it
+      spare    was merged, or has nothing that the tree lacks; --clean removes it
+      foreign  belongs to another program; it is never removed
+
+    \b
+    Examples:
+      pmxcfs-db files
+      pmxcfs-db files --clean
+      pmxcfs-db files --remove config.db.merge-20260105T020000
+    """
+    from pmxcfs.cli.db.files import Need, items_beside, remove
+
+    items = items_beside(database) if database.parent.is_dir() else []
+    if not any(item.kind in ("database", "lock") for item in items):
+        raise StorageError(f"there is no database {database}; name a config.db")
+    chosen = [_item_called(name, items) for name in names or ()]
+    gone = [item for item in items if item in chosen or (is_cleaning and item.need is Need.SPARE)]
+    for item in gone:
+        remove(item)
+    if as_json:
+        out.print(json.dumps([_item_value(item, is_removed=item in gone) for item in items]))
+        return
+    for item in items:
+        shown = ", ".join(printable(os.fsencode(path.name)) for path in item.paths)
+        word = "removed" if item in gone else item.need
+        out.print(f"{word:8} {shown}  ({bytes_text(item.size_bytes)})")
+        print_sentence(item.purpose, indent=" " * 9)
+    if is_cleaning and not gone:
+        notes.print("Nothing is spare, so nothing was removed.")
+    elif any(item.need is Need.SPARE and item not in gone for item in items):
+        notes.print("To remove what is spare, add --clean.")
+
+
+def _item_called(name: str, items: list["Item"]) -> "Item":
+    """Return the item that somebody wants to remove, or raise StorageError."""
+    from pmxcfs.cli.db.files import Need
+
+    for item in items:
+        if Path(name) in (item.paths[0], Path(item.paths[0].name)):
+            if item.need in (Need.NEEDED, Need.FOREIGN):
+                raise StorageError(f"{name} is {item.need}, so nothing was removed. {item.purpose}")
+            return item
+    raise StorageError(
+        f"{name} is not the first name on a line of pmxcfs-db files, so nothing was removed"
+    )
+
+
+def _item_value(item: "Item", *, is_removed: bool) -> dict[str, object]:
+    return {
+        "paths": [str(path) for path in item.paths],
+        "bytes": item.size_bytes,
+        "kind": item.kind,
+        "need": item.need,
+        "purpose": item.purpose,
+        "removed": is_removed,
+    }
 
 
 def _typed(database: Path) -> str:

@@ -61,6 +61,7 @@ class Kind(StrEnum):
     LOG = "log"
     NO_LOG = "no-log"
     FOREIGN_LOG = "foreign-log"
+    NO_JOURNAL = "no-journal"
     SCHEMA = "schema"
     NO_ROWS = "no-rows"
     CUT_OFF = "cut-off"

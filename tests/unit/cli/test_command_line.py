@@ -13,7 +13,18 @@ import pytest
 from pmxcfs.cli.db.copies import build
 from pmxcfs.tree.tree import Tree
 
-COMMANDS = ("check", "dump", "extract", "diff", "snapshot", "restore", "repair", "import", "settle")
+COMMANDS = (
+    "check",
+    "dump",
+    "extract",
+    "diff",
+    "snapshot",
+    "restore",
+    "repair",
+    "import",
+    "settle",
+    "files",
+)
 
 
 @pytest.mark.parametrize("command", COMMANDS)

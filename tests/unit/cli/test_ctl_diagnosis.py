@@ -163,6 +163,8 @@ KEPT = ["/var/lib/pve-cluster/config.db.lost-20260101T000000"]
         ({"database__answers": False, "database__free_bytes": None}, [], ["disk-slow"], []),
         ({"waits": [awaited("status")]}, [], ["status-group"], []),
         ({"kept_trees": KEPT}, [], [], ["kept-trees"]),
+        ({"left_out_journals": ["/config.db-redo.1"]}, [], [], ["left-out-journal"]),
+        ({"found_below_mount": ["/found-below-mount-1"]}, [], [], ["found-below-mount"]),
         ({"unshared_since": 5}, [], [], ["unshared"]),
         ({"restart_flag": True}, [], [], ["restart-flag"]),
         ({"debug": True}, [], [], ["debug"]),

@@ -1,0 +1,217 @@
+"""The files beside a database: what each is for, and whether it is still needed.
+
+Age is never a reason to remove one. A file is spare only if it has nothing that the tree lacks, or
+if somebody has merged it.
+"""
+
+import re
+import shlex
+import shutil
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+from functools import cached_property
+from pathlib import Path
+
+from pmxcfs.cli.db.check import examine
+from pmxcfs.cli.db.report import Manner, compare
+from pmxcfs.cli.output import plural, printable
+from pmxcfs.errors import StorageError
+from pmxcfs.kept.common_trees import note_of
+from pmxcfs.options import HISTORY_NAME, LOCK_NAME, behind_links
+from pmxcfs.process.instance import daemon_of
+from pmxcfs.process.mountpoint import FOUND_PREFIX, some_of
+from pmxcfs.storage.leftovers import PATHS_LOGGED_MAX, messages_of, paths_of
+from pmxcfs.tree.tree import Tree
+
+_COMPANION = re.compile(r"(.+)(-wal|-shm|-journal|-redo|-base|-certain|-note|(?<=Z)\.(?:unshared|past))")
+"""A file that belongs to the one with the shorter name."""
+
+
+class Need(StrEnum):
+    """Whether a file can be removed."""
+
+    NEEDED = "needed"
+    REVIEW = "review"
+    SPARE = "spare"
+    FOREIGN = "foreign"
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    """A file or directory, with the files that belong to it.
+
+    Attributes:
+        paths: its own comes first.
+        kind: names the kind for programs.
+        purpose: says what it is, in sentences.
+    """
+
+    paths: tuple[Path, ...]
+    size_bytes: int
+    kind: str
+    need: Need
+    purpose: str
+
+
+_Verdict = tuple[Need, str]
+
+
+def items_beside(database: Path) -> list[Item]:
+    """Return everything in the directory of a database, and in that of its target if it is a link.
+
+    Raises:
+        OSError: a directory cannot be read.
+    """
+    target = behind_links(database)
+    judge = _Judge(database, target)
+    directories = {directory.resolve(): directory for directory in (target.parent, database.parent)}
+    groups: dict[Path, list[Path]] = {}
+    for path in sorted(path for each in directories.values() for path in each.iterdir()):
+        companion = _COMPANION.fullmatch(path.name)
+        owner = path.with_name(companion[1]) if companion else path
+        groups.setdefault(owner if owner in groups else path, []).append(path)
+    return [judge.item_of(tuple(paths)) for paths in groups.values()]
+
+
+def remove(item: Item) -> None:
+    """Remove an item, its own file first: without the others that would be misread.
+
+    Raises:
+        OSError: the disk failed.
+    """
+    for path in item.paths:
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink(missing_ok=True)
+
+
+class _Judge:
+    """Knows the kinds of files beside one database."""
+
+    def __init__(self, link: Path, database: Path) -> None:
+        self._link = link
+        self._database = database
+
+    def item_of(self, paths: tuple[Path, ...]) -> Item:
+        path, size_bytes = paths[0], sum(map(_size_bytes, paths))
+        for kind, pattern, verdict in self._kinds():
+            if re.fullmatch(pattern, path.name):
+                need, purpose = verdict if isinstance(verdict, tuple) else verdict(path)
+                return Item(paths, size_bytes, kind, need, purpose)
+        return Item(paths, size_bytes, "unknown", Need.FOREIGN, "pmxcfs has not made it.")
+
+    def _kinds(self) -> Iterator[tuple[str, str, _Verdict | Callable[[Path], _Verdict]]]:
+        """Yield each kind with the pattern of its names, and its verdict or what finds that."""
+        name, history = re.escape(self._database.name), re.escape(HISTORY_NAME)
+        needed = {
+            "database": (f"{name}|{re.escape(self._link.name)}", "The tree of /etc/pve."),
+            "log": (f"{name}-(wal|shm|journal|redo|base)", "A log whose database is missing."),
+            "lock": (re.escape(LOCK_NAME), "It keeps a second daemon away."),
+            "history": (history, "What pmxcfs-ctl history and undo read. It limits its own size."),
+            "unshared": (rf"{name}\.unshared", "It marks changes that other nodes may lack."),
+            "past": (rf"{name}\.past", "It records which changes other nodes may lack."),
+            "common-tree": (
+                rf"{name}\.common-\d+[-.].+",
+                "The tree that absent nodes have too, for a merge. It goes when they are back.",
+            ),
+        }
+        for kind, (pattern, purpose) in needed.items():
+            yield kind, pattern, (Need.NEEDED, purpose)
+        drafts = rf"{name}\.(lost|common)-new.*|({name}|{re.escape(LOCK_NAME)}).*\.new"
+        yield "draft", drafts, self._of_draft
+        yield "kept-tree", rf"{name}\.lost-\d+T\d+", self._of_kept_tree
+        yield "left-out-journal", rf"{name}-redo\.\d+", _of_journal
+        yield "found-below-mount", f"{FOUND_PREFIX}.+", self._of_found
+        to_review = {
+            "conflicts": (rf"{name}\.merge-.+", "Both versions of files that were not merged."),
+            "replaced-database": (
+                rf"{name}\.\d+T\d+Z",
+                "A database that pmxcfs-db restore has replaced, or a snapshot.",
+            ),
+            "left-out-log": (
+                rf"{name}-wal\.\d+",
+                "SQLite's log of a database that was replaced or removed after a crash.",
+            ),
+            "unusable-history": (rf"{history}\..+", "A history that was set aside."),
+            "workshop": (r"\.pmxcfs-db-.+", "The work of a pmxcfs-db that runs, or was killed."),
+        }
+        for kind, (pattern, purpose) in to_review.items():
+            yield kind, pattern, (Need.REVIEW, purpose)
+        yield "backup", "backup", (Need.FOREIGN, "Dumps that pvecm makes before a host joins.")
+
+    def _of_draft(self, path: Path) -> _Verdict:
+        if daemon_of(self._database) is not None:
+            return Need.NEEDED, "A file that the daemon may be writing."
+        return Need.SPARE, "A file that a daemon did not finish."
+
+    def _of_kept_tree(self, path: Path) -> _Verdict:
+        what, note, kept = "A tree that this node would have lost.", note_of(path), _tree_in(path)
+        if self._tree is None or kept is None:
+            return Need.REVIEW, f"{what} It cannot be compared, see pmxcfs-db check."
+        if note is not None and note.is_merged:
+            return Need.SPARE, f"{what} It was merged."
+        lacking = [
+            difference.path
+            for difference in compare(kept, self._tree)
+            if difference.manner in (Manner.REMOVED, Manner.CHANGED)
+        ]
+        if not lacking:
+            return Need.SPARE, f"{what} The present tree has everything that is in it."
+        command = shlex.join(["pmxcfs-db", "diff", str(path), str(self._database)])
+        if note is not None and not note.is_rescued:
+            command = "pmxcfs-ctl merge"
+        return Need.REVIEW, f"{what} It differs in {_named(lacking)}. See: {command}"
+
+    def _of_found(self, directory: Path) -> _Verdict:
+        what = "Files that were written to /etc/pve while nothing was mounted."
+        files = [
+            path for path in sorted(directory.rglob("*")) if path.is_symlink() or not path.is_dir()
+        ]
+        names = {bytes(path.relative_to(directory)): path for path in files}
+        lacking = [name for name, path in names.items() if not self._has(name, path)]
+        if not lacking:
+            return Need.SPARE, f"{what} The tree has all of them."
+        return Need.REVIEW, f"{what} The tree lacks this version of {_named(lacking)}."
+
+    def _has(self, name: bytes, file: Path) -> bool:
+        entry = None if self._tree is None else self._tree.find(name)
+        if entry is None or entry.is_directory or file.is_symlink() or not file.is_file():
+            return False
+        return file.stat().st_size == entry.size and file.read_bytes() == entry.data
+
+    @cached_property
+    def _tree(self) -> Tree | None:
+        return _tree_in(self._database)
+
+
+def _of_journal(path: Path) -> _Verdict:
+    what = "The journal of a crashed daemon, whose database was then changed or replaced."
+    messages = messages_of(path.read_bytes())
+    if not messages:
+        return Need.REVIEW, f"{what} No change can be read from it."
+    changes = plural(len(messages), "change")
+    return Need.REVIEW, f"{what} The tree may lack its {changes} of {_named(paths_of(messages))}."
+
+
+def _tree_in(database: Path) -> Tree | None:
+    """Return the tree of a database; None unless it is sound."""
+    try:
+        examination = examine(database, is_complete=True)
+    except StorageError:
+        return None
+    return examination.placement.tree if examination.is_sound else None
+
+
+def _named(paths: list[bytes]) -> str:
+    return some_of([printable(path) for path in paths], PATHS_LOGGED_MAX)
+
+
+def _size_bytes(path: Path) -> int:
+    """Return the room that a file or directory takes; the journal has holes."""
+    try:
+        below = list(path.rglob("*")) if path.is_dir() and not path.is_symlink() else []
+        return sum(each.lstat().st_blocks * 512 for each in (path, *below))
+    except FileNotFoundError:  # the daemon has just removed it
+        return 0
