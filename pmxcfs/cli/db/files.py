@@ -24,7 +24,9 @@ from pmxcfs.process.mountpoint import FOUND_PREFIX, some_of
 from pmxcfs.storage.leftovers import PATHS_LOGGED_MAX, messages_of, paths_of
 from pmxcfs.tree.tree import Tree
 
-_COMPANION = re.compile(r"(.+)(-wal|-shm|-journal|-redo|-base|-certain|-note|(?<=Z)\.(?:unshared|past))")
+_COMPANION = re.compile(
+    r"(.+)(-wal|-shm|-journal|-redo|-base|-certain|-note|(?<=Z)\.(?:unshared|past))"
+)
 """A file that belongs to the one with the shorter name."""
 
 
