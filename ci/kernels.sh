@@ -99,7 +99,7 @@ END
 # corosync's real-time priority would starve everything else on an emulated processor.
 write_script() {
     cat <<END
-export PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LC_ALL=C.UTF-8 TERM=dumb TMPDIR=/dev/shm
+export PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LC_ALL=C.UTF-8 TERM=dumb TMPDIR=/var/tmp PMXCFS_LAB_PATIENCE=10
 mkdir -p /lib/modules && mount --bind ${FOLDER@Q}/modules /lib/modules
 modprobe -a fuse veth bridge && chmod 666 /dev/fuse
 ip link set lo up
@@ -112,21 +112,25 @@ busybox poweroff -f
 END
 }
 
-ci/want.sh "${qemu[0]}" "$package" && ci/want.sh busybox busybox-static && ci/want.sh cpio cpio && ci/want.sh depmod kmod &&
-    ci/want.sh xz xz-utils
 mkdir -p build/kernels
+exec 9>build/kernels/lock  # two runs may begin at once
+flock 9
+ci/want.sh "${qemu[0]}" "$package" && ci/want.sh busybox busybox-static && ci/want.sh cpio cpio && ci/want.sh depmod kmod &&
+    ci/want.sh xz xz-utils || exit
 if [ ! -e "$FOLDER/initrd" ]; then
     say "getting Linux $KERNEL; details go to $FOLDER.log"
     trap 'tail -n 5 "$FOLDER.log" >&3; say "Linux $KERNEL could not be prepared" 2>&3' EXIT
     exec 3>&2
     { download; make_initramfs; } >"$FOLDER.log" 2>&1
 fi
+exec 9>&-
 job=$(mktemp -d)
 trap 'rm -rf "$job"' EXIT
 write_script "$@" >"$job/script"
-timeout --foreground "$LIMIT_S" "${qemu[@]}" -accel tcg,thread=multi -smp 2 -m 3072 -nic none -display none -monitor none \
+# With the same addresses in each process (norandmaps), qemu translates Python's code only once.
+timeout --foreground "$LIMIT_S" "${qemu[@]}" -accel tcg,tb-size=512 -m 2048 -nic none -display none -monitor none \
     -serial stdio -no-reboot -kernel "$FOLDER/vmlinuz" -initrd "$FOLDER/initrd" \
-    -append "console=$console quiet loglevel=1 panic=-1 mitigations=off" \
+    -append "console=$console quiet loglevel=1 panic=-1 mitigations=off norandmaps init_on_alloc=0 tsc=reliable" \
     -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap \
     -virtfs "local,path=$job,mount_tag=job,security_model=none" </dev/null | sed -u 's/\r$//' || true
 [ -s "$job/status" ] || fail "the command has not ended under Linux $KERNEL: the machine has failed, or $LIMIT_S s are over"

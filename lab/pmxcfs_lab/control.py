@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.eventually import PATIENCE
 
-REQUEST_WITHIN_S = 5.0
+REQUEST_WITHIN_S = 5.0 * PATIENCE
 
 
 def request(path: Path, who: str, words: dict[str, Any], within_s: float = 10.0) -> Any:  # noqa: ANN401

@@ -1,5 +1,6 @@
 """Waiting for something to become true, without ever sleeping longer than needed."""
 
+import os
 import time
 from collections.abc import Callable
 from typing import TypeVar
@@ -8,7 +9,10 @@ from pmxcfs_lab.errors import LabError
 
 Result = TypeVar("Result")
 
-POLL_S = 0.1
+PATIENCE = float(os.environ.get("PMXCFS_LAB_PATIENCE") or 1)
+"""How many times as long as usual a lab waits for its nodes, for slow or emulated machines."""
+
+POLL_S = 0.1 * PATIENCE
 LOOK = "`pmxcfs-lab status` and `pmxcfs-lab logs NODE` show more."
 
 

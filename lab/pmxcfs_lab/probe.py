@@ -13,10 +13,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from pmxcfs_lab.eventually import PATIENCE
+
 STATUS_SOCKET = Path("/run/pve-cluster/status.sock")
 MOUNT = Path("/etc/pve")
 
-ANSWER_WITHIN_S = 3.0
+ANSWER_WITHIN_S = 3.0 * PATIENCE
 
 NOT_REPLICATED = frozenset(
     {

@@ -12,7 +12,7 @@ from typing import Any, ClassVar, TypeVar
 
 from pmxcfs_lab import control, node_agent
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.eventually import eventually, wait_while
+from pmxcfs_lab.eventually import PATIENCE, eventually, wait_while
 from pmxcfs_lab.node_agent import States
 from pmxcfs_lab.plan import NETWORK, Options, Plan
 from pmxcfs_lab.record import Layout, require_record
@@ -27,15 +27,15 @@ from pmxcfs_lab.status import (
     why_not_settled,
 )
 
-SETTLED_WITHIN_S = 60.0
+SETTLED_WITHIN_S = 60.0 * PATIENCE
 """Healing a split took corosync 33 s once; usually all is done in 3."""
 
-COROSYNC_WITHIN_S = 30.0
-ANSWER_WITHIN_S = 20.0
-LOOK_WITHIN_S = 8.0
-LOOK_AT_ALL_WITHIN_S = 60.0
-TREES_POLL_S = 0.5
-POLL_S = 0.02
+COROSYNC_WITHIN_S = 30.0 * PATIENCE
+ANSWER_WITHIN_S = 20.0 * PATIENCE
+LOOK_WITHIN_S = 8.0 * PATIENCE
+LOOK_AT_ALL_WITHIN_S = 60.0 * PATIENCE
+TREES_POLL_S = 0.5 * PATIENCE
+POLL_S = 0.02 * PATIENCE
 
 BINDS = {
     "pve-cluster": "/var/lib/pve-cluster",

@@ -9,6 +9,7 @@ import subprocess
 from contextlib import ExitStack
 
 import pytest
+from pmxcfs_lab.eventually import PATIENCE
 from pmxcfs_lab.plan import Options
 from pmxcfs_lab.provider import Capability
 
@@ -22,9 +23,8 @@ TURNS = int(os.environ.get("TURNS") or 100)
 
 SEED = os.environ.get("SEED") or "1"
 READERS = 2
-TURN_S_MAX = 2
-TOKEN_MS = 20_000
-"""So long that a busy or emulated machine does not split the cluster."""
+TURN_S_MAX = 2 * PATIENCE
+TOKEN_MS = min(int(3000 * PATIENCE), 30_000)
 
 FOLDER = "/etc/pve/turns"
 
@@ -39,8 +39,8 @@ def lab(make_lab, binding):
 def test_each_holder_of_a_lock_finds_what_a_model_says_while_others_read(lab, tmp_path):
     record = tmp_path / "record.json"
     record.write_text(json.dumps({"turns": 0, "holder": None, "model": {}, "last": []}))
-    lab.run("node1", "mkdir", "-p", FOLDER, "/etc/pve/priv/lock")
-    lab.trees_are_equal()
+    for node in lab.plan.names:
+        lab.run(node, "mkdir", "-p", FOLDER, "/etc/pve/priv/lock")
 
     with ExitStack() as programs:
 

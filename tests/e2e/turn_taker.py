@@ -28,6 +28,7 @@ def take(folder, chance, record_file, turn_count):
         try:
             lock.mkdir()
         except FileExistsError:
+            time.sleep(chance.choice((0, 0.001)))
             continue
         try:
             record = json.loads(record_file.read_text())

@@ -3,6 +3,7 @@
 Every test ends with the check that the daemon is alive and complained of nothing.
 """
 
+import itertools
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,8 @@ import pytest
 from bench.slow_disk import SlowDisk
 from tests.fuse.daemon import Daemon
 from tests.fuse.mounted_node import Node
+
+SERIAL = itertools.count()
 
 
 def pytest_collection_modifyitems(items):
@@ -44,10 +47,9 @@ def mount(daemon):
 
 
 @pytest.fixture
-def place(mount, request):
+def place(mount):
     """Return an empty directory of the mount for this test alone."""
-    number = sum(name.name.startswith("test") for name in mount.iterdir())
-    directory = mount / f"test{number}"
+    directory = mount / f"test{next(SERIAL)}"
     directory.mkdir()
     return directory
 

@@ -11,8 +11,10 @@ import sys
 import threading
 from pathlib import Path
 
+from pmxcfs_lab.eventually import PATIENCE
+
 NODE_NAME = "testnode"
-WITHIN_S = 15
+WITHIN_S = 15 * PATIENCE
 
 _REPOSITORY = Path(__file__).parents[2]
 _COMPLAINTS = ("] warning:", "] error:", "] crit:")

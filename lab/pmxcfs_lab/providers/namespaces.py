@@ -16,6 +16,7 @@ from pathlib import Path
 from pmxcfs_lab import processes
 from pmxcfs_lab.corosync_conf import hosts
 from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.eventually import PATIENCE
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.links import SwitchControl, ethernet_address
 from pmxcfs_lab.node_init import PATH
@@ -26,8 +27,8 @@ SWITCH = "switch"
 """Name of the process that holds the bridges' network namespace, or is the lab's own switch."""
 
 NAMESPACES = ["--mount", "--uts", "--ipc", "--net"]
-READY_WITHIN_S = 20.0
-COMMAND_WITHIN_S = 20.0
+READY_WITHIN_S = 20.0 * PATIENCE
+COMMAND_WITHIN_S = 20.0 * PATIENCE
 
 PROGRAMS = {
     "corosync": "corosync",
