@@ -104,6 +104,7 @@ mixed: setup ## all scenarios in clusters with the C daemon: PMXCFS_REFERENCE=pa
 
 sim: setup ## long runs of the simulator, also with power failures and of the status: SEED=1 STEPS=100000 NODES=5
 	@$(BIN)/python -m tests.sim.soak $(SIM_OPTIONS)
+	@$(BIN)/python -m tests.sim.restarts $(SIM_OPTIONS)
 	@$(BIN)/python -m tests.sim.durable_soak $(SIM_OPTIONS)
 	@$(BIN)/python -m tests.sim.status_soak $(SIM_OPTIONS)
 	@$(BIN)/python -m tests.sim.disk_soak $(if $(SEED),--seed $(SEED))

@@ -284,6 +284,18 @@ def _waits(
     for who, waiting in () if driver.replica.is_standalone else groups:
         if waiting is not None:
             yield _wait(who, waiting)
+    arrival = driver.replica.arrival
+    if arrival.awaited:
+        membership = status.node.status.membership
+        others = sorted(arrival.awaited - {driver.replica.node_id})
+        names = [f"{node_name(each, driver.replica, membership)} (id {each})" for each in others]
+        yield {
+            "who": "arrival",
+            "kind": "daemons",
+            "what": "corosync reaches these hosts, and their daemons may have newer changes",
+            "waits_for": names or ["corosync"],
+            "waited_s": round(arrival.waited_s, 1),
+        }
     if driver.waiting is not None:
         yield {
             "who": "database",

@@ -47,6 +47,7 @@ from pmxcfs.replication.events import (
     Multicast,
     MulticastAll,
     PublishCorosyncConf,
+    RemoveLock,
     StoreCommonTree,
     Ticket,
     TreeShared,
@@ -480,6 +481,8 @@ class Driver:
                 self._group.leave(for_good=for_good)
             case PublishCorosyncConf():
                 self._publish(effect)
+            case RemoveLock(path, entry):
+                self._ownerless.kept[path] = entry
             case KeepLosingTree(winners=winners):
                 self.fsyncs.dropped_at_s = trio.current_time() if self._has_granted else None
                 if winners:

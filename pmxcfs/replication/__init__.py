@@ -34,6 +34,8 @@ applied at once, but when its message has come back, at its place among all othe
 - UPDATE: a file or directory that somebody lacks. The source sends it.
 - UPDATE_COMPLETE: the source has sent all. The others replace their trees, and are in sync.
 - VERIFY_REQUEST, VERIFY: the coordinator has all compare a checksum of their trees, once an hour.
+- ECHO: a *remark*, which only this daemon knows. When it comes back, the others have what its
+  sender sent before.
 
 ``fsync`` has messages of its own, in another group (``durability_messages.py``): ASK, DURABLE, CALL
 and HERE.
@@ -48,6 +50,7 @@ does at each message is written down in ``tests/unit/replication/scripts``.
 **Where to read on.**
 
 - ``replica.py``: a node with its tree: what it refuses, holds back or sends
+- ``arrival.py``, ``claims.py``: why a daemon that starts waits for the others, and a lock for ECHO
 - ``machine.py``: the table of modes and messages, for any group
 - ``sync.py``: the steps of a synchronisation, and the order of messages that were held meanwhile
 - ``core.py``: the state that these share

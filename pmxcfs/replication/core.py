@@ -355,7 +355,9 @@ class Core:
         effects: what the current step has to return.
     """
 
-    def __init__(self, application: Application, protocol_version: int, domain: str) -> None:
+    def __init__(
+        self, application: Application, protocol_version: int, domain: str, history: MessageHistory
+    ) -> None:
         self.application = application
         self.protocol_version = protocol_version
         self.log = get_logger(domain)
@@ -365,7 +367,7 @@ class Core:
         self.source: Member | None = None
         self.agreement = b""
         self.steps = 0
-        self.history = MessageHistory()
+        self.history = history
         self.outgoing = Outgoing(protocol_version)
         self.callers = PendingCallers()
         self.effects: list[Effect] = []

@@ -167,6 +167,14 @@ class PublishCorosyncConf(Effect):
 
 
 @value(frozen=True, slots=True)
+class RemoveLock(Effect):
+    """Remove this lock, which has no owner, as soon as changes are accepted again."""
+
+    path: bytes
+    entry: Entry
+
+
+@value(frozen=True, slots=True)
 class KeepLosingTree(Effect):
     """Keep these entries before the next commit, since a synchronisation is about to drop them.
 
@@ -274,6 +282,10 @@ class Application(Protocol):
         Raises:
             ProtocolError: the message is refused; a local caller gets -EPERM.
         """
+        ...
+
+    def hear_remark(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
+        """Process a remark (see ``wire.py``) in any mode, or ignore it if it makes no sense."""
         ...
 
     def state(self) -> bytes:

@@ -169,8 +169,16 @@ class Machine:
         core: the state, for callers that read it often. Only this package changes it.
     """
 
-    def __init__(self, application: Application, *, protocol_version: int, domain: str) -> None:
-        self.core = self._core = core = Core(application, protocol_version, domain)
+    def __init__(
+        self,
+        application: Application,
+        *,
+        protocol_version: int,
+        domain: str,
+        history: MessageHistory | None = None,
+    ) -> None:
+        core = Core(application, protocol_version, domain, history or MessageHistory())
+        self.core = self._core = core
         self._deliveries = deliveries = Deliveries(core)
         self._synchronisation = synchronisation = Synchronisation(core, deliveries)
         self._verification = verification = Verification(core)
@@ -289,7 +297,11 @@ class Machine:
             if version != core.protocol_version:
                 self._receive_other_version(sender, version)
             elif kind != MessageType.NORMAL or count < 0:  # -1: too short for any header
-                self._receive_state(sender, data, now_s)
+                remark = wire.remark_in(data) if kind > MessageType.VERIFY else None
+                if remark is None:
+                    self._receive_state(sender, data, now_s)
+                else:
+                    core.effects += core.application.hear_remark(sender, kind, remark)
             else:
                 if core.outgoing.repeated and sender == core.me:
                     core.outgoing.repeated.discard(count)

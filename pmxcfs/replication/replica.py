@@ -11,6 +11,7 @@ from errno import EBUSY, EIO
 from pmxcfs.errors import WITHOUT_QUORUM, OperationError
 from pmxcfs.ids import Member, NodeId, value
 from pmxcfs.log import get_logger
+from pmxcfs.replication.arrival import Arrival
 from pmxcfs.replication.core import MessageHistory, Mode
 from pmxcfs.replication.events import (
     Answer,
@@ -20,10 +21,11 @@ from pmxcfs.replication.events import (
     Effect,
     GroupEvent,
     InvalidateAll,
+    SendFailed,
     Ticket,
 )
 from pmxcfs.replication.machine import Machine
-from pmxcfs.replication.monitor import Moment, Monitor, NodesNamed, Waiting, WatchEvent
+from pmxcfs.replication.monitor import Moment, Monitor, NodesNamed, TimePassed, Waiting, WatchEvent
 from pmxcfs.replication.tree_group import TREE_PROTOCOL_VERSION, DiskState, TreeApplication
 from pmxcfs.tree.entry import Change, is_lock_path
 from pmxcfs.tree.index import entry_checksum
@@ -69,6 +71,8 @@ class Replica:
         memdb: the tree and what is derived from it.
         is_newcomer: whether this node has never been in sync with its cluster. Then it refuses
             changes as if it had no quorum.
+        arrival: whether this daemon has looked around since it has quorum. Until then it refuses
+            changes in the same way.
         quorum_moment: when quorum was won or lost.
         sync_moment: when the mode last changed.
         disk_moment: when the disk last failed or recovered.
@@ -88,7 +92,10 @@ class Replica:
         self.quorum_moment = Moment()
         self.sync_moment = Moment()
         self.disk_moment = Moment()
-        self._application = TreeApplication(memdb, unshared_since)
+        self.arrival = Arrival(is_complete=standalone)
+        history = MessageHistory()
+        self._application = TreeApplication(memdb, history, unshared_since)
+        self._claims = self._application.claims
         self._application.is_quorate = standalone
         if standalone:
             self._application.works_alone = memdb.tree.find(COROSYNC_CONF) is not None
@@ -96,18 +103,22 @@ class Replica:
             self._application.is_standalone = True
         self.is_newcomer = not standalone and is_newcomers(memdb.tree)
         self._machine = Machine(
-            self._application, protocol_version=TREE_PROTOCOL_VERSION, domain="dcdb"
+            self._application,
+            protocol_version=TREE_PROTOCOL_VERSION,
+            domain="dcdb",
+            history=history,
         )
         self._core = self._machine.core
         self._monitor = Monitor(
             self._machine, self._react, domain="dcdb", consequence="changes are refused"
         )
         self._held: deque[tuple[Ticket, Operation]] = deque()
+        self._was_quorate = standalone
 
     @property
     def is_quorate(self) -> bool:
         """Whether changes are allowed; always true in standalone mode."""
-        return self._application.is_quorate and not self.is_newcomer
+        return self.arrival.is_complete and not self.is_newcomer
 
     @property
     def disk(self) -> DiskState:
@@ -157,7 +168,7 @@ class Replica:
     @property
     def needs_time(self) -> bool:
         """Whether the group is waiting, so that ``TimePassed`` has to come often."""
-        return self._monitor.needs_time
+        return self._monitor.needs_time or bool(self.arrival.awaited or self._claims.pending)
 
     @property
     def node_id(self) -> NodeId | None:
@@ -235,6 +246,8 @@ class Replica:
             effects = self._machine.on_message(event.sender, event.data, now_s)
             is_settled = self._core.mode is Mode.SYNCED and self.sync_moment.value is Mode.SYNCED
             if is_settled and not self.is_newcomer:
+                if self._claims.pending:
+                    effects = self._follow_claims(effects, now_s)
                 return self._send_held(effects, now_s) if self._held else effects
         elif isinstance(event, (QuorumChanged, VerifyDue)):
             effects = self._react(event, now_s)
@@ -242,6 +255,8 @@ class Replica:
         else:
             if isinstance(event, NodesNamed):
                 application.cluster_size = len(event.names)
+            elif isinstance(event, TimePassed):
+                self.arrival.pass_time(event.passed_s)
             effects = monitor.step(event, now_s, is_quorate=application.is_quorate)
         return self._finish(effects, now_s)
 
@@ -315,7 +330,8 @@ class Replica:
     def _react(self, event: HandledEvent, now_s: int) -> list[Effect]:
         """Process an event, perhaps some time after it came."""
         if isinstance(event, QuorumChanged):
-            return self._on_quorum(event.quorate)
+            self._application.is_quorate = event.quorate
+            return []
         if isinstance(event, VerifyDue):
             return self._machine.request_verify(now_s)
         before: Sequence[Effect] = ()
@@ -326,23 +342,36 @@ class Replica:
                 self._application.disk = DiskState.WRITABLE
         elif isinstance(event, Disconnected):
             before = self._application.on_group_lost(now_s)
+        elif isinstance(event, SendFailed):  # it may be an ECHO
+            self._claims.note_send_failed()
         return [*before, *self._machine.step(event, now_s)]
 
-    def _on_quorum(self, quorate: bool) -> list[Effect]:
-        if quorate == self._application.is_quorate:
-            return []
-        self._application.is_quorate = quorate
-        return [InvalidateAll()]
-
     def _finish(self, effects: list[Effect], now_s: int) -> list[Effect]:
-        """Record the times of the current values, then call ``_send_held``."""
+        """Draw the conclusions from the state after an event, and send what was held back."""
         if self.is_newcomer and not is_newcomers(self.memdb.tree):
             self.is_newcomer = False
+        met = [member.node_id for member in self.members] if self.mode is Mode.SYNCED else []
+        self.arrival.follow(self.ring.difference(met), is_quorate=self._application.is_quorate)
+        if self.is_quorate != self._was_quorate:  # the modes of all files change
+            self._was_quorate = self.is_quorate
             effects = [*effects, InvalidateAll()]
+        if self._claims.pending:
+            effects = self._follow_claims(effects, now_s)
         self.quorum_moment.note(self.is_quorate, now_s)
         self.sync_moment.note(self.mode, now_s)
         self.disk_moment.note(self.disk, now_s)
         return self._send_held(effects, now_s)
+
+    def _follow_claims(self, effects: list[Effect], now_s: int) -> list[Effect]:
+        """Hold back the answers to claims, and send the ECHO that decides them, or fail them."""
+        claims, mode = self._claims, self._core.mode
+        effects = claims.hold_answers(effects)
+        is_cut_off = self.refusal is not None or mode is Mode.START or mode.is_error
+        effects += claims.fail(is_cut_off=is_cut_off)
+        now = (self._core.history.era, self.memdb.tree.root.version)
+        if mode is Mode.SYNCED and claims.begin_waiting(now):
+            effects.append(self._application.echo(now_s))
+        return effects
 
     def _send_held(self, effects: list[Effect], now_s: int) -> list[Effect]:
         """Send operations that were held back as soon as possible, or refuse them."""

@@ -72,6 +72,10 @@ class StatusApplication:
             log.warning("ignored a status message", sender=sender, reason=str(error))
         return 0, ()
 
+    def hear_remark(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
+        """Do nothing: this group has no remarks."""
+        return ()
+
     def state(self) -> bytes:
         """Return the whole cluster log."""
         return self.status.log.state()

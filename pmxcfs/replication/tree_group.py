@@ -4,13 +4,17 @@ Source: docs/protocol/replication.md, "Configuration tree messages" and "Synchro
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from enum import Enum, auto
 from errno import EIO
 
 from pmxcfs.errors import ProtocolError, StorageError
 from pmxcfs.ids import Member, NodeId
 from pmxcfs.log import get_logger
+from pmxcfs.replication import wire
+from pmxcfs.replication.claims import Claims
 from pmxcfs.replication.common_tree_tracker import CommonTreeTracker
+from pmxcfs.replication.core import MessageHistory
 from pmxcfs.replication.events import (
     Commit,
     Comparison,
@@ -19,6 +23,7 @@ from pmxcfs.replication.events import (
     InvalidateAll,
     KeepLosingTree,
     MarkUnshared,
+    Multicast,
     PublishCorosyncConf,
     Send,
     Ticket,
@@ -80,8 +85,12 @@ class TreeApplication:
 
     is_idempotent = False
 
-    def __init__(self, memdb: Memdb, unshared_since: int | None = None) -> None:
+    def __init__(
+        self, memdb: Memdb, history: MessageHistory, unshared_since: int | None = None
+    ) -> None:
         self.memdb = memdb
+        self.claims = Claims()
+        self._history = history
         self.sharing = Sharing(unshared_since)
         self.absences = Absences()
         self.common = CommonTreeTracker(is_shared=unshared_since is None)
@@ -166,6 +175,8 @@ class TreeApplication:
                     effects += _rewriting(writes)
                 if is_broken:  # it was applied, but relied on reverted content
                     result = -EIO
+                elif ticket is not None and result == 0:
+                    self.claims.note_applied(ticket, operation, outcome.changes, self._history.era)
         elif outcome.expired is not None and self._is_coordinator():
             effects.append(Send(*encode_operation(outcome.expired)))
         if outcome.result >= 0 and touches_corosync_conf(operation):
@@ -188,6 +199,24 @@ class TreeApplication:
             size_bytes=entry.size,
         )
         return [Send(*encode_operation(Write(operation.path, 0, b"")))]
+
+    def echo(self, now_s: int) -> Multicast:
+        """Return an ECHO, whose delivery shows that the token has gone round since now."""
+        payload = wire.encode_echo(self._history.era, self.memdb.tree.root.version)
+        kind = wire.MessageType.ECHO
+        return Multicast(wire.encode_remark(kind, TREE_PROTOCOL_VERSION, now_s, payload))
+
+    def hear_remark(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
+        """Process a remark; one that makes no sense is ignored, as other daemons ignore all."""
+        with suppress(ProtocolError):
+            if kind == wire.MessageType.ECHO and sender == self.me:
+                return self._hear_echo(*wire.decode_echo(payload))
+        return ()
+
+    def _hear_echo(self, era: int, version: int) -> Sequence[Effect]:
+        if not (self._history.is_open and era == self._history.era and self.is_quorate):
+            return ()
+        return self.claims.answer((era, version), self.memdb.tree)
 
     def state(self) -> bytes:
         """Return the index of the current tree."""

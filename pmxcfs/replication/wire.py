@@ -4,6 +4,9 @@ Every message starts with the base header, 16 bytes, little-endian: type u16, su
 version u32, time u32 (UNIX seconds at the sender), reserved u32. A NORMAL message goes on with its
 sender's message count (u64), every other one with an epoch (16 bytes); then comes the payload.
 
+A *remark* is a message that only this daemon knows. Its epoch is all zeros, which no
+synchronisation has. So the C daemon and earlier releases drop it without a word.
+
 Source: docs/protocol/replication.md, "Group messages".
 """
 
@@ -21,8 +24,11 @@ _NORMAL: Final = Struct("<HHII4xQ")
 NORMAL_BYTES: Final = 24
 _STATE = Struct("<HHII4xIIII")
 _EPOCH = Struct("<IIII")
+_NO_EPOCH: Final = bytes(16)
 _VERIFY_REQUEST = Struct("<Q")
 _VERIFY = Struct("<Q32s")
+
+_ECHO: Final = Struct("<QQ")
 
 _U32_MAX: Final = 2**32 - 1
 
@@ -37,6 +43,7 @@ class MessageType(IntEnum):
     UPDATE_COMPLETE = 4
     VERIFY_REQUEST = 5
     VERIFY = 6
+    ECHO = 7
 
 
 @value(frozen=True, slots=True)
@@ -107,6 +114,32 @@ def is_normal(data: bytes) -> bool:
 def encode_normal(subtype: int, protocol_version: int, time_s: int, count: int) -> bytes:
     """Encode the header of an application message; see ``NormalHeader``."""
     return _NORMAL.pack(0, subtype, protocol_version, time_s & _U32_MAX, count)
+
+
+def encode_remark(kind: MessageType, protocol_version: int, time_s: int, payload: bytes) -> bytes:
+    """Encode a remark."""
+    return _STATE.pack(int(kind), 0, protocol_version, time_s & _U32_MAX, 0, 0, 0, 0) + payload
+
+
+def remark_in(data: bytes) -> bytes | None:
+    """Return the payload of a message that is not NORMAL; None if it is not a remark."""
+    return data[_STATE.size :] if data.startswith(_NO_EPOCH, _BASE_BYTES) else None
+
+
+def encode_echo(era: int, version: int) -> bytes:
+    """Encode the payload of ECHO (16 bytes), which only has a meaning for its sender."""
+    return _ECHO.pack(era, version)
+
+
+def decode_echo(payload: bytes) -> tuple[int, int]:
+    """Return the era and the version in an ECHO.
+
+    Raises:
+        ProtocolError: the payload is not 16 bytes long.
+    """
+    _require(len(payload) == _ECHO.size, payload, "echo")
+    era, version = _ECHO.unpack(payload)
+    return era, version
 
 
 def header_of(data: bytes) -> tuple[int, int, int, int, int]:

@@ -2,8 +2,6 @@
 
 import json
 import os
-import subprocess
-import sys
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,11 +13,11 @@ from pmxcfs_lab.runs.run_format import fault_events, read_faults, read_run
 from pmxcfs_lab.runs.scenario import BRISK
 
 from .nodes import REPOSITORY
+from .runs import lab_command
 
 EARLIER = REPOSITORY / "tests" / "unit" / "lab" / "runs" / "earlier_run"
 
 SEED = 11
-TAKES_S_MAX = 300
 
 SAYS_NOTHING = ("progress", "keeping", "merging")
 """So short a run says little of progress. In it nobody edits on a node alone or forces quorum."""
@@ -33,13 +31,6 @@ class Performed:
 
     folder: Path
     said: str
-
-
-def lab_command(*words):
-    program = [sys.executable, "-m", "pmxcfs_lab", *words]
-    return subprocess.run(
-        program, capture_output=True, text=True, timeout=TAKES_S_MAX, check=False, cwd=REPOSITORY
-    )
 
 
 def perform(folder, *options):

@@ -69,6 +69,7 @@ class Process:
         self.tickets = (Ticket(number) for number in count(1))
         self.waiting = set()
         self.to_send = deque()
+        self.remarks = deque()  # the reference sends none, so the recording does not deliver them
         self.sent = Counter()
 
     def relive(self):
@@ -95,11 +96,15 @@ class Process:
 
     def step(self, event, now_s):
         self.perform(self.replica.step(event, now_s))
+        while self.remarks:
+            self.step(Delivered(self.life.me, self.remarks.popleft()), now_s)
 
     def perform(self, effects):
         for effect in effects:
             assert not isinstance(effect, LeaveGroup)
-            if isinstance(effect, Multicast):
+            if isinstance(effect, Multicast) and decode_base(effect.data).type > MessageType.VERIFY:
+                self.remarks.append(effect.data)
+            elif isinstance(effect, Multicast):
                 self.to_send.append(effect.data)
             elif isinstance(effect, MulticastAll):
                 self.to_send += effect.messages

@@ -4,6 +4,7 @@ from functools import partial
 
 from tests.sim.agreement import EqualAfterSettling, ReadsNeverGoBack, VersionsRise
 from tests.sim.checker import Checker
+from tests.sim.claims import ClaimsReachAll
 from tests.sim.durability import CommitBeforeAnswer, DatabaseEqualsTree
 from tests.sim.guests import GuestsUnique
 from tests.sim.host_files import HostFileFollows
@@ -48,6 +49,7 @@ class Checkers(Checker):
             InOrder(),
             GuestsUnique(),
             self.holders,
+            ClaimsReachAll(),
             LockAges(now_s),
             OwnLock(),
             HostFileFollows(),

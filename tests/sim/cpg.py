@@ -7,6 +7,10 @@ stay together first read the same prefix of their old log (beyond it only what t
 themselves), then are told who left, then who joined. A message is lost only to those whom its
 sender has left, or with its sender's machine.
 
+corosync only sends while it has the token. So once a node sends, all others have what it has read
+before. That is only modelled for messages that are sent for this reason; any other may be lost
+with all that came before it, which is worse than corosync.
+
 Everything is synchronous and nothing is random: the caller decides who reads when.
 """
 
@@ -60,6 +64,7 @@ class Ring:
     nodes: frozenset[NodeId]
     first_view: frozenset[Member] = frozenset()
     log: list[LogEntry] = field(default_factory=list)
+    received: int = 0  # how many entries have reached all nodes, whether they are read or not
 
 
 @dataclass(slots=True)
@@ -70,7 +75,7 @@ class _Process:
     view: frozenset[Member]
     cursor: int
     inbox: deque[CpgEvent] = field(default_factory=deque)
-    waiting: deque[bytes] = field(default_factory=deque)  # corosync was too busy to take them
+    waiting: deque[tuple[bytes, bool]] = field(default_factory=deque)  # corosync was too busy
     is_leaving: bool = False
     has_left: bool = False
 
@@ -136,12 +141,12 @@ class SimulatedCpg:
         self.leave(member)
         self._forget(process)
 
-    def multicast(self, sender, data):
+    def multicast(self, sender, data, *, proves_token=False):
         """Send to all members; false (and silence, as in corosync) unless the sender has joined."""
         process = self._process_on.get(sender.node_id)
         if process is None or process.member != sender or process.is_leaving:
             return False
-        process.waiting.append(data)
+        process.waiting.append((data, proves_token))
         if sender.node_id not in self._busy:
             self._send_waiting(process)
         return True
@@ -207,7 +212,7 @@ class SimulatedCpg:
         processes = self._processes(group)
         gone = [self._read_on.pop(node_id, 0) for node_id in group]
         read = max([process.cursor for process in processes] + gone)
-        cut = max(read + keep, _place_behind_last_change(ring.log))
+        cut = max(read + keep, ring.received, _place_behind_last_change(ring.log))
         agreed = ring.log[:cut] + [entry for entry in ring.log[cut:] if _node_of(entry) in group]
         for process in processes:
             self._read(process, agreed)
@@ -229,9 +234,12 @@ class SimulatedCpg:
             process.view = ring.first_view
 
     def _send_waiting(self, process):
-        log = self.rings[process.member.node_id].log
+        ring = self.rings[process.member.node_id]
         while process.waiting:
-            log.append(Delivered(process.member, process.waiting.popleft()))
+            data, proves_token = process.waiting.popleft()
+            if proves_token:
+                ring.received = max(ring.received, process.cursor)
+            ring.log.append(Delivered(process.member, data))
 
     def _forget(self, process):
         node_id = process.member.node_id

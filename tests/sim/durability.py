@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+from pmxcfs.errors import StorageError
 from tests.sim.checker import Checker
 
 
@@ -42,6 +43,9 @@ class DatabaseEqualsTree(Checker):
                 self._compare(node)
 
     def _compare(self, node):
-        tree, rows = node.running.replica.memdb.tree, node.saved()
+        try:
+            tree, rows = node.running.replica.memdb.tree, node.saved()
+        except StorageError as error:
+            self.refuse(f"node {node.node_id} cannot load what it has saved: {error}")
         if list(tree.entries()) != list(rows.entries()):
             self.refuse(f"node {node.node_id} has {node.saved_state()} saved and {node.state} live")

@@ -71,6 +71,8 @@ def texts_of(effects):
                 yield from (f"send {text_of_message(data)}" for data in messages)
             case events.Answer(ticket, result):
                 yield f"answer {ticket}: {text_of_result(result)}"
+            case events.RemoveLock(path):
+                yield f"remove the lock {path.decode()}"
             case events.LeaveGroup(for_good):
                 yield "leave for good" if for_good else "leave"
             case events.Commit(changes):

@@ -14,9 +14,10 @@ from pmxcfs.replication.events import (
     Disconnected,
     SendFailed,
 )
-from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX, NodesNamed, TimePassed
+from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX, NodesNamed, RingSeen, TimePassed
 from pmxcfs.replication.replica import Event, QuorumChanged, Replica, VerifyDue
 from pmxcfs.replication.tree_group import DiskState
+from pmxcfs.replication.wire import MessageType, decode_base
 from pmxcfs.tree.entry import LOCK_DIRECTORY
 from pmxcfs.tree.index import entry_checksum
 from pmxcfs.tree.operations import Operation, UnlockRequest
@@ -124,6 +125,7 @@ class Process:
         is_joined: whether the group has it, whatever it has read of that.
         is_gone_for_good: whether it has left and will not come back.
         quorum_news: the last that it was sent about quorum.
+        ring_news: the last that it was sent about the ring.
     """
 
     member: Member
@@ -133,6 +135,7 @@ class Process:
     is_joined: bool = False
     is_gone_for_good: bool = False
     quorum_news: bool = False
+    ring_news: frozenset[NodeId] = frozenset()
 
 
 class Node:
@@ -250,6 +253,18 @@ class Node:
         self._forget_group()
         self.running.quorum_news = False
         self.running.driver.feed([Disconnected(), QuorumChanged(False)])
+
+    def shut_down(self):
+        """Leave the group as a daemon does that is told to stop."""
+        self.running.replica.on_stopping()
+        self.running.driver.feed([Disconnected()])
+
+    def learn_ring(self):
+        """Hear from corosync's quorum service which nodes are in the ring, if that is news."""
+        ring = self._cpg.ring_of(self.node_id)
+        if ring != self.running.ring_news:
+            self.running.ring_news = ring
+            self.running.driver.feed([RingSeen(ring)])
 
     def tell_quorum(self, is_quorate):
         """Hear from corosync's quorum service."""
@@ -371,7 +386,8 @@ class Node:
             self.refused_sends -= 1
             self.running.notices.append(SendFailed(data))
         else:
-            self._cpg.multicast(self.running.member, data)
+            is_echo = decode_base(data).type == MessageType.ECHO
+            self._cpg.multicast(self.running.member, data, proves_token=is_echo)
         self._pass("send-after")
 
     def multicast_all(self, messages):

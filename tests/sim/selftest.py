@@ -13,11 +13,14 @@ from tests.logs import be_quiet
 from tests.sim.checkers import Checkers
 from tests.sim.durable_soak import run_durable
 from tests.sim.fsynced import FsyncedSurvives
+from tests.sim.planted_acknowledged import BUGS as ACKNOWLEDGED_BUGS
+from tests.sim.planted_acknowledged import RESTART_BUGS
 from tests.sim.planted_durable import BUGS as FSYNC_BUGS
 from tests.sim.planted_protocol import BUGS as PROTOCOL_BUGS
 from tests.sim.planted_status import BUGS as STATUS_BUGS
 from tests.sim.planted_storage import BUGS as STORAGE_BUGS
 from tests.sim.planted_tree import BUGS as TREE_BUGS
+from tests.sim.restarts import RestartsLoseNothing, run_restarts
 from tests.sim.soak import SoakError, run
 from tests.sim.status_claims import CLAIMS as STATUS_CLAIMS
 from tests.sim.status_soak import run_status
@@ -27,8 +30,9 @@ WORLDS_MAX = 1000
 BUGS = [
     *(
         (plant, claim, partial(run, only=(claim,)), 400)
-        for plant, claim in (*PROTOCOL_BUGS, *STORAGE_BUGS, *TREE_BUGS)
+        for plant, claim in (*PROTOCOL_BUGS, *STORAGE_BUGS, *TREE_BUGS, *ACKNOWLEDGED_BUGS)
     ),
+    *((*bug, run_restarts, 300) for bug in RESTART_BUGS),
     *((*bug, run_durable, 500) for bug in FSYNC_BUGS),
     *((*bug, run_status, 150) for bug in STATUS_BUGS),
 ]
@@ -66,7 +70,7 @@ def claims_without_a_bug():
     """Return the names of the claims that nothing has shown to be able to fail."""
     tried = {claim for _, claim, *_ in BUGS}
     of_the_tree = map(type, Checkers(node_count=3, now_s=lambda: 0).claims)
-    claims = (*of_the_tree, FsyncedSurvives, *STATUS_CLAIMS)
+    claims = (*of_the_tree, FsyncedSurvives, RestartsLoseNothing, *STATUS_CLAIMS)
     return [claim.__name__ for claim in claims if claim not in tried]
 
 

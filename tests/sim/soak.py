@@ -70,7 +70,7 @@ def run(seed, steps, node_count, only=None, *, is_busy=False):
         is_busy: whether corosync takes no messages now and then.
     """
     weather = Weather(random.Random(seed), is_busy=is_busy)
-    world, steps = live(seed, steps, node_count, weather, _mending, only=only)
+    world, steps = live(seed, steps, node_count, weather, mending, only=only)
     return {
         "steps": steps,
         "requests granted": world.checkers.success_count,
@@ -78,7 +78,8 @@ def run(seed, steps, node_count, only=None, *, is_busy=False):
     }
 
 
-def _mending(world):
+def mending(world):
+    """Yield what ends all faults, and lets the world come to rest."""
     yield "heal"
     for node_id, node in world.nodes.items():
         if node.is_failed:

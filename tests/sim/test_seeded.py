@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.sim.restarts import run_restarts
 from tests.sim.soak import run
 
 
@@ -20,3 +21,14 @@ def test_the_runs_get_something_done():
 @pytest.mark.parametrize("seed", range(4))
 def test_no_claim_is_broken_where_corosync_is_busy(seed, node_count):
     run(f"busy/{seed}", 600, node_count, is_busy=True)
+
+
+@pytest.mark.parametrize("node_count", [2, 3, 5])
+@pytest.mark.parametrize("seed", range(4))
+def test_restarts_of_daemons_in_any_order_lose_nothing_and_keep_no_tree(seed, node_count):
+    assert run_restarts(f"restarts/{seed}", 500, node_count)["steps"] >= 500
+
+
+def test_daemons_accept_changes_between_their_restarts():
+    granted = sum(run_restarts(f"restarts/{seed}", 300)["requests granted"] for seed in range(4))
+    assert granted > 40, "a run in which everything is refused proves nothing"

@@ -5,8 +5,9 @@
     deliver 2 [3]           node 2 reads one event of the group, or three in one batch
     settle                  everything under way is delivered, then all claims are checked
     isolate 3 [keep 2]      the network; also partition 1,2|3 and heal
+    mute 3                  what node 3 sends is lost: it reads its own messages, then is cut off
     quorum 2 off            node 2 is told so; it may be early, late or untrue until it settles
-    kill 1, restart 1       the process; crash 1 [keep 0] takes the machine with it
+    kill 1, restart 1       the process; stop 1 ends it cleanly, crash 1 [keep 0] with its machine
     disconnect 1, reconnect 1, rejoin 1     its corosync
     busy 2, free 2          its corosync takes no messages; then those that have waited
     announce-again 2        everybody is told once more that node 2 has joined
@@ -91,6 +92,8 @@ VERBS = {
     "partition": Verb("partition", (sides,), takes_keep=True),
     "heal": Verb("heal", takes_keep=True),
     "quorum": Verb("tell_quorum", (node, one_of(on=True, off=False))),
+    "mute": Verb("mute", (node,)),
+    "stop": Verb("stop", (node,)),
     "kill": Verb("kill", (node,)),
     "crash": Verb("crash", (node,), takes_keep=True),
     "restart": Verb("restart", (node,), takes_keep=True),

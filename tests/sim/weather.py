@@ -37,7 +37,9 @@ WEIGHTS = {
     "tick": 2,
     "split": 0.8,
     "heal": 1.2,
-    "kill": 0.6,
+    "mute": 0.5,
+    "kill": 0.4,
+    "stop": 0.3,
     "crash": 0.5,
     "restart": 3,
     "disconnect": 0.4,
@@ -60,26 +62,29 @@ BUSY_WEIGHTS = {"busy": 0.6, "free": 3}
 class Weather:
     """One choice after the other; each is a line of ``tests.sim.vocabulary``."""
 
-    def __init__(self, rng, *, is_busy=False):
+    def __init__(self, rng, *, is_busy=False, weights=WEIGHTS):
         self.rng = rng
         self._texts = 0
         self._weights = {
             name: weight if name in STEADY else weight * rng.choice(FACTORS)
-            for name, weight in WEIGHTS.items()
+            for name, weight in weights.items()
         }
         if is_busy:
             self._weights.update(BUSY_WEIGHTS)
         self._makers = self._choices()
         self._files, self._directories = list(PATHS), list(DIRECTORIES)
-        self._first_lines = []
+        self._first_lines, self._claimed = [], []
         if rng.random() < 0.4:
             self._files += GUESTS
+            self._claimed += GUESTS
             self._first_lines += lines_to_make(GUESTS)
         if rng.random() < 0.4:
             self._directories += LOCKS
+            self._claimed += LOCKS
             self._first_lines += lines_to_make(LOCKS)
             for name, factor in LOCK_FACTORS.items():
-                self._weights[name] *= factor
+                if name in weights:
+                    self._weights[name] *= factor
         if rng.random() < 0.3:
             self._files.append(CONFIGURATION)
 
@@ -154,6 +159,21 @@ class Weather:
 
     def _kill(self, world):
         return self._ask(world, "kill {}")
+
+    def _stop(self, world):
+        return self._ask(world, "stop {}")
+
+    def _mute(self, world):
+        """Cut a node off just after a caller has asked for something new there."""
+        node = self._pick(world, lambda node: node.running.replica.refusal is None)
+        if node is None:
+            return None
+        self._first_lines.append(f"mute {node.node_id}")
+        path = self.rng.choice(self._claimed or PATHS)
+        if path in LOCKS:
+            return f"mkdir {node.node_id} {path}"
+        self._texts += 1
+        return f"write {node.node_id} {path} v{self._texts}"
 
     def _crash(self, world):
         node = self._pick(world)

@@ -68,6 +68,13 @@ class World:
         """Cut one node off."""
         self.partition([*(side - {node_id} for side in self.sides), {node_id}], keep)
 
+    def mute(self, node_id):
+        """Lose what a node sends: it reads its own last messages, and is then cut off."""
+        self.be_busy(node_id)
+        self.deliver(node_id, KEEP_ALL)
+        self.isolate(node_id, keep=0)
+        self.be_free(node_id)
+
     def heal(self, keep=KEEP_ALL):
         """Let all nodes hear each other."""
         self.partition([self.nodes.keys()], keep)
@@ -78,6 +85,11 @@ class World:
         if node.process is not None:
             self.cpg.kill(node.process.member)
             node.stop()
+
+    def stop(self, node_id):
+        """Stop the process cleanly; the machine and its corosync go on."""
+        self._let(node_id, Node.shut_down)
+        self.kill(node_id)
 
     def crash(self, node_id, keep=KEEP_ALL):
         """Lose the machine's power; its disk has what was committed."""
@@ -91,6 +103,7 @@ class World:
         if self.nodes[node_id].process is None:
             self.nodes[node_id].start()
             self._let(node_id, lambda node: node.learn_names(self.nodes))
+            self._let(node_id, Node.learn_ring)
             self._let(node_id, lambda node: node.running.driver.publish_corosync_conf())
             self._let(node_id, lambda node: node.join())
 
@@ -298,6 +311,8 @@ class World:
             ring for ring in wanted if any(self.cpg.ring_of(node_id) != ring for node_id in ring)
         ]
         self.cpg.reform(changed, keep)
+        for node_id in self.nodes:
+            self._let(node_id, Node.learn_ring)
 
     def _let(self, node_id, act):
         """Let a running process act, perhaps to its death."""

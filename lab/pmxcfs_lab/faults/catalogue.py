@@ -39,7 +39,7 @@ KINDS: tuple[type[Fault], ...] = (
 )
 """Don't change this list: a seed chooses kinds by their place in it."""
 
-MORE_KINDS: tuple[type[Fault], ...] = (splits.ForcedQuorum,)
+MORE_KINDS: tuple[type[Fault], ...] = (splits.ForcedQuorum, links.Mute, services.RestartAll)
 """Add new kinds here. A seed only chooses them if a scenario names them."""
 
 CATALOGUE: Mapping[str, type[Fault]] = types.MappingProxyType(

@@ -164,6 +164,21 @@ class OneWayLoss(LinkFault):
 
 
 @dataclass(frozen=True, slots=True)
+class Mute(LinkFault):
+    """All that one node sends is lost, as with a bad port or firewall rule. It still hears."""
+
+    name = "mute"
+    node: str
+
+    @classmethod
+    def draw(cls, chance: Random, plan: Plan) -> Self | None:
+        return cls(chance.choice(plan.names))
+
+    def rules(self, plan: Plan) -> tuple[Rule, ...]:
+        return OneWayLoss(self.node, EVERYBODY).rules(plan)
+
+
+@dataclass(frozen=True, slots=True)
 class LinkQuality(LinkFault):
     """Frames on some links are lost, late, doubled, reordered or damaged; see `links.Quality`."""
 

@@ -1,5 +1,6 @@
 """Faults of the daemons of one node: killed, stopped, hanging, restarted differently."""
 
+import time
 from dataclasses import dataclass
 from random import Random
 from typing import Annotated, Literal, Self, get_args
@@ -7,10 +8,10 @@ from typing import Annotated, Literal, Self, get_args
 from msgspec import Meta
 
 from pmxcfs_lab import configuring
-from pmxcfs_lab.faults.fault import NodeFault
+from pmxcfs_lab.faults.fault import Fault, NodeFault
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.plan import Plan
-from pmxcfs_lab.provider import Service, services_named
+from pmxcfs_lab.provider import Service, on_all, services_named
 
 Daemon = Literal["pmxcfs", "corosync"]
 Daemons = Literal["pmxcfs", "corosync", "all"]
@@ -95,6 +96,34 @@ class RestartStorm(NodeFault):
         for _ in range(self.times):
             lab.kill(self.node, [Service.COROSYNC])
             lab.start(self.node, [Service.COROSYNC])
+
+
+@dataclass(frozen=True, slots=True)
+class RestartAll(Fault):
+    """pmxcfs is restarted on all nodes at about the same time, as a playbook does it."""
+
+    name = "restart_all"
+    seed: int = 0  # decides when each daemon stops, within 2 s, and how long it is down, up to 3 s
+
+    @classmethod
+    def draw(cls, chance: Random, plan: Plan) -> Self | None:
+        return cls(chance.getrandbits(32))
+
+    def touched(self, plan: Plan) -> tuple[str, ...]:
+        return plan.names
+
+    def inject(self, lab: Lab) -> None:
+        def restart(node: str) -> None:
+            chance = Random(f"{self.seed}/{node}")
+            time.sleep(chance.uniform(0, 2))
+            lab.stop(node, [Service.PMXCFS])
+            time.sleep(chance.uniform(0, 3))
+            lab.start(node, [Service.PMXCFS])
+
+        on_all(lab.plan.names, restart)
+
+    def heal(self, lab: Lab) -> None:
+        on_all(lab.plan.names, lab.start)
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ UNDER_WAY_S = 2.0
 NOTICED_AFTER_S = 8.0
 """How long it can take until a node shows that it is cut off."""
 
-PARTITIONS = frozenset({"isolate", "halves", "partition"})
+PARTITIONS = frozenset({"isolate", "halves", "partition", "mute"})
 """Kinds of faults after which a majority can continue undisturbed."""
 
 TANGLES = frozenset({"majority_ring", "bridge", "one_way_loss"})
@@ -28,6 +28,9 @@ KEEP_THE_RING = frozenset(
     | {"disk_full", "disk_errors", "disk_slow"}
 )
 """Kinds during which corosync still delivers messages, or reports that it does not."""
+
+BOTH_SIDES_WRITE = frozenset({"forced_quorum", "edit_alone"})
+"""Kinds during which nodes accept changes that do not know of each other."""
 
 LOSE_UNSYNCED = frozenset({"lost_writes", "torn_writes", "power_off", "bit_flips"})
 """Kinds after which a node's disk lacks what was not synced, or all."""
@@ -46,6 +49,9 @@ class LossRules:
     def __init__(self, facts: Facts) -> None:
         names, self._spans = facts.run.nodes, facts.spans
         self._cut = {name: list(_cuts_of(facts, name)) for name in names}
+        self._c_daemons = {
+            look.node for look in facts.observations if look.quorate is not None and not look.sync
+        }
         self._outages = [
             span.began_s
             for span in facts.spans
@@ -56,6 +62,16 @@ class LossRules:
         """Whether a change without fsync lasts: a majority has it, and not all lose power later."""
         outlives = all(outage_s < call.ended_s for outage_s in self._outages)
         return outlives and self.has_majority(call)
+
+    def is_exclusive(self, call: Call) -> bool:
+        """Whether a lock, or a guest's number, that was granted cannot be granted to another.
+
+        That also holds on a node that is being cut off, unless it runs the C daemon.
+        """
+        outlives = all(outage_s < call.ended_s for outage_s in self._outages)
+        is_split = self._has(BOTH_SIDES_WRITE, call.node, call.began_s, call.ended_s + UNDER_WAY_S)
+        is_answered_late = call.node not in self._c_daemons and not is_split
+        return outlives and (is_answered_late or self.has_majority(call))
 
     def has_majority(self, call: Call) -> bool:
         """Whether a change is known to have reached a majority when it was answered."""
@@ -80,7 +96,9 @@ class LossRules:
 
     def _has(self, kinds: Collection[str], node: str, began_s: float, ended_s: float) -> bool:
         return any(
-            span.kind in kinds and span.hits(node) and span.meets(began_s, ended_s)
+            span.kind in kinds
+            and (span.hits(node) or span.kind == "forced_quorum")
+            and span.meets(began_s, ended_s)
             for span in self._spans
         )
 
@@ -127,7 +145,7 @@ def _cuts_off(span: Span, node: str, names: Sequence[str]) -> bool:
 
 def _is_pmxcfs_only(span: Span) -> bool:
     """Whether corosync goes on, and delivers what was sent."""
-    return span.fault.get("service") == "pmxcfs"
+    return span.fault.get("service") == "pmxcfs" or span.kind == "restart_all"
 
 
 def _is_well(look: Observation, names: Sequence[str]) -> bool:

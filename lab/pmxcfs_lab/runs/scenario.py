@@ -13,7 +13,7 @@ from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults import catalogue
 from pmxcfs_lab.faults.fault import Fault
 from pmxcfs_lab.plan import Plan
-from pmxcfs_lab.runs.traffic import EVERYDAY, Locks, Reads, Traffic, Updates, deposits
+from pmxcfs_lab.runs.traffic import EVERYDAY, Claims, Locks, Reads, Traffic, Updates, deposits
 
 QUIET_AT_THE_START_S = 3.0
 QUIET_AT_THE_END_S = 15.0
@@ -80,6 +80,10 @@ class Scenario:
         if isinstance(faults, Chaos):
             faults = faults.schedule(Random(f"{seed}/faults"), plan, seconds)
         return sorted((during.resolved() for during in faults), key=lambda span: span[:2])
+
+
+def _four_times(words: str, every_s: float = 9, for_s: float = 6) -> tuple[During, ...]:
+    return tuple(During(3 + every_s * turn, for_s, words.format(turn=turn)) for turn in range(4))
 
 
 CHAOS = Scenario(
@@ -171,6 +175,35 @@ SCENARIOS: tuple[Scenario, ...] = (
         faults=(During(8, 15, "forced_quorum groups=1"),),
         seconds=60,
         validators=("merging", "equality", "bounds", "crashes"),
+    ),
+    Scenario(
+        "all-restart",
+        "pmxcfs is restarted on all nodes at once, four times, while each creates files. None is "
+        "lost, and no tree is kept.",
+        traffic=(deposits(every_s=0.1),),
+        faults=_four_times("restart_all seed={turn}"),
+        seconds=42,
+    ),
+    Scenario(
+        "all-restart-with-locks",
+        "The same while the nodes take locks. Each lock has one holder.",
+        traffic=(Updates(), Claims()),
+        faults=_four_times("restart_all seed={turn}"),
+        seconds=42,
+    ),
+    *(
+        Scenario(
+            f"mute-node-with-{what}",
+            f"All that a node sends is lost, four times, while it races another one for {what}. "
+            "None is granted twice.",
+            traffic=(
+                Claims(on=("node3",), of_guests=what == "guests"),
+                Claims(name="rival", on=("node1",), every_s=1.0, of_guests=what == "guests"),
+            ),
+            faults=_four_times("mute node=3", every_s=13, for_s=8),
+            seconds=56,
+        )
+        for what in ("locks", "guests")
     ),
     Scenario(
         "no-majority",

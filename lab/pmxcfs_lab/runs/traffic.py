@@ -278,6 +278,33 @@ class Guests(Traffic):
 
 
 @dataclass(frozen=True, slots=True)
+class Claims(Traffic):
+    """Clients on all nodes race for the next of a row of locks, or of guests' numbers.
+
+    Nothing is given back, so whatever is granted twice shows, however late the second one asks.
+    """
+
+    every_s: float = 0.3
+    of_guests: bool = False
+
+    def run(self, session: Session) -> None:
+        number = 1000
+        while session.goes_on(self.every_s):
+            while self._is_taken(session, number):
+                number += 1
+
+    def _is_taken(self, session: Session, number: int) -> bool:
+        """Ask for a number; return whether another client, or an earlier call, has it."""
+        if self.of_guests:
+            path = f"nodes/{session.order.node}/qemu-server/{number}.conf"
+            made = session.call("create", path, lambda: (session.mount / path).open("xb").close())
+        else:
+            path = f"{text.LOCKS}/row-{number}"
+            made = session.call("lock", path, lambda: (session.mount / path).mkdir())
+        return isinstance(made, FileExistsError)
+
+
+@dataclass(frozen=True, slots=True)
 class Status(Traffic):
     """Values published on every node, as the status daemon does."""
 

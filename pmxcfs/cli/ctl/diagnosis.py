@@ -64,7 +64,8 @@ class Findings:
 
 def findings(status: NodeView, corosync: Corosync) -> Findings:
     """Return all findings about a node."""
-    causes = [*_of_mount(status), *causes_in_corosync(status, corosync)]
+    of_quorum = [*_of_arrival(status, corosync)] or causes_in_corosync(status, corosync)
+    causes = [*_of_mount(status), *of_quorum]
     causes += [*_of_sync(status, is_cut_off=bool(causes)), *_of_database(status)]
     causes += _of_callers(status)
     if not causes and not status["writable"]:
@@ -119,6 +120,23 @@ def _of_mount(status: NodeView) -> Iterator[Advice]:
         f"nothing is mounted on {place}: somebody has unmounted it",
         ("files written there land on the host's own disk, and prevent the next start",),
         (f"ls -lA {place}   # move away what is there", "systemctl restart pve-cluster"),
+    )
+
+
+def _of_arrival(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
+    """Name the daemons that this one waits for, although corosync has quorum."""
+    wait = next((each for each in status["waits"] if each["who"] == "arrival"), None)
+    if wait is None or status.get("newcomer") or corosync.state in ("dead", "hangs"):
+        return
+    whom = listed([str(each) for each in wait["waits_for"]])
+    yield Advice(
+        "looking-around",
+        f"this daemon has just started or regained quorum, and waits for the pmxcfs of {whom}",
+        (
+            _wait_sentence(wait),
+            "it becomes writable as soon as it is in sync with them, or after 10 s without them",
+        ),
+        _commands_for(wait, status),
     )
 
 

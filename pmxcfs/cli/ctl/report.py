@@ -192,6 +192,8 @@ def _quorum(status: NodeReport, corosync: Corosync) -> Text:
     quorum = status["quorum"]
     present, needed, expected = votes(status, corosync)
     word = "quorate" if quorum["quorate"] else "NOT QUORATE"
+    if any(wait["who"] == "arrival" for wait in status["waits"]):
+        word = "WAITING for other daemons"
     is_known = corosync.state != "hangs"
     text = f"{word} {since(quorum['since_s'], status)}"
     text += f"; {present} of {plural(expected, 'vote')}, {needed} needed" if is_known else ""

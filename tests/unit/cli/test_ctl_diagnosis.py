@@ -231,6 +231,14 @@ def test_a_lost_connection_is_told_with_its_reason():
     assert causes[0].details == ("quorum: it broke, for 3 s",)
 
 
+def test_a_daemon_that_looks_around_names_the_daemon_that_it_waits_for():
+    state = status(writable=False, quorum__quorate=False, waits=[awaited("arrival")])
+    (cause,) = findings(state, WORKS).causes
+    assert cause.code == "looking-around"
+    assert "waits for the pmxcfs of node3" in cause.sentence
+    assert "ssh node3 pmxcfs-ctl status" in cause.commands
+
+
 def test_a_hanging_peer_is_named_with_the_way_to_it():
     state = status(writable=False, waits=[awaited()])
     state["sync"]["mode"] = "start-sync"

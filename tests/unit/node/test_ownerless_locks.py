@@ -6,6 +6,7 @@ import pytest
 
 from pmxcfs.errors import OperationError
 from pmxcfs.replication.events import ConfigurationChange, Delivered
+from pmxcfs.replication.wire import is_normal
 from pmxcfs.tree.operations import Delete, Mkdir
 from tests.coroutines import start
 from tests.disks import Disk
@@ -43,6 +44,10 @@ class Cluster:
 @pytest.fixture
 def cluster():
     return Cluster()
+
+
+def changes_in(messages):
+    return [data for data in messages if is_normal(data)]
 
 
 def errno_of(results):
@@ -93,12 +98,13 @@ async def test_who_takes_the_lock_before_its_removal_comes_keeps_it(cluster):
     for operation in (Mkdir(LOCK), Delete(LOCK), Mkdir(LOCK)):
         others.ask(operation)
         others.deliver()
-    _, free, take = others.outbox.sent[-3:]
+    free, take = changes_in(others.outbox.sent)[-2:]
     runner, _ = cluster.ask(Mkdir(LOCK))
     runner.interrupt()
     made, cluster.delivered = cluster.outbox.sent[-1], len(cluster.outbox.sent)
     cluster.driver.feed([Delivered(ME, made)])
-    assert len(cluster.outbox.sent) > cluster.delivered, "the removal is sent"
+    cluster.driver.feed([Delivered(ME, cluster.outbox.sent[-1])])  # the ECHO
+    assert changes_in(cluster.outbox.sent[cluster.delivered :]), "the removal is sent"
     cluster.driver.feed([Delivered(ME, free), Delivered(ME, take)])
     cluster.deliver()
     assert cluster.has(LOCK)
@@ -110,7 +116,7 @@ async def test_who_has_the_lock_by_the_time_we_hear_of_ours_keeps_it(cluster):
     for operation in (Mkdir(LOCK), Delete(LOCK), Mkdir(LOCK)):
         others.ask(operation)
         others.deliver()
-    _, free, take = others.outbox.sent[-3:]
+    free, take = changes_in(others.outbox.sent)[-2:]
     cluster.driver.feed([ConfigurationChange((ME, OTHER), joined=(OTHER,))])
     start = cluster.outbox.sent[-1]
     cluster.driver.feed([Delivered(ME, start)])
@@ -121,5 +127,6 @@ async def test_who_has_the_lock_by_the_time_we_hear_of_ours_keeps_it(cluster):
     runner.interrupt()
     made, count = cluster.outbox.sent[-1], len(cluster.outbox.sent)
     cluster.driver.feed([Delivered(ME, made), Delivered(OTHER, free), Delivered(OTHER, take)])
+    cluster.driver.feed([Delivered(ME, cluster.outbox.sent[-1])])  # the ECHO
     assert cluster.has(LOCK)
-    assert len(cluster.outbox.sent) == count, "nothing is sent that could take it away"
+    assert not changes_in(cluster.outbox.sent[count:]), "nothing is sent that could take it away"

@@ -8,7 +8,8 @@
     write f text            a local caller asks, and the message comes back; also create, mkdir and
                             delete f; write f at 3 text; cut f at 3 text, which ends the file there;
                             rename f g; touch f 0
-    later create f          the same, but the message is under way until ``back``, or is ``unsent``
+    later create f          the same, but the message is under way until ``back``, or is ``unsent``;
+                            ``back once`` only delivers the first message that is under way
     2: create f             another member's change, which all apply
     apart: create f         only the others' tree has it; ``others new``: they have an empty one
     wait 10                 seconds pass; ``clock 60`` only sets the clock
@@ -131,7 +132,7 @@ class ReplicaPlayer:
             case "agree":
                 return self._agree(is_interrupted=bool(words))
             case "back":
-                return self._come_back()
+                return self._deliver(self.me, self.sent.pop(0)) if words else self._come_back()
             case "unsent":
                 return self._step(SendFailed(self.sent.pop()))
             case "later":
@@ -202,7 +203,7 @@ class ReplicaPlayer:
         effects = []
         while self.sent:
             data = self.sent.pop(0)
-            if wire.decode_base(data).type != MessageType.NORMAL:
+            if MessageType.NORMAL < wire.decode_base(data).type <= MessageType.VERIFY:
                 self._epoch = wire.decode_state(data)[0].epoch
             effects += self._deliver(self.me, data)
         return effects

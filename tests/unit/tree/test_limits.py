@@ -7,6 +7,7 @@ import pytest
 
 from pmxcfs.errors import OperationError
 from pmxcfs.ids import Member, NodeId, Pid
+from pmxcfs.replication.core import MessageHistory
 from pmxcfs.replication.tree_group import TreeApplication
 from pmxcfs.tree import limits
 from pmxcfs.tree.entry import Inode
@@ -188,5 +189,5 @@ def test_a_tree_that_is_nearly_full_is_told_of_at_the_start(small):
     assert entry.inode == inode
     memdb.tree.put(replace(entry, data=bytes(900), size=900))
     with capture_logs() as lines:
-        TreeApplication(memdb)
+        TreeApplication(memdb, MessageHistory())
     assert len(lines) == 1

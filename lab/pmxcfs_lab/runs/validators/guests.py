@@ -47,7 +47,7 @@ def guests(facts: Facts, finding: Finding) -> None:
     ]
     for vmid, calls in grouped(changes, lambda call: _vmid(call.path)).items():
         finding.examined += len(calls)
-        sure = {call.id for call in calls if call.is_ok and durability.is_promised(call)}
+        sure = {call.id for call in calls if call.is_ok and _is_sure(call, durability)}
         try:
             misfit = _first_misfit(calls, sure)
         except TooManyError:
@@ -56,6 +56,11 @@ def guests(facts: Facts, finding: Finding) -> None:
         if misfit is not None:
             what = f"{misfit.name} of {misfit.path} by {misfit.client}"
             finding.violated_by(misfit, f"{vmid}: {what} was acknowledged, and fits no order")
+
+
+def _is_sure(call: Call, durability: LossRules) -> bool:
+    """Whether an acknowledged change has happened for all; a removal is not a claim."""
+    return durability.is_promised(call) if call.name == "destroy" else durability.is_exclusive(call)
 
 
 def _vmid(path: str) -> str:

@@ -55,7 +55,7 @@ def holders(facts: Facts, finding: Finding) -> None:
     """A lock has at most one holder."""
     durability = LossRules(facts)
     for path, holds in holds_of(facts, durability).items():
-        sure = [hold for hold in holds if durability.is_promised(hold.taken)]
+        sure = [hold for hold in holds if durability.is_exclusive(hold.taken)]
         finding.examined += len(sure)
         finding.excused += len(holds) - len(sure)
         last: Hold | None = None  # of those before, the one that ends last

@@ -50,10 +50,12 @@ def test_the_lock_of_a_holder_that_crashed_is_its_for_120_s(story):
     assert len(story.violations("holders")) == 1
 
 
-def test_a_lock_that_a_node_gave_while_it_was_cut_off_counts_for_nobody(story):
+def test_a_lock_that_a_node_gave_while_it_was_cut_off_counts_unless_it_runs_the_reference(story):
     story.fault(0.5, 5.0, "isolate", node="node1")
     hold(story, "a", 1.0, 3.0)
     hold(story, "b", 2.0, 4.0)
+    assert len(story.violations("holders")) == 1
+    story.look(0.1, "node1", sync=None)
     assert story.violations("holders") == []
     assert story.finding("holders").excused == 1
 

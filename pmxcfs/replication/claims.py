@@ -1,0 +1,138 @@
+"""Delays the answer to a claim until corosync's token has gone round the ring.
+
+A *claim* is a change by which a program gains something that nobody else may have: a lock, or the
+number of a guest. corosync delivers a node's own message before any other node has received it. If
+what this node sends is being lost, its claim would succeed here, and another node's there.
+
+corosync only sends while it has the token. So after a claim this node sends an ECHO, which nobody
+answers. When that is delivered, the token has passed all other nodes since the claim was sent. No
+other daemon takes part in this, so one that hangs delays nothing.
+
+If the members change first, the claim is decided after the synchronisation, by another ECHO. By the
+time that is delivered, corosync has also said whether this side has quorum.
+
+Source: docs/protocol/replication.md, "Claims".
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from errno import EIO
+
+from pmxcfs.log import get_logger
+from pmxcfs.replication.events import Answer, Effect, InvalidateAll, RemoveLock, Ticket
+from pmxcfs.tree.entry import Change, Entry, is_lock_path
+from pmxcfs.tree.guests import parse_guest_path
+from pmxcfs.tree.operations import Create, Mkdir, Operation, Rename
+from pmxcfs.tree.tree import Tree
+
+log = get_logger("dcdb")
+
+Moment = tuple[int, int]
+"""The number of an era on this node, and a version of the tree in that era."""
+
+
+@dataclass(slots=True)
+class _Claim:
+    """A claim that was applied.
+
+    Attributes:
+        entry: what it has made at its path.
+        moment: an ECHO from then on decides it; None until one is sent.
+        is_contested: whether the members have changed since, so that the entry may be gone.
+        is_lost: whether its ECHO may never come.
+    """
+
+    path: bytes
+    entry: Entry
+    era: int
+    moment: Moment | None = None
+    is_contested: bool = False
+    is_lost: bool = False
+
+
+def claimed_path(operation: Operation, changes: Sequence[Change]) -> bytes | None:
+    """Return the path that an applied operation has claimed; None if it is not a claim.
+
+    Proxmox creates and moves guests by renaming. A rename that replaces a file only saves it.
+    """
+    if isinstance(operation, Mkdir):
+        return operation.path if is_lock_path(operation.path) else None
+    if isinstance(operation, Create):
+        return operation.path if parse_guest_path(operation.path) is not None else None
+    if isinstance(operation, Rename) and changes[0].after is not None:
+        return operation.target if parse_guest_path(operation.target) is not None else None
+    return None
+
+
+class Claims:
+    """The claims of local callers that were applied, and are not answered yet.
+
+    Attributes:
+        pending: these claims, by the tickets of their callers.
+    """
+
+    def __init__(self) -> None:
+        self.pending: dict[Ticket, _Claim] = {}
+
+    def note_applied(
+        self, ticket: Ticket, operation: Operation, changes: Sequence[Change], era: int
+    ) -> None:
+        """Remember a local caller's operation if it is a claim."""
+        path, entry = claimed_path(operation, changes), changes[0].after
+        if path is not None and entry is not None:
+            self.pending[ticket] = _Claim(path, entry, era)
+
+    def hold_answers(self, effects: Sequence[Effect]) -> list[Effect]:
+        """Return the effects without the answers to pending claims."""
+        pending = self.pending
+        return [
+            effect
+            for effect in effects
+            if not (isinstance(effect, Answer) and effect.ticket in pending)
+        ]
+
+    def begin_waiting(self, now: Moment) -> bool:
+        """Let the claims that lack an ECHO in this era wait for one; return whether any does."""
+        is_due = False
+        for claim in self.pending.values():
+            if claim.moment is None or claim.era != now[0]:
+                claim.is_contested |= claim.era != now[0]
+                claim.era, claim.moment, is_due = now[0], now, True
+        return is_due
+
+    def answer(self, echoed: Moment, tree: Tree) -> list[Effect]:
+        """Answer the claims that an ECHO of the current era has decided."""
+        effects: list[Effect] = []
+        for ticket, claim in list(self.pending.items()):
+            if claim.moment is None or claim.moment > echoed:
+                continue
+            del self.pending[ticket]
+            if claim.is_contested and tree.find(claim.path) != claim.entry:
+                effects += _failure(ticket, claim)
+            else:
+                effects.append(Answer(ticket, 0))
+        return effects
+
+    def note_send_failed(self) -> None:
+        """Note that a message was not sent, which may have been an ECHO."""
+        for claim in self.pending.values():
+            claim.is_lost |= claim.moment is not None
+
+    def fail(self, *, is_cut_off: bool) -> list[Effect]:
+        """Fail the claims that no ECHO will decide; all of them if this node is cut off."""
+        effects: list[Effect] = []
+        for ticket, claim in list(self.pending.items()):
+            if is_cut_off or claim.is_lost:
+                del self.pending[ticket]
+                effects += _failure(ticket, claim)
+        return effects
+
+
+def _failure(ticket: Ticket, claim: _Claim) -> list[Effect]:
+    """Return the answer that the outcome is unknown; the kernel forgets what it assumed."""
+    log.warning(
+        "refused a lock or a guest's number: the other nodes may not have received the claim",
+        path=claim.path.decode(errors="replace"),
+    )
+    removal = [RemoveLock(claim.path, claim.entry)] if is_lock_path(claim.path) else []
+    return [*removal, Answer(ticket, -EIO), InvalidateAll()]

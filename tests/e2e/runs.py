@@ -1,0 +1,15 @@
+"""Calls the lab's command, as somebody does who starts a run."""
+
+import subprocess
+import sys
+
+from .nodes import REPOSITORY
+
+TAKES_S_MAX = 300
+
+
+def lab_command(*words):
+    program = [sys.executable, "-m", "pmxcfs_lab", *words]
+    return subprocess.run(
+        program, capture_output=True, text=True, timeout=TAKES_S_MAX, check=False, cwd=REPOSITORY
+    )

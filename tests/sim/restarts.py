@@ -1,0 +1,82 @@
+"""A random run in which only daemons stop: ``python -m tests.sim.restarts --seed 7``.
+
+corosync runs on all hosts, and each daemon is back within 10 s. Nothing may be lost then, and no
+tree be kept. The same seed gives the same run. See ``tests.sim.soak``.
+"""
+
+import random
+import sys
+
+from tests.sim.checker import Checker
+from tests.sim.soak import live, mending, run_worlds
+from tests.sim.weather import Weather
+from tests.sim.world import World
+
+BACK_WITHIN_S = 10
+
+WEIGHTS = {
+    "deliver": 80,
+    "tell_quorum": 15,
+    "tick": 4,
+    "settle": 2,
+    "write": 12,
+    "mkdir": 2,
+    "delete": 2,
+    "rename": 2,
+    "kill": 1.5,
+    "stop": 1.5,
+    "doom": 0.5,
+    "restart": 4,
+}
+
+
+class RestartsLoseNothing(Checker):
+    """A synchronisation only ever replaces a tree by one that came from it, and keeps none."""
+
+    def __init__(self, lineage):
+        self._lineage = lineage
+
+    def on_replaced(self, node, before, after):
+        if not self._lineage.includes(after, before):
+            self.refuse(f"node {node.node_id} loses {before} to {after}")
+
+    def on_committed(self, node):
+        if node.kept:
+            self.refuse(f"node {node.node_id} keeps a tree, although nothing was lost")
+
+
+class RestartWorld(World):
+    """A world with one more claim, which only holds in the weather of this module."""
+
+    def __init__(self, node_count=3):
+        super().__init__(node_count)
+        self.checkers.add(RestartsLoseNothing(self.checkers.lineage))
+
+
+class RestartWeather(Weather):
+    """Daemons stop and start. Time only passes while nothing is under way, and nobody is late."""
+
+    def __init__(self, rng):
+        super().__init__(rng, weights=WEIGHTS)
+        self._seen_s = {}
+
+    def _tick(self, world):
+        for node_id, node in world.nodes.items():
+            if node.process is not None and not node.has_unread():
+                self._seen_s[node_id] = world.now_s
+            elif node.process is not None:
+                return None
+        seen_s = min(self._seen_s.setdefault(node_id, world.now_s) for node_id in world.nodes)
+        seconds = self.rng.choice((1, 1, 4))
+        return f"tick {seconds}" if world.now_s + seconds - seen_s < BACK_WITHIN_S else None
+
+
+def run_restarts(seed, steps, node_count=3):
+    """Run one world; return what happened how often."""
+    weather = RestartWeather(random.Random(seed))
+    world, steps = live(seed, steps, node_count, weather, mending, RestartWorld)
+    return {"steps": steps, "requests granted": world.checkers.success_count}
+
+
+if __name__ == "__main__":
+    sys.exit(run_worlds(("tests.sim.restarts", __doc__), sys.argv[1:], run_restarts, 50_000, 500))
