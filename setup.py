@@ -89,7 +89,7 @@ def hot_modules() -> list[str]:
     return [
         str(path)
         for room in COMPILED
-        for path in sorted(Path("pmxcfs", room).glob("*.py"))
+        for path in sorted(Path("pmxcfs", room).rglob("*.py"))
         if path.stem not in COLD and is_taken(path)
     ] + [f"pmxcfs/history/{name}.py" for name in HOT_IN_HISTORY]
 

@@ -38,7 +38,6 @@ from pmxcfs.node.driver import Driver, LoopbackGroup
 from pmxcfs.node.fsync import (
     DurableDriver,
     SharedSync,
-    durability_of,
     fsync_wait_of,
     promise_of,
     roll_of,
@@ -55,6 +54,7 @@ from pmxcfs.process.instance import StartError
 from pmxcfs.process.logging import DebugSwitch
 from pmxcfs.process.systemd import ServiceManager
 from pmxcfs.process.threads import in_thread
+from pmxcfs.replication.core import Mode
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.rrd.writer import RrdWriter
@@ -63,6 +63,9 @@ from pmxcfs.storage.writer import Writer
 from pmxcfs.tree import tree
 
 log = get_logger("main")
+
+FIRST_SYNCHRONISATION_S_MAX = 2.0
+FIRST_SYNCHRONISATION_POLL_S = 0.005
 
 
 @value(frozen=True, slots=True)
@@ -162,13 +165,21 @@ async def _live(process: _Process) -> None:
     options = process.options
     with opened(options) as stored:
         replica = _replica(options, stored)
-        driver = Driver(replica, stored.storage, clock=time.time, steady_clock=steady_s)
+        syncs = SharedSync(stored.storage.sync)
+        driver = Driver(
+            replica,
+            stored.storage,
+            clock=time.time,
+            steady_clock=steady_s,
+            sync_disk=syncs.wait,
+            fsync_wait_s=options.fsync_wait_s,
+        )
         driver.conf_gate.host_file = options.corosync_conf
         driver.conf_gate.is_alone = replica.is_standalone and not options.is_local
         status = await _status(options, replica)
         async with (
-            looked_after(stored, driver) as syncs,
-            common_trees_stored(driver, status, options.database, stored.lost_trees),
+            looked_after(stored, driver, syncs),
+            common_trees_stored(driver, status, stored.lost_trees),
         ):
             with (
                 recording(status, options) as rrd,
@@ -183,7 +194,7 @@ async def _live(process: _Process) -> None:
                 node = _Node(
                     driver=driver,
                     status=status,
-                    durable=durability_of(driver, options),
+                    durable=driver.fsyncs.majority,
                     identity=virtual_files.Process(
                         Pid(os.getpid()), instance.start_time(options.lock_file, now_s())
                     ),
@@ -229,7 +240,8 @@ def _replica(options: Options, stored: Stored) -> Replica:
         stored.memdb,
         node_name=options.node_name,
         standalone=options.is_local or not is_cluster,
-        unshared_since=stored.lost_trees.unshared_since(),
+        past_record=stored.lost_trees.past.read(),
+        unshared_since=stored.lost_trees.past.unshared_since(),
     )
 
 
@@ -292,12 +304,23 @@ async def _serve(process: _Process, node: _Node) -> None:
         if options.metrics_listen is not None:
             await services.start(MetricsListener(options.metrics_listen, exposition.encoded).run)
         is_served.set()
+        await _first_synchronisation(replica)
         with instance.restart_flag(options.restart_flag, gid):
             process.tell_ready("standalone" if replica.is_standalone else "cluster")
             await ended.wait()
         process.supervisor.tell_ending()
         log.info("stopping")
         services.cancel_scope.cancel()
+
+
+async def _first_synchronisation(replica: Replica) -> None:
+    """Wait a moment if a node with quorum is about to become writable.
+
+    Scripts write right after ``systemctl restart``. Daemons that are missing are not waited for.
+    """
+    with trio.move_on_after(FIRST_SYNCHRONISATION_S_MAX):
+        while replica.arrival.awaited and replica.mode is not Mode.SYNCED:  # noqa: ASYNC110
+            await trio.sleep(FIRST_SYNCHRONISATION_POLL_S)
 
 
 async def _answer(mount: Mount, ended: trio.Event) -> None:

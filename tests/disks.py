@@ -36,8 +36,8 @@ class Disk:
         if self.refusal is not None:
             raise self.refusal
 
-    def keep(self, entries, now_s):
+    def keep(self, losing):
         pass
 
-    def mark_unshared(self, version):
+    def store_past(self, record):
         pass

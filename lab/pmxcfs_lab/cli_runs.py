@@ -109,7 +109,8 @@ def run(
     of_all = [text for text in binaries if "=" not in text]
     of_node = {f"node{number}": path for path in of_all for number in range(1, count + 1)}
     of_node |= parse_assignments([text for text in binaries if "=" in text], "PATH")
-    options = Options(switch=switch, disk=chosen.disk and provider == DEFAULT, daemon=daemon)
+    disk = chosen.disk and provider == DEFAULT
+    options = Options(switch=switch, disk=disk, qdevice=chosen.qdevice, daemon=daemon)
     plan = make_plan(name, count, of_node, options=options)
     traffic = tuple(kind.title for kind in chosen.traffic)
     programs = {node.name: node.binary for node in plan.nodes}

@@ -26,18 +26,19 @@ from pmxcfs.history.database import Missed, Seen
 from pmxcfs.history.feed import ChangeFeed
 from pmxcfs.history.recorder import HistoryRecorder
 from pmxcfs.ids import NodeId
-from pmxcfs.kept.common_trees import MERGED_TREES, note_of
+from pmxcfs.kept.common_trees import note_of
 from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.node import virtual_files
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import FsyncWait
+from pmxcfs.node.merge_storage import merged_checksums
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.timer import now_s, steady_s
 from pmxcfs.options import Options
 from pmxcfs.process.logging import DebugSwitch
 from pmxcfs.process.mountpoint import FOUND_PREFIX
 from pmxcfs.process.threads import in_thread
-from pmxcfs.replication.promise import Promise
+from pmxcfs.replication.fsync.guarantee import Promise
 from pmxcfs.status.values import Table
 from pmxcfs.storage.leftovers import left_out_journals
 from pmxcfs.storage.writer import Writer
@@ -184,15 +185,10 @@ class Inquiries:
         options = self.options
         entry = self.driver.replica.memdb.tree.find(COROSYNC_CONF)
         text = None if entry is None else entry.data
-        look = partial(_look, options, self.lost_trees, text, self._merged())
+        look = partial(_look, options, self.lost_trees, text, merged_checksums(self.driver.replica))
         with trio.move_on_after(DISK_WAIT_S_MAX):
             return await in_thread(look, abandon_on_cancel=True, limiter=self._disk_looks)
         return Files()
-
-    def _merged(self) -> frozenset[str]:
-        """Return the checksums of the trees that some node has merged."""
-        entry = self.driver.replica.memdb.tree.find(MERGED_TREES)
-        return frozenset(() if entry is None else entry.data.decode(errors="replace").split())
 
     async def _values(self, request: Request) -> AsyncGenerator[Reply, None]:
         status = self.status.node.status
@@ -316,7 +312,6 @@ def _look(
         found_below_mount=tuple(map(str, sorted(options.state_dir.glob(f"{FOUND_PREFIX}*")))),
         rescued=None if lost_trees.rescued is None else str(lost_trees.rescued),
         was_new_beside_kept_trees=lost_trees.was_new_beside_kept,
-        unshared_since=lost_trees.unshared_since(),
         restart_flag=options.restart_flag.exists(),
         conf=look_at_host(options.corosync_conf, tree_conf),
     )

@@ -33,7 +33,7 @@ from pmxcfs.node.fsync import DurableDriver, SharedSync
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.process.counts import Durations, MessageCounts, RequestCounts
 from pmxcfs.replication.core import Mode
-from pmxcfs.replication.promise import Promise
+from pmxcfs.replication.fsync.guarantee import Promise
 from pmxcfs.rrd.writer import RrdWriter
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX

@@ -110,6 +110,7 @@ class MemberReport(TypedDict):
         in_group: whether its daemon is in the tree's group.
         in_status_group: whether it is in the group for metrics and the log.
         awaited: whether a synchronisation waits for its state.
+        was_in_sync: whether it was in sync with this node since that has its present database.
         answers: whether it has answered a query just now; None if it cannot be queried.
     """
 
@@ -125,6 +126,7 @@ class MemberReport(TypedDict):
     pid: int | None
     in_status_group: bool
     awaited: bool
+    was_in_sync: NotRequired[bool]
     answers: bool | None
     metrics_age_s: int | None
     clock_ahead_s: NotRequired[int | None]
@@ -251,6 +253,7 @@ class ReplicaReport(TypedDict):
     queue: QueueReport
     kept_trees: Sequence[str]
     lost_trees: NotRequired[Sequence[LostTreeReport]]
+    unmerged_elsewhere: NotRequired[Sequence[str]]
     left_out_journals: NotRequired[Sequence[str]]
     found_below_mount: NotRequired[Sequence[str]]
     unshared_since: int | None

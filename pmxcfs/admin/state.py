@@ -28,6 +28,7 @@ from pmxcfs.ids import NodeId, value
 from pmxcfs.node.callers import CALLERS_MAX
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import FsyncWait
+from pmxcfs.node.merge_storage import nodes_with_unmerged_trees
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.virtual_files import Process, sync_word
 from pmxcfs.replication.monitor import Waiting
@@ -50,7 +51,6 @@ class Files:
         lost_trees: those of them that a synchronisation has replaced.
         left_out_journals: paths of crashed daemons' journals that did not fit the database.
         found_below_mount: paths of directories with what was written while nothing was mounted.
-        unshared_since: the version of the first change that no other node may have.
         conf: the host's corosync.conf.
     """
 
@@ -64,7 +64,6 @@ class Files:
     found_below_mount: tuple[str, ...] = ()
     rescued: str | None = None
     was_new_beside_kept_trees: bool = False
-    unshared_since: int | None = None
     restart_flag: bool = False
     conf: HostConf = field(default_factory=HostConf)
 
@@ -143,7 +142,8 @@ def status_report(
         "left_out_journals": files.left_out_journals,
         "found_below_mount": files.found_below_mount,
         "lost_trees": files.lost_trees,
-        "unshared_since": files.unshared_since,
+        "unshared_since": replica.unshared_since,
+        "unmerged_elsewhere": nodes_with_unmerged_trees(replica, status),
         "restart_flag": files.restart_flag,
     }
 
@@ -205,6 +205,7 @@ def _member(
         "pid": pids[0] if pids else None,
         "in_status_group": membership.is_online(node.node_id),
         "awaited": any(member.node_id == node.node_id for member in replica.awaiting),
+        "was_in_sync": replica.has_met(node.node_id),
         "answers": asked.answers.get(node.node_id),
         "metrics_age_s": None if measured_s is None else max(0, now_s - measured_s),
         "clock_ahead_s": status.node.status.clock_ahead_s.get(node.node_id),

@@ -1,28 +1,34 @@
 """What a merge needs beside the database: common trees, and notes about kept ones.
 
-``config.db.common-812-2+3`` is the last tree, of version 812, that this node shared with nodes 2
-and 3 before they were separated. ``others`` in the name means all nodes without a file of their
-own. They may not have received its last changes, so there is a second, older file without these.
-When this node's tree loses a synchronisation, both files become ``config.db.lost-DATE-base`` and
-``-certain``, and ``config.db.lost-DATE-note`` names the winner.
+``config.db.common-812-2+3`` is the last tree, of version 812, that this node had before nodes 2 and
+3 were separated from it. ``others`` in the name means nodes that it has not been in sync with. They
+may not have received the last changes, so ``config.db.common-812.undo`` has what takes these back.
+A file stays until its nodes have shown that they have a later tree.
+
+When this node's tree loses a synchronisation, the tree at the version where both have parted
+becomes ``config.db.lost-DATE-base``. If only a range of versions is known, ``-certain`` is the tree
+at its beginning. If no file reaches that version, there is no base, and nothing is merged
+automatically. ``config.db.lost-DATE-note`` names the winner.
 """
 
 import json
-import os
 import re
-import shutil
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
+from struct import Struct
 from typing import Final
 
-from pmxcfs.errors import StorageError
+from pmxcfs.errors import ProtocolError, StorageError
 from pmxcfs.ids import NodeId, value
 from pmxcfs.log import get_logger
 from pmxcfs.process.files import write_whole
-from pmxcfs.tree.entry import ROOT_INODE, Entry
+from pmxcfs.replication.events import Loss, StoreCommonTree
+from pmxcfs.tree.divergence import Fork, Undo, rewound
+from pmxcfs.tree.entry import ROOT_INODE, Entry, Inode
 from pmxcfs.tree.index import tree_checksum
+from pmxcfs.tree.operations import decode_update, encode_update
 from pmxcfs.tree.tree import Tree
 
 log = get_logger("database")
@@ -33,10 +39,17 @@ MERGED_TREES: Final = b"priv/merged-trees"
 BASE: Final = "-base"
 CERTAIN: Final = "-certain"
 NOTE: Final = "-note"
+_COMMON_DRAFT: Final = ".common-new"
 _OTHERS: Final = "others"
 _STORED: Final = re.compile(r"([0-9]+)-([0-9a-z+]+)")
+_UNDO: Final = Struct("<QQI")
+_ERA_BYTES: Final = 8
+
+PER_NODE_MAX: Final = 3
+"""How many trees are stored for a node that comes and goes: the oldest, and the newest ones."""
 
 Write = Callable[[Path, Iterable[Entry]], None]
+Read = Callable[[Path], Iterable[Entry]]
 
 
 @value(frozen=True, slots=True)
@@ -77,6 +90,17 @@ def is_unmerged(kept: Path) -> bool:
     return note is not None and not note.is_merged and not note.is_rescued
 
 
+def note_lost(kept: Path, entries: Iterable[Entry], loss: Loss) -> None:
+    """Record that a tree has lost a synchronisation, and is to be merged.
+
+    Raises:
+        OSError: it cannot be written.
+    """
+    tree, winners = Tree.from_entries(entries), tuple(sorted(loss.winners))
+    checksum = tree_checksum(tree).hex()
+    _write_note(kept, Note(checksum, None, tree.root.mtime, winners, loss.winner_version))
+
+
 def note_rescued(kept: Path, ended_s: int) -> None:
     """Record that a tree was kept because the database failed.
 
@@ -104,29 +128,34 @@ def note_merged(kept: Path, note: Note | None) -> None:
 
 
 class CommonTreeFiles:
-    """The common trees beside one database. All methods wait for the disk, and raise nothing."""
+    """The common trees beside one database. All methods wait for the disk, and raise nothing.
 
-    def __init__(self, database: Path, write: Write) -> None:
+    Args:
+        database: path of the database in use.
+        write: writes the entries of a tree to a new database; raises StorageError.
+        read: returns the entries in a database, and raises StorageError; None if nobody needs it.
+    """
+
+    def __init__(self, database: Path, write: Write, read: Read | None) -> None:
         self._database = database
         self._write = write
+        self._read = read
 
-    def store(
-        self, nodes: Iterable[NodeId], trees: Iterable[Sequence[Entry]], *, replaces: bool
-    ) -> None:
-        """Store the trees that are shared with these nodes, or with all others if none is given."""
-        names = {str(node_id) for node_id in nodes} or {_OTHERS}
+    def store(self, common: StoreCommonTree) -> None:
+        """Store a tree beside those that are stored for the same nodes already."""
+        names = {str(node_id) if node_id else _OTHERS for node_id in common.nodes}
+        version = _root_of(common.entries).version
         try:
-            known = {name for _, each in self._stored() for name in each}
-            names = names if replaces else names - known
-            if not names:
-                return
-            self._delete(names)
-            for entries in trees:
-                version = next(entry.version for entry in entries if entry.inode == ROOT_INODE)
-                draft = _beside(self._database, ".common-new")
-                draft.unlink(missing_ok=True)
-                self._write(draft, entries)
-                draft.rename(self._path(version, names))
+            for stored, owners in self._stored():
+                if stored >= version:  # it is of changes that this node no longer has
+                    self._remove(stored, owners)
+            draft = self._free_draft(_COMMON_DRAFT)
+            self._write(draft, common.entries)
+            write_whole(self._undo_path(version), _encode_undos(common.era, common.undos))
+            draft.rename(self._path(version, names))
+            for name in names:
+                versions = sorted(stored for stored, owners in self._stored() if name in owners)
+                self._delete({name}, versions[1 : 1 - PER_NODE_MAX])
         except (OSError, StorageError) as error:
             log.warning(
                 "cannot store the tree that other nodes have too: after a split, changes may have "
@@ -135,57 +164,68 @@ class CommonTreeFiles:
             )
 
     def drop(self, nodes: Iterable[NodeId], *, are_all: bool) -> None:
-        """Delete the trees for nodes that are in sync again."""
+        """Delete the trees for nodes that have a later one; all trees if all nodes have."""
         with suppress(OSError):
-            self._delete({str(node_id) for node_id in nodes} | ({_OTHERS} if are_all else set()))
+            stored = self._stored()
+            everybody = {name for _, owners in stored for name in owners}
+            names = everybody if are_all else {str(node_id) for node_id in nodes}
+            self._delete(names, [version for version, _ in stored])
+            self._free_draft(_COMMON_DRAFT)
 
-    def complete(
-        self, kept: Path, entries: Iterable[Entry], winner_ids: Iterable[NodeId], version: int
-    ) -> None:
-        """Give a kept tree its base and its note.
-
-        Args:
-            kept: the new database.
-            entries: what is in it.
-            winner_ids: the nodes that had the winning tree.
-            version: of that tree.
-        """
+    def complete(self, kept: Path, entries: Sequence[Entry], loss: Loss) -> None:
+        """Give a kept tree, which has these entries, its base."""
+        fork, note = loss.fork, note_of(kept)
         try:
-            common = self._common_with({str(node_id) for node_id in winner_ids})
-            tree, began_s = Tree.from_entries(entries), None
-            for (_, path), suffix in zip(common, (BASE, CERTAIN), strict=False):
-                _copy(path, _beside(kept, suffix))
-            if common:
-                began_s = _first_change_s(tree, common[0][0])
-            ids = tuple(sorted(map(int, winner_ids)))
-            checksum = tree_checksum(tree).hex()
-            _write_note(kept, Note(checksum, began_s, tree.root.mtime, ids, version))
+            source = None if fork is None else self._source(fork, entries, loss)
+            if fork is None or source is None or note is None:
+                return
+            for version, suffix in {fork.certain: CERTAIN, fork.possible: BASE}.items():
+                draft = self._free_draft(".lost-base-new")
+                self._write(draft, rewound(*source, version))
+                draft.rename(_beside(kept, suffix))
+            times = [entry.mtime for entry in entries if entry.version > fork.certain]
+            _write_note(kept, replace(note, began_s=min(times, default=None)))
         except (OSError, StorageError) as error:
             log.warning("cannot prepare a merge", path=str(kept), error=str(error))
 
-    def _common_with(self, names: set[str]) -> list[tuple[int, Path]]:
-        """Return the trees that were shared with nodes, the newest first, with their versions.
+    def _source(
+        self, fork: Fork, entries: Sequence[Entry], loss: Loss
+    ) -> tuple[Iterable[Entry], Sequence[Undo]] | None:
+        """Return a tree that has led to the kept one, and what takes it back to a fork."""
+        if _reaches(fork, _root_of(entries).version, loss.undos):
+            return entries, loss.undos
+        for version, owners in sorted(self._stored()):
+            try:
+                era, undos = _decode_undos(self._undo_path(version).read_bytes())
+            except FileNotFoundError:  # an earlier release has stored this tree
+                era, undos = None, []
+            except ProtocolError:
+                continue
+            is_ancestor = era is None or era in loss.eras
+            if is_ancestor and self._read is not None and _reaches(fork, version, undos):
+                return self._read(self._path(version, owners)), undos
+        return None
 
-        All of them have the same tree now. It may come from the node that was separated first, so
-        the trees that were shared with that one are returned.
-        """
-        stored = sorted(self._stored(), key=lambda each: each[0], reverse=True)
-        known = {name for _, owners in stored for name in owners}
-        found = []
-        for name in {name if name in known else _OTHERS for name in names}:
-            trees = [(version, self._path(version, its)) for version, its in stored if name in its]
-            if trees:
-                found.append(trees)
-        return min(found, default=[])
-
-    def _delete(self, names: set[str]) -> None:
-        """Delete the files for only these nodes, and remove them from the names of other files."""
+    def _delete(self, names: set[str], versions: Collection[int]) -> None:
+        """Remove nodes from the names of some files, and delete those that are left without any."""
         for version, owners in self._stored():
-            path = self._path(version, owners)
-            if owners <= names:
-                path.unlink()
-            elif owners & names:
-                path.rename(self._path(version, owners - names))
+            if version in versions and owners <= names:
+                self._remove(version, owners)
+            elif version in versions and owners & names:
+                self._path(version, owners).rename(self._path(version, owners - names))
+
+    def _remove(self, version: int, owners: set[str]) -> None:
+        self._path(version, owners).unlink()
+        self._undo_path(version).unlink(missing_ok=True)
+
+    def _free_draft(self, suffix: str) -> Path:
+        """Return the path of a draft, without what a process that was killed has left of it."""
+        for ending in ("", "-wal", "-shm", "-journal"):
+            _beside(self._database, suffix + ending).unlink(missing_ok=True)
+        return _beside(self._database, suffix)
+
+    def _undo_path(self, version: int) -> Path:
+        return _beside(self._database, f".common-{version}.undo")
 
     def _stored(self) -> list[tuple[int, set[str]]]:
         """Return version and nodes of each stored tree."""
@@ -199,22 +239,40 @@ class CommonTreeFiles:
         return _beside(self._database, f".common-{version}-{'+'.join(sorted(names))}")
 
 
-def _first_change_s(tree: Tree, common_version: int) -> int:
-    """Return the time of the first change that can still be seen."""
-    times = (entry.mtime for entry in tree.entries() if entry.version > common_version)
-    return min(times, default=tree.root.mtime)
+def _reaches(fork: Fork, version: int, undos: Sequence[Undo]) -> bool:
+    """Whether a tree at a version can be taken back to both ends of a fork."""
+    oldest = undos[0].version - 1 if undos else version
+    return oldest <= fork.certain <= fork.possible <= version
 
 
-def _copy(source: Path, target: Path) -> None:
-    """Copy a file that only root may read; not every file system has hard links."""
-    target.unlink(missing_ok=True)
-    descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    with os.fdopen(descriptor, "wb") as copy, source.open("rb") as original:
-        shutil.copyfileobj(original, copy)
+def _root_of(entries: Iterable[Entry]) -> Entry:
+    return next(entry for entry in entries if entry.inode == ROOT_INODE)
+
+
+def _encode_undos(era: bytes, undos: Iterable[Undo]) -> bytes:
+    """Return an era's name (8 bytes), then version, inode, length and entry of each undo."""
+    parts = [era]
+    for undo in undos:
+        before = b"" if undo.before is None else encode_update(undo.before)
+        parts += [_UNDO.pack(undo.version, undo.inode, len(before)), before]
+    return b"".join(parts)
+
+
+def _decode_undos(data: bytes) -> tuple[bytes, list[Undo]]:
+    """Return what ``_encode_undos`` was given; raise ProtocolError if the bytes are damaged."""
+    place, undos = _ERA_BYTES, []
+    while place < len(data):
+        if place + _UNDO.size > len(data):
+            raise ProtocolError("the last undo is cut off")
+        version, inode, size_bytes = _UNDO.unpack_from(data, place)
+        place += _UNDO.size + size_bytes
+        before = decode_update(data[place - size_bytes : place]) if size_bytes else None
+        undos.append(Undo(version, Inode(inode), before))
+    return data[:_ERA_BYTES], undos
 
 
 def _write_note(kept: Path, note: Note) -> None:
-    write_whole(_beside(kept, NOTE), json.dumps(asdict(note)).encode() + b"\n", is_synced=False)
+    write_whole(_beside(kept, NOTE), json.dumps(asdict(note)).encode() + b"\n")
 
 
 def _beside(path: Path, suffix: str) -> Path:

@@ -1,24 +1,34 @@
-"""Trees that would have been lost, kept beside the database, and the mark of unshared changes.
+"""Trees that would have been lost, kept beside the database.
 
 A kept tree is a complete database with a date (UTC) in its name, such as
 ``config.db.lost-20261122T203000``. Its tree was replaced by a synchronisation, or only existed in
 memory when the database failed. The newest ten are kept, and all that are still to be merged.
-
-The file ``config.db.unshared`` exists while this node has changes that no other node may have, and
-contains the version of the first of them.
 """
 
 import shlex
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from errno import EDQUOT, ENOSPC
 from pathlib import Path
 
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
-from pmxcfs.kept.common_trees import BASE, CERTAIN, NOTE, is_unmerged, note_rescued
+from pmxcfs.kept.common_trees import (
+    BASE,
+    CERTAIN,
+    NOTE,
+    CommonTreeFiles,
+    Read,
+    Write,
+    is_unmerged,
+    note_lost,
+    note_of,
+    note_rescued,
+)
+from pmxcfs.kept.past_file import PastFile
 from pmxcfs.log import get_logger
-from pmxcfs.process.files import put_in_place, write_whole
+from pmxcfs.process.files import put_in_place
+from pmxcfs.replication.events import KeepLosingTree, Loss
 from pmxcfs.tree.entry import Entry
 
 log = get_logger("database")
@@ -34,36 +44,43 @@ class LostTrees:
     Args:
         database: path of the database in use.
         write: writes the entries of a tree to a new database; raises StorageError.
+        read: returns the entries in a database; without it, stored trees serve as no base.
 
     Attributes:
         rescued: the kept tree from memory, after the database has failed.
         was_new_beside_kept: whether a new database was created, although there were kept trees.
-        marked: the version that was stored last by ``mark_unshared``, or found.
+        common: the trees that absent nodes have too.
+        past: the file that says what other nodes have of the tree in the database.
     """
 
-    def __init__(self, database: Path, write: Callable[[Path, Iterable[Entry]], None]) -> None:
+    def __init__(self, database: Path, write: Write, read: Read | None = None) -> None:
         self.rescued: Path | None = None
         self.was_new_beside_kept = False
         self._database = database
         self._prefix = f"{database.name}.lost-"
         self._directory = database.parent
-        self._mark = database.with_name(f"{database.name}.unshared")
         self._write = write
-        self._last: Sequence[Entry] | None = None
-        self.marked: int | None = self.unshared_since()
+        self._last: KeepLosingTree | None = None
+        self.common = CommonTreeFiles(database, write, read)
+        self.past = PastFile(database)
 
-    def keep(self, entries: Sequence[Entry], now_s: int) -> None:
-        """Keep a tree, with the date of ``now_s`` in its name, unless it was kept already.
+    def keep(self, losing: KeepLosingTree) -> None:
+        """Keep a tree, with its date in its name, unless it was kept already.
 
         Raises:
             TemporaryStorageError: the disk is full.
             StorageError: it cannot be written.
         """
-        if entries is self._last:
+        if losing is self._last:
             return
-        path = self._keep(entries, now_s)
-        self._last = entries
+        path = self._keep(losing.entries, losing.now_s, losing.loss)
+        self._last = losing
         log.warning("kept the tree that a synchronisation replaced", path=str(path))
+
+    def unmerged(self) -> list[str]:
+        """Return the checksums of the kept trees that may have changes which the cluster lacks."""
+        notes = (note_of(path) for path in self.kept() if is_unmerged(path))
+        return [note.checksum for note in notes if note is not None]
 
     def rescue(self, entries: Sequence[Entry], now_s: int) -> None:
         """Keep a tree that only exists in memory, and log what to do next; may run in a thread."""
@@ -96,13 +113,16 @@ class LostTrees:
                 count=len(kept),
             )
 
-    def _keep(self, entries: Sequence[Entry], now_s: int) -> Path:
+    def _keep(self, entries: Sequence[Entry], now_s: int, loss: Loss | None = None) -> Path:
         path = self._free_path(now_s)
         draft = self._directory / f"{self._prefix}new"  # a crash leaves one at most
         try:
             self._directory.mkdir(0o750, exist_ok=True)  # it may have been removed as well
             self._remove(draft)
             self._write(draft, entries)
+            if loss is not None:  # first, since a tree without a note raises no alarm
+                note_lost(path, entries, loss)
+                self.common.complete(path, entries, loss)
             put_in_place(draft, path)
             self._drop_old(path)
         except (OSError, StorageError) as error:
@@ -115,33 +135,6 @@ class LostTrees:
         """Return the kept databases, the oldest first."""
         names = [path for path in self._directory.glob(f"{self._prefix}*") if _is_whole(path)]
         return sorted(names)
-
-    def mark_unshared(self, version: int | None) -> None:
-        """Store the version, or remove the mark; a failure is only logged."""
-        if version == self.marked:
-            return
-        try:
-            if version is None:
-                self._mark.unlink(missing_ok=True)
-            else:
-                write_whole(self._mark, b"%d\n" % version, is_synced=False)
-            self.marked = version
-        except OSError as error:
-            log.warning(
-                "cannot record which changes no other node has",
-                path=str(self._mark),
-                error=error.strerror,
-            )
-
-    def unshared_since(self) -> int | None:
-        """Return the stored version; 1 if the file is invalid, None if it is missing."""
-        try:
-            text = self._mark.read_text()
-        except FileNotFoundError:
-            return None
-        except OSError:
-            return 1
-        return int(text) if text.strip().isdecimal() else 1
 
     def _free_path(self, now_s: int) -> Path:
         while True:

@@ -1,4 +1,4 @@
-"""Local callers that wait for the group or for disks.
+"""Local callers that wait for the group.
 
 Waiting requests of the mount need memory, and a slot among all requests. Reads must always work, so
 changes are refused before they have taken all slots.
@@ -8,17 +8,11 @@ that. If the group hangs, both can fail without a known outcome. A lock that was
 caller got an error, or was not removed, would block everybody until it expires. So it is removed
 here as soon as possible, with the message for expired locks. That contains the state of the lock,
 so a lock that somebody has taken or refreshed meanwhile is safe.
-
-``fsync`` waits for this node's disk and, in a cluster, for the disks of a majority of the nodes.
 """
 
-from collections.abc import Awaitable, Callable
-from errno import EIO
+from collections.abc import Callable
 from typing import Final
 
-import trio
-
-from pmxcfs.errors import OperationError, StorageError, TemporaryStorageError
 from pmxcfs.log import get_logger
 from pmxcfs.tree.entry import Entry, is_lock_path
 from pmxcfs.tree.index import entry_checksum
@@ -85,67 +79,3 @@ class OwnerlessLocks:
 
     def _release(self, path: bytes, lock: Entry) -> None:
         self._begin(Unlock(path, entry_checksum(lock)), lambda result: None)
-
-
-DROPPED_S_MAX = 60
-"""Changes that were dropped longer ago don't let ``fsync`` fail: its caller did not write them."""
-
-
-class Fsyncs:
-    """Lets callers wait until all acknowledged changes survive a power failure.
-
-    Args:
-        on_failure: called when the database was found broken.
-        has_failed: returns whether it is broken.
-
-    Attributes:
-        dropped_at_s: when (trio's clock) a synchronisation has dropped such changes; None once an
-            ``fsync`` has failed because of that.
-    """
-
-    def __init__(
-        self, on_failure: Callable[[StorageError], None], has_failed: Callable[[], bool]
-    ) -> None:
-        self.dropped_at_s: float | None = None
-        self._on_failure = on_failure
-        self._has_failed = has_failed
-        self._sync_here: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
-        self._wait_for_majority: Callable[[], Awaitable[None]] | None = None
-
-    def attach(self, sync_here: Callable[[], Awaitable[None]]) -> None:
-        """Set the function that syncs this node's disk; it raises StorageError."""
-        self._sync_here = sync_here
-
-    def attach_majority(self, wait: Callable[[], Awaitable[None]]) -> None:
-        """Set the function that waits for a majority of the disks; it raises OperationError."""
-        self._wait_for_majority = wait
-
-    async def wait(self) -> None:
-        """Return once all acknowledged changes survive a power failure.
-
-        In a cluster they do on a majority of its nodes, else on this one.
-
-        Raises:
-            OperationError: EIO, our database failed, no majority has confirmed in time, or a
-                synchronisation has dropped acknowledged changes.
-        """
-        dropped_at_s, self.dropped_at_s = self.dropped_at_s, None
-        if dropped_at_s is not None and trio.current_time() - dropped_at_s < DROPPED_S_MAX:
-            log.warning("fsync fails once: a synchronisation has dropped acknowledged changes")
-            raise OperationError(EIO)
-        await (self._wait_for_majority or self.wait_here)()
-
-    async def wait_here(self) -> None:
-        """Return once all acknowledged changes survive a power failure of this node.
-
-        Raises:
-            OperationError: EIO, our database failed.
-        """
-        try:
-            await self._sync_here()
-        except TemporaryStorageError:
-            raise OperationError(EIO) from None
-        except StorageError as error:
-            self._on_failure(error)
-        if self._has_failed():
-            raise OperationError(EIO)

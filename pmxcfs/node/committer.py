@@ -21,7 +21,7 @@ from pmxcfs.replication.events import (
     Effect,
     KeepLosingTree,
     LeaveGroup,
-    MarkUnshared,
+    StorePast,
 )
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import DiskState
@@ -64,6 +64,7 @@ class Committer:
         self._replica = replica
         self._storage = storage
         self._clock = clock
+        self._past_record = replica.past_record
         self.waiting: Batch | None = None
         self.refusal: StorageError | None = None
         self.failed = trio.Event()
@@ -76,10 +77,14 @@ class Committer:
         Not to be called while a batch waits.
         """
         changes: list[Change] = []
+        record = b""
         for effect in effects:
             if isinstance(effect, Commit):
                 changes += effect.changes
+            elif isinstance(effect, StorePast):
+                record = effect.record
         if not changes:
+            self._store_past(record)
             return effects
         try:
             self._write(effects, changes)
@@ -122,6 +127,7 @@ class Committer:
         if batch is None:
             return []
         self._storage.withdraw()
+        self._replica.revert_past(self._past_record)
         return self._refused(batch.effects, self.refuse(batch.error))
 
     def refuse(self, error: TemporaryStorageError) -> list[Effect]:
@@ -139,18 +145,32 @@ class Committer:
         return self._failed(batch.effects if batch is not None else [], error)
 
     def _write(self, effects: list[Effect], changes: list[Change]) -> None:
-        """Keep a tree that is about to be replaced, then commit."""
+        """Keep a tree that is about to be replaced, then commit.
+
+        A record of the past is stored before the changes of its era, and after a copy that it
+        describes. So a crash in between leaves no record that claims more than the tree has had.
+        """
         messages: list[Applied | None] = []
+        before = after = b""
+        is_copied = False
         for effect in effects:
             if isinstance(effect, Commit):
                 messages.append(effect.message)
+                is_copied |= effect.is_copy
             elif isinstance(effect, KeepLosingTree):
-                self._storage.keep(effect.entries, effect.now_s)
-            elif isinstance(effect, MarkUnshared):
-                self._storage.mark_unshared(effect.version)
+                self._storage.keep(effect)
+            elif isinstance(effect, StorePast):
+                before, after = (before, effect.record) if is_copied else (effect.record, after)
+        self._store_past(before)
         began_ns = perf_counter_ns()
         self._storage.commit(changes, messages)
         self.durations.note(perf_counter_ns() - began_ns)
+        self._store_past(after)
+
+    def _store_past(self, record: bytes) -> None:
+        if record and record is not self._past_record:
+            self._storage.store_past(record)
+            self._past_record = record
 
     def _brought_back(self) -> list[Effect]:
         batch, self.waiting = self.waiting, None
@@ -172,6 +192,7 @@ class Committer:
         log.critical("the database failed: refusing changes until a restart", error=str(error))
         self.over.set()
         self.failed.set()
+        self._replica.revert_past(self._past_record)
         self.refusal = error
         return self._refused(effects, self._replica.on_disk_failed(self._clock()))
 

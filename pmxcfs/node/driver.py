@@ -9,7 +9,7 @@ beginning. The database is described in ``pmxcfs.node.committer``.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from errno import EBUSY, EIO
 from time import monotonic
@@ -24,15 +24,16 @@ from pmxcfs.log import get_logger
 from pmxcfs.node.callers import (
     CALLERS_MAX,
     WAITING_BYTES_MAX,
-    Fsyncs,
     OwnerlessLocks,
 )
 from pmxcfs.node.committer import Batch, Committer
+from pmxcfs.node.fsync import Fsyncs
 from pmxcfs.process.coroutines import Future
 from pmxcfs.process.counts import Durations
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.events import (
     Answer,
+    ChangesDropped,
     Commit,
     ConfigurationChange,
     Connected,
@@ -43,14 +44,13 @@ from pmxcfs.replication.events import (
     InvalidateAll,
     KeepLosingTree,
     LeaveGroup,
-    MarkUnshared,
     Multicast,
     MulticastAll,
     PublishCorosyncConf,
     RemoveLock,
     StoreCommonTree,
+    StorePast,
     Ticket,
-    TreeShared,
 )
 from pmxcfs.replication.replica import Event, Replica
 from pmxcfs.replication.tree_group import DiskState, touches_corosync_conf
@@ -58,7 +58,7 @@ from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Change
 from pmxcfs.tree.operations import Operation, Write
 
-MergeEffect = StoreCommonTree | DropCommonTrees | KeepLosingTree
+MergeEffect = StoreCommonTree | DropCommonTrees | KeepLosingTree | StorePast
 """What a later merge needs."""
 
 
@@ -146,6 +146,8 @@ class Driver:
         storage: its database; a batch of deliveries is one commit.
         clock: returns UNIX seconds, of which whole ones count.
         steady_clock: returns seconds of a clock that is never stepped, for the ages of locks.
+        sync_disk: returns when all that was committed survives a power failure.
+        fsync_wait_s: how long ``fsync`` waits for a majority of the nodes; 0 if it never does.
 
     Attributes:
         replica: as given.
@@ -161,13 +163,15 @@ class Driver:
         storage: Writer,
         clock: Callable[[], float],
         steady_clock: Callable[[], float],
+        *,
+        sync_disk: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+        fsync_wait_s: float = 0.0,
     ) -> None:
         self.replica = replica
         self.conf_gate = ConfGate()
         self.on_change: Callable[[], None] = lambda: None
-        self.fsyncs = Fsyncs(self.on_storage_failed, lambda: replica.disk is DiskState.FAILED)
+        self.fsyncs = Fsyncs(self, sync_disk, fsync_wait_s)
         self._steady_clock = steady_clock
-        self._storage = storage
         self._committer = Committer(replica, storage, lambda: int(clock()))
         self._clock = clock
         self._now_s = -1
@@ -177,7 +181,6 @@ class Driver:
         self._in_effect: Callable[[], Future[None]] | None = None
         self._store_common: Callable[[MergeEffect], None] = lambda effect: None
         self._tap: Callable[[Sequence[Effect]], None] | None = None
-        self._tell_progress: Callable[[], None] | None = None
         self._last_ticket = Ticket(0)
         self.caller_count = 0
         self._callers_bytes = 0
@@ -377,10 +380,6 @@ class Driver:
         """
         await self._committer.over.wait()
 
-    def attach_progress(self, tell: Callable[[], None]) -> None:
-        """Set the function to call when the database may have more changes; it must not block."""
-        self._tell_progress = tell
-
     @property
     def is_settled(self) -> bool:
         """Whether the database has all changes, and the group is in sync."""
@@ -438,8 +437,8 @@ class Driver:
             self._is_pumping = False
         if self._ownerless.kept and self.is_settled and self.replica.refusal is None:
             self._ownerless.remove()
-        if has_events and self._tell_progress is not None:
-            self._tell_progress()
+        if has_events and self.fsyncs.majority is not None:
+            self.fsyncs.majority.on_progress()
 
     def read_clocks(self) -> None:
         """Read the clocks, once for everything that follows from an event."""
@@ -483,17 +482,10 @@ class Driver:
                 self._publish(effect)
             case RemoveLock(path, entry):
                 self._ownerless.kept[path] = entry
-            case KeepLosingTree(winners=winners):
+            case ChangesDropped():
                 self.fsyncs.dropped_at_s = trio.current_time() if self._has_granted else None
-                if winners:
-                    self._store_common(effect)
-            case StoreCommonTree() | DropCommonTrees():
+            case KeepLosingTree() | StoreCommonTree() | DropCommonTrees() | StorePast():
                 self._store_common(effect)
-            case MarkUnshared(version):
-                self._storage.mark_unshared(version)
-            case TreeShared():
-                self.replica.on_tree_shared(int(self._clock()))
-                self._storage.mark_unshared(None)
 
     def _withdraw(self, ticket: Ticket) -> bool:
         """Withdraw a request; return false if it was sent."""

@@ -1,5 +1,8 @@
 """Lets ``fsync`` wait for a majority of the nodes, and syncs the disk when others ask for it.
 
+A call begins at ``Fsyncs.wait``. It goes on to ``DurableDriver``, which drives the protocol of
+``replication/fsync``, and to ``SharedSync`` for this node's disk.
+
 This costs nothing for changes without ``fsync``: until a program calls it, nothing is sent or
 synced.
 """
@@ -9,21 +12,25 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from errno import EIO
 from time import perf_counter_ns
+from typing import TYPE_CHECKING
 
 import trio
 
 from pmxcfs.errors import OperationError, StorageError, TemporaryStorageError
 from pmxcfs.ids import NodeId, value
 from pmxcfs.log import get_logger
-from pmxcfs.node.driver import Driver, Group
-from pmxcfs.options import FSYNC_WAIT_S, Options
+from pmxcfs.options import FSYNC_WAIT_S
 from pmxcfs.process.counts import Durations
 from pmxcfs.process.threads import in_thread
-from pmxcfs.replication.durability import Durability, SyncDisk
 from pmxcfs.replication.events import Answer, Effect, GroupEvent, Multicast, Ticket
+from pmxcfs.replication.fsync.guarantee import Promise, Votes
+from pmxcfs.replication.fsync.protocol import Durability, SyncDisk
 from pmxcfs.replication.monitor import TimePassed
-from pmxcfs.replication.promise import Promise, Votes
+from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.status.state import ClusterInfo
+
+if TYPE_CHECKING:  # the driver makes its Fsyncs
+    from pmxcfs.node.driver import Driver, Group
 
 log = get_logger("dcdb")
 
@@ -34,6 +41,9 @@ ROLL_WAIT_S_MAX = 1.0
 """How long members may take to answer a query. It normally takes milliseconds. There is at most one
 query in this time, since all members have to answer it."""
 
+
+DROPPED_S_MAX = 60
+"""Changes that were dropped longer ago don't let ``fsync`` fail: its caller did not write them."""
 
 SYNC_WAIT_S_MAX = 60
 """How long callers wait for the disk. After that the result is unknown."""
@@ -157,7 +167,7 @@ class DurableDriver:
         return self._node.needs_time
 
     @property
-    def group(self) -> Group | None:
+    def group(self) -> "Group | None":
         """The group, once it is attached."""
         return self._group
 
@@ -175,7 +185,7 @@ class DurableDriver:
         whom = self._node.lacking(ticket) if caller.is_here else ["our disk"]
         return FsyncWait(len(self._callers), tuple(whom), trio.current_time() - caller.began_s)
 
-    def attach(self, group: Group, speed_up_timer: Callable[[], None] = lambda: None) -> None:
+    def attach(self, group: "Group", speed_up_timer: Callable[[], None] = lambda: None) -> None:
         """Set the group; its events go to ``feed``, but never from within ``multicast``.
 
         Args:
@@ -328,21 +338,65 @@ class _Caller:
         self.woken.set()
 
 
-def durability_of(driver: Driver, options: Options) -> DurableDriver | None:
-    """Let ``fsync`` wait for a majority, if there is a cluster and the options allow it."""
-    replica = driver.replica
-    if replica.is_standalone or not options.fsync_wait_s:
-        replica.history.is_wanted = False
-        return None
-    node = Durability(
-        replica.history,
-        lambda: driver.is_settled,
-        lambda: {member.node_id for member in replica.members},
-    )
-    durable = DurableDriver(node, driver.fsyncs.wait_here, options.fsync_wait_s)
-    driver.fsyncs.attach_majority(durable.wait)
-    driver.attach_progress(durable.on_progress)
-    return durable
+class Fsyncs:
+    """Lets callers wait until all acknowledged changes survive a power failure.
+
+    Args:
+        driver: the node whose changes these are.
+        sync_disk: syncs this node's disk, usually ``SharedSync.wait``; raises StorageError.
+        wait_s_max: how long a caller waits for other nodes; 0 if it never does.
+
+    Attributes:
+        majority: waits for the disks of a majority; None if this node's disk is enough.
+        dropped_at_s: when (trio's clock) a synchronisation has dropped acknowledged changes; None
+            once an ``fsync`` has failed because of that.
+    """
+
+    def __init__(
+        self, driver: "Driver", sync_disk: Callable[[], Awaitable[None]], wait_s_max: float
+    ) -> None:
+        self.dropped_at_s: float | None = None
+        self.majority: DurableDriver | None = None
+        self._driver = driver
+        self._sync_disk = sync_disk
+        replica = driver.replica
+        replica.history.is_wanted = bool(wait_s_max) and not replica.is_standalone
+        if replica.history.is_wanted:
+            node = Durability(
+                replica.history,
+                lambda: driver.is_settled,
+                lambda: {member.node_id for member in replica.members},
+            )
+            self.majority = DurableDriver(node, self._wait_here, wait_s_max)
+
+    async def wait(self) -> None:
+        """Return once all acknowledged changes survive a power failure.
+
+        In a cluster they do on a majority of its nodes, else on this one.
+
+        Raises:
+            OperationError: EIO, our database failed, no majority has confirmed in time, or a
+                synchronisation has dropped acknowledged changes.
+        """
+        dropped_at_s, self.dropped_at_s = self.dropped_at_s, None
+        if dropped_at_s is not None and trio.current_time() - dropped_at_s < DROPPED_S_MAX:
+            log.warning("fsync fails once: a synchronisation has dropped acknowledged changes")
+            raise OperationError(EIO)
+        if self.majority is None:
+            await self._wait_here()
+        else:
+            await self.majority.wait()
+
+    async def _wait_here(self) -> None:
+        """Return once this node's disk has all changes; raise OperationError if it has failed."""
+        try:
+            await self._sync_disk()
+        except TemporaryStorageError:
+            raise OperationError(EIO) from None
+        except StorageError as error:
+            self._driver.on_storage_failed(error)
+        if self._driver.replica.disk is DiskState.FAILED:
+            raise OperationError(EIO)
 
 
 def promise_of(durable: DurableDriver | None) -> Promise:

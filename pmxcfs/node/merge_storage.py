@@ -1,23 +1,33 @@
-"""Stores what a later merge needs, in a thread: nobody waits for the disk because of it."""
+"""Stores what a later merge needs, in a thread, and tells all nodes that there is one to do.
+
+While a node has kept trees that nobody has merged, it publishes a value in the status group: its
+process id, then their checksums. Other nodes ignore it if another process has taken its place.
+"""
 
 import math
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from pathlib import Path
 from syslog import LOG_WARNING
 
 import trio
 
-from pmxcfs.kept.common_trees import CommonTreeFiles, note_of
+from pmxcfs.kept.common_trees import MERGED_TREES
 from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.node.driver import Driver, MergeEffect
+from pmxcfs.node.loading import has_corosync_conf
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.process.threads import in_thread
-from pmxcfs.replication.events import DropCommonTrees, KeepLosingTree, StoreCommonTree
-from pmxcfs.storage.database import write_database
+from pmxcfs.replication.events import DropCommonTrees, KeepLosingTree, StoreCommonTree, StorePast
+from pmxcfs.replication.replica import Replica
 
 NEWS = b"this node has changes that the cluster does not have: run pmxcfs-ctl merge on it"
+
+UNMERGED_KEY = b"kv/pmxcfs-unmerged"
+PUBLISHED_MAX = 100
+
+LOOK_PERIOD_S = 2.0
+"""How often a node with unmerged trees looks whether somebody has dismissed or removed them."""
 
 LAST_JOBS_S_MAX = 10.0
 """A stop waits that long for what is not stored yet."""
@@ -25,22 +35,40 @@ LAST_JOBS_S_MAX = 10.0
 
 @asynccontextmanager
 async def common_trees_stored(
-    driver: Driver, status: StatusDriver, database: Path, lost_trees: LostTrees
+    driver: Driver, status: StatusDriver, lost_trees: LostTrees
 ) -> AsyncIterator[None]:
-    """Store the trees that absent nodes have too, and prepare kept trees for a merge.
-
-    The cluster log tells people on all nodes that there is something to merge on this one.
-    """
+    """Store the trees that absent nodes have too, and publish which kept trees are unmerged."""
     put, take = trio.open_memory_channel[MergeEffect](math.inf)
-    common = CommonTreeFiles(database, write_database)
+    replica = driver.replica
+    if replica.is_standalone and not has_corosync_conf(replica.memdb):
+        put.send_nowait(DropCommonTrees(frozenset(), are_all=True))  # of a cluster that was left
+
+    async def publish(published: list[str]) -> list[str]:
+        kept = await in_thread(lost_trees.unmerged, abandon_on_cancel=True)
+        unmerged = sorted(set(kept) - merged_checksums(replica))[:PUBLISHED_MAX]
+        if unmerged != published:
+            text = f"{os.getpid()} {' '.join(unmerged)}\0" if unmerged else ""
+            status.publish(UNMERGED_KEY, text.encode())
+        return unmerged
 
     async def work() -> None:
-        async for job in take:
-            await in_thread(_do, job, common, lost_trees, abandon_on_cancel=True)
-            if isinstance(job, KeepLosingTree):
+        published = [] if replica.is_standalone else await publish([])
+        while True:
+            job = None
+            with trio.move_on_after(LOOK_PERIOD_S if published else math.inf):
+                try:
+                    job = await take.receive()
+                except trio.EndOfChannel:
+                    return
+            if job is not None:
+                await in_thread(do_job, job, lost_trees, abandon_on_cancel=True)
+            is_loss = isinstance(job, KeepLosingTree) and job.loss is not None
+            if is_loss:
                 status.log(
                     priority=LOG_WARNING, ident=b"root", tag=b"pmxcfs", text=NEWS, pid=os.getpid()
                 )
+            if is_loss or published:
+                published = await publish(published)
 
     driver.attach_common_trees(put.send_nowait)
     async with trio.open_nursery() as nursery:
@@ -51,14 +79,35 @@ async def common_trees_stored(
         nursery.cancel_scope.deadline = trio.current_time() + LAST_JOBS_S_MAX
 
 
-def _do(job: MergeEffect, common: CommonTreeFiles, lost_trees: LostTrees) -> None:
+def do_job(job: MergeEffect, lost_trees: LostTrees) -> None:
+    """Do what an effect asks for; this waits for the disk."""
     match job:
-        case StoreCommonTree(nodes, entries, certain, replaces):
-            trees = [entries] if certain is None else [entries, certain]
-            common.store(nodes, trees, replaces=replaces)
+        case StorePast():
+            lost_trees.past.sync()
+        case StoreCommonTree():
+            lost_trees.common.store(job)
         case DropCommonTrees(nodes, are_all):
-            common.drop(nodes, are_all=are_all)
-        case KeepLosingTree(entries, _, winners, version):
-            new = [path for path in lost_trees.kept() if note_of(path) is None]
-            if new:  # it was kept before this
-                common.complete(new[-1], entries, winners, version)
+            lost_trees.common.drop(nodes, are_all=are_all)
+
+
+def merged_checksums(replica: Replica) -> frozenset[str]:
+    """Return the checksums of the trees that some node has merged."""
+    entry = replica.memdb.tree.find(MERGED_TREES)
+    return frozenset(() if entry is None else entry.data.decode(errors="replace").split())
+
+
+def nodes_with_unmerged_trees(replica: Replica, status: StatusDriver) -> list[str]:
+    """Return the names of the other nodes that have said that they have something to merge."""
+    known = status.node.status
+    pid_of = {member.node_id: str(member.pid) for member in replica.members}
+    names = []
+    for node in known.membership.info.nodes if known.membership.info is not None else ():
+        table = known.values.of(node.node_id)
+        value = None if table is None else table.values.get(UNMERGED_KEY)
+        if value is None or node.node_id == replica.node_id:
+            continue
+        pid, _, checksums = value.data.rstrip(b"\0").decode(errors="replace").partition(" ")
+        is_current = pid_of.get(node.node_id, pid) == pid
+        if is_current and set(checksums.split()) - merged_checksums(replica):
+            names.append(node.name)
+    return names

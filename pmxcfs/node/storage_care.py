@@ -12,7 +12,7 @@ from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.log import get_logger
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import SharedSync
-from pmxcfs.node.loading import load
+from pmxcfs.node.loading import has_corosync_conf, load
 from pmxcfs.node.timer import now_s
 from pmxcfs.options import Options
 from pmxcfs.process.files import DirectoryWatch
@@ -23,6 +23,7 @@ from pmxcfs.storage.former import BASE_SUFFIX
 from pmxcfs.storage.journal import SUFFIX, Journal
 from pmxcfs.storage.leftovers import last_number, replay
 from pmxcfs.storage.writer import Writer
+from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.state import Memdb
 
 log = get_logger("database")
@@ -55,7 +56,7 @@ def opened(options: Options) -> Iterator[Stored]:
     had_file = path.exists() and path.stat().st_size > 0
     database = Database.open(path, now_s=now_s(), has_cluster=has_cluster)
     try:
-        lost_trees = LostTrees(path, write_database)
+        lost_trees = LostTrees(path, write_database, read_database)
         memdb = load(database, options)
         with stored(database, memdb, lost_trees, path) as storage:
             if database.was_new:
@@ -66,8 +67,18 @@ def opened(options: Options) -> Iterator[Stored]:
                         path=str(path),
                     )
                 lost_trees.remind()
-                storage.mark_unshared(None)  # the mark belongs to the old database
+            if database.was_new or not has_corosync_conf(memdb):
+                lost_trees.past.remove()  # it is about another database, or a cluster that was left
             yield Stored(database, storage, memdb, lost_trees, path)
+    finally:
+        database.close()
+
+
+def read_database(path: Path) -> list[Entry]:
+    """Return the entries in a database that no daemon uses; raise StorageError."""
+    database = Database.open(path, now_s=0)
+    try:
+        return list(database.load().entries())
     finally:
         database.close()
 
@@ -99,11 +110,9 @@ def stored(database: Database, memdb: Memdb, lost_trees: LostTrees, path: Path) 
 
 
 @asynccontextmanager
-async def looked_after(stored: Stored, driver: Driver) -> AsyncIterator[SharedSync]:
+async def looked_after(stored: Stored, driver: Driver, syncs: SharedSync) -> AsyncIterator[None]:
     """Write to the open database, sync the journal, and keep the tree if the database is lost."""
     storage = stored.storage
-    syncs = SharedSync(storage.journal.sync)
-    driver.fsyncs.attach(syncs.wait)
     if isinstance(storage.trouble, FullDiskError):  # unlike a lock, that is not worth waiting for
         driver.start_refusing(storage.trouble)
     async with trio.open_nursery() as nursery:
@@ -111,7 +120,7 @@ async def looked_after(stored: Stored, driver: Driver) -> AsyncIterator[SharedSy
         nursery.start_soon(syncs.run)
         nursery.start_soon(storage.run, driver.retry, driver.on_storage_failed)
         nursery.start_soon(_keep_lost_tree, stored, driver)
-        yield syncs
+        yield
         nursery.cancel_scope.cancel()
     if await _is_lost(stored, driver):
         await _keep(stored, driver)

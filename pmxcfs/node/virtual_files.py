@@ -17,7 +17,7 @@ from pmxcfs.errors import OperationError
 from pmxcfs.ids import Pid, value
 from pmxcfs.process.logging import DebugSwitch
 from pmxcfs.replication.core import Mode
-from pmxcfs.replication.promise import Promise
+from pmxcfs.replication.fsync.guarantee import Promise
 from pmxcfs.replication.replica import Replica
 from pmxcfs.status.log_entry import LogEntry
 from pmxcfs.status.state import ClusterNode, ClusterStatus

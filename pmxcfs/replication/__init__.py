@@ -36,9 +36,9 @@ applied at once, but when its message has come back, at its place among all othe
 - VERIFY_REQUEST, VERIFY: the coordinator has all compare a checksum of their trees, once an hour.
 - ECHO: a *remark*, which only this daemon knows. When it comes back, the others have what its
   sender sent before.
+- LINEAGE: a remark before STATE. It says where the member's tree came from.
 
-``fsync`` has messages of its own, in another group (``durability_messages.py``): ASK, DURABLE, CALL
-and HERE.
+``fsync`` has messages of its own, in another group (``fsync/``).
 
 **See it run.** This starts three nodes in memory, and prints all that they send and answer::
 
@@ -56,9 +56,9 @@ does at each message is written down in ``tests/unit/replication/scripts``.
 - ``core.py``: the state that these share
 - ``tree_group.py``, ``status_group.py``: what is replicated
 - ``monitor.py``: members that are silent, and quorum that is reported late
-- ``common_tree_tracker.py``: which trees a merge needs after a split
-- ``durability.py``: how ``fsync`` finds out that a majority has the changes on disk, with its
-  messages in ``durability_messages.py``, what it means in ``promise.py``, and ``roll_call.py``
+- ``past.py``: whether a tree that loses is kept, and what a merge needs. It builds on
+  ``lineage.py`` and ``absences.py``
+- ``fsync/``: how ``fsync`` finds out that a majority has the changes on disk
 - ``events.py``: all events and effects
 
 Source: docs/protocol/replication.md."""

@@ -57,6 +57,7 @@ class MessageHistory:
     Attributes:
         era: the number of the current era. Positions of different eras cannot be compared.
         replacements: how many eras began with a tree that replaced this member's own.
+        agreement: identifies the current era on all its members.
         is_open: whether the group still agrees, so that points are valid.
         is_wanted: whether messages are recorded; false if no ``fsync`` will need them.
     """
@@ -69,7 +70,7 @@ class MessageHistory:
         self._digests: deque[bytes] = deque(maxlen=POINTS_MAX)
         self._pending: list[tuple[Member, int]] = []
         self._hashed = 0
-        self._agreement = b""
+        self.agreement = b""
 
     @property
     def position(self) -> int:
@@ -95,7 +96,7 @@ class MessageHistory:
         self.is_open = True
         self._pending.clear()
         self._digests.clear()
-        self._agreement = agreement
+        self.agreement = agreement
         self._hashed = 0
 
     def end(self) -> None:
@@ -127,7 +128,7 @@ class MessageHistory:
     def _hash_pending(self) -> None:
         """Compute the digests of the recorded messages, starting with that of the agreement."""
         if not self._digests:
-            self._digests.append(blake2b(self._agreement, digest_size=DIGEST_BYTES).digest())
+            self._digests.append(blake2b(self.agreement, digest_size=DIGEST_BYTES).digest())
         for sender, count in self._pending:
             link = self._digests[-1] + _MESSAGE.pack(sender.node_id, sender.pid, count)
             self._digests.append(blake2b(link, digest_size=DIGEST_BYTES).digest())

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NewType, Protocol
 
 from pmxcfs.ids import Member, NodeId, value
+from pmxcfs.tree.divergence import Fork, Undo
 from pmxcfs.tree.entry import Change, Entry
 from pmxcfs.tree.state import Applied
 
@@ -175,17 +176,39 @@ class RemoveLock(Effect):
 
 
 @value(frozen=True, slots=True)
-class KeepLosingTree(Effect):
-    """Keep these entries before the next commit, since a synchronisation is about to drop them.
+class ChangesDropped(Effect):
+    """Let the next ``fsync`` fail: a synchronisation has dropped changes, if only of a draft."""
 
-    ``winners`` are the nodes that have the other tree, of ``winner_version``. There are none if the
-    trees have nothing in common.
+
+@value(frozen=True, slots=True)
+class Loss:
+    """What a merge needs to know of a tree that loses a synchronisation.
+
+    Attributes:
+        winners: the nodes that have the other tree.
+        winner_version: the version of that tree.
+        fork: where both trees have parted; None if that is unknown.
+        undos: what takes back the last changes of the losing tree.
+        eras: the names of the eras that have led to it.
+    """
+
+    winners: frozenset[NodeId]
+    winner_version: int
+    fork: Fork | None
+    undos: tuple[Undo, ...] = ()
+    eras: frozenset[bytes] = frozenset()
+
+
+@value(frozen=True, slots=True)
+class KeepLosingTree(Effect):
+    """Keep these entries before the next commit, since they are about to be dropped.
+
+    ``loss`` is None if they are another cluster's, so that there is nothing to merge.
     """
 
     entries: tuple[Entry, ...]
     now_s: int
-    winners: frozenset[NodeId] = frozenset()
-    winner_version: int = 0
+    loss: Loss | None = None
 
 
 @value(frozen=True, slots=True)
@@ -193,37 +216,34 @@ class StoreCommonTree(Effect):
     """Store a tree that absent nodes have too, for a later merge.
 
     Attributes:
-        nodes: the absent nodes; empty for all others.
+        nodes: the absent nodes; 0 stands for all that this node has not been in sync with.
         entries: the tree.
-        certain: the tree without our last changes, which these nodes may not have received; None if
-            there are none.
-        replaces: whether to replace trees that were stored earlier for these nodes.
+        undos: what takes back its last changes, which these nodes may not have received.
+        era: the name of the era that begins with this tree.
     """
 
     nodes: frozenset[NodeId]
     entries: tuple[Entry, ...]
-    certain: tuple[Entry, ...] | None
-    replaces: bool
+    undos: tuple[Undo, ...]
+    era: bytes
 
 
 @value(frozen=True, slots=True)
 class DropCommonTrees(Effect):
-    """Delete what was stored for these nodes, as they are back; ``are_all`` if none is absent."""
+    """Delete what was stored for these nodes, which have a later tree; ``are_all`` if all have."""
 
     nodes: frozenset[NodeId]
     are_all: bool
 
 
 @value(frozen=True, slots=True)
-class MarkUnshared(Effect):
-    """Before the next commit, store since which version no other node may have our changes."""
+class StorePast(Effect):
+    """Store this record for the next process, which passes it to its ``Replica``.
 
-    version: int
+    It must be stored before the next commit, and not before the commit of a copy that precedes it.
+    """
 
-
-@value(frozen=True, slots=True)
-class TreeShared(Effect):
-    """A majority of the cluster has this tree, and all is committed: delete the mark."""
+    record: bytes
 
 
 Delivery = tuple[int, Sequence[Effect]]

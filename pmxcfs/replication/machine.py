@@ -417,8 +417,8 @@ class Machine:
     def _state_failed(self, data: bytes) -> None:
         header, _ = wire.decode_state(data)
         self._core.log.warning("a message could not be sent", type=header.type)
-        if header.epoch != self.epoch:
-            return  # a newer configuration change has begun all anew
+        if header.epoch != self.epoch and header.type != MessageType.LINEAGE:
+            return  # an ECHO, or a newer configuration change has begun all anew
         if header.type == MessageType.VERIFY_REQUEST:
             self._verification.cancel()
         elif header.type != MessageType.UPDATE:

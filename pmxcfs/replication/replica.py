@@ -15,6 +15,7 @@ from pmxcfs.replication.arrival import Arrival
 from pmxcfs.replication.core import MessageHistory, Mode
 from pmxcfs.replication.events import (
     Answer,
+    ConfigurationChange,
     Connected,
     Delivered,
     Disconnected,
@@ -26,6 +27,7 @@ from pmxcfs.replication.events import (
 )
 from pmxcfs.replication.machine import Machine
 from pmxcfs.replication.monitor import Moment, Monitor, NodesNamed, TimePassed, Waiting, WatchEvent
+from pmxcfs.replication.past import Past
 from pmxcfs.replication.tree_group import TREE_PROTOCOL_VERSION, DiskState, TreeApplication
 from pmxcfs.tree.entry import Change, is_lock_path
 from pmxcfs.tree.index import entry_checksum
@@ -67,6 +69,8 @@ class Replica:
     New operations are only sent while the group is in sync, since C daemons would let trees diverge
     otherwise, and not before those that are sent again. Until then they are held back here.
 
+    ``past_record`` and ``unshared_since`` are what earlier processes have stored, see ``Past``.
+
     Attributes:
         memdb: the tree and what is derived from it.
         is_newcomer: whether this node has never been in sync with its cluster. Then it refuses
@@ -84,6 +88,7 @@ class Replica:
         *,
         node_name: str,
         standalone: bool,
+        past_record: bytes = b"",
         unshared_since: int | None = None,
     ) -> None:
         self.memdb = memdb
@@ -94,13 +99,12 @@ class Replica:
         self.disk_moment = Moment()
         self.arrival = Arrival(is_complete=standalone)
         history = MessageHistory()
-        self._application = TreeApplication(memdb, history, unshared_since)
+        is_in_cluster = not standalone or memdb.tree.find(COROSYNC_CONF) is not None
+        past = Past(memdb.tree, past_record, unshared_since) if is_in_cluster else None
+        self._application = TreeApplication(memdb, history, past)
         self._claims = self._application.claims
         self._application.is_quorate = standalone
-        if standalone:
-            self._application.works_alone = memdb.tree.find(COROSYNC_CONF) is not None
-            self._application.cluster_size = 1
-            self._application.is_standalone = True
+        self._application.is_standalone = standalone
         self.is_newcomer = not standalone and is_newcomers(memdb.tree)
         self._machine = Machine(
             self._application,
@@ -114,6 +118,7 @@ class Replica:
         )
         self._held: deque[tuple[Ticket, Operation]] = deque()
         self._was_quorate = standalone
+        self._is_stopping = False
 
     @property
     def is_quorate(self) -> bool:
@@ -224,6 +229,23 @@ class Replica:
         source = self._application.source
         return None if source is None or not self.members else source.node_id
 
+    @property
+    def unshared_since(self) -> int | None:
+        """The version of the first change that no other node may have; None if there is none."""
+        past = self._application.past
+        return None if past is None else past.unshared_since
+
+    @property
+    def past_record(self) -> bytes:
+        """The record of the past that a ``StorePast`` would have now."""
+        past = self._application.past
+        return b"" if past is None else past.record().record
+
+    def has_met(self, node_id: NodeId) -> bool:
+        """Whether a node was in sync with this one since the database was created or restored."""
+        past = self._application.past
+        return node_id == self.node_id or (past is not None and past.has_met(node_id))
+
     def submit(self, ticket: Ticket, operation: Operation, now_s: int) -> list[Effect]:
         """Request a change for a local caller, who gets exactly one Answer."""
         effects = self._admit(ticket, operation, now_s)
@@ -253,11 +275,17 @@ class Replica:
             effects = self._react(event, now_s)
             effects += monitor.catch_up(now_s, is_quorate=application.is_quorate)
         else:
-            if isinstance(event, NodesNamed):
-                application.cluster_size = len(event.names)
+            if isinstance(event, NodesNamed) and application.past is not None:
+                application.past.cluster_size = len(event.names)
             elif isinstance(event, TimePassed):
                 self.arrival.pass_time(event.passed_s)
             effects = monitor.step(event, now_s, is_quorate=application.is_quorate)
+            if (
+                isinstance(event, TimePassed)
+                and self.mode is Mode.SYNCED
+                and application.lacks_echo
+            ):
+                effects.append(application.echo(now_s))
         return self._finish(effects, now_s)
 
     def revert(self, changes: Sequence[Change], now_s: int) -> None:
@@ -267,6 +295,11 @@ class Replica:
     def redo(self, changes: Sequence[Change], now_s: int) -> None:
         """Repeat reverted changes, because the database has stored them after all."""
         self.memdb.redo(changes, now_s)
+
+    def revert_past(self, record: bytes) -> None:
+        """Go back to the last record of the past that was stored, as changes stay reverted."""
+        if self._application.past is not None:
+            self._application.restore_past(record)
 
     def on_disk_failed(self, now_s: int) -> list[Effect]:
         """Refuse all changes until a restart, and leave the group for good."""
@@ -292,13 +325,9 @@ class Replica:
         self._application.disk = DiskState.WRITABLE
         return self._finish([], now_s)
 
-    def on_tree_shared(self, now_s: int) -> None:
-        """Note that the result of a synchronisation is on the disk."""
-        self._application.note_agreement(now_s)
-
     def on_stopping(self) -> None:
         """Note that the process is about to leave the group because it ends."""
-        self._application.is_stopping = True
+        self._is_stopping = True
 
     def begin_anew(self, corosync_conf: bytes, now_s: int) -> list[Effect]:
         """Replace a tree that belongs to another cluster with a newcomer's, and keep the old one.
@@ -340,11 +369,21 @@ class Replica:
             if self.disk is DiskState.REFUSING and not self.is_standalone:
                 # A synchronisation shows whether it still does.
                 self._application.disk = DiskState.WRITABLE
-        elif isinstance(event, Disconnected):
-            before = self._application.on_group_lost(now_s)
+        elif isinstance(event, (ConfigurationChange, Disconnected)):
+            before = self._end_era(event)
         elif isinstance(event, SendFailed):  # it may be an ECHO
             self._claims.note_send_failed()
         return [*before, *self._machine.step(event, now_s)]
+
+    def _end_era(self, event: ConfigurationChange | Disconnected) -> list[Effect]:
+        """Note who is still with us, before anything that was held back is applied."""
+        past, me = self._application.past, self._core.me
+        if past is None:
+            return []
+        if isinstance(event, Disconnected) or me not in event.members or self.mode.is_error:
+            return past.end_era(None if self._is_stopping else frozenset(), saw_end=False)
+        others = frozenset(member.node_id for member in event.members if member != me)
+        return past.end_era(others, saw_end=True)
 
     def _finish(self, effects: list[Effect], now_s: int) -> list[Effect]:
         """Draw the conclusions from the state after an event, and send what was held back."""

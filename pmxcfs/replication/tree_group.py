@@ -13,32 +13,25 @@ from pmxcfs.ids import Member, NodeId
 from pmxcfs.log import get_logger
 from pmxcfs.replication import wire
 from pmxcfs.replication.claims import Claims
-from pmxcfs.replication.common_tree_tracker import CommonTreeTracker
 from pmxcfs.replication.core import MessageHistory
 from pmxcfs.replication.events import (
     Commit,
     Comparison,
     Delivery,
+    DropCommonTrees,
     Effect,
     InvalidateAll,
     KeepLosingTree,
-    MarkUnshared,
     Multicast,
     PublishCorosyncConf,
     Send,
     Ticket,
-    TreeShared,
 )
+from pmxcfs.replication.lineage import encode_lineage
+from pmxcfs.replication.past import Past
 from pmxcfs.replication.sync import choose_source
-from pmxcfs.tree.divergence import (
-    Absences,
-    RevertedFiles,
-    Sharing,
-    first_unproven,
-    lost_paths,
-    undone_paths,
-)
-from pmxcfs.tree.entry import Change, Entry
+from pmxcfs.tree.divergence import RevertedFiles
+from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.index import Index, TreeUpdate, catch_up, differing_inodes, index_of, tree_checksum
 from pmxcfs.tree.limits import Gauge, Level
 from pmxcfs.tree.newcomer import COROSYNC_CONF, begin_anew
@@ -53,13 +46,10 @@ from pmxcfs.tree.operations import (
     encode_update,
 )
 from pmxcfs.tree.state import Applied, Memdb
-from pmxcfs.tree.tree import Tree
 
 log = get_logger("dcdb")
 
 TREE_PROTOCOL_VERSION = 1
-
-LOST_PATHS_LOGGED_MAX = 20
 
 
 class DiskState(Enum):
@@ -77,27 +67,21 @@ class TreeApplication:
 
     Attributes:
         is_standalone: whether there is no group, so that no synchronisation ever comes.
-        works_alone: whether this is a cluster's node that was started standalone.
-        is_stopping: whether the process is about to leave the group and end.
+        past: what is known of the tree's past; None on a host that is in no cluster.
+        claims: those of local callers that wait for an ECHO.
         applied: the number of applied operations of all nodes.
         applied_bytes: the bytes that they wrote.
     """
 
     is_idempotent = False
 
-    def __init__(
-        self, memdb: Memdb, history: MessageHistory, unshared_since: int | None = None
-    ) -> None:
+    def __init__(self, memdb: Memdb, history: MessageHistory, past: Past | None = None) -> None:
         self.memdb = memdb
+        self.past = past
         self.claims = Claims()
         self._history = history
-        self.sharing = Sharing(unshared_since)
-        self.absences = Absences()
-        self.common = CommonTreeTracker(is_shared=unshared_since is None)
+        self._echoed = (0, 0)
         self.is_standalone = False
-        self.works_alone = False
-        self.is_stopping = False
-        self._cluster_size = 0
         self.applied = 0
         self.applied_bytes = 0
         self.is_quorate = False
@@ -106,8 +90,6 @@ class TreeApplication:
         self.source: Member | None = None
         self._winners: frozenset[NodeId] = frozenset()
         self._members: frozenset[Member] = frozenset()
-        self._node_count = 0
-        self._are_majority = False
         self._source_index: Index | None = None
         self._updates = TreeUpdate()
         self._gauge = Gauge()
@@ -141,23 +123,14 @@ class TreeApplication:
         effects: list[Effect] = []
         if outcome.changes:
             self.applied += 1
-            if self.works_alone or not self.is_standalone:
-                before, common = self.sharing.unshared_since, self.common
-                steady_s = self.memdb.locks.steady_s(now_s) if is_own or common.is_due else 0
-                if common.is_due and self._cluster_size != 1:
-                    effects += common.on_change(tree, outcome.changes, steady_s)
-                if is_own:
-                    common.note_own(outcome.changes, steady_s)
-                else:
-                    common.note_others()
-                self.sharing.note_applied(
-                    tree.root.version,
-                    steady_s,
-                    is_own=is_own,
-                    is_shared=self._are_majority and not self.works_alone,
-                )
-                if self.sharing.unshared_since != before:
-                    effects += self._marking(before)
+            past = self.past
+            if past is not None:
+                if past.lineage.current is None:
+                    effects += past.begin_era(self._history.agreement, tree, outcome.changes)
+                past.note_change(outcome.changes, tree.root.version)
+                if not is_own:  # the token has passed the others since our last change
+                    past.absences.confirm(tree.root.version)
+                    effects += past.note_shown(sender.node_id)
             message = Applied(
                 root.version, root.writer, root.mtime, sender.node_id, time_s, subtype, payload
             )
@@ -202,21 +175,32 @@ class TreeApplication:
 
     def echo(self, now_s: int) -> Multicast:
         """Return an ECHO, whose delivery shows that the token has gone round since now."""
-        payload = wire.encode_echo(self._history.era, self.memdb.tree.root.version)
-        kind = wire.MessageType.ECHO
-        return Multicast(wire.encode_remark(kind, TREE_PROTOCOL_VERSION, now_s, payload))
+        self._echoed = (self._history.era, self.memdb.tree.root.version)
+        return _remark(wire.MessageType.ECHO, wire.encode_echo(*self._echoed), now_s)
+
+    @property
+    def lacks_echo(self) -> bool:
+        """Whether the others may lack something, and no ECHO is under way to find that out."""
+        version = self.memdb.tree.root.version
+        is_unconfirmed = self.past is not None and self.past.absences.is_unconfirmed(version)
+        return is_unconfirmed and self._echoed != (self._history.era, version)
 
     def hear_remark(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
         """Process a remark; one that makes no sense is ignored, as other daemons ignore all."""
-        with suppress(ProtocolError):
-            if kind == wire.MessageType.ECHO and sender == self.me:
-                return self._hear_echo(*wire.decode_echo(payload))
-        return ()
-
-    def _hear_echo(self, era: int, version: int) -> Sequence[Effect]:
-        if not (self._history.is_open and era == self._history.era and self.is_quorate):
+        past, history = self.past, self._history
+        if past is None:
             return ()
-        return self.claims.answer((era, version), self.memdb.tree)
+        if kind == wire.MessageType.LINEAGE and sender != self.me:
+            past.hear(sender.node_id, payload)
+        elif kind == wire.MessageType.ECHO and history.is_open:
+            if sender != self.me:  # it is only sent in SYNCED
+                return past.note_shown(sender.node_id)
+            with suppress(ProtocolError):
+                era, version = wire.decode_echo(payload)
+                if era == history.era and self.is_quorate:
+                    past.absences.confirm(version)
+                    return self.claims.answer((era, version), self.memdb.tree)
+        return ()
 
     def state(self) -> bytes:
         """Return the index of the current tree."""
@@ -268,7 +252,7 @@ class TreeApplication:
         if self._source_index is None:
             raise ProtocolError("an update was completed that nobody began")
         tree, changes = catch_up(self.memdb.tree, self._source_index, self._updates.entries)
-        losing = self._losing(tree, changes, now_s)
+        ours = self.memdb.tree
         log.info("copied the tree of another node", changed=len(changes), version=tree.root.version)
         try:
             self.memdb.replace(tree, now_s)
@@ -282,6 +266,9 @@ class TreeApplication:
             raise
         _warn_of_limits(self._gauge.read(self.memdb.tree))
         self.reverted.begin(tree, changes, self.memdb.locks.steady_s(now_s))
+        losing: Sequence[Effect] = ()
+        if self.past is not None and self.me is not None:
+            losing = self.past.note_copy(ours, tree, self._winners, self.me.node_id, now_s)
         return [
             *losing,
             Commit(changes, is_copy=True),
@@ -294,10 +281,17 @@ class TreeApplication:
         old = self.memdb.tree
         tree, changes = begin_anew(old, corosync_conf)
         self.memdb.replace(tree, now_s)
-        self.sharing, self.common = Sharing(), CommonTreeTracker(is_shared=True)
-        self.absences.reset()
         kept = KeepLosingTree(tuple(old.entries()), now_s)
-        return [kept, Commit(changes, is_copy=True), InvalidateAll(), TreeShared()]
+        past = self.restore_past(b"")
+        forgotten = (DropCommonTrees(frozenset(), are_all=True), past.record())
+        return [kept, Commit(changes, is_copy=True), InvalidateAll(), *forgotten]
+
+    def restore_past(self, record: bytes) -> Past:
+        """Begin again with a record of the past, as a new process would with the present tree."""
+        past = Past(self.memdb.tree, record)
+        past.cluster_size = 0 if self.past is None else self.past.cluster_size
+        self.past = past
+        return past
 
     def relies_on_reverted(self, operation: Operation, now_s: int) -> bool:
         """Whether a synchronisation has just reverted content that an operation relies on."""
@@ -315,50 +309,20 @@ class TreeApplication:
         return tree_checksum(self.memdb.tree)
 
     def on_members(self, members: frozenset[Member], now_s: int) -> Sequence[Effect]:
-        """Process the members; a single member has nobody to copy from."""
-        has_parted = not self._members <= members
-        gone = _nodes_of(self._members) - _nodes_of(members)
-        self.common.on_absent(gone, self.memdb.locks.steady_s(now_s))
+        """Process the members, and tell them our lineage before our state."""
         self._members = members
-        self._count_nodes(len(_nodes_of(members)), self._cluster_size)
-        if len(members) == 1:
+        if len(members) == 1:  # it has nobody to copy from
             self.source = next(iter(members))
-        self.absences.note_members(
-            _nodes_of(members),
-            self.memdb.tree.root.version,
-            is_half=self._are_half,
-        )
-        # Whoever stays together has applied the same messages: a majority has our last changes.
-        return self._on_parting(now_s) if has_parted and not self._are_majority else ()
-
-    def on_group_lost(self, now_s: int) -> Sequence[Effect]:
-        """Note that we have lost the group, or left it in order to stop."""
-        self.absences.reset()
-        if self.is_stopping:  # corosync stays, and brings the others what it has delivered to us
-            return ()
-        others = _nodes_of(member for member in self._members if member != self.me)
-        self.common.on_absent(others, self.memdb.locks.steady_s(now_s))
-        return self._on_parting(now_s)
-
-    def _on_parting(self, now_s: int) -> Sequence[Effect]:
-        """Note that members, or the whole group, are gone, and may lack our last changes."""
-        before = self.sharing.unshared_since
-        self.sharing.note_parting(self.memdb.locks.steady_s(now_s))
-        return self._marking(before)
-
-    def note_agreement(self, now_s: int) -> None:
-        """Note that the agreed state is on our disk."""
-        self.sharing.note_agreement(self.memdb.locks.steady_s(now_s))
+        elif self.past is not None and self.past.lineage.eras:
+            return (_remark(wire.MessageType.LINEAGE, encode_lineage(self.past.lineage), now_s),)
+        return ()
 
     def on_agreed(self, now_s: int) -> Sequence[Effect]:
-        """Note that all members have our changes, so that no mark is needed any more."""
-        nodes = _nodes_of(self._members)
-        are_all = len(nodes) >= self._cluster_size > 0
-        self.common.on_agreed(nodes, self.memdb.locks.steady_s(now_s), are_all=are_all)
-        if not self._are_majority:
+        """Note that all members have our tree, or are about to commit it."""
+        if self.past is None or self.me is None:
             return ()
-        self.absences.note_agreement(_nodes_of(self._members), self.memdb.tree.root.version)
-        return (TreeShared(),)
+        others = _nodes_of(self._members) - {self.me.node_id}
+        return self.past.note_agreement(others, self._winners & others)
 
     def on_synced(self, now_s: int) -> Sequence[Effect]:
         """Write files again that still lack content since an earlier synchronisation."""
@@ -371,55 +335,6 @@ class TreeApplication:
         if entry is None or entry.is_directory or not entry.data:
             return []
         return [PublishCorosyncConf(entry.data, notify)]
-
-    def _marking(self, before: int | None) -> list[Effect]:
-        since = self.sharing.unshared_since
-        return [MarkUnshared(since)] if since is not None and since != before else []
-
-    @property
-    def cluster_size(self) -> int:
-        """How many nodes the cluster's configuration names; 0 while unknown."""
-        return self._cluster_size
-
-    @cluster_size.setter
-    def cluster_size(self, size: int) -> None:
-        self._count_nodes(self._node_count, size)
-
-    def _count_nodes(self, count: int, cluster_size: int) -> None:
-        """Note whether members are more than half of the cluster, or at least two if unknown."""
-        self._node_count, self._cluster_size = count, cluster_size
-        self._are_majority = 2 * count > cluster_size if cluster_size else count > 1
-
-    @property
-    def _are_half(self) -> bool:
-        """Whether the other nodes cannot have a majority of the cluster."""
-        return 2 * self._node_count >= self._cluster_size > 0 or self._are_majority
-
-    def _losing(self, tree: Tree, changes: Iterable[Change], now_s: int) -> list[Effect]:
-        """Return the effects if the source's tree lacks acknowledged changes of this node."""
-        unseen = self.absences.unseen_since(self.source.node_id) if self.source else None
-        known = [since for since in (self.sharing.unshared_since, unseen) if since is not None]
-        since = first_unproven(self.memdb.tree, tree, min(known, default=None))
-        lost = lost_paths(self.memdb.tree, tree, since)
-        if lost:
-            self._warn_of_losses("drops content of ours that no other node may have", tree, lost)
-        undone = undone_paths(tree, changes, since)
-        if undone:
-            self._warn_of_losses("reverts what was changed, moved or removed here", tree, undone)
-        if lost or undone:
-            entries = tuple(self.memdb.tree.entries())
-            return [KeepLosingTree(entries, now_s, self._winners, tree.root.version)]
-        return []
-
-    def _warn_of_losses(self, what: str, tree: Tree, paths: Sequence[bytes]) -> None:
-        log.warning(
-            f"a synchronisation {what}",
-            leader=self.source.node_id if self.source is not None else None,
-            our_version=self.memdb.tree.root.version,
-            version=tree.root.version,
-            entries=len(paths),
-            paths=[path.decode(errors="replace") for path in paths[:LOST_PATHS_LOGGED_MAX]],
-        )
 
     def _is_coordinator(self) -> bool:
         return self.me is not None and self.me.node_id == min(self._members).node_id
@@ -434,6 +349,10 @@ def _warn_of_limits(levels: Iterable[Level]) -> None:
             used=level.used,
             limit=level.limit,
         )
+
+
+def _remark(kind: wire.MessageType, payload: bytes, now_s: int) -> Multicast:
+    return Multicast(wire.encode_remark(kind, TREE_PROTOCOL_VERSION, now_s, payload))
 
 
 def _nodes_of(members: Iterable[Member]) -> frozenset[NodeId]:

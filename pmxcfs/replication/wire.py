@@ -44,6 +44,7 @@ class MessageType(IntEnum):
     VERIFY_REQUEST = 5
     VERIFY = 6
     ECHO = 7
+    LINEAGE = 8
 
 
 @value(frozen=True, slots=True)

@@ -17,9 +17,10 @@ from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.log import get_logger
 from pmxcfs.process.counts import Durations
 from pmxcfs.process.threads import in_thread
+from pmxcfs.replication.events import KeepLosingTree
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.journal import Journal
-from pmxcfs.tree.entry import Change, Entry, Inode
+from pmxcfs.tree.entry import Change, Inode
 from pmxcfs.tree.state import Applied
 
 log = get_logger("database")
@@ -65,8 +66,7 @@ class Writer:
         self._transaction: _Transaction | None = None
         self._waiting: Sequence[Change] | None = None
         self._stored: Sequence[Change] | None = None
-        self._losing: tuple[Sequence[Entry], int] | None = None
-        self._unshared = kept_trees.marked
+        self._losing: KeepLosingTree | None = None
         self._failures = 0
         self._has_given_up = False
         self._wanted = trio.Event()
@@ -86,8 +86,7 @@ class Writer:
         if changes is self._stored:
             self._stored = None
             return
-        is_marked = self._unshared in (None, self._kept_trees.marked)
-        if is_marked and self._waiting is None and self.journal.append(messages):
+        if self._waiting is None and self.journal.append(messages):
             self.note(changes)
             if self.journal.is_filling:
                 self._urgent.set()
@@ -111,15 +110,18 @@ class Writer:
         if self.trouble is not None:
             raise self.trouble
 
-    def keep(self, entries: Sequence[Entry], now_s: int) -> None:
+    def keep(self, losing: KeepLosingTree) -> None:
         """Keep a whole tree before the next changes are stored."""
-        self._losing = entries, now_s
+        self._losing = losing
 
-    def mark_unshared(self, version: int | None) -> None:
-        """Store since which version no other node may have our changes."""
-        if version != self._unshared:
-            self._unshared = version
-            self._wanted.set()
+    def store_past(self, record: bytes) -> None:
+        """Store the record of the tree's past; it is synced before any change that follows it."""
+        self._kept_trees.past.store(record)
+
+    def sync(self) -> None:
+        """Let all that was stored survive a power failure; may run in a thread."""
+        self._kept_trees.past.sync()
+        self.journal.sync()
 
     def look_soon(self) -> None:
         """Check the files, because another program has changed one of them."""
@@ -236,10 +238,10 @@ class Writer:
         """Write to the disk; runs in a thread."""
         database = self._database
         database.check()
-        self._kept_trees.mark_unshared(self._unshared)
+        self._kept_trees.past.sync()
         if not transaction.is_done:
             if transaction.waiting is not None and self._losing is not None:
-                self._kept_trees.keep(*self._losing)
+                self._kept_trees.keep(self._losing)
             changes = chain(transaction.behind.values(), transaction.waiting or ())
             database.commit(changes, transaction.mark)
             transaction.is_done = True

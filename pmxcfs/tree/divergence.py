@@ -1,15 +1,9 @@
 """Detects changes that a synchronisation drops, and protects programs that rely on them.
 
 The tree with the highest version wins a synchronisation. A node that only missed changes loses
-nothing, but one that made its own changes does. We only know the current state of the source's
-tree, so we have to infer whether it lacks changes: from the trees themselves (``lost_paths``), and
-from what was recorded earlier.
-
-``Sharing`` records since when this node has changes that no other may have: those made alone, or in
-a minority with forced quorum, and the last ones before other members were cut off.
-
-``Absences`` records which changes a member cannot have: a majority made them while it was away. If
-its tree wins nevertheless, they are lost.
+nothing, but one that made its own changes does. ``replication/past.py`` finds the version at which
+the two trees have parted. This module has what the trees themselves say about that, and what
+follows from it.
 
 ``RevertedFiles`` are files that the source has in an older state than this node had. A program that
 writes a file in several steps, or writes a temporary file and renames it, relies on the results of
@@ -22,87 +16,73 @@ node in the few milliseconds until then is overwritten.
 """
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
-from collections.abc import Set as AbstractSet
+from collections.abc import Iterable, Sequence
 from typing import Final
 
-from pmxcfs.ids import NodeId, value
+from pmxcfs.ids import value
 from pmxcfs.tree.apply import overlaid
-from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, EntryType, Inode, is_lock_path
+from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, EntryType, Inode
 from pmxcfs.tree.operations import Operation, Rename, SetMtime, Write
 from pmxcfs.tree.tree import Tree
 
 
-def lost_paths(ours: Tree, theirs: Tree, unshared_since: int | None = None) -> list[bytes]:
-    """Return the paths of our entries whose content is lost when their tree replaces ours.
+@value(frozen=True, slots=True)
+class Fork:
+    """Where two trees have parted.
 
-    Entries that they removed or overwrote deliberately are not lost, and locks are ignored.
-
-    Args:
-        ours: the tree that is replaced; its version is not above theirs.
-        theirs: the source's tree.
-        unshared_since: the version of our first change that the source is not known to have.
+    Attributes:
+        certain: up to this version they were the same.
+        possible: after this version they were not.
     """
-    has_parted = _has_parted(ours, theirs)
-    cluster_began = _first_version_of_a_cluster(ours)
-    lost = []
-    for entry, path in _replaced(ours, theirs):
-        is_unshared = unshared_since is not None and entry.version >= unshared_since
-        is_local = entry.writer == 0 and entry.version > cluster_began
-        if has_parted or is_unshared or is_local:
-            lost.append(path)
+
+    certain: int
+    possible: int
+
+
+def lost_paths(ours: Tree, theirs: Tree, fork: Fork) -> list[bytes]:
+    """Return the paths that we have changed since the fork, and that their tree has otherwise.
+
+    These are entries that we have made, written or moved, and those that we have removed. It is no
+    loss if their tree has the same content there, or a new file where we have removed an old one.
+    """
+    lost: list[bytes] = []
+    if fork.certain >= ours.root.version:
+        return lost
+    for entry in ours.entries():
+        if entry.version > fork.certain and entry.inode != ROOT_INODE:
+            path = ours.path_of(entry.inode)
+            there = theirs.find(path)
+            if there is None or (there.type, there.data) != (entry.type, entry.data):
+                lost.append(path)
+    for entry in theirs.entries():
+        mine = ours.get(entry.inode)
+        is_touched = mine is None or mine.version > fork.certain
+        if is_touched and ROOT_INODE < entry.inode <= fork.possible:
+            path = theirs.path_of(entry.inode)
+            if ours.find(path) is None:
+                lost.append(path)
     return lost
 
 
-def first_unproven(ours: Tree, theirs: Tree, since: int | None) -> int | None:
-    """Return the version of our first change that their tree does not prove to have had.
+def last_proven(ours: Tree, theirs: Tree, at_most: int) -> int:
+    """Return the last version that their tree shows to have had in common with ours; 0 if none.
 
-    An entry that is the same in both trees, with the version of its last change, shows that their
-    tree was ours up to that version. What it lacks of that was replaced later, on purpose.
+    An entry that is the same in both trees, with the version of its last change, shows that.
     """
-    if since is None:
-        return None
-    proven = (
-        entry.version + 1
-        for entry in ours.entries()
-        if entry.version >= since and entry.inode != ROOT_INODE and theirs.get(entry.inode) == entry
-    )
-    return max(proven, default=since)
+    proven = 0
+    for entry in ours.entries():
+        is_later = proven < entry.version <= at_most and entry.inode != ROOT_INODE
+        if is_later and theirs.get(entry.inode) == entry:
+            proven = entry.version
+    return proven
 
 
-def undone_paths(
-    theirs: Tree, changes: Iterable[Change], unshared_since: int | None
-) -> list[bytes]:
-    """Return entries that we removed or moved, and that their tree restores.
-
-    No content is lost, but an acknowledged change is undone.
-
-    Args:
-        theirs: the source's tree.
-        changes: the differences from our tree.
-        unshared_since: as for ``lost_paths``; None gives an empty result.
-    """
-    if unshared_since is None:
-        return []
-    back = [
-        theirs.path_of(change.inode)
-        for change in changes
-        if change.inode != ROOT_INODE
-        and change.after is not None
-        and change.after.version < unshared_since
-        and (change.before is None or change.before.version >= unshared_since)
-    ]
-    return [path for path in back if not is_lock_path(path)]
-
-
-def _has_parted(ours: Tree, theirs: Tree) -> bool:
+def contradicts(ours: Tree, theirs: Tree) -> bool:
     """Whether the trees prove that theirs does not descend from ours.
 
     Every changed entry has the tree version of the change, and inode numbers are versions too. So
     everything that they have from versions that our tree has reached must be in our tree as well.
     """
-    if ours.root.writer == 0 and any(entry.writer for entry in ours.entries()):
-        return True  # our last change was made standalone, in a tree from a cluster
     reached = ours.root.version
     return any(
         _contradicts(ours.get(entry.inode), entry, reached)
@@ -118,127 +98,35 @@ def _contradicts(mine: Entry | None, theirs: Entry, reached: int) -> bool:
     return mine != theirs and theirs.version <= max(reached, mine.version)
 
 
-def _first_version_of_a_cluster(tree: Tree) -> int:
-    """Return the version of the oldest change made in a cluster; a huge one if there is none."""
-    versions = (entry.version for entry in tree.entries() if entry.writer)
-    return min(versions, default=2**64)
+@value(frozen=True, slots=True)
+class Undo:
+    """What an inode was before the change that led to a version; None if it did not exist."""
+
+    version: int
+    inode: Inode
+    before: Entry | None
 
 
-def _replaced(ours: Tree, theirs: Tree) -> Iterator[tuple[Entry, bytes]]:
-    """Yield our entries, with their paths, whose content their tree lacks."""
-    for entry in ours.entries():
-        same = theirs.get(entry.inode)
-        if entry.inode == ROOT_INODE or same is entry or same == entry:
-            continue
-        path = ours.path_of(entry.inode)
-        there = theirs.find(path)
-        if not (_holds(same, entry) or _holds(there, entry) or is_lock_path(path)):
-            yield entry, path
+def undos_of(steps: Iterable[tuple[int, Sequence[Change]]]) -> tuple[Undo, ...]:
+    """Return what takes back operations, each given by the version it led to and its changes."""
+    return tuple(
+        Undo(version, change.inode, change.before)
+        for version, changes in steps
+        for change in changes
+    )
 
 
-def _holds(other: Entry | None, entry: Entry) -> bool:
-    """Whether another entry has the content of this one."""
-    return other is not None and (other.type, other.data) == (entry.type, entry.data)
-
-
-DETECTION_S_MAX: Final = 10
-"""Corosync notices a lost member within this time. So that member has all older changes."""
-
-
-class Sharing:
-    """Records since when this node has changes that no other node may have.
-
-    Attributes:
-        unshared_since: the version of the first such change; None if there is none.
-    """
-
-    def __init__(self, unshared_since: int | None = None) -> None:
-        self.unshared_since = unshared_since
-        self._agreed: tuple[int, int] | None = None  # time, and unshared_since before it
-        # (time, version) of our changes since the last one of another node
-        self._own: deque[tuple[int, int]] = deque()
-
-    def note_applied(self, version: int, now_s: int, *, is_own: bool, is_shared: bool) -> None:
-        """Record an applied change.
-
-        Args:
-            version: the tree's, after the change.
-            now_s: our clock.
-            is_own: whether we sent the message.
-            is_shared: whether a majority of the cluster applies it too.
-        """
-        if not is_shared:
-            self._begin(version)
-        if not is_own:
-            self._own.clear()  # its sender had received ours before
-            return
-        self._own.append((now_s, version))
-        while now_s - self._own[0][0] > DETECTION_S_MAX:
-            self._own.popleft()
-
-    def note_parting(self, now_s: int) -> None:
-        """Record that members have left, or that we have lost the group."""
-        if self._agreed is not None and now_s - self._agreed[0] <= DETECTION_S_MAX:
-            self._begin(self._agreed[1])
-        self._agreed = None
-        for when_s, version in self._own:
-            if now_s - when_s <= DETECTION_S_MAX:
-                self._begin(version)
-        self._own.clear()
-
-    def note_agreement(self, now_s: int) -> None:
-        """Record that a majority of the cluster has our tree, or is about to receive it."""
-        before = self._agreed[1] if self._agreed is not None else None
-        since = before if self.unshared_since is None else self.unshared_since
-        if since is not None:
-            self._agreed = (now_s, since)
-        self.unshared_since = None
-
-    def _begin(self, version: int) -> None:
-        if self.unshared_since is None:
-            self.unshared_since = version
-
-
-class Absences:
-    """Records which nodes are in sync with us, and at which tree version the others left."""
-
-    def __init__(self) -> None:
-        self._together: AbstractSet[NodeId] = frozenset()
-        self._left_at: dict[NodeId, int] = {}
-        self._began_at = 0
-
-    def note_members(self, nodes: AbstractSet[NodeId], version: int, *, is_half: bool) -> None:
-        """Record the new members of the group.
-
-        Args:
-            nodes: all members' nodes, including ours.
-            version: our tree's.
-            is_half: whether they are at least half of the cluster. If not, the nodes that left may
-                be a majority, and have changed what we have.
-        """
-        if not is_half:
-            self.reset()
-            return
-        for node_id in self._together - nodes:
-            self._left_at[node_id] = version
-        self._together = self._together & nodes
-
-    def note_agreement(self, nodes: AbstractSet[NodeId], version: int) -> None:
-        """Record that these nodes, a majority, have our tree, at ``version``."""
-        if not self._together:
-            self._began_at = version
-        self._together = nodes
-
-    def reset(self) -> None:
-        """Start anew: we have lost the group, or too much of it."""
-        self._together = frozenset()
-        self._left_at.clear()
-
-    def unseen_since(self, node_id: NodeId) -> int | None:
-        """Return the version of our first change that a node cannot have, None if unknown."""
-        if not self._together or node_id in self._together:
-            return None
-        return self._left_at.get(node_id, self._began_at) + 1
+def rewound(entries: Iterable[Entry], undos: Sequence[Undo], version: int) -> tuple[Entry, ...]:
+    """Return the entries of a tree at an earlier version, which its last changes must reach."""
+    by_inode = {entry.inode: entry for entry in entries}
+    for undo in reversed(undos):
+        if undo.version <= version:
+            break
+        if undo.before is None:
+            del by_inode[undo.inode]
+        else:
+            by_inode[undo.inode] = undo.before
+    return tuple(by_inode.values())
 
 
 STEP_S_MAX: Final = 60

@@ -6,10 +6,11 @@ import time
 import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Capability, Service
+from pmxcfs_lab.runs.scenario import BY_NAME
 
 from pmxcfs.replication.arrival import LOOK_AROUND_S_MAX
 
-from .nodes import end, errno_of_create, read, wait_for_quorum, write
+from .nodes import end, errno_of_create, exists, read, wait_for_quorum, wait_for_text, write
 from .runs import lab_command
 
 DAEMON = [Service.PMXCFS]
@@ -54,13 +55,58 @@ def test_a_cluster_of_two_with_one_broken_daemon_is_usable_after_ten_seconds(mak
     lab.run("node1", "mkdir", "-p", "/etc/pve/priv/lock/usable")
 
 
+def findings(lab, node):
+    """Return the sentences of all that needs attention on a node."""
+    said = lab.exec(node, "pmxcfs-ctl", "explain", "--json").stdout
+    return [concern["sentence"] for concern in json.loads(said)["concerns"]]
+
+
+@pytest.mark.lab_has(Capability.NAMESPACES)
+def test_a_stale_tree_wins_and_every_node_names_who_has_to_merge(lab, nodes, mixture):
+    """The losers are killed in between, so they have to know from their disks who was away."""
+    loser = mixture.ours[0]
+    stale = next(name for name in reversed(lab.plan.names) if name != loser)
+    others = [name for name in lab.plan.names if name != stale]
+    end(lab, stale, DAEMON)
+    lab.wait(others)
+    write(nodes[loser], "made-without-it", "acknowledged")
+
+    def has_stored_the_common_tree():
+        assert nodes[loser].run("ls /var/lib/pve-cluster/config.db.common-*-%s", stale[-1]).rc == 0
+
+    eventually(has_stored_the_common_tree, within_s=WITHIN_S)
+    for name in others:
+        lab.kill(name, DAEMON)
+    lab.start(stale, DAEMON, local=True)
+    lab.wait([stale], alone=True)
+    lab.run(stale, "sh", "-c", "for n in $(seq 20); do echo $n >/etc/pve/lead; done")
+    end(lab, stale, DAEMON)
+    for name in lab.plan.names:
+        lab.start(name, DAEMON)
+    lab.wait()
+    assert not exists(nodes[loser], "made-without-it")
+
+    def all_name_the_loser():
+        for name in mixture.ours:
+            assert any(line.startswith(f"{loser} has changes") for line in findings(lab, name))
+
+    eventually(all_name_the_loser, within_s=WITHIN_S)
+    merged = lab.exec(loser, "pmxcfs-ctl", "merge", "--yes")
+    assert b"made-without-it" in merged.stdout
+    if stale in mixture.ours:  # the reference does not say where its tree came from
+        wait_for_text(nodes[stale], "made-without-it", "acknowledged")
+        assert [findings(lab, name) for name in mixture.ours] == [[]] * len(mixture.ours)
+
+
+SCENARIOS = [name for name in BY_NAME if name.startswith(("all-restart", "mute-node", "stale-"))]
+
+
 @pytest.mark.thorough
 @pytest.mark.lab_has(Capability.NAMESPACES)
-@pytest.mark.parametrize(
-    "scenario",
-    ["all-restart", "all-restart-with-locks", "mute-node-with-locks", "mute-node-with-guests"],
-)
+@pytest.mark.parametrize("scenario", SCENARIOS)
 def test_no_scenario_loses_what_was_acknowledged(scenario, tmp_path):
-    folder = str(tmp_path / "run")
-    completed = lab_command("run", "--scenario", scenario, "--seed", "1", "--folder", folder)
+    folder = tmp_path / "run"
+    completed = lab_command("run", "--scenario", scenario, "--seed", "1", "--folder", str(folder))
     assert completed.returncode == 0, completed.stdout + completed.stderr
+    if scenario.startswith("stale-"):
+        assert list(folder.glob("nodes/*/config.db.lost-*")), "no tree has lost"

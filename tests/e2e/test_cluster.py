@@ -217,7 +217,6 @@ def test_fsync_waits_for_a_majority_unless_only_one_daemon_is_left(lab, nodes):
     for name in ("node2", "node3"):
         write(nodes[name], "synced", f"by {name} at last")
         end(lab, name, [Service.PMXCFS])
-        assert not nodes[name].file(f"{STATE}/config.db.unshared").exists, "the others have it all"
     write(nodes["node1"], "synced", "by one")
     run(nodes["node1"], "sync /etc/pve/synced")
 

@@ -9,7 +9,7 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Service
 
 from pmxcfs.options import FSYNC_WAIT_S
-from pmxcfs.replication.promise import FEW_S_MAX
+from pmxcfs.replication.fsync.guarantee import FEW_S_MAX
 
 from .nodes import PYTHON, stopped
 
@@ -54,7 +54,7 @@ from pmxcfs.corosync.cpg import CpgHandle
 from pmxcfs.corosync.member import DURABLE_GROUP
 from pmxcfs.corosync.handle import Code, CorosyncError
 from pmxcfs.replication.core import Point
-from pmxcfs.replication.durability_messages import Message, DurabilityMessageType
+from pmxcfs.replication.fsync.messages import Message, DurabilityMessageType
 chance, handle = random.Random(1), CpgHandle()
 def persist(request, argument):
     while True:

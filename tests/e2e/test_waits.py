@@ -122,6 +122,10 @@ def ask(node, name):
     return word, took_s
 
 
+def is_busy(node):
+    assert ask(node, "early")[0] == "EBUSY"
+
+
 def start(lab, node, script, *arguments, output):
     """Start a script on a node and leave it to itself; return its process id."""
     command = f'{PYTHON} -c "$0" "$@" >{output} 2>&1 & echo $!'
@@ -161,6 +165,7 @@ def test_a_hanging_daemon_keeps_nobody_from_reading_and_writers_get_an_errno(lab
 
         lab.start("node2", [Service.PMXCFS])
         eventually(lambda: look(nodes["node2"]), within_s=20)
+        eventually(lambda: is_busy(nodes["node2"]), within_s=20)  # it has looked around
         word, took_s = ask(nodes["node2"], "second")
         assert word == "EBUSY"
         assert took_s < STALL_S_MAX + SLACK_S

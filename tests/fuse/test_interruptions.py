@@ -78,7 +78,7 @@ async def held(node):
     await node.elsewhere(Create(b"f"))
     group = HeldGroup(node)
     node.driver.attach(group)
-    node.driver.fsyncs.attach_majority(group.wait_for_majority)
+    node.driver.fsyncs.wait = group.wait_for_majority
     async with node.running():
         yield group
 

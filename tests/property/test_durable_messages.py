@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.replication.core import DIGEST_BYTES, Point
-from pmxcfs.replication.durability_messages import (
+from pmxcfs.replication.fsync.messages import (
     MAGIC,
     MESSAGE_BYTES,
     DurabilityMessageType,

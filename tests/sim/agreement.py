@@ -32,6 +32,9 @@ class VersionsRise(Checker):
             self.refuse(f"node {node.node_id} falls back to version {version}")
         self._saved[node.node_id] = version
 
+    def on_wiped(self, node_id):
+        self._saved.pop(node_id, None)
+
 
 class ReadsNeverGoBack(Checker):
     """What a client of one node has seen it never sees undone, unless another history won.

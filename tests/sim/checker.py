@@ -36,9 +36,6 @@ class Checker:
     def on_published(self, node, before, after):
         """The host's corosync.conf was replaced."""
 
-    def on_shared(self, node):
-        """The process believes that others have, or will soon have, all that it has."""
-
     def on_configuration(self, node):
         """The process read who is in the group with it, or lost the group."""
 

@@ -31,7 +31,7 @@ class Checkers(Checker):
     def __init__(self, node_count, now_s, only=None):
         self.lineage = Lineage()
         self.survival = AcknowledgedSurvives(self.lineage, node_count)
-        self.losses = KeepsWhatItDrops(self.lineage, now_s)
+        self.losses = KeepsWhatItDrops(self.lineage)
         self.holders = OneLockHolder(self.lineage, now_s)
         self.success_count = 0
         self._node_count = node_count

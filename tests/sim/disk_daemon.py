@@ -20,7 +20,7 @@ from pmxcfs.options import Options
 from pmxcfs.replication.events import (
     Commit,
     KeepLosingTree,
-    MarkUnshared,
+    StorePast,
 )
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.storage import writer
@@ -77,6 +77,10 @@ class _Replica:
     def __init__(self, memdb):
         self.memdb = memdb
         self.disk = DiskState.WRITABLE
+        self.past_record = b""
+
+    def revert_past(self, record):
+        pass
 
     def revert(self, changes, now_s):
         self.memdb.revert(changes, now_s)
@@ -202,7 +206,7 @@ class Daemon:
             self._stored.storage.journal.sync()
             self._recorder.mark(f"synced {latest}")
         elif choice < 0.25:
-            self._stored.storage.mark_unshared(None)
+            self._stored.storage.look_soon()
         elif choice < 0.35:
             self._synchronise()
         else:
@@ -219,7 +223,7 @@ class Daemon:
                 message = Applied(*made, *encode_operation(operation))
                 effects.append(Commit(changes, message=message, is_own=True))
         if effects and self._rng.random() < 0.1:
-            effects.insert(0, MarkUnshared(self._stored.memdb.tree.root.version))
+            effects.insert(0, StorePast(b"%d" % self._stored.memdb.tree.root.version))
         self._commit(effects)
 
     def _synchronise(self):

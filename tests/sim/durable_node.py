@@ -6,7 +6,6 @@ from dataclasses import dataclass
 
 from pmxcfs.ids import NodeId
 from pmxcfs.replication.core import MessageHistory
-from pmxcfs.replication.durability import ASK_PERIOD_S, Durability, Mark, SyncDisk
 from pmxcfs.replication.events import (
     Answer,
     ConfigurationChange,
@@ -15,7 +14,8 @@ from pmxcfs.replication.events import (
     Multicast,
     Ticket,
 )
-from pmxcfs.replication.promise import Promise, Votes
+from pmxcfs.replication.fsync.guarantee import Promise, Votes
+from pmxcfs.replication.fsync.protocol import ASK_PERIOD_S, Durability, Mark, SyncDisk
 from pmxcfs.tree.entry import ROOT_INODE, Change
 from pmxcfs.tree.tree import Tree
 from tests.disks import database_in_memory
@@ -61,6 +61,7 @@ class DurableNode(Node):
         self._tickets = itertools.count(1)
         self._synced = _entries(self.database)
         self._unsynced = deque()
+        self._records = deque()  # of the past, before each unsynced commit
         self._sync = None
         self._is_sync_wanted = False
         self.machine = Durability(MessageHistory(), lambda: False)
@@ -85,7 +86,8 @@ class DurableNode(Node):
         super().start()
         driver = self.running.driver
         self.machine = Durability(driver.replica.history, lambda: driver.is_settled)
-        driver.attach_progress(self.on_progress)
+        driver.fsyncs.majority = self  # in the place of its own, which needs an event loop
+        driver.replica.history.is_wanted = True
 
     def stop(self):
         """Lose the process and whoever waits for it."""
@@ -139,6 +141,7 @@ class DurableNode(Node):
             now = _entries(self.database)
             if now != (self._unsynced[-1] if self._unsynced else self._synced):
                 self._unsynced.append(now)
+                self._records.append(self.past_record)
 
     def fsync(self):
         """Start an fsync for a local caller."""
@@ -165,6 +168,7 @@ class DurableNode(Node):
         sync, self._sync = self._sync, None
         for _ in range(sync.commits):
             self._synced = self._unsynced.popleft()
+            self._records.popleft()
         self._perform(self.machine.note_synced(sync.mark))
         for fsync in sync.callers:
             fsync.is_synced_here = True
@@ -191,7 +195,10 @@ class DurableNode(Node):
         assert self.process is None, f"node {self.node_id} runs"
         disks = [self._synced, *self._unsynced]
         self._synced = disks[min(keep, len(disks) - 1)]
+        if keep < len(self._records):
+            self.past_record = self._records[keep]
         self._unsynced.clear()
+        self._records.clear()
         self.database = _database_of(self._synced)
 
     def _perform(self, effects):

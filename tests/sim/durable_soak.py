@@ -11,6 +11,9 @@ from tests.sim.soak import live, run_worlds
 from tests.sim.weather import Weather
 
 WEIGHTS = {"answers": 40, "disk-works": 30, "fsync": 12, "power-cut": 1.5, "gives-up": 0.5}
+BLACKOUTS = 0.2
+"""The share of power cuts that hit all nodes, each with another part of its unsynced changes."""
+
 OTHERS = 80
 """How often the usual weather decides, on the same scale."""
 
@@ -22,10 +25,13 @@ class DurableWeather:
         self._rng = rng
         self._weather = Weather(rng)
         self._others = OTHERS * rng.choice((0.5, 1, 2))
+        self._next_lines = []
         self._power = rng.choice((0, 1, 1, 4))
 
     def next_line(self, world):
         """Return something that can happen in this world."""
+        if self._next_lines:
+            return self._next_lines.pop()
         while True:
             line = self._choose(world)
             if line is not None:
@@ -44,7 +50,11 @@ class DurableWeather:
             return None
         node = self._rng.choice(fit)
         if verb == "power-cut":
-            return f"power-cut {node.node_id} {self._rng.randint(0, node.unsynced_count)}"
+            self._next_lines = [
+                f"power-cut {each.node_id} {self._rng.randint(0, each.unsynced_count)}"
+                for each in (fit if self._rng.random() < BLACKOUTS else [node])
+            ]
+            return self._next_lines.pop()
         return f"{verb} {node.node_id}"
 
 

@@ -14,11 +14,12 @@ from tests.sim.cpg import KEEP_ALL, SimulatedCpg
 from tests.sim.durability import DatabaseEqualsTree
 from tests.sim.durable_node import DurableNode
 from tests.sim.fsynced import FsyncedSurvives, SameHistory
+from tests.sim.losses import KeepsWhatItDrops
 from tests.sim.service import EverybodyIsServed
 from tests.sim.vocabulary import VERBS, Verb, node
 from tests.sim.world import World
 
-SURE_CLAIMS = (DatabaseEqualsTree, EqualAfterSettling, EverybodyIsServed)
+SURE_CLAIMS = (DatabaseEqualsTree, EqualAfterSettling, EverybodyIsServed, KeepsWhatItDrops)
 """Of the claims for disks that lose nothing, those that hold for others too."""
 
 

@@ -3,10 +3,9 @@
 from dataclasses import dataclass, field
 
 from pmxcfs.ids import NodeId
-from pmxcfs.replication.promise import Promise
+from pmxcfs.replication.fsync.guarantee import Promise
 from tests.sim.checker import Checker
 from tests.sim.durable_node import DurableNode, Fsync
-from tests.sim.losses import lost_entries
 
 
 @dataclass(slots=True, eq=False)
@@ -15,8 +14,6 @@ class _Promise:
 
     fsync: Fsync
     overruled: set[NodeId] = field(default_factory=set)
-    has_content: bool = False
-    is_kept: bool = False
 
 
 class FsyncedSurvives(Checker):
@@ -25,9 +22,8 @@ class FsyncedSurvives(Checker):
     One loss is the protocol's own: in a synchronisation the longest history wins, whatever is in
     it. A node that was cut off with more messages of its own under way than the others made changes
     since has the longer one. So a promise is dropped when it loses against a history that went
-    another way; it is broken when a tree without it wins that is merely older. If content went
-    with it that the winner never saw, somebody keeps a copy: whoever made it with a majority and
-    was with at least half of the cluster ever since, so that no others can have changed it.
+    another way; it is broken when a tree without it wins that is merely older.
+    That a tree which loses is kept is the claim ``KeepsWhatItDrops``.
     """
 
     def __init__(self, lineage, nodes, node_count):
@@ -36,9 +32,7 @@ class FsyncedSurvives(Checker):
         self._node_count = node_count
         self._given = []
         self._overruled = []
-        self._lost = []
-        self._losing = {}
-        self._witnessed = {}
+        self._wiped = set()
         self.granted_count = self.overruled_count = 0
 
     def on_fsync(self, fsync):
@@ -55,24 +49,14 @@ class FsyncedSurvives(Checker):
             if isinstance(node, DurableNode)
             and self._lineage.includes(node.synced_state, fsync.state)
         }
-        if 2 * len(holders | promise.overruled) <= self._node_count:
+        if 2 * len(holders | promise.overruled | self._wiped) <= self._node_count:
             self.refuse(
                 f"node {fsync.node_id} acknowledges an fsync of {fsync.state}, which no power cut "
                 f"takes from nodes {sorted(holders)} only"
             )
         self.granted_count += 1
-        self._given.append(promise)
-
-    def on_applied(self, node, operation, before, after):
-        if 2 * self._present_with(node) > self._node_count:
-            self._witnessed.setdefault(node.node_id, set()).add(after)
-
-    def on_configuration(self, node):
-        if 2 * self._present_with(node) < self._node_count:
-            self._witnessed.pop(node.node_id, None)
-
-    def _present_with(self, node):
-        return len({member.node_id for member in node.running.replica.view})
+        if not self._wiped:
+            self._given.append(promise)
 
     def on_replaced(self, node, before, after):
         if not self._lineage.includes(before, after) and not self._lineage.includes(after, before):
@@ -83,40 +67,16 @@ class FsyncedSurvives(Checker):
             if self._lineage.includes(before, after):
                 self._break(promise, f"the older {after} wins over {before}")
             self._given.remove(promise)
-            self._lost.append(promise)
             self.overruled_count += 1
-        self._note_losing(node, before, after)
 
     def _is_dropped(self, promise, before, after):
         state = promise.fsync.state
         return self._lineage.includes(before, state) and not self._lineage.includes(after, state)
 
-    def _note_losing(self, node, before, after):
-        lost = [promise for promise in self._lost if self._is_dropped(promise, before, after)]
-        self._losing[node.node_id] = node.kept, lost
-        assert node.dropped is not None
-        entries = lost_entries(node.dropped, node.running.replica.memdb.tree)
-        for promise in lost:
-            promise.has_content |= any(
-                self._is_unseen(node.node_id, entry.version, before, after)
-                for entry in entries
-                if entry.version <= promise.fsync.state.version
-            )
-
-    def _is_unseen(self, node_id, version, before, after):
-        """Whether a node knows of a change that those with the state ``after`` never saw."""
-        made = self._lineage.ancestor(before, version)
-        is_witness = made in self._witnessed.get(node_id, ())
-        return made is not None and is_witness and not self._lineage.includes(after, made)
-
-    def on_committed(self, node):
-        kept, lost = self._losing.pop(node.node_id, (node.kept, []))
-        for promise in lost:
-            promise.is_kept |= node.kept > kept
-
-    def on_stopped(self, node):
-        self._losing.pop(node.node_id, None)
-        self._witnessed.pop(node.node_id, None)
+    def on_wiped(self, node_id):
+        """The node has forgotten what it confirmed. ``KeepsWhatItDrops`` still holds."""
+        self._wiped.add(node_id)
+        self._given.clear()
 
     def on_settled(self, rings):
         for ring in rings:
@@ -132,10 +92,7 @@ class FsyncedSurvives(Checker):
             if len(healthy) == self._node_count:
                 self._given.clear()
                 self._overruled.clear()
-                for promise in self._lost:
-                    if promise.has_content and not promise.is_kept:
-                        self.refuse(f"{promise.fsync.state} is dropped, and nobody keeps a copy")
-                self._lost.clear()
+                self._wiped.clear()
 
     def _break(self, promise, reason):
         fsync = promise.fsync

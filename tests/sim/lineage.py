@@ -57,6 +57,12 @@ class Lineage:
             state = next(iter(origins))
         return state
 
+    def common_ancestor(self, one, other):
+        """Return the last state from which both were made, None if that is not known."""
+        while one is not None and not self.includes(other, one):
+            one = self.ancestor(one, one.version - 1)
+        return one
+
     def has_been_applied(self, state, operation, depth_max=200):
         """Whether the operation is among the last that led to ``state``."""
         level = {state}

@@ -1,127 +1,108 @@
-"""The claim that a synchronisation drops nothing that was only here without keeping it."""
+"""The claim that a synchronisation drops no change without keeping its tree, and keeps no other."""
 
 from dataclasses import dataclass
 
-from pmxcfs.tree.entry import ROOT_INODE, Entry, is_lock_path
+from pmxcfs.tree.entry import ROOT_INODE
 from tests.sim.checker import Checker
 from tests.sim.lineage import State
-
-DOUBT_S = 10
-"""What others were about to take over for longer than that, they have."""
 
 
 @dataclass(slots=True)
 class _Replacement:
-    """A tree that was replaced, and how many had been kept before that."""
+    """A tree that was replaced, and how many had been kept before that.
+
+    Attributes:
+        base: the last state that both trees came from; None if that is forgotten.
+    """
 
     before: State
     after: State
-    is_stale: bool
-    is_marked: bool
-    lost: list[Entry]
+    base: State | None
+    lost: list[bytes]
     kept: int
 
 
 class KeepsWhatItDrops(Checker):
-    """Who merely missed changes keeps nothing; who made changes alone keeps them.
+    """A node that has merely missed changes keeps nothing; one that loses any keeps its tree.
 
-    A change counts as made alone if nobody else was in the group when it was applied, until
-    somebody takes it over, or was about to for some seconds, or for less if the node then dies too.
-    Others can be lost in a split too, with their senders: those that were under way when it came.
-    They are rare, and counted in ``unkept_count``.
+    It also knows where the trees have parted. The judge knows that from the true family tree, and
+    compares the files of three states by their paths.
+
+    A process that ends while its ring breaks may be ahead of the others, and can't say how it got
+    there. They are in doubt then, and keep their trees. One that dies between storing a copy and
+    its lineage leaves a gap: until all nodes have met again, they may only have an estimate.
     """
 
-    def __init__(self, lineage, now_s):
+    def __init__(self, lineage):
         self._lineage = lineage
-        self._now_s = now_s
-        self._alone = {}
-        self._shared = {}
-        self._present = {}
+        self._files = {}
         self._pending = {}
+        self._has_gap = self._has_death = False
         self.kept_count = 0
-        self.unkept_count = 0
+
+    def on_rest(self, node):
+        self._remember(node, node.state)
 
     def on_applied(self, node, operation, before, after):
-        if {member.node_id for member in node.running.replica.view} == {node.node_id}:
-            self._alone.setdefault(node.node_id, set()).add(after)
-
-    def on_shared(self, node):
-        alone = set(self._alone.get(node.node_id, ()))
-        self._shared[node.node_id] = (self._now_s(), alone)
-
-    def on_configuration(self, node):
-        members = set(node.running.replica.view)
-        if self._present.get(node.node_id, set()) - members:
-            self._settle_shares(node.node_id, doubt_s=DOUBT_S)
-            self._shared.pop(node.node_id, None)
-        self._present[node.node_id] = members
+        self._remember(node, after)
 
     def on_replaced(self, node, before, after):
-        assert node.dropped is not None
-        for states in self._alone.values():
-            states -= {state for state in states if self._lineage.includes(after, state)}
-        self._pending[node.node_id] = _Replacement(
-            before,
-            after,
-            is_stale=self._lineage.includes(after, before),
-            is_marked=node.unshared_since is not None,
-            lost=lost_entries(node.dropped, node.running.replica.memdb.tree),
-            kept=node.kept,
-        )
+        self._remember(node, after)
+        base, lost = self._lineage.common_ancestor(before, after), []
+        if base is not None:
+            lost = lost_paths(*(self._files[state] for state in (base, before, after)))
+        self._pending[node.node_id] = _Replacement(before, after, base, lost, node.kept)
 
     def on_committed(self, node):
-        self._settle_shares(node.node_id, doubt_s=DOUBT_S)
         seen = self._pending.pop(node.node_id, None)
-        if seen is None or node.state != seen.after:
+        if seen is None or not self._lineage.includes(node.state, seen.after):
             return
         has_kept = node.kept > seen.kept
-        if has_kept and seen.is_stale and not seen.is_marked:
-            self.refuse(f"node {node.node_id} keeps {seen.before}, which {seen.after} came from")
-        if not has_kept and not seen.is_stale and seen.lost:
-            self.unkept_count += 1
-            own = self._own_since(node.node_id, seen.before)
-            names = [entry.name for entry in seen.lost if own and entry.version >= own]
-            if names:
-                self.refuse(f"node {node.node_id} drops {names}, only its own, without a trace")
         self.kept_count += has_kept
-
-    def _own_since(self, node_id, state):
-        """Return the version of the first change in a tree that was made alone, 0 if none was."""
-        alone = self._alone.get(node_id, ())
-        versions = [made.version for made in alone if self._lineage.includes(state, made)]
-        return min(versions, default=0)
+        if self._has_gap or seen.base is None:
+            return
+        fork = node.last_loss.fork if has_kept else None
+        is_in_doubt = self._has_death and fork is not None and fork.certain < fork.possible
+        if has_kept and seen.base == seen.before and not is_in_doubt:
+            self.refuse(f"node {node.node_id} keeps {seen.before}, which {seen.after} came from")
+        if seen.lost and not has_kept:
+            self.refuse(f"node {node.node_id} drops its changes of {seen.lost} without a trace")
+        if fork is not None and not fork.certain <= seen.base.version <= fork.possible:
+            self.refuse(f"node {node.node_id} takes {fork} for the common state {seen.base}")
 
     def on_stopped(self, node):
-        self._settle_shares(node.node_id, doubt_s=-1)
-        memories = (self._pending, self._shared, self._present)
-        for memory in memories:
-            memory.pop(node.node_id, None)
-
-    def _settle_shares(self, node_id, doubt_s):
-        """Believe that others have what they were about to have for longer than this."""
-        since_s, states = self._shared.get(node_id, (0, set()))
-        if self._now_s() - since_s > doubt_s:
-            self._alone.get(node_id, set()).difference_update(states)
+        seen = self._pending.pop(node.node_id, None)
+        self._has_death = True
+        self._has_gap |= seen is not None and node.saved_state() != seen.before
 
     def forget(self):
         """Start afresh, once all nodes are in one state."""
-        self._alone.clear()
-        self._shared.clear()
+        self._has_gap = self._has_death = False
+
+    def _remember(self, node, state):
+        if state not in self._files:
+            self._files[state] = files_of(node.running.replica.memdb.tree)
 
 
-def lost_entries(ours, theirs):
-    """Return our entries whose content theirs has neither there nor under the same number."""
+def files_of(tree):
+    """Return inode and content of all entries by their paths; directories have None."""
+    return {
+        tree.path_of(entry.inode): (entry.inode, None if entry.is_directory else entry.data)
+        for entry in tree.entries()
+        if entry.inode != ROOT_INODE
+    }
+
+
+def lost_paths(base, ours, theirs):
+    """Return the paths that we have changed, and that they have otherwise; locks are left out.
+
+    Where we have removed a file and they have made a new one, nothing is lost: both can have
+    happened in this order.
+    """
     lost = []
-    for entry in ours.entries():
-        path = ours.path_of(entry.inode)
-        if entry.inode != ROOT_INODE and not (
-            is_lock_path(path)
-            or _same(theirs.find(path), entry)
-            or _same(theirs.get(entry.inode), entry)
-        ):
-            lost.append(entry)
-    return lost
-
-
-def _same(other, entry):
-    return other is not None and (other.type, other.data) == (entry.type, entry.data)
+    for path in sorted(base.keys() | ours.keys()):
+        before, mine, other = (files.get(path, (None, "absent")) for files in (base, ours, theirs))
+        is_made_anew = path not in ours and other[0] != before[0]
+        if mine[1] not in (before[1], other[1]) and not is_made_anew:
+            lost.append(path)
+    return [path for path in lost if not path.startswith(b"priv/lock")]

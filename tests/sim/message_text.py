@@ -78,11 +78,13 @@ def texts_of(effects):
             case events.Commit(changes):
                 kind = "copy" if effect.is_copy else "own" if effect.is_own else "other"
                 yield f"commit {_text_of_changes(changes)} ({kind})"
-            case events.KeepLosingTree(entries):
-                yield f"keep {len(entries)} entries that lose to {_nodes(effect.winners)}"
-            case events.StoreCommonTree(nodes, entries, certain):
-                doubtful = "" if certain is None else f", of which {len(certain)} are certain"
-                yield f"store {len(entries)} entries common with {_nodes(nodes)}{doubtful}"
+            case events.KeepLosingTree(entries, _, loss):
+                winners = () if loss is None else loss.winners
+                yield f"keep {len(entries)} entries that lose to {_nodes(winners)}"
+            case events.StoreCommonTree(nodes, entries):
+                yield f"store {len(entries)} entries common with {_nodes(nodes - {0})}"
+            case events.StorePast():
+                yield "store the past"
             case events.DropCommonTrees(nodes):
                 yield f"drop what was common with {_nodes(nodes)}"
             case _:

@@ -69,7 +69,6 @@ class WatchedMemdb(Memdb):
 
     def replace(self, tree, now_s):
         before = state_of(self.tree) if self._watcher is not None else None
-        self._node.dropped = self.tree if before is not None else None
         super().replace(tree, now_s)
         if self._watcher is not None and before is not None:
             self._watcher.on_replaced(self._node, before, state_of(self.tree))
@@ -89,7 +88,7 @@ class WatchedReplica(Replica):
             memdb,
             node_name=f"node{node.node_id}",
             standalone=False,
-            unshared_since=node.unshared_since,
+            past_record=node.past_record,
         )
         self.is_told_quorate = False
         self.is_listening = False
@@ -149,9 +148,10 @@ class Node:
         crash_point: where the process dies the next time it gets there.
         refused_sends: how many of the next sends the group refuses.
         disk_fault: what the disk does instead of taking changes.
-        dropped: the tree that the last synchronisation replaced.
         kept: how many trees were kept before they were dropped; they survive the process.
-        unshared_since: what is remembered beside the database.
+        last_loss: what was known when the last of them was kept.
+        past_record: what is remembered beside the database.
+        store_for_merge: takes the effects that store what a merge needs.
         host_file: the machine's own corosync.conf.
     """
 
@@ -164,9 +164,10 @@ class Node:
         self.disk_fault = None
         self.requests = []
         self.host_file = None
-        self.dropped = None
         self.kept = 0
-        self.unshared_since = None
+        self.last_loss = None
+        self.past_record = b""
+        self.store_for_merge = lambda effect: None
         self._cpg = cpg
         self._clock = clock
         self._steady_clock = steady_clock or clock
@@ -225,6 +226,7 @@ class Node:
         replica = WatchedReplica(memdb, self, self._watcher)
         driver = Driver(replica, self, self._clock, self._steady_clock)
         driver.attach(self)
+        driver.attach_common_trees(self.store_for_merge)
         driver.attach_publisher(self.publish)
         self.process = Process(member, replica, driver)
 
@@ -284,18 +286,17 @@ class Node:
             if request.waited_s >= OWN_MESSAGE_S_MAX:
                 self._give_up(request)
 
-    def keep(self, entries, now_s):
+    def keep(self, losing):
         """Keeper of the driver: a tree is about to be dropped."""
         self._pass("keep-before")
         self.kept += 1
+        self.last_loss = losing.loss
         self._pass("keep-after")
 
-    def mark_unshared(self, version):
-        """Keeper of the driver: what no other node may have."""
+    def store_past(self, record):
+        """Keeper of the driver: what is known of the tree's past."""
         self._pass("mark-before")
-        self.unshared_since = version
-        if version is None:
-            self._watcher.on_shared(self)
+        self.past_record = record
         self._pass("mark-after")
 
     def publish(self, effect):

@@ -1,8 +1,8 @@
 """Bugs of what fsync waits for, each with the claim that finds it."""
 
 from pmxcfs.replication.core import MessageHistory
-from pmxcfs.replication.durability import Durability
-from pmxcfs.replication.promise import Votes
+from pmxcfs.replication.fsync.guarantee import Votes
+from pmxcfs.replication.fsync.protocol import Durability
 from tests.sim.fsynced import FsyncedSurvives
 
 

@@ -3,12 +3,10 @@
 from pmxcfs.corosync.config_file import PublishResult
 from pmxcfs.node.committer import Committer
 from pmxcfs.node.driver import Driver
-from pmxcfs.replication import tree_group
 from pmxcfs.replication.events import (
     Answer,
     Commit,
     PublishCorosyncConf,
-    TreeShared,
 )
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import TreeApplication
@@ -16,7 +14,6 @@ from tests.sim import node
 from tests.sim.agreement import ReadsNeverGoBack
 from tests.sim.durability import CommitBeforeAnswer, DatabaseEqualsTree
 from tests.sim.host_files import HostFileFollows
-from tests.sim.losses import KeepsWhatItDrops
 
 
 def answer_before_commit(patch):
@@ -76,19 +73,6 @@ def go_on_after_a_failed_commit(patch):
     patch.setattr(Replica, "revert", lambda self, changes, now_s: None)
 
 
-def keep_no_tree(patch):
-    patch.setattr(tree_group, "lost_paths", lambda ours, theirs, unshared_since: [])
-
-
-def keep_every_tree(patch):
-    patch.setattr(tree_group, "lost_paths", lambda ours, theirs, unshared_since: [b"everything"])
-
-
-def forget_too_early_what_was_done_alone(patch):
-    """Whoever leads believes that the others have its tree already."""
-    patch.setattr(TreeApplication, "on_synced", lambda self, now_s: (TreeShared(),))
-
-
 def show_what_the_disk_refused(patch):
     patch.setattr(Replica, "revert", lambda self, changes, now_s: None)
     patch.setattr(Replica, "redo", lambda self, changes, now_s: None)
@@ -117,7 +101,4 @@ BUGS = [
     (show_what_the_disk_refused, ReadsNeverGoBack),
     (replace_a_newer_configuration, HostFileFollows),
     (publish_nothing_after_a_synchronisation, HostFileFollows),
-    (keep_no_tree, KeepsWhatItDrops),
-    (keep_every_tree, KeepsWhatItDrops),
-    (forget_too_early_what_was_done_alone, KeepsWhatItDrops),
 ]

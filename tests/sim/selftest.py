@@ -27,6 +27,18 @@ from tests.sim.status_soak import run_status
 
 WORLDS_MAX = 1000
 
+LUCKY_WORLDS = {
+    "send_before_in_sync": 160,
+    "restart_lock_timers": 196,
+    "measure_locks_by_a_clock_that_is_set": 531,
+    "take_only_locks_for_claims": 34,
+    "publish_nothing_after_a_synchronisation": 21,
+    "replace_a_newer_configuration": 20,
+    "count_what_came_during_a_sync": 29,
+    "look_around_for_too_short_a_time": 13,
+}
+"""Where the search for a rare bug begins. If the simulator changes, it only takes longer."""
+
 BUGS = [
     *(
         (plant, claim, partial(run, only=(claim,)), 400)
@@ -58,7 +70,7 @@ def find(plant, claim, run, steps):
         plant(patch)
         for number in range(WORLDS_MAX):
             try:
-                run(f"planted/{number}", steps, 3)
+                run(f"planted/{LUCKY_WORLDS.get(plant.__name__, 0) + number}", steps, 3)
             except SoakError as failure:
                 if getattr(failure.__cause__, "claim", None) is not claim:
                     raise

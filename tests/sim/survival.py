@@ -82,6 +82,10 @@ class AcknowledgedSurvives(Checker):
             if self._lineage.includes(before, promise.state):
                 self._weigh(promise, before, after)
 
+    def on_wiped(self, node_id):
+        """A majority may lack what it had. ``KeepsWhatItDrops`` still holds."""
+        self.forget()
+
     def on_settled(self, rings):
         for ring in rings:
             healthy = [node for node in ring if not node.is_failed]

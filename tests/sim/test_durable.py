@@ -3,8 +3,6 @@
 import pytest
 
 from pmxcfs.ids import NodeId
-from pmxcfs.tree.divergence import Absences
-from tests.sim.checker import ViolationError
 from tests.sim.durable_soak import run_durable
 from tests.sim.durable_world import DurableWorld
 from tests.sim.vocabulary import perform
@@ -119,10 +117,4 @@ def test_half_of_a_cluster_still_knows_what_the_other_half_cannot_have_seen():
         if line:
             perform(world, line)
     assert world.fsynced.overruled_count == 1
-    assert [world.nodes[node_id].kept for node_id in world.nodes] == [1, 1, 0, 0]
-
-
-def test_a_majority_that_forgets_who_was_away_is_found(world, monkeypatch):
-    monkeypatch.setattr(Absences, "unseen_since", lambda self, node_id: None)
-    with pytest.raises(ViolationError, match="is dropped, and nobody keeps a copy"):
-        lose_to_a_node_that_was_cut_off(world)
+    assert [world.nodes[node_id].kept for node_id in world.nodes] == [1, 1, 1, 0]

@@ -38,7 +38,7 @@ def inject(world, rng):
 def send_nonsense(cpg, sender, rng):
     """Send something like one of the last messages."""
     log = cpg.rings[sender.node_id].log
-    seen = [entry.data for entry in log if isinstance(entry, Delivered)]
+    seen = [entry.data for entry in log if isinstance(entry, Delivered) and entry.data]
     cpg.multicast(sender, nonsense(rng, seen[-30:]))
 
 

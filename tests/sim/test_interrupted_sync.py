@@ -36,7 +36,7 @@ INTERRUPTIONS = [
     "disconnect 3 keep 0",
 ]
 
-DELIVERIES = 31
+DELIVERIES = 40
 """More than one synchronisation of three nodes takes."""
 
 

@@ -30,7 +30,8 @@ def test_a_run_prints_what_the_nodes_say(capsys):
     main([str(next(path for path in TRANSCRIPTS if path.stem == "the_highest_version_wins"))])
     lines = capsys.readouterr().out.splitlines()
     last = lines[len(lines) - lines[::-1].index("restart 1") :]
-    assert [line.split("sends ")[1].split()[0] for line in last if "sends" in line] == [
+    sent = [line for line in last if "sends" in line and "LINEAGE" not in line]
+    assert [line.split("sends ")[1].split()[0] for line in sent] == [
         "SYNC_START",
         "STATE",
         "STATE",

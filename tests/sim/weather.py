@@ -41,6 +41,7 @@ WEIGHTS = {
     "kill": 0.4,
     "stop": 0.3,
     "crash": 0.5,
+    "wipe": 0.1,
     "restart": 3,
     "disconnect": 0.4,
     "reconnect": 2,
@@ -178,6 +179,11 @@ class Weather:
     def _crash(self, world):
         node = self._pick(world)
         return None if node is None else f"crash {node.node_id}{self._keep()}"
+
+    def _wipe(self, world):
+        """Lose the disk of a node that is down."""
+        down = [node for node in world.nodes.values() if node.process is None]
+        return f"wipe {self.rng.choice(down).node_id}" if down else None
 
     def _restart(self, world):
         down = [node for node in world.nodes.values() if node.process is None]

@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from pmxcfs_lab.runs.scenario import BY_NAME
 
 REPOSITORY = Path(__file__).parents[2]
 DOCUMENTS = [
@@ -70,3 +71,15 @@ def test_a_dead_link_is_found(tmp_path):
         "# One\n[x](#one) [y](#two)\n\n    [in code](c.md)\n\n[z](b.md) [w](a.md#one)\n"
     )
     assert list(dead_links(tmp_path / "a.md")) == ["#two", "b.md"]
+
+
+def test_the_tests_and_scenarios_that_the_guarantees_name_exist():
+    text = (REPOSITORY / "docs/guarantees.md").read_text()
+    sources = "".join(path.read_text() for path in REPOSITORY.glob("tests/**/test_*.py"))
+    tests = set(re.findall(r"`(test_\w+)`", text))
+    files = set(re.findall(r"`(tests/[\w/.]+)`", text))
+    scenarios = set(re.findall(r"`((?:all|mute|stale)-[a-z-]+)`", text))
+    assert min(map(len, (tests, files, scenarios))) > 5
+    assert {name for name in tests if f"def {name}(" not in sources} == set()
+    assert {name for name in files if not (REPOSITORY / name).exists()} == set()
+    assert scenarios <= BY_NAME.keys()

@@ -9,7 +9,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 import msgspec
 
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.faults import disks, links, services, splits
+from pmxcfs_lab.faults import disks, links, services, splits, stale_winner
 from pmxcfs_lab.faults.fault import EVERYBODY, NODE_FIELDS, Fault
 from pmxcfs_lab.plan import Plan, node_name
 
@@ -39,7 +39,12 @@ KINDS: tuple[type[Fault], ...] = (
 )
 """Don't change this list: a seed chooses kinds by their place in it."""
 
-MORE_KINDS: tuple[type[Fault], ...] = (splits.ForcedQuorum, links.Mute, services.RestartAll)
+MORE_KINDS: tuple[type[Fault], ...] = (
+    splits.ForcedQuorum,
+    links.Mute,
+    services.RestartAll,
+    stale_winner.StaleWinner,
+)
 """Add new kinds here. A seed only chooses them if a scenario names them."""
 
 CATALOGUE: Mapping[str, type[Fault]] = types.MappingProxyType(

@@ -1,6 +1,7 @@
 """Splits in which both sides continue to accept changes."""
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from pmxcfs_lab.eventually import wait_while
@@ -41,17 +42,25 @@ class ForcedQuorum(Fault):
         named = [name for group in self.groups for name in group]
         others = tuple(name for name in lab.plan.names if name not in named)
         for side in filter(None, (*self.groups, others)):
-            _wait_for_votes(lab, side[0], len(side))
-            lab.run(side[0], "corosync-quorumtool", "-e", str(len(side)))
+            force_quorum(lab, side)
             lab.wait(side, busy=True)
 
     def meet(self, lab: Lab) -> None:
         """Mend the links, and let one tree win."""
         Partition(self.groups).heal(lab)
-        count, first = len(lab.plan.names), lab.plan.names[0]
-        _wait_for_votes(lab, first, count)
-        lab.run(first, "corosync-quorumtool", "-e", str(count))
-        lab.wait(busy=True)
+        restore_quorum(lab)
+
+
+def force_quorum(lab: Lab, side: Sequence[str]) -> None:
+    """Let corosync expect the votes of these nodes, as soon as it sees just these."""
+    _wait_for_votes(lab, side[0], len(side))
+    lab.run(side[0], "corosync-quorumtool", "-e", str(len(side)))
+
+
+def restore_quorum(lab: Lab) -> None:
+    """Let corosync expect the votes of all nodes again, and wait until they are in sync."""
+    force_quorum(lab, lab.plan.names)
+    lab.wait(busy=True)
 
 
 def _wait_for_votes(lab: Lab, node: str, count: int) -> None:

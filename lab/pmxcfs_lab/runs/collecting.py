@@ -91,9 +91,20 @@ def _shown(lab: Lab, node: str, keys: Sequence[str]) -> NodeAtTheEnd:
             for name, values in json.loads(lab.run(node, *words)).items():
                 views[VALUES_OF.format(node=name)] = values
         texts = {name: json.dumps(shown, sort_keys=True) for name, shown in views.items()}
-        return NodeAtTheEnd(tree, texts, float(view(".version")["starttime"]))
+        since_s = float(view(".version")["starttime"])
+        return NodeAtTheEnd(tree, texts, since_s, unmerged=_unmerged(lab, node))
     except (LabError, AssertionError) as error:
         return NodeAtTheEnd(views={"what it shows": str(error)})
+
+
+def _unmerged(lab: Lab, node: str) -> tuple[str, ...] | None:
+    """Return the nodes of which a node says that they have changes to merge; None if it can't."""
+    try:
+        status = json.loads(lab.exec(node, "pmxcfs-ctl", "status", "--json").stdout)["status"]
+    except (ValueError, KeyError):
+        return None  # the C daemon
+    own = [node] if any(not tree["is_merged"] for tree in status.get("lost_trees", ())) else []
+    return tuple(sorted([*own, *status.get("unmerged_elsewhere", ())]))
 
 
 def save_files(lab: Lab, node: str, folder: Path) -> list[str]:

@@ -1,7 +1,10 @@
 """Decides which acknowledged changes must not be lost in a run with faults.
 
-A change without fsync may be lost with a node that is cut off, or dies, before the others have
-it; a change that a majority has on its disks may not. Source: docs/guarantees.md, "Calls".
+A change that a majority has must survive. One that a node made while it was cut off, or that loses
+to a stale tree, may be missing, but only if its tree is kept and all nodes say so. Excepted are
+changes without fsync at a power failure, and those of the C daemon.
+
+Source: docs/guarantees.md, "What was acknowledged stays".
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -29,7 +32,7 @@ KEEP_THE_RING = frozenset(
 )
 """Kinds during which corosync still delivers messages, or reports that it does not."""
 
-BOTH_SIDES_WRITE = frozenset({"forced_quorum", "edit_alone"})
+BOTH_SIDES_WRITE = frozenset({"forced_quorum", "edit_alone", "stale_winner"})
 """Kinds during which nodes accept changes that do not know of each other."""
 
 LOSE_UNSYNCED = frozenset({"lost_writes", "torn_writes", "power_off", "bit_flips"})
@@ -49,6 +52,7 @@ class LossRules:
     def __init__(self, facts: Facts) -> None:
         names, self._spans = facts.run.nodes, facts.spans
         self._cut = {name: list(_cuts_of(facts, name)) for name in names}
+        self._observations = facts.observations
         self._c_daemons = {
             look.node for look in facts.observations if look.quorate is not None and not look.sync
         }
@@ -77,6 +81,32 @@ class LossRules:
         """Whether a change is known to have reached a majority when it was answered."""
         return not any(self._cuts(call))
 
+    def may_lose_to_a_stale_tree(self, call: Call) -> bool:
+        """Whether even a synced change may lose, to a node that has counted more without it."""
+        return any(
+            span.kind in ("stale_winner", "mute")
+            and span.meets(call.began_s - NOTICED_AFTER_S, call.ended_s + UNDER_WAY_S)
+            for span in self._spans
+        )
+
+    def may_vanish(self, call: Call, *, is_synced: bool) -> bool:
+        """Whether a change may be in no tree at all: the exceptions of the promise."""
+        if call.node in self._c_daemons:
+            return True
+        for span in self._spans:
+            way = str(span.fault.get("way"))
+            loses_disk = way == "empty_disk" or (span.kind == "bit_flips" and span.hits(call.node))
+            loses_power = span.kind in LOSE_UNSYNCED and span.hits(call.node)
+            is_hit = loses_disk or loses_power or way.startswith("power")
+            if is_hit and not is_synced and call.began_s < self._down_at(call.node, span.began_s):
+                return True
+        return False
+
+    def _down_at(self, node: str, began_s: float) -> float:
+        """Return when a node's daemon was first seen down after a time; that time if it wasn't."""
+        looks = (look for look in self._observations if look.node == node and look.t >= began_s)
+        return next((look.t for look in looks if not look.up.get("pmxcfs", True)), began_s)
+
     def may_drop_at(self, call: Call) -> float:
         """Return the first time at which a node may have dropped a change.
 
@@ -92,12 +122,12 @@ class LossRules:
 
     def reverts_between(self, node: str, began_s: float, ended_s: float) -> bool:
         """Whether a node may have lost unsynced changes, and so shows an older state."""
-        return self._has(LOSE_UNSYNCED, node, began_s, ended_s)
+        return self._has({*LOSE_UNSYNCED, "stale_winner"}, node, began_s, ended_s)
 
     def _has(self, kinds: Collection[str], node: str, began_s: float, ended_s: float) -> bool:
         return any(
             span.kind in kinds
-            and (span.hits(node) or span.kind == "forced_quorum")
+            and (span.hits(node) or span.kind in ("forced_quorum", "stale_winner"))
             and span.meets(began_s, ended_s)
             for span in self._spans
         )
@@ -138,7 +168,7 @@ def _cuts_off(span: Span, node: str, names: Sequence[str]) -> bool:
         groups = [set(group) for group in span.fault.get("groups") or [one]]
         sides = [*groups, set(names).difference(*groups)]
         return not any(node in side and 2 * len(side) > len(names) for side in sides)
-    if span.kind in TANGLES:
+    if span.kind in TANGLES or span.kind == "stale_winner":
         return True
     return span.kind not in KEEP_THE_RING and span.hits(node)
 

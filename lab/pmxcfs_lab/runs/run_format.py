@@ -128,6 +128,7 @@ class NodeAtTheEnd:
     daemon_since_unix_s: float | None = None  # when its daemon was started, as that says itself
     rows: str | None = None  # digest of the rows of config.db, after a clean end of the daemon
     kept: dict[str, dict[str, str]] = field(default_factory=dict)  # digests by path, by lost tree
+    unmerged: tuple[str, ...] | None = None  # who has something to merge; None if it can't say
 
 
 @dataclass(frozen=True, slots=True)

@@ -71,6 +71,7 @@ class Scenario:
     seconds: float = 60.0  # how long the traffic goes on, unless the command line says otherwise
     validators: tuple[str, ...] = ()  # invariants that must hold; all if empty
     disk: bool = False  # databases lie on a disk layer that can fail, where the provider has one
+    qdevice: bool = False  # the cluster has a quorum device
 
     def schedule(
         self, seed: int, plan: Plan, seconds: float
@@ -102,6 +103,18 @@ BRISK = Scenario(
     ),
     seconds=36,
 )
+
+STALE_WINNERS = {
+    "forced_quorum": "Node 2 is cut off, and somebody forces quorum there.",
+    "late_daemons": "All daemons are stopped, node 2's first, and it alone is started again.",
+    "missing_daemon": "Node 2 was cut off, and gets quorum from a host whose daemon is down.",
+    "empty_disk": "Node 2 was off, and gets quorum from a host that has lost its disk.",
+    "quorum_device": "Two nodes and a device: node 2 was off, and then runs without node 1.",
+    "hung_peers": "The other daemons hang while node 2 writes, and are killed.",
+    "power_of_others": "Node 2 is shut down, and the others lose power with its last changes.",
+    "power_of_all": "All nodes lose power. Node 2 has more unsynced changes left, and boots last.",
+}
+"""The stories of `stale_winner`, by their ways."""
 
 SCENARIOS: tuple[Scenario, ...] = (
     CHAOS,
@@ -204,6 +217,38 @@ SCENARIOS: tuple[Scenario, ...] = (
             seconds=56,
         )
         for what in ("locks", "guests")
+    ),
+    Scenario(
+        "mute-node-in-a-burst",
+        "All that node 1 sends is lost while eight programs write there, and the others change "
+        "little. The tree that loses is kept, and all nodes say so.",
+        traffic=(
+            *(Updates(name=f"burst{n}", every_s=0.001, lines=1, on=("node1",)) for n in range(8)),
+            Updates(name="rare", every_s=4.0, files=0, sync_one_in=1, on=("node2",)),
+        ),
+        faults=(During(3, 8, "mute node=1"), During(18, 8, "mute node=1")),
+        seconds=32,
+    ),
+    *(
+        Scenario(
+            f"stale-{way.replace('_', '-')}",
+            f"{story} Its tree wins. The others keep theirs, and all nodes say so.",
+            traffic=(Updates(name="deposits", every_s=0.3, files=0, lines=5, sync_one_in=syncs),),
+            faults=(During(3, 1, f"stale_winner node=2 way={way}"),),
+            nodes=2 if way == "quorum_device" else 3,
+            seconds=10,
+            disk=way.startswith("power"),
+            qdevice=way == "quorum_device",
+        )
+        for way, story in STALE_WINNERS.items()
+        for syncs in [0 if way.startswith("power") else 3]  # a sync would save the lead too
+    ),
+    Scenario(
+        "upheaval",
+        "Random restarts of all daemons, mute nodes, and stale trees that win.",
+        faults=Chaos(("restart_all", "mute", "stale_winner"), lasts_s=(30, 35), pause_s=(10, 15)),
+        seconds=300,
+        disk=True,
     ),
     Scenario(
         "no-majority",

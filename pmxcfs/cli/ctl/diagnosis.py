@@ -208,7 +208,10 @@ def _of_failure(status: NodeReport, began: str, details: tuple[str, ...]) -> Adv
     saving, replacing = [], []
     others = [each for each in status["members"] if each["in_ring"] and not each["is_this_node"]]
     if others:
-        kept = "a node that is writable has the whole tree: without a database this node copies it"
+        absent = [str(each["name"]) for each in status["members"] if not each["in_ring"]]
+        kept = "without a database this node copies the tree of the others"
+        if absent:
+            kept += f"; start {listed(absent)} first, which may have changes that these lack"
         writable = on_node(others[0], "pmxcfs-ctl status | grep 'state  *writable'")
         replacing = [f"{writable} && mkdir -p /root/damaged && mv {path}* /root/damaged/"]
     elif rescued is None:
@@ -379,7 +382,14 @@ def _of_new_database(status: NodeReport) -> Iterator[Advice]:
 
 
 def _of_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
-    """Report changes that this node has lost when two halves of the cluster met."""
+    """Report changes that this node, or another, has lost in a synchronisation."""
+    for name in status.get("unmerged_elsewhere", ()):
+        yield Advice(
+            "unmerged-elsewhere",
+            f"{name} has changes that the cluster does not have: run pmxcfs-ctl merge there",
+            ("its tree has lost against another one, and is kept on that node",),
+            (f"ssh -t {argument(name)} pmxcfs-ctl merge",),
+        )
     trees = [tree for tree in status.get("lost_trees", ()) if not tree["is_merged"]]
     if trees and status["mode"] == "cluster":
         began_s = [tree["began_s"] for tree in trees if tree["began_s"] is not None]
@@ -389,7 +399,7 @@ def _of_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
             "unmerged",
             f"{status['node']} has changes {when} that the cluster does not have: run pmxcfs-ctl "
             "merge",
-            ("both halves of the cluster were changed, and the other tree has won",),
+            ("other nodes had made more changes without these, and their tree has won",),
             ("pmxcfs-ctl merge",),
         )
 
@@ -414,6 +424,7 @@ def _of_ipc(status: NodeView) -> Iterator[Advice]:
 def _notices(status: NodeReport) -> Iterator[Advice]:
     yield from notices_of_corosync_conf(status)
     yield from _of_silent(status)
+    yield from _of_strangers(status)
     yield from _of_stray_guests(status)
     yield from _of_set_aside(status)
     needed = {status["database"].get("rescued")}
@@ -439,6 +450,18 @@ def _notices(status: NodeReport) -> Iterator[Advice]:
         yield Advice("restart-flag", "the restart flag is set: tools wait for pmxcfs to return")
     if status["debug"]:
         yield Advice("debug", "debug logging is on", (), ("pmxcfs-ctl debug off",))
+
+
+def _of_strangers(status: NodeReport) -> Iterator[Advice]:
+    """Say that a node with a new database may have forgotten changes which it had confirmed."""
+    names = [str(each["name"]) for each in status["members"] if not each.get("was_in_sync", True)]
+    if names and status["mode"] == "cluster" and status["writable"]:
+        yield Advice(
+            "not-met",
+            f"{listed(names)} may have changes that are missing here, as this node has not been in "
+            "sync with all nodes yet",
+            ("its database is new or restored, or another daemon has used it before",),
+        )
 
 
 def _of_set_aside(status: NodeReport) -> Iterator[Advice]:

@@ -100,10 +100,16 @@ def show_ways_out(
         out.print(f"    cp {_word(source)} {_word(target.with_name(f'{free}.conf'))}")
 
 
+def show_corosync_conf(path: Path) -> None:
+    """Say that a kept tree has a corosync.conf of its own, which is never merged."""
+    out.print("This node had another corosync.conf, which is never merged. To get it:")
+    out.print(f"    pmxcfs-db extract {_word(path)} /root/kept corosync.conf\n")
+
+
 def show_sides(path: Path, kept_tree: Tree, current_tree: Tree) -> None:
     """List the differences of two trees whose common one is not known."""
     out.print(
-        f"{path} and the cluster's tree began separately, or an earlier release has kept it. "
+        f"This node does not have the tree that {path} and the cluster's tree began with. "
         "So nothing of it is merged automatically."
     )
     kept, current = (files_of(tree) for tree in (kept_tree, current_tree))

@@ -15,6 +15,7 @@ from pmxcfs.kept.common_trees import Note, bases_of, note_merged, note_of
 from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.merge.comparison import MergePlan, plan_merge
 from pmxcfs.storage.database import write_database
+from pmxcfs.tree.newcomer import COROSYNC_CONF
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 
@@ -28,6 +29,7 @@ class Lost:
     kept: Tree
     current: Tree
     plan: MergePlan | None
+    has_own_corosync_conf: bool
 
 
 def merge_all(
@@ -42,11 +44,14 @@ def merge_all(
     is_done, is_any = True, False
     for lost in _unmerged(database, mountpoint):
         is_any = True
+        if lost.has_own_corosync_conf:
+            report.show_corosync_conf(lost.path)
         if lost.plan is None:
             report.show_sides(lost.path, lost.kept, lost.current)
             is_done &= _is_dismissed(lost, is_agreed=is_agreed, is_dry_run=is_dry_run)
             continue
-        report.show_plan(lost.plan, lost.note, with_removals=with_removals)
+        if not (lost.plan.is_empty and lost.has_own_corosync_conf):
+            report.show_plan(lost.plan, lost.note, with_removals=with_removals)
         if is_dry_run or not _is_confirmed(lost.plan, is_agreed, with_removals):
             is_done = False
             continue
@@ -66,8 +71,14 @@ def _unmerged(database: Path, mountpoint: Path) -> Iterator[Lost]:
             note_merged(path, note)  # on another node, which had kept the same tree
             continue
         kept, current = _tree_of(path), _tree_of(database)  # which an earlier merge has changed
-        plan = plan_merge([_tree_of(base) for base in bases_of(path)], kept, current)
-        yield Lost(path, note, kept, current, plan)
+        bases = [_tree_of(base) for base in bases_of(path)]
+        is_own = _corosync_conf_in(kept) not in map(_corosync_conf_in, (current, *bases[-1:]))
+        yield Lost(path, note, kept, current, plan_merge(bases, kept, current), is_own)
+
+
+def _corosync_conf_in(tree: Tree) -> bytes | None:
+    entry = tree.find(COROSYNC_CONF)
+    return None if entry is None else entry.data
 
 
 def _tree_of(database: Path) -> Tree:
@@ -102,7 +113,7 @@ def _carry_out(lost: Lost, plan: MergePlan, mountpoint: Path, *, with_removals: 
         remember(lost.note.checksum, mountpoint)
         note_merged(lost.path, lost.note)
     out.print("Merged." if plan.changes or plan.directories else "Done.")
-    return not plan.conflicts
+    return not plan.conflicts and not lost.has_own_corosync_conf
 
 
 def _free_directory(kept: Path) -> Path:

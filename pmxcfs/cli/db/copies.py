@@ -60,7 +60,7 @@ _WITHOUT_LINKS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
 
 _MODE = 0o600
 
-_MARK = ".unshared"  # says which changes of a database no other node may have
+_MARKS = (".past", ".unshared")  # they say what other nodes have of a database
 
 
 @contextmanager
@@ -141,7 +141,7 @@ def restore(snapshot: Path, database: Path) -> Path | None:
             kept = _keep(database)
             # From here to the end the old database is without its log: a new database beside an
             # old log would be worse, SQLite would write the one into the other.
-            for ending in (*LOGS_AND_INDEX, _MARK):
+            for ending in (*LOGS_AND_INDEX, *_MARKS):
                 _beside(database, ending).unlink(missing_ok=True)
             put_in_place(draft, database)
         except OSError as error:
@@ -409,7 +409,7 @@ def _keep(database: Path) -> Path | None:
         OSError: the disk failed, or the name is taken.
     """
     kept = database.with_name(f"{database.name}.{_now()}")
-    endings = ("", *LOGS, SUFFIX, _MARK)
+    endings = ("", *LOGS, SUFFIX, *_MARKS)
     present = [ending for ending in endings if _beside(database, ending).exists()]
     for ending in present:
         os.link(_beside(database, ending), _beside(kept, ending))

@@ -22,7 +22,7 @@ from pmxcfs.node.fsync import FsyncWait
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.options import Options
 from pmxcfs.process.logging import DebugSwitch
-from pmxcfs.replication.promise import Promise
+from pmxcfs.replication.fsync.guarantee import Promise
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.status.state import ClusterInfo, ClusterNode, ClusterStatus
@@ -148,12 +148,10 @@ async def test_a_disk_that_does_not_answer_is_not_waited_for(node, monkeypatch):
     assert (state["database"]["answers"], state["database"]["size_bytes"]) == (False, None)
 
 
-async def test_kept_trees_and_the_mark_are_told(node, tmp_path):
+async def test_kept_trees_are_told(node, tmp_path):
     (tmp_path / "config.db.lost-20260101T000000").touch()
-    (tmp_path / "config.db.unshared").write_text("7\n")
     state = (await node.ask("status"))["status"]
     assert state["kept_trees"] == (str(tmp_path / "config.db.lost-20260101T000000"),)
-    assert state["unshared_since"] == 7
 
 
 async def test_the_log_is_told_from_the_oldest_and_followed(node, autojump_clock):

@@ -239,6 +239,12 @@ def test_a_daemon_that_looks_around_names_the_daemon_that_it_waits_for():
     assert "ssh node3 pmxcfs-ctl status" in cause.commands
 
 
+def test_a_node_with_a_new_database_names_who_may_have_more():
+    members = [member(1), member(2), member(3, was_in_sync=False)]
+    (notice,) = findings(status(members=members), WORKS).notices
+    assert notice.sentence.startswith("node3 may have changes that are missing here")
+
+
 def test_a_hanging_peer_is_named_with_the_way_to_it():
     state = status(writable=False, waits=[awaited()])
     state["sync"]["mode"] = "start-sync"

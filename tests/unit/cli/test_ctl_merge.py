@@ -11,10 +11,14 @@ from pmxcfs.cli.db.directories import extract
 from pmxcfs.ids import NodeId
 from pmxcfs.kept.common_trees import CommonTreeFiles, note_of
 from pmxcfs.kept.lost_trees import LostTrees
+from pmxcfs.node.storage_care import read_database
+from pmxcfs.replication.events import KeepLosingTree, Loss, StoreCommonTree
 from pmxcfs.storage.database import write_database
+from pmxcfs.tree.divergence import Fork
 from tests.unit.merge.test_comparison import base, copied, move, remove, write
 
-OTHER = NodeId(2)
+OTHER = frozenset({NodeId(2)})
+ERA = b"12345678"
 GUEST = "nodes/one/qemu-server/105.conf"
 
 
@@ -36,12 +40,14 @@ class Scene:
         for side, edits in ((lost, there), (cluster, here)):
             for edit in edits:
                 edit(side)
-        trees = CommonTreeFiles(self.state / "config.db", write_database)
+        trees = CommonTreeFiles(self.state / "config.db", write_database, read_database)
         if has_base:
-            trees.store({OTHER}, [tuple(common.tree.entries())], replaces=True)
-        entries = tuple(lost.tree.entries())
-        LostTrees(self.state / "config.db", write_database).keep(entries, 1_700_000_000)
-        trees.complete(self.kept, entries, {OTHER}, cluster.tree.root.version)
+            trees.store(StoreCommonTree(OTHER, tuple(common.tree.entries()), (), ERA))
+        entries, version = tuple(lost.tree.entries()), common.tree.root.version
+        loss = Loss(OTHER, cluster.tree.root.version, Fork(version, version), (), frozenset([ERA]))
+        kept = KeepLosingTree(entries, 1_700_000_000, loss)
+        LostTrees(self.state / "config.db", write_database).keep(kept)
+        trees.complete(self.kept, entries, loss)
         self.show(cluster)
 
     def show(self, cluster):
@@ -64,6 +70,14 @@ def scene(tmp_path, monkeypatch):
     monkeypatch.setattr(command, "mount_on", lambda place: place)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     return Scene(tmp_path)
+
+
+def test_a_corosync_conf_that_only_this_node_had_is_named(scene):
+    scene.split([write("corosync.conf", "totem { }\n")], [write(GUEST, "name: x\n")])
+    status, output = scene.merge("--yes")
+    assert status == 1
+    assert "another corosync.conf" in output
+    assert "has all changes" not in output
 
 
 def test_after_one_question_the_cluster_has_what_only_this_node_had(scene):

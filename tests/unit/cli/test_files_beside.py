@@ -7,9 +7,10 @@ from contextlib import closing
 import pytest
 
 from pmxcfs.cli.db.copies import build, restore
-from pmxcfs.kept.common_trees import CommonTreeFiles, note_merged, note_of
+from pmxcfs.kept.common_trees import note_merged, note_of
 from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.process.instance import claimed_database
+from pmxcfs.replication.events import KeepLosingTree, Loss
 from pmxcfs.storage.database import Database, write_database
 from pmxcfs.tree.operations import Create
 from tests.crashes import crash_after
@@ -18,8 +19,7 @@ from tests.crashes import crash_after
 def keep(database, tree, now_s):
     """Keep a tree as a synchronisation does; return its path."""
     entries, trees = tuple(tree.entries()), LostTrees(database, write_database)
-    trees.keep(entries, now_s)
-    CommonTreeFiles(database, write_database).complete(trees.kept()[-1], entries, [2], 99)
+    trees.keep(KeepLosingTree(entries, now_s, Loss(frozenset({2}), 99, None)))
     return trees.kept()[-1]
 
 

@@ -1,95 +1,128 @@
-"""Which common tree is kept for which node, and what a kept tree gets."""
+"""Which common tree is kept for which node, and which base a kept tree gets."""
 
 import pytest
 
 from pmxcfs.ids import NodeId
-from pmxcfs.kept.common_trees import CommonTreeFiles, bases_of, note_merged, note_of
-from pmxcfs.storage.database import Database, write_database
-from tests.unit.tree.scene import TIME, a_memdb
+from pmxcfs.kept.common_trees import (
+    PER_NODE_MAX,
+    CommonTreeFiles,
+    bases_of,
+    note_lost,
+    note_merged,
+    note_of,
+)
+from pmxcfs.node.storage_care import read_database
+from pmxcfs.replication.events import Loss, StoreCommonTree
+from pmxcfs.storage.database import write_database
+from pmxcfs.tree.divergence import Fork, undos_of
+from pmxcfs.tree.operations import Create
+from pmxcfs.tree.state import Memdb
+from pmxcfs.tree.tree import Tree
 
-ONE, TWO, THREE, FOUR = (NodeId(number) for number in (1, 2, 3, 4))
+TWO, THREE = NodeId(2), NodeId(3)
+ERA, TIME = b"12345678", 1_700_000_000
+KEPT = "config.db.lost-20261122T203000"
 
 
-def tree(*names):
-    return a_memdb(*names).tree
+def tree_at(version, undoable=0):
+    """Return the entries of a tree that gets a file in each change, and the last undos."""
+    memdb = Memdb(Tree.new(), now_s=0)
+    steps = [
+        (number, memdb.apply(Create(b"%d" % number), 1, TIME + number, 0).changes)
+        for number in range(2, version + 1)
+    ]
+    return tuple(memdb.tree.entries()), undos_of(steps[len(steps) - undoable :])
 
 
 @pytest.fixture
 def common(tmp_path):
-    return CommonTreeFiles(tmp_path / "config.db", write_database)
+    return CommonTreeFiles(tmp_path / "config.db", write_database, read_database)
 
 
-def store(common, nodes, *names, replaces=True):
-    common.store(nodes, [tuple(tree(*names).entries())], replaces=replaces)
+def store(common, nodes, version, undoable=0, era=ERA):
+    common.store(StoreCommonTree(frozenset(nodes), *tree_at(version, undoable), era))
 
 
-def base(common, tmp_path, *winners):
-    """Return which tree is the base of one that loses to these nodes, by its last file."""
-    kept = tmp_path / "config.db.lost-20261122T203000"
-    lost = tree("a", "b", "c", "d")
-    common.complete(kept, tuple(lost.entries()), winners, 99)
-    if not bases_of(kept):
-        return None
-    (found,) = bases_of(kept)
-    database = Database.open(found, now_s=0)
-    entries = [entry.name.decode() for entry in database.load().entries()]
-    database.close()
-    found.unlink()
-    return entries[-1]
+def bases(common, tmp_path, certain, possible):
+    """Return the versions of the bases that a tree of version 20 gets for a fork."""
+    entries, undos = tree_at(20, undoable=2)
+    loss = Loss(frozenset({TWO}), 99, Fork(certain, possible), undos, frozenset({ERA}))
+    for path in bases_of(tmp_path / KEPT):
+        path.unlink()
+    note_lost(tmp_path / KEPT, entries, loss)
+    common.complete(tmp_path / KEPT, entries, loss)
+    trees = [Tree.from_entries(read_database(path)) for path in bases_of(tmp_path / KEPT)]
+    assert all(set(tree.entries()) == set(tree_at(tree.root.version)[0]) for tree in trees)
+    return [tree.root.version for tree in trees]
 
 
-def test_a_tree_gets_what_its_winner_had_too(common, tmp_path):
-    store(common, {TWO, THREE}, "a")
-    store(common, {THREE}, "a", "b")
-    store(common, set(), "a", "b", "c")
-    assert base(common, tmp_path, TWO) == "a"
-    assert base(common, tmp_path, THREE) == "b"
-    assert base(common, tmp_path, FOUR) == "c"
-    assert base(common, tmp_path, THREE, FOUR) == "b", "the older one, as both have the same now"
+def names(tmp_path):
+    return sorted(path.name.partition("common-")[2] for path in tmp_path.glob("*common-*-*"))
 
 
-def test_what_is_stored_for_a_node_stays_unless_it_is_replaced(common, tmp_path):
-    store(common, {TWO}, "a")
-    store(common, {TWO, THREE}, "a", "b", replaces=False)
-    assert [base(common, tmp_path, node) for node in (TWO, THREE)] == ["a", "b"]
+@pytest.mark.parametrize(
+    ("fork", "versions"),
+    [
+        ((5, 5), [5]),
+        ((10, 10), [10]),
+        ((8, 8), [8]),
+        ((7, 9), [9, 7]),
+        ((18, 18), [18]),
+        ((6, 6), []),
+        ((5, 10), []),
+        ((12, 12), []),
+    ],
+)
+def test_the_base_is_the_tree_at_the_fork_or_there_is_none(common, tmp_path, fork, versions):
+    store(common, {TWO}, 5)
+    store(common, {TWO}, 10, undoable=3)
+    assert bases(common, tmp_path, *fork) == versions
 
 
-def test_a_second_tree_lacks_what_the_winner_may_lack(common, tmp_path):
-    trees = [tuple(tree(*names).entries()) for names in (("a", "b"), ("a",))]
-    common.store({TWO}, trees, replaces=True)
-    kept = tmp_path / "config.db.lost-20261122T203000"
-    common.complete(kept, trees[0], {TWO}, 99)
-    assert [path.name.rpartition("-")[2] for path in bases_of(kept)] == ["base", "certain"]
+def test_a_tree_of_another_history_is_no_base(common, tmp_path):
+    store(common, {TWO}, 5, era=b"strange!")
+    assert bases(common, tmp_path, 5, 5) == []
 
 
-def test_nothing_is_left_once_all_are_back(common, tmp_path):
-    store(common, {TWO, THREE}, "a")
-    store(common, set(), "a")
+def test_a_tree_that_an_earlier_release_has_stored_is_one(common, tmp_path):
+    write_database(tmp_path / "config.db.common-5-2+3", tree_at(5)[0])
+    assert bases(common, tmp_path, 5, 5) == [5]
+
+
+def test_a_file_stays_until_all_of_its_nodes_have_a_later_tree(common, tmp_path):
+    store(common, {TWO, THREE}, 5)
+    store(common, {NodeId(0)}, 6)
     common.drop({TWO}, are_all=False)
-    assert (base(common, tmp_path, TWO), base(common, tmp_path, THREE)) == ("a", "a")
-    common.drop({ONE, TWO, THREE}, are_all=True)
-    assert base(common, tmp_path, TWO, THREE) is None
-    assert not list(tmp_path.glob("*common*"))
+    assert names(tmp_path) == ["5-3", "6-others"]
+    common.drop({THREE}, are_all=True)
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_node_that_flaps_has_its_oldest_tree_and_the_newest_ones(common, tmp_path):
+    for version in range(2, 10):
+        store(common, {TWO}, version)
+    assert names(tmp_path) == ["2-2", "8-2", "9-2"]
+    assert len(list(tmp_path.iterdir())) == 2 * PER_NODE_MAX
 
 
 def test_the_note_says_when_and_against_whom_and_whether_it_is_merged(common, tmp_path):
-    kept = tmp_path / "config.db.lost-20261122T203000"
+    kept = tmp_path / KEPT
     assert note_of(kept) is None
-    store(common, {TWO}, "a")
-    common.complete(kept, tuple(tree("a", "b").entries()), {TWO}, 99)
+    bases(common, tmp_path, 18, 18)
     note = note_of(kept)
-    assert (note.began_s, note.ended_s) == (TIME, TIME)
+    assert (note.began_s, note.ended_s) == (TIME + 19, TIME + 20)
     assert (note.winner_ids, note.winner_version, note.is_merged) == ((2,), 99, False)
     note_merged(kept, note)
-    assert (note_of(kept) or note).is_merged
+    assert note_of(kept).is_merged
 
 
 def test_only_root_can_read_the_files(common, tmp_path):
-    store(common, {TWO}, "a")
-    common.complete(tmp_path / "config.db.lost-x", tuple(tree("a").entries()), {TWO}, 99)
+    store(common, {TWO}, 5, undoable=1)
+    bases(common, tmp_path, 4, 5)
     assert {path.stat().st_mode & 0o777 for path in tmp_path.iterdir()} == {0o600}
 
 
 def test_a_disk_that_fails_is_reported_in_the_log(tmp_path, caplog):
-    store(CommonTreeFiles(tmp_path / "missing" / "config.db", write_database), {TWO}, "a")
+    missing = CommonTreeFiles(tmp_path / "missing" / "config.db", write_database, read_database)
+    store(missing, {TWO}, 5)
     assert "cannot store the tree that other nodes have too" in caplog.text

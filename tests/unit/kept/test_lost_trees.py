@@ -6,8 +6,9 @@ from errno import EDQUOT, ENOSPC
 import pytest
 
 from pmxcfs.errors import StorageError, TemporaryStorageError
-from pmxcfs.kept.common_trees import CommonTreeFiles, is_unmerged, note_merged, note_of
+from pmxcfs.kept.common_trees import is_unmerged, note_merged, note_of
 from pmxcfs.kept.lost_trees import KEPT_MAX, LostTrees
+from pmxcfs.replication.events import KeepLosingTree, Loss
 from pmxcfs.storage.database import Database, write_database
 from pmxcfs.tree.index import tree_checksum
 from pmxcfs.tree.operations import Create, Mkdir, Write
@@ -37,7 +38,7 @@ def names(directory):
 
 def test_a_kept_tree_is_a_whole_database_for_its_owner_alone(trees, tmp_path):
     tree = a_tree()
-    trees.keep(tuple(tree.entries()), NOW_S)
+    trees.keep(KeepLosingTree(tuple(tree.entries()), NOW_S))
     assert names(tmp_path) == [NAME]
     assert (tmp_path / NAME).stat().st_mode & 0o777 == 0o600
     database = Database.open(tmp_path / NAME, NOW_S)
@@ -46,18 +47,18 @@ def test_a_kept_tree_is_a_whole_database_for_its_owner_alone(trees, tmp_path):
 
 
 def test_the_same_tree_is_kept_once_and_another_of_the_same_second_too(trees, tmp_path):
-    entries, others = tuple(a_tree().entries()), tuple(a_tree().entries())
-    trees.keep(entries, NOW_S)
-    trees.keep(entries, NOW_S)
+    one, other = (KeepLosingTree(tuple(a_tree().entries()), NOW_S) for _ in range(2))
+    trees.keep(one)
+    trees.keep(one)
     assert names(tmp_path) == [NAME]
-    trees.keep(others, NOW_S)
+    trees.keep(other)
     assert names(tmp_path) == [NAME, NAME[:-1] + "1"]
 
 
 def test_the_newest_ten_stay(trees, tmp_path):
     (tmp_path / "config.db.lost-and-found").touch()
     for number in range(KEPT_MAX + 3):
-        trees.keep(tuple(a_tree().entries()), NOW_S + 60 * number)
+        trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S + 60 * number))
     kept = trees.kept()
     assert len(kept) == KEPT_MAX
     assert kept[0].name == time.strftime("config.db.lost-%Y%m%dT%H%M%S", time.gmtime(NOW_S + 180))
@@ -65,23 +66,23 @@ def test_the_newest_ten_stay(trees, tmp_path):
 
 
 def test_a_tree_that_is_still_to_be_merged_stays(trees, tmp_path):
-    common = CommonTreeFiles(tmp_path / "config.db", write_database)
-    for number in range(KEPT_MAX + 3):
-        trees.keep(entries := tuple(a_tree().entries()), NOW_S + 60 * number)
-        if number == 0:
-            common.complete(first := trees.kept()[0], entries, (), 9)
+    trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S, Loss(frozenset(), 9, None)))
+    (first,) = trees.kept()
+    assert trees.unmerged() == [tree_checksum(a_tree()).hex()]
+    for number in range(1, KEPT_MAX + 3):
+        trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S + 60 * number))
     assert trees.kept()[0] == first
     note_merged(first, note_of(first))
-    trees.keep(tuple(a_tree().entries()), NOW_S + 6000)
+    trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S + 6000))
     assert first not in trees.kept()
     assert not list(tmp_path.glob(f"{first.name}*"))
 
 
 def test_what_was_just_kept_stays_though_the_clock_was_set_back(trees):
     for number in range(KEPT_MAX):
-        trees.keep(tuple(a_tree().entries()), NOW_S + 60 * number)
+        trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S + 60 * number))
     oldest = trees.kept()[0]
-    trees.keep(tuple(a_tree().entries()), NOW_S - 31_536_000)
+    trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S - 31_536_000))
     kept = trees.kept()
     assert len(kept) == KEPT_MAX
     assert kept[0].name < oldest.name
@@ -111,7 +112,7 @@ def test_a_new_database_beside_kept_trees_is_spoken_of(trees, tmp_path):
     with capture_logs() as lines:
         trees.remind()
         assert lines == []
-        trees.keep(tuple(a_tree().entries()), NOW_S)
+        trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S))
         trees.remind()
     assert lines[-1]["newest"] == str(tmp_path / NAME)
 
@@ -135,7 +136,7 @@ def test_what_cannot_be_kept_stops_the_synchronisation_and_leaves_nothing(
 
     trees = LostTrees(tmp_path / "config.db", write)
     with pytest.raises(StorageError) as caught:
-        trees.keep(tuple(a_tree().entries()), NOW_S)
+        trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S))
     assert isinstance(caught.value, TemporaryStorageError) is is_temporary
     assert names(tmp_path) == []
 
@@ -143,53 +144,5 @@ def test_what_cannot_be_kept_stops_the_synchronisation_and_leaves_nothing(
 def test_what_a_crash_left_of_a_tree_being_kept_is_in_nobodys_way(trees, tmp_path):
     for ending in ("", "-wal", "-shm", "-journal"):
         (tmp_path / f"config.db.lost-new{ending}").write_bytes(b"half of it" * 1000)
-    trees.keep(tuple(a_tree().entries()), NOW_S)
+    trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S))
     assert names(tmp_path) == [NAME]
-
-
-def test_the_mark_outlives_the_process_until_it_is_taken_away(trees, tmp_path):
-    assert trees.unshared_since() is None
-    trees.mark_unshared(42)
-    assert (tmp_path / "config.db.unshared").stat().st_mode & 0o777 == 0o600
-    again = LostTrees(tmp_path / "config.db", write_database)
-    assert again.unshared_since() == 42
-    again.mark_unshared(None)
-    assert again.unshared_since() is None
-    assert names(tmp_path) == []
-
-
-def test_a_mark_that_makes_no_sense_means_everything(trees, tmp_path):
-    mark = tmp_path / "config.db.unshared"
-    mark.write_text("?")
-    assert trees.unshared_since() == 1
-    mark.unlink()
-    mark.mkdir()
-    assert trees.unshared_since() == 1
-
-
-def test_the_same_mark_is_written_once(trees, tmp_path):
-    mark = tmp_path / "config.db.unshared"
-    trees.mark_unshared(42)
-    first = mark.stat().st_ino
-    trees.mark_unshared(42)
-    assert mark.stat().st_ino == first
-    trees.mark_unshared(41)
-    assert trees.unshared_since() == 41
-
-
-def test_a_mark_that_somebody_took_away_is_nothing_to_speak_of(trees, tmp_path):
-    trees.mark_unshared(42)
-    (tmp_path / "config.db.unshared").unlink()
-    with capture_logs() as lines:
-        trees.mark_unshared(None)
-    assert lines == []
-
-
-def test_a_mark_that_cannot_be_written_is_logged_and_tried_again(tmp_path):
-    trees = LostTrees(tmp_path / "missing" / "config.db", write_database)
-    with capture_logs() as lines:
-        trees.mark_unshared(5)
-        (tmp_path / "missing").mkdir()
-        trees.mark_unshared(5)
-    assert [line["log_level"] for line in lines] == ["warning"]
-    assert trees.unshared_since() == 5

@@ -10,8 +10,8 @@ from pmxcfs.replication.events import (
     Commit,
     KeepLosingTree,
     LeaveGroup,
-    MarkUnshared,
     Multicast,
+    StorePast,
     Ticket,
 )
 from pmxcfs.replication.replica import Replica
@@ -40,11 +40,11 @@ class Disk:
     def probe(self):
         self._note("probe")
 
-    def keep(self, entries, now_s):
-        self._note("keep", entries, now_s)
+    def keep(self, losing):
+        self._note("keep", losing.entries, losing.now_s)
 
-    def mark_unshared(self, version):
-        self._note("mark", version)
+    def store_past(self, record):
+        self._note("past", record)
 
     def _note(self, what, *of):
         self.asked.append((what, *of))
@@ -74,14 +74,20 @@ def changes_in(effects):
     return [change for each in effects if isinstance(each, Commit) for change in each.changes]
 
 
-def test_what_a_commit_would_drop_is_kept_and_marked_before_it(scene):
-    effects = scene.effects(MarkUnshared(7), KeepLosingTree((), NOW_S))
+def test_what_a_commit_would_drop_is_kept_before_it(scene):
+    effects = scene.effects(StorePast(b"era"), KeepLosingTree((), NOW_S))
     assert scene.committer.commit(effects) == effects
     assert scene.disk.asked == [
-        ("mark", 7),
         ("keep", (), NOW_S),
+        ("past", b"era"),
         ("commit", *changes_in(effects)),
     ]
+
+
+def test_the_past_of_a_copied_tree_is_not_stored_before_the_copy(scene):
+    copy = Commit(tuple(changes_in(scene.effects())), is_copy=True)
+    scene.committer.commit([StorePast(b"ours"), copy, StorePast(b"theirs")])
+    assert scene.disk.asked == [("past", b"ours"), ("commit", *copy.changes), ("past", b"theirs")]
 
 
 def test_a_tree_that_cannot_be_kept_yet_delays_the_commit_that_would_drop_it(scene):
@@ -96,7 +102,7 @@ def test_a_tree_that_cannot_be_kept_yet_delays_the_commit_that_would_drop_it(sce
 
 
 def test_effects_without_changes_do_not_touch_the_disk(scene):
-    effects = [Answer(Ticket(1), 0), MarkUnshared(7)]
+    effects = [Answer(Ticket(1), 0)]
     assert scene.committer.commit(effects) == effects
     assert scene.disk.asked == []
 

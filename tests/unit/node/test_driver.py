@@ -11,14 +11,14 @@ import trio.testing
 from pmxcfs.errors import OperationError, StorageError, TemporaryStorageError
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.node import driver as driver_module
-from pmxcfs.node.callers import DROPPED_S_MAX
 from pmxcfs.node.driver import Driver, Group, LoopbackGroup
+from pmxcfs.node.fsync import DROPPED_S_MAX
 from pmxcfs.node.timer import steady_s
 from pmxcfs.replication.events import (
+    ChangesDropped,
     ConfigurationChange,
     Connected,
     Delivered,
-    KeepLosingTree,
 )
 from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX
 from pmxcfs.replication.replica import QuorumChanged, Replica
@@ -69,10 +69,10 @@ def standalone(disk, clock=lambda: NOW_S, steady_clock=None):
     return driver
 
 
-def clustered(disk, outbox, me=ME):
+def clustered(disk, outbox, me=ME, **options):
     """Return a node, alone in its group, in sync and quorate."""
     replica = Replica(Memdb(Tree.new(), NOW_S), node_name="node1", standalone=False)
-    driver = Driver(replica, disk, lambda: NOW_S, lambda: NOW_S)
+    driver = Driver(replica, disk, lambda: NOW_S, lambda: NOW_S, **options)
     driver.attach(outbox)
     driver.feed([Connected(me), ConfigurationChange((me,), joined=(me,)), QuorumChanged(True)])
     return driver
@@ -164,7 +164,7 @@ async def test_no_lock_expires_early_whenever_the_seconds_of_the_clocks_begin(
 
 def lose_tree(driver):
     """Have a synchronisation replace the tree."""
-    driver.replica.step = lambda event, now_s: [KeepLosingTree((), NOW_S)]
+    driver.replica.step = lambda event, now_s: [ChangesDropped()]
     driver.feed([QuorumChanged(True)])
 
 
@@ -196,10 +196,10 @@ async def test_fsync_knows_nothing_of_changes_that_an_earlier_process_answered()
 
 async def test_a_node_is_settled_while_nothing_waits_for_its_disk_and_it_is_in_sync():
     disk = Disk()
-    driver = clustered(disk, outbox := Outbox())
+    driver = clustered(disk, outbox := Outbox(), fsync_wait_s=1)
     assert driver.is_settled
     seen = []
-    driver.attach_progress(lambda: seen.append(driver.is_settled))
+    driver.fsyncs.majority.on_progress = lambda: seen.append(driver.is_settled)
     disk.refusal = LOCKED
     driver.begin(Create(b"a"), lambda result: None)
     driver.feed([Delivered(ME, outbox.sent[-1])])

@@ -9,12 +9,11 @@ import trio.testing
 from pmxcfs.errors import OperationError
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.node.driver import Group
-from pmxcfs.node.fsync import ROLL_WAIT_S_MAX, DurableDriver, FsyncWait, durability_of
-from pmxcfs.options import Options
+from pmxcfs.node.fsync import ROLL_WAIT_S_MAX, DurableDriver, FsyncWait
 from pmxcfs.replication.core import MessageHistory
-from pmxcfs.replication.durability import ASK_PERIOD_S, Durability
-from pmxcfs.replication.durability_messages import DurabilityMessageType, Message, decode
 from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered
+from pmxcfs.replication.fsync.messages import DurabilityMessageType, Message, decode
+from pmxcfs.replication.fsync.protocol import ASK_PERIOD_S, Durability
 from pmxcfs.replication.monitor import TimePassed
 from pmxcfs.status.state import ClusterInfo, ClusterNode
 from tests.logs import capture_logs
@@ -96,9 +95,8 @@ async def test_who_is_not_answered_gets_eio_at_the_bound(autojump_clock, scene):
 
 
 async def test_the_bound_is_that_of_the_options(autojump_clock):
-    driver = test_driver.clustered(test_driver.Disk(), test_driver.Outbox())
-    durable = durability_of(driver, Options("node1", fsync_wait_s=3))
-    durable.attach(test_driver.Outbox())
+    driver = test_driver.clustered(test_driver.Disk(), test_driver.Outbox(), fsync_wait_s=3)
+    driver.fsyncs.majority.attach(test_driver.Outbox())
     with pytest.raises(OperationError):
         await driver.fsyncs.wait()
     assert trio.current_time() == pytest.approx(3, abs=0.1)

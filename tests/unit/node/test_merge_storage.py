@@ -1,21 +1,36 @@
-"""What a merge needs is stored beside the database, without anybody waiting for it."""
+"""What a merge needs is stored beside the database, and all nodes are told of it."""
+
+import os
+
+import pytest
+import trio
 
 from pmxcfs.ids import NodeId
-from pmxcfs.kept.common_trees import bases_of, note_of
+from pmxcfs.kept.common_trees import note_merged, note_of
 from pmxcfs.kept.lost_trees import LostTrees
+from pmxcfs.node import merge_storage
 from pmxcfs.node.merge_storage import common_trees_stored
-from pmxcfs.replication.events import DropCommonTrees, KeepLosingTree, StoreCommonTree
+from pmxcfs.replication.events import KeepLosingTree, Loss, StoreCommonTree
+from pmxcfs.replication.replica import Replica
 from pmxcfs.storage.database import write_database
+from pmxcfs.tree.divergence import Fork
 from tests.unit.tree.scene import a_memdb
 
-WINNER = frozenset({NodeId(2)})
+WINNER, ERA = frozenset({NodeId(2)}), b"12345678"
+COMMON, LOST = (a_memdb(*names).tree for names in (("a",), ("a", "b")))
+FORK = Fork(COMMON.root.version, COMMON.root.version)
+LOSING = KeepLosingTree(
+    tuple(LOST.entries()), 1_700_000_000, Loss(WINNER, 99, FORK, (), frozenset({ERA}))
+)
 
 
 class Parts:
-    """Stands for both drivers: takes the function, and the lines of the cluster log."""
+    """Stands for both drivers: takes the function, the lines of the cluster log, and values."""
 
     def __init__(self):
+        self.replica = Replica(a_memdb(), node_name="node1", standalone=False)
         self.lines = []
+        self._put, self.values = trio.open_memory_channel(9)
 
     def attach_common_trees(self, store):
         self.store = store
@@ -23,26 +38,37 @@ class Parts:
     def log(self, *, text, **_):
         self.lines.append(text)
 
+    def publish(self, key, value):
+        self._put.send_nowait(value)
 
-async def test_all_is_stored_before_the_end_and_the_cluster_log_tells_of_it(tmp_path):
-    parts, database = Parts(), tmp_path / "config.db"
-    trees = LostTrees(database, write_database)
-    common, lost = (tuple(a_memdb(*names).tree.entries()) for names in (("a",), ("a", "b")))
-    effects = [
-        StoreCommonTree(WINNER, common, None, replaces=True),
-        KeepLosingTree(lost, 1_700_000_000, WINNER, 99),
-    ]
-    drivers = parts, parts
-    async with common_trees_stored(*drivers, database, trees):
-        trees.keep(lost, 1_700_000_000)
-        for effect in effects:
-            parts.store(effect)
-        parts.store(DropCommonTrees(WINNER, are_all=True))
-    (kept,) = trees.kept()
-    assert len(bases_of(kept)) == 1
-    assert note_of(kept) is not None
+
+@pytest.fixture
+def trees(tmp_path):
+    return LostTrees(tmp_path / "config.db", write_database)
+
+
+async def test_all_is_stored_before_the_end_and_the_cluster_log_tells_of_it(tmp_path, trees):
+    parts = Parts()
+    async with common_trees_stored(parts, parts, trees):
+        trees.keep(LOSING)
+        parts.store(StoreCommonTree(WINNER, tuple(COMMON.entries()), (), ERA))
+        parts.store(LOSING)
     assert parts.lines == [
         b"this node has changes that the cluster does not have: run pmxcfs-ctl merge on it"
     ]
-    assert not list(tmp_path.glob("config.db.common-*"))
-    parts.store(effects[0])  # too late, and no error
+    assert len(list(tmp_path.glob("config.db.common-*-2"))) == 1
+    parts.store(LOSING)  # too late, and no error
+
+
+async def test_a_tree_that_an_earlier_process_has_kept_is_published_until_it_is_dismissed(
+    trees, monkeypatch
+):
+    monkeypatch.setattr(merge_storage, "LOOK_PERIOD_S", 0.01)
+    parts = Parts()
+    trees.keep(LOSING)
+    (kept,) = trees.kept()
+    async with common_trees_stored(parts, parts, trees):
+        checksum = note_of(kept).checksum
+        assert await parts.values.receive() == f"{os.getpid()} {checksum}\0".encode()
+        note_merged(kept, note_of(kept))
+        assert await parts.values.receive() == b""

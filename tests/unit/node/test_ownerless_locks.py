@@ -118,7 +118,7 @@ async def test_who_has_the_lock_by_the_time_we_hear_of_ours_keeps_it(cluster):
         others.deliver()
     free, take = changes_in(others.outbox.sent)[-2:]
     cluster.driver.feed([ConfigurationChange((ME, OTHER), joined=(OTHER,))])
-    start = cluster.outbox.sent[-1]
+    start, _lineage = cluster.outbox.sent[-2:]
     cluster.driver.feed([Delivered(ME, start)])
     state = cluster.outbox.sent[-1]
     cluster.driver.feed([Delivered(ME, state), Delivered(OTHER, state)])

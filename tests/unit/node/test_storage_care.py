@@ -11,8 +11,10 @@ from pmxcfs.errors import OperationError
 from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.node import committer, storage_care
 from pmxcfs.node.driver import Driver, LoopbackGroup
+from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.storage_care import Stored, looked_after, opened, stored
 from pmxcfs.options import Options
+from pmxcfs.replication.events import KeepLosingTree
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.storage import writer
@@ -44,13 +46,14 @@ class Scene:
             stored(database, memdb, self.lost_trees, self.path) as storage,
         ):
             replica = Replica(memdb, node_name="a", standalone=True)
-            driver = Driver(replica, storage, lambda: 0, lambda: 0)
+            syncs = SharedSync(storage.sync)
+            driver = Driver(replica, storage, lambda: 0, lambda: 0, sync_disk=syncs.wait)
             group = LoopbackGroup(ALONE, driver.feed)
             driver.attach(group)
             group.start()
             parts = Stored(database, storage, memdb, self.lost_trees, self.path)
             self.storage = storage
-            async with looked_after(parts, driver):
+            async with looked_after(parts, driver, syncs):
                 yield driver
 
     def saved(self, path=None):
@@ -172,7 +175,7 @@ async def test_a_sound_database_leaves_nothing_behind_and_no_warning(scene):
 
 def test_who_starts_with_a_new_database_is_told_of_the_trees_kept_beside_it(tmp_path):
     options = Options("n", state_dir=tmp_path, corosync_conf=tmp_path / "none")
-    LostTrees(options.database, write_database).keep(tuple(Tree.new().entries()), 0)
+    LostTrees(options.database, write_database).keep(KeepLosingTree(tuple(Tree.new().entries()), 0))
     with capture_logs() as logs, opened(options):
         pass
     assert "trees of an earlier one are kept beside it" in logs[0]["event"]

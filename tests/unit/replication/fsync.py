@@ -17,9 +17,9 @@ Outputs are the effects, and what ``fsync`` guarantees if that has changed.
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication import events
 from pmxcfs.replication.core import MessageHistory
-from pmxcfs.replication.durability import Durability
-from pmxcfs.replication.durability_messages import DurabilityMessageType, Message, decode
-from pmxcfs.replication.promise import Votes
+from pmxcfs.replication.fsync.guarantee import Votes
+from pmxcfs.replication.fsync.messages import DurabilityMessageType, Message, decode
+from pmxcfs.replication.fsync.protocol import Durability
 from tests.sim.message_text import text_of_result
 
 

@@ -15,10 +15,11 @@
     wait 10                 seconds pass; ``clock 60`` only sets the clock
     undone draft            begin with the first lines of ``replica_drafts.txt``; behind a comma may
                             stand a change that is under way meanwhile: then ``agree`` comes next
-    quorum off, ring 1 2, disk refusing, connect, disconnect, stopping, verify, shared;
+    quorum off, ring 1 2, disk refusing, connect, disconnect, stopping, verify;
     anew                    our tree becomes a newcomer's, who may ``found`` a cluster
 
-Outputs are the effects, then the mode if it has changed. A ticket is the number of its request.
+Outputs are the effects but for ``StorePast``, then the mode if it has changed. A ticket is the
+number of its request.
 """
 
 from pmxcfs.ids import Member, NodeId, Pid
@@ -32,6 +33,7 @@ from pmxcfs.replication.events import (
     Multicast,
     MulticastAll,
     SendFailed,
+    StorePast,
     Ticket,
 )
 from pmxcfs.replication.monitor import NodesNamed, RingSeen, TimePassed
@@ -93,7 +95,7 @@ class ReplicaPlayer:
             self._begin(line)
             return
         before = self.replica.mode
-        yield from texts_of(self._do(line))
+        yield from texts_of(each for each in self._do(line) if not isinstance(each, StorePast))
         if self.replica.mode is not before:
             yield f"now {self.replica.mode.name}"
 
@@ -153,8 +155,6 @@ class ReplicaPlayer:
                 return self._note(self.replica.begin_anew(b"totem {}", self.now_s))
             case "found":
                 return self._note(self.replica.found(self.now_s))
-            case "shared":
-                self.replica.on_tree_shared(self.now_s)
             case "stopping":
                 self.replica.on_stopping()
             case "quorum":
@@ -267,7 +267,7 @@ class ReplicaPlayer:
                 return effects
             effects += self._say(others[0], MessageType.UPDATE_COMPLETE)
         elif theirs != ours:
-            self.others.replace(self.replica.memdb.tree, self.now_s)
+            self.others.replace(Tree.from_entries(self.replica.memdb.tree.entries()), self.now_s)
         elif others[0] < self.me:
             effects += self._say(others[0], MessageType.UPDATE_COMPLETE)
         self._apply_there()

@@ -2,9 +2,9 @@
 
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication.core import Mode, Point
-from pmxcfs.replication.durability_messages import DurabilityMessageType, Message
 from pmxcfs.replication.events import LeaveGroup
-from pmxcfs.replication.roll_call import RollCall
+from pmxcfs.replication.fsync.messages import DurabilityMessageType, Message
+from pmxcfs.replication.fsync.roll_call import RollCall
 from pmxcfs.replication.wire import MessageType
 from tests.unit.replication.stage import HIGH, LOW, ME, normal, protocol, stage_in
 

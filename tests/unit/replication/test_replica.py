@@ -8,7 +8,6 @@ from pmxcfs.replication.events import (
     Answer,
     ConfigurationChange,
     Connected,
-    MarkUnshared,
     PublishCorosyncConf,
     Ticket,
 )
@@ -46,14 +45,15 @@ def test_at_the_start_corosync_conf_is_brought_to_the_host_and_corosync_reads_it
 
 
 @pytest.mark.parametrize(
-    ("path", "since", "is_marked"),
-    [(b"corosync.conf", None, True), (b"other", None, False), (b"corosync.conf", 1, False)],
+    ("path", "since", "unshared_since"),
+    [(b"corosync.conf", None, 3), (b"other", None, None), (b"corosync.conf", 1, 1)],
 )
 def test_a_standalone_node_marks_its_first_change_if_it_belongs_to_a_cluster(
-    path, since, is_marked
+    path, since, unshared_since
 ):
-    effects = standalone(Create(path), since=since).submit(Ticket(1), Create(b"f"), START_S)
-    assert any(isinstance(effect, MarkUnshared) for effect in effects) == is_marked
+    replica = standalone(Create(path), since=since)
+    effects = replica.submit(Ticket(1), Create(b"f"), START_S)
+    assert replica.unshared_since == unshared_since
     assert effects[-1] == Answer(Ticket(1), 0)
 
 

@@ -5,7 +5,7 @@ from itertools import combinations
 import pytest
 
 from pmxcfs.ids import NodeId
-from pmxcfs.replication.promise import Votes
+from pmxcfs.replication.fsync.guarantee import Votes
 
 
 def votes(*of, others=0):

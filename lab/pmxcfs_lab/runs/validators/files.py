@@ -5,7 +5,7 @@ Every file has one writer, who numbers its texts.
 
 import hashlib
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from operator import attrgetter
 
 from pmxcfs_lab.runs import text
@@ -14,9 +14,10 @@ from pmxcfs_lab.runs.run_data import Call, Facts, Finding, digests, grouped
 
 
 def survival(facts: Facts, finding: Finding) -> None:
-    """Changes acknowledged by the majority, or fsynced, are never lost.
+    """An acknowledged change is never lost, unless its tree is kept and all nodes say so.
 
-    Of each file's texts the last one that was promised to last, or a later one, is there.
+    Of each file's texts the last one that was promised to last, or a later one, is in the cluster.
+    The last one that may not vanish, or a later one, is there or in such a tree.
     """
     durability, syncs = LossRules(facts), grouped(facts.named("fsync"), attrgetter("client"))
     trees = {name: digests(node.tree) for name, node in facts.final.nodes.items()}
@@ -29,26 +30,44 @@ def survival(facts: Facts, finding: Finding) -> None:
             for sync in syncs.get(call.client, ())
         )
 
+    def must_stay(call: Call) -> bool:
+        if durability.works_alone(call) or durability.may_lose_to_a_stale_tree(call):
+            return False
+        return durability.is_promised(call) or is_synced(call)
+
+    def may_not_vanish(call: Call) -> bool:
+        return not durability.may_vanish(call, is_synced=is_synced(call))
+
+    reported = [
+        files
+        for name, node in facts.final.nodes.items()
+        if all(
+            each.unmerged is None or name in each.unmerged for each in facts.final.nodes.values()
+        )
+        for files in node.kept.values()
+    ]
     for path, updates in grouped(facts.named("update"), attrgetter("path")).items():
-        owed = [
-            number
-            for number, call in enumerate(updates)
-            if call.is_ok
-            and not durability.works_alone(call)
-            and (durability.is_promised(call) or is_synced(call))
-        ]
-        finding.excused += sum(call.is_ok for call in updates) - len(owed)
-        if not owed:
-            continue
-        finding.examined += 1
-        last = updates[owed[-1]]
-        legal = {_digest(call) for call in updates[owed[-1] :]}
-        lost = [name for name, tree in trees.items() if tree.get(path) not in legal]
-        if lost:
-            how = "fsynced" if is_synced(last) else "acknowledged"
-            there = "another text" if trees[lost[0]].get(path) else "nothing"
-            words = f"{path}: {last.value} was {how}, and {', '.join(lost)} has {there} in the end"
-            finding.violated_by(last, "; ".join([words, *_keepers(facts, last)]))
+        finding.examined += any(call.is_ok for call in updates)
+        for is_owed, kept in ((must_stay, []), (may_not_vanish, reported)):
+            owed = [number for number, call in enumerate(updates) if call.is_ok and is_owed(call)]
+            legal = {_digest(call) for call in updates[owed[-1] :]} if owed else set()
+            lost = [name for name, tree in trees.items() if tree.get(path) not in legal]
+            if owed and lost and not any(files.get(path) in legal for files in kept):
+                last = updates[owed[-1]]
+                how = "fsynced" if is_synced(last) else "acknowledged"
+                there = "another text" if trees[lost[0]].get(path) else "nothing"
+                where = f"{', '.join(lost)} has {there} in the end"
+                words = [f"{path}: {last.value} was {how}, and {where}", *_keepers(facts, last)]
+                finding.violated_by(last, "; ".join(words))
+                break
+        else:
+            finding.excused += _is_missing(updates, [tree.get(path) for tree in trees.values()])
+
+
+def _is_missing(updates: Sequence[Call], found: Sequence[str | None]) -> bool:
+    """Whether a node ends without a file's last acknowledged text, and without a later one."""
+    done = [number for number, call in enumerate(updates) if call.is_ok]
+    return bool(done) and not {_digest(call) for call in updates[done[-1] :]}.issuperset(found)
 
 
 def merging(facts: Facts, finding: Finding) -> None:
@@ -79,7 +98,10 @@ def _keepers(facts: Facts, call: Call) -> Iterator[str]:
     for name, node in facts.final.nodes.items():
         for tree, files in node.kept.items():
             if files.get(call.path) == _digest(call):
-                yield f"{name} keeps it in {tree}"
+                ends = facts.final.nodes.items()
+                silent = [other for other, end in ends if name not in (end.unmerged or ())]
+                but = f", but {', '.join(silent)} does not say so" if silent else ""
+                yield f"{name} keeps it in {tree}{but}"
 
 
 def monotony(facts: Facts, finding: Finding) -> None:

@@ -5,7 +5,7 @@ import re
 from collections import Counter
 
 from pmxcfs_lab import status
-from pmxcfs_lab.runs.run_data import Facts, Finding, digests
+from pmxcfs_lab.runs.run_data import Facts, Finding, Span, digests
 from pmxcfs_lab.runs.run_format import VALUES_OF
 from pmxcfs_lab.runs.traffic import BOUND_S, BOUNDS_S
 
@@ -80,7 +80,12 @@ def _publishes_values(facts: Facts, node: str) -> bool:
 
 
 def keeping(facts: Facts, finding: Finding) -> None:
-    """Changes that a synchronisation drops are kept in a file."""
+    """Changes that a synchronisation drops are kept in a file, and restarts leave none."""
+    if facts.spans and all(map(_is_restart, facts.spans)):
+        for name, seen in facts.final.nodes.items():
+            finding.examined += 1
+            for tree in seen.kept:
+                finding.violated(facts.final.t, f"{tree} is kept after mere restarts", name)
     for span in (span for span in facts.spans if span.kind == "edit_alone"):
         node, count = str(span.fault["node"]), int(span.fault["files"])
         finding.examined += count
@@ -95,6 +100,12 @@ def keeping(facts: Facts, finding: Finding) -> None:
         if lost:
             words = f"{len(lost)} files written on {node} alone are nowhere: {lost[0]}, ..."
             finding.violated(span.ended_s, words, node)
+
+
+def _is_restart(span: Span) -> bool:
+    """Whether a fault only stops daemons in an orderly way, or kills pmxcfs."""
+    is_killed = span.kind == "kill" and span.fault.get("service") == "pmxcfs"
+    return is_killed or span.kind in ("stop", "restart_all")
 
 
 NEVER = re.compile(
@@ -142,7 +153,8 @@ def crashes(facts: Facts, finding: Finding) -> None:
                     finding.violated(facts.final.t, f"{name}: {line[:300]}", node)
     for exit_ in facts.final.exits:
         by_fault = any(
-            span.hits(exit_.node) and span.began_s - 1 <= exit_.t <= span.ended_s + ENDS_LATER_S
+            (span.hits(exit_.node) or span.kind == "stale_winner")
+            and span.began_s - 1 <= exit_.t <= span.ended_s + ENDS_LATER_S
             for span in facts.spans
         )
         if exit_.status in CRASHES or not by_fault:

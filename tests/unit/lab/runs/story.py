@@ -24,6 +24,7 @@ class Story:
         self.daemons_since = {}
         self.rows = dict.fromkeys(self.names, "same")
         self.kept = {}
+        self.unmerged = dict.fromkeys(self.names, ())
         self.logs = {name: {} for name in self.names}
         self.binaries = {}
         self.not_settled = None
@@ -68,6 +69,12 @@ class Story:
         for name in nodes or self.names:
             self.trees[name]["f"] = {"sha256": digest}
 
+    def keeps(self, token, node="node1"):
+        """Have a node keep a tree with this text, and all nodes say so."""
+        digest = hashlib.sha256(text.content(token)).hexdigest()
+        self.kept[node] = {"config.db.lost-1": {"f": digest}}
+        self.unmerged = dict.fromkeys(self.names, (node,))
+
     def facts(self):
         nodes = {
             name: NodeAtTheEnd(
@@ -76,6 +83,7 @@ class Story:
                 self.daemons_since.get(name),
                 self.rows[name],
                 self.kept.get(name, {}),
+                self.unmerged[name],
             )
             for name in self.names
         }

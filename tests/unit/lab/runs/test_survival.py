@@ -36,7 +36,7 @@ def test_an_earlier_text_whose_outcome_nobody_knows_may_not(story):
 
 def test_what_a_node_acknowledged_while_it_was_cut_off_may_be_lost_but_not_if_it_was_fsynced(story):
     shared = story.update(1, 1.0)
-    story.update(2, 10.5)
+    story.keeps(story.update(2, 10.5))
     story.fault(10.0, 20.0, "isolate", node="node1")
     story.ends_with(shared)
     assert story.violations("survival") == []
@@ -46,14 +46,14 @@ def test_what_a_node_acknowledged_while_it_was_cut_off_may_be_lost_but_not_if_it
 
 
 def test_an_fsync_after_a_node_has_come_back_says_nothing_of_what_it_dropped(story):
-    story.update(1, 10.5)
+    story.keeps(story.update(1, 10.5))
     story.fault(10.0, 20.0, "isolate", node="node1")
     story.call("fsync", "folder", 24.0, 24.1)
     assert story.violations("survival") == []
 
 
 def test_what_a_node_acknowledged_a_moment_before_it_was_cut_off_may_be_lost(story):
-    story.update(1, 9.5)
+    story.keeps(story.update(1, 9.5))
     story.fault(10.0, 20.0, "isolate", node="node1")
     assert story.violations("survival") == []
 
@@ -71,7 +71,7 @@ def test_the_majoritys_side_of_a_cut_loses_nothing():
 
 
 def test_without_a_majority_nobody_promises_anything(story):
-    story.update(1, 10.5)
+    story.keeps(story.update(1, 10.5))
     story.fault(10.0, 20.0, "partition", groups=[["node1"], ["node2"], ["node3"]])
     assert story.violations("survival") == []
 
@@ -83,13 +83,13 @@ def test_a_daemon_that_is_killed_has_handed_over_what_it_acknowledged(story):
 
 
 def test_a_corosync_that_is_killed_may_take_its_last_messages_with_it(story):
-    story.update(1, 9.8)
+    story.keeps(story.update(1, 9.8))
     story.fault(10.0, 20.0, "kill", node="node1", service="corosync")
     assert story.violations("survival") == []
 
 
 def test_a_node_that_was_seen_without_quorum_promises_nothing_shortly_before(story):
-    story.update(1, 8.0)
+    story.keeps(story.update(1, 8.0))
     for t in (9.0, 14.0):
         story.look(t, "node1")
     story.look(12.0, "node1", quorate=False)
@@ -101,7 +101,7 @@ def test_after_a_fault_a_node_promises_nothing_until_it_was_seen_in_sync(story):
     story.fault(10.0, 20.0, "isolate", node="node1")
     story.look(21.0, "node1", sync="update")
     story.look(22.0, "node1")
-    story.update(1, 21.5)
+    story.keeps(story.update(1, 21.5))
     assert story.violations("survival") == []
     story.update(2, 23.0)
     assert len(story.violations("survival")) == 1
@@ -116,7 +116,7 @@ def test_when_all_nodes_lose_power_only_what_was_fsynced_is_owed(story):
 
 
 def test_a_node_that_somebody_had_work_alone_promises_nothing(story):
-    story.update(1, 10.5)
+    story.keeps(story.update(1, 10.5))
     story.call("fsync", "folder", 10.7, 10.8)
     story.fault(10.0, 20.0, "edit_alone", node="node1", files=1)
     assert story.violations("survival") == []
@@ -127,3 +127,29 @@ def test_a_violation_says_who_keeps_what_was_lost(story):
     digest = hashlib.sha256(text.content(token)).hexdigest()
     story.kept["node2"] = {"config.db.lost-1": {"f": digest}}
     assert "node2 keeps it in config.db.lost-1" in story.complaint("survival")
+
+
+def test_a_change_that_may_be_lost_must_be_kept_and_all_nodes_must_say_so(story):
+    token = story.update(1, 10.5)
+    story.call("fsync", "folder", 10.7, 10.8)
+    story.fault(10.0, 20.0, "stale_winner", node="node2", way="late_daemons")
+    assert "was fsynced" in story.complaint("survival")
+    story.keeps(token)
+    assert story.violations("survival") == []
+    story.unmerged["node3"] = ()
+    assert "but node3 does not say so" in story.complaint("survival")
+
+
+def test_the_reference_may_lose_a_change_without_a_trace(story):
+    story.update(1, 10.5)
+    story.fault(10.0, 20.0, "isolate", node="node1")
+    assert len(story.violations("survival")) == 1
+    story.look(1.0, "node1", sync=None)
+    assert story.violations("survival") == []
+
+
+def test_restarts_may_lose_nothing_even_if_it_is_kept(story):
+    story.keeps(story.update(1, 10.5))
+    story.fault(10.0, 20.0, "restart_all", seed=1)
+    assert len(story.violations("survival")) == 1
+    assert "after mere restarts" in story.complaint("keeping")

@@ -17,12 +17,6 @@ from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import Member, NodeId, value
 from pmxcfs.log import get_logger
 from pmxcfs.replication.core import MessageHistory, Point
-from pmxcfs.replication.durability_messages import (
-    DurabilityMessageType,
-    Message,
-    NewerProtocolError,
-    decode,
-)
 from pmxcfs.replication.events import (
     Answer,
     ConfigurationChange,
@@ -35,8 +29,14 @@ from pmxcfs.replication.events import (
     SendFailed,
     Ticket,
 )
-from pmxcfs.replication.promise import Promise, Promises, Votes
-from pmxcfs.replication.roll_call import RollCall
+from pmxcfs.replication.fsync.guarantee import Promise, Promises, Votes
+from pmxcfs.replication.fsync.messages import (
+    DurabilityMessageType,
+    Message,
+    NewerProtocolError,
+    decode,
+)
+from pmxcfs.replication.fsync.roll_call import RollCall
 
 log = get_logger("dcdb")
 

@@ -12,7 +12,7 @@ from struct import Struct
 
 from pmxcfs.ids import Member, NodeId
 from pmxcfs.replication.core import DIGEST_BYTES, Point
-from pmxcfs.replication.durability_messages import DurabilityMessageType, Message
+from pmxcfs.replication.fsync.messages import DurabilityMessageType, Message
 
 _CALLER = Struct(f"<II{DIGEST_BYTES - 8}x")
 

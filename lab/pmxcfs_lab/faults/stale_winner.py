@@ -1,0 +1,174 @@
+"""The ways in which a tree wins that lacks acknowledged changes.
+
+Each is a short story. While it is told, the clients of a run make the changes that get lost. At its
+end one node has counted more changes than the others, without theirs.
+
+Source: docs/guarantees.md, "How a change can still be lost".
+"""
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from random import Random
+from typing import Literal, Self, get_args
+
+from pmxcfs_lab.faults.disks import PowerOff
+from pmxcfs_lab.faults.fault import NodeFault
+from pmxcfs_lab.faults.splits import force_quorum, restore_quorum
+from pmxcfs_lab.lab import DATABASE, PARTITION, Lab
+from pmxcfs_lab.plan import Plan
+from pmxcfs_lab.provider import Service, on_all
+
+Way = Literal[
+    "forced_quorum",
+    "late_daemons",
+    "missing_daemon",
+    "empty_disk",
+    "hung_peers",
+    "power_of_others",
+    "power_of_all",
+    "quorum_device",
+]
+
+DAEMON = (Service.PMXCFS,)
+
+WORK_S = 2.0
+"""How long the clients get to make changes that the stale node lacks."""
+
+LEAD = 'for number in $(seq 500); do echo "$number" >/etc/pve/lead || exit; done'
+"""Makes more changes than the clients do during a story."""
+
+
+@dataclass(frozen=True, slots=True)
+class StaleWinner(NodeFault):
+    """A node that lacks the others' changes counts more of its own. When it heals, its tree wins.
+
+    `late_daemons`: it is started first after all daemons were stopped. `missing_daemon`,
+    `empty_disk`, `quorum_device`, `forced_quorum`: so it gets quorum without a node that has the
+    changes. `hung_peers`, `power_of_others`, `power_of_all`: so the others fall behind it.
+    """
+
+    name = "stale_winner"
+    nodes_min = 2
+    needs_corosync = True
+    way: Way = "late_daemons"
+
+    @classmethod
+    def draw(cls, chance: Random, plan: Plan) -> Self | None:
+        node = chance.choice(plan.names)
+        ways: list[Way] = [way for way in get_args(Way) if _obstacle(way, plan) is None]
+        return cls(node, chance.choice(ways))
+
+    def touched(self, plan: Plan) -> tuple[str, ...]:
+        return plan.names
+
+    def available(self, lab: Lab) -> str | None:
+        return NodeFault.available(self, lab) or _obstacle(self.way, lab.plan)
+
+    def inject(self, lab: Lab) -> None:
+        getattr(_Story(lab, self.node), self.way)()
+
+    def heal(self, lab: Lab) -> None:
+        lab.links().shape(PARTITION, ())
+        on_all(lab.plan.names, lab.start)
+        if self.way == "forced_quorum":
+            restore_quorum(lab)
+
+
+def _obstacle(way: Way, plan: Plan) -> str | None:
+    """Return why a story cannot be told in a lab, or None."""
+    if way == "quorum_device":
+        is_possible = plan.options.qdevice and len(plan.names) == 2
+        return None if is_possible else "It takes two nodes and a quorum device."
+    if way.startswith("power") and not plan.options.disk:
+        return "It takes a disk layer: bring the lab up with `--disk`."
+    is_possible = way == "late_daemons" or len(plan.names) > 2
+    return None if is_possible else "It takes a lab of at least 3 nodes."
+
+
+class _Story:
+    """The stale node and the others. With the votes of its `helpers` it has quorum."""
+
+    def __init__(self, lab: Lab, stale: str) -> None:
+        self.lab = lab
+        self.stale = stale
+        self.others = [name for name in lab.plan.names if name != stale]
+        self.helpers = self.others[: len(lab.plan.names) // 2]
+
+    def forced_quorum(self) -> None:
+        self.lab.partition(self.stale)
+        self._let_work(self.others)
+        force_quorum(self.lab, [self.stale])
+        self._take_the_lead([self.stale])
+
+    def late_daemons(self) -> None:
+        self.lab.stop(self.stale, DAEMON)
+        self._let_work(self.others)
+        on_all(self.others, partial(self.lab.stop, services=DAEMON))
+        self.lab.start(self.stale)
+        self._take_the_lead([self.stale])
+
+    def missing_daemon(self) -> None:
+        self.lab.partition(self.stale)
+        self._let_work(self.others)
+        on_all(self.helpers, partial(self.lab.stop, services=DAEMON))
+        self.lab.partition(",".join([self.stale, *self.helpers]))
+        self._take_the_lead([self.stale])
+
+    def empty_disk(self) -> None:
+        self._leave_the_others_alone()
+        for name in self.helpers:
+            self.lab.run(name, "sh", "-c", f"rm -r {DATABASE}*")
+        on_all([self.stale, *self.helpers], self.lab.start)
+        self._take_the_lead([self.stale, *self.helpers])
+
+    def quorum_device(self) -> None:
+        self._leave_the_others_alone()
+        self.lab.start(self.stale)
+        self._take_the_lead([self.stale])
+
+    def hung_peers(self) -> None:
+        on_all(self.others, partial(self.lab.signal, services=DAEMON, signal="SIGSTOP"))
+        self.lab.run(self.stale, "sh", "-c", LEAD)
+        self.lab.stop(self.stale)
+        on_all(self.others, partial(self.lab.kill, services=DAEMON))
+        self._start_the_others()
+
+    def power_of_others(self) -> None:
+        self._lead_without_a_sync()
+        self.lab.stop(self.stale)
+        PowerOff(tuple(self.others)).inject(self.lab)
+        self._start_the_others()
+
+    def power_of_all(self) -> None:
+        """The stale node's disk happens to have what was not synced, and it boots last."""
+        self._lead_without_a_sync()
+        on_all(self.lab.plan.names, self.lab.kill)
+        PowerOff((self.stale,), keep=1.0).inject(self.lab)
+        PowerOff(tuple(self.others)).inject(self.lab)
+        self._start_the_others()
+
+    def _lead_without_a_sync(self) -> None:
+        """Sync what was before: in a new lab, the power would take the founding of the cluster."""
+        on_all(self.others, lambda name: self.lab.run(name, "sync", "/etc/pve/corosync.conf"))
+        self.lab.run(self.stale, "sh", "-c", LEAD)
+
+    def _leave_the_others_alone(self) -> None:
+        self.lab.stop(self.stale)
+        self._let_work(self.others)
+        on_all(self.others, self.lab.stop)
+
+    def _start_the_others(self) -> None:
+        on_all(self.others, self.lab.start)
+        self._let_work(self.others)
+
+    def _let_work(self, nodes: Sequence[str]) -> None:
+        """Let the clients work, and make one synced change for a lab without clients."""
+        self.lab.wait(nodes, busy=True)
+        time.sleep(WORK_S)
+        self.lab.run(nodes[-1], "sh", "-c", "date >/etc/pve/synced && sync /etc/pve/synced")
+
+    def _take_the_lead(self, nodes: Sequence[str]) -> None:
+        self.lab.wait(nodes, busy=True)
+        self.lab.run(self.stale, "sh", "-c", LEAD)

@@ -1,0 +1,142 @@
+"""The file ``config.db.past``, with what a node knows of the past of its tree.
+
+The record is replaced when an era begins or ends, and no change may wait for a sync because of
+that. So it is written in place, and synced later: with the journal or the database, whichever is
+synced first. A power failure must not destroy the last record that was synced, so the file has two
+slots. A slot has a magic word, the number of its record, the record's length, a CRC-32 of all
+these and the record, and the record. The valid one with the higher number counts.
+
+Earlier releases kept a version in ``config.db.unshared`` instead, which is read once.
+"""
+
+import os
+import threading
+from contextlib import suppress
+from pathlib import Path
+from struct import Struct
+from typing import Final
+from zlib import crc32
+
+from pmxcfs.log import get_logger
+
+log = get_logger("database")
+
+PAST_SUFFIX: Final = ".past"
+UNSHARED_SUFFIX: Final = ".unshared"
+
+_MAGIC: Final = b"pmxP"
+_HEAD: Final = Struct("<4sQI")
+_CHECKSUM_BYTES: Final = 4
+_SLOT_BYTES: Final = 64 * 1024
+
+
+class PastFile:
+    """The record beside one database. A failure is only logged: less is known then."""
+
+    def __init__(self, database: Path) -> None:
+        self._path = database.with_name(database.name + PAST_SUFFIX)
+        self._unshared = database.with_name(database.name + UNSHARED_SUFFIX)
+        self._lock = threading.Lock()
+        self._number = self._synced_number = self._free_slot = 0
+        self._is_new = False
+        self._has_failed = False
+
+    def read(self) -> bytes:
+        """Return the record of the last process, empty if there is none; call this first."""
+        try:
+            content = self._path.read_bytes()
+        except OSError:
+            return b""
+        slots = [_record_in(content[slot * _SLOT_BYTES :]) for slot in (0, 1)]
+        self._number, record = max(slots)
+        self._free_slot = slots.index((self._number, record))
+        self.sync()  # the last process may have been killed before it did that
+        return record
+
+    def unshared_since(self) -> int | None:
+        """Return the version that an earlier release has noted; 1 if the file is invalid."""
+        try:
+            text = self._unshared.read_bytes()
+        except FileNotFoundError:
+            return None
+        except OSError:
+            return 1
+        return int(text) if text.strip().isdigit() else 1
+
+    def store(self, record: bytes) -> None:
+        """Replace the record, so that it survives the end of this process; waits for no sync."""
+        try:
+            with self._lock:
+                self._number += 1
+                head = _HEAD.pack(_MAGIC, self._number, len(record))
+                slot = head + crc32(head + record).to_bytes(_CHECKSUM_BYTES, "little") + record
+                self._write(slot)
+            self._has_failed = False
+        except OSError as error:
+            self._give_up(error)
+
+    def sync(self) -> None:
+        """Let the record survive a power failure; may run in a thread."""
+        while (number := self._number) != self._synced_number:
+            try:
+                _sync(self._path)
+                if self._is_new:
+                    _sync(self._path.parent)
+                    self._is_new = False
+                    self._unshared.unlink(missing_ok=True)
+            except FileNotFoundError:
+                pass
+            except OSError as error:
+                self._give_up(error)
+            with self._lock:
+                if number == self._number != self._synced_number:
+                    self._synced_number, self._free_slot = number, 1 - self._free_slot
+
+    def remove(self) -> None:
+        """Remove the files, because they are about another database."""
+        for path in (self._path, self._unshared):
+            with suppress(OSError):
+                path.unlink()
+
+    def _write(self, slot: bytes) -> None:
+        descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            if os.fstat(descriptor).st_size < 2 * _SLOT_BYTES:  # room for when the disk is full
+                self._is_new = True
+                os.posix_fallocate(descriptor, 0, 2 * _SLOT_BYTES)
+            if os.pwrite(descriptor, slot, self._free_slot * _SLOT_BYTES) < len(slot):
+                raise OSError("only a part was written")
+        finally:
+            os.close(descriptor)
+
+    def _give_up(self, error: OSError) -> None:
+        """Remove the file: the record in it would say that later changes belong to its era."""
+        with suppress(OSError):
+            self._path.unlink()
+        if not self._has_failed:
+            log.warning(
+                "cannot record which changes other nodes have: after a restart, a tree that loses "
+                "may not be kept",
+                path=str(self._path),
+                error=str(error),
+            )
+        self._has_failed = True
+
+
+def _record_in(slot: bytes) -> tuple[int, bytes]:
+    """Return the number of a slot's record, and the record; 0 if it has none."""
+    start = _HEAD.size + _CHECKSUM_BYTES
+    if len(slot) < start or not slot.startswith(_MAGIC):
+        return 0, b""
+    _, number, size_bytes = _HEAD.unpack_from(slot)
+    record = slot[start : start + size_bytes]
+    checksum = int.from_bytes(slot[_HEAD.size : start], "little")
+    return (number, record) if checksum == crc32(slot[: _HEAD.size] + record) else (0, b"")
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,228 @@
+"""Records where a tree came from, so that two nodes can tell at which version they parted.
+
+A version only counts changes: nodes that were separated go on from the same number. So the changes
+of a tree are divided into *eras*, much like the timelines of PostgreSQL. An era begins with a
+synchronisation and ends when the members change. It has the same name on all its members, and they
+apply the same changes in it. So two trees are the same up to where the shorter one has left the
+last era that both have.
+
+The last changes of an era are the exception. When a ring breaks, each side gets its own messages
+that were under way, and not the other's. So an era has the fingerprints of its last states.
+
+Source: docs/protocol/replication.md, "Lineage".
+"""
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from hashlib import blake2b
+from struct import Struct, error, pack, unpack_from
+from typing import Final
+from zlib import crc32
+
+from pmxcfs.errors import ProtocolError
+from pmxcfs.ids import value
+from pmxcfs.tree.divergence import Fork
+from pmxcfs.tree.entry import ROOT_INODE, Change, Entry
+from pmxcfs.tree.tree import Tree
+
+FINGERPRINTS_MAX: Final = 513
+"""For how many states of an era they are kept: 512 changes of a node can be under way."""
+
+ERAS_MAX: Final = 1000
+RECENT_ERAS: Final = 8
+"""Older eras only keep their last fingerprint, and are dropped when all nodes are in sync."""
+
+_ENTRY: Final = Struct("<QQQIII")  # inode, parent, version, writer, mtime, size
+_HEAD: Final = Struct("<QI")  # version, fingerprint
+_ERA: Final = Struct("<8sQQ?H")  # name, began at, ended at, saw the end, number of fingerprints
+_SAMPLE_BYTES: Final = 128
+_U32_MAX: Final = 2**32 - 1
+
+
+@value(frozen=True, slots=True)
+class Era:
+    """The changes that led from version ``began_at`` to version ``ended_at``.
+
+    Attributes:
+        saw_end: whether the node has applied all that corosync delivered in this era. If it
+            stopped or died before that, it has merely missed the rest.
+        fingerprints: of the last states; the last one is that at ``ended_at``.
+    """
+
+    name: bytes
+    began_at: int
+    ended_at: int
+    saw_end: bool
+    fingerprints: tuple[int, ...]
+
+    def fingerprint_at(self, version: int) -> int | None:
+        """Return the fingerprint of the state at a version, if it is known."""
+        place = len(self.fingerprints) - 1 - (self.ended_at - version)
+        return self.fingerprints[place] if 0 <= place < len(self.fingerprints) else None
+
+    def until(self, version: int) -> "Era":
+        """Return this era without the changes after a version."""
+        if version >= self.ended_at:
+            return self
+        fingerprints = self.fingerprints[: version - self.ended_at]
+        return Era(self.name, self.began_at, version, False, fingerprints)
+
+
+class Lineage:
+    """The eras of a tree. There are gaps where other programs have changed it.
+
+    Attributes:
+        eras: those that have ended, the oldest first. Eras without a change are left out.
+        version: of the tree.
+        fingerprint: of the tree: a sum over its entries, which each change updates cheaply.
+        current: the name of the era that has not ended yet, from its first change on.
+    """
+
+    def __init__(self, tree: Tree) -> None:
+        self.eras: list[Era] = []
+        self.version = self._began_at = tree.root.version
+        self.fingerprint = fingerprint_of(tree)
+        self.current: bytes | None = None
+        self._fingerprints: deque[int] = deque(maxlen=FINGERPRINTS_MAX)
+
+    def begin(self, agreement: bytes) -> bytes:
+        """Begin the era of a synchronisation, before its first change; return its name."""
+        self.current = name = blake2b(agreement, digest_size=8).digest()
+        self._began_at = self.version
+        self._fingerprints.clear()
+        self._fingerprints.append(self.fingerprint)
+        return name
+
+    def note(self, changes: Sequence[Change], version: int) -> None:
+        """Record the changes of one operation, which have led to a version."""
+        total = self.fingerprint
+        for change in changes:
+            total += _share_of(change.after) - _share_of(change.before)
+        if version == self.version:  # see the defect in ``tree.apply.rename``
+            self._fingerprints.pop()
+        self.version, self.fingerprint = version, total & _U32_MAX
+        self._fingerprints.append(self.fingerprint)
+
+    def end(self, *, saw_end: bool) -> None:
+        """End the current era, if there is one."""
+        if self.current is not None:
+            self.take(self.all_eras(saw_end=saw_end))
+            self.current = None
+
+    def all_eras(self, *, saw_end: bool = False) -> list[Era]:
+        """Return the eras, with the current one as if it ended now."""
+        if self.current is None:
+            return self.eras
+        fingerprints = tuple(self._fingerprints)
+        return [*self.eras, Era(self.current, self._began_at, self.version, saw_end, fingerprints)]
+
+    def take(self, eras: Iterable[Era]) -> None:
+        """Add what is known elsewhere of the eras that have led to this tree."""
+        by_name = {era.name: era for era in self.eras}
+        for era in eras:
+            if era.name not in by_name or _detail_of(era) > _detail_of(by_name[era.name]):
+                by_name[era.name] = era
+        known = sorted(until(by_name.values(), self.version), key=lambda era: era.began_at)
+        old = [_brief(era) for era in known[-ERAS_MAX:-RECENT_ERAS]]
+        self.eras = old + known[-RECENT_ERAS:]
+
+
+def until(eras: Iterable[Era], version: int) -> list[Era]:
+    """Return the eras without the changes after a version."""
+    return [era.until(version) for era in eras if era.began_at < min(version, era.ended_at)]
+
+
+def fork_of(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> tuple[Fork, bool]:
+    """Return where our tree, which is at a version, and another one have parted.
+
+    The second result says whether the eras tell all. If not, one of the trees has a gap right
+    after the last version that is certain, and may have been the same for longer.
+    """
+    certain, possible = 0, version
+    by_name = {era.name: era for era in theirs}
+    for era in reversed(ours):
+        if era.name in by_name:
+            certain, end = _compare(era, by_name[era.name])
+            if end is not None:
+                return Fork(certain, end), True
+            break
+    later = [[era for era in eras if era.ended_at > certain] for eras in (ours, theirs)]
+    for mine in later[0][:RECENT_ERAS]:
+        for other in later[1]:
+            began_at = max(mine.began_at, other.began_at, certain)
+            if mine.name != other.name and began_at < min(mine.ended_at, other.ended_at):
+                possible = min(possible, began_at)
+    return Fork(certain, possible), certain == possible
+
+
+def _compare(one: Era, other: Era) -> tuple[int, int | None]:
+    """Compare two records of an era.
+
+    Returns:
+        The version up to which they are certainly the same, and the one after which they are not.
+        That is None if the shorter record is the beginning of the longer one.
+    """
+    shorter, longer = (one, other) if one.ended_at <= other.ended_at else (other, one)
+    for version in range(shorter.ended_at, shorter.began_at, -1):
+        fingerprints = shorter.fingerprint_at(version), longer.fingerprint_at(version)
+        is_end = version == shorter.ended_at
+        if None in fingerprints:
+            is_missed = is_end and not shorter.saw_end
+            return (version, None) if is_missed else (shorter.began_at, version)
+        if fingerprints[0] == fingerprints[1]:
+            return version, None if is_end else version
+    return shorter.began_at, shorter.began_at
+
+
+def fingerprint_of(tree: Tree) -> int:
+    """Return the fingerprint of a tree (32 bits)."""
+    return sum(_share_of(entry) for entry in tree.entries()) & _U32_MAX
+
+
+def _share_of(entry: Entry | None) -> int:
+    """Return what an entry adds to the fingerprint. Hashing all content would slow each write."""
+    if entry is None or entry.inode == ROOT_INODE:
+        return 0
+    fields = _ENTRY.pack(
+        entry.inode, entry.parent, entry.version, entry.writer, entry.mtime, entry.size
+    )
+    return crc32(fields + entry.name + entry.data[-_SAMPLE_BYTES:])
+
+
+def _detail_of(era: Era) -> tuple[int, int]:
+    return era.ended_at, len(era.fingerprints)
+
+
+def _brief(era: Era) -> Era:
+    return Era(era.name, era.began_at, era.ended_at, era.saw_end, era.fingerprints[-1:])
+
+
+def encode_lineage(lineage: Lineage) -> bytes:
+    """Encode version and fingerprint of a tree, and its eras: less than 48 KiB."""
+    parts = [_HEAD.pack(lineage.version, lineage.fingerprint)]
+    for era in lineage.all_eras():
+        count = len(era.fingerprints)
+        parts.append(_ERA.pack(era.name, era.began_at, era.ended_at, era.saw_end, count))
+        parts.append(pack(f"<{count}I", *era.fingerprints))
+    return b"".join(parts)
+
+
+def decode_lineage(data: bytes) -> tuple[tuple[int, int], list[Era]]:
+    """Return version and fingerprint of a tree, and its eras.
+
+    Raises:
+        ProtocolError: these bytes are not a lineage.
+    """
+    eras: list[Era] = []
+    try:
+        (version, fingerprint), place = _HEAD.unpack_from(data), _HEAD.size
+        while place < len(data):
+            name, began_at, ended_at, saw_end, count = _ERA.unpack_from(data, place)
+            if count > FINGERPRINTS_MAX or len(eras) > ERAS_MAX:
+                raise ProtocolError("a lineage is too long")
+            fingerprints = unpack_from(f"<{count}I", data, place + _ERA.size)
+            eras.append(Era(name, began_at, ended_at, saw_end, fingerprints))
+            place += _ERA.size + 4 * count
+    except error as failure:
+        raise ProtocolError(f"{len(data)} bytes are not a lineage") from failure
+    return (version, fingerprint), eras

@@ -1,0 +1,157 @@
+"""The base that a kept tree gets is the tree that both sides really began with.
+
+The nodes store their common trees in real files, by the daemon's own code.
+"""
+
+import pickle
+import random
+from functools import partial
+
+import pytest
+
+from pmxcfs.ids import NodeId
+from pmxcfs.kept.common_trees import PER_NODE_MAX, bases_of
+from pmxcfs.kept.lost_trees import LostTrees
+from pmxcfs.node.merge_storage import do_job
+from pmxcfs.replication.events import KeepLosingTree
+from pmxcfs.tree.tree import Tree
+from tests.sim.checker import Checker
+from tests.sim.lineage import state_of
+from tests.sim.soak import live, mending
+from tests.sim.vocabulary import perform
+from tests.sim.weather import WEIGHTS, Weather
+from tests.sim.world import World
+
+SPLITS = {**WEIGHTS, "split": 2, "mute": 1, "tick": 4, "doom": 0, "disk": 0, "tell_quorum": 3}
+"""Quorum is told late, so that both sides of a split go on for a while."""
+
+
+def write(path, entries):
+    path.write_bytes(pickle.dumps(list(entries)))
+
+
+def read(path):
+    return pickle.loads(path.read_bytes())
+
+
+class TrueBases(Checker):
+    """A base is the last common state; two bases are an earlier and a later state around it."""
+
+    def __init__(self, lineage):
+        self._lineage = lineage
+        self._replaced = {}
+        self.counts = {"exact": 0, "around": 0, "none": 0}
+
+    def on_replaced(self, node, before, after):
+        self._replaced[node.node_id] = before, self._lineage.common_ancestor(before, after)
+
+    def look_at(self, node_id, kept):
+        lost, common = self._replaced[node_id]
+        bases = [state_of(Tree.from_entries(read(path))) for path in bases_of(kept)]
+        self.counts[("none", "exact", "around")[len(bases)]] += 1
+        if bases and common is not None:
+            chain = [lost, bases[0], common, bases[-1]]
+            if not all(map(self._lineage.includes, chain, chain[1:])):
+                self.refuse(f"node {node_id} takes {bases} for {common}")
+
+
+class StoringWorld(World):
+    """A world whose nodes store what a merge needs."""
+
+    def __init__(self, node_count, directory):
+        self._directory = directory
+        self.stores = 0
+        super().__init__(node_count)
+        self.bases = TrueBases(self.checkers.lineage)
+        self.checkers.add(self.bases)
+
+    def common_trees(self, node_id):
+        return sorted(self._place(node_id).parent.glob("config.db.common-*-*"))
+
+    def _new_node(self, node_id):
+        node = super()._new_node(node_id)
+        self._place(node_id).parent.mkdir(exist_ok=True)
+        node.store_for_merge = partial(self._do, node_id)
+        return node
+
+    def _place(self, node_id):
+        return self._directory / str(node_id) / "config.db"
+
+    def _do(self, node_id, job):
+        def write_and_count(path, entries):
+            self.stores += 1
+            write(path, entries)
+
+        if isinstance(job, KeepLosingTree):
+            trees = LostTrees(self._place(node_id), write, read)
+            before = trees.kept()
+            trees.keep(job)
+            self.bases.look_at(node_id, *set(trees.kept()) - set(before))
+        else:
+            do_job(job, LostTrees(self._place(node_id), write_and_count))
+
+
+@pytest.fixture(autouse=True)
+def _without_syncs(monkeypatch):
+    monkeypatch.setattr("os.fsync", lambda descriptor: None)
+
+
+def after(tmp_path, node_count, story):
+    world = StoringWorld(node_count, tmp_path)
+    for line in story.replace("\n", ";").split(";"):
+        if line.strip():
+            perform(world, line.strip())
+    return world
+
+
+def both_write(sides, loser, winner):
+    """Return the story of a split in which one side makes one change, and the other three."""
+    return f"""
+        partition {sides}; deliver {loser} 99; deliver {winner} 99
+        write {loser} /lost x; deliver {loser} 99
+        write {winner} /a 1; write {winner} /b 1; write {winner} /c 1; deliver {winner} 99
+        heal; settle
+    """
+
+
+@pytest.mark.parametrize("node_count", [3, pytest.param(5, marks=pytest.mark.slow)])
+def test_no_base_is_wrong_in_random_runs_and_most_trees_get_one(node_count, tmp_path):
+    counts = dict.fromkeys(("exact", "around", "none"), 0)
+    for seed in range(8):
+        (directory := tmp_path / str(seed)).mkdir()
+        weather = Weather(random.Random(f"bases/{seed}"), weights=SPLITS)
+        world, _ = live(seed, 600, node_count, weather, mending, StoringWorld, directory=directory)
+        counts = {kind: counts[kind] + count for kind, count in world.bases.counts.items()}
+    assert counts["exact"] > counts["around"] + counts["none"], counts
+
+
+@pytest.mark.parametrize("quiet_s", [0, 5, 130])
+def test_an_earlier_absence_and_a_quiet_time_do_not_change_the_base(quiet_s, tmp_path):
+    absence = "stop 2; settle; write 1 /old 1; settle; restart 2; settle"
+    world = after(tmp_path, 2, f"{absence}; tick {quiet_s}; {both_write('1|2', 1, 2)}")
+    assert world.bases.counts == {"exact": 1, "around": 0, "none": 0}
+
+
+@pytest.mark.slow
+def test_the_base_outlives_restarts_and_many_changes(tmp_path):
+    many = "; ".join(f"write 1 /f {number}; deliver 1 9" for number in range(600))
+    more = "; ".join(f"write 2 /g {number}; deliver 2 9" for number in range(700))
+    split = f"partition 1|2; deliver 1 9; deliver 2 9; {many}; {more}"
+    world = after(tmp_path, 2, f"write 1 /a 1; settle; {split}; kill 1; restart 1; heal; settle")
+    assert world.bases.counts == {"exact": 1, "around": 0, "none": 0}
+
+
+def test_an_absence_costs_each_node_one_tree_and_none_without_a_change(tmp_path):
+    away = "stop 3; settle; write 1 /a 1; settle; write 2 /b 1; settle; restart 3; settle"
+    world = after(tmp_path, 3, f"{away}; stop 3; settle; restart 3; settle")
+    assert world.stores == 2
+    assert not world.common_trees(NodeId(1))
+
+
+def test_a_node_that_flaps_leaves_a_bounded_number_of_trees(tmp_path):
+    flap = "stop 3; settle; write 1 /a {}; settle; restart 3; settle"
+    world = after(tmp_path, 3, ";".join(flap.format(number) for number in range(10)))
+    assert 0 < len(world.common_trees(NodeId(1))) <= PER_NODE_MAX
+    perform(world, "tick 1")
+    perform(world, "settle")
+    assert not world.common_trees(NodeId(1)), "its ECHO shows that it has the later tree"

@@ -1,0 +1,181 @@
+"""Which tree is kept when it loses: by the winner's lineage, and without it."""
+
+import pytest
+
+from pmxcfs.errors import ProtocolError
+from pmxcfs.ids import NodeId
+from pmxcfs.replication.events import KeepLosingTree
+from pmxcfs.replication.lineage import (
+    ERAS_MAX,
+    FINGERPRINTS_MAX,
+    Era,
+    decode_lineage,
+    encode_lineage,
+)
+from pmxcfs.replication.past import Past
+from pmxcfs.tree.divergence import Fork
+from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
+from pmxcfs.tree.state import Memdb
+from pmxcfs.tree.tree import Tree
+
+OTHER = frozenset({NodeId(2)})
+FILES = (Mkdir(b"priv"), Mkdir(b"priv/lock"), Mkdir(b"ha"), Create(b"f"), Create(b"g"))
+
+
+class Side:
+    """A node with its tree and its past; it begins in sync with node 2, in the era ``first``."""
+
+    def __init__(self):
+        self.memdb = Memdb(Tree.new(), now_s=0)
+        self.past = Past(self.memdb.tree, b"")
+        self.past.note_agreement(OTHER, OTHER)
+        self.do(b"first", *FILES)
+        self.past.absences.confirm(self.version)
+
+    @property
+    def version(self):
+        return self.memdb.tree.root.version
+
+    def do(self, era, *operations, writer=1):
+        for operation in operations:
+            changes = self.memdb.apply(operation, writer, 1000, 0).changes
+            assert changes, operation
+            if self.past.lineage.current is None:
+                (stored, *_) = self.past.begin_era(era, self.memdb.tree, changes)
+                self.record = stored.record
+            self.past.note_change(changes, self.version)
+        return self
+
+    def part(self):
+        (stored,) = self.past.end_era(frozenset(), saw_end=True)
+        self.record = stored.record
+        return self
+
+    def restart(self):
+        """Be killed, and start again."""
+        self.past = Past(self.memdb.tree, self.record)
+        return self
+
+    def cover_traces(self, era):
+        """Replace all files, so that the tree says nothing of where it came from."""
+        for name in 20 * (b"f", b"g"):
+            self.do(era, Create(b"draft"), Write(b"draft", 0, b"new"), Rename(b"draft", name))
+        return self
+
+    def lose_to(self, winner, *, is_told, winners=OTHER):
+        """Return what is known of the loss; None if the tree is not kept."""
+        if is_told:
+            self.past.hear(NodeId(2), encode_lineage(winner.past.lineage))
+        effects = self.past.note_copy(self.memdb.tree, winner.memdb.tree, winners, NodeId(1), 0)
+        return next((each.loss for each in effects if isinstance(each, KeepLosingTree)), None)
+
+
+@pytest.fixture(params=[True, False], ids=["told", "of the reference"])
+def is_told(request):
+    return request.param
+
+
+def test_a_node_that_was_killed_and_has_missed_changes_keeps_nothing(is_told):
+    last = Write(b"f", 0, b"last")
+    winner = Side().do(b"first", last, Write(b"g", 0, b"missed")).part().cover_traces(b"theirs")
+    assert Side().do(b"first", last).restart().lose_to(winner, is_told=is_told) is None
+
+
+@pytest.mark.parametrize(
+    "change", [Write(b"f", 0, b"x"), Create(b"new"), Mkdir(b"new"), Rename(b"f", b"h")]
+)
+def test_a_change_made_apart_is_kept_also_after_a_restart(change, is_told):
+    shared = Side().version
+    ours = Side().part().do(b"ours", change).restart()
+    loss = ours.lose_to(Side().part().cover_traces(b"theirs"), is_told=is_told)
+    assert loss.fork == Fork(shared, shared)
+
+
+def test_a_removal_is_a_change_even_if_the_winner_has_written_to_the_file_since(is_told):
+    winner = Side().part().do(b"theirs", Write(b"f", 0, b"1"), Write(b"f", 0, b"2"))
+    assert Side().part().do(b"ours", Delete(b"f")).lose_to(winner, is_told=is_told)
+
+
+def test_an_empty_file_is_not_taken_for_the_winners_with_the_same_inode(is_told):
+    winner = Side().part().do(b"theirs", Create(b"theirs"), Create(b"more"))
+    assert Side().part().do(b"ours", Create(b"ours")).lose_to(winner, is_told=is_told)
+
+
+def test_locks_and_states_of_programs_raise_no_alarm(is_told):
+    ours = Side().part().do(b"ours", Mkdir(b"priv/lock/a"), Create(b"ha/manager_status"))
+    assert ours.lose_to(Side().part().cover_traces(b"theirs"), is_told=is_told) is None
+
+
+def test_the_last_change_before_a_cut_is_kept_if_the_winner_has_another_in_its_place(is_told):
+    ours = Side().do(b"first", Write(b"f", 0, b"ours")).part()
+    winner = Side().do(b"first", Write(b"f", 0, b"them")).part().cover_traces(b"theirs")
+    shared = Side().version
+    assert ours.lose_to(winner, is_told=is_told).fork == Fork(shared, shared + (not is_told))
+
+
+@pytest.mark.parametrize(("writer", "is_kept"), [(1, True), (2, False)])
+def test_our_own_change_is_in_doubt_if_a_winner_that_tells_nothing_was_away(writer, is_kept):
+    """Node 2 had it, and may have dropped it for the tree of node 3, as the reference does."""
+    ours = Side().do(b"first", Create(b"made"), writer=writer).restart()
+    ours.past.absences.left[NodeId(3)] = Fork(ours.version - 1, ours.version - 1)
+    winner = Side().part().cover_traces(b"theirs")
+    loss = ours.lose_to(winner, is_told=False, winners=OTHER | {NodeId(3)})
+    assert (loss is not None) is is_kept
+
+
+def test_the_lineage_shows_that_a_winner_has_hung_while_it_was_a_member():
+    ours = Side().do(b"first", Write(b"f", 0, b"unread")).restart()
+    assert ours.lose_to(Side().restart().cover_traces(b"theirs"), is_told=True)
+
+
+def test_a_node_that_has_lost_unsynced_changes_with_its_power_keeps_nothing():
+    ours, changes = Side(), (Write(b"f", 0, b"1"), Write(b"f", 0, b"2"))
+    ours.record = Side().do(b"first", *changes).part().record
+    winner = Side().do(b"first", *changes).part().cover_traces(b"theirs")
+    assert ours.restart().lose_to(winner, is_told=True) is None
+
+
+def test_a_record_does_not_vouch_for_changes_that_another_program_has_made():
+    ours = Side().part()
+    ours.memdb.apply(Write(b"f", 0, b"by the reference with -l"), 0, 1000, 0)
+    assert ours.restart().lose_to(Side().cover_traces(b"first"), is_told=True)
+
+
+def test_a_new_database_knows_whom_it_has_not_met_until_it_has_met_all():
+    side = Side().part()
+    side.past.cluster_size = 3
+    assert [side.restart().past.has_met(NodeId(node)) for node in (2, 3)] == [True, False]
+    side.past.cluster_size = 2
+    assert side.do(b"invites a third", Create(b"h")).restart().past.has_met(NodeId(3))
+
+
+def test_the_mark_of_an_earlier_release_counts(is_told):
+    ours = Side().do(b"first", Write(b"f", 0, b"unshared"))
+    ours.past = Past(ours.memdb.tree, b"", unshared_since=ours.version)
+    assert ours.past.unshared_since == ours.version
+    assert ours.lose_to(Side().part().cover_traces(b"theirs"), is_told=is_told)
+
+
+@pytest.mark.parametrize("record", [b"", b"{}\n", b"[]\n", b"\xff\n", b'{"left": 1}\n' + bytes(12)])
+def test_a_record_that_makes_no_sense_counts_as_none(record):
+    assert Past(Side().memdb.tree, record).lineage.eras == []
+
+
+def test_a_lineage_that_is_cut_off_is_refused_or_shorter():
+    data = encode_lineage(Side().part().cover_traces(b"second").past.lineage)
+    counts = set()
+    for size in range(len(data)):
+        try:
+            counts.add(len(decode_lineage(data[:size])[1]))
+        except ProtocolError:
+            counts.add(None)
+    assert counts == {None, 0, 1}
+
+
+def test_the_record_of_a_node_whose_peers_flap_for_ever_stays_small():
+    side = Side().part()
+    side.past.lineage.version = 600 * (ERAS_MAX + 20)
+    full = tuple(range(FINGERPRINTS_MAX))
+    starts = range(0, side.past.lineage.version, 600)
+    side.past.lineage.take(Era(b"%8d" % at, at, at + 600, True, full) for at in starts)
+    assert 40 * 1024 < len(side.past.record().record) < 56 * 1024
