@@ -185,6 +185,15 @@ class Database:
         self._is_pristine = False
         self.mark = self.mark if mark is None else mark
 
+    def fill(self, entries: Iterable[Entry]) -> None:
+        """Write a tree into a new database, without the log, which would write it twice.
+
+        A crash may leave a damaged file, so this is for drafts only.
+        """
+        self._execute("PRAGMA journal_mode = memory")
+        self.commit(Change(each if each.inode == ROOT_INODE else None, each) for each in entries)
+        self._execute("PRAGMA journal_mode = wal")
+
     def checkpoint(self) -> None:
         """Merge the write-ahead log into the file.
 
@@ -353,10 +362,7 @@ def write_database(path: Path, entries: Iterable[Entry]) -> None:
     """
     database = Database.open(path, now_s=0)
     try:
-        database.commit(
-            Change(entry if entry.inode == ROOT_INODE else None, entry) for entry in entries
-        )
-        database.checkpoint()
+        database.fill(entries)
     finally:
         database.close()
 

@@ -407,6 +407,19 @@ def test_a_written_database_is_one_private_file_with_that_tree(path):
     assert entries(reopened(path)) == entries(memdb.tree)
 
 
+def written_bytes():
+    return int(Path("/proc/thread-self/io").read_text().split("wchar:")[1].split()[0])
+
+
+def test_a_written_database_is_written_once_and_has_a_log_from_then_on(path):
+    memdb = Memdb(Tree.new(), 0)
+    changes_of(memdb, Create(b"f"), Write(b"f", 0, bytes(2**20)))
+    before_bytes = written_bytes()
+    write_database(path, memdb.tree.entries())
+    assert written_bytes() - before_bytes < 1.5 * 2**20
+    assert path.read_bytes()[18:20] == b"\2\2"  # how SQLite's header names the write-ahead log
+
+
 def open_files():
     return len(list(Path("/proc/self/fd").iterdir()))
 
