@@ -280,7 +280,8 @@ def prepare_directories(options: Options, gid: int) -> None:
     try:
         for path, group in ((options.state_dir, 0), (options.run_dir, gid)):
             path.mkdir(mode=_DIRECTORY_MODE, parents=True, exist_ok=True)
-            os.chown(path, 0, group)
+            if (path.stat().st_uid, path.stat().st_gid) != (0, group):  # a full disk may refuse it
+                os.chown(path, 0, group)
             _restrict(path, _DIRECTORY_MODE)
     except OSError as error:
         raise StartError(f"cannot prepare {error.filename}: {error.strerror}") from error

@@ -20,9 +20,9 @@ from unittest.mock import patch
 from zlib import crc32
 
 from pmxcfs.cli.db.copies import take_snapshot
-from pmxcfs.errors import StorageError
+from pmxcfs.errors import FullDiskError, StorageError
 from pmxcfs.node.storage_care import opened
-from pmxcfs.storage import journal
+from pmxcfs.storage import database, journal
 from pmxcfs.storage.database import Database
 from tests.logs import be_quiet, capture_logs
 from tests.sim.disk_daemon import Daemon, Past, options_for, state_of
@@ -203,7 +203,24 @@ class World:
         if self._rng.random() < 0.3:
             self._lay_out(cut)
             self._try_people(cut, served)
+        elif self._is_ready and self._rng.random() < 0.2:
+            self._lay_out(cut)
+            self._try_full_disk(cut, served)
         return served
+
+    def _try_full_disk(self, cut, served):
+        """Start without room for SQLite's files, and then with it."""
+        self.starts += 1
+        cause = f"{cut.kind} ({_files_in(self._state)}) and a start on a full disk"
+        with patch.object(database, "guard_mapping", side_effect=FullDiskError("the disk is full")):
+            try:
+                with capture_logs(), opened(options_for(self._state)) as stored:
+                    found = state_of(stored.memdb.tree)
+            except StorageError as error:
+                raise DiskError(f"{cause}: {error}") from error
+        if found != served:
+            raise DiskError(f"{cause} serve {self._name(found)} instead of {self._name(served)}")
+        self._start(cause, {served})
 
     def _check_kept_tree(self, cut, served):
         """Check that a tree which a synchronisation has replaced is there, if its result is."""
@@ -211,8 +228,8 @@ class World:
         if not self._dropped or served in before:
             return
         for path in sorted(self._state.glob("config.db.lost-*[0-9]"), reverse=True):
-            with closing(Database.open(path, 0)) as database:
-                if state_of(database.load()) == self._past.dropped[self._dropped]:
+            with closing(Database.open(path, 0)) as kept:
+                if state_of(kept.load()) == self._past.dropped[self._dropped]:
                     return
         raise DiskError(f"after {cut.kind}, the tree that a synchronisation replaced is missing")
 
@@ -288,9 +305,9 @@ class World:
 def _files_in(state):
     """Describe the files that a start will find."""
     found = [f"{path.name}: {path.stat().st_size} bytes" for path in sorted(state.iterdir())]
-    database, redo = state / "config.db", state / "config.db-redo"
-    if database.exists():
-        found.append(f"mark {int.from_bytes(database.read_bytes()[60:64])}")
+    file, redo = state / "config.db", state / "config.db-redo"
+    if file.exists():
+        found.append(f"mark {int.from_bytes(file.read_bytes()[60:64])}")
     if redo.exists():
         halves = journal.halves_in(redo.read_bytes())
         found += [f"{len(half.messages)} messages after {half.number}" for half in halves]
