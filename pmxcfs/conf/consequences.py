@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
-from pmxcfs.conf.text import Configuration, Host
+from pmxcfs.conf.text import Configuration, Host, as_number
 
 _READ_AT_START = (
     *("totem.transport", "totem.cluster_name", "totem.ip_version", "totem.ip_dscp", "totem.netmtu"),
@@ -68,6 +68,24 @@ def needs_restart(old: Configuration, new: Configuration) -> list[str]:
     return found
 
 
+def awaits_restart(configuration: Configuration, running: Mapping[str, str]) -> list[str]:
+    """Return the settings of a loaded text for which corosync still has other values.
+
+    Args:
+        configuration: the text that corosync has loaded.
+        running: its configuration map. A setting that was deleted from the text is not in it
+            either, so that cannot be seen.
+    """
+    found = []
+    for path in _READ_AT_START:
+        wanted = configuration.value(path)
+        used = running.get(path, "knet" if path == "totem.transport" else "")
+        is_comparable = path != "totem.ip_dscp" and not path.startswith("quorum.")
+        if wanted and is_comparable and (as_number(wanted) or wanted) != (as_number(used) or used):
+            found.append(path.partition(".")[2])
+    return found
+
+
 def _links(configuration: Configuration) -> set[int]:
     return {link for host in configuration.hosts for link in host.links}
 
@@ -121,8 +139,14 @@ def lack_of_quorum(
 
 
 def surprises(old: Configuration, new: Configuration) -> Iterator[str]:
-    """Yield the changes that are legal, but depend on what this host cannot see."""
+    """Yield the changes that are legal, but that a person should confirm."""
+    if old.is_encrypted and not new.is_encrypted:
+        yield "without encryption, anyone in the network can join, and become root on all nodes"
+    elif old.encryption[0] != new.encryption[0] == "none":
+        yield "without a cipher, anyone in the network can read all files"
     for host in old.hosts:
+        if (renamed := successor(host, new)) is not None and renamed.name != host.name:
+            yield f"{host.name} would be listed as {renamed.name}, which has to be its host's name"
         later = new.host(host.name)
         for other in old.hosts if later is not None else ():
             if other != host and later and not set(later.addresses).isdisjoint(other.addresses):

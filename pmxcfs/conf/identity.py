@@ -159,7 +159,7 @@ def may_found(replica: Replica, running: Cluster | None) -> bool:
     """Whether this node is the one that ends the waiting: all nodes are here, and all are new.
 
     Args:
-        replica: the newcomer's.
+        replica: the state of the newcomer.
         running: the cluster in which corosync runs. In that of Debian's sample every host is alone,
             and has the id 1.
     """

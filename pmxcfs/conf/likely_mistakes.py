@@ -45,6 +45,8 @@ _SECTIONS = (
     *("totem.interface.member", "quorum.device.net", "quorum.device.heuristics", "uidgid"),
     *("logging.logger_subsys", "logging.logging_daemon", "resources", "nozzle", "pload"),
 )
+_UNKNOWN = "delete it, unless a newer corosync or another program reads it"
+
 _DROPPED = re.compile(r"rrp_.*|vsftype|ringnumber")
 """The keys of corosync 2, which the files of old clusters still have."""
 
@@ -68,12 +70,12 @@ def ignored_lines(text: bytes) -> list[ConfProblem]:
 def _findings(text: bytes) -> list[tuple[ConfProblem, bool]]:
     """Return the findings in the order of their lines, each with whether it is harmless."""
     found = settings_of(text)
-    mistakes = chain(_of_sections(found), _of_hosts(found), _of_quorum(found), _of_values(found))
-    every = chain(((each, False) for each in mistakes), _of_keys(found))
+    mistakes = chain(_of_hosts(found), _of_quorum(found), _of_values(found))
+    every = chain(((each, False) for each in mistakes), _of_sections(found), _of_keys(found))
     return sorted(islice(every, FINDINGS_MAX), key=lambda each: each[0].line or 0)
 
 
-def _of_sections(configuration: Configuration) -> Iterator[ConfProblem]:
+def _of_sections(configuration: Configuration) -> Iterator[tuple[ConfProblem, bool]]:
     """Report sections that corosync takes for something else."""
     for section in configuration.text.everything():
         parent, _, name = section.path.rpartition(".")
@@ -82,15 +84,17 @@ def _of_sections(configuration: Configuration) -> Iterator[ConfProblem]:
         homes = {path.rpartition(".")[2]: path.rpartition(".")[0] for path in _SECTIONS}
         sentence = f"corosync ignores the section `{visible(name)}` {_within(parent)}"
         if name in homes:
-            yield ConfProblem(section.line, sentence, f"move it {_into(homes[name])}")
+            yield ConfProblem(section.line, sentence, f"move it {_into(homes[name])}"), False
         elif near := get_close_matches(name.lower(), homes, n=1, cutoff=SIMILAR):
-            yield ConfProblem(section.line, sentence, f"write `{near[0]} {{`")
+            yield ConfProblem(section.line, sentence, f"write `{near[0]} {{`"), False
         elif parent == "nodelist":
-            yield ConfProblem(section.line, sentence, "write `node {`")
+            yield ConfProblem(section.line, sentence, "write `node {`"), False
+        else:
+            yield ConfProblem(section.line, sentence, _UNKNOWN), True
     lists = [each for each in configuration.text.sections if each.path == "nodelist"]
     if len(lists) > 1:
         sentence = "a second nodelist replaces the first nodes of the one before"
-        yield ConfProblem(lists[1].line, sentence, "write all nodes into one nodelist { }")
+        yield ConfProblem(lists[1].line, sentence, "write all nodes into one nodelist { }"), False
 
 
 def _within(section: str) -> str:
@@ -158,8 +162,7 @@ def _of_keys(configuration: Configuration) -> Iterator[tuple[ConfProblem, bool]]
             elif near := get_close_matches(key.lower(), known, n=1, cutoff=SIMILAR):
                 yield ConfProblem(setting.line, sentence, f"write `{near[0]}`"), False
             else:
-                remedy = "delete this line, unless a newer corosync or another program reads it"
-                yield ConfProblem(setting.line, sentence, remedy), True
+                yield ConfProblem(setting.line, sentence, _UNKNOWN), True
 
 
 def _why_unused(section: str, key: str, configuration: Configuration) -> str | None:

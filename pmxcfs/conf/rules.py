@@ -98,11 +98,13 @@ def _of_totem(configuration: Configuration) -> Iterator[ConfProblem]:
     version = configuration.settings.get("totem.version")
     if configuration.number("totem.version") != 2:
         line = version.line if version else _misspelt("version", totem.settings) or totem.line
-        yield ConfProblem(line, "totem has no version 2", "write `version: 2` in totem { }")
+        yield ConfProblem(
+            line, "the version in totem { } is not 2", "write `version: 2` in totem { }"
+        )
     for path, ranges in _FATAL.items():
         if any(configuration.number(path) in each for each in ranges):
             setting = configuration.settings[path]
-            sentence = f"corosync crashes with {setting.key}: {visible(setting.value)}"
+            sentence = f"corosync crashes or hangs with {setting.key}: {visible(setting.value)}"
             yield ConfProblem(setting.line, sentence, "delete this line")
     key = configuration.settings.get("totem.key")
     is_key_used = configuration.is_encrypted and "totem.keyfile" not in configuration.settings
@@ -140,6 +142,17 @@ def _of_nodes(configuration: Configuration) -> Iterator[ConfProblem]:
         remedy = "write nodelist { } with a node { } for each host: name, nodeid and ring0_addr"
         yield ConfProblem(None, "there is no list of nodes", remedy)
         return
+    kept = {each for host in configuration.hosts for each in host.addresses}
+    for node in (node for listed in configuration.node_lists for node in listed.values()):
+        own = [*addresses_of(node).values()]
+        if (
+            own
+            and "name" in node
+            and not configuration.host(node["name"].value)
+            and own[0].value not in kept
+        ):
+            sentence = f"a second nodelist replaces {_called(node)}"
+            yield ConfProblem(own[0].line, sentence, "write all nodes into one nodelist { }")
     for node in nodes:
         yield from _of_node(node, configuration, nodes)
     yield from _of_doubles(nodes)
@@ -150,10 +163,8 @@ def _of_node(
 ) -> Iterator[ConfProblem]:
     line, called = min(each.line for each in node.values()), _called(node)
     addresses = addresses_of(node)
-    is_multicast = configuration.transport == "udp" and "bindnetaddr" in configuration.links.get(
-        0, {}
-    )
-    if not addresses and not is_multicast:
+    has_network = "bindnetaddr" in configuration.links.get(0, {})
+    if not addresses and not (configuration.transport == "udp" and has_network):
         line = _misspelt("ring0_addr", [*node.values()]) or line
         yield ConfProblem(
             line, f"{called} has no address", "write `ring0_addr: ADDRESS` in its node { }"
@@ -297,9 +308,6 @@ def _of_families(addresses: Sequence[Setting | None]) -> Iterator[ConfProblem]:
 
 
 def _of_link(settings: Mapping[str, Setting], transport: str) -> Iterator[ConfProblem]:
-    port = settings.get("mcastport")
-    if port is not None and as_number(port.value) == 0:
-        yield ConfProblem(port.line, "mcastport cannot be 0", "delete this line")
     ttl, priority = settings.get("ttl"), settings.get("knet_link_priority")
     if ttl is not None and transport != "udp" and as_number(ttl.value) != 1:
         yield ConfProblem(ttl.line, f"{transport} has no ttl", "delete this line")

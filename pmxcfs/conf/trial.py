@@ -60,12 +60,14 @@ class Trial:
 
     Attributes:
         failure: why it does not start, in its own words.
+        is_inherited: whether it fails with the text in use in the same way.
         reload_refusal: why a running one keeps the old text, in its own words.
         danger: how it hung or crashed, if it did not say that the text is wrong.
         obstacle: why the text could not be tried on this host.
     """
 
     failure: str | None = None
+    is_inherited: bool = False
     reload_refusal: str | None = None
     danger: str | None = None
     obstacle: str | None = None
@@ -113,18 +115,24 @@ def try_text(text: str, in_use: str = "", program: str = "corosync") -> Trial:
 
 def _try_here(program: str, text: str, in_use: str) -> Trial:
     with _corosync(program, text) as corosync:
-        if not _becomes_ready(corosync):
-            if corosync.poll() is None:
-                return Trial(danger=f"it formed no ring within {READY_S_MAX:.0f} s")
-            return Trial(failure=_complaints(corosync))
+        is_ready = _becomes_ready(corosync)
+        if not is_ready and corosync.poll() is None:
+            return Trial(danger=f"it formed no ring within {READY_S_MAX:.0f} s")
+        failure = None if is_ready else _complaints(corosync)
     if not in_use:
-        return Trial()
+        return Trial(failure)
     with _corosync(program, in_use) as corosync:
         if not _becomes_ready(corosync):
-            return Trial()  # the old text says nothing about the new one
+            old, new = (
+                re.sub(r"line \d+", "", each) for each in (_complaints(corosync), failure or "")
+            )
+            return Trial(failure, is_inherited=old == new)
+        if failure:
+            return Trial(failure)
         _LOG.write_bytes(b"")
         _CONF.write_bytes(_harmless(text))
-        is_reloaded = _ask("corosync-cfgtool", "-R").returncode == 0
+        reload = _ask("corosync-cfgtool", "-R")  # that of 3.1.9 ends with 0 after a refusal too
+        is_reloaded = reload.returncode == 0 and "Done" in reload.stdout
         if not _becomes_ready(corosync):
             return Trial(danger=f"it did not survive the reload: {_complaints(corosync)}")
         return Trial(reload_refusal=None if is_reloaded else _complaints(corosync))

@@ -137,11 +137,11 @@ def _of_number(setting: Setting, least: int, most: int) -> Iterator[ConfProblem]
     if number is not None and least <= number <= most:
         return
     sentence = f"{setting.key} has to be a number from {least} to {most}"
-    begin = re.match(r"([0-9]+)[ \t]*(s\b|sec)?", setting.value)  # before a comment or a unit
+    begin = re.match(r"([0-9]+) *(?:ms|(s|sec|seconds))?\s*(?:[#;]|$)", setting.value)
     is_time = setting.key in _MILLISECONDS
     if is_time:
         sentence = f"{setting.key} has to be a number of milliseconds"
-    remedy = f"write `{setting.key}: NUMBER`"
+    remedy = f"write `{setting.key}: NUMBER`, with decimal digits only"
     if begin is not None and number is None:
         meant = int(begin[1]) * (1000 if is_time and begin[2] else 1)
         remedy = f"write `{setting.key}: {meant}`, and nothing after it"

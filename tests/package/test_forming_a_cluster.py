@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from tests.e2e.recipes import for_node3, is_printed, recipes_in
-from tests.package.machines import WITHIN_S, plug, wire
+from tests.package.machines import WITHIN_S, Machine, plug, wire
 
 pytestmark = [pytest.mark.needs("root"), pytest.mark.needs("fuse")]
 
@@ -37,34 +37,25 @@ quorum {
 class Site:
     """Machines in one network, with both packages, and with ssh as root to each other."""
 
-    def __init__(self, bare, key):
-        self._bare, self._key = bare, key
+    def __init__(self, prepared, folder):
+        self._prepared, self._folder = prepared, folder
         self.machines = {}
 
     def add(self, number):
-        """Set up nodeN, which replaces an earlier machine of that name."""
+        """Start nodeN, which replaces an earlier machine of that name."""
         name = f"node{number}"
         if name in self.machines:
             self.machines.pop(name).remove()
-        machine = self.machines[name] = self._bare(name)
+        subprocess.run(["cp", "-a", self._prepared, self._folder / name], check=True)
+        machine = self.machines[name] = Machine(self._folder / name, name)
         others = "".join(f"10.97.0.{each} node{each}\n" for each in (1, 2, 3, 4) if each != number)
-        (machine.disk / "root/.ssh").mkdir(mode=0o700, exist_ok=True)
-        for path, text in {
-            "etc/hosts": f"127.0.0.1 localhost\n127.0.1.1 {name}\n{others}",
-            "etc/apt/apt.conf.d/unattended": APT,
-            "root/.ssh/config": SSH,
-            "root/.ssh/id_ed25519": self._key.read_text(),
-            "root/.ssh/authorized_keys": self._key.with_suffix(".pub").read_text(),
-        }.items():
-            (machine.disk / path).write_text(text)
+        (machine.disk / "etc/hosts").write_text(f"127.0.0.1 localhost\n127.0.1.1 {name}\n{others}")
+        (machine.disk / "etc/hostname").write_text(f"{name}\n")
         machine.start()
         if number == 1:
             wire([machine], ["10.97.0.1"])
         else:
             plug(self.machines["node1"], machine, f"10.97.0.{number}")
-        machine.run(f"chmod 600 /root/.ssh/* && {INSTALL} iproute2 openssh-server /root/pmxcfs.deb")
-        [step] = RECIPES["Prepare each host"].steps
-        machine.run(step.command)
         machine.until("systemctl is-active corosync && systemctl is-active pve-cluster")
         return machine
 
@@ -89,12 +80,34 @@ class Site:
         return machines
 
 
-@pytest.fixture
-def site(bare, tmp_path):
-    subprocess.run(
-        ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "k"], check=True
+def prepare(machine):
+    """Install everything on a bare machine, and stop it as an image without a database."""
+    (machine.disk / "etc/apt/apt.conf.d/unattended").write_text(APT)
+    machine.start()
+    machine.run(f"{INSTALL} iproute2 openssh-server /root/pmxcfs.deb")
+    [step] = RECIPES["Prepare each host"].steps
+    machine.run(step.command)
+    machine.run(
+        "mkdir -p /root/.ssh && cd /root/.ssh && ssh-keygen -q -t ed25519 -N '' -f id_ed25519"
     )
-    made = Site(bare, tmp_path / "k")
+    machine.run(f"cd /root/.ssh && cp id_ed25519.pub authorized_keys && echo '{SSH}' >config")
+    machine.run("systemctl stop pve-cluster corosync && rm -r /var/lib/pve-cluster/*")
+    machine.stop()
+
+
+@pytest.fixture(scope="module")
+def prepared(bare):
+    machine = bare("node1")
+    try:
+        prepare(machine)
+        yield machine.disk
+    finally:
+        machine.remove()
+
+
+@pytest.fixture
+def site(prepared, tmp_path):
+    made = Site(prepared, tmp_path)
     yield made
     for machine in made.machines.values():
         machine.remove()
@@ -180,6 +193,7 @@ def test_a_host_of_three_gets_another_address_as_the_manual_says(site):
     move(site, 3)
     machines[2].until("pmxcfs-ctl explain | grep 'no interface here has'")
     machines[0].until("pmxcfs-ctl status | grep '2 of 3 votes' && touch /etc/pve/probe")
+    assert "would become read-only" in refusal(machines[1], "pmxcfs-ctl cluster leave --yes")
     site.type("One host has another address")
     are_well(*machines)
     assert "10.97.0.13" in machines[0].run("pmxcfs-ctl members")
@@ -293,7 +307,10 @@ def test_no_edit_stops_a_cluster_of_two_unless_it_is_forced(site):
         "/crypto_/d; /^totem/a transport: udpu",
         "s/transport: udpu/transport: knet/",
     ):
-        for command in first.run(edit(script)).partition("restarted:\n")[2].splitlines():
+        commands = first.run(edit(script)).partition("restarted:\n")[2].splitlines()
+        if "cluster_name" in script:
+            assert "has to be restarted" in refusal(first, "pmxcfs-ctl explain")
+        for command in commands:
             first.run(command)
         are_well(first, second)
     assert 'cluster "other"' in second.run("pmxcfs-ctl status")

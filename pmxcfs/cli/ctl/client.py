@@ -18,9 +18,12 @@ from typing import Any
 
 from pmxcfs.admin.node_report import CONTROL_VERSION
 from pmxcfs.advice import Advice
+from pmxcfs.conf.consequences import awaits_restart
 from pmxcfs.conf.device import device_votes_in
+from pmxcfs.conf.text import settings_of
+from pmxcfs.conf.this_host import another_node, text_in_use
 from pmxcfs.errors import ExitStatus
-from pmxcfs.options import Options
+from pmxcfs.options import COROSYNC_CONF, Options
 
 ANSWER_WAIT_S_MAX = 5.0
 """The daemon answers from memory, within milliseconds; the disk gets a second of this."""
@@ -182,7 +185,6 @@ def obstacles(options: Options) -> Iterator[Advice]:
     """Yield everything that would prevent a start now, in the order of the daemon's checks."""
     # Here, since they bring SQLite and the event loop along.
     from pmxcfs.cli.db.check import damage_of
-    from pmxcfs.conf.this_host import another_node
     from pmxcfs.process import start_checks
 
     if os.geteuid() != 0:
@@ -244,6 +246,7 @@ class Corosync:
         votes: expected, present and needed, as far as it reports them.
         device_votes: what the quorum device gives at the moment.
         age_s: how long its process has been running.
+        awaits_restart: the settings of the host's file that it only reads at its start.
     """
 
     state: str
@@ -252,6 +255,7 @@ class Corosync:
     votes: dict[str, int] | None = None
     device_votes: int = 0
     age_s: float | None = None
+    awaits_restart: tuple[str, ...] = ()
 
 
 def look_at_corosync() -> Corosync:
@@ -268,8 +272,18 @@ def look_at_corosync() -> Corosync:
         text = ""
     votes = votes_in(text)
     if votes is not None:
-        return Corosync("works", pid, False, votes, device_votes_in(text), _age_s(pid))
+        return Corosync("works", pid, False, votes, device_votes_in(text), _age_s(pid), _unread())
     return Corosync("unknown" if processes else "dead", pid, age_s=_age_s(pid))
+
+
+def _unread() -> tuple[str, ...]:
+    """Return the settings of the host's file with which corosync was not started."""
+    try:
+        said = run_tool("corosync-cmapctl", "totem.", "system.")
+    except (OSError, subprocess.TimeoutExpired):
+        return ()
+    running = dict(re.findall(r"^(\S+) \(\w+\) = (.*)$", said, re.MULTILINE))
+    return (*awaits_restart(settings_of(text_in_use(COROSYNC_CONF)), running),) if running else ()
 
 
 def _age_s(pid: int | None) -> float | None:

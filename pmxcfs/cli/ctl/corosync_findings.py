@@ -298,6 +298,13 @@ def concerns_with_corosync(status: NodeReport, corosync: Corosync) -> Iterator[A
         yield _of_refused_reload(tree, host, used)
     elif conf.get("differences"):
         yield _of_edited_host(status)
+    elif corosync.awaits_restart:
+        yield Advice(
+            "corosync-conf",
+            f"corosync has to be restarted: it reads {listed(corosync.awaits_restart)} only then",
+            ("nodes may be read-only until the last one has restarted",),
+            ("systemctl restart corosync   # on all nodes",),
+        )
     elif conf.get("host_flaw") and corosync.state == "works":
         yield Advice(
             "corosync-conf-doubtful",

@@ -3,7 +3,14 @@
 import pytest
 
 from pmxcfs.conf import editing
-from pmxcfs.conf.consequences import Presence, lack_of_quorum, losses, needs_restart, surprises
+from pmxcfs.conf.consequences import (
+    Presence,
+    awaits_restart,
+    lack_of_quorum,
+    losses,
+    needs_restart,
+    surprises,
+)
 from pmxcfs.conf.editing import parsed
 from tests.unit.conf.slips import GOOD
 
@@ -61,3 +68,17 @@ def test_settings_that_a_reload_ignores_are_named():
 def test_exchanged_addresses_are_named():
     new = GOOD.replace("0.2", "0.x").replace("0.3", "0.2").replace("0.x", "0.3")
     assert len([*surprises(parsed(GOOD), parsed(new))]) == 2
+
+
+def test_another_name_and_the_end_of_encryption_are_named():
+    secure = GOOD.replace("cipher: none", "cipher: aes256").replace("hash: none", "hash: sha256")
+    found = [*surprises(parsed(secure), parsed(GOOD.replace("node3", "node33")))]
+    assert ["without encryption" in found[0], "listed as node33" in found[1]] == [True, True]
+    assert [*surprises(parsed(secure), parsed(secure))] == []
+
+
+def test_a_restart_is_due_while_corosync_has_another_value():
+    running = {"totem.cluster_name": "hG", "totem.ip_version": "ipv4"}
+    running["system.move_to_root_cgroup"] = "no"
+    assert awaits_restart(parsed(GOOD), running) == []
+    assert awaits_restart(parsed(GOOD.replace("hG", "other")), running) == ["cluster_name"]

@@ -4,7 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from pmxcfs.conf.likely_mistakes import likely_mistakes
 from pmxcfs.conf.rules import problems
+from pmxcfs.conf.this_host import lack_of_host
+from tests.unit.conf.slips import slips
 
 GOOD = (Path(__file__).parents[2] / "golden" / "vectors" / "corosync.conf").read_text()
 DEVICE = "provider: corosync_votequorum\n  device {\n    model: net\n    net {\n    }\n  }"
@@ -59,6 +62,12 @@ def test_what_corosync_can_work_with_has_no_problem(text):
         (("10.97.0.3", "10.97.0.300"), "ring0_addr: 10.97.0.300", "neither an IP address"),
         (("10.97.0.3", "127.0.0.1"), "ring0_addr: 127.0.0.1", "other nodes cannot reach"),
         (("10.97.0.3", "fd00::3"), "ring0_addr: fd00::3", "but ip_version is ipv4"),
+        (("secauth: off", "token: 0x1000"), "token: 0x1000", "decimal digits"),
+        (
+            ("  node {\n    name: node3", "}\nnodelist {\nnode {\nname: node3"),
+            "ring0_addr: 10.97.0.1",
+            "second nodelist",
+        ),
         (("secauth: off", "token: 3s"), "token: 3s", "milliseconds, not `3s`; write `token: 3000`"),
         (("system {", "system {\npriority: high"), "priority: high", "write `priority: max`"),
         (("name: node3", "ring1_addr: 10.98.0.3"), "name: node1", "no ring1_addr"),
@@ -121,3 +130,15 @@ def test_the_remedy_for_addresses_of_another_family_leads_to_a_sound_text():
 def test_a_huge_list_is_refused_without_a_look_at_each_node():
     text = changed(("nodelist {", "nodelist {" + "\nnode {\nname: a\n}" * 50_000))
     assert "list at most 384" in str(problems(text.encode())[0])
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_text_with_many_slips_is_never_refused_in_favour_of_itself(seed, tmp_path):
+    for start in range(20):
+        text = changed(("provider: corosync_votequorum", DEVICE), *SECOND_LINKS)
+        for step in range(6):
+            text = next(slips(text, f"{seed} {start} {step}"))[1]
+            data = text.encode()
+            assert problems(data, data) == lack_of_host(data, tmp_path, data) == []
+            lines = [each.line or 1 for each in (*problems(data), *likely_mistakes(data))]
+            assert max(lines, default=1) <= text.count("\n")

@@ -9,10 +9,13 @@ from collections.abc import Set as AbstractSet
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from pmxcfs.admin.node_report import NodeReport
+from pmxcfs.cli.ctl.client import look_at_corosync
 from pmxcfs.cli.ctl.cluster import host
 from pmxcfs.cli.ctl.cluster.host import CONF, TREE_CONF, VerbError
 from pmxcfs.cli.output import listed, notes
 from pmxcfs.conf import editing, this_host
+from pmxcfs.conf.consequences import Presence, lack_of_quorum
 from pmxcfs.conf.editing import encoded, parsed
 from pmxcfs.conf.text import version_of
 from pmxcfs.options import MOUNTPOINT
@@ -137,7 +140,7 @@ def follow(text: str) -> None:
         # A version of 0 is that of a host that is just joining, and reloads by itself.
         used = {key: value for key, value in host.versions_in_use().items() if key not in excused}
         late = [name for key, name in names.items() if 0 < used.get(key, 0) < version]
-        if not late and host.running_version() >= version:
+        if used and not late and host.running_version() >= version:
             return
         if is_refused or time.monotonic() - began_s > FOLLOWED_WITHIN_S:
             raise VerbError(
@@ -184,7 +187,7 @@ def _check_ring(text: str, staying: AbstractSet[int]) -> None:
         os.utime(TREE_CONF)
     except OSError:
         raise VerbError(f"{host.name()} became read-only with the new text") from None
-    gone = staying - host.versions_in_use().keys()
+    gone = staying - host.ring()
     if names := [each.name for each in parsed(text).hosts if each.node_id in gone]:
         raise VerbError(f"corosync lost {listed(names)} with the new text")
 
@@ -200,11 +203,24 @@ def _revert(text: str) -> None:
 
 
 def take_vote(name: str) -> None:
-    """Take a present node's vote away, since the others would go on counting it."""
+    """Take a present node's vote away, since the others would go on counting it.
+
+    Raises:
+        VerbError: the others need that vote for their quorum.
+    """
 
     def edit(text: str) -> str:
         listed_host = parsed(text).host(name)
-        return editing.with_votes(text, name, 0) if listed_host and listed_host.votes else text
+        if listed_host is None or not listed_host.votes:
+            return text
+        new = editing.with_votes(text, name, 0)
+        presence = Presence(0, host.ring(), {}, look_at_corosync().device_votes, lambda *_: False)
+        if lack := lack_of_quorum(parsed(text), parsed(new), presence, set()):
+            raise VerbError(
+                f"without {name} the cluster would become read-only: {lack}. First start the "
+                "hosts that are down, or take them out with pmxcfs-ctl cluster remove"
+            )
+        return new
 
     if len(parsed(present()).hosts) > 1:
         change(edit)
@@ -274,12 +290,25 @@ def _take_lock() -> bool:
     except FileExistsError:
         with suppress(OSError):
             os.utime(LOCK, (0, 0))  # asks for its release, if its owner is gone
-        if not host.is_writable():
+        found = host.status()
+        if found is not None and not found["writable"]:
             raise _refusal(PermissionError(errno.EACCES, "")) from None
+        if found is not None and _has_holder_left(found):
+            with suppress(OSError):
+                LOCK.rmdir()
         return False
     except OSError as error:
         raise _refusal(error) from None
     return True
+
+
+def _has_holder_left(status: NodeReport) -> bool:
+    """Whether the lock is that of a host that took itself out, and so could not release it."""
+    holders = [
+        each["node_id"] for each in status["locks"]["held"] if each["path"].endswith(LOCK.name)
+    ]
+    members = {member["node_id"] for member in status["members"]}
+    return bool(members) and any(each and each not in members for each in holders)
 
 
 def _refusal(error: OSError) -> VerbError:

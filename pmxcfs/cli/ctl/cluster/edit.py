@@ -157,7 +157,7 @@ def _shown_review(before: str, after: str, request: Request) -> Review:
 
 
 def _review(before: str, after: str, *, is_local: bool) -> Review:
-    text, used = encoded(after), this_host.text_in_use(CONF)
+    text, used = encoded(after), b"" if is_local else this_host.text_in_use(CONF)
     # A text with the same flaw as the one in use is left to the trial, if it can be read at all.
     flaws = editing.flaws(after, used.decode(errors="surrogateescape"))
     if flaws or not settings_of(text).hosts:
@@ -168,8 +168,8 @@ def _review(before: str, after: str, *, is_local: bool) -> Review:
     if this_host.own_host(new.hosts) is None:
         way = "pmxcfs-ctl cluster leave takes it out of the cluster"
         return Review(refusals=[f"this host, {host.name()}, is not in the list; {way}"])
-    is_running = not is_local and host.running_version() > 0
-    old = settings_of(used if is_running else b"")
+    ring = set() if is_local else host.ring()
+    old = settings_of(used if ring else b"")
     review = Review()
     for find in (likely_mistakes, ignored_lines):
         review.doubts += map(
@@ -177,7 +177,7 @@ def _review(before: str, after: str, *, is_local: bool) -> Review:
         )
     _add_trial(review, after, used.decode(errors="surrogateescape") if old.hosts else "")
     if old.hosts and not review.refusals:
-        _add_consequences(review, old, new)
+        _add_consequences(review, old, new, ring)
     elif not is_local and not review.refusals:
         review.restarts.append("it does not run with the cluster's configuration")
     return review
@@ -187,7 +187,9 @@ def _add_trial(review: Review, after: str, in_use: str) -> None:
     trial = try_text(after, in_use)
     if trial.obstacle:
         notes.print(f"The text could not be tried with this host's corosync: {trial.obstacle}")
-    if trial.failure:
+    if trial.failure and trial.is_inherited:
+        review.doubts.append(f"corosync does not start with the old text either: {trial.failure}")
+    elif trial.failure:
         review.refusals.append(f"this host's corosync does not start with it: {trial.failure}")
     if trial.danger:
         review.dangers.append(f"this host's corosync was tried with it, and {trial.danger}")
@@ -195,7 +197,9 @@ def _add_trial(review: Review, after: str, in_use: str) -> None:
         review.restarts.append(f'it refuses the reload with "{trial.reload_refusal}"')
 
 
-def _add_consequences(review: Review, old: Configuration, new: Configuration) -> None:
+def _add_consequences(
+    review: Review, old: Configuration, new: Configuration, ring: set[int]
+) -> None:
     own = this_host.own_host(old.hosts)
 
     def is_unused(owner: Host, address: str) -> bool:
@@ -205,14 +209,14 @@ def _add_consequences(review: Review, old: Configuration, new: Configuration) ->
 
     presence = consequences.Presence(
         0 if own is None else own.node_id,
-        host.versions_in_use().keys(),
+        ring,
         host.down_links(),
         look_at_corosync().device_votes,
         is_unused,
     )
     if changed := consequences.needs_restart(old, new):
         review.restarts.append(f"it reads {listed(changed)} only at its start")
-    if host.running_version() < old.version:
+    if 0 < host.running_version() < old.version:
         review.restarts.append(f"it has not yet loaded version {old.version} either")
     lost = consequences.losses(old, new, presence)
     review.lost = {*lost}
@@ -251,7 +255,7 @@ def _publish(before: str, after: str, review: Review) -> None:
     with changes.locked():
         if changes.present() != before:
             raise VerbError("somebody else has changed corosync.conf meanwhile: edit it again")
-        used, ring = host.conf_text(), host.versions_in_use().keys()
+        used, ring = host.conf_text(), host.ring()
         text = changes.put_as_newest(after)
         if review.restarts or review.dangers:  # corosync is not expected to follow
             changes.wait_until_on_host(text)
@@ -263,6 +267,8 @@ def _publish(before: str, after: str, review: Review) -> None:
         staying = ring - {each.node_id for each in review.lost}
         changes.follow_or_revert(text, used, staying)
     out.print(f"corosync uses version {parsed(text).version} of {TREE_CONF}.")
+    if unread := look_at_corosync().awaits_restart:
+        out.print(f"It still has to be restarted on all nodes, for {listed(unread)}.")
     if absent := _absent(text, staying):
         out.print("A host that is away needs the new file before its corosync can join again:")
         for each in absent:

@@ -40,13 +40,13 @@ class VerbError(Exception):
 def require_root() -> None:
     """Raise an error for other users."""
     if os.geteuid() != 0:
-        raise VerbError("only root can do this")
+        raise VerbError(f"only root can do this on {name()}")
 
 
 def refuse_on_proxmox(command: str) -> None:
     """Leave a Proxmox VE host to its own tool, which also cares for certificates and HA."""
     if shutil.which("pvecm") or Path("/usr/share/perl5/PVE/CLI/pvecm.pm").exists():
-        raise VerbError(f"this is a Proxmox VE host: use {command}")
+        raise VerbError(f"{name()} is a Proxmox VE host: use {command}")
 
 
 def require_corosync() -> None:
@@ -181,6 +181,16 @@ def wait_until(
         time.sleep(POLL_S)
 
 
+def ring() -> set[int]:
+    """Return the ids of the nodes that this host's corosync reaches, with its own.
+
+    Raises:
+        UnreachableError: the daemon does not answer.
+    """
+    found: NodeReport = ask(RUN_DIR, "status")["status"]
+    return {member["node_id"] for member in found["members"] if member["in_ring"]}
+
+
 def is_writable() -> bool:
     """Whether this node accepts changes."""
     found = status()
@@ -252,7 +262,7 @@ def down_links() -> dict[int, set[int]]:
 def is_reload_refused() -> bool:
     """Have all corosyncs read their files; return whether this host's has refused its own."""
     said = tool("corosync-cfgtool", "-R")
-    return said.startswith("Reloading") and "Done." not in said
+    return said.startswith("Reloading") and "Done" not in said
 
 
 def confirms(question: str) -> bool | None:
