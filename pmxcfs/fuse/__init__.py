@@ -25,7 +25,7 @@ never used twice, and it is not the ``st_ino`` that programs see.
   whatever directory has the path now. Listings are cached in the daemon only.
 - **Attributes.** They are cached for a second, and invalidated at each change before any later
   answer. That notification never blocks, but it only reaches an inode that the kernel has. So
-  attributes may be cached only after the kernel has asked for them by the id.
+  attributes may be cached only after the kernel has created the file, or asked for them by its id.
 - **Open descriptors.** They keep their id and follow the file: the kernel asks for the attributes,
   sees another time, and drops its pages. A removed file lives on for them as an *orphan*.
 
