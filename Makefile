@@ -99,6 +99,9 @@ test-pve: setup ## Proxmox's own programs on clusters of this daemon, of the C d
 	@ci/want.sh mmdebstrap mmdebstrap
 	@$(BIN)/pytest -v --require=root,fuse,corosync tests/pve $(ARGS)
 
+undo-model: setup ## random edits with real tools on three nodes, then undo --since: ARGS='--seed 1 --rounds 250'
+	@$(BIN)/python -m tests.e2e.undo_model $(ARGS)
+
 mixed: setup ## all scenarios in clusters with the C daemon: PMXCFS_REFERENCE=path (ARGS='-k isolated'), 40 minutes
 	@ci/mixed.sh $(ARGS)
 
@@ -153,7 +156,7 @@ bench-growth: compile ## latencies with 100 to 100 000 files and with 3 to 9 nod
 long-run: compile ## three nodes under typical load, at higher speed, to see whether anything grows: MINUTES=60 SPEED=20 (ARGS='--svg FILE')
 	@$(COMPILED)/python -m bench.long_run $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SPEED),--speed $(SPEED)) $(ARGS)
 
-bench-history: compile ## what the history costs for files that are written all the time: ARGS='--turns 5 --writes 2000'
+bench-history: compile ## what the history costs in a burst of saves: ARGS='--turns 5 --writes 2000 --nodes 3'
 	@$(COMPILED)/python -m bench.history $(ARGS)
 
 bench-check: compile ## whether a ratio to the C daemon (PMXCFS_REFERENCE) is worse than recorded

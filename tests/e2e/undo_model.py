@@ -1,0 +1,260 @@
+"""The judge of ``undo``: people edit at random with real tools, and the tree is copied at times.
+
+``undo --since MOMENT --exact`` on any node must give the copy of that moment, or name every path
+that differs. The judge knows nothing of how the history is kept.
+
+    python -m tests.e2e.undo_model --seed 1 --rounds 250 [--calm]
+"""
+
+import argparse
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+from collections import Counter
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from random import Random
+
+from pmxcfs_lab.plan import make_plan
+from pmxcfs_lab.provider import Service
+from pmxcfs_lab.providers import open_lab
+
+TOOLS = ("vim", "nano", "rsync", "script", "dash")
+ACCOUNTS = {"daemon": 1, "bin": 2}
+"""Two accounts that every Debian has."""
+
+PAUSE_S = 0.15
+"""How long people pause around a moment."""
+
+ROUNDS_OF_A_SCENE = 10
+CTL = f"{sys.executable} -m pmxcfs.cli.ctl.command_line"
+
+SAVES = (
+    "printf '{text}\\n' >{file}",
+    "printf '{text}\\n' >>{file}",
+    "dash -c 'echo {text} >{file}'",
+    "(sleep 0.1; echo {text}) >{file}",
+    "echo {text} >{file}.tmp.$$ && mv -T {file}.tmp.$$ {file}",
+    "vim -u DEFAULTS -i NONE -es -c 'normal Go{text}' -c wq {file}",
+    "printf '{text}\\030' | TERM=vt100 timeout 5 script -qec 'nano -t {file}' /dev/null",
+    "sed -i '$a{text}' {file}",
+    "sed -i.bak '$a{text}' {file}",
+    "echo {text} >/run/source; cp /run/source {file}",
+    "echo {text} >/run/source; install /run/source {file}",
+    "echo {text} >/run/source; rsync -I /run/source {file}",
+    "echo {text} >/run/source; rsync -I --inplace /run/source {file}",
+    "echo {text} | tee {file}",
+    "seq -f '{text} %g' 3000 | dd of={file} obs=8k",
+    "for i in 1 2 3 4 5 6 7; do echo {text} $i >{file}.new; mv -T {file}.new {file}; done",
+)
+OTHERS = (
+    *("rm {file}", "rm {file}", "touch {file}", ": >{file}", "mv -T {plain} {other}"),
+    *("mv {guest} {place}/", "rm -r {directory}", "mkdir -p {directory}", "mkdir -p {place}"),
+    *("rm -r {plain}; mkdir {plain}", "rmdir {plain}", "mkdir {top}/e; mv -T {top}/e {top}/f"),
+)
+COPY = (
+    "find . -mindepth 1 -type d -printf 'directory %p\\n'; "
+    "find . -type f ! -regex '\\./\\.[a-z]*' -exec md5sum {} +"
+)
+
+
+class Shell:
+    """The login session of an account on a node."""
+
+    def __init__(self, lab, node, account, path="/usr/bin"):
+        self._process = subprocess.Popen(
+            lab.attach_argv(node, ["setsid", "--wait", "bash"]),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            errors="replace",
+        )
+        self._process.stdin.write(
+            f"echo {ACCOUNTS[account]} >/proc/self/loginuid; PATH={path}:$PATH\n"
+        )
+
+    def run(self, command):
+        """Return the exit status and the output of a command in /etc/pve."""
+        self._process.stdin.write(f'(cd /etc/pve; {command}) </dev/null; echo "@@ $?"\n')
+        self._process.stdin.flush()
+        output = ""
+        for line in self._process.stdout:
+            if end := re.search(r"@@ (\d+)$", line):
+                return int(end[1]), output + line[: end.start()]
+            output += line
+        raise EOFError(output)
+
+    def close(self):
+        self._process.communicate()
+
+
+@dataclass
+class Moment:
+    time_s: float
+    tree: dict
+
+
+class Model:
+    """Three nodes and their people. A calm one has one account and no faults."""
+
+    def __init__(self, lab, seed, *, is_calm):
+        self.lab, self.chance, self.seed, self.is_calm = lab, Random(seed), seed, is_calm
+        self.accounts = list(ACCOUNTS)[: 1 if is_calm else 2]
+        self.shells = {
+            (node, account): Shell(lab, node, account)
+            for node in lab.plan.names
+            for account in self.accounts
+        }
+        self.up = list(lab.plan.names)
+        self.faulted = set()
+        self.tally, self.story, self.count = Counter(), [], 0
+
+    def close(self):
+        for shell in self.shells.values():
+            shell.close()
+
+    def run(self, node, command, account=None):
+        account = account or self.accounts[0]
+        status, output = self.shells[node, account].run(command)
+        if command != COPY:
+            self.story.append(f"{time.time():.3f} {account}@{node}: {command} [{status}]")
+        return status, output
+
+    def play(self, rounds):
+        """Play scenes, each in directories of its own; fail at the first wrong answer."""
+        for scene in range(-(-rounds // ROUNDS_OF_A_SCENE)):
+            self.top, self.story = f"s{self.seed}x{scene}", []
+            self.places = [f"nodes/{self.top}{name}/qemu-server" for name in "ab"]
+            self.directories = [self.top, f"{self.top}/d", f"priv/{self.top}"]
+            self.run("node1", f"mkdir -p {' '.join(self.directories + self.places)}")
+            self.edit(12)
+            moments = []
+            for _ in range(min(ROUNDS_OF_A_SCENE, rounds - scene * ROUNDS_OF_A_SCENE)):
+                self.play_round(moments)
+            self.run("node1", f"rm -rf {self.top} priv/{self.top} nodes/{self.top}?")
+
+    def play_round(self, moments):
+        chance = self.chance
+        is_faulty = not self.is_calm and (not self.faulted or chance.random() < 0.12)
+        victim = chance.choice(self.up)
+        fault_at = chance.randrange(3) if is_faulty else None
+        for part in range(3):
+            if part == fault_at:
+                end = chance.choice([self.lab.stop, self.lab.kill])
+                end(victim, [Service.PMXCFS])
+                self.up.remove(victim)
+                self.faulted.add(victim)
+                self.story.append(f"{time.time():.3f} {end.__name__} {victim}")
+                self.lab.wait(self.up)
+            if part == 1:
+                moments.append(self.moment())
+            self.edit(chance.choice([1, 2, 5]))
+        if is_faulty:
+            self.lab.start(victim)
+            self.up.append(victim)
+            self.lab.wait(self.up)
+        node = victim if is_faulty and chance.random() < 0.7 else chance.choice(self.up)
+        self.judge(node, chance.choice([moments[-1], chance.choice(moments)]))
+
+    def edit(self, count):
+        chance = self.chance
+        for _ in range(count):
+            self.count += 1
+            plain = [f"{directory}/{name}" for directory in self.directories for name in "ab"]
+            name, place = f"{chance.randint(100, 102)}.conf", chance.choice(self.places)
+            guest = f"$(ls nodes/*/*/{name} 2>/dev/null || echo {place}/{name})"
+            command = chance.choice(chance.choice([SAVES, SAVES, OTHERS])).format(
+                text=f"text{self.count}",
+                file="$f",
+                plain=chance.choice(plain),
+                other=chance.choice(plain),
+                guest=guest,
+                place=chance.choice(self.places),
+                directory=chance.choice(self.directories + self.places),
+                top=self.top,
+            )
+            file = chance.choice([*plain, guest, guest])
+            guard = '[ -d "$f" ] || [ ! -d "${f%/*}" ] || ' if "$f" in command else ""
+            line = f"export f={file}; {guard}{{ {command}; }}"
+            self.run(chance.choice(self.up), line, chance.choice(self.accounts))
+
+    def copy(self):
+        """Return the tree, once all nodes that are up have the same."""
+        for _ in range(100):
+            first, *others = (sorted(self.run(node, COPY)[1].splitlines()) for node in self.up)
+            if all(other == first for other in others):
+                return {path[2:]: state for state, path in map(str.split, first)}
+        raise AssertionError("the nodes' trees stay different")
+
+    def moment(self):
+        tree = self.copy()
+        time.sleep(PAUSE_S / 2)
+        moment = Moment(time.time(), tree)
+        time.sleep(PAUSE_S / 2)
+        return moment
+
+    def judge(self, node, moment):
+        before, wanted = self.copy(), moment.tree
+        status, said = self.run(node, f"{CTL} undo --exact --yes --since @{moment.time_s:.3f}")
+        self.story.append(said)
+        after = self.copy()
+        named = set(re.findall(r"^(?:leave +|left )(\S+?)/?(?: as it is)?: ", said, re.MULTILINE))
+        differing = {path for path in wanted | after if wanted.get(path) != after.get(path)}
+        silent = differing - named
+        if "made and removed during" in said and node in self.faulted:
+            # The node has never seen these, so it cannot name them. It has said so.
+            unseen = {path for path in silent if path not in after and path not in before}
+            self.tally["paths that came and went in a gap"] += len(unseen)
+            silent -= unseen
+        lost = set(before.values()) & set(wanted.values()) - set(after.values()) - {"directory"}
+        self.require(status in (0, 1) and "Traceback" not in said, "undo failed")
+        self.require(not silent, f"these differ silently: {sorted(silent)}")
+        self.require(status == 1 or not differing, "the exit status is 0")
+        self.require(not lost, f"undo removed contents of that moment: {lost}")
+        self.require(all(before.get(p) == after.get(p) for p in named), "it changed what it left")
+        if self.is_calm:
+            refused = {path for path in named if not path.startswith("nodes/")}
+            self.require(not refused, f"it refused {sorted(refused)}")
+        self.tally.update(rounds=1, exact=not differing, named=len(named))
+        self.tally["paths restored"] += sum(before.get(p) != after.get(p) for p in before | after)
+
+    def judge_names(self):
+        """Let each account make a file on each node; every node must know who it was."""
+        wanted = {f"by-{account}-on-{node}": account for node, account in self.shells}
+        for node, account in self.shells:
+            self.run(node, f"mkdir -p by; echo x | tee by/by-{account}-on-{node}", account)
+        self.moment()
+        for node in self.up:
+            lines = self.run(node, f"{CTL} history --json by")[1].splitlines()
+            named = {
+                row["path"][3:]: (row["person"], row["program"]) for row in map(json.loads, lines)
+            }
+            for name, account in wanted.items():
+                self.require(named[name] == (account, "tee"), f"{name} is by {named[name]}")
+
+    def require(self, holds, complaint):
+        assert holds, "\n".join([*self.story[-150:], f"seed {self.seed}: {complaint}"])
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--rounds", type=int, default=250)
+    parser.add_argument("--calm", action="store_true", help="one account, and no faults")
+    wanted = parser.parse_args()
+    lab = open_lab(f"undo-{os.getpid()}", lambda text: None)
+    with ExitStack() as stack:
+        stack.callback(lab.down)
+        lab.up(make_plan(lab.name, 3, None), is_owned=True)
+        model = stack.enter_context(closing(Model(lab, wanted.seed, is_calm=wanted.calm)))
+        stack.callback(lambda: print(dict(model.tally)))
+        model.play(wanted.rounds)
+        model.judge_names()
+
+
+if __name__ == "__main__":
+    main()
