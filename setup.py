@@ -42,8 +42,8 @@ COLD = {
 }
 """What no change runs through there; leaving it out saves a third of the compiler's time."""
 
-HOT_IN_HISTORY = ("authors", "commits")
-"""The part of the history that runs in the event loop. The rest runs in a thread or in tools."""
+HOT_IN_HISTORY = ("announcer", "authors", "commits", "steps")
+"""The part of the history that every change runs through, without waiting for the disk."""
 
 
 def missing() -> list[str]:

@@ -11,7 +11,6 @@ from pathlib import Path
 MOUNT = Path("/etc/pve")
 PID_FILE = Path("/run/pve-cluster.pid")
 WARM_UP = 1000
-"""Ten times each file: it is known by then that a program writes them."""
 WRITTEN_S = 3.0
 """The history is behind by no more than this."""
 

@@ -185,12 +185,10 @@ async def _live(process: _Process) -> None:
                 recording(status, options) as rrd,
                 _history(options, replica, status) as history,
             ):
-                commits = Commits(now_s)
+                commits = Commits(time.time)
                 driver.attach_tap(commits.put)
                 authors = Authors(commits)
-                feed = ChangeFeed(lambda: replica.memdb.tree, commits, authors.take)
-                if history is not None:
-                    feed.attach(history.put)
+                feed = ChangeFeed(lambda: replica.memdb.tree, commits, authors.take, history)
                 node = _Node(
                     driver=driver,
                     status=status,
@@ -412,7 +410,12 @@ def _group(
     from pmxcfs.node.cluster import member_of_cluster  # with corosync's libraries
 
     return member_of_cluster(
-        node.driver, node.status, node.durable, options.corosync_conf, is_served
+        node.driver,
+        node.status,
+        node.durable,
+        options.corosync_conf,
+        is_served,
+        node.feed.announcer,
     )
 
 

@@ -21,9 +21,7 @@ from pmxcfs.admin.conf_state import look_at_host
 from pmxcfs.admin.control import CONTROL_NAME, Answerer, ControlSocket, RefusedError, Reply, Request
 from pmxcfs.admin.node_report import LostTreeReport, NodeReport, ServiceReport
 from pmxcfs.admin.state import Asked, Files, node_name, status_report
-from pmxcfs.history.authors import Author
-from pmxcfs.history.database import Missed, Seen
-from pmxcfs.history.feed import ChangeFeed
+from pmxcfs.history.feed import ChangeFeed, Missed, PathChange
 from pmxcfs.history.recorder import HistoryRecorder
 from pmxcfs.ids import NodeId
 from pmxcfs.kept.common_trees import note_of
@@ -239,7 +237,11 @@ class Inquiries:
         self.history.flush(tell)
         with trio.move_on_after(HISTORY_WAIT_S_MAX):
             await written.wait()
-        yield {"history": {"written": self.history.written, "missed": self.history.missed}}
+        doubt = self.history.trouble if written.is_set() else "its disk is too slow"
+        if not self.driver.is_settled or self.driver.replica.refusal is not None:
+            doubt = doubt or "this node is read-only or not in sync, see pmxcfs-ctl explain"
+        counts = {"written": self.history.written, "missed": self.history.missed}
+        yield {"history": {**counts, "doubt": doubt}}
 
     async def _log(self, request: Request) -> AsyncGenerator[Reply, None]:
         count = request.number("count", virtual_files.LOG_FILE_ENTRIES, LOG_ENTRIES_MAX)
@@ -266,13 +268,15 @@ class Inquiries:
             yield {"watching": request.text("path")}
             while True:
                 for news in await watcher.take():
-                    if isinstance(news, Seen) and isinstance(news.author, Author):
-                        await news.author.wait()
-                    yield {"missed": news.count} if isinstance(news, Missed) else self._change(news)
+                    if isinstance(news, PathChange) and news.caller is not None:
+                        await news.caller.wait()
+                    yield (
+                        {"missed": news.changes} if isinstance(news, Missed) else self._change(news)
+                    )
 
-    def _change(self, seen: Seen) -> Reply:
+    def _change(self, seen: PathChange) -> Reply:
         replica, membership = self.driver.replica, self.status.node.status.membership
-        author = seen.author
+        author = None if seen.caller is None else seen.caller.author
         return {
             "change": {
                 "action": seen.action,

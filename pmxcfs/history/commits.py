@@ -5,34 +5,34 @@ of it a moment later, when nobody waits for this node any more.
 """
 
 from collections.abc import Callable, Sequence
+from typing import Final
 
 from pmxcfs.process.event_loop import PlainCalls, plain_calls
-from pmxcfs.replication.events import Effect
+from pmxcfs.replication.events import Commit, Effect
 
-KEPT_S = 0.02
+KEPT_S: Final = 0.02
 
-KEPT_MAX = 64
-"""How many effects are passed on at once. More would be a pause for whoever comes next."""
+KEPT_MAX: Final = 64
+"""How many commits are passed on at once. More would be a pause for whoever comes next."""
+
+Timed = tuple[Commit, float]
+"""A commit, and when this node applied it, in UNIX seconds."""
 
 
 class Commits:
-    """Keeps performed effects for a moment, then passes them on.
-
-    Args:
-        clock: returns UNIX seconds.
+    """Keeps commits for a moment, then passes them on; ``clock`` returns UNIX seconds.
 
     Attributes:
-        take: gets them, with their time; it must not block.
+        take: gets the commits; it must not block.
         are_followed: whether anybody wants to hear of them.
         are_urgent: whether to pass them on at once, as long as the tree is what they made of it.
     """
 
-    def __init__(self, clock: Callable[[], int]) -> None:
+    def __init__(self, clock: Callable[[], float]) -> None:
         self.are_followed = self.are_urgent = False
+        self.take: Callable[[list[Timed]], None] = lambda commits: None
         self._clock = clock
-        self.take: Callable[[Sequence[Effect], int], None] = lambda effects, time_s: None
-        self._kept: list[Effect] = []
-        self._time_s = 0
+        self._kept: list[Timed] = []
         self._is_timed = False
         self._loop: PlainCalls | None = None
 
@@ -41,23 +41,19 @@ class Commits:
         if not self.are_followed:
             return
         now_s = self._clock()
-        if now_s != self._time_s:
-            self.pass_on()
-            self._time_s = now_s
-        self._kept += effects
+        self._kept += [(effect, now_s) for effect in effects if isinstance(effect, Commit)]
         if self.are_urgent or len(self._kept) >= KEPT_MAX:
             self.pass_on()
         elif not self._is_timed:
             self._is_timed = True
-            if self._loop is None:
-                self._loop = plain_calls()
+            self._loop = self._loop or plain_calls()
             self._loop.call_later(KEPT_S, self._on_time)
 
     def pass_on(self) -> None:
         """Pass on what is kept."""
         kept, self._kept = self._kept, []
         if kept:
-            self.take(kept, self._time_s)
+            self.take(kept)
 
     def _on_time(self) -> None:
         self._is_timed = False

@@ -1,33 +1,47 @@
-"""The change feed: reports every change of the tree to clients, once it is on disk.
+"""The change feed: reports every change of the tree, once it is on disk.
 
 The receivers are watching clients and the history. Each has a bounded queue, and never delays the
 daemon: changes that do not fit are counted as missed.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from typing import NamedTuple
 
 import trio
 
-from pmxcfs.history.commits import Commits
-from pmxcfs.history.database import Missed, RecordedAuthor, Seen
-from pmxcfs.replication.events import Answer, Commit, Effect, Ticket
-from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, Inode
+from pmxcfs.history.announcer import Announcer
+from pmxcfs.history.authors import Caller
+from pmxcfs.history.commits import Commits, Timed
+from pmxcfs.history.recorder import HistoryRecorder
+from pmxcfs.history.steps import action_of, path_of
+from pmxcfs.replication.events import Ticket
+from pmxcfs.tree.entry import ROOT_INODE, Entry, Inode
 from pmxcfs.tree.tree import Tree
 
 QUEUE_MAX = 1024
 """How many changes wait for one watcher."""
 
 
-class News(NamedTuple):
-    """What was committed, when (UNIX seconds), and by whom, if that is known."""
+class PathChange(NamedTuple):
+    """A change of one entry; see docs/protocol/interfaces.md, "The control socket"."""
 
-    commit: Commit
+    action: str
+    path: bytes
+    target: bytes | None
+    size: int | None
+    version: int
+    writer: int | None
     time_s: int
-    author: RecordedAuthor | None = None
+    is_sync: bool
+    caller: Caller | None = None
+
+
+class Missed(NamedTuple):
+    """How many changes a watcher has missed."""
+
+    changes: int
 
 
 class Watcher:
@@ -41,45 +55,43 @@ class Watcher:
     def __init__(self, path: bytes, hides: Callable[[bytes], bool]) -> None:
         self._path = path
         self._hides = hides
-        self._queue: deque[Seen] = deque()
+        self._queue: deque[PathChange] = deque()
         self._missed = 0
         self._news = trio.Event()
 
-    def put(self, seen: Seen) -> None:
+    def put(self, change: PathChange) -> None:
         """Queue a change, or count it as missed if there is no room."""
-        shown = self._view(seen)
+        shown = self._view(change)
         if shown is None:
             return
         if self._missed or len(self._queue) >= QUEUE_MAX:
             self._missed += 1
         else:
-            self._queue.append(
-                replace(shown, content=None, replaced=None)
-            )  # watchers get no contents
+            self._queue.append(shown)
         self._news.set()
 
-    async def take(self) -> list[Seen | Missed]:
+    async def take(self) -> list[PathChange | Missed]:
         """Wait for changes, and return all of them in order."""
         await self._news.wait()
         self._news = trio.Event()
-        news: list[Seen | Missed] = [*self._queue]
+        news: list[PathChange | Missed] = [*self._queue]
         if self._missed:
             news.append(Missed(self._missed))
         self._queue.clear()
         self._missed = 0
         return news
 
-    def _view(self, seen: Seen) -> Seen | None:
+    def _view(self, change: PathChange) -> PathChange | None:
         """Return the visible part of a change; a move to a private path appears as a deletion."""
-        target = None if seen.target is None or self._hides(seen.target) else seen.target
-        if self._hides(seen.path):
+        target = None if change.target is None or self._hides(change.target) else change.target
+        if self._hides(change.path):
             if target is None:
                 return None
-            seen = replace(seen, action="create", path=target, target=None)
-        elif seen.target is not None and target is None:
-            seen = replace(seen, action="delete", target=None, size=None)
-        is_near = any(map(self._is_below, filter(None, (seen.path, seen.target))))
-        return seen if is_near else None
+            change = change._replace(action="create", path=target, target=None)
+        elif change.target is not None and target is None:
+            change = change._replace(action="delete", target=None, size=None)
+        is_near = any(map(self._is_below, filter(None, (change.path, change.target))))
+        return change if is_near else None
 
     def _is_below(self, path: bytes) -> bool:
         return not self._path or path == self._path or path.startswith(self._path + b"/")
@@ -91,25 +103,27 @@ class ChangeFeed:
     Args:
         tree: returns the present tree, to which all changes are applied already.
         commits: has the changes. They cost nothing while there is no receiver.
-        author_of: returns who has made a change, by its ticket; asked once for each.
+        caller_of: returns who has asked for a change, by its ticket; asked once for each.
+        history: records the changes, unless that is turned off.
+
+    Attributes:
+        announcer: tells the other nodes who has made a change; None without a history.
     """
 
     def __init__(
         self,
         tree: Callable[[], Tree],
         commits: Commits,
-        author_of: Callable[[Ticket], RecordedAuthor | None] = lambda ticket: None,
+        caller_of: Callable[[Ticket], Caller | None] = lambda ticket: None,
+        history: HistoryRecorder | None = None,
     ) -> None:
+        self.announcer = None if history is None else Announcer(history.put_note)
         self._tree = tree
         self._commits = commits
         commits.take = self.take
-        self._author_of = author_of
+        self._caller_of = caller_of
+        self._history = history
         self._watchers: list[Watcher] = []
-        self._recorders: list[Callable[[Sequence[News]], None]] = []
-
-    def attach(self, record: Callable[[Sequence[News]], None]) -> None:
-        """Report every commit to a function, which must not block, as long as the daemon runs."""
-        self._recorders.append(record)
         self._note_receivers()
 
     def __len__(self) -> int:
@@ -119,7 +133,7 @@ class ChangeFeed:
     @contextmanager
     def watched(self, path: bytes, hides: Callable[[bytes], bool]) -> Iterator[Watcher]:
         """Watch for the duration of the block."""
-        self.catch_up()
+        self._commits.pass_on()
         watcher = Watcher(path, hides)
         self._watchers.append(watcher)
         self._note_receivers()
@@ -129,118 +143,54 @@ class ChangeFeed:
             self._watchers.remove(watcher)
             self._note_receivers()
 
-    def _note_receivers(self) -> None:
-        self._commits.are_urgent = bool(self._watchers)  # their paths are those of the present tree
-        self._commits.are_followed = bool(self._watchers or self._recorders)
-
     def catch_up(self) -> None:
         """Distribute what was committed until now."""
         self._commits.pass_on()
+        if self.announcer is not None:
+            self.announcer.announce()
 
-    def take(self, effects: Sequence[Effect], now_s: int) -> None:
-        """Distribute the changes among the performed effects; never blocks."""
-        news: list[News] = []
-        for effect in effects:
-            if isinstance(effect, Commit):
-                news.append(News(effect, now_s))
-            elif isinstance(effect, Answer):  # it comes next after the change that was asked for
-                author = self._author_of(effect.ticket)
-                if author is not None and news and news[-1].commit.is_own:
-                    news[-1] = news[-1]._replace(author=author)
-        for record in self._recorders:
-            record(news)
+    def take(self, commits: list[Timed]) -> None:
+        """Distribute commits; never blocks."""
+        callers = [
+            None if commit.ticket is None else self._caller_of(commit.ticket)
+            for commit, _ in commits
+        ]
+        if self._history is not None and self.announcer is not None:
+            self._history.put(commits)
+            self.announcer.add(commits, callers)
         if self._watchers:
-            self._tell_watchers(news)
+            for change in _with_paths(commits, callers, self._tree()):
+                for watcher in self._watchers:
+                    watcher.put(change)
 
-    def _tell_watchers(self, news: Sequence[News]) -> None:
-        tree = self._tree()
-        gone = {
-            change.before.inode: change.before
-            for item in news
-            for change in item.commit.changes
-            if change.before is not None and change.after is None
-        }
-        for item in news:
-            for change in item.commit.changes:
-                seen = seen_of(change, item, tree.get, gone)
-                if seen is not None:
-                    for watcher in self._watchers:
-                        watcher.put(seen)
+    def _note_receivers(self) -> None:
+        self._commits.are_urgent = bool(self._watchers)  # their paths are those of the present tree
+        self._commits.are_followed = bool(self._watchers) or self._history is not None
 
 
-def seen_of(
-    change: Change,
-    item: News,
-    entry_of: Callable[[Inode], Entry | None],
-    gone: Mapping[Inode, Entry],
-) -> Seen | None:
-    """Return a change with its path; None for the root, which changes with every other entry.
+def _with_paths(
+    commits: list[Timed], callers: list[Caller | None], tree: Tree
+) -> Iterator[PathChange]:
+    """Yield the changes of all entries but the root, also those in directories that are gone."""
+    gone = {change.inode: change.before for commit, _ in commits for change in commit.changes}
 
-    Args:
-        change: one of the commit's.
-        item: the commit.
-        entry_of: returns the present entry of a directory.
-        gone: the entries that were removed in the meantime.
-    """
-    action = action_of(change)
-    if change.inode == ROOT_INODE or action is None:
-        return None
-    before, after, commit = change.before, change.after, item.commit
-    first = before or after
-    stamp = after or _root_after(commit) or entry_of(ROOT_INODE)
-    assert first is not None, "a change has at least one side"
-    assert stamp is not None, "a tree has a root"
-    return Seen(
-        action=action,
-        path=path_of(first, entry_of, gone),
-        target=path_of(after, entry_of, gone) if action == "rename" and after else None,
-        size=None if after is None or after.is_directory else after.size,
-        version=stamp.version,
-        writer=None if commit.is_copy and after is None else stamp.writer,
-        time_s=item.time_s,
-        is_sync=commit.is_copy,
-        content=_content_of(after),
-        replaced=_content_of(before),
-        author=item.author,
-    )
+    def entry_of(inode: Inode) -> Entry | None:
+        return tree.get(inode) or gone.get(inode)
 
-
-def action_of(change: Change) -> str | None:
-    """Return the word for a change; None if nothing differs."""
-    before, after = change.before, change.after
-    if after is None:
-        return "delete"
-    if before is None:
-        return "mkdir" if after.is_directory else "create"
-    if (before.parent, before.name) != (after.parent, after.name):
-        return "rename"
-    if (before.size, before.data) != (after.size, after.data):
-        return "write"
-    return "touch" if before != after else None
-
-
-def path_of(
-    entry: Entry, entry_of: Callable[[Inode], Entry | None], gone: Mapping[Inode, Entry]
-) -> bytes:
-    """Return an entry's path, even if its directory has been removed in the meantime."""
-    names = [entry.name]
-    while entry.parent != ROOT_INODE:
-        parent = entry_of(entry.parent) or gone.get(entry.parent)
-        if parent is None:
-            break
-        entry = parent
-        names.append(entry.name)
-    return b"/".join(reversed(names))
-
-
-def _root_after(commit: Commit) -> Entry | None:
-    for change in reversed(commit.changes):
-        if change.inode == ROOT_INODE:
-            return change.after
-    return None
-
-
-def _content_of(entry: Entry | None) -> bytes | None:
-    if entry is None or entry.is_directory:
-        return None
-    return entry.data or bytes(entry.size)  # a file may have a size and no data: zeros
+    for (commit, time_s), caller in zip(commits, callers, strict=True):
+        last = commit.changes[-1] if commit.changes else None
+        root = last.after if last and last.inode == ROOT_INODE and last.after else tree.root
+        for change in commit.changes:
+            first, after, action = change.before or change.after, change.after, action_of(change)
+            if first is not None and change.inode != ROOT_INODE and change.before != after:
+                yield PathChange(
+                    action=action,
+                    path=path_of(first, entry_of),
+                    target=path_of(after, entry_of) if action == "rename" and after else None,
+                    size=None if after is None or after.is_directory else after.size,
+                    version=(after or root).version,
+                    writer=None if commit.is_copy and after is None else (after or root).writer,
+                    time_s=int(time_s),
+                    is_sync=commit.is_copy,
+                    caller=caller,
+                )

@@ -1,27 +1,20 @@
-"""Plans the undo of recorded changes, with one step for each path.
+"""Decides what an undo does at each path, and what it leaves as it is, with the reason.
 
-Removed and replaced files are restored, even those that did not exist at the wanted moment. A file
-is only changed if its present content comes from the changes to undo. So nobody's newer work is
-lost.
+What may do harm stays unless its path is named. Then the reason becomes a warning.
 """
 
-import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import groupby
 
-from pmxcfs.history.database import Recorded
+from pmxcfs.history.database import UNKNOWN, MissingContentError, Revision
+from pmxcfs.history.guests import lock_of, misfit
+from pmxcfs.history.timeline import DIRECTORY, Goal, State, Timeline, Transition
+from pmxcfs.tree.guests import parse_guest_path
+from pmxcfs.tree.paths import is_credential, is_program_state
 
-PAUSE_S_MAX = 5
-"""Changes of a directory by one person belong together if no pause between them is longer."""
-
-DIRECTORY = b"directory"
-"""Stands for the content of a directory. That of a file is its SHA-256, and None is nothing."""
-
-State = bytes | None
-
-_DRAFT = re.compile(rb"(.*/)?(4913|.*(\.(tmp|undo|merge)\.[0-9]+|\.sw[a-p]|~))", re.DOTALL)
-"""The names of temporary files."""
+COROSYNC_CONF = b"corosync.conf"
 
 
 @dataclass(slots=True)
@@ -29,182 +22,204 @@ class UndoStep:
     """What is to be done at a path.
 
     Attributes:
-        path: in the tree.
-        wanted: what is to be there.
-        present: what these changes left there.
-        last: the last of them.
-        obstacle: why it is left as it is, in words; empty if it is not.
-        is_new: whether that is only because it was made in the meantime.
+        present: what is there now, and ``text`` its content.
+        content: what is to be written, if the goal is a file.
+        obstacle: why the path is left as it is; empty if it is not.
+        is_new: whether it is only left because it was made in the meantime.
     """
 
-    path: bytes
-    wanted: State
+    goal: Goal
     present: State
-    last: Recorded
+    text: bytes
+    content: bytes = b""
     obstacle: str = ""
     is_new: bool = False
+    warnings: list[str] = field(default_factory=list)
+
+    @property
+    def is_swap(self) -> bool:
+        """Whether a file takes the place of a directory, or the other way round."""
+        states = (self.goal.state, self.present)
+        return DIRECTORY in states and None not in states
 
     @property
     def verb(self) -> str:
         """The word for it."""
-        if self.obstacle:
-            return "leave"
-        if self.wanted is None:
-            return "remove"
+        if self.obstacle or self.goal.state is None:
+            return "leave" if self.obstacle else "remove"
         return "restore" if self.present is None else "revert"
 
 
-@dataclass(slots=True)
-class _Effect:
-    """The effect of changes on one path.
+class Planner:
+    """Plans an undo from the states that the paths are to get back.
+
+    Args:
+        revisions: the whole history.
+        content_of: returns a recorded content, or raises MissingContentError.
+        look_at: returns what is at a path now, and its content.
 
     Attributes:
-        runs: for each person in turn: the person, the state before, and the state afterwards.
-        last: the last change.
-        lost: the state that the last change has removed.
+        timeline: finds the goals.
     """
 
-    runs: list[tuple[object, State, State]] = field(default_factory=list)
-    last: Recorded | None = None
-    lost: State = None
+    def __init__(
+        self,
+        revisions: Iterable[Revision],
+        content_of: Callable[[bytes], bytes],
+        look_at: Callable[[bytes], tuple[State, bytes]],
+    ) -> None:
+        self._content_of = content_of
+        self._look_at = look_at
+        self.timeline = Timeline(revisions, self._is_locked)
+        self._places: dict[int, list[bytes]] = defaultdict(list)
+        for path in self.timeline.paths:
+            if guest := parse_guest_path(path):
+                self._places[guest.vmid].append(path)
 
-    def add(self, change: Recorded, before: State, after: State) -> None:
-        self.lost = before if change.action == "delete" else None
-        person = person_of(change)
-        if self.runs and (self.runs[-1][0] == person or change.action == "touch"):
-            person, before, _ = self.runs.pop()
-        self.runs.append((person, before, after))
-        self.last = change
+    def plan(
+        self, goals: Collection[Goal], named: Collection[bytes], *, is_exact: bool
+    ) -> list[UndoStep]:
+        """Return a step for each path that is not as it is wanted, in the order of the paths."""
+        steps: dict[bytes, UndoStep] = {}
+        wanted = {goal.path: goal.state for goal in goals}
+        for goal in goals:
+            step = UndoStep(goal, *self._look_at(goal.path))
+            if step.present != goal.state and not (step.present and is_program_state(goal.path)):
+                steps[goal.path] = step
+                step.obstacle = self._obstacle(step, is_exact=is_exact)
+                for risk in () if step.obstacle else self._risks(step):
+                    if goal.path in named:
+                        step.warnings.append(risk)
+                    else:
+                        step.obstacle = f"{risk}; name the file to undo it anyway"
+        # Never remove the last copy of a content that cannot go back to where it was.
+        needed = {step.goal.state: path for path, step in steps.items() if step.obstacle}
+        for path in sorted(steps, reverse=True):
+            step = steps[path]
+            if step.text and step.present in needed and not step.obstacle:
+                name = needed[step.present].decode(errors="replace")
+                step.obstacle = f"it has the content that {name} does not get back"
+            if step.goal.state is None and not step.obstacle:
+                origin = self._origin(step.goal)
+                if origin is not None and wanted.get(origin, UNKNOWN) is not None:
+                    self._check_move(step, origin, steps.get(origin))
+                if not (is_exact or step.obstacle or wanted.get(origin or b"") == step.present):
+                    step.obstacle, step.is_new = "it is new; --exact removes it", True
+                    if any(each.before for each in self._earlier(step.goal)):
+                        step.obstacle = "it was made anew; history lists its earlier revisions"
+            above = steps.get(path.rpartition(b"/")[0])
+            is_emptied = above and above.present == DIRECTORY and not above.obstacle
+            if above and is_emptied and step.obstacle and step.present:
+                above.obstacle = step.obstacle if step.is_new else "something stays in it"
+                above.is_new = step.is_new
+        return [steps[path] for path in sorted(steps)]
 
+    def _obstacle(self, step: UndoStep, *, is_exact: bool) -> str:
+        """Return why a step cannot be taken at all."""
+        path, wanted, undone, gap = step.goal
+        if gap is not None:
+            return "its state at that time is unknown"
+        if undone[-1].after not in (step.present, UNKNOWN):
+            return "it has been changed again since"
+        if step.is_swap and not is_exact:
+            return "a file and a directory have changed places; --exact replaces it"
+        if wanted not in (None, DIRECTORY):
+            try:
+                step.content = self._content_of(wanted)
+            except MissingContentError as error:
+                return str(error)
+        guest = parse_guest_path(path)
+        if guest and None in (wanted, step.present):
+            for other in self._places[guest.vmid]:
+                if other != path and wanted and self.timeline.paths[other][-1].after:
+                    return f"guest {guest.vmid} is at {other.decode()} now"
+                if other != path and not wanted and self._origin(step.goal) == other:
+                    return f"guest {guest.vmid} was moved here from {other.decode()}"
+        return ""
 
-def person_of(change: Recorded) -> object:
-    """Return what tells the people behind changes apart, as far as this node can."""
-    is_by_web = change.user is None and (change.program or "").endswith(" worker")
-    return change.writer, "web" if is_by_web else change.user or change.login
+    def _risks(self, step: UndoStep) -> list[str]:
+        """Return why a step may do harm."""
+        path, wanted, undone, _ = step.goal
+        risks = []
+        people = {_person(each.revision) for each in undone if each.revision.action != "touch"}
+        if len(people) > 1 and (wanted != DIRECTORY or step.present):
+            risks.append("several people have changed it")
+        if is_credential(path) and step.present:
+            risks.append("it is a key or a certificate that is in use")
+        if path == COROSYNC_CONF and step.content != (latest := self._latest_text(step)):
+            risks.append("it changes the cluster, with a higher config_version")
+            step.content = _with_higher_version(step.content, latest)
+        guest = parse_guest_path(path)
+        if guest and DIRECTORY not in (wanted, step.present):
+            risks += [
+                f"guest {guest.vmid} {risk}" for risk in self._risks_of_guest(step, guest.vmid)
+            ]
+        return risks
 
-
-def last_changes(changes: Sequence[Recorded]) -> list[Recorded]:
-    """Return the changes of a directory that belong to its last one.
-
-    What somebody has made and then removed is two: only the removal is to be undone.
-
-    Args:
-        changes: the latest first.
-    """
-    found: list[Recorded] = []
-    for change in changes:
-        if change.action == "missed":
-            break
-        if found and not _belongs_to(change, found[-1]):
-            break
-        found.append(change)
-    return found
-
-
-def _belongs_to(change: Recorded, later: Recorded) -> bool:
-    is_same_person = person_of(change) == person_of(later)
-    is_replaced = change.version == later.version  # by a rename, which removes it first
-    is_alike = is_replaced or (change.action == "delete") == (later.action == "delete")
-    return is_same_person and is_alike and later.time_s - change.time_s <= PAUSE_S_MAX
-
-
-def steps_to_undo(
-    changes: Iterable[Recorded],
-    is_below: Callable[[bytes], bool],
-    state_of: Callable[[bytes], State],
-    *,
-    is_exact: bool = False,
-) -> list[UndoStep]:
-    """Return what undoing these changes comes to, by path.
-
-    Args:
-        changes: the latest last.
-        is_below: whether a path is to be looked at.
-        state_of: returns what is at a path now.
-        is_exact: whether what was made in the meantime has to go.
-    """
-    from pmxcfs.tree.entry import is_lock_path  # tools start without the tree
-
-    effects: dict[bytes, _Effect] = {}
-    for change in changes:
-        for path, before, after in _sides(change):
-            if is_below(path) and not is_lock_path(path):
-                effects.setdefault(path, _Effect()).add(change, before, after)
-    steps = []
-    for path in sorted(effects):
-        step = _step(path, effects[path], state_of, is_exact=is_exact)
-        if step is not None:
-            steps.append(step)
-    _keep_guests(steps)
-    if not is_exact:
-        _keep_new(steps)
-    return steps
-
-
-def _sides(change: Recorded) -> Iterator[tuple[bytes, State, State]]:
-    """Yield what was and is at each path of a change."""
-    match change.action:
-        case "missed":
+    def _risks_of_guest(self, step: UndoStep, vmid: int) -> Iterable[str]:
+        path, wanted, undone, _ = step.goal
+        if lock := lock_of(step.text):
+            yield f"is locked by a task ({lock})"
+        if wanted is None:
+            yield "is new, and may be running"
             return
-        case "create":
-            yield change.path, None, change.digest
-        case "mkdir":
-            yield change.path, None, DIRECTORY
-        case "delete":
-            yield change.path, change.replaced or DIRECTORY, None
-        case "rename" if change.target is not None:
-            yield change.path, change.replaced or DIRECTORY, None
-            yield change.target, None, change.digest or DIRECTORY
-        case _:
-            yield change.path, change.replaced or DIRECTORY, change.digest or DIRECTORY
+        if lock := lock_of(step.content):
+            yield f"gets back the lock of a task ({lock})"
+        others = (self.timeline.paths[other][-1] for other in self._places[vmid] if other != path)
+        if any(other.revision.number >= undone[0].revision.number for other in others):
+            yield "has been on another node since"
+        if reason := misfit(step.content, self._latest_text(step), undone):
+            yield reason
+        if any(lock_of(self._text_of(change.after)) == "destroyed" for change in undone):
+            step.warnings.append(f"guest {vmid} was destroyed, and its disks do not come back")
+
+    def _check_move(self, step: UndoStep, origin: bytes, back: UndoStep | None) -> None:
+        """Leave a file that was moved here, unless the place that it came from is restored."""
+        if back.obstacle if back else self._look_at(origin)[0] is None:
+            name = origin.decode(errors="replace")
+            step.obstacle = f"it was moved here from {name}; undo both paths together"
+
+    def _earlier(self, goal: Goal) -> list[Transition]:
+        first = goal.undone[0].revision.number
+        return [each for each in self.timeline.paths[goal.path] if each.revision.number < first]
+
+    def _origin(self, goal: Goal) -> bytes | None:
+        """Return the path from which a file was moved to a new one."""
+        arrival = next((each for each in reversed(goal.undone) if each.before is None), None)
+        if arrival is None or arrival.revision.target != goal.path:
+            return None
+        return arrival.revision.path
+
+    def _latest_text(self, step: UndoStep) -> bytes:
+        """Return the present text, or the last one that a removed file had outside of a task."""
+        states = (change.before for change in reversed(step.goal.undone))
+        texts = (self._text_of(state) for state in states)
+        return step.text or next((text for text in texts if text and not lock_of(text)), b"")
+
+    def _is_locked(self, path: bytes, state: State) -> bool:
+        return parse_guest_path(path) is not None and lock_of(self._text_of(state)) is not None
+
+    def _text_of(self, state: State) -> bytes:
+        with suppress(MissingContentError):
+            return b"" if state is None else self._content_of(state)
+        return b""
 
 
-def _step(
-    path: bytes, effect: _Effect, state_of: Callable[[bytes], State], *, is_exact: bool
-) -> UndoStep | None:
-    """Return the step for a path; None if nothing is to be done there."""
-    assert effect.last is not None, "there was a change"
-    (_, wanted, _), (_, before_last, left) = effect.runs[0], effect.runs[-1]
-    is_by_others_too = len(effect.runs) > 1
-    if is_by_others_too and left is None:
-        wanted = before_last  # it comes back with what the others have done
-    if wanted is None and not is_exact and not _DRAFT.fullmatch(path):
-        wanted = effect.lost
-    present = state_of(path)
-    if present == wanted:
-        return None
-    step = UndoStep(path, wanted, left, effect.last)
-    if present != left:
-        step.obstacle = "it was changed since, and that is not in the history"
-    elif is_by_others_too and left is not None:
-        step.obstacle = "several people have changed it"
-    elif path == b"corosync.conf" and left is not None:
-        step.obstacle = "it needs a higher config_version than now: edit it"
-    elif DIRECTORY in (left, wanted) and None not in (left, wanted):
-        step.obstacle = "a file has taken the place of a directory, or the other way round"
-    return step
+def _person(revision: Revision) -> object:
+    """Return what tells people apart, as far as anybody can."""
+    author = revision.author
+    if author.program is None:
+        return revision.writer
+    name = author.guess or ("web" if author.is_web else author.account or author.user or "root")
+    if author.user not in (None, "root@pam"):
+        name = author.user
+    return name.removesuffix("@pam")
 
 
-def _keep_new(steps: Sequence[UndoStep]) -> None:
-    """Leave what was made in the meantime, unless its content comes back to where it was."""
-    restored = {step.wanted for step in steps if not step.obstacle and step.wanted != DIRECTORY}
-    for step in steps:
-        if step.wanted is None and not step.obstacle and step.present not in restored:
-            step.obstacle, step.is_new = "it is new; --exact removes it", True
+def _with_higher_version(text: bytes, latest: bytes) -> bytes:
+    from pmxcfs.conf.editing import ConfError, raised
+    from pmxcfs.conf.text import version_of
 
-
-def _keep_guests(steps: Sequence[UndoStep]) -> None:
-    """Leave guests where they are: they may be running there."""
-    from pmxcfs.tree.guests import parse_guest_path
-
-    guests = [(parse_guest_path(step.path), step) for step in steps]
-    known = [(guest.vmid, step) for guest, step in guests if guest is not None]
-    for vmid, group in groupby(sorted(known, key=lambda item: item[0]), key=lambda item: item[0]):
-        found = [step for _, step in group]
-        made = [step for step in found if step.wanted is None]
-        for step in made:
-            step.obstacle = step.obstacle or (
-                f"guest {vmid} was moved here" if len(found) > 1 else f"guest {vmid} is new"
-            )
-        for step in found if made else ():
-            step.obstacle = step.obstacle or f"guest {vmid} was moved away, to another directory"
+    with suppress(ConfError, UnicodeError):  # the mount refuses such a text, and says why
+        return raised(text.decode(), version_of(latest)).encode()
+    return text

@@ -1,77 +1,75 @@
-"""Records the history of changes, in a thread of its own.
+"""Records the history in a thread of its own; the event loop only queues what was committed."""
 
-The event loop only queues what was committed. Which of it is recorded, and in which form, is
-decided in the thread, and so is everything that may wait for the disk.
-"""
-
-import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import groupby, islice
 from pathlib import Path
 
-from pmxcfs.history.database import Missed, Seen
-from pmxcfs.history.feed import News
-from pmxcfs.history.selection import CALM_S, Selection, first_undecided
-from pmxcfs.history.store import WRITE_ERRORS, HistoryStore
+from pmxcfs.history.commits import Timed
+from pmxcfs.history.programs import Author
+from pmxcfs.history.steps import PAUSE_S, Key, Step, Steps, size_of
+from pmxcfs.history.store import DAMAGES, WRITE_ERRORS, HistoryStore, set_aside
 from pmxcfs.log import get_logger
-from pmxcfs.tree.entry import Change, Entry
+from pmxcfs.replication.events import Commit
+from pmxcfs.tree.entry import ROOT_INODE, Change, Entry
 
 log = get_logger("main")
 
 GATHER_S = 1.0
 """How long to gather changes for one transaction."""
 
-HISTORY_QUEUE_MAX = 20_000
-HISTORY_QUEUE_BYTES_MAX = 64 * 2**20
+RETRY_S = 15.0
 END_S_MAX = 2.0
 
-_OVERHEAD_BYTES = 500
-_LATER_S = 2**40
-_PORTION = 50
-"""How many changes to process before the event loop may run again."""
+QUEUE_BYTES_MAX = 96 * 2**20
+"""Commits that do not fit become a gap. The thread is woken long before that."""
+
+REMEMBERED_MAX = 20_000
+"""How many changes wait for their authors, and how many authors for their changes."""
+
+_COMMIT_BYTES = 2000
+
+Note = tuple[Author, list[Key]]
+"""An author, and exactly the changes that they have made."""
 
 
 class HistoryRecorder:
-    """Writes the history in a thread. Changes that do not fit into its queue count as missed.
+    """Writes the history.
 
     Args:
-        open_store: opens the history, in the thread; raises one of WRITE_ERRORS.
-        entries: of the tree, before the first change.
-        run_dir: where the daemon can be asked to write what it holds back.
-        gather_s: how long changes are gathered.
+        path: the file. If it is damaged, it is set aside, and a new one is begun.
+        open_store: opens it, in the thread; raises one of WRITE_ERRORS.
+        entries: the tree before the first change.
 
     Attributes:
-        written: how many changes are in the history.
-        missed: how many are not.
+        written: how many revisions were stored.
+        missed: how many changes became part of a gap instead.
+        trouble: why the history cannot be written; empty if it can.
     """
 
     def __init__(
-        self,
-        open_store: Callable[[], HistoryStore],
-        entries: Sequence[Entry],
-        *,
-        run_dir: Path | None = None,
-        gather_s: float = GATHER_S,
+        self, path: Path, open_store: Callable[[], HistoryStore], entries: Iterable[Entry]
     ) -> None:
-        self.written = 0
-        self.missed = 0
-        self._open_store = open_store
-        self._selection = Selection(entries)
-        self._version = max((entry.version for entry in entries), default=0)
-        self._first_version = self._version
-        self._run_dir = run_dir
-        self._gather_s = gather_s
+        self.written = self.missed = 0
+        self.trouble = ""
+        self._path, self._open_store = path, open_store
         self._store: HistoryStore | None = None
-        self._queue: deque[News] = deque()
+        self._steps = Steps(entries)
+        self._former: list[Entry] | None = list(self._steps.entries.values())
+        """During a gap, the entries from before it; else None."""
+        self._followed_s = time.time()
+        self._authors: dict[Key, Author] = {}
+        self._revisions: dict[Key, tuple[int, list[Key]]] = {}
+        self._queue: list[list[Timed]] = []
         self._queued_bytes = 0
-        self._missed_now = 0
-        self._directories: list[Change] = []
-        self._complaint = ""
-        self._is_stopping = False
+        self._overflow: dict[int, Change] = {}
+        self._overflow_s = 0.0
+        self._notes: deque[Note] = deque(maxlen=REMEMBERED_MAX)
         self._flushes: list[Callable[[], object]] = []
+        self._is_stopping = False
         self._work = threading.Condition()
         self._thread = threading.Thread(target=self._run, name="history", daemon=True)
 
@@ -80,7 +78,7 @@ class HistoryRecorder:
         self._thread.start()
 
     def stop(self, within_s: float) -> bool:
-        """Write the queued changes, and wait for the thread; false after a timeout."""
+        """Write the queued changes, and wait for the thread; return false after a timeout."""
         with self._work:
             self._is_stopping = True
             self._work.notify()
@@ -88,147 +86,138 @@ class HistoryRecorder:
         return not self._thread.is_alive()
 
     def flush(self, on_written: Callable[[], object]) -> None:
-        """Write everything now, also what is held back; never blocks.
-
-        Args:
-            on_written: called in the thread once that is done, or has failed.
-        """
+        """Write everything now. The thread calls ``on_written`` when it is done, or has failed."""
         with self._work:
             self._flushes.append(on_written)
             self._work.notify()
 
-    def put(self, news: Sequence[News]) -> None:
+    def put(self, commits: list[Timed]) -> None:
         """Queue commits; never blocks."""
         with self._work:
-            is_first = not self._queue
-            for item in news:
-                size = _size_bytes(item)
-                if self._missed_now or not self._has_room(size):
-                    self._miss(item)
-                else:
-                    self._queue.append(item)
-                    self._queued_bytes += size
-            if is_first:
+            was_idle = not self._queue
+            if self._queued_bytes > QUEUE_BYTES_MAX:
+                self.missed += len(commits)
+                self._overflow_s = commits[-1][1]
+                changes = [each for commit, _ in commits for each in commit.changes]
+                self._overflow.update((change.inode, change) for change in changes)
+            else:
+                self._queue.append(commits)
+                self._queued_bytes += size_of(commits) + _COMMIT_BYTES * len(commits)
+            if was_idle or self._is_urgent():
                 self._work.notify()
 
-    def _has_room(self, size: int) -> bool:
-        is_short = len(self._queue) < HISTORY_QUEUE_MAX
-        return is_short and self._queued_bytes + size <= HISTORY_QUEUE_BYTES_MAX
+    def put_note(self, note: Note) -> None:
+        """Queue who has made some changes; never blocks."""
+        with self._work:
+            self._notes.append(note)
+            if not self._queue:
+                self._work.notify()
 
-    def _miss(self, item: News) -> None:
-        """Count a commit as missed; changed directories are needed for the paths of later ones."""
-        count = max(1, len(item.commit.changes) - 1)  # the root's comes with every other
-        self._missed_now += count
-        self.missed += count
-        for change in item.commit.changes:
-            entry = change.after or change.before
-            if entry is not None and entry.is_directory:
-                self._directories.append(change)
+    def _is_urgent(self) -> bool:
+        return self._is_stopping or bool(self._flushes) or self._queued_bytes > QUEUE_BYTES_MAX / 8
 
     def _run(self) -> None:
-        self._write([])  # before there is anything to lose; this also notes gaps
+        self._write()
         is_last = False
-        carried: list[News] = []
         while not is_last:
-            idle_s = self._idle_s()
             with self._work:
-                self._wait(0 if carried else idle_s)
-                news, missed = list(self._queue), self._missed_now
-                directories, flushes = self._directories, self._flushes
-                self._queue.clear()
-                self._directories, self._flushes = [], []
-                self._queued_bytes = self._missed_now = 0
-                is_last = self._is_stopping
-            is_all = is_last or bool(flushes)
-            decided = len(news) if is_all or missed else first_undecided(news)
-            self._record([*carried, *news[:decided]], missed, is_all=is_all)
-            carried = news[decided:]
-            self._selection.follow(directories)
+                self._gather()
+                commits = [commit for some in self._queue for commit in some]
+                if self._overflow:
+                    rest = Commit(tuple(self._overflow.values()), is_copy=True)
+                    commits.append((rest, self._overflow_s))
+                flushes, is_last = self._flushes, self._is_stopping
+                self._queue, self._overflow, self._flushes, self._queued_bytes = [], {}, [], 0
+            self._follow(commits)
+            self._write(is_forced=is_last or bool(flushes))
             for on_written in flushes:
                 on_written()
         if self._store is not None:
             self._store.close()
 
-    def _wait(self, idle_s: float | None) -> None:
-        """Wait for work, and gather more of it."""
+    def _gather(self) -> None:
+        """Wait for work, gather more of it, and let a save that is under way come to its end."""
+        idle_s = RETRY_S if self._store is None else self._store.idle_s
+        self._work.wait_for(lambda: self._is_urgent() or self._queue or self._notes, idle_s)
+        self._work.wait_for(self._is_urgent, GATHER_S)
+        for _ in range(4):
+            if self._queue and time.time() - self._queue[-1][-1][1] < 2 * PAUSE_S:
+                self._work.wait_for(self._is_urgent, 2 * PAUSE_S)
 
-        def is_urgent() -> bool:
-            return self._is_stopping or bool(self._flushes)
+    def _follow(self, commits: list[Timed]) -> None:
+        for is_copy, some in groupby(commits, lambda timed: timed[0].is_copy):
+            if is_copy:
+                self._write(is_forced=True)
+                self._former = self._former or list(self._steps.entries.values())
+                for commit, self._followed_s in some:
+                    self._steps.follow(commit.changes)
+                self._write()
+            else:
+                while portion := list(islice(some, 50)):  # compiled code keeps the loop waiting
+                    self._steps.add(portion)
+                    self._followed_s = portion[-1][1]
 
-        self._work.wait_for(lambda: is_urgent() or self._queue or self._missed_now, idle_s)
-        self._work.wait_for(is_urgent, self._gather_s)
-
-    def _idle_s(self) -> float | None:
-        """Return after which time there is something to do without a change."""
-        if self._selection.first_held is not None:
-            return CALM_S
-        if self._store is None:
-            return None
+    def _write(self, *, is_forced: bool = False) -> None:
+        """Store the steps, or end a gap with a comparison; a failure begins a gap."""
+        steps, version = self._steps.take(), self._steps.entries[ROOT_INODE].version
         try:
-            next_s = self._store.delete_expired()
+            store = self._store = self._store or self._open_store()
+            notes = [self._notes.popleft() for _ in range(len(self._notes))]
+            for author, keys in notes:
+                self._authors.update(dict.fromkeys(keys, author))
+            if self._former is not None:
+                found = self._steps.compare(store.manifest(), self._former)
+                store.end_gap(found, version, self._followed_s)
+                self.missed += len(steps)
+            elif steps or notes or is_forced:
+                self._append(store, steps, notes, version)
+            self._former, steps = None, []
+            store.keep_within_limits()
         except WRITE_ERRORS as error:
-            self._complain(f"{type(error).__name__}: {error}")
-            return CALM_S
-        return None if next_s is None else max(1.0, next_s - time.time())
-
-    def _record(self, news: Sequence[News], missed: int, *, is_all: bool) -> None:
-        """Write the selected changes of these commits, and how many were missed after them."""
-        chosen: list[Seen | Missed] = []
-        count = 0
-        for seen in self._selection.select(news, time.monotonic()):
-            if seen is not None:
-                chosen.append(seen)
-                continue
-            count += 1
-            if not count % _PORTION:
-                os.sched_yield()
-        if news:
-            self._version = _version_after(news[-1]) or self._version
-        if is_all or missed:
-            chosen += self._selection.release()
-        if missed:
-            self._selection.restart()
-            chosen.append(Missed(missed))
-        if chosen or is_all:
-            self._write(chosen)
-
-    def _write(self, news: list[Seen | Missed]) -> None:
-        """Write changes, and up to which version of the tree the history is complete."""
-        try:
-            if self._store is None:
-                self._store = self._open_store()
-                news = [*self._gap(self._store), *news]
-            held = self._selection.first_held
-            state = {
-                "version": self._version if held is None else held - 1,
-                "run_dir": None if self._run_dir is None else str(self._run_dir),
-            }
-            self._store.append(news, state)
-        except WRITE_ERRORS as error:
-            lost = [item for item in news if isinstance(item, Seen)]
-            with self._work:
-                self._missed_now += sum(item.count for item in news if isinstance(item, Missed))
-                self._missed_now += len(lost)
-                self.missed += len(lost)
-            self._complain(f"{type(error).__name__}: {error}")
+            self.missed += len(steps)
+            if self._store is not None:
+                with suppress(*WRITE_ERRORS):
+                    self._store.close()
+            self._store, self._revisions = None, {}
+            if self._former is None:
+                lost = (step.before for step in steps if step.before is not None)
+                self._former = [*self._steps.entries.values(), *lost]
+            is_first, self.trouble = not self.trouble, str(error)
+            if isinstance(error, DAMAGES):
+                set_aside(self._path, error)
+                if is_first:
+                    self._write()
+            elif is_first:
+                log.warning("the history of changes cannot be written", reason=self.trouble)
         else:
-            self.written += sum(isinstance(item, Seen) for item in news)
-            self._complain("")
+            if self.trouble:
+                log.info("the history of changes can be written again", missed=self.missed)
+            self.trouble = ""
 
-    def _gap(self, store: HistoryStore) -> list[Missed]:
-        """Return what the history lacks: the last changes of a daemon that was killed."""
-        known = store.version
-        if known is None or known == self._first_version:
-            return []
-        return [Missed(max(0, self._first_version - known))]
+    def _append(
+        self, store: HistoryStore, steps: list[Step], notes: list[Note], version: int
+    ) -> None:
+        """Store steps with their authors, and the authors of those that were stored before."""
+        late = [self._revisions[key] for _, keys in notes for key in keys if key in self._revisions]
+        authors = [self._author_of(step.keys) for step in steps]
+        named = {number: self._author_of(keys) for number, keys in late}
+        first = store.append(steps, authors, named, version, self._steps.time_s)
+        for number, (step, author) in enumerate(zip(steps, authors, strict=True), first):
+            if author is None or author.is_web:
+                self._revisions[step.keys[-1]] = (number, step.keys)
+        self.written += len(steps)
+        for remembered in (self._authors, self._revisions):
+            for key in list(islice(remembered, max(0, len(remembered) - REMEMBERED_MAX))):
+                del remembered[key]
 
-    def _complain(self, reason: str) -> None:
-        """Log the first failure, and the next success."""
-        if reason and not self._complaint:
-            log.warning("the history of changes cannot be written", reason=reason)
-        elif self._complaint and not reason:
-            log.info("the history of changes can be written again", missed=self.missed)
-        self._complaint = reason
+    def _author_of(self, keys: list[Key]) -> Author | None:
+        """Return who has made all of these changes; None if that is unknown, or several have."""
+        last = self._authors.get(keys[-1])
+        for key in keys[:-1]:
+            other = self._authors.get(key)
+            if last is None or other is None or other.session != last.session:
+                return None
+        return last
 
 
 @contextmanager
@@ -240,23 +229,16 @@ def history_recorded(
     run_dir: Path | None = None,
     name_of: Callable[[int], str | None] = lambda writer: None,
 ) -> Iterator[HistoryRecorder | None]:
-    """Record changes while the block runs.
+    """Record changes while the block runs; see ``HistoryStore`` for the arguments.
 
     If the budget is 0, nothing is recorded, and private contents of before are deleted.
-
-    Args:
-        path: of the file.
-        budget_bytes: how large it may become, about.
-        entries: of the tree, before the first change.
-        run_dir: the daemon's, which is noted for tools.
-        name_of: returns the name of a node, by its id; called in the thread.
     """
     if not budget_bytes:
-        threading.Thread(target=_delete_expired, args=(path,), daemon=True).start()
+        threading.Thread(target=_delete_private, args=(path,), daemon=True).start()
         yield None
         return
     recorder = HistoryRecorder(
-        lambda: HistoryStore(path, budget_bytes, name_of=name_of), list(entries), run_dir=run_dir
+        path, lambda: HistoryStore(path, budget_bytes, run_dir, name_of), entries
     )
     recorder.start()
     try:
@@ -266,26 +248,9 @@ def history_recorded(
             log.warning("the last changes may be missing from the history")
 
 
-def _delete_expired(path: Path) -> None:
-    """Delete the private contents of a history that nobody writes any more."""
+def _delete_private(path: Path) -> None:
     with suppress(*WRITE_ERRORS):
         if path.exists():
-            store = HistoryStore(path, HISTORY_QUEUE_BYTES_MAX, clock=lambda: _LATER_S)
-            store.delete_expired()
+            store = HistoryStore(path, QUEUE_BYTES_MAX)
+            store.expire(2**40)
             store.close()
-
-
-def _version_after(item: News) -> int | None:
-    """Return the tree's version after a commit; every commit changes the root, which has it."""
-    versions = [change.after.version for change in item.commit.changes if change.after is not None]
-    return max(versions, default=None)
-
-
-def _size_bytes(item: News) -> int:
-    size = _OVERHEAD_BYTES
-    for change in item.commit.changes:
-        if change.after is not None:
-            size += change.after.size
-        if change.before is not None:
-            size += change.before.size
-    return size

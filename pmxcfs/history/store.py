@@ -1,328 +1,377 @@
-"""Writes the history of changes, in one thread, and keeps it within its size.
-
-A damaged file is renamed, and a new one started.
+"""Writes the file of the history, in one thread, and keeps it within its size.
 
 Source: docs/protocol/interfaces.md, "History".
 """
 
+import json
 import os
 import time
 import zlib
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import cache, lru_cache
 from hashlib import sha256
 from pathlib import Path
+from typing import cast
 
 import apsw
 
 from pmxcfs.errors import FullDiskError
-from pmxcfs.history.database import ForeignHistoryError, Missed, Seen, is_secret, open_history
+from pmxcfs.history.database import FORMAT, UNKNOWN, ForeignHistoryError, connect
+from pmxcfs.history.programs import Author
+from pmxcfs.history.steps import Step, stamp_of
 from pmxcfs.log import get_logger
 from pmxcfs.storage.room import guard_mapping
+from pmxcfs.tree.entry import Entry
+from pmxcfs.tree.paths import is_secret
 
 log = get_logger("main")
 
-WRITE_ERRORS = (OSError, apsw.Error)
+DAMAGES = (ForeignHistoryError, apsw.CorruptError, apsw.NotADBError)
+WRITE_ERRORS = (OSError, apsw.Error, ForeignHistoryError)
 """What opening a history or writing to it can raise."""
 
-ROW_BYTES = 250
-"""About what a change takes without content, in its table and its indexes."""
+ROW_BYTES = 300
+"""About what a revision takes without content, in its tables and their indexes."""
 
-ROWS_SHARE = 0.25
-"""The part of the budget that changes may have; the rest is for contents, which go first."""
-
-PRIVATE_SHARE = 0.25
-"""The part of it that private contents may have."""
-
-FULL_SHARE = 0.9
-"""Once over the budget it is cut to this part of it, so that it is not cut all the time."""
+SHARES = {"changes": 4 / 16, "contents": 9 / 16, "private_contents": 3 / 16}
+"""The parts of the budget. A table that exceeds its part is cut to nine tenths of it."""
 
 PRIVATE_KEPT_S = 86_400
+EXPIRY_PERIOD_S = 600
 
 FREE_BYTES_MIN = 32 * 2**20
 """What has to stay free on the disk for the database."""
 
-VACUUM_PAGES = 1000
-
-_PACKING_LEVEL = 1
-_KEY_BEGINS = b"PRIVATE KEY-----"
-
-_INSERT = "INSERT INTO changes VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
-_KEEP = "INSERT INTO contents VALUES (?, ?, ?)"
-_KEEP_PRIVATE = "INSERT INTO private_contents VALUES (?, ?, ?)"
-_KEEP_NAME = """
-INSERT INTO nodes VALUES (?, ?) ON CONFLICT (id) DO UPDATE SET name = excluded.name
+_LOGS = ("-wal", "-shm")
+_AGES = {"contents": "last_id", "private_contents": "until_s"}
+_CONTENTS = "CREATE TABLE IF NOT EXISTS {} (digest BLOB PRIMARY KEY, {} INTEGER, packed BLOB)"
+_CREATE = f"""
+CREATE TABLE IF NOT EXISTS changes (
+  id INTEGER PRIMARY KEY, time_s INTEGER NOT NULL, version INTEGER NOT NULL, writer INTEGER,
+  action TEXT NOT NULL, path BLOB NOT NULL, target BLOB, size INTEGER, is_sync INTEGER NOT NULL,
+  digest BLOB, replaced BLOB);
+CREATE INDEX IF NOT EXISTS changes_by_path ON changes (path, id);
+CREATE INDEX IF NOT EXISTS changes_by_target ON changes (target, id) WHERE target IS NOT NULL;
+CREATE TABLE IF NOT EXISTS details (id INTEGER PRIMARY KEY, time_ms, since_ms, author);
+CREATE TABLE IF NOT EXISTS manifest (path BLOB PRIMARY KEY, stamp BLOB NOT NULL) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS nodes (id INTEGER PRIMARY KEY, name TEXT NOT NULL);
+CREATE TABLE IF NOT EXISTS state (key TEXT PRIMARY KEY, value) WITHOUT ROWID;
+{";".join(_CONTENTS.format(*table) for table in _AGES.items())};
+CREATE INDEX IF NOT EXISTS private_contents_by_age ON private_contents (until_s);
+CREATE TRIGGER IF NOT EXISTS forget_details AFTER DELETE ON changes BEGIN
+  DELETE FROM details WHERE id = OLD.id;
+END;
+CREATE TRIGGER IF NOT EXISTS forget_private AFTER INSERT ON changes BEGIN
+  DELETE FROM private_contents WHERE until_s <= NEW.time_s;
+END;
+PRAGMA user_version = {FORMAT};
 """
-_OLDEST = "SELECT digest, length(packed) FROM contents ORDER BY last_id"
-_OLDEST_PRIVATE = "SELECT digest, length(packed) FROM private_contents ORDER BY until_s"
-_DAMAGES = (ForeignHistoryError, apsw.CorruptError, apsw.NotADBError)
-_USED = """
-SELECT (SELECT count(*) FROM changes), (SELECT coalesce(sum(length(packed)), 0) FROM contents),
-       (SELECT coalesce(sum(length(packed)), 0) FROM private_contents)
+_TO_DROP = {
+    # Each path's contents are summed up from its newest one, so the largest sum is the oldest
+    # content of the path with the most bytes. The last content of a small removed file goes last.
+    "contents": """
+        SELECT rowid, size FROM (
+          SELECT contents.rowid, length(packed) AS size, action, path, id,
+                 sum(length(packed)) OVER newer AS bytes, row_number() OVER newer AS place
+          FROM contents LEFT JOIN changes ON id = last_id
+          WINDOW newer AS (PARTITION BY path ORDER BY id DESC, contents.digest = replaced))
+        ORDER BY path NOT NULL, action = 'delete' AND place = 1 AND size < 65536, bytes DESC, id
+    """,
+    "private_contents": """
+        SELECT rowid, length(packed) FROM private_contents ORDER BY length(packed) < 65536, until_s
+    """,
+}
+_FORGET_DIGESTS = """
+UPDATE changes SET {0} = ?1 WHERE {0} != ?1
+AND {0} NOT IN (SELECT digest FROM contents) AND {0} NOT IN (SELECT digest FROM private_contents)
+"""
+_NAME = "INSERT INTO nodes VALUES (?1, ?2) ON CONFLICT DO UPDATE SET name = ?2 WHERE name != ?2"
+_BUSIEST = """
+SELECT path, count(*), min(id) FROM changes WHERE action IN ('write', 'touch')
+GROUP BY path ORDER BY 2 DESC LIMIT 1
+"""
+_THIN = """
+UPDATE details SET since_ms = (SELECT time_s * 1000 FROM changes WHERE id = :first) WHERE id = :to;
+UPDATE changes SET replaced = :unknown WHERE id = :to;
+DELETE FROM changes WHERE path = :path AND action IN ('write', 'touch') AND id > :first AND id < :to
 """
 
 
 class HistoryStore:
-    """The history, open for writing by one thread.
+    """The history, open for writing by one thread. After any error it must be opened anew.
 
     Args:
-        path: it is made if it is missing, readable for its owner only.
-        budget_bytes: how large it may become, about.
+        path: the file is made if it is missing, and only its owner can read it.
+        budget_bytes: about how large it may become.
+        run_dir: where tools can ask the daemon to write what it has queued.
         name_of: returns the name of a node, by its id.
-        clock: returns UNIX seconds.
-
-    Attributes:
-        rows: how many changes it has.
-        content_bytes: how much the contents in it take.
     """
 
     def __init__(
         self,
         path: Path,
         budget_bytes: int,
-        *,
+        run_dir: Path | None = None,
         name_of: Callable[[int], str | None] = lambda writer: None,
-        clock: Callable[[], float] = time.time,
     ) -> None:
-        self._rows_max = max(1, int(budget_bytes * ROWS_SHARE) // ROW_BYTES)
-        self._content_bytes_max = int(budget_bytes * (1 - ROWS_SHARE))
-        self._path = path
-        self._name_of = name_of
-        self._names: dict[int, str] = {}
-        self._clock = clock
-        try:
-            self._open()
-        except _DAMAGES as error:
-            _set_aside(path, error)
-            self._open()
-
-    def append(self, news: Iterable[Seen | Missed], state: Mapping[str, object] = {}) -> None:
-        """Append changes, in order, in one transaction; then delete what exceeds the budget.
-
-        A file that turns out to be damaged is set aside, and they are the first of a new one.
-
-        Args:
-            news: the changes.
-            state: notes about this file, which are replaced by the next ones.
-
-        Raises:
-            apsw.Error: nothing of it was written.
-            OSError: the disk has no room for a history.
-        """
-        changes = list(news)
+        self._path, self._budget_bytes, self._name_of = path, budget_bytes, name_of
+        self._run_dir = None if run_dir is None else str(run_dir)
+        self._expires_s: float | None = 0
+        self._last_id = 0
         self._check_room()
+        for suffix in ("", *_LOGS):  # SQLite gives new logs the mode of the file
+            flags = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | (0 if suffix else os.O_CREAT)
+            with suppress(FileNotFoundError):
+                descriptor = os.open(f"{path}{suffix}", flags, 0o600)
+                os.fchmod(descriptor, 0o600)
+                os.close(descriptor)
+        self._connection = connect(path)
+        self._execute, self._many = self._connection.execute, self._connection.executemany
         try:
-            self._append(changes, state)
-        except _DAMAGES as error:
-            self.close()  # before its files have other names: it removes its log by the name
-            _set_aside(self._path, error)
-            self._open()
-            self._append(changes, state)
-
-    @property
-    def version(self) -> int | None:
-        """The version of the tree up to which this history has its changes, if that is known.
-
-        Earlier releases do not store it; then it is the version of the last recorded change.
-        """
-        noted = "SELECT value FROM state WHERE key = 'version'"
-        last = "SELECT version FROM changes WHERE version ORDER BY id DESC LIMIT 1"
-        is_latest = "SELECT value IS (SELECT max(id) FROM changes) FROM state WHERE key = 'id'"
-        execute = self._connection.execute
-        version: int | None = execute(noted if execute(is_latest).get else last).get
-        return version
-
-    def delete_expired(self) -> float | None:
-        """Delete private contents whose time is up; return when the next ones will have to go."""
-        self._check_mapping()
-        now_s = self._clock()
-        until_s = self._next_until_s()
-        if until_s is None or until_s > now_s:
-            return until_s
-        with self._connection:
-            gone = "DELETE FROM private_contents WHERE until_s <= ?"
-            self._connection.execute(gone, (int(now_s),))
-        # Until then the log has them.
-        with suppress(apsw.BusyError):
-            self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
-        return self._next_until_s()
-
-    def close(self) -> None:
-        """Close the file."""
-        try:
-            self._check_mapping()
-        except OSError:
-            self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
-        self._connection.close(True)
-
-    def _open(self) -> None:
-        self._check_mapping()
-        _make_private(self._path)
-        self._connection = open_history(self._path, is_writer=True)
-        self._names.clear()
-        try:
-            used = self._connection.execute(_USED).get
-            self.rows, self.content_bytes, self._private_bytes = used
+            self._prepare()
         except apsw.Error:
             self.close()
             raise
+        # An earlier release that goes on with this file does not keep the manifest up to date.
+        self._has_manifest = self._state("manifest_id") == self._last_id
 
-    def _next_until_s(self) -> int | None:
-        next_s: int | None = self._connection.execute(
-            "SELECT min(until_s) FROM private_contents"
-        ).get
-        return next_s
+    @property
+    def idle_s(self) -> float | None:
+        """The time after which ``keep_within_limits`` has work even without a change."""
+        return None if self._expires_s is None else max(1.0, self._expires_s - time.time())
 
-    def _check_mapping(self) -> None:
+    def manifest(self) -> dict[bytes, bytes]:
+        """Return the stamp of each path, as of the last revision."""
+        self._check_room()
+        return dict(self._execute("SELECT * FROM manifest")) if self._has_manifest else {}
+
+    def append(
+        self,
+        steps: Sequence[Step],
+        authors: Sequence[Author | None],
+        named: Mapping[int, Author | None],
+        version: int,
+        time_s: float,
+    ) -> int:
+        """Append steps with their authors, and return the number of the first.
+
+        ``named`` has authors of earlier revisions. Nothing is missing up to this version and time.
+        """
+        with self._transaction(version=version):
+            first = self._add(steps, authors)
+            late = [(_text_of(author), number) for number, author in named.items()]
+            self._many("UPDATE details SET author = ? WHERE id = ?", late)
+            self._note(complete_ms=int(time_s * 1000) + 1 if time_s else self._state("complete_ms"))
+        return first
+
+    def end_gap(self, steps: Sequence[Step], version: int, time_s: float) -> None:
+        """Append the steps that lead from the manifest to the tree, and the gap they lie in."""
+        time_ms, known = int(time_s * 1000), self._state("version")
+        with self._transaction(version=version, run_dir=self._run_dir):
+            if not self._last_id and not self._has_manifest:
+                self._note(begins_ms=time_ms)
+            elif known != version or (steps and self._has_manifest):
+                gap = Step("missed", b"", None, None)
+                since_s = (min(self._state("complete_ms") or 0, time_ms) + 0.5) / 1000
+                for step in (gap, *steps):
+                    step.since_s, step.time_s = since_s, time_s
+                number = self._add([gap, *steps] if self._has_manifest else [gap], None)
+                missed = 0 if known is None else max(0, version - known)
+                self._execute("UPDATE changes SET size = ? WHERE id = ?", (missed, number))
+                if not self._has_manifest:  # nobody knows what has changed in this gap
+                    self._execute("DELETE FROM details WHERE id = ?", (number,))
+            if not self._has_manifest:
+                self._execute("DELETE FROM manifest")
+                self._update_manifest(steps)
+                self._note(complete_ms=time_ms)
+        self._has_manifest = True
+
+    def keep_within_limits(self) -> None:
+        """Delete what has expired, and what exceeds the budget."""
+        if self._expires_s is not None and self._expires_s <= time.time():
+            self.expire(time.time())
+        for table, share in SHARES.items():
+            if self._used[table] > share * self._budget_bytes:
+                with self._transaction():
+                    self._cut(table, self._used[table] - int(0.9 * share * self._budget_bytes))
+                self._tidy()
+
+    def expire(self, now_s: float) -> None:
+        """Delete the private contents whose time is up."""
+        with self._transaction():
+            self._execute("DELETE FROM private_contents WHERE until_s <= ?", (now_s,))
+        self._tidy()
+
+    def close(self) -> None:
+        """Close the file. Without room it is not touched, since btrfs would answer with SIGBUS."""
+        self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, not self._has_room())
+        self._connection.close(True)
+
+    def _prepare(self) -> None:
+        self._execute(
+            "PRAGMA auto_vacuum = incremental; PRAGMA journal_mode = wal; PRAGMA synchronous = off;"
+            "PRAGMA secure_delete = on; PRAGMA journal_size_limit = 1048576"
+        ).fetchall()
+        with self._connection:
+            if self._has_room(3 * self._path.stat().st_size):
+                self._convert_contents()
+            self._execute(_CREATE)
+        self._measure()
+
+    def _convert_contents(self) -> None:
+        """Give row ids to the contents of earlier releases: a search without reads whole blobs."""
+        for table, age in _AGES.items():
+            if self._execute("SELECT wr FROM pragma_table_list(?)", (table,)).get:
+                self._execute(
+                    f"{_CONTENTS.format('converted', age)}; DROP TRIGGER IF EXISTS forget_private;"
+                    f"INSERT INTO converted SELECT * FROM {table}; DROP TABLE {table};"
+                    f"ALTER TABLE converted RENAME TO {table}"
+                )
+
+    def _measure(self) -> None:
+        rows, self._last_id = self._execute("SELECT count(*), ifnull(max(id), 0) FROM changes").get
+        self._used = {"changes": rows * ROW_BYTES}
+        for table in _AGES:
+            self._used[table] = self._execute(f"SELECT total(length(packed)) FROM {table}").get
+
+    def _has_room(self, size_bytes: int = 0) -> bool:
+        space = os.statvfs(self._path.parent)
         try:
-            guard_mapping(self._path.parent)
-        except FullDiskError as error:
-            raise OSError(str(error)) from error
+            guard_mapping(self._path.parent, size_bytes)
+        except FullDiskError:
+            return False
+        return space.f_bavail * space.f_frsize >= FREE_BYTES_MIN + size_bytes
 
     def _check_room(self) -> None:
-        self._check_mapping()
-        space = os.statvfs(self._path.parent)
-        if space.f_bavail * space.f_frsize < FREE_BYTES_MIN:
+        if not self._has_room():
             raise OSError(f"the disk has less than {FREE_BYTES_MIN // 2**20} MiB left")
 
-    def _append(self, news: Iterable[Seen | Missed], state: Mapping[str, object]) -> None:
+    @contextmanager
+    def _transaction(self, **state: object) -> Iterator[None]:
+        self._check_room()
         with self._connection:
-            for item in news:
-                self._add(item)
-            self._cut_rows()
-            self._cut_contents()
-            self._connection.executemany("REPLACE INTO state VALUES (?, ?)", list(state.items()))
-            self._connection.execute("REPLACE INTO state SELECT 'id', max(id) FROM changes")
-        self._give_back_pages()
+            yield
+            if state:
+                self._note(**state, id=self._last_id, manifest_id=self._last_id)
 
-    def _give_back_pages(self) -> None:
-        """Return free pages to the file system, in transactions that hardly delay readers."""
-        if not self._connection.pragma("freelist_count"):
+    def _state(self, key: str) -> int | None:
+        value: int | None = self._execute("SELECT value FROM state WHERE key = ?", (key,)).get
+        return value
+
+    def _note(self, **state: object) -> None:
+        self._many("REPLACE INTO state VALUES (?, ?)", list(state.items()))
+
+    def _add(self, steps: Sequence[Step], authors: Sequence[Author | None] | None) -> int:
+        first, rows, details = self._last_id + 1, [], []
+        kept: dict[str, dict[bytes, tuple[int, bytes]]] = {table: {} for table in _AGES}
+        until_s = int(time.time() + PRIVATE_KEPT_S) // EXPIRY_PERIOD_S * EXPIRY_PERIOD_S
+
+        examine = cache(lambda path, content: (sha256(content).digest(), is_secret(path, content)))
+
+        def keep(entry: Entry | None, path: bytes, is_lost: bool) -> bytes | None:
+            if entry is None or entry.is_directory:
+                return None
+            content = entry.data or bytes(entry.size)  # a file may have a size and no data
+            digest, is_private = examine(path, content)
+            if not is_private:
+                kept["contents"][digest] = (number, content)
+            elif is_lost:  # a secret that is still there needs no copy
+                kept["private_contents"][digest] = (until_s, content)
+                self._expires_s = self._expires_s or until_s
+            return digest
+
+        for number, step in enumerate(steps, first):
+            after, action = step.after, step.action
+            replaced = keep(step.before, step.path, action != "touch")
+            if step.before is None and action in ("write", "delete"):
+                replaced = UNKNOWN
+            digest = keep(after, step.target or step.path, False)
+            writer, version = (after.writer, after.version) if after else (None, 0)
+            writer, version = step.keys[-1][:2] if step.keys else (writer, version)
+            size = None if after is None or digest is None else after.size
+            when = (number, int(step.time_s), version, writer, action, step.path, step.target)
+            rows.append((*when, size, authors is None and bool(step.path), digest, replaced))
+            author = _text_of(authors[number - first]) if authors else None
+            details.append((number, int(step.time_s * 1000), int(step.since_s * 1000), author))
+        self._many("INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
+        self._many("REPLACE INTO details VALUES (?, ?, ?, ?)", details)
+        self._last_id += len(rows)
+        self._used["changes"] += len(rows) * ROW_BYTES
+        for table, contents in kept.items():
+            self._keep(table, contents)
+        self._update_manifest(steps)
+        for writer in {row[3] for row in rows}:  # tools cannot ask for names if the daemon is down
+            if writer is not None and (name := self._name_of(writer)):
+                self._execute(_NAME, (writer, name))
+        return first
+
+    def _keep(self, table: str, contents: Mapping[bytes, tuple[int, bytes]]) -> None:
+        for digest, (age, content) in contents.items():
+            self._execute(f"UPDATE {table} SET {_AGES[table]} = ? WHERE digest = ?", (age, digest))
+            if not self._connection.changes():
+                packed = _packed(content)
+                self._execute(f"INSERT INTO {table} VALUES (?, ?, ?)", (digest, age, packed))
+                self._used[table] += len(packed)
+
+    def _update_manifest(self, steps: Sequence[Step]) -> None:
+        entries: dict[bytes, Entry | None] = {}
+        for step in steps:
+            entries[step.path] = None
+            entries[step.target or step.path] = step.after
+        gone = [(path,) for path, entry in entries.items() if entry is None]
+        self._many("DELETE FROM manifest WHERE path = ?", gone)
+        stamps = [(path, stamp_of(entry)) for path, entry in entries.items() if entry]
+        self._many("REPLACE INTO manifest VALUES (?, ?)", stamps)
+
+    def _cut(self, table: str, surplus_bytes: int) -> None:
+        if table == "changes":
+            self._cut_rows(surplus_bytes // ROW_BYTES + 1)
             return
-        while free := self._connection.pragma("freelist_count"):
-            # SQLite frees a page with each step of the statement: it has to be read to its end.
-            self._connection.execute(f"PRAGMA incremental_vacuum({VACUUM_PAGES})").fetchall()
-            if self._connection.pragma("freelist_count") >= free:
-                break
-        self._connection.wal_checkpoint()  # the file gets shorter only now
+        for rowid, size in self._execute(_TO_DROP[table]).fetchall():
+            if surplus_bytes > 0:
+                self._execute(f"DELETE FROM {table} WHERE rowid = ?", (rowid,))
+                surplus_bytes -= cast("int", size)
 
-    def _add(self, item: Seen | Missed) -> None:
-        self.rows += 1
-        if isinstance(item, Missed):
-            now_s = int(self._clock())
-            values = (now_s, 0, None, "missed", b"", None, item.count, False, None, None)
-            self._connection.execute(_INSERT, values)
-            return
-        digest, replaced = _digest(item.content), _digest(item.replaced)
-        what = (item.time_s, item.version, item.writer, item.action, item.path, item.target)
-        self._connection.execute(_INSERT, (*what, item.size, item.is_sync, digest, replaced))
-        number = self._connection.last_insert_rowid()
-        if item.author is not None:
-            who = (number, item.author.program, item.author.login, item.author.user)
-            self._connection.execute("INSERT OR REPLACE INTO authors VALUES (?, ?, ?, ?)", who)
-        self._note_name(item.writer)
-        is_secret_after = is_secret(item.target or item.path)
-        for key, content, is_private in (
-            (replaced, item.replaced, is_secret(item.path)),
-            (digest, item.content, is_secret_after),
-        ):
-            if key is None or content is None:
-                continue
-            if not is_private and _KEY_BEGINS not in content:
-                self._keep(key, content, number)
-            elif key == replaced != digest:  # what is still there needs no copy
-                self._keep_private(key, content)
+    def _cut_rows(self, surplus: int) -> None:
+        """Merge old revisions of the busiest file if that is enough; else drop the oldest."""
+        path, count, first = self._execute(_BUSIEST).get or (b"", 0, 0)
+        nth = "SELECT id FROM changes {} ORDER BY id LIMIT 1 OFFSET ?"
+        if count > 2 * surplus + 2:
+            of_path = nth.format("WHERE path = ? AND action IN ('write', 'touch')")
+            to = self._execute(of_path, (path, surplus + 1)).get
+            self._execute(_THIN, {"path": path, "first": first, "to": to, "unknown": UNKNOWN})
+        else:
+            self._execute(f"DELETE FROM changes WHERE id < ({nth.format('')})", (surplus,))
 
-    def _note_name(self, writer: int | None) -> None:
-        """Keep the name of a node, which tools can't ask for when the daemon is down."""
-        name = None if writer is None else self._name_of(writer)
-        if writer is not None and name is not None and self._names.get(writer) != name:
-            self._connection.execute(_KEEP_NAME, (writer, name))
-            self._names[writer] = name
-
-    def _keep(self, digest: bytes, content: bytes, number: int) -> None:
-        known = "UPDATE contents SET last_id = ? WHERE digest = ?"
-        self._connection.execute(known, (number, digest))
-        if not self._connection.changes():
-            packed = zlib.compress(content, _PACKING_LEVEL)
-            self._connection.execute(_KEEP, (digest, number, packed))
-            self.content_bytes += len(packed)
-
-    def _keep_private(self, digest: bytes, content: bytes) -> None:
-        until_s = int(self._clock()) + PRIVATE_KEPT_S
-        known = "UPDATE private_contents SET until_s = ? WHERE digest = ?"
-        self._connection.execute(known, (until_s, digest))
-        if not self._connection.changes():
-            packed = zlib.compress(content, _PACKING_LEVEL)
-            self._connection.execute(_KEEP_PRIVATE, (digest, until_s, packed))
-            self._private_bytes += len(packed)
-
-    def _cut_contents(self) -> None:
-        private_max = int(self._content_bytes_max * PRIVATE_SHARE)
-        if self._private_bytes > private_max:
-            # Some may be gone since they were counted.
-            count = "SELECT coalesce(sum(length(packed)), 0) FROM private_contents"
-            used: int = self._connection.execute(count).get
-            self._private_bytes = self._cut("private_contents", _OLDEST_PRIVATE, used, private_max)
-        self.content_bytes = self._cut(
-            "contents", _OLDEST, self.content_bytes, self._content_bytes_max - private_max
-        )
-
-    def _cut(self, table: str, oldest: str, used: int, most: int) -> int:
-        """Delete the oldest contents of a table if it has too many bytes; return what is left."""
-        if used <= most:
-            return used
-        gone = []
-        for digest, size in self._connection.execute(oldest):
-            if used <= most * FULL_SHARE:
-                break
-            gone.append((digest,))
-            used -= size
-        self._connection.executemany(f"DELETE FROM {table} WHERE digest = ?", gone)
-        return used
-
-    def _cut_rows(self) -> None:
-        if self.rows <= self._rows_max:
-            return
-        surplus = self.rows - int(self._rows_max * FULL_SHARE)
-        oldest = "SELECT id FROM changes ORDER BY id LIMIT 1 OFFSET ?"
-        first_kept = self._connection.execute(oldest, (surplus,)).get
-        self._connection.execute("DELETE FROM changes WHERE id < ?", (first_kept,))
-        self.rows -= self._connection.changes()
+    def _tidy(self) -> None:
+        """Leave no trace of dropped contents: a digest is enough to test guesses of a password."""
+        with self._transaction():
+            for column in ("digest", "replaced"):
+                self._execute(_FORGET_DIGESTS.format(column), (UNKNOWN,))
+        self._execute("PRAGMA incremental_vacuum").fetchall()
+        with suppress(apsw.BusyError):  # until then the log has them
+            self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+        self._measure()
+        self._expires_s = self._execute("SELECT min(until_s) FROM private_contents").get
 
 
-def _make_private(path: Path) -> None:
-    """Make the file if it is missing; let only its owner read it, and its logs.
-
-    SQLite gives new logs the mode that the file has when it opens it.
-    """
-    flags = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
-    for name, creation in ((path, os.O_CREAT), *((Path(f"{path}{end}"), 0) for end in _LOGS)):
-        try:
-            descriptor = os.open(name, flags | creation, 0o600)
-        except FileNotFoundError:
-            continue
-        try:
-            os.fchmod(descriptor, 0o600)
-        finally:
-            os.close(descriptor)
-
-
-_LOGS = ("-wal", "-shm")
-
-
-def _digest(content: bytes | None) -> bytes | None:
-    return None if content is None else sha256(content).digest()
-
-
-def _set_aside(path: Path, reason: Exception) -> None:
-    aside = path.with_name(f"{path.name}.unusable-{time.strftime('%Y%m%d-%H%M%S')}")
+def set_aside(path: Path, reason: Exception) -> None:
+    """Give a damaged file, which nobody has open, another name."""
+    aside = f"{path}.unusable-{time.strftime('%Y%m%d-%H%M%S')}"
     for suffix in ("", *_LOGS):
-        found = path.with_name(path.name + suffix)
-        if found.exists():
-            found.rename(aside.with_name(aside.name + suffix))
-    log.warning(
-        "the history is unusable: it was set aside, and a new one started",
-        kept=aside,
-        reason=str(reason),
-    )
+        with suppress(OSError):
+            Path(f"{path}{suffix}").rename(aside + suffix)
+    log.warning("the history is unusable, and was set aside", kept=aside, reason=str(reason))
+
+
+def _packed(content: bytes) -> bytes:
+    """Compress with a window that fits: to set up the largest takes longer than a small file."""
+    window_bits = min(15, max(9, len(content).bit_length()))
+    packer = zlib.compressobj(1, zlib.DEFLATED, window_bits, window_bits - 7)
+    return packer.compress(content) + packer.flush()
+
+
+@lru_cache(maxsize=64)
+def _text_of(author: Author | None) -> str | None:
+    return None if author is None else json.dumps(author, separators=(",", ":"))

@@ -6,25 +6,16 @@ from typing import Final
 
 from pmxcfs.tree.entry import Inode, split
 from pmxcfs.tree.guests import parse_guest_path
+from pmxcfs.tree.paths import is_draft, is_program_state
 from pmxcfs.tree.tree import Tree
 
-_NEVER: Final = re.compile(
-    rb"corosync\.conf(\..*)?"
-    rb"|priv/lock(/.*)?"
-    rb"|ha/[^/]*_status|ha/crm_commands"  # states of programs, and orders to them
-    rb"|nodes/[^/]+/lrm_status"
-    rb"|priv/merged-trees",
-    re.DOTALL,
-)
-_DRAFT: Final = re.compile(
-    rb".*(\.(tmp|undo|merge)\.[0-9]+|\.sw[a-p]|~|\.dpkg-(new|tmp))", re.DOTALL
-)
+_NEVER: Final = re.compile(rb"corosync\.conf(\..*)?|priv/lock(/.*)?|priv/merged-trees", re.DOTALL)
 _KEY: Final = re.compile(rb"(.*?)\.(key|pem|crt|pub|csr)(\.old)?", re.DOTALL)
 
 
 def is_merged(path: bytes) -> bool:
     """Whether a path takes part in merges: no states of programs, locks, or unfinished files."""
-    return not _NEVER.fullmatch(path) and not _DRAFT.fullmatch(split(path)[1])
+    return not (_NEVER.fullmatch(path) or is_program_state(path) or is_draft(path))
 
 
 def pair_of(path: bytes) -> bytes | None:

@@ -15,6 +15,7 @@ from pmxcfs.corosync.config_file import HostFile, Publisher
 from pmxcfs.corosync.member import DCDB_GROUP, DURABLE_GROUP, KVSTORE_GROUP, CpgGroup
 from pmxcfs.corosync.quorum import QuorumWatch
 from pmxcfs.corosync.reconnecting import Trouble
+from pmxcfs.history.announcer import AUTHORS_GROUP, Announcer
 from pmxcfs.ids import NodeId
 from pmxcfs.node.admission import Admission
 from pmxcfs.node.driver import Driver
@@ -73,6 +74,7 @@ async def member_of_cluster(
     durable: DurableDriver | None,
     corosync_conf: Path,
     is_served: trio.Event,
+    announcer: Announcer | None = None,
 ) -> AsyncIterator[Callable[[], Mapping[str, Trouble | None]]]:
     """Take part in the cluster; yields a function that returns the problems of corosync's services.
 
@@ -83,6 +85,7 @@ async def member_of_cluster(
         corosync_conf: the host's, which follows the tree's.
         is_served: set when the mount and all services answer. The groups are joined after that:
             each node that joins costs all members processor time, with corosync's priority.
+        announcer: tells the other nodes who has made a change, if a history is kept.
     """
     drivers = _Drivers(driver, status, durable)
     quorum = QuorumWatch(drivers.learn_quorum, on_ring=drivers.learn_ring)
@@ -107,6 +110,10 @@ async def member_of_cluster(
         durable.attach(durable_group, speed_up)
         tasks.append(durable.run)
         groups.append(durable_group.run)
+    if announcer is not None:
+        authors_group = CpgGroup(AUTHORS_GROUP, announcer.hear)
+        announcer.multicast = authors_group.multicast
+        groups.append(authors_group.run)
     async with trio.open_nursery() as nursery:
         publisher = _publisher(driver, corosync_conf)
         if not admission.is_to_change():

@@ -1,6 +1,7 @@
 """The history of changes on a mount: what pmxcfs-ctl tells of it, and takes back."""
 
 import json
+import re
 import secrets
 import shutil
 import subprocess
@@ -20,29 +21,25 @@ class Told:
         self.mount = daemon.mountpoint
         self._places = [f"--state-dir={daemon.state_dir}", f"--mountpoint={daemon.mountpoint}"]
 
-    def run(self, verb, *arguments, status=0):
-        ended = self.try_to_run(verb, *arguments)
-        assert ended.returncode == status, ended.stderr
+    def run(self, verb, *arguments, status=0, cwd=None):
+        ended = self.try_to_run(verb, *arguments, cwd=cwd)
+        assert ended.returncode == status, ended.stdout + ended.stderr
         return ended
 
-    def try_to_run(self, verb, *arguments):
+    def try_to_run(self, verb, *arguments, cwd=None):
         return subprocess.run(
             [sys.executable, "-m", "pmxcfs.cli.ctl.command_line", verb, *self._places, *arguments],
+            cwd=cwd,
+            stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
             timeout=WITHIN_S,
             check=False,
         )
 
-    def changes(self, path, count):
-        """Wait until so many changes of a path are recorded; return them."""
-        deadline_s = time.monotonic() + WITHIN_S
-        while True:
-            lines = self.try_to_run("history", "--json", path).stdout.splitlines()
-            if len(lines) >= count:
-                return [json.loads(line) for line in lines]
-            assert time.monotonic() < deadline_s, lines
-            time.sleep(0.05)
+    def changes(self, path):
+        lines = self.run("history", "--json", path).stdout.splitlines()
+        return [json.loads(line) for line in lines]
 
 
 @pytest.fixture(scope="module")
@@ -58,44 +55,33 @@ def told(tmp_path_factory):
         daemon.detach()
 
 
-def replace(path, text):
-    """Write a file as the management tools do."""
-    beside = path.with_name(f"{path.name}.tmp.1")
-    beside.write_text(text)
-    beside.rename(path)
+def shell(told, command):
+    """Run a command in a session of its own, so that it is an action of its own."""
+    subprocess.run(["sh", "-ec", command], cwd=told.mount, check=True, start_new_session=True)
 
 
 def test_the_revisions_of_a_file_are_listed_shown_compared_and_undone(told):
     place = told.mount / "storage.cfg"
-    place.write_text("dir: one\n")
-    replace(place, "dir: two\n")
-    created, written, replaced = told.changes(str(place), 3)
-    assert [created["action"], written["action"]] == ["create", "write"]
-    assert (replaced["action"], replaced["target"]) == ("rename", "storage.cfg")
-
-    lines = told.run("history").stdout.splitlines()
-    assert [line.split()[4:6] for line in lines][-2:] == [
-        ["create", "storage.cfg"],
-        ["rename", "storage.cfg.tmp.1"],
-    ], "people see no steps"
-
+    shell(told, "echo 'dir: one' >storage.cfg")
+    first = told.changes(str(place))[-1]
+    shell(told, "sed -i.bak s/one/two/ storage.cfg")
+    assert told.run("history", "storage.cfg").stdout.rstrip(")\n").endswith("sed")
     assert told.run("show", "storage.cfg").stdout == "dir: two\n"
-    assert told.run("show", "storage.cfg", str(written["revision"])).stdout == "dir: one\n"
+    assert told.run("show", "storage.cfg", str(first["revision"])).stdout == "dir: one\n"
     assert "-dir: one\n+dir: two\n" in told.run("diff", str(place)).stdout
 
     assert "-dir: two\n+dir: one\n" in told.run("undo", "--yes", str(place)).stdout
     assert place.read_text() == "dir: one\n"
-    told.changes("storage.cfg", 4)
     told.run("undo", "--yes", "storage.cfg")
     assert place.read_text() == "dir: two\n"
+    told.run("undo", "--yes", "--to", str(first["revision"]), "storage.cfg")
+    assert place.read_text() == "dir: one\n"
 
 
 def test_the_history_names_who_made_a_change(told):
-    place = told.mount / "who.cfg"
-    subprocess.run(["sh", "-c", f"echo secret >{place}"], check=True)
-    subprocess.run(["rm", place], check=True)
-    changes = told.changes("who.cfg", 3)
-    assert [change["program"] for change in changes] == ["sh", "sh", "rm"]
+    shell(told, "echo secret >who.cfg; rm who.cfg")
+    changes = told.changes("who.cfg")
+    assert (changes[0]["program"], changes[-1]["program"]) == ("sh", "rm")
     assert {change["node"] for change in changes} == {NODE_NAME}
 
 
@@ -111,27 +97,30 @@ def test_who_watches_hears_who_makes_a_change(told):
     assert (removed["action"], removed["program"]) == ("delete", "rm")
 
 
-def test_what_was_changed_just_now_is_what_is_taken_back(told):
-    place = told.mount / "quick.cfg"
-    for text in ("1\n", "2\n"):
-        place.write_text(text)
-        told.changes("quick.cfg", int(text) * 2)
-        time.sleep(2.1)  # seconds are recorded, and what is a second apart belongs together
-    place.write_text("3\n")
-    told.run("undo", "--yes", "quick.cfg")
-    assert place.read_text() == "2\n"
+def test_a_path_starts_at_the_working_directory_or_at_the_root(told):
+    shell(told, "mkdir -p cwd/a; echo 1 >cwd/a/100.conf; echo 1 >top.cfg")
+    shell(told, "echo 2 >cwd/a/100.conf; echo 2 >top.cfg")
+    said = told.run("undo", "--yes", "100.conf", cwd=told.mount / "cwd/a").stdout
+    assert f"The same action also changed, and this leaves: {told.mount}/top.cfg" in said
+    told.run("undo", "--yes", "top.cfg", cwd=told.mount / "cwd/a")
+    assert [(told.mount / name).read_text() for name in ("cwd/a/100.conf", "top.cfg")] == [
+        "1\n"
+    ] * 2
+    assert "is not in" in told.run("undo", "--since", "1s", ".", cwd="/", status=1).stderr
 
 
-def test_a_guest_that_came_from_another_node_is_not_to_be_removed(told):
-    for node in ("a", "b"):
-        (told.mount / "nodes" / node / "lxc").mkdir(parents=True)
-    origin, place = (told.mount / "nodes" / node / "lxc" / "900.conf" for node in ("a", "b"))
-    origin.write_text("text")
-    origin.rename(place)
-    told.changes("nodes/b/lxc/900.conf", 1)
-    said = told.run("undo", "--yes", "nodes/b/lxc/900.conf", status=1).stderr
-    assert f"mv {place} {origin}" in " ".join(said.split())
-    assert "rm " not in said
+def test_the_mount_itself_can_be_named_after_all_in_it_was_removed(told):
+    shell(told, "mkdir -p all/a; echo 1 >all/a/f; echo 2 >all/g")
+    before = contents(told.mount / "all")
+    shell(told, "rm -r all")
+    told.run("undo", "--yes", str(told.mount))
+    assert contents(told.mount / "all") == before
+
+
+def test_a_moment_before_the_history_is_refused_with_the_earliest_one(told):
+    ended = told.run("undo", "--yes", "--since", "yesterday", status=1)
+    assert "The earliest here is --since '2" in ended.stderr
+    assert not ended.stdout
 
 
 def test_a_change_that_was_never_recorded_is_not_taken_for_the_last_one(tmp_path):
@@ -142,13 +131,13 @@ def test_a_change_that_was_never_recorded_is_not_taken_for_the_last_one(tmp_path
         daemon.start("--local", "--history", "4")
         place.write_text("1\n")
         place.write_text("2\n")
-        told.changes("storage.cfg", 3)
         assert daemon.stop() == 0
         daemon.start("--local", "--history", "0")
         place.write_text("3\n")
         said = told.run("undo", "--yes", "storage.cfg", status=1).stderr
-        assert "is not in the history" in said
+        assert "the last action is unknown" in said
         assert place.read_text() == "3\n"
+        assert "may be missing" in told.run("undo", "--since", "0s", status=1).stdout
     finally:
         daemon.kill()
         daemon.detach()
@@ -157,8 +146,8 @@ def test_a_change_that_was_never_recorded_is_not_taken_for_the_last_one(tmp_path
 def test_a_directory_lists_what_is_below_it(told):
     (told.mount / "ha").mkdir()
     (told.mount / "ha" / "groups.cfg").write_text("x")
-    paths = [change["path"] for change in told.changes("ha", 3)]
-    assert paths == ["ha", "ha/groups.cfg", "ha/groups.cfg"]
+    paths = [change["path"] for change in told.changes("ha")]
+    assert set(paths) == {"ha", "ha/groups.cfg"}
 
 
 @pytest.mark.parametrize(
@@ -166,15 +155,14 @@ def test_a_directory_lists_what_is_below_it(told):
     [
         ("show", ["nothing.cfg"], "no changes of nothing.cfg are recorded"),
         ("show", ["known.cfg", "999999"], "known.cfg has no revision 999999"),
-        ("undo", ["--yes", "known.cfg"], "the file did not exist then; to remove it: rm"),
+        ("undo", ["--yes", "known.cfg"], "it is new; --exact removes it"),
     ],
 )
 def test_what_cannot_be_done_is_said_with_the_reason(told, verb, arguments, sentence):
     if not (told.mount / "known.cfg").exists():
         (told.mount / "known.cfg").touch()
-    told.changes("known.cfg", 1)
     ended = told.run(verb, *arguments, status=1)
-    assert sentence in ended.stderr
+    assert sentence in ended.stdout + ended.stderr
 
 
 def test_where_no_history_is_kept_it_is_said_how_to_begin(tmp_path):
@@ -191,7 +179,7 @@ def test_only_root_can_read_the_history_whatever_mode_it_had(tmp_path):
     try:
         daemon.start("--local")
         daemon.mountpoint.joinpath("file").write_text("x")
-        Told(daemon).changes("file", 2)
+        Told(daemon).changes("file")
         modes = {name: (daemon.state_dir / name).stat().st_mode & 0o777 for name in names}
         assert modes == dict.fromkeys(names, 0o600)
     finally:
@@ -206,11 +194,14 @@ def test_after_a_kill_the_history_says_that_it_lacks_changes(tmp_path):
         daemon.start("--local")
         for number in range(40):
             place.write_text(f"{number}")
+        (daemon.mountpoint / "priv/lock/taken").mkdir(parents=True)
+        told.changes("count")
+        (daemon.mountpoint / "priv/lock/taken").rmdir()
         daemon.kill()
         daemon.detach()
         daemon.start("--local")
         assert place.read_text() == "39"
-        assert told.changes("", 1)[-1]["action"] == "missed"
+        assert told.changes("")[-1]["action"] == "missed"
     finally:
         daemon.kill()
         daemon.detach()
@@ -238,16 +229,17 @@ def test_a_removed_directory_comes_back_whole_with_its_keys(told):
     said = told.run("undo", "--yes", str(node)).stdout
     assert contents(node) == before
     assert "restore  nodes/node2/qemu-server/100.conf" in said
-    assert "by testnode rm" in said
-    assert "secret" not in said
+    assert re.search(r"by testnode .*rm", said)
+    assert "secret of priv" not in said
+    assert "secret of pve-ssl" not in said
 
 
 @pytest.mark.everyday
 def test_a_replaced_file_has_its_content_again(told):
-    place = told.mount / "storage.cfg"
+    place = told.mount / "large.cfg"
     text = secrets.token_hex(100_000)
     place.write_text(text)
-    replace(place, "dir: two\n")
+    shell(told, "echo two >large.cfg.tmp.1; mv large.cfg.tmp.1 large.cfg")
     told.run("undo", "--yes", str(place))
     assert place.read_text() == text
 
@@ -272,7 +264,7 @@ def test_everything_since_a_moment_is_as_it_was(told):
     assert contents(place) == before
 
 
-def test_a_change_that_the_plan_does_not_know_is_not_overwritten(told):
+def test_nothing_is_written_before_somebody_agrees(told):
     place = told.mount / "asked"
     place.mkdir()
     (place / "file").write_text("old\n")
@@ -284,16 +276,16 @@ def test_a_change_that_the_plan_does_not_know_is_not_overwritten(told):
 
 def test_names_can_not_forge_lines_or_reach_the_terminal(told):
     name = "a\n2026-12-24 forged\x1b[1m"
-    place = told.mount / "names"
+    place, moment = told.mount / "names", f"@{time.time()}"
     place.mkdir()
     (place / name).write_text("x\n")
     (place / name).write_text("y\n")
     printed = [
         told.run("history", "names"),
         told.run("diff", f"names/{name}"),
-        told.run("undo", "--yes", f"names/{name}", status=1),
+        told.run("undo", "--yes", f"names/{name}"),
         told.run("show", f"names/{name}x", status=1),
-        told.run("undo", "--yes", "--since", "1h", "names"),
+        told.run("undo", "--yes", "--since", moment, "names"),
     ]
     for ended in printed:
         assert "\x1b" not in ended.stdout + ended.stderr

@@ -20,7 +20,6 @@ from pmxcfs.cli.ctl.client import (
     AnswerError,
     Corosync,
     UnreachableError,
-    Value,
     ask,
     follow,
     free_bytes_of,
@@ -254,20 +253,12 @@ def watch(
         if as_json:
             _print_json(answer)
         elif "change" in answer:
-            _show_change(answer["change"])
+            out.print(people.watched_line(answer["change"]))
         elif "missed" in answer:
             notes.print(f"missed {answer['missed']} changes: they came faster than they were read")
         else:
             notes.print(f"watching {inner or 'the whole tree'}; stop with Ctrl-C")
     raise EndedError
-
-
-def _show_change(change: Value) -> None:
-    """Print a change of the tree, with its user if that was the web interface's."""
-    user = ""
-    if people.is_by_web(change):
-        user = people.web_user(change["time_s"], within_s=people.REQUEST_S_MAX)
-    out.print(people.change_line(change, change["tree_version"], user))
 
 
 @app.command()

@@ -7,26 +7,28 @@ import difflib
 import json
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from pmxcfs.cli.ctl.client import AnswerError, UnreachableError, ask
-from pmxcfs.cli.ctl.people import change_line, is_by_web, web_user
-from pmxcfs.cli.output import moment, notes, out, plural, printable, shell_word
+from pmxcfs.cli.ctl.people import change_line
+from pmxcfs.cli.output import listed, moment, notes, plural, printable
 from pmxcfs.history.database import (
+    UNKNOWN,
     ForeignHistoryError,
     History,
-    Recorded,
-    UnknownRevisionError,
-    is_secret,
+    MissingContentError,
+    Revision,
     reading,
 )
+from pmxcfs.history.timeline import DIRECTORY, State, Timeline, Transition, is_replaced_by
 from pmxcfs.options import HISTORY_NAME, MOUNTPOINT, STATE_DIR
+from pmxcfs.tree.paths import is_secret
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, for programs.")]
 StateDir = Annotated[
@@ -41,9 +43,6 @@ MountPoint = Annotated[
 FileArgument = Annotated[
     str, typer.Argument(metavar="PATH", help="A file, below the mount or as in the tree.")
 ]
-
-SAVING_S_MAX = 2
-"""A program saves a file within this."""
 
 _LINKS = ("local", "qemu-server", "lxc", "openvz")
 
@@ -66,11 +65,8 @@ def history(
     """List recorded changes and who made them, the latest last.
 
     A line has the time, the revision, the node, the operation, the path, the person and the
-    program. For a single file, show, diff and undo take these revisions. The steps in which a
-    program saves a file are only listed with --json.
-
-    A node only knows the people and programs behind its own changes. For those of others, the
-    command that asks there is printed.
+    program. For a single file, show, diff and undo take these revisions. Each node numbers its
+    revisions itself, so use them on the node that has printed them.
 
     \b
     Examples:
@@ -78,23 +74,29 @@ def history(
       pmxcfs-ctl history -n 200 nodes/pve1
       pmxcfs-ctl history --json user.cfg | jq -r .action
     """
-    inner = inner_path(path, mountpoint)
-    with opened(state_dir) as found:
-        changes = list(reversed(found.changes(inner, count)))
-        if inner and not any(_is_below(change, inner) for change in changes):
-            gaps = [change for change in changes if change.action == "missed"]
-            revisions = found.revisions(inner)
-            changes = sorted([*revisions, *gaps], key=lambda change: change.revision)[-count:]
-            changes = changes if revisions else []
+    with opened(state_dir) as (found, doubt):
+        inner = inner_path(path, mountpoint, found)
+        rows = found.revisions(inner, -1 if inner else 2 * count)
+    hidden = {one.number for one, later in pairwise(rows) if is_replaced_by(one, later)}
+    rows = [row for row in rows if row.number not in hidden][-count:]
+    if inner and not any(row.path for row in rows):
+        rows = []
+    for row in rows:
+        sys.stdout.write(f"{json.dumps(_as_value(row)) if as_json else _line_of(row)}\n")
+    sys.stdout.flush()
+    if doubt:
+        notes.print(f"The latest changes may be missing: {doubt}.")
     if as_json:
-        for change in changes:
-            sys.stdout.write(json.dumps(as_value(change)) + "\n")
         return
-    for change in _as_saved(changes):
-        out.print(line_of(change))
-    if not changes:
-        notes.print("No changes are recorded here.")
-    _say_where_to_ask(changes, inner)
+    notes.print(
+        f"These are the revisions of {_host()}." if rows else "No changes are recorded here."
+    )
+    unnamed = {row.node for row in rows if row.node and row.author.program is None}
+    if others := sorted(printable(node.encode()) for node in unnamed - {_host()}):
+        notes.print(
+            f"Where no program is named, only {listed(others)} can know it: this node was away, or "
+            "that one runs the C daemon or an earlier release."
+        )
 
 
 def show(
@@ -113,21 +115,21 @@ def show(
     Example:
       pmxcfs-ctl show nodes/pve1/qemu-server/100.conf 4711
     """
-    inner = inner_path(path, mountpoint)
-    _refuse_secrets(inner)
-    with opened(state_dir) as found:
-        wanted = revision_of(found, inner, revision)
-        if wanted.digest is None:
-            raise HistoryError(f"the file did not exist after revision {wanted.revision}")
-        content = found.content(wanted.digest)
-    sys.stdout.buffer.write(content)
+    with opened(state_dir) as (found, doubt):
+        inner = inner_path(path, mountpoint, found)
+        change = change_of(Timeline(found.revisions(inner)), inner, revision)
+        if change.after is None:
+            raise HistoryError(f"the file did not exist after revision {change.revision.number}")
+        sys.stdout.buffer.write(_public_content(found, inner, change.after))
+    if doubt and revision is None:
+        notes.print(f"There may be a later revision: {doubt}.")
 
 
 def diff(
     path: FileArgument,
     old: Annotated[
         int | None,
-        typer.Argument(metavar="[FROM]", help="A revision. Default: the one before the last."),
+        typer.Argument(metavar="[FROM]", help="A revision. Default: before the last action."),
     ] = None,
     new: Annotated[
         int | None, typer.Argument(metavar="[TO]", help="A revision. Default: the last one.")
@@ -137,82 +139,55 @@ def diff(
 ) -> None:
     """Show what changed in a file.
 
-    With its last change, or between two revisions. Private files, such as keys, are never printed.
+    In the last action, or between two revisions. Private files, such as keys, are never printed.
 
     \b
     Examples:
       pmxcfs-ctl diff storage.cfg
       pmxcfs-ctl diff storage.cfg 120 188
     """
-    inner = inner_path(path, mountpoint)
-    _refuse_secrets(inner)
-    with opened(state_dir) as found:
-        last = revision_of(found, inner, new)
-        before = last.replaced if old is None else revision_of(found, inner, old).digest
-        texts = [
-            b"" if digest is None else found.content(digest) for digest in (before, last.digest)
-        ]
-    print_diff(inner, *texts)
+    with opened(state_dir) as (found, doubt):
+        inner = inner_path(path, mountpoint, found)
+        timeline = Timeline(found.revisions(inner))
+        before = after = change_of(timeline, inner, new).after
+        if old is not None:
+            before = change_of(timeline, inner, old).after
+        for goal in timeline.last_action(inner) if old is None else ():
+            before = goal.undone[0].before if goal.path == inner else before
+            if goal.gap is not None:
+                notes.print("This is all that changed during a gap, perhaps in several actions.")
+        print_diff(inner, *(_public_content(found, inner, state) for state in (before, after)))
+    if doubt and new is None:
+        notes.print(f"There may be a later revision: {doubt}.")
 
 
-def _refuse_secrets(path: bytes) -> None:
-    if is_secret(path):
-        raise HistoryError(f"{printable(path)} is private: only undo can restore its content")
+def inner_path(path: str, mountpoint: Path, found: History | None = None) -> bytes:
+    """Return the path in the tree, given one in the mount or one that starts at the tree's root.
 
-
-def _is_below(change: Recorded, path: bytes) -> bool:
-    return any((place or b"").startswith(path + b"/") for place in (change.path, change.target))
-
-
-def _as_saved(changes: Sequence[Recorded]) -> Iterator[Recorded]:
-    """Yield one change for each time that a program has saved a file.
-
-    It empties or makes a file and then writes it, or writes a draft and renames that.
+    Only names are compared, and the mount's own links are followed by their names: the mount may
+    not be there, or hang. A relative path starts at the working directory if that leads into the
+    mount, unless the history only knows it from the root.
     """
-    moved = {change.path: change for change in changes if change.action == "rename"}
-    replaced = {(change.target, change.version) for change in moved.values()}
-    written: dict[bytes, int] = {}
-    kept: list[Recorded] = []
-    for change in reversed(changes):
-        is_replaced = change.action == "delete" and (change.path, change.version) in replaced
-        is_step = change.action in ("create", "write", "touch")
-        if is_replaced or (is_step and _is_before(change, moved.get(change.path))):
-            continue
-        place = written.pop(change.path, None)
-        if place is not None and is_step and not change.size and _is_before(change, kept[place]):
-            kept[place] = replace(kept[place], action=change.action)
-            continue
-        if change.action == "write":
-            written[change.path] = len(kept)
-        kept.append(change)
-    yield from reversed(kept)
-
-
-def _is_before(change: Recorded, later: Recorded | None) -> bool:
-    """Whether another change came so soon afterwards that a program did both."""
-    return (
-        later is not None
-        and change.revision < later.revision
-        and later.time_s - change.time_s <= SAVING_S_MAX
-    )
-
-
-def inner_path(path: str, mountpoint: Path) -> bytes:
-    """Return the path in the tree, given a path there or below the mount.
-
-    The mount's own links are followed by their names: the mount may not be there, or hang.
-    """
-    inner = path.removeprefix(str(mountpoint)) if path.startswith("/") else path
-    parts = [part for part in inner.split("/") if part not in ("", ".")]
-    if parts and parts[0] in _LINKS:
-        here = ["nodes", os.uname().nodename.partition(".")[0]]
-        parts = [*here, *(parts[1:] if parts[0] == "local" else parts)]
-    return os.fsencode("/".join(parts))
+    try:
+        here = Path.cwd()
+    except OSError:  # somebody has just removed it
+        here = Path(os.environ.get("PWD", "/"))
+    place, top = (Path(os.path.normpath(here / each)) for each in (path, mountpoint))
+    from_root = _followed(Path(os.path.normpath(f"/{path.lstrip('/')}")).parts[1:])
+    if path and place.is_relative_to(top):
+        inner = _followed(place.relative_to(top).parts)
+        if found is None or path[0] in "./" or _is_known(found, inner):
+            return inner
+        is_meant = _is_known(found, from_root) and not os.path.lexists(place)
+        return from_root if is_meant else inner
+    if path.strip("/") and (not from_root or ".." in Path(path).parts):
+        raise HistoryError(f"{printable(os.fsencode(place))} is not in {mountpoint}")
+    return from_root
 
 
 @contextmanager
-def opened(state_dir: Path) -> Iterator[History]:
-    """Open the history, with all changes up to now if the daemon answers.
+def opened(state_dir: Path) -> Iterator[tuple[History, str]]:
+    """Open the history; yield it, and the reason if it may lack the latest changes.
 
     Raises:
         HistoryError: there is none, or it cannot be read.
@@ -220,17 +195,17 @@ def opened(state_dir: Path) -> Iterator[History]:
     path = state_dir / HISTORY_NAME
     try:
         with reading(path) as found:
-            run_dir = found.state("run_dir")
-            if run_dir is not None:
-                with suppress(UnreachableError, AnswerError):
-                    ask(Path(run_dir), "history")
-            yield found
+            doubt = "the daemon does not answer"
+            with suppress(UnreachableError, AnswerError):
+                answer = ask(Path(found.state("run_dir") or state_dir), "history")["history"]
+                doubt = answer.get("doubt", "") if answer else "pmxcfs runs with --history 0"
+            yield found, doubt
     except FileNotFoundError:
         raise HistoryError(
             f"no history is kept in {state_dir}: start pmxcfs with --history 64, or without "
             "--history 0, see DAEMON_OPTS in /etc/default/pmxcfs"
         ) from None
-    except UnknownRevisionError as error:
+    except MissingContentError as error:
         raise HistoryError(str(error)) from error
     except PermissionError:
         raise HistoryError(f"only root may read {path}") from None
@@ -238,24 +213,21 @@ def opened(state_dir: Path) -> Iterator[History]:
         raise HistoryError(f"{path} cannot be read: {error}") from error
 
 
-def revision_of(found: History, path: bytes, number: int | None) -> Recorded:
-    """Return a revision of a file, by default the last one.
+def change_of(timeline: Timeline, path: bytes, number: int | None) -> Transition:
+    """Return the change of a file in a revision, by default in its last one.
 
     Raises:
         HistoryError: there is none.
     """
-    last = found.last_change(path)
-    if last is None:
-        raise HistoryError(f"no changes of {printable(path)} are recorded")
-    if number is None:
-        return last
-    revisions = found.revisions(path)
-    for item in revisions:
-        if item.revision == number:
-            return item
+    changes = timeline.paths.get(path)
+    if not changes:
+        raise HistoryError(f"no changes of {printable(path) or '/'} are recorded")
+    for change in reversed(changes):
+        if number in (None, change.revision.number):
+            return change
     raise HistoryError(
-        f"{printable(path)} has no revision {number}; "
-        f"the first is {revisions[0].revision}, the last {revisions[-1].revision}"
+        f"{printable(path)} has no revision {number} on {_host()}; the first is "
+        f"{changes[0].revision.number}, the last {changes[-1].revision.number}"
     )
 
 
@@ -273,49 +245,55 @@ def print_diff(path: bytes, old: bytes, new: bytes) -> None:
     sys.stdout.flush()
 
 
-def line_of(change: Recorded) -> str:
-    """Return the line of a change for people."""
-    if change.action == "missed":
-        count = f"up to {plural(change.size, 'change')}" if change.size else "some changes"
-        return f"{moment(change.time_s)} {change.revision:>8} missing here: {count}"
-    value = as_value(change)
-    return change_line(value, change.revision, web_user(change.time_s) if is_by_web(value) else "")
+def _public_content(found: History, path: bytes, state: State) -> bytes:
+    if state == DIRECTORY:
+        raise HistoryError(f"{printable(path)} is a directory: name a file")
+    content = b"" if state is None or is_secret(path) else found.content(state)
+    if is_secret(path, content):
+        raise HistoryError(f"{printable(path)} is private: only undo can restore its content")
+    return content
 
 
-def as_value(change: Recorded) -> dict[str, object]:
-    """Return a change for programs."""
+def _line_of(row: Revision) -> str:
+    if row.action != "missed":
+        return change_line(_as_value(row), row.number)
+    count = f"up to {plural(row.size, 'change')}" if row.size else "some changes"
+    since = f" since {moment(row.since_ms / 1000)}" if row.since_ms else ""
+    return f"{moment(row.time_ms / 1000)} {row.number:>8} missing here: {count}{since}"
+
+
+def _as_value(row: Revision) -> dict[str, object]:
+    digests = (row.digest, row.replaced)
+    after, before = (each.hex() if each and each != UNKNOWN else None for each in digests)
     return {
-        "revision": change.revision,
-        "time_s": change.time_s,
-        "tree_version": change.version,
-        "node_id": change.writer,
-        "node": change.node,
-        "program": change.program,
-        "login": change.login,
-        "user": change.user,
-        "action": change.action,
-        "path": change.path.decode(errors="replace"),
-        "target": None if change.target is None else change.target.decode(errors="replace"),
-        "size": change.size,
-        "is_sync": change.is_sync,
-        "sha256": None if change.digest is None else change.digest.hex(),
-        "sha256_before": None if change.replaced is None else change.replaced.hex(),
+        "revision": row.number,
+        "time_s": row.time_ms // 1000,
+        "tree_version": row.version,
+        "node_id": row.writer,
+        "node": row.node,
+        "program": row.author.program,
+        "login": row.author.login,
+        "user": row.author.user,
+        "person": row.author.person,
+        "action": row.action,
+        "path": row.path.decode(errors="replace"),
+        "target": None if row.target is None else row.target.decode(errors="replace"),
+        "size": row.size,
+        "is_sync": bool(row.is_sync),
+        "sha256": after,
+        "sha256_before": before,
     }
 
 
-def _say_where_to_ask(changes: Sequence[Recorded], path: bytes) -> None:
-    """Print the commands that tell who made the changes of other nodes."""
-    here = os.uname().nodename.partition(".")[0]
-    others = {
-        change.node
-        for change in changes
-        if change.writer and change.node not in (None, here) and change.program is None
-    }
-    if others:
-        sys.stdout.flush()
-        notes.print("To see who made the changes of other nodes, ask there:")
-    for node in sorted(filter(None, others)):
-        words = ["ssh", shell_word(node.encode()), "pmxcfs-ctl history"]
-        if path:  # its shell reads the word once more
-            words.append(shell_word(shell_word(path).encode()))
-        notes.print(f"  {' '.join(words)}")
+def _is_known(found: History, path: bytes) -> bool:
+    return any(row.path for row in found.revisions(path))
+
+
+def _followed(names: tuple[str, ...]) -> bytes:
+    if names and names[0] in _LINKS:
+        names = ("nodes", _host(), *(names[1:] if names[0] == "local" else names))
+    return os.fsencode("/".join(names))
+
+
+def _host() -> str:
+    return os.uname().nodename.partition(".")[0]

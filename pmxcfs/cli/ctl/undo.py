@@ -1,10 +1,11 @@
-"""``pmxcfs-ctl undo``: reverts changes of a file, of a directory, or since a moment."""
+"""``pmxcfs-ctl undo``: gives files and directories an earlier state back."""
 
 import os
-import re
+import sys
 import time
 from collections.abc import Sequence
-from datetime import datetime
+from contextlib import suppress
+from functools import cache, partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Annotated
@@ -15,36 +16,32 @@ from pmxcfs.cli.ctl.history import (
     HistoryError,
     MountPoint,
     StateDir,
-    as_value,
+    change_of,
     inner_path,
     opened,
     print_diff,
-    revision_of,
 )
+from pmxcfs.cli.ctl.moments import moment_ms, spelled
 from pmxcfs.cli.ctl.people import author_of
-from pmxcfs.cli.output import moment, notes, out, plural, printable, shell_word
-from pmxcfs.history.database import History, Recorded, UnknownRevisionError, is_secret
-from pmxcfs.history.plan import DIRECTORY, State, UndoStep, last_changes, steps_to_undo
+from pmxcfs.cli.output import moment, notes, plural, printable, shell_word
+from pmxcfs.history.database import Revision
+from pmxcfs.history.plan import Planner, UndoStep
+from pmxcfs.history.programs import UNDO_NAME
+from pmxcfs.history.timeline import DIRECTORY, EMPTY, Goal, State, Timeline, is_same
 from pmxcfs.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import mount_on
+from pmxcfs.tree.paths import is_draft, is_recorded, is_secret, is_swap_file
 
-RECORDED_WITHIN_S = 3.0
-"""How long it takes until a change is recorded, if the daemon cannot be asked to do so at once."""
+SHOWN_MAX = 20
+"""How many diffs are printed, and how many paths in a remark."""
 
-CHANGES_MAX = 1_000_000
-
-_UNITS_S = {
-    **dict.fromkeys(("s", "sec", "second"), 1),
-    **dict.fromkeys(("m", "min", "minute"), 60),
-    **dict.fromkeys(("h", "hour"), 3600),
-    **dict.fromkeys(("d", "day"), 86_400),
-}
-_DURATION = re.compile(r"(\d+)\s*([a-z]+?)s?(?=\s|\d|$)\s*")
-_MOMENTS = ("%Y-%m-%d %H:%M:%S", "%Y-%m-%d %H:%M", "%Y-%m-%d", "%H:%M:%S", "%H:%M")
+_UNDOES = {"restore": "removed", "revert": "changed", "remove": "made"}
 
 
 def undo(
-    path: Annotated[str, typer.Argument(metavar="PATH", help="A file or a directory.")] = "",
+    paths: Annotated[
+        list[str] | None, typer.Argument(metavar="PATH", help="Files or directories.")
+    ] = None,
     to: Annotated[
         int | None,
         typer.Option("--to", metavar="REVISION", help="Restore this revision of a file."),
@@ -54,7 +51,8 @@ def undo(
         typer.Option(
             "--since",
             metavar="TIME",
-            help="Revert everything since then: 10min, 2h, 14:30 or '2026-12-24 14:30'.",
+            help="Go back to this moment: 10min, 14:30, yesterday, '2026-12-24 14:30 UTC', or any "
+            "other time that journalctl takes.",
         ),
     ] = None,
     is_exact: Annotated[
@@ -66,285 +64,260 @@ def undo(
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
 ) -> None:
-    """Revert the last change, or everything since a moment.
+    """Go back to the state before the last action, or to that of a moment.
 
-    Of a file, or of a directory and all below it.
+    An action is one task of Proxmox VE, or all that one login session did without a pause of 2
+    seconds. For any other state, use --since, or --to with a revision from pmxcfs-ctl history.
 
-    The last change of a directory is all that one person did below it without a longer pause, such
-    as its removal. Writes of a file within a second count as one change.
+    You first see what will be done, and confirm it. Whatever stays as it is gets a line with the
+    reason. Unless you name the file, that includes files that several people have changed, keys
+    and certificates, corosync.conf, and guests that are new, locked, moved or have other disks.
 
-    You first see what will be done, and confirm it. What was removed comes back. A file that
-    somebody else has changed since stays as it is. So does what is new, and guests that were moved.
-
-    Files are written through the mount. This needs quorum, is recorded, and can be undone itself.
+    The exit status is 1 if anything stays, other than new files in a directory, or if the history
+    does not know that state. An undo needs quorum, is recorded, and can be undone itself.
 
     \b
     Examples:
       pmxcfs-ctl undo /etc/pve/storage.cfg
-      pmxcfs-ctl undo /etc/pve/nodes/pve2
+      pmxcfs-ctl undo /etc/pve
       pmxcfs-ctl undo --since 10min
       pmxcfs-ctl undo --to 4711 --yes nodes/pve1/qemu-server/100.conf
     """
-    if to is not None and since is not None:
-        raise typer.BadParameter("use either --to or --since", param_hint="--to")
-    inner = inner_path(path, mountpoint)
-    if not inner and since is None:
+    if to is not None and (since is not None or len(paths or ()) != 1):
+        raise typer.BadParameter("it takes one file, and no --since", param_hint="--to")
+    if not any(paths or ()) and since is None:
         raise typer.BadParameter("name a file or a directory, or use --since", param_hint="PATH")
-    since_s = None if since is None else moment_of(since, time.time())
+    try:
+        since_ms = None if since is None else moment_ms(since, time.time())
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--since") from None
     if mount_on(mountpoint) is None:
         raise HistoryError(
             f"nothing is mounted on {mountpoint}, where the files would be written; "
             "pmxcfs-ctl status says whether pmxcfs runs"
         )
-    with opened(state_dir) as found:
-        if since_s is not None or (to is None and _is_directory(found, inner, mountpoint)):
-            steps = _steps(found, inner, since_s, mountpoint, is_exact=is_exact)
-            _undo_several(found, steps, mountpoint, is_agreed=is_agreed)
+    look_at = partial(_look_at, mountpoint)
+    with opened(state_dir) as (found, doubt):
+        scopes = [inner_path(path, mountpoint, found) for path in paths or [""]]
+        planner = Planner(found.revisions(), cache(found.content), look_at)
+        timeline, doubts = planner.timeline, []
+        if doubt and to is None:
+            doubts.append(f"The latest changes may be missing from the history: {doubt}.")
+        for scope in scopes:
+            is_there = is_recorded(scope) and look_at(scope)[0] is not None
+            if not timeline.below(scope) and not (is_there and since_ms is not None):
+                name, begins = printable(scope) or "/", spelled(found.begins_ms)
+                sentence = f"no changes of {name} are recorded; the history begins at {begins}."
+                raise HistoryError(" ".join([sentence, *doubts]))
+        if since_ms is not None:
+            goals = _since(timeline, scopes, since_ms, found.begins_ms, doubts)
+        elif to is not None:
+            goals = [_to_revision(timeline, scopes[0], to, look_at(scopes[0])[0])]
+        elif doubts:
+            raise HistoryError(f"{doubts[0]} So the last action is unknown; try --since or --to.")
         else:
-            _undo_file(found, inner, to, mountpoint, is_agreed=is_agreed)
-
-
-def moment_of(text: str, now_s: float) -> int:
-    """Return a moment in UNIX seconds, given as a duration until now or as a time.
-
-    Raises:
-        BadParameter: it is neither, or still to come.
-    """
-    parts = _DURATION.findall(text.strip().lower())
-    is_duration = bool(parts) and not _DURATION.sub("", text.strip().lower())
-    if is_duration and all(unit in _UNITS_S for _, unit in parts):
-        return int(now_s) - sum(int(number) * _UNITS_S[unit] for number, unit in parts)
-    for form in _MOMENTS:
-        try:
-            found = datetime.strptime(text.strip(), form).astimezone()
-        except ValueError:
-            continue
-        if "%Y" not in form:
-            today = datetime.fromtimestamp(now_s).astimezone()
-            found = found.replace(year=today.year, month=today.month, day=today.day)
-        if found.timestamp() <= now_s:
-            return int(found.timestamp())
-        raise typer.BadParameter(f"{text} is still to come", param_hint="--since")
-    raise typer.BadParameter(
-        f"{text!r} is no time: write 10min, 2h, 14:30 or '2026-12-24 14:30'", param_hint="--since"
-    )
-
-
-# A directory, or everything since a moment
-
-
-def _is_directory(found: History, path: bytes, mountpoint: Path) -> bool:
-    place = _place(path, mountpoint)
-    if place.exists():
-        return place.is_dir()
-    changes = found.changes(path, 1000)
-    last = next((change for change in changes if path in (change.path, change.target)), None)
-    return last is not None and last.action == "delete" and last.replaced is None
-
-
-def _steps(
-    found: History, path: bytes, since_s: int | None, mountpoint: Path, *, is_exact: bool
-) -> list[UndoStep]:
-    """Return what is to be done below a path, for its last change or since a moment."""
-
-    def is_below(other: bytes) -> bool:
-        return not path or other == path or other.startswith(path + b"/")
-
-    changes = found.changes(path, CHANGES_MAX, since_s or 0)
-    if since_s is None:
-        changes = last_changes(changes)
-    gaps = sum(change.action == "missed" for change in changes)
-    if gaps:
-        notes.print(
-            f"The history has {plural(gaps, 'gap')} in this time: what is missing stays as it is."
-        )
-    return steps_to_undo(
-        reversed(changes),
-        is_below,
-        lambda other: _state_at(_place(other, mountpoint)),
-        is_exact=is_exact,
-    )
-
-
-def _undo_several(
-    found: History, steps: Sequence[UndoStep], mountpoint: Path, *, is_agreed: bool
-) -> None:
-    contents = _contents(found, steps)
-    if not steps:
-        out.print("nothing is to be undone: everything is as it was")
-        return
-    for step in steps:
-        out.print(_line(step))
+            goals = _last_actions(timeline, scopes, mountpoint)
+        steps = planner.plan(goals, scopes, is_exact=is_exact)
+    _show(steps, goals)
+    for sentence in doubts:
+        _say(sentence)
     doable = [step for step in steps if not step.obstacle]
-    if all(step.is_new for step in steps):
-        out.print("nothing else is to be undone")
-        return
-    if not doable:
-        raise HistoryError("nothing can be undone here; pmxcfs-ctl history shows the changes")
-    question = f"{plural(len(doable), 'change')} in {mountpoint}: go on?"
-    if not is_agreed and not typer.confirm(question, err=True):
-        raise typer.Exit(1)
-    failures = _carry_out(doable, contents, mountpoint)
-    out.print(f"{plural(len(doable) - failures, 'change')} made")
-    if failures or any(step.obstacle and not step.is_new for step in steps):
-        raise typer.Exit(1)
-
-
-def _contents(found: History, steps: Sequence[UndoStep]) -> dict[bytes, bytes]:
-    """Return the contents to restore; a step whose content is gone gets an obstacle."""
-    contents = {}
-    for step in steps:
-        if step.wanted not in (None, DIRECTORY) and not step.obstacle:
-            assert step.wanted is not None, "it is a file"
-            try:
-                contents[step.wanted] = found.content(step.wanted, is_to_restore=True)
-            except UnknownRevisionError as error:
-                step.obstacle = str(error)
-    return contents
-
-
-def _line(step: UndoStep) -> str:
-    is_directory = DIRECTORY in (step.wanted, step.present)
-    name = printable(step.path) + "/" * is_directory
-    if step.obstacle:
-        return f"{step.verb:<8} {name}: {step.obstacle}"
-    last = step.last
-    value = as_value(last)
-    who = " ".join(filter(None, (last.node, author_of(value))))
-    done = {"delete": "removed", "rename": "moved or replaced", "create": "made", "mkdir": "made"}
-    what = done.get(last.action, "changed")
-    by = f" by {who}" if who else ""
-    return f"{step.verb:<8} {name}  ({what} {moment(last.time_s)}{by})"
-
-
-def _carry_out(steps: Sequence[UndoStep], contents: dict[bytes, bytes], mountpoint: Path) -> int:
-    """Carry out the steps, directories before their content; return how many have failed."""
-    made = [step for step in steps if step.wanted is not None]
-    removed = [step for step in reversed(steps) if step.wanted is None]
-    failures = 0
-    for step in (*made, *removed):
-        try:
-            _take(step, contents, _place(step.path, mountpoint))
-        except (OSError, HistoryError) as error:
-            reason = error.strerror if isinstance(error, OSError) else str(error)
-            notes.print(f"left {printable(step.path)} as it is: {reason}")
-            failures += 1
-    return failures
-
-
-def _take(step: UndoStep, contents: dict[bytes, bytes], place: Path) -> None:
-    """Carry out a step, unless somebody has changed the file meanwhile."""
-    present = _state_at(place)
-    if present == step.wanted == DIRECTORY:  # it came with what is in it
-        return
-    if present != step.present:
-        raise HistoryError("somebody has changed it just now")
-    if step.wanted == DIRECTORY:
-        place.mkdir(parents=True)
-    elif step.wanted is not None:
-        replace(place, contents[step.wanted])
-    elif present == DIRECTORY:
-        place.rmdir()
-    else:
-        place.unlink()
-
-
-# A single file
-
-
-def _undo_file(
-    found: History, path: bytes, to: int | None, mountpoint: Path, *, is_agreed: bool
-) -> None:
-    place = _place(path, mountpoint)
-    if to is None:
-        last = _last_change(found, path, place)
-        wanted = last.replaced
-    else:
-        last = revision_of(found, path, to)
-        wanted = last.digest
-    if wanted is None:
-        raise HistoryError(_without_a_file(last, path, mountpoint))
-    present = place.read_bytes() if place.is_file() else None
-    name = printable(os.fsencode(place))
-    if present is not None and sha256(present).digest() == wanted:
-        out.print(f"{name} has this content already")
-        return
-    content = found.content(wanted, is_to_restore=True)
-    if is_secret(path):
-        out.print(f"{name} is private: its content is not shown")
-    else:
-        print_diff(path, present or b"", content)
-    if not is_agreed and not typer.confirm(f"write {name}?", err=True):
-        raise typer.Exit(1)
-    if (place.read_bytes() if place.is_file() else None) != present:
-        raise HistoryError(f"somebody has changed {name} just now: look at it, and try again")
-    replace(place, content)
-    out.print(f"{name} is restored")
-
-
-def _last_change(found: History, path: bytes, place: Path) -> Recorded:
-    """Return the last revision of the current content.
-
-    Raises:
-        HistoryError: there is none, so nobody knows what the last change was.
-    """
-    until_s = time.monotonic() + RECORDED_WITHIN_S
-    while True:
-        present = _state_at(place)
-        last = found.last_change(path)
-        if last is not None and last.digest == present:
-            return last
-        if time.monotonic() >= until_s:
-            break
-        time.sleep(0.1)
-    last = revision_of(found, path, None)
-    raise HistoryError(
-        f"the last change of {printable(os.fsencode(place))} is not in the history, so it cannot "
-        f"be undone; --to {last.revision} restores the last recorded revision"
+    files = [step.goal.path for step in steps if step.present != DIRECTORY]
+    is_left = any(step.obstacle and not step.is_new for step in steps) or (
+        not doable and not set(files).isdisjoint(scopes)
     )
+    if doable and not is_agreed:
+        typer.confirm(
+            f"{plural(len(doable), 'change')} in {mountpoint}: go on?", err=True, abort=True
+        )
+    failures = _carry_out(doable, mountpoint)
+    if is_left or failures or doubts:
+        made = plural(len(doable) - failures, "change")
+        raise HistoryError(f"the undo is not complete ({made} made): the reasons are above")
+    if [step.goal.path for step in doable] == scopes[:1] and doable[0].verb != "remove":
+        _say(f"{printable(os.fsencode(mountpoint) + b'/' + scopes[0])} is restored")
+    elif doable:
+        _say(f"{plural(len(doable), 'change')} made")
+    else:
+        _say(
+            "nothing else is to be undone" if steps else "nothing is to be undone: it is as it was"
+        )
 
 
-def _without_a_file(last: Recorded, path: bytes, mountpoint: Path) -> str:
-    """Return advice if the file did not exist before a change."""
-    place = shell_word(os.fsencode(_place(path, mountpoint)))
-    if last.action == "rename" and last.target == path and not last.path.startswith(path + b"."):
-        origin = shell_word(os.fsencode(_place(last.path, mountpoint)))
-        return f"it was moved there; to move it back: mv {place} {origin}"
-    return f"the file did not exist then; to remove it: rm {place}"
+# The goals
+
+
+def _since(
+    timeline: Timeline, scopes: Sequence[bytes], since_ms: int, begins_ms: int, doubts: list[str]
+) -> list[Goal]:
+    if since_ms < begins_ms:
+        raise HistoryError(
+            f"the state at {spelled(since_ms)} is unknown, because this node's history begins "
+            f"later. Another node may know it. The earliest here is --since '{spelled(begins_ms)}'"
+        )
+    _say(f"Going back to {spelled(since_ms)}.")
+    for gap in timeline.gaps:
+        if gap in timeline.unlisted_gaps(since_ms):
+            doubts.append(f"Changes in a gap that ended at {spelled(gap.time_ms)} are unknown.")
+        elif (gap.since_ms or since_ms) < since_ms <= gap.time_ms:
+            doubts.append(
+                f"That moment lies in a gap of this node's history ({_period(gap)}). Files that "
+                "were made and removed during it cannot be named; another node may know them."
+            )
+    goals = {goal.path: goal for scope in scopes for goal in timeline.since(scope, since_ms)}
+    return list(goals.values())
+
+
+def _to_revision(timeline: Timeline, path: bytes, number: int, present: State) -> Goal:
+    change = change_of(timeline, path, number)
+    _say(f"Going back to revision {number} of this node, of {spelled(change.revision.time_ms)}.")
+    changes = timeline.paths[path]
+    *between, last = changes[changes.index(change) + 1 :] or [change]
+    return Goal(path, change.after, [*between, last._replace(after=present)])
+
+
+def _last_actions(timeline: Timeline, scopes: Sequence[bytes], mountpoint: Path) -> list[Goal]:
+    goals = {goal.path: goal for scope in scopes for goal in timeline.last_action(scope)}
+    if not goals:
+        raise HistoryError("no recorded action has left a change here; see pmxcfs-ctl history")
+    changes = [change for goal in goals.values() for change in goal.undone]
+    first = min(change.revision for change in changes)
+    if not first.is_sync:
+        _say(f"Going back to {spelled(first.since_ms or first.time_ms)}, before the last action.")
+    if any(not (change.revision.author.session or change.revision.is_sync) for change in changes):
+        _say("Nobody is named for it, so only its node and its pauses set this action apart.")
+    actions = {goal.undone[-1].action for goal in goals.values()}
+    others = [
+        shell_word(os.fsencode(mountpoint) + b"/" + path)
+        for path, all_changes in timeline.paths.items()
+        if path not in goals and not is_draft(path)
+        if (own := [change for change in all_changes if change.action in actions])
+        if not is_same(own[0].before, own[-1].after) and not own[0].revision.is_sync
+    ]
+    if others:
+        more = f" and {len(others) - SHOWN_MAX} more" if len(others) > SHOWN_MAX else ""
+        _say(f"The same action also changed, and this leaves: {' '.join(others[:SHOWN_MAX])}{more}")
+    return [goal for path, goal in goals.items() if path in scopes or not is_swap_file(path)]
+
+
+# The plan
+
+
+def _show(steps: Sequence[UndoStep], goals: Sequence[Goal]) -> None:
+    for step in steps:
+        path, wanted, undone, gap = step.goal
+        name = printable(path) + "/" * (DIRECTORY in (wanted, step.present))
+        last = undone[-1].revision
+        if step.obstacle:
+            reason = printable(step.obstacle.encode())
+            _say(f"leave    {name}: {reason}{_way_around(gap) if gap else ''}")
+            continue
+        who = author_of(last.author.person, last.author.program)
+        by = " ".join(filter(None, (printable((last.node or "").encode()), who)))
+        what = f"{_UNDOES[step.verb]} {moment(last.time_ms / 1000)}"
+        _say(f"{step.verb:<8} {name}  ({what}{f' by {by}' if by else ''})")
+        for warning in step.warnings:
+            _say(f"warning: {printable(warning.encode())}")
+        between = [each for each in undone[:-1] if each.after not in (None, EMPTY, DIRECTORY)]
+        if between and len(steps) == 1:
+            _say(
+                f"This passes over {plural(len(between), 'revision')}; "
+                f"--to {between[-1].revision.number} restores the latest of them."
+            )
+        if len(steps) <= SHOWN_MAX and wanted not in (None, DIRECTORY):
+            if is_secret(path, step.text + step.content):
+                _say(f"{name} is private: its content is not shown")
+            elif b"\0" in step.text + step.content or len(step.text + step.content) > 2**19:
+                _say(f"{name} is binary or large: its content is not shown")
+            else:
+                print_diff(path, step.text, step.content)
+    passed = [
+        goal for goal in goals if not (goal.state or goal.undone[-1].after or is_draft(goal.path))
+    ]
+    for goal in passed[:SHOWN_MAX]:
+        _say(f"skip     {printable(goal.path)}: it was made and removed since; undo it by its name")
+    if len(passed) > SHOWN_MAX:
+        _say(f"skip     {len(passed) - SHOWN_MAX} more that were made and removed since")
+
+
+def _way_around(gap: Revision) -> str:
+    who = "another node" if gap.node in (None, os.uname().nodename) else gap.node
+    before = (
+        f", and --since '{spelled(gap.since_ms)}' gives the state before" if gap.since_ms else ""
+    )
+    return f", since it changed at some time {_period(gap)}; {who} may know it{before}"
+
+
+def _period(gap: Revision) -> str:
+    since = f"from {moment(gap.since_ms / 1000)} " if gap.since_ms else ""
+    return f"{since}until {moment(gap.time_ms / 1000)}"
+
+
+def _say(line: str) -> None:
+    print(line, flush=True)
 
 
 # The mount
 
 
-def _place(path: bytes, mountpoint: Path) -> Path:
-    return mountpoint / os.fsdecode(path)
-
-
-def _state_at(place: Path) -> State:
-    """Return what is there: see ``plan.State``."""
+def _look_at(mountpoint: Path, path: bytes) -> tuple[State, bytes]:
     try:
-        return sha256(place.read_bytes()).digest()
+        text = (mountpoint / os.fsdecode(path)).read_bytes()
     except IsADirectoryError:
-        return DIRECTORY
+        return DIRECTORY, b""
     except (FileNotFoundError, NotADirectoryError):
-        return None
-
-
-def replace(place: Path, content: bytes) -> None:
-    """Write a file like the management tools: to a temporary file that replaces it.
-
-    Raises:
-        HistoryError: the mount refuses.
-    """
-    beside = place.with_name(f"{place.name[:200]}.undo.{os.getpid()}")
-    try:
-        place.parent.mkdir(parents=True, exist_ok=True)
-        beside.write_bytes(content)
-        beside.rename(place)
+        return None, b""
     except OSError as error:
-        if beside.exists():
-            beside.unlink()
-        raise HistoryError(
-            f"cannot write {printable(os.fsencode(place))}: {error.strerror}. If the node is "
-            "read-only, pmxcfs-ctl explain says why"
-        ) from error
+        raise HistoryError(f"cannot read {printable(path)}: {error.strerror}") from error
+    return sha256(text).digest(), text
+
+
+def _carry_out(steps: Sequence[UndoStep], mountpoint: Path) -> int:
+    """Restore first, and remove only if all of that has succeeded; return how many steps failed."""
+    with suppress(OSError):
+        Path("/proc/self/comm").write_text(UNDO_NAME)
+    swaps = tuple(step.goal.path + b"/" for step in steps if step.is_swap)
+    restores = [step for step in steps if step.goal.state is not None]
+    first = [step for step in restores if not (step.goal.path + b"/").startswith(swaps)]
+    last = [step for step in restores if (step.goal.path + b"/").startswith(swaps)]
+    removals = [step for step in reversed(steps) if step.goal.state is None]
+    failures = 0
+    for count, step in enumerate((*first, *removals, *last), 1):
+        try:
+            if failures and step.goal.state is None and step.present != DIRECTORY:
+                raise HistoryError("nothing is removed after a failure")  # noqa: TRY301
+            _take(step, mountpoint)
+        except (OSError, HistoryError) as error:
+            reason = error.strerror if isinstance(error, OSError) else str(error)
+            if isinstance(error, PermissionError):
+                reason = f"{reason}; if this node is read-only, pmxcfs-ctl explain says why"
+            notes.print(f"left {printable(step.goal.path)} as it is: {reason}")
+            failures += 1
+        if not count % 1000 and sys.stderr.isatty():
+            notes.print(f"{count} of {len(steps)} done")
+    return failures
+
+
+def _take(step: UndoStep, mountpoint: Path) -> None:
+    """Carry out a step, unless somebody has changed the path meanwhile."""
+    path, wanted = step.goal[:2]
+    place, present = mountpoint / os.fsdecode(path), _look_at(mountpoint, path)[0]
+    if present == wanted:
+        return
+    if present != step.present:
+        raise HistoryError("somebody has changed it just now")
+    if wanted is None or step.is_swap:
+        (place.rmdir if present == DIRECTORY else place.unlink)()
+    if wanted == DIRECTORY:
+        place.mkdir(parents=True)
+    elif wanted is not None:
+        if not place.parent.is_dir():
+            place.parent.mkdir(parents=True)
+        draft = place.with_name(f"{place.name[:50]}.undo.{os.getpid()}")
+        try:
+            draft.write_bytes(step.content)
+            draft.rename(place)
+        except BaseException:
+            with suppress(OSError):
+                draft.unlink()
+            raise

@@ -11,9 +11,10 @@ from pmxcfs.admin import answers as inquiries_module
 from pmxcfs.admin.answers import Inquiries
 from pmxcfs.admin.control import RefusedError, Request
 from pmxcfs.errors import StorageError, TemporaryStorageError
-from pmxcfs.history.authors import Author
+from pmxcfs.history.authors import Caller
 from pmxcfs.history.commits import Commits
 from pmxcfs.history.feed import ChangeFeed
+from pmxcfs.history.programs import Author
 from pmxcfs.ids import LOCAL_NODE_ID, Member, NodeId, Pid
 from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.node import virtual_files
@@ -41,7 +42,7 @@ class Node:
     def __init__(self, directory):
         self.disk, self.roll_s = Disk(), 0.0
         self.fsync_wait = None
-        self.author = Author()
+        self.author = Caller()
         self.author.note_known()
         replica = Replica(Memdb(Tree.new(), NOW_S), node_name="node1", standalone=True)
         self.driver = Driver(replica, self.disk, lambda: NOW_S, lambda: NOW_S)
@@ -213,11 +214,11 @@ async def test_changes_are_told_with_who_made_them(node):
 
 
 async def test_a_change_is_told_once_its_program_is_known(node, autojump_clock):
-    author = node.author = Author()
+    author = node.author = Caller()
 
     async def find_out():
         await trio.sleep(0.05)
-        author.program = "vim"
+        author.author = Author("vim")
         author.note_known()
 
     request = Request("watch", is_root=True, arguments={"path": ""})

@@ -5,8 +5,9 @@ import os
 import pytest
 import trio
 
-from pmxcfs.history.authors import NO_LOGIN, Authors, program_of
+from pmxcfs.history.authors import Authors
 from pmxcfs.history.commits import Commits
+from pmxcfs.history.programs import NO_LOGIN, program_of
 from pmxcfs.replication.events import Ticket
 
 UPID = "task UPID:pve1:000A1B2C:00D4E5F6:66A7B8C9"
@@ -59,9 +60,8 @@ class Processes:
         """Add one; without a line, its memory is locked, and who reads the line waits."""
         place = self.directory / str(number)
         place.mkdir()
-        place.joinpath("comm").write_text(f"{name}\n")
         place.joinpath("loginuid").write_text(f"{NO_LOGIN}")
-        place.joinpath("stat").write_text(f"{number} ({name}) S {parent} 1 1")
+        place.joinpath("stat").write_text(f"{number} ({name}) S {parent} 1 1{' 0' * 17}")
         if line is None:
             os.mkfifo(place / "cmdline")
         else:
@@ -73,7 +73,7 @@ class Processes:
             await author.wait()
         assert self.authors.take(Ticket(number)) is author
         assert self.authors.take(Ticket(number)) is None
-        return author
+        return author.author
 
 
 @pytest.fixture
@@ -107,8 +107,8 @@ async def test_a_command_line_that_can_not_be_read_delays_nobody(processes):
     for number in (7, 8):
         processes.add(number, "cp", None)
         assert (await processes.author(number)).program == "cp"
-    with processes.directory.joinpath("7/cmdline").open("w") as line:  # the lock is free again
-        line.write("late\0")
+    for number in (7, 8):  # the lock is free again
+        processes.directory.joinpath(f"{number}/cmdline").write_text("late\0")
     processes.add(9, "cp", "cp x y")
     assert (await processes.author(9)).program == "cp"
 
@@ -118,6 +118,7 @@ async def test_a_process_is_looked_at_again_only_if_it_is_another(processes, mon
     processes.add(7, "ha-lrm", "ha-lrm")
     stat = processes.directory / "7/stat"
     stat.write_text(f"7 (ha-lrm) S 1{' 0' * 17} 100 0")
+    processes.directory.joinpath("7/sessionid").write_text("3")
     first = await processes.author(7)
     assert await processes.author(7) is first
     stat.write_text(f"7 (ha-lrm) S 1{' 0' * 17} 200 0")

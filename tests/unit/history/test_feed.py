@@ -4,8 +4,7 @@ import pytest
 import trio
 
 from pmxcfs.history.commits import Commits
-from pmxcfs.history.database import Missed, Seen
-from pmxcfs.history.feed import QUEUE_MAX, ChangeFeed
+from pmxcfs.history.feed import QUEUE_MAX, ChangeFeed, Missed, PathChange
 from pmxcfs.replication.events import Commit
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from pmxcfs.tree.state import Memdb
@@ -31,7 +30,7 @@ class Node:
 
     def do(self, *operations, writer=2):
         outcomes = [self.memdb.apply(each, writer, NOW_S, NOW_S) for each in operations]
-        self.feed.take([Commit(outcome.changes) for outcome in outcomes], NOW_S)
+        self.feed.take([(Commit(outcome.changes), NOW_S) for outcome in outcomes])
 
 
 @pytest.fixture
@@ -42,8 +41,8 @@ def node():
 async def told(watcher):
     with trio.fail_after(20):
         news = await watcher.take()
-    assert all(isinstance(item, Seen) for item in news)
-    return [(item.action, item.path, item.target) for item in news if isinstance(item, Seen)]
+    assert all(isinstance(item, PathChange) for item in news)
+    return [(item.action, item.path, item.target) for item in news if isinstance(item, PathChange)]
 
 
 async def test_each_operation_has_its_word_and_its_path(node):
@@ -65,7 +64,7 @@ async def test_a_change_names_writer_version_size_and_our_time(node):
     with node.feed.watched(b"", sees_all) as watcher:
         node.do(Create(b"f"), Write(b"f", 0, b"four"), writer=3)
         [_, seen] = await watcher.take()
-    assert seen == Seen(*("write", b"f", None, 4, 3, 3, NOW_S), is_sync=False), "without content"
+    assert seen == PathChange(*("write", b"f", None, 4, 3, 3, NOW_S), is_sync=False)
 
 
 async def test_what_is_deleted_with_its_directory_in_one_batch_keeps_its_path(node):
@@ -113,9 +112,9 @@ async def test_a_synchronisation_is_marked_and_its_deletions_have_no_writer(node
     node.do(Create(b"old"))
     changes = node.memdb.apply(Delete(b"old"), 2, NOW_S, NOW_S).changes
     with node.feed.watched(b"", sees_all) as watcher:
-        node.feed.take([Commit(changes, is_copy=True)], NOW_S)
+        node.feed.take([(Commit(changes, is_copy=True), NOW_S)])
         [seen] = await watcher.take()
-    assert isinstance(seen, Seen)
+    assert isinstance(seen, PathChange)
     assert (seen.is_sync, seen.writer, seen.path) == (True, None, b"old")
 
 

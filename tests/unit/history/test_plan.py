@@ -1,178 +1,184 @@
-"""What undoing several changes comes to: all that was lost, and nobody's newer work."""
-
-import itertools
-import time
-from hashlib import sha256
+"""Which state an undo goes back to, and what it leaves as it is."""
 
 import pytest
-import typer
 
-from pmxcfs.cli.ctl.undo import moment_of
-from pmxcfs.history.database import Recorded
-from pmxcfs.history.plan import DIRECTORY, last_changes, steps_to_undo
+from pmxcfs.history.programs import Author
+from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
+from tests.unit.history.node import ANN, BOB
 
-FILE = b"storage.cfg"
-GUEST, MOVED = b"nodes/a/lxc/100.conf", b"nodes/b/lxc/100.conf"
+HERE, THERE = b"nodes/a/qemu-server/100.conf", b"nodes/b/qemu-server/100.conf"
+TASK = Author("task vzdump 100", None, "root@pam", None, "task 7 7")
 
-
-def digest(text):
-    return None if text is None else sha256(text.encode()).digest()
-
-
-class Changes:
-    """Recorded changes, the latest last."""
-
-    def __init__(self):
-        self.all = []
-        self._numbers = itertools.count(1)
-        self.now_s = 1000
-
-    def add(
-        self,
-        action,
-        path,
-        before=None,
-        after=None,
-        *,
-        target=None,
-        node=1,
-    ):
-        number = next(self._numbers)
-        change = Recorded(
-            *(number, self.now_s, number, node, action, path, target, None, False),
-            digest=digest(after),
-            replaced=digest(before),
-        )
-        self.all.append(change)
+WAYS_TO_SAVE = {
+    "in place": [Write(b"d/f", 0, b"", truncate=True), Write(b"d/f", 0, b"bad")],
+    "vim": [Rename(b"d/f", b"d/f~"), Create(b"d/f"), Write(b"d/f", 0, b"bad"), Delete(b"d/f~")],
+    "install": [Delete(b"d/f"), Create(b"d/f"), Write(b"d/f", 0, b"bad")],
+    "a draft": [Create(b"d/x"), Write(b"d/x", 0, b"bad"), Rename(b"d/x", b"d/f")],
+}
 
 
-@pytest.fixture
-def changes():
-    return Changes()
+@pytest.mark.parametrize("step_s", [0, 0.5])
+@pytest.mark.parametrize("scope", [b"d", b"d/f"])
+@pytest.mark.parametrize("way", WAYS_TO_SAVE)
+def test_it_makes_no_difference_how_a_file_was_saved(node, way, scope, step_s):
+    node.save(b"d/f", b"good")
+    moment = node.pause()
+    for operation in WAYS_TO_SAVE[way]:
+        node.do(operation)
+        node.pause(step_s)
+    assert node.undone(scope) == node.undone(scope, since=moment) == {b"d/f": b"good"}
 
 
-def planned(changes, *, is_exact=False, **present):
-    """Return what is to be done by path; by default the changes are what happened last."""
-    left = {}
-    for change in changes.all:
-        left[change.path] = change.digest if change.action != "rename" else None
-        if change.action == "mkdir":
-            left[change.path] = DIRECTORY
-        if change.target is not None:
-            left[change.target] = change.digest
-    for name, text in present.items():
-        left[name.replace("_", ".").encode()] = digest(text)
-    steps = steps_to_undo(changes.all, lambda path: True, left.__getitem__, is_exact=is_exact)
-    return {step.path: (step.verb, step.wanted) for step in steps}
+def test_after_nine_good_saves_and_a_bad_one_the_ninth_comes_back(node):
+    for number in range(1, 11):
+        node.save(b"f", b"save %d" % number)
+        node.pause()
+    assert node.undone(b"f") == {b"f": b"save 9"}
 
 
-@pytest.mark.parametrize("is_exact", [True, False])
-def test_what_was_lost_comes_back_and_what_is_new_only_goes_on_request(changes, is_exact):
-    changes.add("delete", b"d/gone", "text")
-    changes.add("delete", b"d")
-    changes.add("write", FILE, "old", "")
-    changes.add("write", FILE, "", "new")
-    changes.add("create", b"made", None, "x")
-    assert planned(changes, is_exact=is_exact) == {
-        b"d": ("restore", DIRECTORY),
-        b"d/gone": ("restore", digest("text")),
-        FILE: ("revert", digest("old")),
-        b"made": ("remove" if is_exact else "leave", None),
-    }
+def test_a_file_that_is_emptied_belongs_to_the_action_that_fills_it(node):
+    node.save(b"f", b"good")
+    for operation in (Write(b"f", 0, b"", truncate=True), Write(b"f", 0, b"bad")):
+        node.pause(30)
+        node.do(operation)
+    assert node.undone(b"f") == {b"f": b"good"}
 
 
-def test_what_was_made_and_removed_since_comes_back(changes):
-    for path in (b"made", b"4913", b"a.conf.tmp.7"):
-        changes.add("create", path, None, "x")
-        changes.add("delete", path, "x")
-    assert planned(changes) == {b"made": ("restore", digest("x"))}
-    assert planned(changes, is_exact=True) == {}
+def test_somebody_elses_change_ends_an_action_on_that_path(node):
+    for node.author, text in ((ANN, b"1"), (BOB, b"2"), (ANN, b"3")):
+        node.save(b"user.cfg", text)
+    assert node.undone(b"user.cfg") == {b"user.cfg": b"2"}
 
 
-def test_a_file_that_was_moved_is_moved_back(changes):
-    changes.add("rename", b"here", "x", "x", target=b"there")
-    assert planned(changes) == {b"here": ("restore", digest("x")), b"there": ("remove", None)}
+def test_a_task_is_one_action_however_long_it_pauses(node):
+    for node.author, text in ((ANN, b"1"), (TASK, b"2"), (TASK, b"3")):
+        node.pause(100)
+        node.save(b"f", text)
+    assert node.undone(b"f") == {b"f": b"1"}
 
 
-def test_a_draft_that_has_become_a_file_needs_nothing(changes):
-    changes.add("create", b"draft", None, "")
-    changes.add("write", b"draft", "", "new")
-    changes.add("delete", FILE, "old")
-    changes.add("rename", b"draft", "new", "new", target=FILE)
-    assert planned(changes) == {FILE: ("revert", digest("old"))}
+def test_the_lock_of_a_backup_is_skipped_and_never_comes_back(node):
+    texts = (b"memory: 1\n", b"memory: 2\n", b"lock: backup\nmemory: 2\n", b"memory: 2\n")
+    moments = []
+    for text in texts:
+        node.save(HERE, text)
+        moments.append(node.pause())
+    assert node.undone(HERE) == {HERE: b"memory: 1\n"}
+    node.save(HERE, b"memory: 3\n")
+    assert node.undone(b"", since=moments[2]) == {HERE: b"memory: 2\n"}
 
 
-def test_what_the_history_does_not_know_is_left(changes):
-    changes.add("write", FILE, "old", "new")
-    assert planned(changes, storage_cfg="newer") == {FILE: ("leave", digest("old"))}
+def test_what_was_made_and_removed_comes_back_by_its_name_but_not_for_an_earlier_moment(node):
+    moment = node.pause()
+    node.save(b"d/f", b"text")
+    node.do(Delete(b"d/f"), Delete(b"d"))
+    assert node.undone(b"d") == {b"d": "restore", b"d/f": b"text"}
+    assert node.undone(b"", since=moment) == {}
 
 
-def test_what_is_already_as_it_was_is_not_mentioned(changes):
-    changes.add("write", FILE, "old", "new")
-    assert planned(changes, storage_cfg="old") == {}
+def test_the_scratch_file_of_a_script_is_not_taken_for_its_action(node):
+    node.save(b"d/f", b"good")
+    node.pause()
+    node.save(b"d/copy", b"good")
+    node.save(b"d/f", b"bad")
+    node.do(Delete(b"d/copy"))
+    assert node.undone(b"d") == {b"d/f": b"good"}
 
 
-def test_a_file_that_others_have_changed_since_is_left(changes):
-    changes.add("write", FILE, "old", "mine")
-    changes.add("write", FILE, "mine", "theirs", node=2)
-    assert planned(changes)[FILE][0] == "leave"
+def test_what_is_new_only_goes_on_request(node):
+    moment = node.pause()
+    node.save(b"d/f", b"text")
+    assert all(step.is_new for step in node.steps(b"", since=moment))
+    assert node.undone(b"", since=moment, is_exact=True) == {b"d": "remove", b"d/f": "remove"}
 
 
-def test_a_removed_file_comes_back_with_what_others_had_done(changes):
-    changes.add("write", FILE, "old", "theirs", node=2)
-    changes.add("delete", FILE, "theirs")
-    assert planned(changes) == {FILE: ("restore", digest("theirs"))}
+def test_removal_is_not_advised_for_a_file_with_earlier_revisions(node):
+    node.save(b"f", b"old")
+    node.do(Delete(b"f"))
+    node.pause()
+    node.save(b"f", b"new")
+    assert node.undone(b"f") == {b"f": "it was made anew; history lists its earlier revisions"}
 
 
-def test_guests_are_not_moved_or_removed(changes):
-    changes.add("rename", GUEST, "x", "x", target=MOVED)
-    changes.add("create", b"nodes/a/lxc/101.conf", None, "x")
-    changes.add("delete", b"nodes/a/lxc/102.conf", "x")
-    assert {path: verb for path, (verb, _) in planned(changes).items()} == {
-        GUEST: "leave",
-        MOVED: "leave",
-        b"nodes/a/lxc/101.conf": "leave",
-        b"nodes/a/lxc/102.conf": "restore",
-    }
+def test_a_moved_file_is_only_removed_if_it_goes_back(node):
+    node.save(b"priv/key", b"secret")
+    moment = node.pause()
+    node.do(Rename(b"priv/key", b"priv/old"))
+    assert node.undone(b"", since=moment) == {b"priv/key": b"secret", b"priv/old": "remove"}
+    assert "moved here" in node.undone(b"priv/old", since=moment, is_exact=True)[b"priv/old"]
 
 
-def test_the_last_change_of_a_directory_is_its_removal_and_not_how_it_was_made(
-    changes,
-):
-    changes.add("mkdir", b"d")
-    changes.add("create", b"d/f", None, "x")
-    changes.add("delete", b"d/f", "x")
-    changes.add("delete", b"d")
-    assert [change.revision for change in last_changes(changes.all[::-1])] == [4, 3]
+def by_two_people(node, path):
+    node.save(path, b"ann's")
+    node.author = BOB
+    node.save(path, b"bob's")
 
 
-@pytest.mark.parametrize("node", [1, 2])
-def test_a_pause_or_another_person_separates_changes(changes, node):
-    changes.add("delete", b"d/f", "x")
-    changes.now_s += 60 if node == 1 else 0
-    changes.add("delete", b"d/g", "x", node=node)
-    assert [change.revision for change in last_changes(changes.all[::-1])] == [2]
+def moved_and_removed(node, path):
+    node.do(Mkdir(b"nodes/b"), Mkdir(b"nodes/b/qemu-server"), Rename(path, THERE), Delete(THERE))
 
 
-NOW_S = time.mktime((2026, 12, 24, 15, 0, 0, 0, 0, -1))
+def made_anew(node, path):
+    node.do(Delete(path))
+    node.author = ANN._replace(program="qm create 100")
+    node.save(path, OLD + b"name: other\n")
+
+
+OLD = b"scsi0: local:vm-100-disk-0,size=1G\n"
 
 
 @pytest.mark.parametrize(
-    ("text", "ago_s"),
+    ("path", "change", "reason"),
     [
-        ("10min", 600),
-        ("90 s", 90),
-        ("1h 30 minutes", 5400),
-        ("2d", 172_800),
-        ("14:30", 1800),
-        ("2026-12-24 14:59:30", 30),
+        (b"user.cfg", by_two_people, "several people"),
+        (b"priv/authkey.key", b"renewed", "a key or a certificate"),
+        (HERE, moved_and_removed, "on another node"),
+        (HERE, made_anew, "another guest"),
+        (HERE, OLD + b"lock: migrate\n", "locked by a task"),
+        (HERE, OLD.replace(b"local", b"ceph"), "other disks"),
+        (HERE, OLD + b"\n[snapshot]\n" + OLD, "other disks or snapshots"),
     ],
 )
-def test_a_moment_is_a_duration_or_a_time(text, ago_s):
-    assert moment_of(text, NOW_S) == int(NOW_S) - ago_s
+def test_what_may_do_harm_stays_unless_it_is_named(node, path, change, reason):
+    node.save(path, OLD)
+    moment = node.pause()
+    change(node, path) if callable(change) else node.save(path, change)
+    assert reason in node.undone(b"", since=moment)[path]
+    [step] = node.steps(path, since=moment)
+    assert (step.obstacle, step.content) == ("", OLD)
+    assert reason in " ".join(step.warnings)
 
 
-@pytest.mark.parametrize("text", ["", "10", "soon", "5 apples", "25:00", "15:30", "-5min"])
-def test_any_other_word_is_refused(text):
-    with pytest.raises(typer.BadParameter):
-        moment_of(text, NOW_S)
+def test_a_guest_with_another_uuid_is_another_guest(node):
+    node.save(HERE, b"smbios1: uuid=1\n")
+    moment = node.pause()
+    node.save(HERE, b"smbios1: uuid=2\n")
+    assert "another guest" in node.undone(b"", since=moment)[HERE]
+
+
+def test_a_guest_is_never_moved_back_or_removed_where_it_has_arrived(node):
+    node.save(HERE, OLD)
+    node.save(b"nodes/b/qemu-server/other", b"")
+    moment = node.pause()
+    node.do(Rename(HERE, THERE))
+    assert node.undone(HERE, THERE, since=moment, is_exact=True) == {
+        HERE: f"guest 100 is at {THERE.decode()} now",
+        THERE: f"guest 100 was moved here from {HERE.decode()}",
+    }
+
+
+def test_the_renewal_of_a_key_is_not_the_last_action_of_its_directory(node):
+    node.save(b"storage.cfg", b"text")
+    node.pause()
+    node.do(Delete(b"storage.cfg"))
+    node.author = Author("pvestatd", session="None 9")
+    node.save(b"authkey.pub", b"renewed")
+    assert node.undone(b"") == {b"storage.cfg": b"text"}
+
+
+def test_a_change_that_the_history_lacks_is_not_overwritten(node):
+    node.save(b"f", b"1")
+    node.pause()
+    node.save(b"f", b"2")
+    node.apply(Write(b"f", 0, b"3"))
+    assert node.undone(b"f") == {b"f": "it has been changed again since"}

@@ -1,187 +1,139 @@
-"""What the history records of the tree's changes, and what it does not."""
+"""What the history records of the tree's changes, and how it ends its gaps."""
 
 import threading
-import time
 
 import pytest
 
-from pmxcfs.history.database import reading
-from pmxcfs.history.feed import News
-from pmxcfs.history.recorder import HISTORY_QUEUE_MAX, HistoryRecorder
-from pmxcfs.history.store import HistoryStore
+from pmxcfs.history import recorder
+from pmxcfs.history.steps import key_of
 from pmxcfs.replication.events import Commit
-from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
+from pmxcfs.tree.entry import merged
+from pmxcfs.tree.operations import Create, Delete, Mkdir, SetMtime, Write
+from tests.unit.history.node import ANN, BOB, MIB
 
-MIB = 2**20
-NOW_S = 1_700_000_000
-
-
-class Node:
-    """A tree whose changes are recorded."""
-
-    def __init__(self, path):
-        self.path = path
-        self.memdb = Memdb(Tree.new(), NOW_S)
-        self.open_store = lambda: HistoryStore(path, 64 * MIB)
-        self.recorder = self.start()
-
-    def start(self):
-        """Start a recorder of the present tree."""
-        entries = list(self.memdb.tree.entries())
-        self.recorder = HistoryRecorder(lambda: self.open_store(), entries, gather_s=0.01)
-        self.recorder.start()
-        return self.recorder
-
-    def do(self, *operations):
-        for operation in operations:
-            outcome = self.memdb.apply(operation, 2, NOW_S, NOW_S)
-            assert outcome.result >= 0, operation
-            self.recorder.put([News(Commit(outcome.changes), NOW_S)])
-
-    def save(self, path, text, draft=None):
-        """Replace a file as programs do."""
-        draft = draft or path + b".tmp.7"
-        self.do(Create(draft), Write(draft, 0, text), Rename(draft, path))
-
-    def recorded(self, path=b""):
-        """Have everything written; return it, the latest last."""
-        written = threading.Event()
-        self.recorder.flush(written.set)
-        assert written.wait(20)
-        with reading(self.path) as history:
-            return history.changes(path, 100_000)[::-1]
+UNKNOWN = "its state at that time is unknown"
 
 
-@pytest.fixture
-def node(tmp_path):
-    made = Node(tmp_path / "history.db")
-    yield made
-    assert made.recorder.stop(20)
+def listed(node):
+    return [(row.action, row.path, row.size) for row in node.revisions()]
 
 
-def test_each_step_of_a_change_is_recorded_with_its_content(node):
-    node.do(Mkdir(b"d"), Create(b"d/f"), Write(b"d/f", 0, b"text"), Rename(b"d/f", b"g"))
-    changes = node.recorded()
-    assert [(change.action, change.path, change.target) for change in changes] == [
-        ("mkdir", b"d", None),
-        ("create", b"d/f", None),
-        ("write", b"d/f", None),
-        ("rename", b"d/f", b"g"),
-    ]
-    with reading(node.path) as history:
-        assert changes[-1].digest is not None
-        assert history.content(changes[-1].digest) == b"text"
-
-
-def test_a_directory_that_goes_with_all_below_it_keeps_its_paths(node):
-    node.do(Mkdir(b"a"), Mkdir(b"a/b"), Create(b"a/b/c"), Delete(b"a/b/c"), Delete(b"a/b"))
-    node.do(Delete(b"a"))
-    assert [change.path for change in node.recorded()[3:]] == [b"a/b/c", b"a/b", b"a"]
-
-
-def test_locks_are_not_recorded(node):
-    node.do(Mkdir(b"priv"), Mkdir(b"priv/lock"))
-    for _ in range(3):
-        node.do(Mkdir(b"priv/lock/ha"), Delete(b"priv/lock/ha"))
-    assert len(node.recorded()) == 2
-
-
-def test_the_states_of_ha_are_not_recorded_but_can_be_restored(node):
-    node.do(Mkdir(b"nodes"), Mkdir(b"nodes/a"), Mkdir(b"ha"))
-    for path in (b"nodes/a/lrm_status", b"ha/manager_status"):
-        node.save(path, b"1")
-        node.save(path, b"2")
-    assert len(node.recorded()) == 3
-    node.do(Delete(b"nodes/a/lrm_status"))
-    gone = node.recorded()[-1]
-    assert (gone.action, gone.path) == ("delete", b"nodes/a/lrm_status")
-    with reading(node.path) as history:
-        assert gone.replaced is not None
-        assert history.content(gone.replaced) == b"2"
-
-
-@pytest.mark.parametrize("has_new_names", [True, False])
-def test_a_file_that_is_replaced_all_the_time_takes_no_room(node, has_new_names):
-    for number in range(300):
-        draft = b"draft-%d" % number if has_new_names else None
-        node.save(b"state", b"%d" % number, draft)
-    changes = node.recorded()
-    assert len(changes) < 40
-    with reading(node.path) as history:
-        last = changes[-1]
-        assert last.digest is not None
-        assert history.content(last.digest) == b"299", "how it ended is known"
-
-
-def test_what_people_do_is_recorded_beside_busy_files(node):
-    for number in range(50):
-        node.save(b"state", b"%d" % number)
-        node.do(Create(b"file-%d" % number))
-    created = [change for change in node.recorded() if change.path.startswith(b"file-")]
-    assert len(created) == 50
-
-
-def test_a_busy_file_that_is_removed_can_be_restored(node):
+def test_each_save_is_one_revision_however_often_a_file_is_saved(node):
     for number in range(20):
-        node.save(b"state", b"%d" % number)
-    node.do(Delete(b"state"))
-    gone = node.recorded()[-1]
-    assert gone.action == "delete"
+        node.save(b"f", b"x" * number)
+    assert listed(node) == [("create", b"f", 0), *(("write", b"f", size) for size in range(1, 20))]
 
 
-def test_changes_that_do_not_fit_into_the_queue_are_a_row(node):
-    node.recorder.stop(20)
-    recorder = HistoryRecorder(node.open_store, list(node.memdb.tree.entries()), gather_s=60)
-    node.recorder = recorder
-    node.do(Create(b"f"))
-    for number in range(HISTORY_QUEUE_MAX + 4):
-        node.do(SetMtime(b"f", number + 1))
-    recorder.start()
-    assert recorder.missed == 5
-    assert [change.action for change in node.recorded()][-1] == "missed"
+def test_a_large_file_that_is_written_in_pieces_makes_no_gap(node):
+    node.do(Create(b"f"), *(Write(b"f", at, b"x" * 8192) for at in range(0, MIB, 8192)))
+    rows = listed(node)
+    assert rows[-1][1:] == (b"f", MIB)
+    assert len(rows) < 10
+    assert "missed" not in {row[0] for row in rows}
 
 
-def test_a_killed_daemon_leaves_a_row_for_what_it_did_not_record(node):
-    node.do(Create(b"f"))
-    node.recorded()
-    killed = node.recorder
-    outcome = node.memdb.apply(Write(b"f", 0, b"lost"), 2, NOW_S, NOW_S)
-    assert outcome.result == 4
+def test_locks_and_the_states_of_ha_are_not_recorded(node):
+    node.do(Mkdir(b"priv"), Mkdir(b"priv/lock"), Mkdir(b"ha"), Mkdir(b"nodes"), Mkdir(b"nodes/a"))
+    before = listed(node)
+    node.do(
+        Mkdir(b"priv/lock/a"), SetMtime(b"priv/lock/a", int(node.now_s)), Delete(b"priv/lock/a")
+    )
+    for path in (b"ha/manager_status", b"ha/crm_commands", b"nodes/a/lrm_status") * 2:
+        node.save(path, b"state")
+    assert listed(node) == before
+
+
+def test_the_writes_of_two_people_are_never_shown_as_those_of_one(node):
+    node.do(Create(b"f"), Write(b"f", 0, b"a"))
+    node.author = BOB
+    node.do(Write(b"f", 1, b"b"))
+    assert [row.author.account for row in node.revisions()] in ([None], ["ann", "bob"])
+
+
+def test_an_author_who_is_announced_late_is_added_to_that_change_alone(node):
+    commits = [node.apply(Mkdir(name)) for name in (b"a", b"b")]
+    node.recorder.put([(commit, node.now_s) for commit in commits])
+    node.flush()
+    node.recorder.put_note((ANN, [key_of(commits[1])]))
+    assert [row.author.account for row in node.revisions()] == [None, "ann"]
+
+
+def by_a_synchronisation(node, change, monkeypatch):
+    changes = merged(each for operation in change for each in node.apply(operation).changes)
+    node.recorder.put([(Commit(tuple(changes), is_copy=True), node.now_s)])
+
+
+def by_a_daemon_that_is_killed(node, change, monkeypatch):
+    node.stop()
+    node.do(*change)
+    with monkeypatch.context() as patch:
+        patch.setattr("time.time", lambda: node.now_s)
+        node.start()
+
+
+def by_an_overflow(node, change, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(recorder, "QUEUE_BYTES_MAX", -1)
+        node.do(*change)
+        node.flush()
+
+
+def on_a_full_disk(node, change, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("pmxcfs.history.store.FREE_BYTES_MIN", 2**62)
+        node.do(*change)
+        node.flush()
+        assert "the disk has less than" in node.recorder.trouble
+
+
+@pytest.mark.parametrize(
+    "unrecorded", [by_a_synchronisation, by_a_daemon_that_is_killed, by_an_overflow, on_a_full_disk]
+)
+def test_a_gap_hides_only_the_states_inside_it(node, unrecorded, monkeypatch):
+    for name in (b"changed", b"removed", b"same", b"earlier"):
+        node.save(name, b"old " + name)
+    before = node.pause()
+    node.do(Delete(b"earlier"))
+    node.flush()
+    inside = node.pause()
+    unrecorded(node, [Write(b"changed", 0, b"new"), Delete(b"removed"), Mkdir(b"new")], monkeypatch)
+    node.flush()
+    after = node.pause()
+
+    assert node.undone(b"", since=before, is_exact=True) == {
+        **{name: b"old " + name for name in (b"changed", b"removed", b"earlier")},
+        b"new": "remove",
+    }
+    assert node.undone(b"", since=inside) == dict.fromkeys(
+        (b"changed", b"removed", b"new"), UNKNOWN
+    )
+    assert node.undone(b"", since=after) == {}
+    assert node.undone(b"earlier") == {b"earlier": b"old earlier"}
+    assert node.undone(b"changed") == {b"changed": UNKNOWN}, "it may have been several actions"
+
+
+def test_a_clean_restart_makes_no_gap(node):
+    node.save(b"f", b"text")
+    node.do(SetMtime(b"f", 7))
+    node.stop()
     node.start()
-    gap = node.recorded()[-1]
-    assert (gap.action, gap.size) == ("missed", 1)
-    node.do(Write(b"f", 0, b"known"))
-    node.recorded()
-    node.recorder.stop(20)
+    assert [row.action for row in node.revisions()] == ["create", "touch"]
+
+
+def test_a_change_that_arrives_late_took_place_at_some_time_before(node):
+    node.save(b"f", b"old")
+    node.pause()
+    commit = node.apply(Delete(b"f"))
+    moment = node.pause(60)
+    node.recorder.put([(commit, node.now_s)])
+    assert node.undone(b"f", since=moment) == {b"f": UNKNOWN}
+
+
+def test_no_change_waits_for_a_disk_that_hangs(node):
+    node.stop()
+    is_back, open_store = threading.Event(), node.open_store
+    node.open_store = lambda: is_back.wait(60) and open_store()
     node.start()
-    assert [change.action for change in node.recorded()] == ["create", "missed", "write"]
-    killed.stop(20)
-
-
-def test_what_the_disk_refused_is_told_in_the_history_once_it_takes_it(tmp_path):
-    path = tmp_path / "history.db"
-    failures = [OSError("no such disk"), OSError("still none")]
-
-    def open_store():
-        if failures:
-            raise failures.pop()
-        return HistoryStore(path, MIB)
-
-    node = Node(path)
-    node.recorder.stop(20)
-    path.unlink()
-    node.open_store = open_store
-    node.start()
-    node.do(Create(b"lost"))
-    wait_until(lambda: node.recorder.missed == 1)
-    assert [change.action for change in node.recorded()] == ["missed"]
-    assert node.recorder.stop(20)
-
-
-def wait_until(condition):
-    deadline_s = time.monotonic() + 10
-    while not condition():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.005)
+    node.save(b"f", b"text")
+    is_back.set()
+    assert listed(node) == [("create", b"f", 4)]

@@ -1,0 +1,125 @@
+"""Reads the times that ``journalctl --since`` takes, and plain durations; see systemd.time(7)."""
+
+import re
+import time
+from datetime import UTC, date, datetime, timedelta, tzinfo
+from zoneinfo import ZoneInfo
+
+_UNITS_S = {
+    name: seconds
+    for names, seconds in {
+        "us usec µs": 1e-6,
+        "ms msec": 1e-3,
+        "s sec secs second seconds": 1,
+        "m min mins minute minutes": 60,
+        "h hr hrs hour hours": 3600,
+        "d day days": 86_400,
+        "w week weeks": 604_800,
+        "M month months": 2_629_800,
+        "y year years": 31_557_600,
+    }.items()
+    for name in names.split()
+}
+_PART = re.compile(r"(\d+(?:\.\d+)?) ?([^\W\d]*) ?")
+_DURATION = re.compile(r"([-+]?) ?(\d[\w. ]*?)( ago| left)?")
+_DAYS = {"yesterday": -1, "today": 0, "tomorrow": 1}
+_MOMENT = re.compile(
+    r"(?:(?P<weekday>mon|tue|wed|thu|fri|sat|sun)[a-z]* )?"
+    r"(?:(?P<day>yesterday|today|tomorrow)|(?P<date>(?:\d\d){1,2}-\d\d?-\d\d?))?[ T]?"
+    r"(?P<time>\d\d?:\d\d(?::\d\d(?:\.\d+)?)?)? ?(?P<zone>[-+]\d\d(?::?\d\d)?|[a-z][\w/+-]*)?",
+    re.IGNORECASE,
+)
+_HALF_DAY_S = 43_200
+
+
+class UnclearTimeError(ValueError):
+    """A text has the form of a time, but does not name one moment."""
+
+
+def moment_ms(text: str, now_s: float) -> int:
+    """Return a moment of the past in UNIX milliseconds.
+
+    Raises:
+        ValueError: the text is not a time, is ambiguous, or lies in the future.
+    """
+    words = " ".join(text.split())
+    try:
+        found_s = _seconds(words, now_s) if len(words) < 100 else None
+    except UnclearTimeError:
+        raise
+    except (ValueError, OverflowError, OSError):  # there is no such day or hour
+        found_s = None
+    if found_s is None:
+        raise ValueError(
+            f"{text[:100]!r} is not a time: write 10min, '2 hours ago', 14:30, yesterday or "
+            "'2026-12-24 14:30'"
+        )
+    if found_s > now_s:
+        raise ValueError(f"{words} is in the future: it is {spelled(int(now_s) * 1000)} now")
+    return round(max(0, found_s) * 1000)
+
+
+def spelled(time_ms: int) -> str:
+    """Return a moment with its time zone, in a form that ``moment_ms`` reads back exactly."""
+    local = time.localtime(time_ms // 1000)
+    fraction = f".{time_ms % 1000:03}" if time_ms % 1000 else ""
+    return time.strftime(f"%Y-%m-%d %H:%M:%S{fraction} %Z", local)
+
+
+def _seconds(text: str, now_s: float) -> float | None:
+    if text == "now":
+        return now_s
+    if re.fullmatch(r"@\d+(\.\d+)?", text):
+        return float(text[1:])
+    if (found := _MOMENT.fullmatch(text)) and (found["day"] or found["date"] or found["time"]):
+        return _on_calendar(found, now_s)
+    found = _DURATION.fullmatch(text)
+    if found is None or _PART.sub("", found[2]):
+        return None
+    total_s = 0.0
+    for number, unit in _PART.findall(found[2]):
+        name = unit or ("s" if found[1] or found[3] else "")  # 1430 could mean anything
+        if (unit_s := _UNITS_S.get(name, _UNITS_S.get(name.lower()))) is None:
+            return None
+        total_s += float(number) * unit_s
+    return now_s + total_s if found[1] == "+" or found[3] == " left" else now_s - total_s
+
+
+def _on_calendar(found: re.Match[str], now_s: float) -> float:
+    name = found["zone"]
+    zone = _zone(name)
+    day = datetime.fromtimestamp(now_s, zone).date()
+    day += timedelta(_DAYS.get((found["day"] or "").lower(), 0))
+    if found["date"]:
+        year, month, number = map(int, found["date"].split("-"))
+        day = date(year if year > 99 else year + (2000 if year < 69 else 1900), month, number)
+    hour, minute, second, *_ = *map(float, (found["time"] or "0:0").split(":")), 0.0
+    wall = datetime(day.year, day.month, day.day, int(hour), int(minute), int(second), tzinfo=zone)
+    if not (found["day"] or found["date"]) and wall.timestamp() - now_s >= _HALF_DAY_S:
+        wall -= timedelta(1)  # 23:55 is typed just after midnight
+    if found["weekday"] and found["weekday"].lower() != wall.ctime()[:3].lower():
+        raise UnclearTimeError(f"{wall:%Y-%m-%d} is a {wall:%A}")
+    times = {wall.replace(fold=fold).timestamp() for fold in (0, 1)}
+    times = {each for each in times if datetime.fromtimestamp(each, zone).time() == wall.time()}
+    if name and zone is None:
+        times = {each for each in times if time.localtime(each).tm_zone == name.upper()}
+    if not times:
+        raise UnclearTimeError(
+            f"the clocks never showed {found[0]}, because of daylight saving time"
+        )
+    if len(past := [each for each in times if each <= now_s]) > 1:
+        choices = " or ".join(repr(spelled(int(each) * 1000)) for each in sorted(past))
+        raise UnclearTimeError(f"the clocks showed {found[0]} twice: write {choices}")
+    return min(times) + second % 1
+
+
+def _zone(name: str | None) -> tzinfo | None:
+    """Return a time zone; None stands for the local one."""
+    if name is None or name.upper() in ("Z", "UTC"):
+        return None if name is None else UTC
+    if name[0] in "+-":
+        return datetime.strptime(name.ljust(5, "0"), "%z").tzinfo
+    try:
+        return None if name.upper() in time.tzname else ZoneInfo(name)
+    except (KeyError, ValueError):
+        raise UnclearTimeError(f"{name} is not a time zone, such as UTC or Europe/Paris") from None

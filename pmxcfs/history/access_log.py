@@ -1,0 +1,38 @@
+"""Guesses from the log of Proxmox VE's web server who is behind a change of one of its workers."""
+
+import re
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+
+ACCESS_LOG = Path("/var/log/pveproxy/access.log")
+
+REQUEST_S_MAX = 2
+"""The longest time between a change and the log line of its request."""
+
+_TAIL_BYTES = 256 * 1024
+_REQUEST = re.compile(
+    rb'^\S+ \S+ ([^-\s]\S*) \[([^]\n]+)\] "(?:POST|PUT|DELETE) [^"\n]*" [^4]', re.MULTILINE
+)
+"""A request that may have changed something: one with a status of 4xx was refused."""
+
+_TIMES = ("%d/%m/%Y:%H:%M:%S %z", "%d/%b/%Y:%H:%M:%S %z")
+
+
+def web_user(time_s: float, log: Path = ACCESS_LOG) -> str | None:
+    """Return who has made a request when a recent change was made; None if the log has nobody."""
+    users = set()
+    for path in (log.with_name(f"{log.name}.1"), log):
+        with suppress(OSError), path.open("rb") as file:
+            file.seek(max(0, path.stat().st_size - _TAIL_BYTES))
+            for user, written in _REQUEST.findall(file.read()):
+                if int(time_s) <= _seconds(written) <= time_s + REQUEST_S_MAX:
+                    users.add(user.decode(errors="replace"))
+    return " or ".join(sorted(users)) or None
+
+
+def _seconds(written: bytes) -> float:
+    for form in _TIMES:
+        with suppress(ValueError):
+            return datetime.strptime(written.decode(), form).timestamp()
+    return 0

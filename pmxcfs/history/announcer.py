@@ -1,0 +1,105 @@
+"""Tells all nodes who has made the changes of this one, and hears who has made theirs.
+
+Source: docs/protocol/interfaces.md, "Authors".
+"""
+
+import json
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import trio
+
+from pmxcfs.history.access_log import REQUEST_S_MAX, web_user
+from pmxcfs.history.authors import Caller
+from pmxcfs.history.commits import Timed
+from pmxcfs.history.programs import Author
+from pmxcfs.history.recorder import Note
+from pmxcfs.history.steps import Key, key_of
+from pmxcfs.log import get_logger
+from pmxcfs.process.event_loop import plain_calls
+from pmxcfs.process.threads import in_thread
+from pmxcfs.replication.events import Delivered, GroupEvent
+from pmxcfs.tree.paths import STATE_NAMES
+
+log = get_logger("main")
+
+AUTHORS_GROUP: Final = b"pmxcfs_authors_v1\0"
+
+PERIOD_S: Final = 0.1
+"""The first change is announced at once, and those that follow it in one message per period."""
+
+
+class Announcer:
+    """Announces authors; ``record`` gets those of all nodes, and must not block.
+
+    Attributes:
+        multicast: sends a message to the group, once this node is in a cluster.
+    """
+
+    def __init__(self, record: Callable[[Note], None]) -> None:
+        self.multicast: Callable[[bytes], None] = lambda message: None
+        self._record = record
+        self._untold: dict[Caller, list[Key]] = {}
+        self._is_timed = False
+
+    def add(self, commits: list[Timed], callers: list[Caller | None]) -> None:
+        """Announce who has asked for these changes, now or with the next message."""
+        for (commit, _), caller in zip(commits, callers, strict=True):
+            if caller is not None:
+                entry = commit.changes[0].after or commit.changes[0].before
+                if entry is not None and not entry.name.startswith(STATE_NAMES):
+                    self._untold.setdefault(caller, []).append(key_of(commit))
+        if not self._is_timed:
+            self._on_time()
+
+    def announce(self) -> None:
+        """Announce what was added, as far as its callers are known."""
+        known = [caller for caller in self._untold if caller.is_known]
+        notes = [(caller.author, self._untold.pop(caller)) for caller in known]
+        self._send(notes)
+        for note in notes:
+            if note[0].is_web:
+                trio.lowlevel.spawn_system_task(self._guess, note)
+
+    def hear(self, events: Sequence[GroupEvent]) -> None:
+        """Take the messages of the group."""
+        for event in events:
+            if isinstance(event, Delivered):
+                try:
+                    for note in decode(event.sender.node_id, event.data):
+                        self._record(note)
+                except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
+                    log.debug("ignored a message about authors", sender=event.sender.node_id)
+
+    def _on_time(self) -> None:
+        self._is_timed = bool(self._untold)
+        if self._is_timed:
+            plain_calls().call_later(PERIOD_S, self._on_time)
+            self.announce()
+
+    def _send(self, notes: list[Note]) -> None:
+        for note in notes:
+            self._record(note)
+        if notes:
+            told = [[author, [key[1:] for key in keys]] for author, keys in notes]
+            self.multicast(json.dumps({"authors": told}, separators=(",", ":")).encode())
+
+    async def _guess(self, note: Note) -> None:
+        """Announce a worker's changes again, once the web server has logged their request."""
+        author, keys = note
+        await trio.sleep(REQUEST_S_MAX)
+        guess = await in_thread(web_user, keys[-1][2], abandon_on_cancel=True)
+        if guess is not None:
+            self._send([(author._replace(guess=guess), keys)])
+
+
+def decode(sender: int, message: bytes) -> list[Note]:
+    """Return the notes of a message; a node can only speak of its own changes."""
+    notes = []
+    for fields, changes in json.loads(message)["authors"]:
+        author = Author(*fields[: len(Author._fields)])
+        words = author._replace(login=None)
+        if not all(isinstance(word, str | None) for word in words):
+            raise TypeError("an author consists of words")
+        notes.append((author, [(sender, int(version), int(time)) for version, time in changes]))
+    return notes

@@ -1,0 +1,225 @@
+"""What was at each path at each moment, and which changes belong to one action."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from hashlib import sha256
+from itertools import takewhile
+from typing import NamedTuple
+
+from pmxcfs.history.database import UNKNOWN, Revision
+from pmxcfs.tree.paths import is_credential, is_draft
+
+State = bytes | None
+"""What is at a path: the SHA-256 of a content, DIRECTORY, UNKNOWN, or None for nothing."""
+
+DIRECTORY = b"directory"
+EMPTY = sha256(b"").digest()
+
+PAUSE_MS = 2000
+"""A session that pauses for longer begins another action."""
+
+FILLED_WITHIN_MS = 600_000
+"""An emptied file belongs to the action that fills it within this time."""
+
+_BUSY_AFTER, _BUSY_WITHIN_MS = 5, 75_000
+"""After so many revisions within this time, earlier releases recorded several saves as one."""
+
+
+class Transition(NamedTuple):
+    """The change of one path in a revision, which belongs to an action."""
+
+    revision: Revision
+    action: int
+    before: State
+    after: State
+
+
+class Goal(NamedTuple):
+    """The state that a path is to get back.
+
+    Attributes:
+        undone: the changes that lead away from that state; there is at least one.
+        gap: if the state is unknown, the revision during which it may have changed.
+    """
+
+    path: bytes
+    state: State
+    undone: Sequence[Transition]
+    gap: Revision | None = None
+
+
+class Timeline:
+    """The revisions by path.
+
+    Args:
+        revisions: the oldest first.
+        is_unfinished: tells the states of a path that are never chosen, such as a locked guest.
+    """
+
+    def __init__(
+        self,
+        revisions: Iterable[Revision],
+        is_unfinished: Callable[[bytes, State], bool] = lambda path, state: False,
+    ) -> None:
+        self.paths: dict[bytes, list[Transition]] = {}
+        self.gaps: list[Revision] = []
+        self._is_unfinished = is_unfinished
+        self._sessions: dict[int | None, str | None] = {}
+        self._actions: dict[object, tuple[int, int]] = {}
+        self._last_unlisted = 0
+        for revision in revisions:
+            if revision.since_ms is None:
+                self._last_unlisted = revision.number
+            if revision.action == "missed":
+                self.gaps.append(revision)
+            else:
+                self._add(revision)
+
+    def below(self, scope: bytes) -> list[bytes]:
+        """Return the changed paths at and below a path; the root's is empty."""
+        start = scope + b"/" if scope else b""
+        return [path for path in self.paths if path == scope or path.startswith(start)]
+
+    def since(self, scope: bytes, moment_ms: int) -> list[Goal]:
+        """Return the state at a moment, for each path in a scope that has changed since."""
+        unlisted = [gap.number for gap in self.unlisted_gaps(moment_ms)]
+        goals = []
+        for path in self.below(scope):
+            changes = self.paths[path]
+            start = len(list(takewhile(lambda one: one.revision.time_ms < moment_ms, changes)))
+            if start == len(changes):
+                continue
+            goal = self._goal(path, start, len(changes))
+            for place, change in enumerate(changes[start:], start):
+                is_behind_gap = place == start and any(n < change.revision.number for n in unlisted)
+                if is_behind_gap or _earliest_ms(changes, place) < moment_ms:
+                    goal = Goal(path, UNKNOWN, changes[start:], change.revision)
+                    break
+            goals.append(goal)
+        return goals
+
+    def unlisted_gaps(self, moment_ms: int) -> list[Revision]:
+        """Return the gaps after a moment that may hide changes of paths that cannot be named."""
+        later = (gap for gap in self.gaps if gap.time_ms >= moment_ms)
+        return [gap for gap in later if gap.since_ms is None]
+
+    def last_action(self, scope: bytes) -> list[Goal]:
+        """Return the states before the last action that has changed something in a scope.
+
+        Drafts, and keys that are renewed by themselves, do not count unless they are the scope.
+        """
+        actions: dict[int, dict[bytes, int]] = defaultdict(dict)
+        latest: dict[int, int] = defaultdict(int)
+        for path in self.below(scope):
+            for end, (revision, action, _, after) in enumerate(self.paths[path], 1):
+                if revision.action != "touch":
+                    actions[action][path] = end
+                    if path == scope or not (is_draft(path) or (after and is_credential(path))):
+                        latest[action] = max(latest[action], revision.number)
+        skipped: dict[bytes, int] = {}
+        for action in sorted(latest, key=latest.__getitem__, reverse=True):
+            ends = {
+                path: end for path, end in actions[action].items() if end <= skipped.get(path, end)
+            }
+            goals = self._goals_of(ends)
+            if changed := [
+                goal for goal in goals if not is_same(goal.state, goal.undone[-1].after)
+            ]:
+                return changed
+            skipped.update((goal.path, ends[goal.path] - len(goal.undone)) for goal in goals)
+        return []
+
+    def _goals_of(self, ends: dict[bytes, int]) -> list[Goal]:
+        """Return the states before an action, given where it ends on each path.
+
+        If it has removed or saved again what it had just made, only that last step counts.
+        """
+        goals = {}
+        for path, end in ends.items():
+            changes, start = self.paths[path], end - 1
+            while start and changes[start - 1].action == changes[start].action:
+                start -= 1
+            goals[path] = goal = self._goal(path, start, end)
+            if gap := next((c.revision for c in goal.undone if c.revision.is_sync), None):
+                goals[path] = goal._replace(state=UNKNOWN, gap=gap)
+        real = [goal for goal in goals.values() if not is_draft(goal.path)]
+        real.sort(key=lambda goal: goal.undone[-1].revision.number, reverse=True)
+        last = list(takewhile(lambda goal: goal.undone[-1].after is None, real)) or real[:1]
+        made = [goal for goal in last if goal.state is None]
+        if made and (len(made) < len(last) or all(goal.state is None for goal in real)):
+            steps = [self._last_step(goal, ends[goal.path]) for goal in last]
+            if any(goal.state is not None for goal in steps):
+                return steps
+        return list(goals.values())
+
+    def _last_step(self, goal: Goal, end: int) -> Goal:
+        changes, start = self.paths[goal.path], end - 1
+        skipped = (None,) if changes[start].after is None else (None, EMPTY)
+        while start > end - len(goal.undone) and changes[start].before in skipped:
+            start -= 1
+        return self._goal(goal.path, start, end)
+
+    def _goal(self, path: bytes, start: int, end: int) -> Goal:
+        changes = self.paths[path]
+        while start and self._is_unfinished(path, changes[start].before):
+            start -= 1
+        return Goal(path, changes[start].before, changes[start:end])
+
+    def _add(self, revision: Revision) -> None:
+        word, action = revision.action, self._action_of(revision)
+        before = None if word in ("create", "mkdir") else revision.replaced or DIRECTORY
+        after = None if word == "delete" else revision.digest or DIRECTORY
+        if revision.target is not None:
+            self._append(revision.target, Transition(revision, action, None, after))
+            after = None
+        self._append(revision.path, Transition(revision, action, before, after))
+
+    def _append(self, path: bytes, change: Transition) -> None:
+        changes = self.paths.setdefault(path, [])
+        if changes and is_replaced_by(changes[-1].revision, change.revision):
+            change = change._replace(before=changes.pop().before)
+        # A state that one revision lacks is that of its neighbour, if nothing is missing between.
+        if changes and changes[-1].revision.number > self._last_unlisted:
+            if change.before == UNKNOWN:
+                change = change._replace(before=changes[-1].after or UNKNOWN)
+            elif changes[-1].after == UNKNOWN:
+                changes[-1] = changes[-1]._replace(after=change.before or UNKNOWN)
+        changes.append(change)
+
+    def _action_of(self, revision: Revision) -> int:
+        """Return the action of a revision. One without an author continues that of its node."""
+        if revision.is_sync:
+            return -1 - len(self.gaps)
+        author, writer = revision.author, revision.writer
+        session = self._sessions[writer] = author.session or self._sessions.get(writer)
+        action, last_ms = self._actions.get((writer, session), (0, 0))
+        earlier = self.paths.get(revision.path)
+        is_filled = earlier and (earlier[-1].action, earlier[-1].after) == (action, EMPTY)
+        pause_ms = FILLED_WITHIN_MS if is_filled and revision.action == "write" else PAUSE_MS
+        if not action or not (author.is_task or abs(revision.time_ms - last_ms) <= pause_ms):
+            action = revision.number
+        self._actions[writer, session] = (action, revision.time_ms)
+        return action
+
+
+def is_same(one: State, other: State) -> bool:
+    """Whether two states are known to be the same."""
+    return one == other != UNKNOWN
+
+
+def is_replaced_by(removal: Revision, rename: Revision) -> bool:
+    """Whether a revision only removes the file onto which the next one renames another."""
+    is_pair = (removal.action, removal.path) == ("delete", rename.target)
+    return is_pair and removal.version == rename.version
+
+
+def _earliest_ms(changes: Sequence[Transition], place: int) -> int:
+    """Return the earliest time at which a change may have been made."""
+    revision = changes[place].revision
+    if revision.since_ms is not None:
+        return revision.since_ms
+    if revision.is_sync:
+        return changes[place - 1].revision.time_ms if place else 0
+    times = [change.revision.time_ms for change in changes[max(0, place - _BUSY_AFTER) : place]]
+    was_busy = len(times) == _BUSY_AFTER and times[-1] - times[0] <= _BUSY_WITHIN_MS
+    return times[-1] if was_busy else revision.time_ms

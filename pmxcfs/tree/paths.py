@@ -1,0 +1,56 @@
+"""What a path stands for: a secret, a draft, a program's state, or a key of the cluster.
+
+The history, undo and merge all ask here. The rules that every replica must share, for locks and
+private directories, are in ``entry``.
+"""
+
+import re
+from typing import Final
+
+from pmxcfs.tree.entry import is_lock_path, is_private
+
+_DRAFT: Final = re.compile(
+    rb".*(\.(tmp|undo|merge)\.[0-9]+|\.sw[a-px]|~|\.dpkg-(new|tmp))|sed(?![a-z]{6})[A-Za-z0-9]{6}",
+    re.DOTALL,
+)
+_STATE: Final = re.compile(
+    rb"(ha/(manager_status|crm_commands)|nodes/[^/]+/lrm_status)(\.tmp\.[0-9]+)?"
+)
+_CREDENTIAL: Final = re.compile(
+    rb"(priv/)?(authkey|pve-www|pve-root-ca)\.[a-z.]+|nodes/[^/]+/pve(proxy)?-ssl\.(key|pem)"
+)
+
+STATE_NAMES: Final = (b"lrm_status", b"manager_status", b"crm_commands")
+"""How the name of every file begins for which ``is_program_state`` holds."""
+
+
+def is_secret(path: bytes, content: bytes = b"") -> bool:
+    """Whether a file must never be printed: only root can read it, or it is a private key."""
+    name = path.rpartition(b"/")[2]
+    is_key = (b".key" in name and b".pub" not in name) or b"PRIVATE KEY-----" in content
+    return is_key or is_private(path)
+
+
+def is_draft(path: bytes) -> bool:
+    """Whether a file has a name that editors and tools use while they save another file."""
+    return _DRAFT.fullmatch(path.rpartition(b"/")[2]) is not None
+
+
+def is_swap_file(path: bytes) -> bool:
+    """Whether a file is the one that an editor keeps while it has another file open."""
+    return path[-4:-1] == b".sw" and path.rpartition(b"/")[2].startswith(b".")
+
+
+def is_program_state(path: bytes) -> bool:
+    """Whether HA keeps its state or its orders in this file, or in the file of this draft."""
+    return _STATE.fullmatch(path) is not None
+
+
+def is_recorded(path: bytes) -> bool:
+    """Whether the history has the changes of a path."""
+    return not is_lock_path(path) and not is_program_state(path)
+
+
+def is_credential(path: bytes) -> bool:
+    """Whether a file is a ticket key or a certificate, which Proxmox VE renews by itself."""
+    return _CREDENTIAL.fullmatch(path) is not None

@@ -1,0 +1,93 @@
+"""Undo on a cluster: the model with real tools, and what only several nodes can show."""
+
+import json
+import re
+import shutil
+from contextlib import closing
+
+import pytest
+from pmxcfs_lab.eventually import eventually
+from pmxcfs_lab.provider import Service
+
+from .undo_model import CTL, TOOLS, Model, Shell
+
+pytestmark = [pytest.mark.lab_has("namespaces"), pytest.mark.usefixtures("nodes")]
+
+
+@pytest.mark.parametrize(
+    ("is_calm", "rounds"), [pytest.param(True, 3, marks=pytest.mark.everyday), (False, 10)]
+)
+def test_undo_gives_the_tree_of_a_moment_or_names_what_differs(lab, is_calm, rounds):
+    assert all(map(shutil.which, TOOLS)), f"make setup installs {TOOLS}"
+    with closing(Model(lab, seed=rounds, is_calm=is_calm)) as model:
+        model.play(rounds)
+        assert model.tally["paths restored"]
+        if not is_calm:
+            model.judge_names()
+
+
+def last_change(shell, path):
+    return json.loads(shell.run(f"{CTL} history --json {path}")[1].splitlines()[-1])
+
+
+def test_the_person_is_named_on_other_nodes_after_theirs_has_died(lab):
+    with (
+        closing(Shell(lab, "node1", "bin")) as there,
+        closing(Shell(lab, "node2", "daemon")) as here,
+    ):
+        there.run("echo rights | tee dead.cfg")
+
+        def is_named():
+            assert last_change(here, "dead.cfg")["person"] == "bin"
+
+        eventually(is_named, within_s=20)
+        lab.kill("node1", [Service.PMXCFS])
+        lab.wait(["node2", "node3"])
+        assert re.search(r"node1 .* dead.cfg .* by bin \(tee\)", here.run(f"{CTL} history")[1])
+
+
+def test_a_user_of_the_web_interface_is_a_guess_on_every_node(lab):
+    request = '10.0.0.9 - {} [$(date "+%d/%m/%Y:%H:%M:%S %z")] \\"PUT /api2/x HTTP/1.1\\" {} 9'
+    worker = "perl -e '$0 = q(pvedaemon worker); open F, q(>web.cfg); print F 1; close F'"
+    with closing(Shell(lab, "node1", "bin")) as there, closing(Shell(lab, "node2", "bin")) as here:
+        log = "/var/log/pveproxy/access.log"
+        lines = (request.format("ann@pve", 200), request.format("eve@pve", 403))
+        logged = "; ".join(f'echo "{line}" >>{log}' for line in lines)
+        there.run(f"mkdir -p /var/log/pveproxy; {worker}; {logged}")
+
+        def is_guessed():
+            assert last_change(here, "web.cfg")["person"] == "probably ann@pve"
+
+        eventually(is_guessed, within_s=20)
+
+
+def test_a_node_that_was_away_says_what_it_cannot_know_and_how_to_go_on(lab):
+    with closing(Shell(lab, "node1", "bin")) as there, closing(Shell(lab, "node3", "bin")) as here:
+        there.run("echo good >away.cfg")
+        lab.trees_are_equal()
+        lab.stop("node3", [Service.PMXCFS])
+        there.run("echo better >away.cfg; sed -i s/better/bad/ away.cfg")
+        lab.start("node3")
+        lab.wait()
+        status, said = here.run(f"{CTL} undo --yes away.cfg")
+        assert (status, here.run("cat away.cfg")[1]) == (1, "bad\n")
+        assert "node1 may know it" in said
+        advice = re.search("--since '.*'", said)[0]
+        assert (
+            here.run(f"{CTL} undo --yes away.cfg {advice} >/dev/null; cat away.cfg")[1] == "good\n"
+        )
+
+
+def test_corosync_conf_only_goes_back_by_name_and_reaches_every_host(lab, nodes):
+    with closing(Shell(lab, "node1", "bin")) as shell:
+        edit = "s/config_version: 1/config_version: 2/; $a# a mistake"
+        assert shell.run(f"sed -i '{edit}' corosync.conf")[0] == 0
+        assert "leave    corosync.conf" in shell.run(f"{CTL} undo --yes /etc/pve")[1]
+        assert shell.run(f"{CTL} undo --yes corosync.conf")[0] == 0
+
+    def has_arrived():
+        text = nodes["node2"].file("/etc/corosync/corosync.conf").content_string
+        assert "config_version: 3" in text
+        assert "a mistake" not in text
+
+    eventually(has_arrived, within_s=20)

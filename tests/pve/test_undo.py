@@ -1,0 +1,119 @@
+"""After Proxmox's own commands, undo gives the state before, and they accept it.
+
+With RECORD_UNDO=1 the calls of each command are written to the file that
+tests/golden/test_undo_replay.py replays without Proxmox. That needs strace.
+"""
+
+import json
+import os
+import re
+import shlex
+import time
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from pmxcfs_lab.plan import make_plan
+from pmxcfs_lab.providers import open_lab
+
+from tests.e2e.undo_model import CTL, Shell
+
+pytestmark = pytest.mark.needs("root", "fuse", "corosync", "perl")
+
+RECORDING = Path(__file__).parents[1] / "golden/vectors/proxmox-commands.json"
+VM, CT = "nodes/node1/qemu-server/100.conf", "nodes/node1/lxc/101.conf"
+
+SET_UP = f"""
+mkdir -p /run/lock/pve-manager /run/lock/qemu-server /run/lock/lxc /var/log/pve/tasks /run/a /run/b
+mkdir -p priv/lock ha firewall nodes/node1/qemu-server nodes/node1/lxc nodes/node1/priv
+qm create 100 --memory 64 --name web
+printf 'arch: amd64\\nhostname: db\\nmemory: 64\\nostype: debian\\nrootfs: /run/b\\n' >{CT}
+pveum user add ann@pve --password 'a long secret'
+pveum acl modify /vms/100 --users ann@pve --roles PVEVMUser
+pvesm add dir backups --path /run/a --content backup
+ha-manager add vm:100 --state ignored; ha-manager remove vm:100; ha-manager add ct:101
+"""
+COMMANDS = {
+    # The command, the paths to undo, and a command that reads them.
+    "qm set 100 --memory 128 --cores 2": ([VM], "qm config 100"),
+    "qm snapshot 100 before": ([VM], "qm listsnapshot 100"),
+    "qm destroy 100": ([VM, "user.cfg"], "qm config 100"),
+    "pveum user delete ann@pve": (["user.cfg", "priv/shadow.cfg"], "pveum user list"),
+    "pvesm remove backups": (["storage.cfg"], "pvesm list backups"),
+    "ha-manager remove ct:101": (["ha/resources.cfg"], "ha-manager config"),
+    "pct destroy 101 --purge": ([CT, "ha/resources.cfg"], "pct config 101"),
+}
+_CALL = re.compile(r"^(\d+) +(\w+)\((.*)\) += \d", re.MULTILINE)
+
+
+@pytest.fixture(scope="module")
+def shell(tmp_path_factory):
+    programs = tmp_path_factory.mktemp("programs")
+    for name in ("qm", "pct", "pveum", "pvesm", "ha-manager"):
+        module = f"PVE::CLI::{name.replace('-', '_')}"
+        text = f"#!/usr/bin/perl\nuse lib '{os.environ['PVE_PERL_LIB']}';\nuse {module};\n"
+        programs.joinpath(name).write_text(f"{text}{module}->run_cli_handler();\n")
+        programs.joinpath(name).chmod(0o755)
+    lab = open_lab(f"pve-undo-{os.getpid()}", print)
+    try:
+        lab.up(make_plan(lab.name, 2, None), is_owned=True)
+        with closing(Shell(lab, "node1", "bin", path=programs)) as made:
+            status, said = made.run(f"set -e; {SET_UP}")
+            assert status == 0, said
+            yield made
+    finally:
+        lab.down()
+
+
+def files_of(shell):
+    names = shell.run("find . -type f ! -name '.*' ! -name crm_commands -printf '%P\\n'")[1]
+    return {name: shell.run(f"cat {name}")[1] for name in sorted(names.split())}
+
+
+def printed(shell, command):
+    status, said = shell.run(f"{command} 2>/dev/null")
+    assert status == 0, said
+    return said
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_undo_gives_the_state_before_a_command(shell, command):
+    paths, reader = COMMANDS[command]
+    before, read_before = files_of(shell), printed(shell, reader)
+    time.sleep(2.1)  # what a session does without such a pause is one action
+    tracer = "strace -f -qq -y -xx -s 65536 -o /run/calls -e status=successful "
+    is_recording = os.environ.get("RECORD_UNDO") == "1"
+    status, said = shell.run(tracer * is_recording + command)
+    assert status == 0, said
+    assert files_of(shell) != before
+    if is_recording:
+        record(command, paths, before, shell.run("grep -E 'x70.x76.x65|prctl' /run/calls")[1])
+
+    plan = shell.run(f"{CTL} undo {paths[0]}")[1]
+    assert all(f"/etc/pve/{other}" in plan for other in paths[1:]), plan
+    assert ("disks do not come back" in plan) == ("destroy" in command), plan
+    assert re.search(r"by node1 bin (as root@pam )?\(", plan), plan
+    others = re.findall(r"(?<= )/etc/pve/\S+", "".join(re.findall("The same action.*", plan)))
+    status, said = shell.run(f"{CTL} undo --yes --exact {shlex.join([paths[0], *others])}")
+    assert status == 0, said
+    assert files_of(shell) == before
+    assert printed(shell, reader) == read_before
+
+
+def record(command, paths, before, trace):
+    """Keep the calls that change /etc/pve, and whether a task has made them."""
+    calls, tasks = [], set()
+    for process, name, arguments in _CALL.findall(trace):
+        texts = re.findall(r'["<]((?:\\x..)+)', arguments.replace("AT_FDCWD<", "", 2))
+        first, *rest = [
+            bytes.fromhex(text.replace("\\x", "")).decode("latin1") for text in texts
+        ] or [""]
+        if name == "prctl" and first.startswith("task UPID"):
+            tasks.add(process)
+        name = "create" if name == "openat" and "O_CREAT" in arguments else name
+        if first.startswith("/etc/pve/") and name in ("create", "write", "rename", "unlink"):
+            words = [text.removeprefix("/etc/pve/") for text in (first, *rest)]
+            calls.append(["task" if process in tasks else "command", name, *words])
+    known = json.loads(RECORDING.read_text()) if RECORDING.exists() else {}
+    known[command] = {"paths": paths, "before": before, "calls": calls}
+    RECORDING.write_text(json.dumps(known, indent=1) + "\n")

@@ -1,0 +1,130 @@
+"""The file of the history keeps to its size, its secrets, and what matters most."""
+
+import random
+import time
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+
+from pmxcfs.history.recorder import history_recorded
+from pmxcfs.tree.operations import Delete
+from tests.unit.history.node import MIB, Node
+
+GUEST = b"nodes/a/lxc/100.conf"
+
+
+@pytest.fixture
+def small(tmp_path):
+    made = Node(tmp_path / "history.db", 4 * MIB)
+    yield made
+    made.stop()
+
+
+def on_disk(node):
+    return b"".join(path.read_bytes() for path in node.path.parent.glob("history.db*"))
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_large_files_push_out_their_own_revisions_first(small, is_removed):
+    for text in (b"removed", b"old", b"new"):
+        small.save(GUEST if text == b"removed" else b"user.cfg", text)
+        small.pause()
+    small.do(Delete(GUEST))
+    for number in range(12):
+        name = b"big%d" % (number * is_removed)
+        small.save(name, random.Random(number).randbytes(MIB // 2))
+        small.do(*[Delete(name)] * is_removed)
+        small.flush()
+    assert small.undone(GUEST, b"user.cfg") == {GUEST: b"removed", b"user.cfg": b"old"}
+    assert small.path.stat().st_size < 4 * MIB
+
+
+def test_a_busy_file_loses_its_old_revisions_and_others_keep_theirs(small):
+    small.save(GUEST, b"text")
+    small.save(b"busy", b"first")
+    moments = [small.pause()]
+    small.do(Delete(GUEST))
+    for number in range(4000):
+        small.save(b"busy", b"%d" % number)
+        moments.append(small.pause(1))
+    assert len(small.revisions()) < 3600
+    assert small.undone(b"", since=moments[0]) == {GUEST: b"text", b"busy": b"first"}
+    assert small.undone(b"busy", since=moments[100]) == {
+        b"busy": "its state at that time is unknown"
+    }
+    assert small.undone(b"busy", since=moments[3000]) == {b"busy": b"2999"}
+
+
+def test_a_small_change_reads_little_beside_large_contents(node):
+    def read_bytes():
+        return int(Path("/proc/self/io").read_text().split()[1])
+
+    for number in range(12):
+        node.save(b"big", random.Random(number).randbytes(MIB))
+    node.flush()
+    for number in range(10):
+        before = read_bytes()
+        node.save(b"small", b"%d" % number)
+        node.flush()
+        assert read_bytes() - before < 100 * 1024
+
+
+@pytest.mark.parametrize("path", [b"priv/shadow.cfg", b"nodes/a/pve-ssl.key"])
+def test_nothing_of_a_private_content_outlives_its_day(node, path, monkeypatch):
+    node.save(path, b"password")
+    node.pause()
+    node.save(path, b"another")
+    assert node.undone(path) == {path: b"password"}
+    assert sha256(b"password").digest() in on_disk(node)
+    later_s = time.time() + 86_400
+    monkeypatch.setattr("time.time", lambda: later_s)
+    assert "is not kept" in node.undone(path)[path]
+    assert sha256(b"password").digest() not in on_disk(node)
+
+
+def test_a_history_that_is_turned_off_forgets_what_is_private(node):
+    node.save(b"priv/key", b"password")
+    node.do(Delete(b"priv/key"))
+    node.stop()
+    with history_recorded(node.path, 0, ()):
+        until_s = time.monotonic() + 20
+        while node.path.with_name("history.db-wal").exists() or (
+            sha256(b"password").digest() in node.path.read_bytes()
+        ):
+            assert time.monotonic() < until_s
+            time.sleep(0.01)
+
+
+def test_a_file_that_is_no_history_is_set_aside_and_kept(node):
+    node.stop()
+    node.path.write_bytes(b"something else" * 100)
+    node.start()
+    node.save(b"f", b"text")
+    assert [row.path for row in node.revisions()] == [b"f"]
+    [aside] = node.path.parent.glob("history.db.unusable-*")
+    assert aside.read_bytes() == b"something else" * 100
+
+
+def test_damage_that_shows_later_costs_what_was_recorded_and_not_what_comes(node):
+    for number in range(3000):
+        node.save(b"f%d" % number, b"%d" % number)
+    node.stop()
+    with node.path.open("r+b") as file:
+        file.seek(16384)
+        file.write(b"\xff" * (node.path.stat().st_size - 16384))
+    node.start()
+    node.flush()
+    node.flush()
+    node.save(b"later", b"text")
+    assert [row.path for row in node.revisions()] == [b"later"]
+
+
+def test_a_link_in_its_place_is_not_followed(node, tmp_path):
+    node.stop()
+    node.path.unlink()
+    node.path.symlink_to(tmp_path / "elsewhere")
+    node.start()
+    node.flush()
+    assert node.recorder.trouble
+    assert not (tmp_path / "elsewhere").exists()
