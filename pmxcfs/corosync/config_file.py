@@ -313,7 +313,8 @@ def _reload(command: Sequence[str]) -> PublishResult:
     except OSError as error:
         log.warning("cannot make corosync reload", command=command[0], error=str(error))
         return PublishResult.NOT_RELOADED
-    if result.returncode == 0:
+    # The tool of corosync 3.1.9 ends with 0 after a refusal too, but does not print this word.
+    if result.returncode == 0 and b"Done" in result.stdout:
         return PublishResult.RELOADED
     output = (result.stdout + result.stderr).decode(errors="replace").strip()
     log.warning("corosync did not reload", status=result.returncode, output=output)

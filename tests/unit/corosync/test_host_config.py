@@ -83,7 +83,7 @@ class Host:
 
     def __init__(self, path, reload=None):
         self.is_outdated = False
-        command = reload or ["/bin/true"]
+        command = reload or ["/bin/echo", "Done"]
         self._file = HostFile(path, reload_command=command, reload_delay_s=0)
 
     async def publish(self, text, *, notify=True):
@@ -160,7 +160,7 @@ def host_path(tmp_path):
 @pytest.fixture
 def reload(tmp_path):
     """A command that notes that it ran."""
-    return ["/bin/sh", "-c", f"echo reload >> {tmp_path}/reloads"]
+    return ["/bin/sh", "-c", f"echo reload >> {tmp_path}/reloads; echo Done."]
 
 
 def reloads(host_path):
@@ -230,7 +230,7 @@ async def test_a_write_that_fails_leaves_the_old_file_and_nothing_else(host_path
     assert list(host_path.parent.iterdir()) == [host_path]
 
 
-@pytest.mark.parametrize("command", [["/bin/false"], ["/nonexistent/corosync-cfgtool", "-R"]])
+@pytest.mark.parametrize("command", [["/bin/false"], ["/bin/true"], ["/nonexistent/cfgtool"]])
 async def test_a_reload_that_fails_is_a_verdict(host_path, command):
     host_path.write_bytes(conf(1))
     verdict = await Host(host_path, command).publish(conf(2))
