@@ -168,6 +168,7 @@ def test_hosts_are_added_replaced_renamed_and_removed_as_the_manual_says(site):
         assert machine.run("ls /etc/pve/nodes/*/lxc/").count(".conf") == 2
     are_well(first, second, third)
     site.type("Remove a host")
+    first.run("timeout 60 pmxcfs-ctl cluster invite node5 10.97.0.5 >/dev/null")  # the lock is free
     first.run("echo more >/etc/pve/greeting")
     assert third.run("cat /etc/pve/greeting; pmxcfs-ctl status | grep writable").startswith("kept")
     third.run("systemctl restart pve-cluster")
@@ -194,7 +195,10 @@ def test_a_host_of_three_gets_another_address_as_the_manual_says(site):
     machines[2].until("pmxcfs-ctl explain | grep 'no interface here has'")
     machines[0].until("pmxcfs-ctl status | grep '2 of 3 votes' && touch /etc/pve/probe")
     assert "would become read-only" in refusal(machines[1], "pmxcfs-ctl cluster leave --yes")
-    site.type("One host has another address")
+    recipe = RECIPES["One host has another address"]
+    site.type(replace(recipe, steps=recipe.steps[:1]))
+    assert "restart it" in refusal(machines[0], "pmxcfs-ctl cluster remove node3")
+    site.type(replace(recipe, steps=recipe.steps[1:]))
     are_well(*machines)
     assert "10.97.0.13" in machines[0].run("pmxcfs-ctl members")
 

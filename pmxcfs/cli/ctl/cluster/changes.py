@@ -69,12 +69,23 @@ def change(edit: Callable[[str], str], *, is_followed: bool = True) -> str:
         with locked():
             text = present()
             if (after := edit(text)) != text:
+                _require_loaded(text)
                 text = put_as_newest(after)
             if is_followed:
                 follow(text)
     elif is_followed:
         follow(text)
     return text
+
+
+def _require_loaded(text: str) -> None:
+    """Refuse to build on a text that corosync cannot load, as it would not load the next either."""
+    version = parsed(text).version
+    if 0 < host.running_version() < version and host.is_reload_refused():
+        raise VerbError(
+            f"nothing was changed, because corosync on {host.name()} cannot load version {version} "
+            "of corosync.conf while it runs: restart it on all nodes first"
+        )
 
 
 def put_as_newest(text: str) -> str:

@@ -25,7 +25,6 @@ from pmxcfs.conf.likely_mistakes import ignored_lines, likely_mistakes
 from pmxcfs.conf.text import Configuration, Host, not_in_use, settings_of, version_of, without_mark
 from pmxcfs.conf.trial import try_text
 from pmxcfs.process.files import write_whole
-from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
 
 EDITOR = "editor"
 """Debian's command for the editor that its user has chosen."""
@@ -108,6 +107,8 @@ def _present(request: Request) -> str:
 
 
 def _text_in(path: Path) -> str:
+    from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX  # other commands start without the tree
+
     try:
         with sys.stdin.buffer if str(path) == "-" else path.open("rb") as file:
             text = file.read(FILE_SIZE_BYTES_MAX + 1)

@@ -17,7 +17,6 @@ from pmxcfs.cli.ctl.cluster.invitation import Invitation
 from pmxcfs.cli.output import listed, notes, out, plural
 from pmxcfs.conf import editing, this_host
 from pmxcfs.conf.editing import encoded, parsed
-from pmxcfs.conf.identity import cluster_of
 from pmxcfs.conf.text import Configuration, Host, settings_of
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import write_whole
@@ -213,6 +212,8 @@ def _has_begun(invited_to: str, first_text: str) -> bool:
 
 def _is_same_cluster(one: str, other: str) -> bool:
     """Whether two texts describe the same cluster, in whatever version."""
+    from pmxcfs.conf.identity import cluster_of  # other commands start without the tree
+
     first, second = cluster_of(encoded(one)), cluster_of(encoded(other))
     if first is None or second is None:
         return False
