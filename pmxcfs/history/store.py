@@ -210,6 +210,7 @@ class HistoryStore:
 
     def _prepare(self) -> None:
         self._execute(
+            "PRAGMA page_size = 1024;"  # a small change writes one page of each table and index
             "PRAGMA auto_vacuum = incremental; PRAGMA journal_mode = wal; PRAGMA synchronous = off;"
             "PRAGMA secure_delete = on; PRAGMA journal_size_limit = 1048576"
         ).fetchall()
