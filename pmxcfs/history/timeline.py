@@ -7,7 +7,6 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from pmxcfs.history.database import UNKNOWN, Revision
-from pmxcfs.tree.paths import is_credential, is_draft
 
 State = bytes | None
 """What is at a path: the SHA-256 of a content, DIRECTORY, UNKNOWN, or None for nothing."""
@@ -108,6 +107,8 @@ class Timeline:
 
         Drafts, and keys that are renewed by themselves, do not count unless they are the scope.
         """
+        from pmxcfs.tree.paths import is_credential, is_draft  # tools start without the tree
+
         actions: dict[int, dict[bytes, int]] = defaultdict(dict)
         latest: dict[int, int] = defaultdict(int)
         for path in self.below(scope):
@@ -134,6 +135,8 @@ class Timeline:
 
         If it has removed or saved again what it had just made, only that last step counts.
         """
+        from pmxcfs.tree.paths import is_draft
+
         goals = {}
         for path, end in ends.items():
             changes, start = self.paths[path], end - 1

@@ -28,7 +28,6 @@ from pmxcfs.history.database import (
 )
 from pmxcfs.history.timeline import DIRECTORY, State, Timeline, Transition, is_replaced_by
 from pmxcfs.options import HISTORY_NAME, MOUNTPOINT, STATE_DIR
-from pmxcfs.tree.paths import is_secret
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, for programs.")]
 StateDir = Annotated[
@@ -246,6 +245,8 @@ def print_diff(path: bytes, old: bytes, new: bytes) -> None:
 
 
 def _public_content(found: History, path: bytes, state: State) -> bytes:
+    from pmxcfs.tree.paths import is_secret  # tools start without the tree
+
     if state == DIRECTORY:
         raise HistoryError(f"{printable(path)} is a directory: name a file")
     content = b"" if state is None or is_secret(path) else found.content(state)

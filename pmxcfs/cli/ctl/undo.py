@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import cache, partial
 from hashlib import sha256
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -25,12 +25,13 @@ from pmxcfs.cli.ctl.moments import moment_ms, spelled
 from pmxcfs.cli.ctl.people import author_of
 from pmxcfs.cli.output import moment, notes, plural, printable, shell_word
 from pmxcfs.history.database import Revision
-from pmxcfs.history.plan import Planner, UndoStep
 from pmxcfs.history.programs import UNDO_NAME
 from pmxcfs.history.timeline import DIRECTORY, EMPTY, Goal, State, Timeline, is_same
 from pmxcfs.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import mount_on
-from pmxcfs.tree.paths import is_draft, is_recorded, is_secret, is_swap_file
+
+if TYPE_CHECKING:
+    from pmxcfs.history.plan import UndoStep
 
 SHOWN_MAX = 20
 """How many diffs are printed, and how many paths in a remark."""
@@ -83,6 +84,9 @@ def undo(
       pmxcfs-ctl undo --since 10min
       pmxcfs-ctl undo --to 4711 --yes nodes/pve1/qemu-server/100.conf
     """
+    from pmxcfs.history.plan import Planner  # tools start without the tree
+    from pmxcfs.tree.paths import is_recorded
+
     if to is not None and (since is not None or len(paths or ()) != 1):
         raise typer.BadParameter("it takes one file, and no --since", param_hint="--to")
     if not any(paths or ()) and since is None:
@@ -177,6 +181,8 @@ def _to_revision(timeline: Timeline, path: bytes, number: int, present: State) -
 
 
 def _last_actions(timeline: Timeline, scopes: Sequence[bytes], mountpoint: Path) -> list[Goal]:
+    from pmxcfs.tree.paths import is_draft, is_swap_file
+
     goals = {goal.path: goal for scope in scopes for goal in timeline.last_action(scope)}
     if not goals:
         raise HistoryError("no recorded action has left a change here; see pmxcfs-ctl history")
@@ -203,7 +209,9 @@ def _last_actions(timeline: Timeline, scopes: Sequence[bytes], mountpoint: Path)
 # The plan
 
 
-def _show(steps: Sequence[UndoStep], goals: Sequence[Goal]) -> None:
+def _show(steps: Sequence["UndoStep"], goals: Sequence[Goal]) -> None:
+    from pmxcfs.tree.paths import is_draft, is_secret
+
     for step in steps:
         path, wanted, undone, gap = step.goal
         name = printable(path) + "/" * (DIRECTORY in (wanted, step.present))
@@ -272,7 +280,7 @@ def _look_at(mountpoint: Path, path: bytes) -> tuple[State, bytes]:
     return sha256(text).digest(), text
 
 
-def _carry_out(steps: Sequence[UndoStep], mountpoint: Path) -> int:
+def _carry_out(steps: Sequence["UndoStep"], mountpoint: Path) -> int:
     """Restore first, and remove only if all of that has succeeded; return how many steps failed."""
     with suppress(OSError):
         Path("/proc/self/comm").write_text(UNDO_NAME)
@@ -298,7 +306,7 @@ def _carry_out(steps: Sequence[UndoStep], mountpoint: Path) -> int:
     return failures
 
 
-def _take(step: UndoStep, mountpoint: Path) -> None:
+def _take(step: "UndoStep", mountpoint: Path) -> None:
     """Carry out a step, unless somebody has changed the path meanwhile."""
     path, wanted = step.goal[:2]
     place, present = mountpoint / os.fsdecode(path), _look_at(mountpoint, path)[0]
