@@ -194,11 +194,11 @@ def _at_home(text):
 def is_printed(printed, wanted):
     """Whether a text is what a document says; at its end more may follow only after ``...``.
 
-    Empty lines don't count.
+    Empty lines don't count, and a line ``...`` may stand for no line at all.
     """
     if not wanted.strip():
         return True
     printed = "\n".join(line.rstrip() for line in printed.splitlines() if line.strip())
-    parts = [re.escape(part) for part in re.split(r"\.\.\.", wanted.strip())]
+    parts = [re.escape(part) for part in re.split(r"(?m)^\.\.\.\n|\.\.\.", wanted.strip())]
     spaced = [re.sub(r"(\\ )+", r"[ \t]+", part) for part in parts]
     return re.fullmatch(".*?".join(spaced), printed.strip(), flags=re.S) is not None
