@@ -17,9 +17,12 @@ from contextlib import suppress
 from pathlib import Path
 from random import Random
 
+from pmxcfs_lab.eventually import PATIENCE
 from pmxcfs_lab.runs import turns
 
 HELD_MAX = 8
+REST_S = 0.05 * (PATIENCE - 1)
+"""On a slow machine those who wait or disturb leave the processor to the holder of the lock."""
 
 
 def take(folder, chance, record_file, turn_count):
@@ -28,18 +31,19 @@ def take(folder, chance, record_file, turn_count):
         try:
             lock.mkdir()
         except FileExistsError:
-            time.sleep(chance.choice((0, 0.001)))
+            time.sleep(chance.choice((0, 0.001)) + REST_S)
             continue
         try:
             record = json.loads(record_file.read_text())
             if record["turns"] >= turn_count:
                 return
-            record_file.write_text(json.dumps({"turns": turn_count}))  # an error ends the others
-            _take_turn(folder, chance, record)
-            record_file.write_text(json.dumps(record))
+            if record["holder"] != os.uname().nodename:
+                record_file.write_text(json.dumps({"turns": turn_count}))  # an error ends the other
+                _take_turn(folder, chance, record)
+                record_file.write_text(json.dumps(record))
         finally:
             lock.rmdir()
-        time.sleep(0.002)  # gives the other node a chance
+        time.sleep(0.002 + 2 * REST_S)  # gives the other node a chance
 
 
 def _take_turn(folder, chance, record):
@@ -52,7 +56,7 @@ def _take_turn(folder, chance, record):
             record["last"] = [*record["last"][-9:], f"{node} {turns.change(folder, model, chance)}"]
     except (OSError, AssertionError) as error:
         sys.exit("\n".join([*record["last"], f"{node}, turn {record['turns']}: {error}"]))
-    record["turns"] += record["holder"] != node
+    record["turns"] += 1
     record["holder"] = node
 
 
@@ -73,7 +77,7 @@ def disturb(folder, chance):
     """Fill the kernel's caches and hold files open. A name may be missing, but nothing may fail."""
     os.nice(chance.choice((0, 19)))
     held = deque()
-    while not select.select([sys.stdin], [], [], chance.choice((0, 0.001)))[0]:
+    while not select.select([sys.stdin], [], [], chance.choice((0, 0.001)) + 2 * REST_S)[0]:
         with suppress(FileNotFoundError):
             held.append(os.open(folder / chance.choice(turns.FILES), os.O_RDONLY))
         with suppress(FileNotFoundError):
