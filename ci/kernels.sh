@@ -101,6 +101,7 @@ write_script() {
     cat <<END
 export PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LC_ALL=C.UTF-8 TERM=dumb TMPDIR=/var/tmp PMXCFS_LAB_PATIENCE=10
 mkdir -p /lib/modules && mount --bind ${FOLDER@Q}/modules /lib/modules
+mkdir -p /var/lib/pmxcfs-lab && mount -t tmpfs tmpfs /var/lib/pmxcfs-lab  # hides the labs of the host
 modprobe -a fuse veth bridge && chmod 666 /dev/fuse
 ip link set lo up
 cd ${PWD@Q}
