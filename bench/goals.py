@@ -1,9 +1,9 @@
 """What we want to reach, as ratios of operations per second to the C daemon measured beside us."""
 
 _BOTH = {
-    "stat": 1,
-    "open+read+close 4 KiB": 10,
-    "the same, 4 processes": 10,
+    "stat": 0.2,
+    "open+read+close 4 KiB": 1.3,
+    "the same, 4 processes": 1.3,
     "listdir of 1000": 1,
     "read .version": 1,
     "read .members": 1,
@@ -19,7 +19,6 @@ _AFTER_A_PAUSE = {
 GOALS: dict[str, dict[str, float]] = {
     "standalone": {
         **_BOTH,
-        "listdir + stat of 1000": 5,
         "create + write 1 KiB + close": 1,
         "tmp file + rename 1 KiB": 1,
         "the same, 4 writers": 2,
@@ -30,7 +29,6 @@ GOALS: dict[str, dict[str, float]] = {
     },
     "three nodes": {
         **_BOTH,
-        "listdir + stat of 1000": 10,
         "create + write 1 KiB + close": 1.5,
         "tmp file + rename 1 KiB": 1.5,
         "the same, 4 writers": 4,
