@@ -89,7 +89,7 @@ test-all: compile ## the rest of the tests, in less than twenty minutes (the lon
 	@$(PYTEST_COMPILED) -m 'not everyday' $(filter tests/e2e,$(TEST_LEVELS)) $(ARGS) $(NONE_CHOSEN) || $(OVERDUE)
 
 # A machine for each binding, both at once. The bytecode comes first, since an emulated processor would need minutes for it.
-test-kernels: setup ## the tests of the mount under Debian's kernels in qemu, six minutes each: KERNELS='6.1 6.12 newest' TURNS=20
+test-kernels: setup ## the tests of the mount under Debian's kernels in qemu, under ten minutes each: KERNELS='6.1 6.12 newest' TURNS=20
 	@$(BIN)/python -m compileall -q pmxcfs lab/pmxcfs_lab && $(BIN)/pytest -q --collect-only $(MOUNT_TESTS) >/dev/null
 	@for kernel in $(KERNELS); do printf '%s\n' 'not pyfuse3' pyfuse3 | xargs -P 2 -I CHOICE \
 	    ci/kernels.sh $$kernel env TURNS=$(or $(TURNS),20) $(BIN)/pytest -q --require=root,fuse,corosync \
