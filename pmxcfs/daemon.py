@@ -31,7 +31,6 @@ from pmxcfs.history.recorder import HistoryRecorder, history_recorded
 from pmxcfs.ids import LOCAL_NODE_ID, Member, Pid, value
 from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.ipc.server import IpcService
-from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.log import get_logger
 from pmxcfs.node import virtual_files
 from pmxcfs.node.driver import Driver, LoopbackGroup
@@ -59,6 +58,7 @@ from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.rrd.writer import RrdWriter
 from pmxcfs.status.state import ClusterStatus
+from pmxcfs.storage.kept.lost_trees import LostTrees
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree import tree
 

@@ -3,9 +3,9 @@
 import os
 import signal
 
-from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.node.storage_care import stored
 from pmxcfs.storage.database import Database, write_database
+from pmxcfs.storage.kept.lost_trees import LostTrees
 from pmxcfs.tree.operations import encode_operation
 from pmxcfs.tree.state import Applied, Memdb
 

@@ -24,8 +24,6 @@ from pmxcfs.admin.state import Asked, Files, node_name, status_report
 from pmxcfs.history.feed import ChangeFeed, Missed, PathChange
 from pmxcfs.history.recorder import HistoryRecorder
 from pmxcfs.ids import NodeId
-from pmxcfs.kept.common_trees import note_of
-from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.node import virtual_files
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import FsyncWait
@@ -38,6 +36,8 @@ from pmxcfs.process.mountpoint import FOUND_PREFIX
 from pmxcfs.process.threads import in_thread
 from pmxcfs.replication.fsync.guarantee import Promise
 from pmxcfs.status.values import Table
+from pmxcfs.storage.kept.common_trees import note_of
+from pmxcfs.storage.kept.lost_trees import LostTrees
 from pmxcfs.storage.leftovers import left_out_journals
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import is_private

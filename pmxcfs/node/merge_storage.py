@@ -12,14 +12,14 @@ from syslog import LOG_WARNING
 
 import trio
 
-from pmxcfs.kept.common_trees import MERGED_TREES
-from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.node.driver import Driver, MergeEffect
 from pmxcfs.node.loading import has_corosync_conf
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.process.threads import in_thread
 from pmxcfs.replication.events import DropCommonTrees, KeepLosingTree, StoreCommonTree, StorePast
 from pmxcfs.replication.replica import Replica
+from pmxcfs.storage.kept.common_trees import MERGED_TREES
+from pmxcfs.storage.kept.lost_trees import LostTrees
 
 NEWS = b"this node has changes that the cluster does not have: run pmxcfs-ctl merge on it"
 

@@ -8,7 +8,6 @@ import trio
 
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.ids import value
-from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.log import get_logger
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import SharedSync
@@ -21,6 +20,7 @@ from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.storage.database import Database, write_database
 from pmxcfs.storage.former import BASE_SUFFIX
 from pmxcfs.storage.journal import SUFFIX, Journal
+from pmxcfs.storage.kept.lost_trees import LostTrees
 from pmxcfs.storage.leftovers import last_number, replay
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Entry

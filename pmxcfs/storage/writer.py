@@ -13,13 +13,13 @@ from time import monotonic, perf_counter_ns
 import trio
 
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
-from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.log import get_logger
 from pmxcfs.process.counts import Durations
 from pmxcfs.process.threads import in_thread
 from pmxcfs.replication.events import KeepLosingTree
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.journal import Journal
+from pmxcfs.storage.kept.lost_trees import LostTrees
 from pmxcfs.tree.entry import Change, Inode
 from pmxcfs.tree.state import Applied
 

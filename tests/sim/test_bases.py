@@ -10,10 +10,10 @@ from functools import partial
 import pytest
 
 from pmxcfs.ids import NodeId
-from pmxcfs.kept.common_trees import PER_NODE_MAX, bases_of
-from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.node.merge_storage import do_job
 from pmxcfs.replication.events import KeepLosingTree
+from pmxcfs.storage.kept.common_trees import PER_NODE_MAX, bases_of
+from pmxcfs.storage.kept.lost_trees import LostTrees
 from pmxcfs.tree.tree import Tree
 from tests.sim.checker import Checker
 from tests.sim.lineage import state_of

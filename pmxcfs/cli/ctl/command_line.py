@@ -14,7 +14,6 @@ import typer
 from pmxcfs.admin.node_report import NodeReport, NodeView
 from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl import history, people, undo
-from pmxcfs.cli.ctl import merge as merging
 from pmxcfs.cli.ctl import report as rendering
 from pmxcfs.cli.ctl.client import (
     AnswerError,
@@ -31,6 +30,7 @@ from pmxcfs.cli.ctl.cluster import command_line as cluster
 from pmxcfs.cli.ctl.cluster.host import VerbError
 from pmxcfs.cli.ctl.cluster.invitation import InvitationError
 from pmxcfs.cli.ctl.diagnosis import Findings, findings
+from pmxcfs.cli.ctl.merge import command_line as merging
 from pmxcfs.cli.output import add_version, notes, out
 from pmxcfs.conf.editing import ConfError
 from pmxcfs.options import MOUNTPOINT, RUN_DIR, STATE_DIR, Options

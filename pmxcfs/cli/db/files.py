@@ -17,10 +17,10 @@ from pmxcfs.cli.db.check import examine
 from pmxcfs.cli.db.report import Manner, compare
 from pmxcfs.cli.output import plural, printable
 from pmxcfs.errors import StorageError
-from pmxcfs.kept.common_trees import note_of
 from pmxcfs.options import HISTORY_NAME, LOCK_NAME, behind_links
 from pmxcfs.process.instance import daemon_of
 from pmxcfs.process.mountpoint import FOUND_PREFIX, some_of
+from pmxcfs.storage.kept.common_trees import note_of
 from pmxcfs.storage.leftovers import PATHS_LOGGED_MAX, messages_of, paths_of
 from pmxcfs.tree.tree import Tree
 

@@ -16,7 +16,6 @@ from pmxcfs.history.commits import Commits
 from pmxcfs.history.feed import ChangeFeed
 from pmxcfs.history.programs import Author
 from pmxcfs.ids import LOCAL_NODE_ID, Member, NodeId, Pid
-from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.node import virtual_files
 from pmxcfs.node.driver import Driver, LoopbackGroup
 from pmxcfs.node.fsync import FsyncWait
@@ -28,6 +27,7 @@ from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.status.state import ClusterInfo, ClusterNode, ClusterStatus
 from pmxcfs.status.values import Update
+from pmxcfs.storage.kept.lost_trees import LostTrees
 from pmxcfs.tree.operations import Create, Mkdir
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree

@@ -5,15 +5,15 @@ import os
 import pytest
 from typer.testing import CliRunner
 
-from pmxcfs.cli.ctl import merge as command
 from pmxcfs.cli.ctl.command_line import app
+from pmxcfs.cli.ctl.merge import command_line as command
 from pmxcfs.cli.db.directories import extract
 from pmxcfs.ids import NodeId
-from pmxcfs.kept.common_trees import CommonTreeFiles, note_of
-from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.node.storage_care import read_database
 from pmxcfs.replication.events import KeepLosingTree, Loss, StoreCommonTree
 from pmxcfs.storage.database import write_database
+from pmxcfs.storage.kept.common_trees import CommonTreeFiles, note_of
+from pmxcfs.storage.kept.lost_trees import LostTrees
 from pmxcfs.tree.divergence import Fork
 from tests.unit.merge.test_comparison import base, copied, move, remove, write
 

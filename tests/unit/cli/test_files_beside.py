@@ -7,11 +7,11 @@ from contextlib import closing
 import pytest
 
 from pmxcfs.cli.db.copies import build, restore
-from pmxcfs.kept.common_trees import note_merged, note_of
-from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.process.instance import claimed_database
 from pmxcfs.replication.events import KeepLosingTree, Loss
 from pmxcfs.storage.database import Database, write_database
+from pmxcfs.storage.kept.common_trees import note_merged, note_of
+from pmxcfs.storage.kept.lost_trees import LostTrees
 from pmxcfs.tree.operations import Create
 from tests.crashes import crash_after
 

@@ -6,13 +6,13 @@ import pytest
 import trio
 
 from pmxcfs.ids import NodeId
-from pmxcfs.kept.common_trees import note_merged, note_of
-from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.node import merge_storage
 from pmxcfs.node.merge_storage import common_trees_stored
 from pmxcfs.replication.events import KeepLosingTree, Loss, StoreCommonTree
 from pmxcfs.replication.replica import Replica
 from pmxcfs.storage.database import write_database
+from pmxcfs.storage.kept.common_trees import note_merged, note_of
+from pmxcfs.storage.kept.lost_trees import LostTrees
 from pmxcfs.tree.divergence import Fork
 from tests.unit.tree.scene import a_memdb
 

@@ -8,7 +8,6 @@ import pytest
 import trio
 
 from pmxcfs.errors import OperationError
-from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.node import committer, storage_care
 from pmxcfs.node.driver import Driver, LoopbackGroup
 from pmxcfs.node.fsync import SharedSync
@@ -19,6 +18,7 @@ from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.storage import writer
 from pmxcfs.storage.database import Database, write_database
+from pmxcfs.storage.kept.lost_trees import LostTrees
 from pmxcfs.tree.operations import Create, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree

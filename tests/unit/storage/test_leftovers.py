@@ -10,9 +10,9 @@ import pytest
 
 from pmxcfs.cli.db.check import examine
 from pmxcfs.cli.db.copies import take_snapshot
-from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.node.storage_care import stored
 from pmxcfs.storage.database import Database, write_database
+from pmxcfs.storage.kept.lost_trees import LostTrees
 from pmxcfs.tree.operations import Create, Delete, Rename, Write
 from pmxcfs.tree.state import Memdb
 from tests.crashes import crash_after

@@ -13,7 +13,10 @@ from errno import EDQUOT, ENOSPC
 from pathlib import Path
 
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
-from pmxcfs.kept.common_trees import (
+from pmxcfs.log import get_logger
+from pmxcfs.process.files import put_in_place
+from pmxcfs.replication.events import KeepLosingTree, Loss
+from pmxcfs.storage.kept.common_trees import (
     BASE,
     CERTAIN,
     NOTE,
@@ -25,10 +28,7 @@ from pmxcfs.kept.common_trees import (
     note_of,
     note_rescued,
 )
-from pmxcfs.kept.past_file import PastFile
-from pmxcfs.log import get_logger
-from pmxcfs.process.files import put_in_place
-from pmxcfs.replication.events import KeepLosingTree, Loss
+from pmxcfs.storage.kept.past_file import PastFile
 from pmxcfs.tree.entry import Entry
 
 log = get_logger("database")

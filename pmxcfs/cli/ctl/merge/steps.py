@@ -6,9 +6,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from pmxcfs.kept.common_trees import MERGED_TREES
 from pmxcfs.merge.comparison import Conflict, File, MergeChange, MergePlan
 from pmxcfs.process.files import write_whole
+from pmxcfs.storage.kept.common_trees import MERGED_TREES
 
 REMEMBERED_MAX: Final = 100
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.kept.past_file import PastFile
+from pmxcfs.storage.kept.past_file import PastFile
 from tests.logs import capture_logs
 
 

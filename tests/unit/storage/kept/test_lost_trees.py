@@ -6,10 +6,10 @@ from errno import EDQUOT, ENOSPC
 import pytest
 
 from pmxcfs.errors import StorageError, TemporaryStorageError
-from pmxcfs.kept.common_trees import is_unmerged, note_merged, note_of
-from pmxcfs.kept.lost_trees import KEPT_MAX, LostTrees
 from pmxcfs.replication.events import KeepLosingTree, Loss
 from pmxcfs.storage.database import Database, write_database
+from pmxcfs.storage.kept.common_trees import is_unmerged, note_merged, note_of
+from pmxcfs.storage.kept.lost_trees import KEPT_MAX, LostTrees
 from pmxcfs.tree.index import tree_checksum
 from pmxcfs.tree.operations import Create, Mkdir, Write
 from pmxcfs.tree.state import Memdb

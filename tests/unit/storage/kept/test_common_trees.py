@@ -3,7 +3,10 @@
 import pytest
 
 from pmxcfs.ids import NodeId
-from pmxcfs.kept.common_trees import (
+from pmxcfs.node.storage_care import read_database
+from pmxcfs.replication.events import Loss, StoreCommonTree
+from pmxcfs.storage.database import write_database
+from pmxcfs.storage.kept.common_trees import (
     PER_NODE_MAX,
     CommonTreeFiles,
     bases_of,
@@ -11,9 +14,6 @@ from pmxcfs.kept.common_trees import (
     note_merged,
     note_of,
 )
-from pmxcfs.node.storage_care import read_database
-from pmxcfs.replication.events import Loss, StoreCommonTree
-from pmxcfs.storage.database import write_database
 from pmxcfs.tree.divergence import Fork, undos_of
 from pmxcfs.tree.operations import Create
 from pmxcfs.tree.state import Memdb

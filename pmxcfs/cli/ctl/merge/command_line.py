@@ -1,4 +1,4 @@
-"""``pmxcfs-ctl merge``: brings back what a node has lost when two halves of a cluster met."""
+"""The options and the help of ``pmxcfs-ctl merge``."""
 
 import os
 from typing import Annotated
@@ -55,7 +55,7 @@ def merge(
             f"nothing is mounted on {mountpoint}, where the files would be written; "
             "pmxcfs-ctl status says whether pmxcfs runs"
         )
-    from pmxcfs.cli.ctl.merge_trees import merge_all  # which brings SQLite along
+    from pmxcfs.cli.ctl.merge.trees import merge_all  # which brings SQLite along
 
     try:
         is_done = merge_all(

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from itertools import count
 from pathlib import Path
 
-from pmxcfs.cli.ctl.merge_steps import SIDES
+from pmxcfs.cli.ctl.merge.steps import SIDES
 from pmxcfs.cli.output import out, period, printable, shell_word
-from pmxcfs.kept.common_trees import Note
 from pmxcfs.merge.comparison import Conflict, MergeChange, MergePlan, Reason, files_of
+from pmxcfs.storage.kept.common_trees import Note
 from pmxcfs.tree.tree import Tree
 
 VMID_MIN = 100

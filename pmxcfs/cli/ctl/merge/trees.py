@@ -6,15 +6,15 @@ from pathlib import Path
 
 import typer
 
-from pmxcfs.cli.ctl import merge_report as report
-from pmxcfs.cli.ctl.merge_steps import carry_out, lay_out, merged_checksums, remember
+from pmxcfs.cli.ctl.merge import report
+from pmxcfs.cli.ctl.merge.steps import carry_out, lay_out, merged_checksums, remember
 from pmxcfs.cli.db.check import examine
 from pmxcfs.cli.output import notes, out, plural, printable
 from pmxcfs.errors import StorageError
-from pmxcfs.kept.common_trees import Note, bases_of, note_merged, note_of
-from pmxcfs.kept.lost_trees import LostTrees
 from pmxcfs.merge.comparison import MergePlan, plan_merge
 from pmxcfs.storage.database import write_database
+from pmxcfs.storage.kept.common_trees import Note, bases_of, note_merged, note_of
+from pmxcfs.storage.kept.lost_trees import LostTrees
 from pmxcfs.tree.newcomer import COROSYNC_CONF
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
