@@ -132,7 +132,7 @@ staleness: setup ## take turns under a lock, and read while all nodes write: nob
 
 sim-selftest: setup ## plant bugs in the simulator, and show which check finds each
 	@$(BIN)/python -m tests.sim.selftest
-	@$(BIN)/python -m tests.sim.planted_disk
+	@$(BIN)/python -m tests.sim.planted.disk
 
 mutants: setup ## change the code bit by bit, and expect a test to fail each time: MUTANTS=200 SEED=1 MODULES='pmxcfs/tree/*'
 	@MUTANTS='$(MUTANTS)' SEED='$(SEED)' MODULES='$(MODULES)' WORKERS='$(WORKERS)' nice ci/mutants.sh

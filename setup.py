@@ -27,7 +27,7 @@ LIBRARIES = {
 """What pkg-config calls them, and Debian's packages with their headers."""
 
 COMPILED = (
-    *("process", "tree", "replication", "node", "storage", "corosync", "fuse"),
+    *("process", "loop", "tree", "replication", "node", "storage", "corosync", "fuse"),
     *("status", "ipc", "rrd"),
 )
 """The rooms that changes and published values run through."""

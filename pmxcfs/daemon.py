@@ -32,6 +32,8 @@ from pmxcfs.ids import LOCAL_NODE_ID, Member, Pid, value
 from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.ipc.server import IpcService
 from pmxcfs.log import get_logger
+from pmxcfs.loop import event_loop
+from pmxcfs.loop.threads import in_thread
 from pmxcfs.node import virtual_files
 from pmxcfs.node.driver import Driver, LoopbackGroup
 from pmxcfs.node.fsync import (
@@ -48,11 +50,10 @@ from pmxcfs.node.storage_care import Stored, looked_after, opened
 from pmxcfs.node.timer import count_repetitions, now_s, steady_s
 from pmxcfs.node.virtual_files import status_files
 from pmxcfs.options import MOUNTPOINT, Options
-from pmxcfs.process import event_loop, instance, start_checks
+from pmxcfs.process import instance, start_checks
 from pmxcfs.process.instance import StartError
 from pmxcfs.process.logging import DebugSwitch
 from pmxcfs.process.systemd import ServiceManager
-from pmxcfs.process.threads import in_thread
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.status_group import StatusNode

@@ -2,7 +2,7 @@
 
 from typing import TypeVar
 
-from pmxcfs.process.coroutines import CoroutineRunner
+from pmxcfs.loop.coroutines import CoroutineRunner
 
 Result = TypeVar("Result")
 

@@ -24,6 +24,7 @@ from pmxcfs.admin.state import Asked, Files, node_name, status_report
 from pmxcfs.history.feed import ChangeFeed, Missed, PathChange
 from pmxcfs.history.recorder import HistoryRecorder
 from pmxcfs.ids import NodeId
+from pmxcfs.loop.threads import in_thread
 from pmxcfs.node import virtual_files
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import FsyncWait
@@ -33,7 +34,6 @@ from pmxcfs.node.timer import now_s, steady_s
 from pmxcfs.options import Options
 from pmxcfs.process.logging import DebugSwitch
 from pmxcfs.process.mountpoint import FOUND_PREFIX
-from pmxcfs.process.threads import in_thread
 from pmxcfs.replication.fsync.guarantee import Promise
 from pmxcfs.status.values import Table
 from pmxcfs.storage.kept.common_trees import note_of

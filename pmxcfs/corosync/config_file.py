@@ -27,7 +27,7 @@ from pmxcfs.conf.text import ConfProblem, version_of, without_mark
 from pmxcfs.conf.this_host import KEPT_INFIX, is_listed, lack_of_host
 from pmxcfs.corosync.handle import in_worker, with_notice
 from pmxcfs.log import get_logger
-from pmxcfs.process.coroutines import Future
+from pmxcfs.loop.coroutines import Future
 from pmxcfs.process.files import write_whole
 
 Publish = Callable[

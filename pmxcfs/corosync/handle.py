@@ -21,7 +21,7 @@ import trio
 
 from pmxcfs._corosync import ffi, lib
 from pmxcfs.ids import value
-from pmxcfs.process.threads import in_thread
+from pmxcfs.loop.threads import in_thread
 
 if TYPE_CHECKING:
     from pmxcfs._corosync import CData

@@ -21,8 +21,8 @@ from pmxcfs.corosync.quorum import QuorumWatch
 from pmxcfs.corosync.reconnecting import Restarts, Timing, Trouble
 from pmxcfs.corosync.sender import Sender
 from pmxcfs.log import get_logger
+from pmxcfs.loop.event_loop import PlainCalls, plain_calls, serve_readable
 from pmxcfs.process.counts import MessageCounts
-from pmxcfs.process.event_loop import PlainCalls, plain_calls, serve_readable
 from pmxcfs.replication.events import (
     ConfigurationChange,
     Connected,

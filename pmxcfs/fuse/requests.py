@@ -22,8 +22,8 @@ from pmxcfs._libfuse import lib
 from pmxcfs.errors import OperationError
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.log import get_logger
-from pmxcfs.process.coroutines import CoroutineRunner
-from pmxcfs.process.event_loop import plain_calls
+from pmxcfs.loop.coroutines import CoroutineRunner
+from pmxcfs.loop.event_loop import plain_calls
 
 if TYPE_CHECKING:
     from pmxcfs._libfuse import CData

@@ -16,8 +16,8 @@ from pmxcfs.history.programs import Author
 from pmxcfs.history.recorder import Note
 from pmxcfs.history.steps import Key, key_of
 from pmxcfs.log import get_logger
-from pmxcfs.process.event_loop import plain_calls
-from pmxcfs.process.threads import in_thread
+from pmxcfs.loop.event_loop import plain_calls
+from pmxcfs.loop.threads import in_thread
 from pmxcfs.replication.events import Delivered, GroupEvent
 from pmxcfs.tree.paths import STATE_NAMES
 

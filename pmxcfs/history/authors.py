@@ -17,8 +17,8 @@ import trio
 from pmxcfs.errors import OperationError
 from pmxcfs.history.commits import Commits
 from pmxcfs.history.programs import START, Author, identify
-from pmxcfs.process.coroutines import Future
-from pmxcfs.process.event_loop import plain_calls
+from pmxcfs.loop.coroutines import Future
+from pmxcfs.loop.event_loop import plain_calls
 from pmxcfs.replication.events import Ticket
 
 READING_S_MAX: Final = 0.25

@@ -7,7 +7,7 @@ of it a moment later, when nobody waits for this node any more.
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from pmxcfs.process.event_loop import PlainCalls, plain_calls
+from pmxcfs.loop.event_loop import PlainCalls, plain_calls
 from pmxcfs.replication.events import Commit, Effect
 
 KEPT_S: Final = 0.02

@@ -9,7 +9,7 @@ import trio
 
 from pmxcfs.ipc.line import NO_CONNECTION, REQUEST, RESPONSE, Frame, Line
 from pmxcfs.ipc.protocol import Client
-from pmxcfs.process.event_loop import serve_readable
+from pmxcfs.loop.event_loop import serve_readable
 
 TURN_S = 0.01
 """How long clients are served before the mount and everything else gets its turn."""

@@ -21,10 +21,10 @@ import trio
 from pmxcfs.ipc.answering import Answering, Answers
 from pmxcfs.ipc.line import PING, SharedPage
 from pmxcfs.log import get_logger
+from pmxcfs.loop.event_loop import serve_readable
+from pmxcfs.loop.threads import in_thread
 from pmxcfs.node.timer import IDLE_PERIOD_S, sleep_until_tick
-from pmxcfs.process.event_loop import serve_readable
 from pmxcfs.process.installation import Installation
-from pmxcfs.process.threads import in_thread
 
 log = get_logger("ipcs")
 

@@ -17,12 +17,12 @@ from pmxcfs.corosync.quorum import QuorumWatch
 from pmxcfs.corosync.reconnecting import Trouble
 from pmxcfs.history.announcer import AUTHORS_GROUP, Announcer
 from pmxcfs.ids import NodeId
+from pmxcfs.loop.threads import in_thread
 from pmxcfs.node.admission import Admission
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import DurableDriver
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.timer import Ticker, verify_now_and_then
-from pmxcfs.process.threads import in_thread
 from pmxcfs.replication.events import PublishCorosyncConf
 from pmxcfs.replication.monitor import NodesNamed, RingSeen
 from pmxcfs.replication.replica import QuorumChanged

@@ -21,6 +21,7 @@ from pmxcfs.conf.gate import ConfGate
 from pmxcfs.errors import OperationError, StorageError, TemporaryStorageError
 from pmxcfs.ids import LOCAL_NODE_ID, Member
 from pmxcfs.log import get_logger
+from pmxcfs.loop.coroutines import Future
 from pmxcfs.node.callers import (
     CALLERS_MAX,
     WAITING_BYTES_MAX,
@@ -28,7 +29,6 @@ from pmxcfs.node.callers import (
 )
 from pmxcfs.node.committer import Batch, Committer
 from pmxcfs.node.fsync import Fsyncs
-from pmxcfs.process.coroutines import Future
 from pmxcfs.process.counts import Durations
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.events import (

@@ -19,9 +19,9 @@ import trio
 from pmxcfs.errors import OperationError, StorageError, TemporaryStorageError
 from pmxcfs.ids import NodeId, value
 from pmxcfs.log import get_logger
+from pmxcfs.loop.threads import in_thread
 from pmxcfs.options import FSYNC_WAIT_S
 from pmxcfs.process.counts import Durations
-from pmxcfs.process.threads import in_thread
 from pmxcfs.replication.events import Answer, Effect, GroupEvent, Multicast, Ticket
 from pmxcfs.replication.fsync.guarantee import Promise, Votes
 from pmxcfs.replication.fsync.protocol import Durability, SyncDisk

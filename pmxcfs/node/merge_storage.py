@@ -12,10 +12,10 @@ from syslog import LOG_WARNING
 
 import trio
 
+from pmxcfs.loop.threads import in_thread
 from pmxcfs.node.driver import Driver, MergeEffect
 from pmxcfs.node.loading import has_corosync_conf
 from pmxcfs.node.status_driver import StatusDriver
-from pmxcfs.process.threads import in_thread
 from pmxcfs.replication.events import DropCommonTrees, KeepLosingTree, StoreCommonTree, StorePast
 from pmxcfs.replication.replica import Replica
 from pmxcfs.storage.kept.common_trees import MERGED_TREES

@@ -9,13 +9,13 @@ import trio
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.ids import value
 from pmxcfs.log import get_logger
+from pmxcfs.loop.threads import in_thread
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.loading import has_corosync_conf, load
 from pmxcfs.node.timer import now_s
 from pmxcfs.options import Options
 from pmxcfs.process.files import DirectoryWatch
-from pmxcfs.process.threads import in_thread
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.storage.database import Database, write_database
 from pmxcfs.storage.former import BASE_SUFFIX

@@ -1,1 +1,1 @@
-"""Basics of any daemon: logging, lock and PID files, systemd, threads."""
+"""The daemon as a process on its host: logging, lock and PID files, start checks, systemd."""

@@ -163,7 +163,7 @@ async def own_address(options: Options) -> str | None:
     """
     import trio  # the daemon's; the tools do all other checks without it
 
-    from pmxcfs.process.threads import in_thread
+    from pmxcfs.loop.threads import in_thread
 
     address = None
     with trio.move_on_after(LOOKUP_S_MAX):

@@ -44,8 +44,8 @@ applied at once, but when its message has come back, at its place among all othe
 
     .venv/bin/python -m tests.sim.transcript tests/sim/transcripts/the_highest_version_wins.txt
 
-Change the file, and run it again: ``tests/sim/vocabulary.py`` has what can happen. What one node
-does at each message is written down in ``tests/unit/replication/scripts``.
+Change the file, and run it again: ``tests/sim/world/vocabulary.py`` has what can happen. What one
+node does at each message is written down in ``tests/unit/replication/scripts``.
 
 **Where to read on.**
 

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from pmxcfs.fuse import mount as session
-from pmxcfs.process.coroutines import Future
+from pmxcfs.loop.coroutines import Future
 from pmxcfs.process.files import mount_on
 
 pytestmark = pytest.mark.everyday

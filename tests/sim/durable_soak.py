@@ -6,9 +6,9 @@ The same seed gives the same run. See ``tests.sim.soak``.
 import random
 import sys
 
-from tests.sim.durable_world import DurableWorld
 from tests.sim.soak import live, run_worlds
-from tests.sim.weather import Weather
+from tests.sim.world.durable_cluster import DurableWorld
+from tests.sim.world.weather import Weather
 
 WEIGHTS = {"answers": 40, "disk-works": 30, "fsync": 12, "power-cut": 1.5, "gives-up": 0.5}
 BLACKOUTS = 0.2

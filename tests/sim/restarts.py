@@ -7,10 +7,10 @@ tree be kept. The same seed gives the same run. See ``tests.sim.soak``.
 import random
 import sys
 
-from tests.sim.checker import Checker
+from tests.sim.checkers.checker import Checker
 from tests.sim.soak import live, mending, run_worlds
-from tests.sim.weather import Weather
-from tests.sim.world import World
+from tests.sim.world.cluster import World
+from tests.sim.world.weather import Weather
 
 BACK_WITHIN_S = 10
 

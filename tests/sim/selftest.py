@@ -10,19 +10,19 @@ from functools import partial
 import pytest
 
 from tests.logs import be_quiet
-from tests.sim.checkers import Checkers
+from tests.sim.checkers.fsynced import FsyncedSurvives
+from tests.sim.checkers.status import CLAIMS as STATUS_CLAIMS
+from tests.sim.checkers.together import Checkers
 from tests.sim.durable_soak import run_durable
-from tests.sim.fsynced import FsyncedSurvives
-from tests.sim.planted_acknowledged import BUGS as ACKNOWLEDGED_BUGS
-from tests.sim.planted_acknowledged import RESTART_BUGS
-from tests.sim.planted_durable import BUGS as FSYNC_BUGS
-from tests.sim.planted_protocol import BUGS as PROTOCOL_BUGS
-from tests.sim.planted_status import BUGS as STATUS_BUGS
-from tests.sim.planted_storage import BUGS as STORAGE_BUGS
-from tests.sim.planted_tree import BUGS as TREE_BUGS
+from tests.sim.planted.acknowledged import BUGS as ACKNOWLEDGED_BUGS
+from tests.sim.planted.acknowledged import RESTART_BUGS
+from tests.sim.planted.durable import BUGS as FSYNC_BUGS
+from tests.sim.planted.protocol import BUGS as PROTOCOL_BUGS
+from tests.sim.planted.status import BUGS as STATUS_BUGS
+from tests.sim.planted.storage import BUGS as STORAGE_BUGS
+from tests.sim.planted.tree import BUGS as TREE_BUGS
 from tests.sim.restarts import RestartsLoseNothing, run_restarts
 from tests.sim.soak import SoakError, run
-from tests.sim.status_claims import CLAIMS as STATUS_CLAIMS
 from tests.sim.status_soak import run_status
 
 WORLDS_MAX = 1000

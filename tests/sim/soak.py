@@ -13,9 +13,9 @@ from collections import Counter
 from tests.logs import be_quiet
 from tests.sim.progress import Progress
 from tests.sim.transcript import Transcript, shortened
-from tests.sim.vocabulary import perform
-from tests.sim.weather import Weather
-from tests.sim.world import World
+from tests.sim.world.cluster import World
+from tests.sim.world.vocabulary import perform
+from tests.sim.world.weather import Weather
 
 NODE_COUNTS = (3, 4, 5)
 

@@ -18,7 +18,7 @@ import sys
 from itertools import count
 
 from tests.sim.soak import live, run_worlds
-from tests.sim.status_world import StatusWorld
+from tests.sim.world.status_cluster import StatusWorld
 
 WEIGHTS = {
     "read": 50,

@@ -15,12 +15,12 @@ from pmxcfs.replication.events import KeepLosingTree
 from pmxcfs.storage.kept.common_trees import PER_NODE_MAX, bases_of
 from pmxcfs.storage.kept.lost_trees import LostTrees
 from pmxcfs.tree.tree import Tree
-from tests.sim.checker import Checker
-from tests.sim.lineage import state_of
+from tests.sim.checkers.checker import Checker
+from tests.sim.checkers.lineage import state_of
 from tests.sim.soak import live, mending
-from tests.sim.vocabulary import perform
-from tests.sim.weather import WEIGHTS, Weather
-from tests.sim.world import World
+from tests.sim.world.cluster import World
+from tests.sim.world.vocabulary import perform
+from tests.sim.world.weather import WEIGHTS, Weather
 
 SPLITS = {**WEIGHTS, "split": 2, "mute": 1, "tick": 4, "doom": 0, "disk": 0, "tell_quorum": 3}
 """Quorum is told late, so that both sides of a split go on for a while."""

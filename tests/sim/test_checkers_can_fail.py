@@ -6,7 +6,7 @@ what is found where is printed by ``make sim-selftest``.
 
 import pytest
 
-from tests.sim.planted_tree import measure_locks_by_a_clock_that_is_set
+from tests.sim.planted.tree import measure_locks_by_a_clock_that_is_set
 from tests.sim.selftest import BUGS, claims_without_a_bug, find
 from tests.sim.soak import run
 

@@ -5,7 +5,8 @@ Each test starts a process that records its own writes.
 
 import re
 
-from tests.sim import disk_soak, planted_disk
+from tests.sim import disk_soak
+from tests.sim.planted import disk as planted_disk
 
 
 def test_a_start_has_everything_after_a_kill_or_power_failure_at_any_instant():

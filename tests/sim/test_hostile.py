@@ -6,15 +6,15 @@ import pytest
 
 from pmxcfs.replication.events import Delivered
 from tests.logs import capture_logs
-from tests.sim.agreement import EqualAfterSettling
-from tests.sim.durability import DatabaseEqualsTree
-from tests.sim.guests import GuestsUnique
-from tests.sim.service import EverybodyIsServed
-from tests.sim.status_claims import all_are_in_sync
-from tests.sim.status_world import StatusWorld
-from tests.sim.vocabulary import perform
-from tests.sim.weather import Weather
-from tests.sim.world import World
+from tests.sim.checkers.agreement import EqualAfterSettling
+from tests.sim.checkers.durability import DatabaseEqualsTree
+from tests.sim.checkers.guests import GuestsUnique
+from tests.sim.checkers.service import EverybodyIsServed
+from tests.sim.checkers.status import all_are_in_sync
+from tests.sim.world.cluster import World
+from tests.sim.world.status_cluster import StatusWorld
+from tests.sim.world.vocabulary import perform
+from tests.sim.world.weather import Weather
 
 SOUND = (DatabaseEqualsTree, GuestsUnique)
 

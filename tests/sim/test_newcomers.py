@@ -7,7 +7,7 @@ import pytest
 
 from pmxcfs.ids import NodeId
 from pmxcfs.options import Options
-from tests.sim.joining import FOUNDER, PRECIOUS, Hosts, slip
+from tests.sim.world.joining import FOUNDER, PRECIOUS, Hosts, slip
 
 TWO, THREE = NodeId(2), NodeId(3)
 STEPS = 40

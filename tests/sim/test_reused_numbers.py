@@ -13,7 +13,7 @@ from pmxcfs.fuse.attributes import ROOT_ID
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.ids import NodeId
 from tests.coroutines import start
-from tests.sim.world import World
+from tests.sim.world.cluster import World
 
 ONE, TWO, THREE = (NodeId(number) for number in (1, 2, 3))
 

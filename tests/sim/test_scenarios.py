@@ -7,7 +7,7 @@ import pytest
 from pmxcfs.ids import NodeId
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.tree.operations import Mkdir
-from tests.sim.world import World
+from tests.sim.world.cluster import World
 
 ONE, TWO, THREE = (NodeId(number) for number in (1, 2, 3))
 

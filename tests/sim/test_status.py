@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.sim.checker import ViolationError
-from tests.sim.status_claims import check_settled
+from tests.sim.checkers.checker import ViolationError
+from tests.sim.checkers.status import check_settled
 from tests.sim.status_soak import run_status
-from tests.sim.status_world import StatusWorld
-from tests.sim.vocabulary import perform
+from tests.sim.world.status_cluster import StatusWorld
+from tests.sim.world.vocabulary import perform
 
 
 @pytest.mark.parametrize("node_count", [3, 4, 5])

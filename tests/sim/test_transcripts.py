@@ -6,7 +6,7 @@ import pytest
 
 from tests.sim.soak import SoakError, run
 from tests.sim.transcript import Transcript, main, parse, shortened
-from tests.sim.weather import Weather
+from tests.sim.world.weather import Weather
 
 TRANSCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 

@@ -1,8 +1,8 @@
 """A run written down, line by line, so that it can be run again.
 
 A file has a paragraph of ``#`` lines that says what it is about, then ``nodes N``, then the lines
-of ``tests.sim.vocabulary``. ``python -m tests.sim.transcript FILE`` runs one, and prints what the
-nodes send and answer; with ``--logs`` also what they log.
+of ``tests.sim.world.vocabulary``. ``python -m tests.sim.transcript FILE`` runs one, and prints what
+the nodes send and answer; with ``--logs`` also what they log.
 """
 
 import argparse
@@ -12,10 +12,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tests.logs import be_quiet
-from tests.sim.checker import Checker
-from tests.sim.message_text import text_of_message, text_of_operation, text_of_result
-from tests.sim.vocabulary import perform
-from tests.sim.world import World
+from tests.sim.checkers.checker import Checker
+from tests.sim.world.cluster import World
+from tests.sim.world.message_text import text_of_message, text_of_operation, text_of_result
+from tests.sim.world.vocabulary import perform
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,8 +20,8 @@ from pmxcfs.fuse.attributes import InodeId
 from pmxcfs.fuse.inodes import Inodes
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.ipc.handlers import Handlers
+from pmxcfs.loop.coroutines import Future
 from pmxcfs.node.driver import Driver
-from pmxcfs.process.coroutines import Future
 from pmxcfs.storage.kept.lost_trees import LostTrees
 from pmxcfs.tree.guests import GuestList
 from pmxcfs.tree.locks import LockTable

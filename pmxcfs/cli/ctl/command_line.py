@@ -29,7 +29,7 @@ from pmxcfs.cli.ctl.client import (
 from pmxcfs.cli.ctl.cluster import command_line as cluster
 from pmxcfs.cli.ctl.cluster.host import VerbError
 from pmxcfs.cli.ctl.cluster.invitation import InvitationError
-from pmxcfs.cli.ctl.diagnosis import Findings, findings
+from pmxcfs.cli.ctl.explain.diagnosis import Findings, findings
 from pmxcfs.cli.ctl.merge import command_line as merging
 from pmxcfs.cli.output import add_version, notes, out
 from pmxcfs.conf.editing import ConfError

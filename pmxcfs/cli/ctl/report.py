@@ -17,7 +17,7 @@ from pmxcfs.cli.ctl.cluster_view import (
     since,
     votes,
 )
-from pmxcfs.cli.ctl.diagnosis import Findings
+from pmxcfs.cli.ctl.explain.diagnosis import Findings
 from pmxcfs.cli.output import (
     bytes_text,
     duration,

@@ -3,8 +3,8 @@
 import pytest
 
 from pmxcfs.cli.ctl.client import Corosync
-from pmxcfs.cli.ctl.corosync_findings import START_S_MAX
-from pmxcfs.cli.ctl.diagnosis import findings
+from pmxcfs.cli.ctl.explain.corosync_findings import START_S_MAX
+from pmxcfs.cli.ctl.explain.diagnosis import findings
 from tests.unit.cli.test_ctl_diagnosis import DEAD, LONELY, NOW_S, WORKS, member, status
 
 SOUND = {

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from pmxcfs.cli.ctl.client import Corosync, votes_in
-from pmxcfs.cli.ctl.diagnosis import findings, problem_of, votes
+from pmxcfs.cli.ctl.explain.diagnosis import findings, problem_of, votes
 
 WORKS = Corosync("works", 11, votes={"expected": 3, "present": 3, "needed": 2})
 LONELY = Corosync("works", 11, votes={"expected": 3, "present": 1, "needed": 2})

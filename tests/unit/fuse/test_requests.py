@@ -11,7 +11,7 @@ from pmxcfs._libfuse import ffi, lib
 from pmxcfs.errors import OperationError
 from pmxcfs.fuse import lowlevel, requests
 from pmxcfs.fuse.requests import GRACE_S, LOOK_PERIOD_S, RequestRunner
-from pmxcfs.process.coroutines import Future
+from pmxcfs.loop.coroutines import Future
 from tests.unit.fuse.scene import Scene
 
 NOBODY = 0

@@ -20,7 +20,7 @@ from pmxcfs.replication.core import MessageHistory
 from pmxcfs.replication.fsync.guarantee import Votes
 from pmxcfs.replication.fsync.messages import DurabilityMessageType, Message, decode
 from pmxcfs.replication.fsync.protocol import Durability
-from tests.sim.message_text import text_of_result
+from tests.sim.world.message_text import text_of_result
 
 
 def member(number):

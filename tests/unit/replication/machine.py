@@ -21,7 +21,7 @@ from pmxcfs.replication.core import Mode
 from pmxcfs.replication.events import Answer, LeaveGroup, Send
 from pmxcfs.replication.wire import MessageType, decode_base, decode_normal, decode_state
 from tests.logs import capture_logs
-from tests.sim.message_text import text_of_result
+from tests.sim.world.message_text import text_of_result
 from tests.unit.replication import stage
 
 MODES = (Mode.START, Mode.START_SYNC, Mode.SYNCED, Mode.UPDATE)

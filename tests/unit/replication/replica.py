@@ -44,7 +44,7 @@ from pmxcfs.tree.index import differing_inodes, index_of
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.logs import capture_logs
-from tests.sim.message_text import texts_of
+from tests.sim.world.message_text import texts_of
 
 START_S = 1_700_000_000
 

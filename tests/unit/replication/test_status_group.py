@@ -17,7 +17,7 @@ from pmxcfs.replication.monitor import SILENCE_S_MAX, RingSeen, TimePassed
 from pmxcfs.replication.status_group import RecordMetrics, StatusNode
 from pmxcfs.replication.wire import NormalHeader
 from pmxcfs.status.state import ClusterStatus
-from tests.sim.status_world import StatusWorld
+from tests.sim.world.status_cluster import StatusWorld
 from tests.unit.replication.replica import member
 
 ONE, TWO, THREE = (NodeId(number) for number in (1, 2, 3))

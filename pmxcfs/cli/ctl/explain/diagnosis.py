@@ -1,0 +1,518 @@
+"""Why a node is read-only, what else needs attention, and which commands fix it.
+
+The input is what the daemon reports of itself (``status --json``) and what corosync reports. Each
+finding is in an operator's words, with the commands to run next.
+"""
+
+import shlex
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from pmxcfs.admin.node_report import DatabaseReport, NodeReport, NodeView, WaitReport
+from pmxcfs.advice import Advice
+from pmxcfs.cli.ctl.client import LOGS, Corosync
+from pmxcfs.cli.ctl.cluster_view import (
+    argument,
+    called,
+    on_node,
+    problem_of,
+    sees_the_group,
+    since,
+    votes,
+)
+from pmxcfs.cli.ctl.explain.corosync_findings import (
+    causes_in_corosync,
+    concerns_with_corosync,
+    notices_of_corosync_conf,
+)
+from pmxcfs.cli.output import bytes_text, duration, listed, percent, period, plural
+
+NEAR_LIMIT_PERCENT = 80
+FREE_BYTES_MIN = 64 * 1024 * 1024
+SHARED_MEMORY_BYTES_MIN = 4 * 1024 * 1024
+"""A client and the service share about three buffers of 1 MiB."""
+
+WAIT_S_NORMAL = 2.0
+"""A step of a synchronisation, or a local change, takes less than this."""
+
+METRICS_AGE_S_NORMAL = 45
+"""A node sends its metrics every 10 s, once pvestatd runs on it."""
+
+CLOCK_S_NORMAL = 60
+"""Messages of a busy node are late by some seconds; locks expire after 120."""
+
+
+@dataclass(frozen=True, slots=True)
+class Findings:
+    """All findings about a node.
+
+    Attributes:
+        causes: why changes are refused or wait; empty if the node is writable.
+        concerns: what needs attention although the node is writable.
+        notices: what is worth knowing, and no fault.
+    """
+
+    causes: tuple[Advice, ...]
+    concerns: tuple[Advice, ...]
+    notices: tuple[Advice, ...]
+
+    @property
+    def is_all_well(self) -> bool:
+        """Whether nothing needs attention."""
+        return not self.causes and not self.concerns
+
+
+def findings(status: NodeView, corosync: Corosync) -> Findings:
+    """Return all findings about a node."""
+    of_quorum = [*_of_arrival(status, corosync)] or causes_in_corosync(status, corosync)
+    causes = [*_of_mount(status), *of_quorum]
+    causes += [*_of_sync(status, is_cut_off=bool(causes)), *_of_database(status)]
+    causes += _of_callers(status)
+    if not causes and not status["writable"]:
+        sentence = "changes were refused a moment ago; the reason is gone by now"
+        causes.append(Advice("unknown", sentence, (), ("pmxcfs-ctl status", LOGS)))
+    return Findings(tuple(causes), tuple(_concerns(status, corosync)), tuple(_notices(status)))
+
+
+def _wait_sentence(wait: WaitReport) -> str:
+    """Return who is waited for, for how long, and why."""
+    whom = listed([str(each) for each in wait["waits_for"]])
+    return f"waiting for {whom} for {duration(wait['waited_s'])}: {wait['what']}"
+
+
+def _commands_for(wait: WaitReport | None, status: NodeReport) -> tuple[str, ...]:
+    """Return the commands to run on the members that are waited for."""
+    awaited = [] if wait is None else [str(each) for each in wait["waits_for"]]
+    slow = [
+        member
+        for member in status["members"]
+        if any(each.startswith(f"{member['name']} ") for each in awaited)
+    ]
+    restarts = [on_node(each, "systemctl restart pve-cluster   # if it hangs") for each in slow]
+    return (*(on_node(each, "pmxcfs-ctl status") for each in slow), *restarts, LOGS)
+
+
+# Why changes are refused or wait.
+
+
+def _of_mount(status: NodeView) -> Iterator[Advice]:
+    if status["mounted"]:
+        return
+    place = status["mountpoint"]
+    if status.get("mount_is_hidden"):
+        yield Advice(
+            "mount-hidden",
+            f"only pmxcfs itself sees its files on {place}, as it has a mount namespace of its own",
+            (
+                "settings like PrivateTmp=, ProtectHome= and ProtectSystem= cause that",
+                "files written there land on the host's own disk, and prevent the next start",
+            ),
+            (
+                f"ls -lA {place}   # move away what is there",
+                "systemctl cat pve-cluster",
+                "systemctl edit pve-cluster",
+                "systemctl restart pve-cluster",
+            ),
+        )
+        return
+    yield Advice(
+        "not-mounted",
+        f"nothing is mounted on {place}: somebody has unmounted it",
+        ("files written there land on the host's own disk, and prevent the next start",),
+        (f"ls -lA {place}   # move away what is there", "systemctl restart pve-cluster"),
+    )
+
+
+def _of_arrival(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
+    """Name the daemons that this one waits for, although corosync has quorum."""
+    wait = next((each for each in status["waits"] if each["who"] == "arrival"), None)
+    if wait is None or status.get("newcomer") or corosync.state in ("dead", "hangs"):
+        return
+    whom = listed([str(each) for each in wait["waits_for"]])
+    yield Advice(
+        "looking-around",
+        f"this daemon has just started or regained quorum, and waits for the pmxcfs of {whom}",
+        (
+            _wait_sentence(wait),
+            "it becomes writable as soon as it is in sync with them, or after 10 s without them",
+        ),
+        _commands_for(wait, status),
+    )
+
+
+def _of_sync(status: NodeReport, *, is_cut_off: bool) -> Iterator[Advice]:
+    if status["mode"] != "cluster":
+        return
+    mode, database = status["sync"]["mode"], status["database"]["state"]
+    wait = next((each for each in status["waits"] if each["who"] == "tree"), None)
+    waited = () if wait is None else (_wait_sentence(wait),)
+    if mode == "synced":
+        if wait is not None and wait["waited_s"] >= WAIT_S_NORMAL and not is_cut_off:
+            yield Advice("slow", "a local change has not come back yet", waited, (LOGS,))
+    elif mode in ("start-sync", "update"):
+        sentence = "the nodes are synchronising their trees: changes wait, and get EBUSY after 10 s"
+        yield Advice("not-synced", sentence, waited, _commands_for(wait, status))
+    elif mode == "start" and not is_cut_off:
+        sentence = "not a member of the group yet: changes wait until it has joined"
+        yield Advice("joining", sentence, waited, ("corosync-cpgtool", LOGS))
+    elif mode == "leave" and database == "writable":
+        sentence = "leaving the group, to rejoin by itself and catch up"
+        yield Advice("leaving", sentence, waited, (LOGS,))
+    elif mode == "version-error":
+        yield Advice(
+            "version",
+            "another member uses a newer protocol: this node stays out until it is upgraded",
+            (),
+            (LOGS, "apt update && apt full-upgrade", "systemctl restart pve-cluster"),
+        )
+    elif mode == "error" and database != "failed":
+        sentence = "out of the group until a restart: it could not take over the others' tree"
+        yield Advice("out", sentence, (), (LOGS, "systemctl restart pve-cluster"))
+
+
+def _of_database(status: NodeReport) -> Iterator[Advice]:
+    database = status["database"]
+    path, reason = database["path"], database["reason"]
+    if database["state"] == "writable":
+        if behind := database.get("behind_because"):
+            yield Advice(
+                "database-behind",
+                "the database cannot be written: changes stay in the journal beside it",
+                (behind, "nothing is lost, and pmxcfs retries every second"),
+                (f"fuser -v {path}", f"df -h {path}"),
+            )
+        return
+    began = since(database["since_s"], status)
+    space = (f"df -h {path}", f"fuser -v {path}")
+    details = tuple(filter(None, [reason, _free_sentence(database)]))
+    least = bytes_text(database["free_bytes_needed"])
+    if database["state"] == "failed":
+        yield _of_failure(status, began, details)
+    elif database["state"] == "waiting":
+        sentence = f"changes wait for the disk, {began}; after a minute they get EIO"
+        yield Advice("database-waits", sentence, details, space)
+    else:
+        retries = f"pmxcfs retries every second; after a full disk it needs {least} of free space"
+        yield Advice(
+            "database-refuses",
+            f"the database cannot be written, {began}: changes get EIO until it can",
+            (*details, f"{retries}; no restart needed"),
+            space,
+        )
+
+
+def _of_failure(status: NodeReport, began: str, details: tuple[str, ...]) -> Advice:
+    """Explain how to restart without losing changes that may only exist in the daemon's memory."""
+    database = status["database"]
+    path, rescued = database["path"], database.get("rescued")
+    saving, replacing = [], []
+    others = [each for each in status["members"] if each["in_ring"] and not each["is_this_node"]]
+    if others:
+        absent = [str(each["name"]) for each in status["members"] if not each["in_ring"]]
+        kept = "without a database this node copies the tree of the others"
+        if absent:
+            kept += f"; start {listed(absent)} first, which may have changes that these lack"
+        writable = on_node(others[0], "pmxcfs-ctl status | grep 'state  *writable'")
+        replacing = [f"{writable} && mkdir -p /root/damaged && mv {path}* /root/damaged/"]
+    elif rescued is None:
+        kept = "the tree is in memory only: without a copy a restart may lose it"
+        saving = ["cp -r /etc/pve /root/pve-before-restart"]
+        replacing = [
+            f"pmxcfs-db check {path}",
+            "pmxcfs-db import /root/pve-before-restart /root/pve-before-restart.db",
+            f"pmxcfs-db restore /root/pve-before-restart.db {path}   # unless the check is sound",
+        ]
+    else:
+        kept = f"the tree as it was in memory is saved in {rescued}"
+        replacing = [
+            f"pmxcfs-db check {path}",
+            f"pmxcfs-db restore {rescued} {path}   # unless the check is sound",
+        ]
+    return Advice(
+        "database-failed",
+        f"the database failed {began}: read-only until pmxcfs is restarted",
+        (*details, kept),
+        (
+            *("dmesg | tail -n 30", *saving, "systemctl stop pve-cluster"),
+            *(*replacing, "systemctl start pve-cluster"),
+        ),
+    )
+
+
+def _free_sentence(database: DatabaseReport) -> str:
+    free = database["free_bytes"]
+    if not database["answers"]:
+        return "the disk does not respond"
+    return "" if free is None else f"{bytes_text(free)} free on that disk"
+
+
+def _of_callers(status: NodeReport) -> Iterator[Advice]:
+    queue = status["queue"]
+    if queue["callers"] >= queue["callers_max"]:
+        sentence = f"{queue['callers']} changes are waiting: more get EBUSY"
+        yield Advice("busy", sentence, (), (LOGS,))
+
+
+# What needs attention although the node is writable.
+
+
+def _concerns(status: NodeView, corosync: Corosync) -> Iterator[Advice]:
+    yield from _of_members(status, corosync)
+    yield from _of_clocks(status)
+    yield from _of_room(status)
+    yield from _of_status_group(status)
+    yield from _of_fsync(status)
+    yield from concerns_with_corosync(status, corosync)
+    yield from _of_name(status)
+    yield from _of_new_database(status)
+    yield from _of_unmerged_trees(status)
+    yield from _of_ipc(status)
+
+
+def _of_members(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
+    if not status["quorum"]["quorate"] or not sees_the_group(status):
+        return  # then there is a cause, which says what is missing
+    missing = [member for member in status["members"] if problem_of(member, status)]
+    if not missing:
+        return
+    details = [f"{called(each)}: {problem_of(each, status)}" for each in missing]
+    present, needed, _ = votes(status, corosync)
+    if present - 1 < needed:
+        details.append("if one more vote is lost, the cluster becomes read-only")
+    yield Advice(
+        "members-missing",
+        f"not all nodes take part: {listed([str(member['name']) for member in missing])}",
+        tuple(details),
+        tuple(on_node(member, "pmxcfs-ctl status") for member in missing),
+    )
+
+
+def _of_clocks(status: NodeReport) -> Iterator[Advice]:
+    """Name the node whose clock is wrong: the one that differs from the most others."""
+    ahead_s = {
+        member["name"]: member.get("clock_ahead_s") or 0
+        for member in status["members"]
+        if member["is_this_node"] or member.get("clock_ahead_s") is not None
+    }
+
+    def rivals(name: str) -> int:
+        return sum(abs(other - ahead_s[name]) > CLOCK_S_NORMAL for other in ahead_s.values())
+
+    worst = max(map(rivals, ahead_s), default=0)
+    if not worst:
+        return
+    wrong = [name for name in ahead_s if rivals(name) == worst]
+    right = [name for name in ahead_s if rivals(name) < worst]
+    if not right:  # two nodes, or no two that agree
+        apart_s = max(ahead_s.values()) - min(ahead_s.values())
+        sentence = f"the clocks of {listed(wrong)} differ by {duration(apart_s)}"
+    else:
+        by_s = {name: ahead_s[name] - ahead_s[right[0]] for name in wrong}
+        sentence = "; ".join(
+            f"the clock of {name} is {duration(abs(s))} {'ahead' if s > 0 else 'behind'}"
+            for name, s in by_s.items()
+        )
+    yield Advice(
+        "clock",
+        sentence,
+        ("locks, tickets, certificates and the log depend on the time",),
+        tuple(f"ssh {argument(name)} timedatectl" for name in wrong),
+    )
+
+
+def _of_room(status: NodeReport) -> Iterator[Advice]:
+    tree, database = status["tree"], status["database"]
+    for of, used, limit in (
+        ("entries", tree["entries"], tree["entries_max"]),
+        ("bytes of content", tree["bytes"], tree["bytes_max"]),
+    ):
+        if percent(used, limit) >= NEAR_LIMIT_PERCENT:
+            sentence = f"the tree has reached {percent(used, limit)} % of its limit of {of}"
+            yield Advice("near-limit", sentence, (), ("du -a /etc/pve | sort -n | tail -n 20",))
+    if database["state"] != "writable":
+        return
+    if not database["answers"]:
+        sentence = "the disk is slow: it did not report the size of the database within 1 s"
+        yield Advice("disk-slow", sentence, (), ("dmesg | tail -n 30",))
+    elif database["free_bytes"] is not None and database["free_bytes"] < FREE_BYTES_MIN:
+        sentence = f"the database's disk is nearly full: {bytes_text(database['free_bytes'])} left"
+        yield Advice("disk-nearly-full", sentence, (), (f"df -h {database['path']}",))
+
+
+def _of_status_group(status: NodeReport) -> Iterator[Advice]:
+    waits = [each for each in status["waits"] if each["who"] == "status"]
+    if status["sync"]["mode"] == "synced" and waits and waits[0]["waited_s"] >= WAIT_S_NORMAL:
+        sentence = "metrics, addresses and log entries of other nodes are missing"
+        yield Advice("status-group", sentence, (_wait_sentence(waits[0]),), (LOGS,))
+
+
+def _of_fsync(status: NodeReport) -> Iterator[Advice]:
+    wait = next((each for each in status["waits"] if each["who"] == "fsync"), None)
+    if wait is not None and wait["waited_s"] >= WAIT_S_NORMAL:
+        sentence = f"{plural(wait['callers'], 'caller')} of fsync waiting, about to get EIO"
+        yield Advice("fsync-waits", sentence, (_wait_sentence(wait),), _commands_for(wait, status))
+
+
+def _of_name(status: NodeReport) -> Iterator[Advice]:
+    this = next((member for member in status["members"] if member["is_this_node"]), None)
+    if this is not None and this["name"] != status["node"]:
+        yield Advice(
+            "other-name",
+            f"this host is called {status['node']}, but {this['name']} in corosync.conf",
+            ("tools look for a node's files and address under its host name",),
+            ("hostname", "grep -A 5 'node {' /etc/pve/corosync.conf"),
+        )
+
+
+def _of_new_database(status: NodeReport) -> Iterator[Advice]:
+    """Report a new database on a standalone host whose old tree is still beside it."""
+    kept, path = status["kept_trees"], status["database"]["path"]
+    is_new = status["database"]["was_new_beside_kept_trees"]
+    if kept and is_new and status["mode"] == "standalone":
+        yield Advice(
+            "new-database",
+            "pmxcfs started with a new database, and an earlier tree is kept beside it",
+            ("restore keeps the new one too, with the changes made since then",),
+            (
+                "systemctl stop pve-cluster",
+                f"pmxcfs-db restore {kept[-1]} {path}",
+                "systemctl start pve-cluster",
+            ),
+        )
+
+
+def _of_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
+    """Report changes that this node, or another, has lost in a synchronisation."""
+    for name in status.get("unmerged_elsewhere", ()):
+        yield Advice(
+            "unmerged-elsewhere",
+            f"{name} has changes that the cluster does not have: run pmxcfs-ctl merge there",
+            ("its tree has lost against another one, and is kept on that node",),
+            (f"ssh -t {argument(name)} pmxcfs-ctl merge",),
+        )
+    trees = [tree for tree in status.get("lost_trees", ()) if not tree["is_merged"]]
+    if trees and status["mode"] == "cluster":
+        began_s = [tree["began_s"] for tree in trees if tree["began_s"] is not None]
+        first_s = min(began_s) if len(began_s) == len(trees) else None
+        when = period(first_s, max(tree["ended_s"] for tree in trees))
+        yield Advice(
+            "unmerged",
+            f"{status['node']} has changes {when} that the cluster does not have: run pmxcfs-ctl "
+            "merge",
+            ("other nodes had made more changes without these, and their tree has won",),
+            ("pmxcfs-ctl merge",),
+        )
+
+
+def _of_ipc(status: NodeView) -> Iterator[Advice]:
+    """Report problems of the IPC service, which the web interface, pvestatd and others need."""
+    trouble, free_bytes = status["ipc_trouble"], status["shared_memory_free_bytes"]
+    if trouble is None and free_bytes is not None and free_bytes < SHARED_MEMORY_BYTES_MIN:
+        trouble = f"/dev/shm has {bytes_text(free_bytes)} left"
+    if trouble is not None:
+        yield Advice(
+            "ipc",
+            f"management tools cannot connect: {trouble}",
+            (),
+            ("df -h /dev/shm", "ls -lS /dev/shm | head", "grep pve2 /proc/net/unix", LOGS),
+        )
+
+
+# What is worth knowing, and no fault.
+
+
+def _notices(status: NodeReport) -> Iterator[Advice]:
+    yield from notices_of_corosync_conf(status)
+    yield from _of_silent(status)
+    yield from _of_strangers(status)
+    yield from _of_stray_guests(status)
+    yield from _of_set_aside(status)
+    needed = {status["database"].get("rescued")}
+    needed |= {tree["path"] for tree in status.get("lost_trees", ())}
+    kept = [str(path) for path in status["kept_trees"] if path not in needed]
+    if kept:
+        yield Advice(
+            "kept-trees",
+            f"{plural(len(kept), 'older tree')} kept that this node would have lost; remove what "
+            "you no longer need",
+            tuple(kept),
+            (f"pmxcfs-db diff {kept[-1]} {status['database']['path']}", "pmxcfs-db files"),
+        )
+    if status["unshared_since"] is not None and (
+        status["mode"] == "cluster" or status["forced_local"]
+    ):
+        sentence = f"changes since version {status['unshared_since']} may be on this node only"
+        yield Advice("unshared", sentence)
+    conf = status.get("corosync_conf")
+    if status["forced_local"] and (conf is None or conf["tree_config_version"] is not None):
+        yield Advice("local", "started with --local: other nodes do not get its changes")
+    if status["restart_flag"]:
+        yield Advice("restart-flag", "the restart flag is set: tools wait for pmxcfs to return")
+    if status["debug"]:
+        yield Advice("debug", "debug logging is on", (), ("pmxcfs-ctl debug off",))
+
+
+def _of_strangers(status: NodeReport) -> Iterator[Advice]:
+    """Say that a node with a new database may have forgotten changes which it had confirmed."""
+    names = [str(each["name"]) for each in status["members"] if not each.get("was_in_sync", True)]
+    if names and status["mode"] == "cluster" and status["writable"]:
+        yield Advice(
+            "not-met",
+            f"{listed(names)} may have changes that are missing here, as this node has not been in "
+            "sync with all nodes yet",
+            ("its database is new or restored, or another daemon has used it before",),
+        )
+
+
+def _of_set_aside(status: NodeReport) -> Iterator[Advice]:
+    """Name what programs have written, and what a start could not put into the tree."""
+    if journals := status.get("left_out_journals"):
+        yield Advice(
+            "left-out-journal",
+            "the last changes before a crash were left out, because the database was changed or "
+            "replaced before the next start",
+            tuple(journals),
+            ("pmxcfs-db files   # names the changed paths",),
+        )
+    if directories := status.get("found_below_mount"):
+        yield Advice(
+            "found-below-mount",
+            "files were written while nothing was mounted: copy back what belongs in the tree",
+            tuple(directories),
+            ("pmxcfs-db files   # names those that the tree lacks",),
+        )
+
+
+def _of_stray_guests(status: NodeReport) -> Iterator[Advice]:
+    """Name guests of hosts that were renamed or removed."""
+    nodes = [status["node"], *(member["name"] for member in status["members"])]
+    if status["mode"] == "cluster" and len(nodes) == 1:
+        return  # the list of nodes was not read
+    for name, count in status.get("guests", {}).items():
+        if name not in nodes:
+            place, ours = (shlex.quote(f"/etc/pve/nodes/{node}") for node in (name, status["node"]))
+            yield Advice(
+                "stray-guests",
+                f"{plural(count, 'guest')} of {name}, which is not a node of this cluster",
+                ("a host that is renamed or removed leaves its guests behind",),
+                (
+                    f"ls {place}/*/*.conf",
+                    f"mkdir -p {ours}/qemu-server && mv {place}/qemu-server/*.conf "
+                    f"{ours}/qemu-server   # if that was this host's name; the same for lxc",
+                ),
+            )
+
+
+def _of_silent(status: NodeReport) -> Iterator[Advice]:
+    """Name nodes that cannot be queried, such as C daemons, and whose metrics have stopped."""
+    for member in status["members"]:
+        age_s, is_asked = member["metrics_age_s"], member["answers"] is not None
+        if not member["in_group"] or is_asked or age_s is None or age_s < METRICS_AGE_S_NORMAL:
+            continue
+        yield Advice(
+            "silent",
+            f"{member['name']} has sent no metrics for {duration(age_s)}: its pvestatd is not "
+            "running, or its pmxcfs hangs",
+            ("it runs another daemon or version, which cannot be queried",),
+            (on_node(member, "systemctl status pvestatd pve-cluster"),),
+        )

@@ -1,0 +1,1 @@
+"""Runs the daemon: the event loop, its priority, threads, and coroutines without a task."""

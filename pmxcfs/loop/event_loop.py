@@ -1,0 +1,262 @@
+"""The daemon's event loop. It serves the busiest descriptors itself, and runs trio as its guest.
+
+A change wakes the daemon several times within a millisecond: for the kernel's request, for the
+group's message, for the next request. Trio needs about forty calls and two system calls for each.
+So this loop handles requests and messages by calling plain functions. Everything else is a task of
+trio, which waits for events in a thread ("guest mode").
+
+Messages of other nodes are handled before any request, so a request sees everything that has
+arrived.
+
+The loop keeps the thread in which trio waits, since the system may allow no other one later. That
+needs trio's threads to have no other use: make blocking calls with ``threads.in_thread``, not with
+trio's own functions for threads and processes.
+"""
+
+import os
+import select
+import sys
+import threading
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from time import monotonic
+from typing import Protocol, TypeVar, TypeVarTuple, Unpack, cast
+
+import trio
+
+from pmxcfs.loop.priority import Priority
+from pmxcfs.loop.threads import Reserve, reserve_of_run
+
+READY_MAX = 16
+"""How many readable descriptors to ask for. By default, Python makes room for a thousand."""
+
+SWITCH_INTERVAL_S = 0.0002
+"""How long another thread of this process keeps the loop waiting. By default Python lets it run for
+5 ms, which is longer than most changes take."""
+
+Result = TypeVar("Result")
+Arguments = TypeVarTuple("Arguments")
+
+
+class _Outcome(Protocol):
+    """How a run of trio ended."""
+
+    def unwrap(self) -> object:
+        """Return or raise what the main task did."""
+
+
+def run(main: Callable[[Unpack[Arguments]], Awaitable[Result]], *arguments: *Arguments) -> Result:
+    """Run a task and everything that it starts, like ``trio.run``."""
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    loop, reserve = _Loop(), Reserve()
+    try:
+        trio.lowlevel.start_guest_run(
+            main,
+            *arguments,
+            run_sync_soon_threadsafe=loop.call_from_thread,
+            run_sync_soon_not_threadsafe=loop.calls.append,
+            done_callback=loop.end,
+        )
+        _loop_of_run.set(loop)
+        reserve_of_run.set(reserve)
+        return cast("Result", loop.run().unwrap())
+    finally:
+        reserve.close()
+        loop.close()
+
+
+async def serve_readable(
+    descriptor: int, serve: Callable[[], bool], *, is_first: bool = False
+) -> None:
+    """Call a function whenever a descriptor is readable, until it returns false.
+
+    Its exceptions are raised here. It must not block, and is called again if it leaves data unread.
+
+    Args:
+        descriptor: must stay open until this returns.
+        serve: the function. It runs outside of any task.
+        is_first: whether it is served before others that are readable at the same time.
+    """
+    loop = _loop_of_run.get(None)
+    if loop is None:  # an ordinary run of trio
+        await trio.lowlevel.wait_readable(descriptor)
+        while serve():
+            await trio.lowlevel.wait_readable(descriptor)
+        await trio.lowlevel.checkpoint()  # other tasks run first, as below
+        return
+    server = _Server(serve, is_first=is_first)
+    loop.add(descriptor, server)
+    try:
+        await server.ended.wait()
+    finally:
+        loop.remove(descriptor, server)
+    if server.error is not None:
+        raise server.error
+
+
+class PlainCalls:
+    """Calls plain functions, with no task for them; this one is for an ordinary run of trio."""
+
+    def __init__(self) -> None:
+        self._token = trio.lowlevel.current_trio_token()
+
+    def call_soon(self, call: Callable[[], object]) -> None:
+        """Call a function; for other threads.
+
+        Raises:
+            trio.RunFinishedError: the run has ended, and the function will not be called.
+        """
+        self._token.run_sync_soon(call)
+
+    def call_later(self, delay_s: float, call: Callable[[], object]) -> None:
+        """Call a function after this time; it must not raise."""
+
+        async def wait() -> None:
+            await trio.sleep(delay_s)
+            call()
+
+        trio.lowlevel.spawn_system_task(wait)
+
+    def raise_priority(self) -> None:
+        """Give the loop's thread corosync's priority for a while."""
+
+
+def plain_calls() -> PlainCalls:
+    """Return the loop of the present run. Keep it: to find it costs more than a call."""
+    return _loop_of_run.get(None) or PlainCalls()
+
+
+class _Server:
+    """A function that serves a descriptor."""
+
+    def __init__(self, serve: Callable[[], bool], *, is_first: bool) -> None:
+        self.serve = serve
+        self.is_first = is_first
+        self.ended = trio.Event()
+        self.error: Exception | None = None
+
+
+class _Loop(PlainCalls):
+    """Calls the servers, and trio when it has something to do.
+
+    Attributes:
+        calls: functions of trio to call next, in order.
+    """
+
+    def __init__(self) -> None:  # the other one's token exists only in the run
+        self.calls: deque[Callable[[], object]] = deque()
+        self._servers: dict[int, _Server] = {}
+        self._first: set[int] = set()
+        self._poll = select.epoll()
+        self._priority = Priority(self.call_later)
+        self._news = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._poll.register(self._news, select.EPOLLIN)
+        self._later: list[tuple[float, Callable[[], object]]] = []
+        self._next_s = 0.0
+        self._closing = threading.Lock()
+        self._is_closed = False
+        self._outcome: _Outcome | None = None
+
+    def call_from_thread(self, call: Callable[[], object]) -> None:
+        """Have the loop call a function of trio, and keep trio's thread until it gets more to do.
+
+        Otherwise the thread would end after ten seconds without work. The loop can be held up for
+        longer, for example by a disk, and trio fails if it cannot start another thread then.
+        """
+        is_over = threading.Lock()
+        is_over.acquire()
+
+        def release_thread() -> None:
+            if self.calls:  # trio has not given its thread anything to do yet
+                self.calls.append(release_thread)
+            else:
+                is_over.release()
+
+        self.calls.extend((call, release_thread))
+        os.eventfd_write(self._news, 1)
+        is_over.acquire()
+
+    def call_soon(self, call: Callable[[], object]) -> None:
+        """See ``PlainCalls``. After the end of the loop nothing is called."""
+        with self._closing:
+            if not self._is_closed:
+                self.calls.append(call)
+                os.eventfd_write(self._news, 1)
+
+    def call_later(self, delay_s: float, call: Callable[[], object]) -> None:
+        """See ``PlainCalls``."""
+        due_s = monotonic() + delay_s
+        self._next_s = min(self._next_s, due_s) if self._later else due_s
+        self._later.append((due_s, call))
+
+    def raise_priority(self) -> None:
+        """See ``PlainCalls``."""
+        self._priority.raise_for_a_while()
+
+    def end(self, outcome: _Outcome) -> None:
+        """Note that trio's run has ended."""
+        self._outcome = outcome
+
+    def add(self, descriptor: int, server: _Server) -> None:
+        """Serve a descriptor from now on."""
+        self._servers[descriptor] = server
+        self._poll.register(descriptor, select.EPOLLIN)
+        if server.is_first:
+            self._first.add(descriptor)
+
+    def remove(self, descriptor: int, server: _Server) -> None:
+        """Stop serving a descriptor, unless another server has taken it over."""
+        if self._servers.get(descriptor) is server:
+            del self._servers[descriptor]
+            self._first.discard(descriptor)
+            with suppress(OSError):  # it was closed too early, which must not end everything else
+                self._poll.unregister(descriptor)
+            server.ended.set()
+
+    def run(self) -> _Outcome:
+        """Serve until trio's run has ended; return its outcome."""
+        while self._outcome is None:
+            ready = self._poll.poll(self._wait_s(), READY_MAX)
+            self._priority.share()
+            if len(ready) > 1:
+                ready.sort(key=lambda event: event[0] not in self._first)
+            for descriptor, _ in ready:
+                self._serve(descriptor)
+            for _ in range(len(self.calls)):
+                self.calls.popleft()()
+        return self._outcome
+
+    def _wait_s(self) -> float | None:
+        """Return how long there is nothing to call; None if that is not known."""
+        if not self._later:
+            return 0.0 if self.calls else None
+        now_s = monotonic()
+        if self._next_s <= now_s:
+            self.calls.extend(call for due_s, call in self._later if due_s <= now_s)
+            self._later = [later for later in self._later if later[0] > now_s]
+            self._next_s = min((due_s for due_s, _ in self._later), default=now_s)
+        return 0.0 if self.calls else max(0.0, self._next_s - now_s)
+
+    def _serve(self, descriptor: int) -> None:
+        server = self._servers.get(descriptor)
+        if server is None:  # it was removed a moment ago, or this is news for the loop itself
+            if descriptor == self._news:
+                os.eventfd_read(descriptor)
+            return
+        try:
+            if server.serve():
+                return
+        except Exception as error:
+            server.error = error
+        self.remove(descriptor, server)
+
+    def close(self) -> None:
+        """Free the descriptors."""
+        self._poll.close()
+        with self._closing:
+            self._is_closed = True
+            os.close(self._news)
+
+
+_loop_of_run: trio.lowlevel.RunVar[_Loop | None] = trio.lowlevel.RunVar("event loop")

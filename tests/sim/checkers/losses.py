@@ -1,0 +1,108 @@
+"""The claim that a synchronisation drops no change without keeping its tree, and keeps no other."""
+
+from dataclasses import dataclass
+
+from pmxcfs.tree.entry import ROOT_INODE
+from tests.sim.checkers.checker import Checker
+from tests.sim.checkers.lineage import State
+
+
+@dataclass(slots=True)
+class _Replacement:
+    """A tree that was replaced, and how many had been kept before that.
+
+    Attributes:
+        base: the last state that both trees came from; None if that is forgotten.
+    """
+
+    before: State
+    after: State
+    base: State | None
+    lost: list[bytes]
+    kept: int
+
+
+class KeepsWhatItDrops(Checker):
+    """A node that has merely missed changes keeps nothing; one that loses any keeps its tree.
+
+    It also knows where the trees have parted. The judge knows that from the true family tree, and
+    compares the files of three states by their paths.
+
+    A process that ends while its ring breaks may be ahead of the others, and can't say how it got
+    there. They are in doubt then, and keep their trees. One that dies between storing a copy and
+    its lineage leaves a gap: until all nodes have met again, they may only have an estimate.
+    """
+
+    def __init__(self, lineage):
+        self._lineage = lineage
+        self._files = {}
+        self._pending = {}
+        self._has_gap = self._has_death = False
+        self.kept_count = 0
+
+    def on_rest(self, node):
+        self._remember(node, node.state)
+
+    def on_applied(self, node, operation, before, after):
+        self._remember(node, after)
+
+    def on_replaced(self, node, before, after):
+        self._remember(node, after)
+        base, lost = self._lineage.common_ancestor(before, after), []
+        if base is not None:
+            lost = lost_paths(*(self._files[state] for state in (base, before, after)))
+        self._pending[node.node_id] = _Replacement(before, after, base, lost, node.kept)
+
+    def on_committed(self, node):
+        seen = self._pending.pop(node.node_id, None)
+        if seen is None or not self._lineage.includes(node.state, seen.after):
+            return
+        has_kept = node.kept > seen.kept
+        self.kept_count += has_kept
+        if self._has_gap or seen.base is None:
+            return
+        fork = node.last_loss.fork if has_kept else None
+        is_in_doubt = self._has_death and fork is not None and fork.certain < fork.possible
+        if has_kept and seen.base == seen.before and not is_in_doubt:
+            self.refuse(f"node {node.node_id} keeps {seen.before}, which {seen.after} came from")
+        if seen.lost and not has_kept:
+            self.refuse(f"node {node.node_id} drops its changes of {seen.lost} without a trace")
+        if fork is not None and not fork.certain <= seen.base.version <= fork.possible:
+            self.refuse(f"node {node.node_id} takes {fork} for the common state {seen.base}")
+
+    def on_stopped(self, node):
+        seen = self._pending.pop(node.node_id, None)
+        self._has_death = True
+        self._has_gap |= seen is not None and node.saved_state() != seen.before
+
+    def forget(self):
+        """Start afresh, once all nodes are in one state."""
+        self._has_gap = self._has_death = False
+
+    def _remember(self, node, state):
+        if state not in self._files:
+            self._files[state] = files_of(node.running.replica.memdb.tree)
+
+
+def files_of(tree):
+    """Return inode and content of all entries by their paths; directories have None."""
+    return {
+        tree.path_of(entry.inode): (entry.inode, None if entry.is_directory else entry.data)
+        for entry in tree.entries()
+        if entry.inode != ROOT_INODE
+    }
+
+
+def lost_paths(base, ours, theirs):
+    """Return the paths that we have changed, and that they have otherwise; locks are left out.
+
+    Where we have removed a file and they have made a new one, nothing is lost: both can have
+    happened in this order.
+    """
+    lost = []
+    for path in sorted(base.keys() | ours.keys()):
+        before, mine, other = (files.get(path, (None, "absent")) for files in (base, ours, theirs))
+        is_made_anew = path not in ours and other[0] != before[0]
+        if mine[1] not in (before[1], other[1]) and not is_made_anew:
+            lost.append(path)
+    return [path for path in lost if not path.startswith(b"priv/lock")]

@@ -1,0 +1,70 @@
+"""Bugs that lose what was acknowledged, each with the claim that finds it."""
+
+from pmxcfs.node.committer import Committer
+from pmxcfs.replication import arrival, claims, lineage, past
+from pmxcfs.replication.claims import Claims
+from pmxcfs.replication.past import Past
+from pmxcfs.tree.operations import Mkdir
+from tests.sim.checkers.claims import ClaimsReachAll
+from tests.sim.checkers.losses import KeepsWhatItDrops
+from tests.sim.restarts import RestartsLoseNothing
+
+
+def look_around_for_no_time(patch):
+    """What the reference does: a daemon is writable as soon as corosync has quorum."""
+    patch.setattr(arrival, "LOOK_AROUND_S_MAX", 0.0)
+
+
+def look_around_for_too_short_a_time(patch):
+    patch.setattr(arrival, "LOOK_AROUND_S_MAX", 3.0)
+
+
+def wait_for_no_token(patch):
+    """The ECHO is sent, but the caller does not wait for it."""
+    patch.setattr(Claims, "hold_answers", lambda self, effects: list(effects))
+
+
+def take_only_locks_for_claims(patch):
+    claimed_path = claims.claimed_path
+
+    def claimed_lock(operation, changes):
+        return claimed_path(operation, changes) if isinstance(operation, Mkdir) else None
+
+    patch.setattr(claims, "claimed_path", claimed_lock)
+
+
+def store_no_past(patch):
+    """A node only knows in memory who was absent."""
+    patch.setattr(Committer, "_store_past", lambda self, record: None)
+
+
+def keep_no_tree(patch):
+    patch.setattr(past, "lost_paths", lambda ours, theirs, fork: [])
+
+
+def keep_every_tree(patch):
+    patch.setattr(past, "lost_paths", lambda ours, theirs, fork: [b"everything"])
+
+
+def trust_the_end_of_an_era(patch):
+    patch.setattr(lineage, "_share_of", lambda entry: 0)
+
+
+def tell_no_lineage(patch):
+    patch.setattr(Past, "hear", lambda self, node_id, lineage: None)
+
+
+BUGS = [
+    (store_no_past, KeepsWhatItDrops),
+    (keep_no_tree, KeepsWhatItDrops),
+    (keep_every_tree, KeepsWhatItDrops),
+    (trust_the_end_of_an_era, KeepsWhatItDrops),
+    (tell_no_lineage, KeepsWhatItDrops),
+    (wait_for_no_token, ClaimsReachAll),
+    (take_only_locks_for_claims, ClaimsReachAll),
+]
+
+RESTART_BUGS = [
+    (look_around_for_no_time, RestartsLoseNothing),
+    (look_around_for_too_short_a_time, RestartsLoseNothing),
+]

@@ -1,0 +1,101 @@
+"""Bugs of the storage that a start after a kill or a power failure shows.
+
+``python -m tests.sim.planted.disk`` plants one after the other, and prints how each was found.
+"""
+
+import sys
+
+import pytest
+import trio
+
+from pmxcfs.storage import leftovers
+from pmxcfs.storage.database import Database
+from pmxcfs.storage.journal import Journal
+from pmxcfs.storage.writer import Writer
+from tests.logs import be_quiet
+from tests.sim.disk_recorder import is_loaded, run_recorded
+from tests.sim.disk_soak import DiskError, run
+
+WORLDS_MAX = 200
+
+
+def find(plant):
+    """Plant a bug, then run worlds until a start shows it; return how, or None if none does."""
+    with pytest.MonkeyPatch.context() as patch:
+        plant(patch)
+        for number in range(WORLDS_MAX):
+            try:
+                run(f"planted/{number}")
+            except DiskError as error:
+                return f"in world {number}: {error}"
+    return None
+
+
+def sync_no_journal(patch):
+    patch.setattr(Journal, "sync", lambda self: None)
+
+
+def apply_logs_of_another_database(patch):
+    patch.setattr(leftovers, "has_foreign_log", lambda database: False)
+
+
+def drop_a_half_before_the_checkpoint(patch):
+    checkpoint, init = Database.checkpoint, Writer.__init__
+
+    def init_and_know(self, database, journal, *rest):
+        init(self, database, journal, *rest)
+        database.journal = journal
+
+    def drop_first(self):
+        if hasattr(self, "journal"):
+            self.journal.release()
+        return checkpoint(self)
+
+    patch.setattr(Writer, "__init__", init_and_know)
+    patch.setattr(Database, "checkpoint", drop_first)
+
+
+def write_the_mark_later(patch):
+    commit = Database.commit
+
+    def commit_twice(self, changes, mark=None):
+        commit(self, changes)
+        commit(self, (), mark)
+
+    patch.setattr(Database, "commit", commit_twice)
+
+
+def never_write_the_database(patch):
+    async def sleep(self, *rest):
+        await trio.sleep_forever()
+
+    patch.setattr(Writer, "run", sleep)
+
+
+BUGS = {
+    plant.__name__: plant
+    for plant in (
+        sync_no_journal,
+        apply_logs_of_another_database,
+        drop_a_half_before_the_checkpoint,
+        write_the_mark_later,
+        never_write_the_database,
+    )
+}
+
+
+def main(arguments):
+    """Look for the bugs with these names, or for all; return 1 if one is not found."""
+    if not is_loaded():
+        return run_recorded("tests.sim.planted.disk", arguments)
+    be_quiet()
+    status = 0
+    for name in arguments or BUGS:
+        finding = find(BUGS[name])
+        print(f"{name.replace('_', ' ')}: {finding or 'NOT FOUND'}", flush=True)
+        status |= finding is None
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,63 @@
+"""Bugs of what fsync waits for, each with the claim that finds it."""
+
+from pmxcfs.replication.core import MessageHistory
+from pmxcfs.replication.fsync.guarantee import Votes
+from pmxcfs.replication.fsync.protocol import Durability
+from tests.sim.checkers.fsynced import FsyncedSurvives
+
+
+def tell_without_a_sync(patch):
+    advance = Durability.advance
+
+    def believe_oneself(self):
+        if self._is_here():
+            self._begin_era()
+            self._own = self._history.position
+        return advance(self)
+
+    patch.setattr(Durability, "advance", believe_oneself)
+
+
+def count_what_came_during_a_sync(patch):
+    note_synced = Durability.note_synced
+
+    def mark_late(self, mark, ticket=None):
+        late = None if mark is None else self.mark()
+        return note_synced(self, late, ticket)
+
+    patch.setattr(Durability, "note_synced", mark_late)
+
+
+def be_content_with_any_other_node(patch):
+    def most_of_those_who_told(self, position_of):
+        return max(position_of.values(), default=-1)
+
+    patch.setattr(Votes, "majority_position", most_of_those_who_told)
+
+
+def believe_every_number(patch):
+    """A version number without the history that led to it."""
+
+    def holds(self, point):
+        return (self.is_open and point.position <= self.position) or None
+
+    patch.setattr(MessageHistory, "holds", holds)
+
+
+def promise_what_is_not_in_the_tree(patch):
+    """Those who wait while another tree takes the place of theirs go on waiting for that one."""
+    begin = MessageHistory.begin
+
+    def begin_as_if_nothing_was_lost(self, agreement, *, is_replaced):
+        begin(self, agreement, is_replaced=False)
+
+    patch.setattr(MessageHistory, "begin", begin_as_if_nothing_was_lost)
+
+
+BUGS = [
+    (tell_without_a_sync, FsyncedSurvives),
+    (count_what_came_during_a_sync, FsyncedSurvives),
+    (be_content_with_any_other_node, FsyncedSurvives),
+    (believe_every_number, FsyncedSurvives),
+    (promise_what_is_not_in_the_tree, FsyncedSurvives),
+]

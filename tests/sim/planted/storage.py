@@ -1,0 +1,104 @@
+"""Bugs of the disk, of memory and of the host's file, each with the claim that finds it."""
+
+from pmxcfs.corosync.config_file import PublishResult
+from pmxcfs.node.committer import Committer
+from pmxcfs.node.driver import Driver
+from pmxcfs.replication.events import (
+    Answer,
+    Commit,
+    PublishCorosyncConf,
+)
+from pmxcfs.replication.replica import Replica
+from pmxcfs.replication.tree_group import TreeApplication
+from tests.sim.checkers.agreement import ReadsNeverGoBack
+from tests.sim.checkers.durability import CommitBeforeAnswer, DatabaseEqualsTree
+from tests.sim.checkers.host_files import HostFileFollows
+from tests.sim.world import node
+
+
+def answer_before_commit(patch):
+    make = Driver.__init__
+
+    def make_hasty(self, *arguments, **options):
+        make(self, *arguments, **options)
+        commit = self._committer.commit
+
+        def answer_first(effects):
+            self._perform([effect for effect in effects if isinstance(effect, Answer)])
+            return commit([effect for effect in effects if not isinstance(effect, Answer)])
+
+        self._committer.commit = answer_first
+
+    patch.setattr(Driver, "__init__", make_hasty)
+
+
+def answer_when_sent(patch):
+    send = Replica._send
+
+    def send_and_answer(self, operation, now_s, ticket=None):
+        effects = send(self, operation, now_s)
+        return effects if ticket is None else [*effects, Answer(ticket, 0)]
+
+    patch.setattr(Replica, "_send", send_and_answer)
+
+
+def forget_to_commit_deletions(patch):
+    commit = Committer.commit
+
+    def leave_out_deletions(self, effects):
+        return commit(self, [effect for effect in effects if not _is_deletion(effect)])
+
+    patch.setattr(Committer, "commit", leave_out_deletions)
+
+
+def _is_deletion(effect):
+    return isinstance(effect, Commit) and any(change.after is None for change in effect.changes)
+
+
+def forget_to_commit_the_leaders_tree(patch):
+    commit = TreeApplication.commit
+
+    def commit_nothing(self, now_s):
+        effects = commit(self, now_s)
+        return [effect for effect in effects if not isinstance(effect, Commit)]
+
+    patch.setattr(TreeApplication, "commit", commit_nothing)
+
+
+def go_on_after_a_failed_commit(patch):
+    def ignore(self, effects, error):
+        return effects
+
+    patch.setattr(Committer, "_failed", ignore)
+    patch.setattr(Replica, "revert", lambda self, changes, now_s: None)
+
+
+def show_what_the_disk_refused(patch):
+    patch.setattr(Replica, "revert", lambda self, changes, now_s: None)
+    patch.setattr(Replica, "redo", lambda self, changes, now_s: None)
+
+
+def replace_a_newer_configuration(patch):
+    patch.setattr(node, "judge", lambda text, host_text: PublishResult.WRITTEN)
+
+
+def publish_nothing_after_a_synchronisation(patch):
+    commit = TreeApplication.commit
+
+    def publish_nothing(self, now_s):
+        effects = commit(self, now_s)
+        return [effect for effect in effects if not isinstance(effect, PublishCorosyncConf)]
+
+    patch.setattr(TreeApplication, "commit", publish_nothing)
+
+
+BUGS = [
+    (answer_before_commit, CommitBeforeAnswer),
+    (answer_when_sent, CommitBeforeAnswer),
+    (forget_to_commit_deletions, DatabaseEqualsTree),
+    (forget_to_commit_the_leaders_tree, DatabaseEqualsTree),
+    (go_on_after_a_failed_commit, DatabaseEqualsTree),
+    (show_what_the_disk_refused, ReadsNeverGoBack),
+    (replace_a_newer_configuration, HostFileFollows),
+    (publish_nothing_after_a_synchronisation, HostFileFollows),
+]

@@ -1,0 +1,177 @@
+"""Descriptors that the loop serves itself, trio as its guest, and threads."""
+
+import inspect
+import os
+import signal
+import threading
+import time
+from functools import partial
+
+import pytest
+import trio
+import trio.testing
+
+from pmxcfs.loop import event_loop
+from pmxcfs.loop.event_loop import serve_readable
+from pmxcfs.loop.threads import in_thread
+
+WITHIN_S = 20.0
+
+
+def in_loop(test):
+    """Run an asynchronous test in the daemon's loop, not in trio's."""
+
+    def run(**fixtures):
+        async def within_time():
+            with trio.fail_after(WITHIN_S):
+                await test(**fixtures)
+
+        event_loop.run(within_time)
+
+    run.__signature__ = inspect.signature(test)  # pytest reads there which fixtures it takes
+    return run
+
+
+class Pipe:
+    """What is written to one end is served at the other."""
+
+    def __init__(self):
+        self.reader, self.writer = os.pipe()
+        self.served = []
+        self.heard = trio.Event()
+
+    def write(self, text):
+        os.write(self.writer, text)
+
+    def take(self):
+        self.served.append(os.read(self.reader, 1))
+        self.heard.set()
+        return self.served[-1] != b"."
+
+    def close(self):
+        os.close(self.reader)
+        os.close(self.writer)
+
+
+@pytest.fixture
+def pipes():
+    made = [Pipe(), Pipe()]
+    yield made
+    for pipe in made:
+        pipe.close()
+
+
+@pytest.mark.parametrize("run", [event_loop.run, trio.run])
+def test_each_event_is_served_until_the_server_says_that_it_is_over(pipes, run):
+    pipe, _ = pipes
+    pipe.write(b"ab.c")
+    run(serve_readable, pipe.reader, pipe.take)
+    assert pipe.served == [b"a", b"b", b"."]
+    pipe.write(b".")
+    run(serve_readable, pipe.reader, pipe.take)
+    assert pipe.served[3:] == [b"c", b"."]
+
+
+def test_the_main_task_returns_or_raises():
+    async def divide(by):
+        await trio.lowlevel.checkpoint()
+        return 6 // by
+
+    assert event_loop.run(divide, 2) == 3
+    with pytest.raises(ZeroDivisionError):
+        event_loop.run(divide, 0)
+
+
+@in_loop
+async def test_what_a_server_raises_ends_it_alone(pipes):
+    broken, other = pipes
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(serve_readable, other.reader, other.take)
+        broken.write(b"a")
+        with pytest.raises(ZeroDivisionError):
+            await serve_readable(broken.reader, lambda: bool(1 // 0))
+        other.write(b".")
+
+
+@in_loop
+async def test_tasks_run_while_descriptors_are_busy(pipes):
+    pipe, _ = pipes
+
+    def never_done():
+        return True  # leaves what there is to read
+
+    async with trio.open_nursery() as nursery:
+        pipe.write(b"a")
+        nursery.start_soon(serve_readable, pipe.reader, never_done)
+        for _ in range(100):
+            await trio.lowlevel.checkpoint()
+        await trio.sleep(0.001)
+        assert await in_thread(time.sleep, 0) is None
+        nursery.cancel_scope.cancel()
+
+
+@in_loop
+async def test_a_server_wakes_tasks_and_starts_them(pipes):
+    pipe, _ = pipes
+    started = trio.Event()
+
+    async def start():
+        started.set()
+
+    async with trio.open_nursery() as nursery:
+
+        def serve():
+            nursery.start_soon(start)
+            return pipe.take()
+
+        nursery.start_soon(serve_readable, pipe.reader, serve)
+        threading.Timer(0.01, pipe.write, [b"."]).start()
+        await pipe.heard.wait()
+        await started.wait()
+
+
+@in_loop
+async def test_a_signal_is_heard_while_the_loop_sleeps():
+    with trio.open_signal_receiver(signal.SIGUSR1) as signals:
+        threading.Timer(0.01, os.kill, [os.getpid(), signal.SIGUSR1]).start()
+        async for number in signals:
+            assert number == signal.SIGUSR1
+            break
+
+
+@in_loop
+async def test_what_comes_first_is_served_before_what_came_earlier(pipes):
+    request, message = pipes
+    order = []
+
+    def take(name, pipe):
+        order.append(name)
+        return pipe.take()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(serve_readable, request.reader, partial(take, "request", request))
+        nursery.start_soon(
+            partial(
+                serve_readable, message.reader, partial(take, "message", message), is_first=True
+            )
+        )
+        await trio.testing.wait_all_tasks_blocked()
+        request.write(b".")
+        message.write(b".")
+    assert order == ["message", "request"]
+
+
+async def test_what_the_call_raises_is_raised():
+    with pytest.raises(ZeroDivisionError):
+        await in_thread(lambda: 1 // 0)
+
+
+async def test_a_call_left_behind_still_counts_until_it_ends():
+    limiter, may_end = trio.CapacityLimiter(1), threading.Event()
+    hang = partial(in_thread, may_end.wait, abandon_on_cancel=True, limiter=limiter)
+    with trio.move_on_after(0.01):
+        await hang()
+    assert limiter.available_tokens == 0
+    may_end.set()
+    with trio.fail_after(WITHIN_S):
+        await hang()

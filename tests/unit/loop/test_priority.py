@@ -1,0 +1,112 @@
+"""Which priority the loop has while a program waits."""
+
+import os
+import subprocess
+import threading
+
+import pytest
+
+from pmxcfs.loop import event_loop, priority
+from pmxcfs.loop.threads import in_thread
+
+
+def policy():
+    return os.sched_getscheduler(0) & ~os.SCHED_RESET_ON_FORK
+
+
+@pytest.fixture
+def corosync(monkeypatch, tmp_path):
+    """Return a function that starts something with corosync's PID file, and a policy."""
+    started = []
+
+    def start(policy=os.SCHED_RR):
+        started.append(subprocess.Popen(["sleep", "60"]))
+        priority = 0 if policy == os.SCHED_OTHER else 42
+        os.sched_setscheduler(started[-1].pid, policy, os.sched_param(priority))
+        (tmp_path / "corosync.pid").write_text(f"{started[-1].pid}\n")
+
+    monkeypatch.setattr(priority, "COROSYNC_PID_FILE", tmp_path / "corosync.pid")
+    yield start
+    for process in started:
+        process.kill()
+        process.wait()
+
+
+def policies(monkeypatch, prepare=lambda: None):
+    """Return the loop's policy at a raised priority, of a thread started then, and later."""
+    now_s = 1.0
+    for module in (priority, event_loop):
+        monkeypatch.setattr(module, "monotonic", lambda: now_s)
+    seen = []
+
+    async def main():
+        nonlocal now_s
+        event_loop.plain_calls().raise_priority()
+        seen.append(policy())
+        await in_thread(lambda: seen.append(policy()))
+        now_s += priority.PRIORITY_S + 1
+        for _ in range(2):  # the loop looks at its clock
+            await in_thread(lambda: None)
+        seen.append(policy())
+
+    def run():
+        prepare()
+        event_loop.run(main)
+
+    thread = threading.Thread(target=run)  # the policy is that of a thread
+    thread.start()
+    thread.join()
+    return seen
+
+
+ORDINARY = [os.SCHED_OTHER] * 3
+
+
+@pytest.mark.needs("root")
+def test_the_loop_runs_before_ordinary_threads_for_a_while(corosync, monkeypatch):
+    corosync()
+    expected = [os.SCHED_RR, os.SCHED_OTHER, os.SCHED_OTHER]
+    assert policies(monkeypatch) == expected
+
+
+@pytest.mark.needs("root")
+@pytest.mark.parametrize("processors", [1, 2])
+def test_corosync_has_its_turn_where_both_share_one_processor(corosync, monkeypatch, processors):
+    corosync()
+    turns = []
+    monkeypatch.setattr(priority.os, "sched_yield", lambda: turns.append(policy()))
+    monkeypatch.setattr(priority.os, "sched_getaffinity", lambda pid: set(range(processors)))
+    assert policies(monkeypatch) == [os.SCHED_RR, *ORDINARY[1:]]
+    assert set(turns) == ({os.SCHED_RR} if processors == 1 else set())
+
+
+@pytest.mark.needs("root")
+def test_the_loop_is_as_ordinary_as_corosync(corosync, monkeypatch):
+    assert policies(monkeypatch) == ORDINARY  # there is none
+    corosync(os.SCHED_OTHER)
+    assert policies(monkeypatch) == ORDINARY
+
+
+@pytest.mark.needs("root")
+def test_what_the_operator_has_chosen_stays(corosync, monkeypatch):
+    corosync()
+    batch = os.SCHED_BATCH
+
+    def choose_policy():
+        os.sched_setscheduler(0, batch, os.sched_param(0))
+
+    def choose_niceness():
+        os.setpriority(os.PRIO_PROCESS, 0, -5)
+
+    assert policies(monkeypatch, prepare=choose_policy) == [batch] * 3
+    assert policies(monkeypatch, prepare=choose_niceness) == ORDINARY
+
+
+@pytest.mark.needs("root")
+def test_nothing_changes_where_the_system_forbids_priority(corosync, monkeypatch):
+    def refuse(*arguments):
+        raise PermissionError
+
+    corosync()
+    monkeypatch.setattr(priority.os, "sched_setscheduler", refuse)
+    assert policies(monkeypatch) == ORDINARY
