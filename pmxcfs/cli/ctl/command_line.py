@@ -13,7 +13,6 @@ import typer
 
 from pmxcfs.admin.node_report import NodeReport, NodeView
 from pmxcfs.advice import Advice
-from pmxcfs.cli.ctl import history, people, undo
 from pmxcfs.cli.ctl import report as rendering
 from pmxcfs.cli.ctl.client import (
     AnswerError,
@@ -30,6 +29,7 @@ from pmxcfs.cli.ctl.cluster import command_line as cluster
 from pmxcfs.cli.ctl.cluster.host import VerbError
 from pmxcfs.cli.ctl.cluster.invitation import InvitationError
 from pmxcfs.cli.ctl.explain.diagnosis import Findings, findings
+from pmxcfs.cli.ctl.history import people, revisions, undo
 from pmxcfs.cli.ctl.merge import command_line as merging
 from pmxcfs.cli.output import add_version, notes, out
 from pmxcfs.conf.editing import ConfError
@@ -144,8 +144,8 @@ def status(as_json: AsJson = False, run_dir: RunDir = RUN_DIR) -> None:
 def explain(
     as_json: AsJson = False,
     run_dir: RunDir = RUN_DIR,
-    state_dir: history.StateDir = STATE_DIR,
-    mountpoint: history.MountPoint = MOUNTPOINT,
+    state_dir: revisions.StateDir = STATE_DIR,
+    mountpoint: revisions.MountPoint = MOUNTPOINT,
 ) -> None:
     """Say why pmxcfs is read-only or does not start.
 
@@ -247,7 +247,7 @@ def watch(
       pmxcfs-ctl watch /etc/pve/nodes/pve1
       pmxcfs-ctl watch --json | jq -r 'select(.change) | .change.path'
     """
-    inner = os.fsdecode(history.inner_path(path, MOUNTPOINT))
+    inner = os.fsdecode(revisions.inner_path(path, MOUNTPOINT))
     for answer in follow(run_dir, "watch", path=inner):
         answer.pop("version", None)
         if as_json:
@@ -319,7 +319,7 @@ def debug(
 
 app.add_typer(cluster.app)
 
-for _command in (history.history, history.show, history.diff, undo.undo, merging.merge):
+for _command in (revisions.history, revisions.show, revisions.diff, undo.undo, merging.merge):
     app.command()(_command)
 
 
@@ -403,7 +403,7 @@ def main() -> None:
         sys.exit(EXIT_UNREACHABLE)
     except (
         AnswerError,
-        history.HistoryError,
+        revisions.HistoryError,
         merging.MergeError,
         VerbError,
         ConfError,

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from pmxcfs.cli.ctl import client
 from pmxcfs.cli.ctl.command_line import app, main
-from pmxcfs.cli.ctl.history import inner_path
+from pmxcfs.cli.ctl.history.revisions import inner_path
 from tests.golden.command_line import CommandLine
 from tests.unit.cli.test_ctl_diagnosis import NOW_S, awaited, member, status
 

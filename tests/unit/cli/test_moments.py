@@ -8,7 +8,7 @@ from datetime import datetime
 
 import pytest
 
-from pmxcfs.cli.ctl.moments import moment_ms, spelled
+from pmxcfs.cli.ctl.history.moments import moment_ms, spelled
 
 ZONES = ("UTC", "Europe/Paris", "America/Sao_Paulo", "Australia/Lord_Howe")
 

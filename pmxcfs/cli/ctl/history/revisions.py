@@ -16,7 +16,7 @@ from typing import Annotated
 import typer
 
 from pmxcfs.cli.ctl.client import AnswerError, UnreachableError, ask
-from pmxcfs.cli.ctl.people import change_line
+from pmxcfs.cli.ctl.history.people import change_line
 from pmxcfs.cli.output import listed, moment, notes, plural, printable
 from pmxcfs.history.database import (
     UNKNOWN,

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from pmxcfs.cli.ctl.history import (
+from pmxcfs.cli.ctl.history.moments import moment_ms, spelled
+from pmxcfs.cli.ctl.history.people import author_of
+from pmxcfs.cli.ctl.history.revisions import (
     HistoryError,
     MountPoint,
     StateDir,
@@ -21,8 +23,6 @@ from pmxcfs.cli.ctl.history import (
     opened,
     print_diff,
 )
-from pmxcfs.cli.ctl.moments import moment_ms, spelled
-from pmxcfs.cli.ctl.people import author_of
 from pmxcfs.cli.output import moment, notes, plural, printable, shell_word
 from pmxcfs.history.database import Revision
 from pmxcfs.history.programs import UNDO_NAME

@@ -1,0 +1,1 @@
+"""``pmxcfs-ctl history``, ``show``, ``diff`` and ``undo``; see ``pmxcfs.history``."""
