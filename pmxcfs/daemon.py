@@ -22,7 +22,7 @@ from pmxcfs.errors import (
     StorageError,
     lacks_threads,
 )
-from pmxcfs.fuse.mount import Mount, MountError, mounted
+from pmxcfs.fuse.mount import Mount, MountError, open_mount
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.history.authors import Authors
 from pmxcfs.history.commits import Commits
@@ -37,16 +37,16 @@ from pmxcfs.loop.threads import in_thread
 from pmxcfs.node import virtual_files
 from pmxcfs.node.driver import Driver, LoopbackGroup
 from pmxcfs.node.fsync import (
-    DurableDriver,
+    FsyncDriver,
     SharedSync,
     fsync_wait_of,
-    promise_of,
+    guarantee_of,
     roll_of,
 )
 from pmxcfs.node.loading import has_corosync_conf
-from pmxcfs.node.merge_storage import common_trees_stored
-from pmxcfs.node.status_driver import StatusDriver, recording
-from pmxcfs.node.storage_care import Stored, looked_after, opened
+from pmxcfs.node.merge_storage import run_merge_storage
+from pmxcfs.node.status_driver import StatusDriver, record_metrics
+from pmxcfs.node.storage_care import OpenStorage, open_storage, run_storage
 from pmxcfs.node.timer import count_repetitions, now_s, steady_s
 from pmxcfs.node.virtual_files import status_files
 from pmxcfs.options import MOUNTPOINT, Options
@@ -59,7 +59,7 @@ from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.rrd.writer import RrdWriter
 from pmxcfs.status.state import ClusterStatus
-from pmxcfs.storage.kept.lost_trees import LostTrees
+from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree import tree
 
@@ -95,9 +95,9 @@ class _Node:
 
     driver: Driver
     status: StatusDriver
-    durable: DurableDriver | None
+    durable: FsyncDriver | None
     identity: virtual_files.Process
-    lost_trees: LostTrees
+    kept_trees: KeptTrees
     storage: Writer
     syncs: SharedSync
     rrd: RrdWriter
@@ -121,14 +121,14 @@ def run(
     for reason in options.ignored:
         log.warning("ignored an option: correct /etc/default/pmxcfs", reason=reason)
     try:
-        start_checks.check(start_checks.of_host(options))
+        start_checks.raise_first(start_checks.check_host(options))
         gid = start_checks.group_id()
         os.umask(0o027)
         instance.prepare_directories(options, gid)
         # The PID file is removed last, since others may then copy the database.
-        with instance.claimed(options), instance.pid_file(options.pid_file) as write_pid:
+        with instance.claim_directories(options), instance.pid_file(options.pid_file) as write_pid:
             instance.make_files_private(options.state_dir)
-            start_checks.check(start_checks.of_mount(options.mountpoint, options.pid_file))
+            start_checks.raise_first(start_checks.check_mount(options.mountpoint, options.pid_file))
             event_loop.run(_live, _Process(options, switch, supervisor, gid, write_pid, ready))
     except* (StartError, StorageError, MountError) as group:
         failures += _leaves(group)
@@ -164,7 +164,7 @@ def _leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
 async def _live(process: _Process) -> None:
     """Open the database, build the node on it, and serve."""
     options = process.options
-    with opened(options) as stored:
+    with open_storage(options) as stored:
         replica = _replica(options, stored)
         syncs = SharedSync(stored.storage.sync)
         driver = Driver(
@@ -179,11 +179,11 @@ async def _live(process: _Process) -> None:
         driver.conf_gate.is_alone = replica.is_standalone and not options.is_local
         status = await _status(options, replica)
         async with (
-            looked_after(stored, driver, syncs),
-            common_trees_stored(driver, status, stored.lost_trees),
+            run_storage(stored, driver, syncs),
+            run_merge_storage(driver, status, stored.kept_trees),
         ):
             with (
-                recording(status, options) as rrd,
+                record_metrics(status, options) as rrd,
                 _history(options, replica, status) as history,
             ):
                 commits = Commits(time.time)
@@ -197,7 +197,7 @@ async def _live(process: _Process) -> None:
                     identity=virtual_files.Process(
                         Pid(os.getpid()), instance.start_time(options.lock_file, now_s())
                     ),
-                    lost_trees=stored.lost_trees,
+                    kept_trees=stored.kept_trees,
                     storage=stored.storage,
                     syncs=syncs,
                     rrd=rrd,
@@ -224,7 +224,7 @@ def _history(
     )
 
 
-def _replica(options: Options, stored: Stored) -> Replica:
+def _replica(options: Options, stored: OpenStorage) -> Replica:
     """Return the replica of the tree: a member of the cluster's group, or standalone."""
     is_cluster = has_corosync_conf(stored.memdb)
     if options.is_local and is_cluster:
@@ -239,8 +239,8 @@ def _replica(options: Options, stored: Stored) -> Replica:
         stored.memdb,
         node_name=options.node_name,
         standalone=options.is_local or not is_cluster,
-        past_record=stored.lost_trees.past.read(),
-        unshared_since=stored.lost_trees.past.unshared_since(),
+        past_record=stored.kept_trees.past.read(),
+        unshared_since=stored.kept_trees.past.unshared_since(),
     )
 
 
@@ -282,13 +282,13 @@ async def _serve(process: _Process, node: _Node) -> None:
     exposition = Exposition(partial(_metrics, node, operations, handlers, ipc))
     is_served = trio.Event()
     async with (
-        mounted(
+        open_mount(
             operations,
             options.mountpoint,
             options.fuse_binding,
             moves_files_to=options.state_dir if options.mountpoint == MOUNTPOINT else None,
         ) as mount,
-        _stopped_by_signals(mount, process.supervisor),
+        _handle_signals(mount, process.supervisor),
         _group(options, node, is_served) as troubles,
         trio.open_nursery() as services,
     ):
@@ -371,9 +371,9 @@ def _status_socket(process: _Process, node: _Node) -> StatusSocket:
     """Return the socket that prints a status line."""
 
     def line() -> bytes:
-        promise = promise_of(node.durable)
+        guarantee = guarantee_of(node.durable)
         return virtual_files.status_line(
-            node.driver.replica, node.status.node.status, node.identity, promise
+            node.driver.replica, node.status.node.status, node.identity, guarantee
         )
 
     return StatusSocket(process.options.run_dir / SOCKET_NAME, process.gid, line)
@@ -388,12 +388,12 @@ def _inquiries(
         status=node.status,
         process=node.identity,
         options=process.options,
-        lost_trees=node.lost_trees,
+        kept_trees=node.kept_trees,
         feed=node.feed,
         troubles=troubles,
         switch=process.switch,
         exposition=exposition.text,
-        promise=partial(promise_of, node.durable),
+        guarantee=partial(guarantee_of, node.durable),
         fsync_wait=partial(fsync_wait_of, node.durable, node.syncs),
         roll=partial(roll_of, node.durable),
         ipc_trouble=partial(getattr, ipc, "trouble"),
@@ -430,7 +430,7 @@ async def _alone(driver: Driver) -> AsyncIterator[Troubles]:
 
 
 @asynccontextmanager
-async def _stopped_by_signals(mount: Mount, supervisor: ServiceManager) -> AsyncIterator[None]:
+async def _handle_signals(mount: Mount, supervisor: ServiceManager) -> AsyncIterator[None]:
     """Stop the mount on signals, also while the rest still starts."""
     async with trio.open_nursery() as nursery:
         await nursery.start(_stop_on_signal, mount, supervisor)

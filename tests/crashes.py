@@ -3,11 +3,11 @@
 import os
 import signal
 
-from pmxcfs.node.storage_care import stored
+from pmxcfs.node.storage_care import open_journal
 from pmxcfs.storage.database import Database, write_database
-from pmxcfs.storage.kept.lost_trees import LostTrees
+from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import encode_operation
-from pmxcfs.tree.state import Applied, Memdb
+from pmxcfs.tree.state import AppliedMessage, Memdb
 
 NOW_S = 1_700_000_000
 
@@ -16,7 +16,7 @@ def apply(memdb, operation):
     """Apply an operation, and return its changes with the message that a group would deliver."""
     root = memdb.tree.root
     subtype, payload = encode_operation(operation)
-    message = Applied(root.version, root.writer, root.mtime, 1, NOW_S, subtype, payload)
+    message = AppliedMessage(root.version, root.writer, root.mtime, 1, NOW_S, subtype, payload)
     outcome = memdb.apply(operation, 1, NOW_S, NOW_S)
     assert outcome.result >= 0, operation
     return list(outcome.changes), [message]
@@ -36,7 +36,7 @@ def _run_until_killed(path, brought, operations):
     try:
         database = Database.open(path, NOW_S)
         memdb = Memdb(database.load(), NOW_S)
-        with stored(database, memdb, LostTrees(path, write_database), path) as storage:
+        with open_journal(database, memdb, KeptTrees(path, write_database), path) as storage:
             put(storage, memdb, brought)
             storage.write_all()
             put(storage, memdb, operations)

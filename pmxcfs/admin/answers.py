@@ -20,7 +20,7 @@ import trio
 from pmxcfs.admin.conf_state import look_at_host
 from pmxcfs.admin.control import CONTROL_NAME, Answerer, ControlSocket, RefusedError, Reply, Request
 from pmxcfs.admin.node_report import LostTreeReport, NodeReport, ServiceReport
-from pmxcfs.admin.state import Asked, Files, node_name, status_report
+from pmxcfs.admin.state import Files, QueriedState, node_name, status_report
 from pmxcfs.history.feed import ChangeFeed, Missed, PathChange
 from pmxcfs.history.recorder import HistoryRecorder
 from pmxcfs.ids import NodeId
@@ -34,10 +34,10 @@ from pmxcfs.node.timer import now_s, steady_s
 from pmxcfs.options import Options
 from pmxcfs.process.logging import DebugSwitch
 from pmxcfs.process.mountpoint import FOUND_PREFIX
-from pmxcfs.replication.fsync.guarantee import Promise
+from pmxcfs.replication.fsync.guarantee import Guarantee
 from pmxcfs.status.values import Table
 from pmxcfs.storage.kept.common_trees import note_of
-from pmxcfs.storage.kept.lost_trees import LostTrees
+from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.leftovers import left_out_journals
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import is_private
@@ -71,11 +71,11 @@ class Inquiries:
         status: what is known of the cluster.
         process: this daemon.
         options: where things are.
-        lost_trees: what is kept beside the database.
+        kept_trees: what is kept beside the database.
         troubles: of corosync's services, by their names.
         switch: of the debug lines.
         exposition: returns the metrics as Prometheus reads them.
-        promise: returns what a successful fsync means now.
+        guarantee: returns what a successful fsync means now.
         fsync_wait: returns who waits in fsync.
         roll: asks the members, within a second, and returns which of them answered.
         feed: reports the changes of the tree.
@@ -88,11 +88,11 @@ class Inquiries:
     status: StatusDriver
     process: virtual_files.Process
     options: Options
-    lost_trees: LostTrees
+    kept_trees: KeptTrees
     troubles: Troubles
     switch: DebugSwitch
     exposition: Callable[[], str]
-    promise: Callable[[], Promise]
+    guarantee: Callable[[], Guarantee]
     fsync_wait: Callable[[], FsyncWait | None]
     roll: Callable[[], Awaitable[Mapping[NodeId, bool]]]
     feed: ChangeFeed
@@ -120,7 +120,7 @@ class Inquiries:
             "log": Answerer(self._log, streams=True),
             "watch": Answerer(self._watch, streams=True),
             "metrics": Answerer(self._metrics),
-            "found": Answerer(self._found),
+            "found": Answerer(self._bootstrap),
             "history": Answerer(self._history),
         }
 
@@ -146,7 +146,7 @@ class Inquiries:
             **state,
             "mountpoint": str(self.options.mountpoint),
             "forced_local": self.options.is_local,
-            "fsync": self.promise().value,
+            "fsync": self.guarantee().value,
             "ipc_trouble": self.ipc_trouble(),
             "corosync": corosync,
             "debug": self.switch.is_on,
@@ -165,7 +165,7 @@ class Inquiries:
             return moment_s
         return moment_s + present_s - began_s - ran_s
 
-    async def _ask(self) -> Asked:
+    async def _ask(self) -> QueriedState:
         """Query the disk and the other members at the same time."""
         files, answers = Files(), dict[NodeId, bool]()
 
@@ -176,14 +176,14 @@ class Inquiries:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask_disk)
             answers.update(await self.roll())
-        return Asked(files, answers, self.fsync_wait())
+        return QueriedState(files, answers, self.fsync_wait())
 
     async def _files(self) -> Files:
         """Return what the disk reports, or that it does not answer."""
         options = self.options
         entry = self.driver.replica.memdb.tree.find(COROSYNC_CONF)
         text = None if entry is None else entry.data
-        look = partial(_look, options, self.lost_trees, text, merged_checksums(self.driver.replica))
+        look = partial(_look, options, self.kept_trees, text, merged_checksums(self.driver.replica))
         with trio.move_on_after(DISK_WAIT_S_MAX):
             return await in_thread(look, abandon_on_cancel=True, limiter=self._disk_looks)
         return Files()
@@ -206,14 +206,14 @@ class Inquiries:
             self.switch.turn(request.flag("on"))
         yield {"debug": self.switch.is_on}
 
-    async def _found(self, request: Request) -> AsyncGenerator[Reply, None]:
+    async def _bootstrap(self, request: Request) -> AsyncGenerator[Reply, None]:
         """Have a newcomer wait no longer for nodes that may have the cluster's tree."""
         await trio.lowlevel.checkpoint()
         if not request.is_root:
             raise RefusedError("forbidden", "only root may begin a cluster anew")
-        may_found = self.driver.replica.may_found
-        self.driver.found()
-        yield {"found": may_found}
+        may_bootstrap = self.driver.replica.may_bootstrap
+        self.driver.bootstrap()
+        yield {"found": may_bootstrap}
 
     async def _metrics(self, request: Request) -> AsyncGenerator[Reply, None]:
         await trio.lowlevel.checkpoint()
@@ -297,14 +297,14 @@ class Inquiries:
 
 def _look(
     options: Options,
-    lost_trees: LostTrees,
+    kept_trees: KeptTrees,
     tree_conf: bytes | None,
     merged: frozenset[str],
 ) -> Files:
     """Look at the database's files without opening it; blocks as long as the disk does."""
     database = options.database
     space = os.statvfs(database.parent)
-    kept = lost_trees.kept()
+    kept = kept_trees.kept()
     return Files(
         answers=True,
         size_bytes=_size_of(database),
@@ -314,8 +314,8 @@ def _look(
         lost_trees=tuple(_lost(kept, merged)),
         left_out_journals=tuple(map(str, left_out_journals(database))),
         found_below_mount=tuple(map(str, sorted(options.state_dir.glob(f"{FOUND_PREFIX}*")))),
-        rescued=None if lost_trees.rescued is None else str(lost_trees.rescued),
-        was_new_beside_kept_trees=lost_trees.was_new_beside_kept,
+        rescued=None if kept_trees.rescued is None else str(kept_trees.rescued),
+        was_new_beside_kept_trees=kept_trees.was_new_beside_kept,
         restart_flag=options.restart_flag.exists(),
         conf=look_at_host(options.corosync_conf, tree_conf),
     )

@@ -7,7 +7,7 @@ from pmxcfs.admin.node_report import ConfFlaw, ConfReport, RefusedConf
 from pmxcfs.conf.gate import Refusal
 from pmxcfs.conf.likely_mistakes import ignored_lines, likely_mistakes
 from pmxcfs.conf.rules import problems
-from pmxcfs.conf.text import Configuration, ip_of, settings_of, version_of, without_mark
+from pmxcfs.conf.text import Configuration, ip_of, settings_of, version_of, without_bom
 from pmxcfs.conf.this_host import KEPT_INFIX, has_address, is_listed, lack_of_host, own_host
 from pmxcfs.ids import value
 
@@ -42,7 +42,7 @@ def look_at_host(path: Path, tree_text: bytes | None) -> HostConf:
     own = own_host(settings_of(text or b"").hosts, may_resolve=False)
     # A name server may not answer, so nothing is said about names.
     literals = [each for each in (own.addresses if own else ()) if ip_of(each) is not None]
-    lacks = lack_of_host(without_mark(tree_text or b""), path.parent)
+    lacks = lack_of_host(without_bom(tree_text or b""), path.parent)
     return HostConf(
         text=text,
         lack=next(map(str, lacks), None),
@@ -69,7 +69,7 @@ def conf_state(
         refusal: the last new text that was refused here.
         has_draft: whether the draft of that text still exists.
     """
-    text, on_host = without_mark(tree_text or b""), settings_of(host.text or b"")
+    text, on_host = without_bom(tree_text or b""), settings_of(host.text or b"")
     used = b"" if on_host.is_sample else host.text or b""
     is_current = refusal is not None and refusal.in_use == in_use
     return {

@@ -277,7 +277,7 @@ async def _serve_for_good(
     while True:
         with ExitStack() as stack:
             try:
-                listener = stack.enter_context(_listening(path, gid))
+                listener = stack.enter_context(_listen(path, gid))
             except OSError as error:
                 reason = error.strerror
             else:
@@ -294,7 +294,7 @@ async def _serve_for_good(
 
 
 @contextmanager
-def _listening(path: Path, gid: int) -> Iterator[trio.SocketListener]:
+def _listen(path: Path, gid: int) -> Iterator[trio.SocketListener]:
     """Listen at a path that only root and one group may connect to."""
     path.unlink(missing_ok=True)
     try:

@@ -29,11 +29,11 @@ from prometheus_client.registry import Collector
 from pmxcfs import __version__
 from pmxcfs.conf.identity import listed_hosts
 from pmxcfs.node.driver import Driver
-from pmxcfs.node.fsync import DurableDriver, SharedSync
+from pmxcfs.node.fsync import FsyncDriver, SharedSync
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.process.counts import Durations, MessageCounts, RequestCounts
 from pmxcfs.replication.core import Mode
-from pmxcfs.replication.fsync.guarantee import Promise
+from pmxcfs.replication.fsync.guarantee import Guarantee
 from pmxcfs.rrd.writer import RrdWriter
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
@@ -79,7 +79,7 @@ class Parts:
 
     driver: Driver
     status: StatusDriver
-    durable: DurableDriver | None
+    durable: FsyncDriver | None
     mount: MountCounters
     storage: Writer
     syncs: SharedSync
@@ -251,12 +251,12 @@ class NodeCollector(Collector):
 
     def _fsync(self) -> Families:
         durable = self._parts.durable
-        promise = Promise.THIS_NODE if durable is None else durable.promise
+        guarantee = Guarantee.THIS_NODE if durable is None else durable.guarantee
         yield gauges(
             "pmxcfs_fsync_promise",
             "Which disks a successful fsync currently covers.",
             "disks",
-            {each.name.lower(): each is promise for each in Promise},
+            {each.name.lower(): each is guarantee for each in Guarantee},
         )
         yield histogram(
             "pmxcfs_fsync_wait_duration_seconds",

@@ -23,7 +23,7 @@ from pmxcfs.admin.node_report import (
     TreeReport,
     WaitReport,
 )
-from pmxcfs.conf.identity import awaited, listed_hosts
+from pmxcfs.conf.identity import awaited_names, listed_hosts
 from pmxcfs.ids import NodeId, value
 from pmxcfs.node.callers import CALLERS_MAX
 from pmxcfs.node.driver import Driver
@@ -31,7 +31,7 @@ from pmxcfs.node.fsync import FsyncWait
 from pmxcfs.node.merge_storage import nodes_with_unmerged_trees
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.virtual_files import Process, sync_word
-from pmxcfs.replication.monitor import Waiting
+from pmxcfs.replication.monitor import CurrentWait
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.status.state import ClusterMembers, ClusterNode
@@ -69,7 +69,7 @@ class Files:
 
 
 @value(frozen=True, slots=True)
-class Asked:
+class QueriedState:
     """The part of the state that is not in memory, and had to be queried.
 
     Attributes:
@@ -88,7 +88,7 @@ def status_report(
     status: StatusDriver,
     process: Process,
     database: Path,
-    asked: Asked,
+    asked: QueriedState,
     now_s: int,
     storage: Writer | None,
     *,
@@ -120,7 +120,7 @@ def status_report(
         "mode": "standalone" if replica.is_standalone else "cluster",
         "writable": replica.refusal is None and driver.waiting is None,
         "quorum": {"quorate": replica.is_quorate, "since_s": replica.quorum_moment.since_s},
-        "newcomer": {"waits_for": awaited(replica)} if replica.is_newcomer else None,
+        "newcomer": {"waits_for": awaited_names(replica)} if replica.is_newcomer else None,
         "sync": _sync(replica, status),
         "cluster": _cluster(membership, conf),
         "host_has_corosync_conf": files.conf.text is not None,
@@ -185,7 +185,7 @@ def _nodes(membership: ClusterMembers) -> Sequence[ClusterNode]:
 
 
 def _member(
-    node: ClusterNode, replica: Replica, status: StatusDriver, asked: Asked, now_s: int
+    node: ClusterNode, replica: Replica, status: StatusDriver, asked: QueriedState, now_s: int
 ) -> MemberReport:
     membership = status.node.status.membership
     ip = membership.ip_of(node.name)
@@ -316,7 +316,7 @@ def _waits(
         }
 
 
-def _wait(who: str, waiting: Waiting) -> WaitReport:
+def _wait(who: str, waiting: CurrentWait) -> WaitReport:
     return {
         "who": who,
         "kind": waiting.kind.name.lower(),

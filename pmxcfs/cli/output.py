@@ -88,10 +88,10 @@ def shell_word(name: bytes) -> str:
     text = name.decode(errors="surrogateescape")
     if text.isprintable():
         return shlex.quote(text)
-    return f"$'{''.join(map(_escaped, text))}'"
+    return f"$'{''.join(map(_escape, text))}'"
 
 
-def _escaped(letter: str) -> str:
+def _escape(letter: str) -> str:
     if letter in "\\'":
         return f"\\{letter}"
     if letter.isprintable():
@@ -144,7 +144,7 @@ def plural(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def listed(items: Sequence[str], conjunction: str = "and") -> str:
+def join_words(items: Sequence[str], conjunction: str = "and") -> str:
     """Return a list as text, with a conjunction before the last item."""
     if not items:
         return "nobody"

@@ -42,18 +42,18 @@ def template(name: str, uuid: str) -> str:
     return _TEMPLATE.format(name=name, uuid=uuid)
 
 
-def encoded(text: str) -> bytes:
+def encode(text: str) -> bytes:
     """Return the bytes of a text, also those that are not UTF-8."""
     return text.encode(errors="surrogateescape")
 
 
-def parsed(text: str) -> Configuration:
+def parse(text: str) -> Configuration:
     """Return the settings of a text.
 
     Raises:
         ConfError: it cannot be read.
     """
-    found = read(encoded(text))
+    found = read(encode(text))
     if isinstance(found, ConfProblem):
         raise ConfError(f"corosync.conf cannot be read: {found}")
     return found
@@ -61,29 +61,29 @@ def parsed(text: str) -> Configuration:
 
 def flaws(text: str, in_use: str = "") -> list[str]:
     """Return why a text is certain to fail, without what the text in use has too."""
-    return [str(problem) for problem in problems(encoded(text), encoded(in_use))]
+    return [str(problem) for problem in problems(encode(text), encode(in_use))]
 
 
-def raised(text: str, above: int = 0) -> str:
+def raise_version(text: str, above: int = 0) -> str:
     """Return the text with a new config_version, higher than its own and than ``above``."""
-    return with_version(text, max(parsed(text).version, above) + 1)
+    return with_version(text, max(parse(text).version, above) + 1)
 
 
 def with_version(text: str, version: int) -> str:
     """Return the text with this config_version."""
-    found = parsed(text)
+    found = parse(text)
     setting = found.settings.get("totem.config_version")
     if setting is not None:
-        return _replaced(text, setting.line, f"config_version: {version}")
+        return _replace_setting(text, setting.line, f"config_version: {version}")
     totem = next((each for each in found.text.sections if each.path == "totem"), None)
     if totem is None:
         raise ConfError("corosync.conf has no totem section")
-    return _inserted(text, totem.line, [f"  config_version: {version}"])
+    return _insert(text, totem.line, [f"  config_version: {version}"])
 
 
 def with_node(text: str, name: str, addresses: Sequence[str], *, is_invited: bool = False) -> str:
     """Return the text with another host, which gets an unused id, and no vote if it is invited."""
-    hosts = parsed(text).hosts
+    hosts = parse(text).hosts
     for host in hosts:
         if taken := set(host.addresses) & set(addresses):
             raise ConfError(f"{host.name} already has the address {min(taken)}")
@@ -103,10 +103,10 @@ def with_node(text: str, name: str, addresses: Sequence[str], *, is_invited: boo
         *(f"    ring{link}_addr: {each}" for link, each in zip(links, addresses, strict=True)),
         "  }",
     ]
-    lists = [each for each in parsed(text).text.sections if each.path == "nodelist"]
+    lists = [each for each in parse(text).text.sections if each.path == "nodelist"]
     if not lists:
         raise ConfError("corosync.conf has no nodelist")
-    return _inserted(text, _end_of(text, lists[-1]) - 1, lines)
+    return _insert(text, _end_of(text, lists[-1]) - 1, lines)
 
 
 def without_node(text: str, name: str) -> str:
@@ -124,12 +124,12 @@ def with_votes(text: str, name: str, votes: int) -> str:
     section = _section_of(text, name)
     for setting in reversed(section.settings):
         if setting.key == "quorum_votes":
-            return _replaced(text, setting.line, f"quorum_votes: {votes}")
-    return _inserted(text, section.line, [f"    quorum_votes: {votes}"])
+            return _replace_setting(text, setting.line, f"quorum_votes: {votes}")
+    return _insert(text, section.line, [f"    quorum_votes: {votes}"])
 
 
 def _section_of(text: str, name: str) -> Section:
-    for section in parsed(text).text.everything():
+    for section in parse(text).text.everything():
         values = {setting.key: setting.value for setting in section.settings}
         is_node = section.path == "nodelist.node"
         if is_node and host_of(values).name == name:
@@ -149,14 +149,14 @@ def _end_of(text: str, section: Section) -> int:
     raise ConfError("a section of corosync.conf has no end")
 
 
-def _replaced(text: str, number: int, words: str) -> str:
+def _replace_setting(text: str, number: int, words: str) -> str:
     lines = text.split("\n")
     old = lines[number - 1]
     lines[number - 1] = old[: len(old) - len(old.lstrip())] + words
     return "\n".join(lines)
 
 
-def _inserted(text: str, after: int, new: Sequence[str]) -> str:
+def _insert(text: str, after: int, new: Sequence[str]) -> str:
     lines = text.split("\n")
     lines[after:after] = new
     return "\n".join(lines)

@@ -9,7 +9,7 @@ from errno import EBADMSG
 from pathlib import Path
 
 from pmxcfs.conf.rules import problems
-from pmxcfs.conf.text import ConfProblem, Host, settings_of, visible, without_mark
+from pmxcfs.conf.text import ConfProblem, Host, settings_of, visible, without_bom
 from pmxcfs.conf.this_host import lack_of_host, text_in_use
 from pmxcfs.errors import OperationError
 from pmxcfs.ids import value
@@ -76,7 +76,7 @@ class ConfGate:
 
     def problems_of(self, text: bytes, present: bytes = b"") -> list[ConfProblem]:
         """Return why a text is certain to fail, without what the text in use has too."""
-        text, used = without_mark(text), text_in_use(self.host_file) or without_mark(present)
+        text, used = without_bom(text), text_in_use(self.host_file) or without_bom(present)
         return problems(text, used) or lack_of_host(text, self.host_file.parent, used)
 
     def check_hosts(self, path: bytes, text: bytes, in_use: int, present: bytes) -> None:

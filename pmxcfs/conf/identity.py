@@ -143,7 +143,7 @@ def is_removed(replica: Replica) -> bool:
     return all(host.name != replica.node_name for host in cluster.hosts)
 
 
-def awaited(replica: Replica) -> list[str]:
+def awaited_names(replica: Replica) -> list[str]:
     """Return the names of the nodes that a newcomer waits for, since they may have the files."""
     cluster = tree_cluster(replica)
     present = {member.node_id for member in replica.members} - {replica.node_id}
@@ -155,7 +155,7 @@ def awaited(replica: Replica) -> list[str]:
     )
 
 
-def may_found(replica: Replica, running: Cluster | None) -> bool:
+def may_bootstrap(replica: Replica, running: Cluster | None) -> bool:
     """Whether this node is the one that ends the waiting: all nodes are here, and all are new.
 
     Args:

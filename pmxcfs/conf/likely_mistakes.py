@@ -70,12 +70,12 @@ def ignored_lines(text: bytes) -> list[ConfProblem]:
 def _findings(text: bytes) -> list[tuple[ConfProblem, bool]]:
     """Return the findings in the order of their lines, each with whether it is harmless."""
     found = settings_of(text)
-    mistakes = chain(_of_hosts(found), _of_quorum(found), _of_values(found))
-    every = chain(((each, False) for each in mistakes), _of_sections(found), _of_keys(found))
+    mistakes = chain(_check_hosts(found), _check_quorum(found), _check_values(found))
+    every = chain(((each, False) for each in mistakes), _check_sections(found), _check_keys(found))
     return sorted(islice(every, FINDINGS_MAX), key=lambda each: each[0].line or 0)
 
 
-def _of_sections(configuration: Configuration) -> Iterator[tuple[ConfProblem, bool]]:
+def _check_sections(configuration: Configuration) -> Iterator[tuple[ConfProblem, bool]]:
     """Report sections that corosync takes for something else."""
     for section in configuration.text.everything():
         parent, _, name = section.path.rpartition(".")
@@ -105,7 +105,7 @@ def _into(section: str) -> str:
     return f"into {section.rpartition('.')[2]} {{ }}" if section else "out of all other sections"
 
 
-def _of_hosts(configuration: Configuration) -> Iterator[ConfProblem]:
+def _check_hosts(configuration: Configuration) -> Iterator[ConfProblem]:
     names, seen = {host.name for host in configuration.hosts}, set()
     for node, host in zip(configuration.nodes, configuration.hosts, strict=True):
         if host.name in seen and "name" in node:
@@ -118,7 +118,7 @@ def _of_hosts(configuration: Configuration) -> Iterator[ConfProblem]:
                 yield ConfProblem(address.line, sentence, "write the host's own address")
 
 
-def _of_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
+def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
     """Report two_node with more nodes: corosync says that it ignores it, but not after a cut."""
     count = len(configuration.hosts)
     if count > 2 and configuration.number("quorum.two_node"):
@@ -127,7 +127,7 @@ def _of_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
         yield ConfProblem(line, sentence, "delete this line")
 
 
-def _of_values(configuration: Configuration) -> Iterator[ConfProblem]:
+def _check_values(configuration: Configuration) -> Iterator[ConfProblem]:
     """Report values that fail only with some versions, or only under load."""
     settings = configuration.settings
     if (dscp := settings.get("totem.ip_dscp")) and not _DSCP.fullmatch(dscp.value):
@@ -147,7 +147,7 @@ def _of_values(configuration: Configuration) -> Iterator[ConfProblem]:
         yield ConfProblem(secauth.line, sentence, "write `secauth: on` or `secauth: off`")
 
 
-def _of_keys(configuration: Configuration) -> Iterator[tuple[ConfProblem, bool]]:
+def _check_keys(configuration: Configuration) -> Iterator[tuple[ConfProblem, bool]]:
     for section in configuration.text.everything():
         for setting in section.settings if section.path in _KEYS else ():
             key, known = setting.key, _KEYS[section.path]

@@ -79,8 +79,8 @@ def _steps(text: bytes) -> list[list[ConfProblem]]:
         return [[ConfProblem(None, sentence, f"list at most {NODES_MAX}, corosync's limit")]]
     steps = (
         problems_of_values(found),
-        chain(_of_totem(found), _of_nodes(found)),
-        chain(_of_links(found), _of_timing(found), _of_quorum(found)),
+        chain(_check_totem(found), _check_nodes(found)),
+        chain(_check_links(found), _check_timing(found), _check_quorum(found)),
     )
     return [[*islice(step, PROBLEMS_MAX)] for step in steps]
 
@@ -88,7 +88,7 @@ def _steps(text: bytes) -> list[list[ConfProblem]]:
 # The section totem.
 
 
-def _of_totem(configuration: Configuration) -> Iterator[ConfProblem]:
+def _check_totem(configuration: Configuration) -> Iterator[ConfProblem]:
     totem = next((each for each in configuration.text.sections if each.path == "totem"), None)
     if totem is None:
         yield ConfProblem(
@@ -136,7 +136,7 @@ def _misspelt(key: str, settings: Sequence[Setting]) -> int | None:
 # The list of nodes.
 
 
-def _of_nodes(configuration: Configuration) -> Iterator[ConfProblem]:
+def _check_nodes(configuration: Configuration) -> Iterator[ConfProblem]:
     nodes = configuration.nodes
     if not nodes:
         remedy = "write nodelist { } with a node { } for each host: name, nodeid and ring0_addr"
@@ -151,17 +151,17 @@ def _of_nodes(configuration: Configuration) -> Iterator[ConfProblem]:
             and not configuration.host(node["name"].value)
             and own[0].value not in kept
         ):
-            sentence = f"a second nodelist replaces {_called(node)}"
+            sentence = f"a second nodelist replaces {_label(node)}"
             yield ConfProblem(own[0].line, sentence, "write all nodes into one nodelist { }")
     for node in nodes:
-        yield from _of_node(node, configuration, nodes)
-    yield from _of_doubles(nodes)
+        yield from _check_node(node, configuration, nodes)
+    yield from _check_doubles(nodes)
 
 
-def _of_node(
+def _check_node(
     node: Node, configuration: Configuration, nodes: Sequence[Node]
 ) -> Iterator[ConfProblem]:
-    line, called = min(each.line for each in node.values()), _called(node)
+    line, called = min(each.line for each in node.values()), _label(node)
     addresses = addresses_of(node)
     has_network = "bindnetaddr" in configuration.links.get(0, {})
     if not addresses and not (configuration.transport == "udp" and has_network):
@@ -175,7 +175,7 @@ def _of_node(
                 f"there can be {LINKS_MAX} links, from ring0_addr to ring{LINKS_MAX - 1}_addr"
             )
             yield ConfProblem(address.line, sentence, "take a lower number")
-        yield from _of_address(address, configuration, is_alone=len(nodes) == 1)
+        yield from _check_address(address, configuration, is_alone=len(nodes) == 1)
     node_id = as_number(node["nodeid"].value) if "nodeid" in node else 0
     is_knet = configuration.transport == "knet"
     if not node_id and (
@@ -199,7 +199,7 @@ def _free_id(nodes: Sequence[Node]) -> int:
     return next(number for number in range(1, len(nodes) + 2) if number not in ids)
 
 
-def _called(node: Node) -> str:
+def _label(node: Node) -> str:
     """Return how to call a node in a sentence."""
     known = node.get("name") or node.get("ring0_addr") or node.get("nodeid")
     return "a node" if known is None else f"node {visible(known.value)}"
@@ -211,7 +211,7 @@ def _version_of(address: str) -> int | None:
     return None if literal is None else literal.version
 
 
-def _of_address(
+def _check_address(
     setting: Setting, configuration: Configuration, *, is_alone: bool
 ) -> Iterator[ConfProblem]:
     """Check an address by itself."""
@@ -239,7 +239,7 @@ def _has_family(hosts: Sequence[Host], key: str, version: int) -> bool:
     return any(_version_of(host.by_link.get(link, "")) == version for host in hosts)
 
 
-def _of_doubles(nodes: Sequence[Node]) -> Iterator[ConfProblem]:
+def _check_doubles(nodes: Sequence[Node]) -> Iterator[ConfProblem]:
     """Report an id or an address that two nodes have."""
     owners: dict[tuple[str, object], Node] = {}
     for node in nodes:
@@ -252,7 +252,7 @@ def _of_doubles(nodes: Sequence[Node]) -> Iterator[ConfProblem]:
         for what, setting in own.items():
             other = owners.setdefault(what, node)
             if other is not node:
-                sentence = f"{what[0]} {visible(setting.value)} is also that of {_called(other)}"
+                sentence = f"{what[0]} {visible(setting.value)} is also that of {_label(other)}"
                 unused = _free_id(nodes) if what[0] == "nodeid" else "ADDRESS"
                 yield ConfProblem(setting.line, sentence, f"write `{setting.key}: {unused}`")
 
@@ -260,20 +260,20 @@ def _of_doubles(nodes: Sequence[Node]) -> Iterator[ConfProblem]:
 # Links between the nodes.
 
 
-def _of_links(configuration: Configuration) -> Iterator[ConfProblem]:
+def _check_links(configuration: Configuration) -> Iterator[ConfProblem]:
     nodes, transport = configuration.nodes, configuration.transport
     links = {link for node in nodes for link in addresses_of(node) if link < LINKS_MAX}
     for node in nodes:
         for link in sorted(links - set(addresses_of(node))) if transport != "udp" else ():
             line = min(each.line for each in node.values())
-            sentence = f"{_called(node)} has no ring{link}_addr, and other nodes have one"
+            sentence = f"{_label(node)} has no ring{link}_addr, and other nodes have one"
             yield ConfProblem(line, sentence, f"write `ring{link}_addr: ADDRESS` in its node {{ }}")
         if len(links) > 1 and "name" not in node:
             line = min(each.line for each in node.values())
-            sentence = f"{_called(node)} has no name, which it needs with more than one link"
+            sentence = f"{_label(node)} has no name, which it needs with more than one link"
             yield ConfProblem(line, sentence, "write `name: HOST` in its node { }")
     for link in sorted(links):
-        yield from _of_families([addresses_of(node).get(link) for node in nodes])
+        yield from _check_families([addresses_of(node).get(link) for node in nodes])
     if transport != "knet" and len(links) > 1:
         line = min(
             addresses_of(node)[link].line for node in nodes for link in addresses_of(node) if link
@@ -294,10 +294,10 @@ def _of_links(configuration: Configuration) -> Iterator[ConfProblem]:
         if known and links and link not in links:
             sentence = f"interface {{ }} is about link {link}, but no node has a ring{link}_addr"
             yield ConfProblem(known[0].line, sentence, "delete that interface { }")
-        yield from _of_link(settings, transport)
+        yield from _check_link(settings, transport)
 
 
-def _of_families(addresses: Sequence[Setting | None]) -> Iterator[ConfProblem]:
+def _check_families(addresses: Sequence[Setting | None]) -> Iterator[ConfProblem]:
     """Report a link with both IPv4 and IPv6 addresses."""
     known = [(each, ip_of(each.value)) for each in addresses if each is not None]
     versions = [(each, ip.version) for each, ip in known if ip is not None]
@@ -307,7 +307,7 @@ def _of_families(addresses: Sequence[Setting | None]) -> Iterator[ConfProblem]:
             yield ConfProblem(setting.line, sentence, "write addresses of one kind for a link")
 
 
-def _of_link(settings: Mapping[str, Setting], transport: str) -> Iterator[ConfProblem]:
+def _check_link(settings: Mapping[str, Setting], transport: str) -> Iterator[ConfProblem]:
     ttl, priority = settings.get("ttl"), settings.get("knet_link_priority")
     if ttl is not None and transport != "udp" and as_number(ttl.value) != 1:
         yield ConfProblem(ttl.line, f"{transport} has no ttl", "delete this line")
@@ -318,7 +318,7 @@ def _of_link(settings: Mapping[str, Setting], transport: str) -> Iterator[ConfPr
 # Times of the totem protocol, all in milliseconds.
 
 
-def _of_timing(configuration: Configuration) -> Iterator[ConfProblem]:
+def _check_timing(configuration: Configuration) -> Iterator[ConfProblem]:
     def time_ms(key: str, default_ms: float) -> int:
         return configuration.number(f"totem.{key}") or int(default_ms)
 
@@ -359,7 +359,7 @@ def _of_timing(configuration: Configuration) -> Iterator[ConfProblem]:
 # Votes.
 
 
-def _of_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
+def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
     def is_on(key: str) -> bool:
         return bool(configuration.number(f"quorum.{key}"))
 
@@ -402,10 +402,10 @@ def _of_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
         where = configuration.nodes[0]["quorum_votes"].line
         yield ConfProblem(where, "no node has a vote", "write `quorum_votes: 1`")
     if not any(map(is_on, ("auto_tie_breaker", "allow_downscale", "expected_votes_tracking"))):
-        yield from _of_expected_votes(configuration, sum(votes), expected)
+        yield from _check_expected_votes(configuration, sum(votes), expected)
 
 
-def _of_expected_votes(
+def _check_expected_votes(
     configuration: Configuration, votes: int, expected: int
 ) -> Iterator[ConfProblem]:
     """Report numbers with which all nodes together have no quorum."""

@@ -256,7 +256,7 @@ def read(text: bytes) -> Configuration | ConfProblem:
 
 def settings_of(text: bytes) -> Configuration:
     """Return a text's settings; a text that is against the grammar has none."""
-    found = read(without_mark(text))
+    found = read(without_bom(text))
     return found if isinstance(found, Configuration) else _configuration(Section("", 1))
 
 
@@ -274,14 +274,14 @@ def not_in_use(
     return sorted(new, key=lambda problem: problem.line or 0)
 
 
-def without_mark(text: bytes) -> bytes:
+def without_bom(text: bytes) -> bytes:
     """Return a text without the byte-order mark that some editors put before it."""
     return text.removeprefix(codecs.BOM_UTF8)
 
 
 def version_of(text: bytes) -> int:
     """Return the ``config_version`` of any text, 0 if there is none; comments do not count."""
-    configuration = read(without_mark(text))
+    configuration = read(without_bom(text))
     if isinstance(configuration, Configuration):
         return configuration.version
     found = _VERSION.findall(text)

@@ -141,7 +141,7 @@ def _has_account(kind: str, name: str) -> bool:
     return True
 
 
-def resolved(address: str) -> list[Address]:
+def resolve(address: str) -> list[Address]:
     """Return the IP addresses of a literal address or of a name; a name server may be asked."""
     if (literal := ip_of(address.partition("%")[0])) is not None:
         return [literal]
@@ -155,7 +155,7 @@ def resolved(address: str) -> list[Address]:
 def has_address(address: str) -> bool:
     """Whether an interface of this host has an address, which may be a name to resolve."""
     own = interface_addresses()
-    return any(each in own or each.is_loopback for each in resolved(address))
+    return any(each in own or each.is_loopback for each in resolve(address))
 
 
 def interface_addresses() -> list[Address]:

@@ -22,9 +22,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from pmxcfs.conf.editing import encoded, parsed
+from pmxcfs.conf.editing import encode, parse
 from pmxcfs.conf.text import ip_of
-from pmxcfs.conf.this_host import MADE_AT_START, interface_addresses, own_host, resolved
+from pmxcfs.conf.this_host import MADE_AT_START, interface_addresses, own_host, resolve
 
 READY_S_MAX = 15.0
 TRIAL_S_MAX = 90.0
@@ -81,16 +81,16 @@ def try_text(text: str, in_use: str = "", program: str = "corosync") -> Trial:
         in_use: the text that corosync runs with; empty if no reload is to be tried.
         program: the corosync to start.
     """
-    hosts = [host for each in (text, in_use) for host in parsed(each).hosts]
+    hosts = [host for each in (text, in_use) for host in parse(each).hosts]
     names = {each for host in hosts for each in host.addresses if ip_of(each) is None}
-    own = own_host(parsed(text).hosts)
+    own = own_host(parse(text).hosts)
     # The host may get its new address only after the change.
-    planned = [ip for each in (own.addresses if own else ()) for ip in resolved(each)]
+    planned = [ip for each in (own.addresses if own else ()) for ip in resolve(each)]
     order = {
         "program": program,
         "text": text,
         "in_use": in_use,
-        "names": "".join(f"{ip} {name}\n" for name in names for ip in resolved(name)),
+        "names": "".join(f"{ip} {name}\n" for name in names for ip in resolve(name)),
         "addresses": [str(ip) for ip in {*interface_addresses(), *planned} if not ip.is_loopback],
     }
     try:
@@ -155,7 +155,7 @@ def _corosync(program: str, text: str) -> Iterator["subprocess.Popen[bytes]"]:
 
 def _harmless(text: str) -> bytes:
     """Return a text with which corosync writes none of the host's files, but misses the same."""
-    found, lines = parsed(text), text.split("\n")
+    found, lines = parse(text), text.split("\n")
     state = Path(found.value("system.state_dir") or MADE_AT_START[1])
     for section in found.text.everything():
         for setting in section.settings:
@@ -167,7 +167,7 @@ def _harmless(text: str) -> bytes:
                 lines[setting.line - 1] = f"keyfile: {path}"
     if state in MADE_AT_START or state.is_dir():
         lines += ["system {", f"state_dir: {_SCRATCH}", "}"]
-    return encoded("\n".join(lines) + _HARMLESS)
+    return encode("\n".join(lines) + _HARMLESS)
 
 
 def _becomes_ready(corosync: "subprocess.Popen[bytes]") -> bool:

@@ -108,20 +108,20 @@ KNOWN_WORDS = (*_WORDS_BY_LINE, *_WORDS, *(f"logging.{key}" for key in _LOGGING)
 def problems_of_values(configuration: Configuration) -> Iterator[ConfProblem]:
     """Yield the lines that corosync refuses whatever else the text says."""
     for section in configuration.text.everything():
-        yield from _of_section(section)
+        yield from _check_section(section)
         for setting in section.settings:
             path = f"{section.path}.{setting.key}"
             if path in KNOWN_NUMBERS:
-                yield from _of_number(setting, *KNOWN_NUMBERS[path])
+                yield from _check_number(setting, *KNOWN_NUMBERS[path])
             elif path in _WORDS_BY_LINE:
-                yield from _of_word(setting, _WORDS_BY_LINE[path])
+                yield from _check_word(setting, _WORDS_BY_LINE[path])
     for path, setting in configuration.settings.items():
         if path in _WORDS:
-            yield from _of_word(setting, _WORDS[path])
+            yield from _check_word(setting, _WORDS[path])
         elif path.startswith("logging.") and setting.key in _LOGGING:
             known = _LOGGING[setting.key]
             is_exact = known is not _PRIORITIES
-            yield from _of_word(setting, known, is_exact=is_exact)
+            yield from _check_word(setting, known, is_exact=is_exact)
         elif path == "system.priority" and setting.value not in ("", "max", "min"):
             number = as_number(setting.value)
             if number is None or abs(number + 0.5) > 2**31:
@@ -129,10 +129,10 @@ def problems_of_values(configuration: Configuration) -> Iterator[ConfProblem]:
                 yield ConfProblem(setting.line, sentence, "write `priority: max`")
     for link in configuration.links.values():
         if "knet_transport" in link:
-            yield from _of_word(link["knet_transport"], ("udp", "sctp"))
+            yield from _check_word(link["knet_transport"], ("udp", "sctp"))
 
 
-def _of_number(setting: Setting, least: int, most: int) -> Iterator[ConfProblem]:
+def _check_number(setting: Setting, least: int, most: int) -> Iterator[ConfProblem]:
     number = as_number(setting.value)
     if number is not None and least <= number <= most:
         return
@@ -152,7 +152,7 @@ def _shown(setting: Setting) -> str:
     return visible(setting.value)
 
 
-def _of_word(
+def _check_word(
     setting: Setting, known: Sequence[str], *, is_exact: bool = True
 ) -> Iterator[ConfProblem]:
     value = setting.value if is_exact else setting.value.lower()
@@ -162,7 +162,7 @@ def _of_word(
         yield ConfProblem(setting.line, sentence, f"write `{setting.key}: {near[0]}`")
 
 
-def _of_section(section: Section) -> Iterator[ConfProblem]:
+def _check_section(section: Section) -> Iterator[ConfProblem]:
     """Judge what a section may have in it."""
     keys = {setting.key for setting in section.settings}
     match section.path:

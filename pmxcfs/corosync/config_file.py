@@ -23,7 +23,7 @@ from pathlib import Path
 import trio
 
 from pmxcfs.conf.rules import problems
-from pmxcfs.conf.text import ConfProblem, version_of, without_mark
+from pmxcfs.conf.text import ConfProblem, version_of, without_bom
 from pmxcfs.conf.this_host import KEPT_INFIX, is_listed, lack_of_host
 from pmxcfs.corosync.handle import in_worker, with_notice
 from pmxcfs.log import get_logger
@@ -217,7 +217,7 @@ class HostFile:
             is_outdated_within: waits for some seconds, and returns whether a newer text has come.
                 Then that one causes the reload, since a program may write the file in pieces.
         """
-        async with _finishing(FINISH_S_MAX if notify else 0.0):
+        async with _finish_despite_cancel(FINISH_S_MAX if notify else 0.0):
             try:
                 verdict, old_text, reason = await in_worker(
                     with_notice, partial(self._write_if_newer, text), WRITE_S_MAX, self._warn_late
@@ -252,7 +252,7 @@ class HostFile:
 
     def _write_if_newer(self, text: bytes) -> tuple[PublishResult, bytes, ConfProblem | None]:
         """Decide and write; return the result, the host's earlier text, and the reason."""
-        text = without_mark(text)
+        text = without_bom(text)
         try:
             host_text = self._path.read_bytes()
         except FileNotFoundError:
@@ -287,7 +287,7 @@ class HostFile:
 
 
 @asynccontextmanager
-async def _finishing(within_s: float) -> AsyncIterator[None]:
+async def _finish_despite_cancel(within_s: float) -> AsyncIterator[None]:
     """Let the block continue for some time after it was cancelled."""
 
     async def set_deadline() -> None:

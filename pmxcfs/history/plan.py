@@ -217,9 +217,9 @@ def _person(revision: Revision) -> object:
 
 
 def _with_higher_version(text: bytes, latest: bytes) -> bytes:
-    from pmxcfs.conf.editing import ConfError, raised
+    from pmxcfs.conf.editing import ConfError, raise_version
     from pmxcfs.conf.text import version_of
 
     with suppress(ConfError, UnicodeError):  # the mount refuses such a text, and says why
-        return raised(text.decode(), version_of(latest)).encode()
+        return raise_version(text.decode(), version_of(latest)).encode()
     return text

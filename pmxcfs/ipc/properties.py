@@ -172,7 +172,7 @@ def entry_text(vmid: int, found: Found) -> str:
     if not found:
         return ""
     values = ",".join(
-        f"{virtual_files.quoted(name)}: {virtual_files.quoted(value)}" for name, value in found
+        f"{virtual_files.quote(name)}: {virtual_files.quote(value)}" for name, value in found
     )
     return f'"{vmid}":{{{values}}}'
 

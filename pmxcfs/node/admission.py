@@ -15,7 +15,7 @@ from pmxcfs.conf.identity import (
     hosts_of,
     is_to_change,
     judge,
-    may_found,
+    may_bootstrap,
     tree_cluster,
 )
 from pmxcfs.corosync.cmap import CLUSTER_NAME_KEY, NODE_PREFIX, CmapHandle, Value
@@ -75,7 +75,7 @@ class Admission:
                         "this cluster without it",
                         cluster=None if running is None else running.name,
                     )
-                    self._driver.begin_anew(text)
+                    self._driver.reset_for_join(text)
                     self._is_anew.set()
                     continue
                 case JoinDecision.WAIT if not is_logged:
@@ -93,10 +93,10 @@ class Admission:
         while True:
             await self._is_anew.wait()
             while replica.is_newcomer:
-                is_due = may_found(replica, tree_cluster(replica))
-                if is_due and may_found(replica, await self._running()):
+                is_due = may_bootstrap(replica, tree_cluster(replica))
+                if is_due and may_bootstrap(replica, await self._running()):
                     log.info("all nodes of the cluster are new: beginning with this one's tree")
-                    self._driver.found()
+                    self._driver.bootstrap()
                 await trio.sleep(FOUNDING_PERIOD_S)
             self._is_anew = trio.Event()
 

@@ -20,7 +20,7 @@ from pmxcfs.ids import NodeId
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.node.admission import Admission
 from pmxcfs.node.driver import Driver
-from pmxcfs.node.fsync import DurableDriver
+from pmxcfs.node.fsync import FsyncDriver
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.timer import Ticker, verify_now_and_then
 from pmxcfs.replication.events import PublishCorosyncConf
@@ -40,7 +40,7 @@ SERVED_S_MAX = 5.0
 class _Drivers:
     """Everything that processes corosync's events."""
 
-    def __init__(self, driver: Driver, status: StatusDriver, durable: DurableDriver | None) -> None:
+    def __init__(self, driver: Driver, status: StatusDriver, durable: FsyncDriver | None) -> None:
         self.timer = Ticker(driver, status, *([] if durable is None else [durable]))
         self._driver = driver
         self._status = status
@@ -71,7 +71,7 @@ class _Drivers:
 async def member_of_cluster(
     driver: Driver,
     status: StatusDriver,
-    durable: DurableDriver | None,
+    durable: FsyncDriver | None,
     corosync_conf: Path,
     is_served: trio.Event,
     announcer: Announcer | None = None,

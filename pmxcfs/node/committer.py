@@ -19,7 +19,7 @@ from pmxcfs.replication.events import (
     Answer,
     Commit,
     Effect,
-    KeepLosingTree,
+    KeepTree,
     LeaveGroup,
     StorePast,
 )
@@ -27,7 +27,7 @@ from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Change
-from pmxcfs.tree.state import Applied
+from pmxcfs.tree.state import AppliedMessage
 
 log = get_logger("database")
 
@@ -150,14 +150,14 @@ class Committer:
         A record of the past is stored before the changes of its era, and after a copy that it
         describes. So a crash in between leaves no record that claims more than the tree has had.
         """
-        messages: list[Applied | None] = []
+        messages: list[AppliedMessage | None] = []
         before = after = b""
         is_copied = False
         for effect in effects:
             if isinstance(effect, Commit):
                 messages.append(effect.message)
                 is_copied |= effect.is_copy
-            elif isinstance(effect, KeepLosingTree):
+            elif isinstance(effect, KeepTree):
                 self._storage.keep(effect)
             elif isinstance(effect, StorePast):
                 before, after = (before, effect.record) if is_copied else (effect.record, after)

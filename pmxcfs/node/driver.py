@@ -42,7 +42,7 @@ from pmxcfs.replication.events import (
     Effect,
     GroupEvent,
     InvalidateAll,
-    KeepLosingTree,
+    KeepTree,
     LeaveGroup,
     Multicast,
     MulticastAll,
@@ -58,7 +58,7 @@ from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Change
 from pmxcfs.tree.operations import Operation, Write
 
-MergeEffect = StoreCommonTree | DropCommonTrees | KeepLosingTree | StorePast
+MergeEffect = StoreCommonTree | DropCommonTrees | KeepTree | StorePast
 """What a later merge needs."""
 
 
@@ -394,20 +394,20 @@ class Driver:
         """Write the tree's corosync.conf to the host, as every start in cluster mode does."""
         self._perform(self.replica.publication())
 
-    def begin_anew(self, corosync_conf: bytes) -> None:
+    def reset_for_join(self, corosync_conf: bytes) -> None:
         """Keep the tree, which is another cluster's, and replace it by a newcomer's.
 
         Not to be called while in a group, nor while a batch waits for the database.
         """
         self._pump(
             lambda: self._committer.commit(
-                self.replica.begin_anew(corosync_conf, int(self._clock()))
+                self.replica.reset_for_join(corosync_conf, int(self._clock()))
             )
         )
 
-    def found(self) -> None:
+    def bootstrap(self) -> None:
         """End the waiting of newcomers, see ``Replica.found``."""
-        self._pump(lambda: self.replica.found(int(self._clock())))
+        self._pump(lambda: self.replica.bootstrap(int(self._clock())))
 
     def _pump(self, begin: Callable[[], list[Effect]] | None = None) -> None:
         """Carry out the effects of ``begin``, then process the queue until something must wait."""
@@ -484,7 +484,7 @@ class Driver:
                 self._ownerless.kept[path] = entry
             case ChangesDropped():
                 self.fsyncs.dropped_at_s = trio.current_time() if self._has_granted else None
-            case KeepLosingTree() | StoreCommonTree() | DropCommonTrees() | StorePast():
+            case KeepTree() | StoreCommonTree() | DropCommonTrees() | StorePast():
                 self._store_common(effect)
 
     def _withdraw(self, ticket: Ticket) -> bool:

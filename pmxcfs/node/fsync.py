@@ -1,6 +1,6 @@
 """Lets ``fsync`` wait for a majority of the nodes, and syncs the disk when others ask for it.
 
-A call begins at ``Fsyncs.wait``. It goes on to ``DurableDriver``, which drives the protocol of
+A call begins at ``Fsyncs.wait``. It goes on to ``FsyncDriver``, which drives the protocol of
 ``replication/fsync``, and to ``SharedSync`` for this node's disk.
 
 This costs nothing for changes without ``fsync``: until a program calls it, nothing is sent or
@@ -23,8 +23,8 @@ from pmxcfs.loop.threads import in_thread
 from pmxcfs.options import FSYNC_WAIT_S
 from pmxcfs.process.counts import Durations
 from pmxcfs.replication.events import Answer, Effect, GroupEvent, Multicast, Ticket
-from pmxcfs.replication.fsync.guarantee import Promise, Votes
-from pmxcfs.replication.fsync.protocol import Durability, SyncDisk
+from pmxcfs.replication.fsync.guarantee import Guarantee, Votes
+from pmxcfs.replication.fsync.protocol import FsyncProtocol, SyncDisk
 from pmxcfs.replication.monitor import TimePassed
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.status.state import ClusterInfo
@@ -121,7 +121,7 @@ class FsyncWait:
     waited_s: float
 
 
-class DurableDriver:
+class FsyncDriver:
     """The durability protocol of one node, with its group, its disk and its local callers.
 
     Args:
@@ -137,7 +137,7 @@ class DurableDriver:
 
     def __init__(
         self,
-        node: Durability,
+        node: FsyncProtocol,
         sync_here: Callable[[], Awaitable[None]],
         wait_s_max: float = FSYNC_WAIT_S,
     ) -> None:
@@ -157,9 +157,9 @@ class DurableDriver:
         self._silent = 0
 
     @property
-    def promise(self) -> Promise:
+    def guarantee(self) -> Guarantee:
         """What a successful ``fsync`` currently means."""
-        return self._node.promise
+        return self._node.guarantee
 
     @property
     def needs_time(self) -> bool:
@@ -182,7 +182,7 @@ class DurableDriver:
         if not self._callers:
             return None
         ticket, caller = next(iter(self._callers.items()))
-        whom = self._node.lacking(ticket) if caller.is_here else ["our disk"]
+        whom = self._node.missing_nodes(ticket) if caller.is_here else ["our disk"]
         return FsyncWait(len(self._callers), tuple(whom), trio.current_time() - caller.began_s)
 
     def attach(self, group: "Group", speed_up_timer: Callable[[], None] = lambda: None) -> None:
@@ -237,14 +237,14 @@ class DurableDriver:
     async def _wait_as(self, ticket: Ticket, caller: "_Caller") -> None:
         self._perform(self._node.ask(ticket))
         self._speed_up_timer()
-        mark = self._node.mark()
+        sync_point = self._node.sync_point()
         try:
             await self._sync_here()
         except OperationError:
             self.results["failed"] += 1
             raise
         caller.is_here = True
-        self._perform(self._node.note_synced(mark, ticket))
+        self._perform(self._node.note_synced(sync_point, ticket))
         with trio.move_on_at(caller.began_s + self._wait_s_max):
             await caller.woken.wait()
         if caller.result is None:
@@ -291,13 +291,13 @@ class DurableDriver:
         while True:
             await self._sync_wanted.wait()
             self._sync_wanted = trio.Event()
-            mark = self._node.mark()
+            sync_point = self._node.sync_point()
             try:
                 await self._sync_here()
             except OperationError:
                 continue  # it was logged already, and the others ask again
             self._sync_wanted = trio.Event()  # what was wanted meanwhile is wanted again, if it is
-            self._perform(self._node.note_synced(mark))
+            self._perform(self._node.note_synced(sync_point))
 
     def _perform(self, effects: Sequence[Effect]) -> None:
         for effect in effects:
@@ -316,7 +316,7 @@ class DurableDriver:
             self._said_at_s = now_s
             log.warning(
                 "fsync gave up waiting for a majority of the nodes to store the changes",
-                waits_for=self._node.lacking(ticket),
+                waits_for=self._node.missing_nodes(ticket),
                 waited_s=round(self._wait_s_max),
                 waiting=len(self._callers),
             )
@@ -356,18 +356,18 @@ class Fsyncs:
         self, driver: "Driver", sync_disk: Callable[[], Awaitable[None]], wait_s_max: float
     ) -> None:
         self.dropped_at_s: float | None = None
-        self.majority: DurableDriver | None = None
+        self.majority: FsyncDriver | None = None
         self._driver = driver
         self._sync_disk = sync_disk
         replica = driver.replica
-        replica.history.is_wanted = bool(wait_s_max) and not replica.is_standalone
-        if replica.history.is_wanted:
-            node = Durability(
-                replica.history,
+        replica.chain.is_wanted = bool(wait_s_max) and not replica.is_standalone
+        if replica.chain.is_wanted:
+            node = FsyncProtocol(
+                replica.chain,
                 lambda: driver.is_settled,
                 lambda: {member.node_id for member in replica.members},
             )
-            self.majority = DurableDriver(node, self._wait_here, wait_s_max)
+            self.majority = FsyncDriver(node, self._wait_here, wait_s_max)
 
     async def wait(self) -> None:
         """Return once all acknowledged changes survive a power failure.
@@ -399,12 +399,12 @@ class Fsyncs:
             raise OperationError(EIO)
 
 
-def promise_of(durable: DurableDriver | None) -> Promise:
+def guarantee_of(durable: FsyncDriver | None) -> Guarantee:
     """Return what a successful ``fsync`` currently means."""
-    return Promise.THIS_NODE if durable is None else durable.promise
+    return Guarantee.THIS_NODE if durable is None else durable.guarantee
 
 
-def fsync_wait_of(durable: DurableDriver | None, syncs: SharedSync) -> FsyncWait | None:
+def fsync_wait_of(durable: FsyncDriver | None, syncs: SharedSync) -> FsyncWait | None:
     """Return who is waiting in ``fsync``; None if nobody is."""
     if durable is not None:
         return durable.waiting
@@ -414,6 +414,6 @@ def fsync_wait_of(durable: DurableDriver | None, syncs: SharedSync) -> FsyncWait
     return FsyncWait(len(syncs.waiting), ("our disk",), trio.current_time() - began_s)
 
 
-async def roll_of(durable: DurableDriver | None) -> Mapping[NodeId, bool]:
-    """Return which members have just answered; see ``DurableDriver.call_roll``."""
+async def roll_of(durable: FsyncDriver | None) -> Mapping[NodeId, bool]:
+    """Return which members have just answered; see ``FsyncDriver.call_roll``."""
     return {} if durable is None else await durable.call_roll()

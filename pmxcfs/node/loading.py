@@ -14,7 +14,7 @@ from pmxcfs.process.instance import StartError
 from pmxcfs.storage.database import Database
 from pmxcfs.tree.entry import Change
 from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
-from pmxcfs.tree.newcomer import COROSYNC_CONF, begin_anew
+from pmxcfs.tree.newcomer import COROSYNC_CONF, reset_for_join
 from pmxcfs.tree.operations import Create, Write
 from pmxcfs.tree.state import Memdb
 
@@ -56,7 +56,7 @@ def _import(corosync_conf: Path, memdb: Memdb) -> Sequence[Change]:
     if cluster is not None and cluster.is_sample:
         return ()  # of a package, and no cluster
     if cluster is not None and len(text) <= FILE_SIZE_BYTES_MAX:
-        tree, begun = begin_anew(memdb.tree, text)
+        tree, begun = reset_for_join(memdb.tree, text)
         memdb.replace(tree, time_s)
         return begun
     changes: list[Change] = []

@@ -16,10 +16,10 @@ from pmxcfs.loop.threads import in_thread
 from pmxcfs.node.driver import Driver, MergeEffect
 from pmxcfs.node.loading import has_corosync_conf
 from pmxcfs.node.status_driver import StatusDriver
-from pmxcfs.replication.events import DropCommonTrees, KeepLosingTree, StoreCommonTree, StorePast
+from pmxcfs.replication.events import DropCommonTrees, KeepTree, StoreCommonTree, StorePast
 from pmxcfs.replication.replica import Replica
 from pmxcfs.storage.kept.common_trees import MERGED_TREES
-from pmxcfs.storage.kept.lost_trees import LostTrees
+from pmxcfs.storage.kept.trees import KeptTrees
 
 NEWS = b"this node has changes that the cluster does not have: run pmxcfs-ctl merge on it"
 
@@ -34,8 +34,8 @@ LAST_JOBS_S_MAX = 10.0
 
 
 @asynccontextmanager
-async def common_trees_stored(
-    driver: Driver, status: StatusDriver, lost_trees: LostTrees
+async def run_merge_storage(
+    driver: Driver, status: StatusDriver, kept_trees: KeptTrees
 ) -> AsyncIterator[None]:
     """Store the trees that absent nodes have too, and publish which kept trees are unmerged."""
     put, take = trio.open_memory_channel[MergeEffect](math.inf)
@@ -44,7 +44,7 @@ async def common_trees_stored(
         put.send_nowait(DropCommonTrees(frozenset(), are_all=True))  # of a cluster that was left
 
     async def publish(published: list[str]) -> list[str]:
-        kept = await in_thread(lost_trees.unmerged, abandon_on_cancel=True)
+        kept = await in_thread(kept_trees.unmerged, abandon_on_cancel=True)
         unmerged = sorted(set(kept) - merged_checksums(replica))[:PUBLISHED_MAX]
         if unmerged != published:
             text = f"{os.getpid()} {' '.join(unmerged)}\0" if unmerged else ""
@@ -61,8 +61,8 @@ async def common_trees_stored(
                 except trio.EndOfChannel:
                     return
             if job is not None:
-                await in_thread(do_job, job, lost_trees, abandon_on_cancel=True)
-            is_loss = isinstance(job, KeepLosingTree) and job.loss is not None
+                await in_thread(do_job, job, kept_trees, abandon_on_cancel=True)
+            is_loss = isinstance(job, KeepTree) and job.loss is not None
             if is_loss:
                 status.log(
                     priority=LOG_WARNING, ident=b"root", tag=b"pmxcfs", text=NEWS, pid=os.getpid()
@@ -79,15 +79,15 @@ async def common_trees_stored(
         nursery.cancel_scope.deadline = trio.current_time() + LAST_JOBS_S_MAX
 
 
-def do_job(job: MergeEffect, lost_trees: LostTrees) -> None:
+def do_job(job: MergeEffect, kept_trees: KeptTrees) -> None:
     """Do what an effect asks for; this waits for the disk."""
     match job:
         case StorePast():
-            lost_trees.past.sync()
+            kept_trees.past.sync()
         case StoreCommonTree():
-            lost_trees.common.store(job)
+            kept_trees.common.store(job)
         case DropCommonTrees(nodes, are_all):
-            lost_trees.common.drop(nodes, are_all=are_all)
+            kept_trees.common.drop(nodes, are_all=are_all)
 
 
 def merged_checksums(replica: Replica) -> frozenset[str]:

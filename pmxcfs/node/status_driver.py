@@ -144,7 +144,7 @@ class StatusDriver:
 
 
 @contextmanager
-def recording(status: StatusDriver, options: Options) -> Iterator[RrdWriter]:
+def record_metrics(status: StatusDriver, options: Options) -> Iterator[RrdWriter]:
     """Write published metrics to RRD files, for the duration of the block."""
     writer = RrdWriter(options.rrd_dir, options.rrdcached_socket)
     status.attach_recorder(writer)

@@ -20,7 +20,7 @@ from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.storage.database import Database, write_database
 from pmxcfs.storage.former import BASE_SUFFIX
 from pmxcfs.storage.journal import SUFFIX, Journal
-from pmxcfs.storage.kept.lost_trees import LostTrees
+from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.leftovers import last_number, replay
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Entry
@@ -33,18 +33,18 @@ RETRY_PERIOD_S = 60.0
 
 
 @value(frozen=True, slots=True)
-class Stored:
+class OpenStorage:
     """The loaded tree, with all that an earlier daemon had answered, and the storage of changes."""
 
     database: Database
     storage: Writer
     memdb: Memdb
-    lost_trees: LostTrees
+    kept_trees: KeptTrees
     path: Path
 
 
 @contextmanager
-def opened(options: Options) -> Iterator[Stored]:
+def open_storage(options: Options) -> Iterator[OpenStorage]:
     """Open and read the database, and close it in the end.
 
     Raises:
@@ -56,9 +56,9 @@ def opened(options: Options) -> Iterator[Stored]:
     had_file = path.exists() and path.stat().st_size > 0
     database = Database.open(path, now_s=now_s(), has_cluster=has_cluster)
     try:
-        lost_trees = LostTrees(path, write_database, read_database)
+        kept_trees = KeptTrees(path, write_database, read_database)
         memdb = load(database, options)
-        with stored(database, memdb, lost_trees, path) as storage:
+        with open_journal(database, memdb, kept_trees, path) as storage:
             if database.was_new:
                 if had_file and len(memdb.tree) == 1:  # an unused node has no files either
                     log.info(
@@ -66,10 +66,10 @@ def opened(options: Options) -> Iterator[Stored]:
                         "its -wal; stop the daemon and restore a whole copy",
                         path=str(path),
                     )
-                lost_trees.remind()
+                kept_trees.remind()
             if database.was_new or not has_corosync_conf(memdb):
-                lost_trees.past.remove()  # it is about another database, or a cluster that was left
-            yield Stored(database, storage, memdb, lost_trees, path)
+                kept_trees.past.remove()  # it is about another database, or a cluster that was left
+            yield OpenStorage(database, storage, memdb, kept_trees, path)
     finally:
         database.close()
 
@@ -84,7 +84,9 @@ def read_database(path: Path) -> list[Entry]:
 
 
 @contextmanager
-def stored(database: Database, memdb: Memdb, lost_trees: LostTrees, path: Path) -> Iterator[Writer]:
+def open_journal(
+    database: Database, memdb: Memdb, kept_trees: KeptTrees, path: Path
+) -> Iterator[Writer]:
     """Add a journal to the database, and recover the changes that an earlier process left in it.
 
     In the end the database has everything, or the journal stays, for the next start.
@@ -95,7 +97,7 @@ def stored(database: Database, memdb: Memdb, lost_trees: LostTrees, path: Path) 
     mark = database.mark
     changes = replay(memdb, path, mark, now_s())
     journal = Journal(path.with_name(path.name + SUFFIX), last_number(path, mark))
-    storage = Writer(database, journal, lost_trees)
+    storage = Writer(database, journal, kept_trees)
     storage.note(changes)
     try:
         storage.write_all()
@@ -110,7 +112,9 @@ def stored(database: Database, memdb: Memdb, lost_trees: LostTrees, path: Path) 
 
 
 @asynccontextmanager
-async def looked_after(stored: Stored, driver: Driver, syncs: SharedSync) -> AsyncIterator[None]:
+async def run_storage(
+    stored: OpenStorage, driver: Driver, syncs: SharedSync
+) -> AsyncIterator[None]:
     """Write to the open database, sync the journal, and keep the tree if the database is lost."""
     storage = stored.storage
     if isinstance(storage.trouble, FullDiskError):  # unlike a lock, that is not worth waiting for
@@ -119,7 +123,7 @@ async def looked_after(stored: Stored, driver: Driver, syncs: SharedSync) -> Asy
         await nursery.start(_watch, stored)
         nursery.start_soon(syncs.run)
         nursery.start_soon(storage.run, driver.retry, driver.on_storage_failed)
-        nursery.start_soon(_keep_lost_tree, stored, driver)
+        nursery.start_soon(_keep_tree_on_failure, stored, driver)
         yield
         nursery.cancel_scope.cancel()
     if await _is_lost(stored, driver):
@@ -127,7 +131,7 @@ async def looked_after(stored: Stored, driver: Driver, syncs: SharedSync) -> Asy
 
 
 async def _watch(
-    stored: Stored, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    stored: OpenStorage, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
     """Notice at once if another program removes, replaces or writes to one of our files."""
     path = stored.path
@@ -148,7 +152,7 @@ async def _watch(
         watch.close()
 
 
-async def _is_lost(stored: Stored, driver: Driver) -> bool:
+async def _is_lost(stored: OpenStorage, driver: Driver) -> bool:
     """Check the files once more, when there will be no more changes."""
     try:
         await in_thread(stored.database.check)
@@ -161,23 +165,23 @@ async def _is_lost(stored: Stored, driver: Driver) -> bool:
     return driver.replica.disk is DiskState.FAILED
 
 
-async def _keep_lost_tree(stored: Stored, driver: Driver) -> None:
+async def _keep_tree_on_failure(stored: OpenStorage, driver: Driver) -> None:
     """Keep the tree in memory as a file once the database has failed: a restart would lose it."""
     await driver.wait_for_failure()
-    while stored.lost_trees.rescued is None:
+    while stored.kept_trees.rescued is None:
         await _keep(stored, driver)
         await trio.sleep(RETRY_PERIOD_S)  # no room, perhaps
 
 
-async def _keep(stored: Stored, driver: Driver) -> None:
+async def _keep(stored: OpenStorage, driver: Driver) -> None:
     """Keep the tree, unless that was done, and write nothing more if the database is not ours."""
-    if stored.lost_trees.rescued is None:
+    if stored.kept_trees.rescued is None:
         entries = tuple(driver.replica.memdb.tree.entries())
-        await in_thread(stored.lost_trees.rescue, entries, now_s())
+        await in_thread(stored.kept_trees.rescue, entries, now_s())
     try:
         await in_thread(stored.database.check)
     except TemporaryStorageError:
         pass
     except StorageError:
-        if stored.lost_trees.rescued is not None:
+        if stored.kept_trees.rescued is not None:
             stored.storage.give_up_file()

@@ -17,7 +17,7 @@ from pmxcfs.errors import OperationError
 from pmxcfs.ids import Pid, value
 from pmxcfs.process.logging import DebugSwitch
 from pmxcfs.replication.core import Mode
-from pmxcfs.replication.fsync.guarantee import Promise
+from pmxcfs.replication.fsync.guarantee import Guarantee
 from pmxcfs.replication.replica import Replica
 from pmxcfs.status.log_entry import LogEntry
 from pmxcfs.status.state import ClusterNode, ClusterStatus
@@ -92,12 +92,12 @@ def version_text(replica: Replica, status: ClusterStatus, process: Process) -> b
 
 def members_text(status: ClusterStatus, *, is_quorate: bool) -> bytes:
     """Return ``.members``: the nodes of the cluster, their addresses, and who is online."""
-    name = f'"nodename": {quoted(status.node_name)}'
+    name = f'"nodename": {quote(status.node_name)}'
     version, info = status.membership.version, status.membership.info
     if info is None or not info.nodes:
         return _lines("{", f"{name},", f'"version": {version}', "}")
     summary = (
-        f'"cluster": {{ "name": {quoted(info.name)}, "version": {info.config_version}, '
+        f'"cluster": {{ "name": {quote(info.name)}, "version": {info.config_version}, '
         f'"nodes": {len(info.nodes)}, "quorate": {int(is_quorate)} }},'
     )
     nodes = [_node(node, status) for node in info.nodes]
@@ -150,9 +150,9 @@ def status_line(
     replica: Replica,
     status: ClusterStatus,
     process: Process,
-    promise: Promise = Promise.THIS_NODE,
+    guarantee: Guarantee = Guarantee.THIS_NODE,
 ) -> bytes:
-    """Return the state of this node as one line of JSON; ``promise`` is what ``fsync`` waits for.
+    """Return the state of this node as one line of JSON; ``guarantee`` is what ``fsync`` waits for.
 
     Source: docs/protocol/interfaces.md, "The control socket".
     """
@@ -171,7 +171,7 @@ def status_line(
         "awaiting": sorted(member.node_id for member in replica.awaiting),
         "leader": replica.source,
         "database_failed": replica.has_failed,
-        "fsync": promise.value,
+        "fsync": guarantee.value,
         "tree_version": replica.memdb.tree.root.version,
         "tree_entries": len(replica.memdb.tree),
         "tree_checksum": tree_checksum(replica.memdb.tree).hex(),
@@ -183,8 +183,8 @@ def log_line(entry: LogEntry) -> str:
     """Return one entry of the cluster log as a line of JSON."""
     return (
         f'{{"uid": {entry.uid}, "time": {entry.time_s}, "pri": {entry.priority}, '
-        f'"tag": {quoted(entry.tag)}, "pid": {entry.pid}, "node": {quoted(entry.node)}, '
-        f'"user": {quoted(entry.ident)}, "msg": {quoted_message(entry)}}}'
+        f'"tag": {quote(entry.tag)}, "pid": {entry.pid}, "node": {quote(entry.node)}, '
+        f'"user": {quote(entry.ident)}, "msg": {quote_message(entry)}}}'
     )
 
 
@@ -205,37 +205,37 @@ def _value_versions(status: ClusterStatus) -> list[str]:
 
 
 def _table(node_name: str, table: Table) -> str:
-    versions = [f"{quoted(key)}: {value.version}" for key, value in table.values.items()]
-    return f"{quoted(node_name)}: {{\n" + ",\n".join(versions) + "}\n"
+    versions = [f"{quote(key)}: {value.version}" for key, value in table.values.items()]
+    return f"{quote(node_name)}: {{\n" + ",\n".join(versions) + "}\n"
 
 
 def _node(node: ClusterNode, status: ClusterStatus) -> str:
     is_online, ip = status.membership.is_online(node.node_id), status.membership.ip_of(node.name)
-    address = f', "ip": {quoted(ip)}' if ip is not None else ""
-    return f'  {quoted(node.name)}: {{ "id": {node.node_id}, "online": {int(is_online)}{address}}}'
+    address = f', "ip": {quote(ip)}' if ip is not None else ""
+    return f'  {quote(node.name)}: {{ "id": {node.node_id}, "online": {int(is_online)}{address}}}'
 
 
 def _lines(*lines: str) -> bytes:
     return "\n".join([*lines, ""]).encode()
 
 
-def quoted(text: bytes | str) -> str:
+def quote(text: bytes | str) -> str:
     """Return a JSON string; bytes that are not UTF-8 are replaced."""
-    return f'"{_UNSAFE.sub(_escaped, _decoded(text))}"'
+    return f'"{_UNSAFE.sub(_escape, _decode(text))}"'
 
 
-def quoted_message(entry: LogEntry) -> str:
+def quote_message(entry: LogEntry) -> str:
     """Return the text of a log entry as a JSON string, without escaping it twice."""
-    return f'"{_UNSAFE_IN_MESSAGE.sub(_escaped, _decoded(entry.message))}"'
+    return f'"{_UNSAFE_IN_MESSAGE.sub(_escape, _decode(entry.message))}"'
 
 
-def _decoded(text: bytes | str) -> str:
+def _decode(text: bytes | str) -> str:
     if isinstance(text, str):
         return text.encode(errors="replace").decode()
     return text.partition(b"\0")[0].decode(errors="replace")
 
 
-def _escaped(match: re.Match[str]) -> str:
+def _escape(match: re.Match[str]) -> str:
     if match.groupdict().get("escape"):
         return match[0]
     character = match[0]

@@ -88,7 +88,7 @@ def mount_on(directory: Path, mounts: Path = OUR_MOUNTS) -> HostMount | None:
     for line in mounts.read_bytes().splitlines():
         place, _, kind = line.partition(b" - ")
         number, _, _, _, path, *_ = place.split(b" ")
-        if _unescaped(path) == wanted:
+        if _unescape(path) == wanted:
             found = HostMount(int(number), kind.partition(b" ")[0].decode())
     return found
 
@@ -100,7 +100,7 @@ def _behind_links(directory: Path) -> Path:
     return directory.parent.resolve() / directory.name
 
 
-def _unescaped(field: bytes) -> bytes:
+def _unescape(field: bytes) -> bytes:
     """Decode a path of the mount table, where white space and backslashes are octal."""
     for character in b" \t\n\\":
         field = field.replace(b"\\%03o" % character, bytes([character]))

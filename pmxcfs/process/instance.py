@@ -87,7 +87,7 @@ def daemon_in(pid_file: Path) -> Daemon:
 
 
 @contextmanager
-def claimed_database(database: Path, wait_s: float = 0, deed: str = "") -> Iterator[None]:
+def claim_database(database: Path, wait_s: float = 0, deed: str = "") -> Iterator[None]:
     """Lock a database for a daemon, or for a tool that replaces the file.
 
     Args:
@@ -100,12 +100,12 @@ def claimed_database(database: Path, wait_s: float = 0, deed: str = "") -> Itera
     """
     with ExitStack() as locks:
         for path in _locks_of(_directories_of(database)):
-            locks.enter_context(_locked(path, wait_s, deed or f"uses {database}"))
+            locks.enter_context(_hold_lock(path, wait_s, deed or f"uses {database}"))
         yield
 
 
 @contextmanager
-def claimed(options: Options) -> Iterator[None]:
+def claim_directories(options: Options) -> Iterator[None]:
     """Lock the state and run directories for the duration of the block.
 
     Raises:
@@ -115,11 +115,11 @@ def claimed(options: Options) -> Iterator[None]:
     is_served = mount is not None and mount.kind.startswith("fuse")
     deed = f"serves {options.mountpoint}" if is_served else f"uses {options.state_dir}"
     with (
-        claimed_database(options.state_dir / DATABASE_NAME, PREDECESSOR_S_MAX, deed),
+        claim_database(options.state_dir / DATABASE_NAME, PREDECESSOR_S_MAX, deed),
         ExitStack() as locks,
     ):
         for path in _locks_of([options.run_dir]):
-            locks.enter_context(_locked(path, PREDECESSOR_S_MAX, f"uses {options.run_dir}"))
+            locks.enter_context(_hold_lock(path, PREDECESSOR_S_MAX, f"uses {options.run_dir}"))
         yield
 
 
@@ -133,7 +133,7 @@ def _locks_of(directories: Iterable[Path]) -> list[Path]:
 
 
 @contextmanager
-def _locked(path: Path, wait_s: float, deed: str) -> Iterator[None]:
+def _hold_lock(path: Path, wait_s: float, deed: str) -> Iterator[None]:
     """Lock a lock file or a directory; a directory that other accounts have locked is left alone.
 
     Raises:

@@ -287,7 +287,7 @@ def line_of(record: logging.LogRecord) -> str:
     facts = " ".join(f"{key}={value}" for key, value in _facts_of(record).items())
     sentence = f"{record.msg} ({facts})" if facts else str(record.msg)
     if not sentence.isprintable():  # it could start another line, or control a terminal
-        sentence = "".join(each if each.isprintable() else _escaped(each) for each in sentence)
+        sentence = "".join(each if each.isprintable() else _escape(each) for each in sentence)
     return f"[{_domain_of(record)}] {PRIORITIES[record.levelno][0]}: {sentence}"
 
 
@@ -399,7 +399,7 @@ def _traceback_of(record: logging.LogRecord) -> str:
     return getattr(record, "traceback", "")
 
 
-def _escaped(letter: str) -> str:
+def _escape(letter: str) -> str:
     return letter.encode("unicode_escape").decode()
 
 

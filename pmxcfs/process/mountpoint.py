@@ -27,7 +27,7 @@ _GET_FLAGS, _SET_FLAGS, _IMMUTABLE = 0x80086601, 0x40086602, 0x10
 
 
 @contextmanager
-def uncovered(mountpoint: Path) -> Iterator[Path]:
+def keep_reachable(mountpoint: Path) -> Iterator[Path]:
     """Yield a path that leads to the directory itself, also after something is mounted on it."""
     descriptor = os.open(mountpoint, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -42,7 +42,8 @@ def keep_empty(below: Path, mountpoint: Path, into: Path) -> None:
     Files that cannot be moved stay hidden below the mount, and the log names them.
 
     Args:
-        below: the directory, from ``uncovered``. After the mount no program can add files to it.
+        below: the directory, from ``keep_reachable``. After the mount no program can add files to
+            it.
         mountpoint: its path, for the log.
         into: where the new directory is made, which only root can read.
     """

@@ -38,7 +38,7 @@ _DEAD = (ENOTCONN, ECONNABORTED)
 _WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
 
 
-def check(obstacles: Iterable[Advice]) -> None:
+def raise_first(obstacles: Iterable[Advice]) -> None:
     """Raise an error for the first problem.
 
     Raises:
@@ -48,7 +48,7 @@ def check(obstacles: Iterable[Advice]) -> None:
         raise StartError(str(obstacle))
 
 
-def of_host(options: Options) -> Iterator[Advice]:
+def check_host(options: Options) -> Iterator[Advice]:
     """Yield problems of the host, regardless of other daemons."""
     if os.geteuid() != 0:
         yield Advice("not-root", "only root can start pmxcfs", (), ("sudo pmxcfs",))
@@ -59,8 +59,8 @@ def of_host(options: Options) -> Iterator[Advice]:
         command = f"groupadd --system {GROUP_NAME}"
         yield Advice("no-group", f"there is no group {GROUP_NAME}", (), (command,))
     for directory in (options.state_dir, options.run_dir):
-        yield from _of_directory(directory)
-    yield from _of_disk(options.state_dir)
+        yield from _check_directory(directory)
+    yield from _check_disk(options.state_dir)
     try:
         os.close(os.open(FUSE_DEVICE, os.O_RDWR | os.O_CLOEXEC))
     except OSError as error:
@@ -72,7 +72,7 @@ def of_host(options: Options) -> Iterator[Advice]:
         )
 
 
-def of_other_daemon(options: Options) -> Iterator[Advice]:
+def check_other_daemon(options: Options) -> Iterator[Advice]:
     """Yield another daemon that uses the database."""
     database = options.state_dir / DATABASE_NAME
     other = daemon_of(database)
@@ -88,7 +88,7 @@ def of_other_daemon(options: Options) -> Iterator[Advice]:
         )
 
 
-def of_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
+def check_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
     """Yield problems of the mount point.
 
     Args:
@@ -97,7 +97,7 @@ def of_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
     """
     mount = mount_on(mountpoint)
     if mount is None:
-        yield from _of_files_below(mountpoint)
+        yield from _check_files_below(mountpoint)
     elif _is_dead(mountpoint):
         return  # the start removes the mount of a crashed daemon
     elif mount.kind.startswith("fuse"):
@@ -109,7 +109,7 @@ def of_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
         yield Advice("mountpoint-busy", sentence, (), (f"findmnt {place}", f"umount {place}"))
 
 
-def of_address(name: str) -> Iterator[Advice]:
+def check_address(name: str) -> Iterator[Advice]:
     """Yield a problem if the host's name has no usable address. Takes some seconds at most."""
     found: list[str | None] = []
     lookup = threading.Thread(target=lambda: found.append(resolve(name)), daemon=True)
@@ -119,7 +119,7 @@ def of_address(name: str) -> Iterator[Advice]:
         yield _no_address(name)
 
 
-def mending(
+def repair_advice(
     database: Path, *, has_cluster: bool, is_readable: bool = True, other: str = "ANOTHER-NODE"
 ) -> Advice:
     """Return advice for a damaged database; in a cluster other nodes may have the tree.
@@ -169,7 +169,7 @@ async def own_address(options: Options) -> str | None:
     with trio.move_on_after(LOOKUP_S_MAX):
         address = await in_thread(resolve, options.node_name, abandon_on_cancel=True)
     if address is None and not options.has_given_name:
-        check([_no_address(options.node_name)])
+        raise_first([_no_address(options.node_name)])
     if address is None:
         log.warning("cannot publish an address: the node's name does not resolve")
     return address
@@ -200,7 +200,7 @@ def _no_address(name: str) -> Advice:
     )
 
 
-def _of_directory(directory: Path) -> Iterator[Advice]:
+def _check_directory(directory: Path) -> Iterator[Advice]:
     """Yield a problem if users other than root can write to a directory."""
     place = shlex.quote(str(directory))
     try:
@@ -216,7 +216,7 @@ def _of_directory(directory: Path) -> Iterator[Advice]:
         yield Advice("directory", sentence, (), (f"chown root {place}", f"chmod go-w {place}"))
 
 
-def _of_disk(directory: Path) -> Iterator[Advice]:
+def _check_disk(directory: Path) -> Iterator[Advice]:
     """Yield a problem if the disk is read-only, or has no room for the first database."""
     try:
         disk = os.statvfs(directory)
@@ -256,7 +256,7 @@ def _of_disk(directory: Path) -> Iterator[Advice]:
         )
 
 
-def _of_files_below(mountpoint: Path) -> Iterator[Advice]:
+def _check_files_below(mountpoint: Path) -> Iterator[Advice]:
     place = shlex.quote(str(mountpoint))
     try:
         names = sorted(path.name for path in mountpoint.iterdir())

@@ -1,7 +1,7 @@
-"""The shared state of the protocol machine: mode, membership, own messages, and history.
+"""The shared state of the protocol machine: mode, membership, own messages, and their chain.
 
-Versions of a tree do not identify its history: members that were separated continue from the same
-number. So a ``MessageHistory`` begins with the state that a synchronisation has agreed on, and each
+Versions of a tree do not identify its past: members that were separated continue from the same
+number. So a ``MessageChain`` begins with the state that a synchronisation has agreed on, and each
 applied message adds to its digest. Equal digests mean equal states and the same messages since.
 
 Source: docs/protocol/replication.md, "Modes" and "Durability group".
@@ -45,13 +45,13 @@ _MESSAGE: Final = Struct("<IIQ")
 
 @value(frozen=True, slots=True)
 class Point:
-    """A point in a history: the number of applied messages, and their digest."""
+    """A point in a chain: the number of applied messages, and their digest."""
 
     position: int
     digest: bytes
 
 
-class MessageHistory:
+class MessageChain:
     """The messages applied since the group last agreed; unknown until it has.
 
     Attributes:
@@ -79,7 +79,7 @@ class MessageHistory:
 
     @property
     def point(self) -> Point:
-        """The current point; only valid while the history is open."""
+        """The current point; only valid while the chain is open."""
         assert self.is_open, "nothing was agreed upon"
         self._hash_pending()
         return Point(self._hashed, self._digests[-1])
@@ -100,7 +100,7 @@ class MessageHistory:
         self._hashed = 0
 
     def end(self) -> None:
-        """End the era: the history is unknown until the group agrees again."""
+        """End the era: the chain is unknown until the group agrees again."""
         self.is_open = False
 
     def note(self, sender: Member, count: int) -> None:
@@ -120,7 +120,7 @@ class MessageHistory:
         return Point(position, self._digests[index])
 
     def holds(self, point: Point) -> bool | None:
-        """Whether a point is in our history; None if we may not have reached it yet."""
+        """Whether a point is in our chain; None if we may not have reached it yet."""
         if not self.is_open or point.position > self.position:
             return None
         return self.point_at(point.position) == point
@@ -357,7 +357,7 @@ class Core:
     """
 
     def __init__(
-        self, application: Application, protocol_version: int, domain: str, history: MessageHistory
+        self, application: Application, protocol_version: int, domain: str, chain: MessageChain
     ) -> None:
         self.application = application
         self.protocol_version = protocol_version
@@ -368,7 +368,7 @@ class Core:
         self.source: Member | None = None
         self.agreement = b""
         self.steps = 0
-        self.history = history
+        self.chain = chain
         self.outgoing = Outgoing(protocol_version)
         self.callers = PendingCallers()
         self.effects: list[Effect] = []
@@ -384,7 +384,7 @@ class Core:
             return
         self.log.warning("leaving the group", mode=mode.name, reason=reason)
         self.mode = mode
-        self.history.end()
+        self.chain.end()
         self.application.drop_sync()
         self.effects += self.callers.fail_all()
         self.effects.append(LeaveGroup(for_good=mode.is_final))
@@ -435,7 +435,7 @@ class Core:
         """Clear all that belongs to the connection, and answer all callers."""
         self.effects += self.callers.fail_all()
         self.members = GroupMembers(())
-        self.history.end()
+        self.chain.end()
         self.outgoing.reset()
         self.application.drop_sync()
 

@@ -10,7 +10,7 @@ from typing import Final, NewType, Protocol
 from pmxcfs.ids import Member, NodeId, value
 from pmxcfs.tree.divergence import Fork, Undo
 from pmxcfs.tree.entry import Change, Entry
-from pmxcfs.tree.state import Applied
+from pmxcfs.tree.state import AppliedMessage
 
 
 @value(frozen=True, slots=True)
@@ -135,7 +135,7 @@ class Commit(Effect):
 
     changes: Final[tuple[Change, ...]]
     is_copy: Final[bool]
-    message: Final[Applied | None]
+    message: Final[AppliedMessage | None]
     is_own: Final[bool]
     ticket: Final[Ticket | None]
 
@@ -143,7 +143,7 @@ class Commit(Effect):
         self,
         changes: tuple[Change, ...],
         is_copy: bool = False,
-        message: Applied | None = None,
+        message: AppliedMessage | None = None,
         is_own: bool = False,
         ticket: Ticket | None = None,
     ) -> None:
@@ -200,7 +200,7 @@ class Loss:
 
 
 @value(frozen=True, slots=True)
-class KeepLosingTree(Effect):
+class KeepTree(Effect):
     """Keep these entries before the next commit, since they are about to be dropped.
 
     ``loss`` is None if they are another cluster's, so that there is nothing to merge.

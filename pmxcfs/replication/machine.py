@@ -13,7 +13,7 @@ from typing import Final
 from pmxcfs.errors import ProtocolError, StorageError
 from pmxcfs.ids import Member, value
 from pmxcfs.replication import wire
-from pmxcfs.replication.core import Core, GroupMembers, MessageHistory, Mode
+from pmxcfs.replication.core import Core, GroupMembers, MessageChain, Mode
 from pmxcfs.replication.events import (
     Application,
     ConfigurationChange,
@@ -175,9 +175,9 @@ class Machine:
         *,
         protocol_version: int,
         domain: str,
-        history: MessageHistory | None = None,
+        chain: MessageChain | None = None,
     ) -> None:
-        core = Core(application, protocol_version, domain, history or MessageHistory())
+        core = Core(application, protocol_version, domain, chain or MessageChain())
         self.core = self._core = core
         self._deliveries = deliveries = Deliveries(core)
         self._synchronisation = synchronisation = Synchronisation(core, deliveries)
@@ -220,9 +220,9 @@ class Machine:
         return self._core.outgoing.epoch
 
     @property
-    def history(self) -> MessageHistory:
+    def chain(self) -> MessageChain:
         """The messages applied since the group last agreed."""
-        return self._core.history
+        return self._core.chain
 
     @property
     def awaiting(self) -> frozenset[Member]:
@@ -349,7 +349,7 @@ class Machine:
         self._deliveries.drop_following()
         if core.me is None:
             return
-        core.history.end()
+        core.chain.end()
         core.outgoing.open_epoch(core.me, now_s)
         core.steps += 1
         if core.mode.is_error:

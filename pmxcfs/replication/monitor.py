@@ -50,7 +50,7 @@ REPEAT_S_MIN, REPEAT_S_MAX = 60.0, 3600.0
 
 
 @value(frozen=True, slots=True)
-class Waiting:
+class CurrentWait:
     """A wait, as it is shown to people: its reason, its duration, and who causes it."""
 
     kind: WaitKind
@@ -183,7 +183,7 @@ class StaleMembers:
         self._stale -= {member}
         return was_stale
 
-    def living(self, members: Iterable[Member]) -> tuple[Member, ...]:
+    def live_members(self, members: Iterable[Member]) -> tuple[Member, ...]:
         """Return the members of a new configuration that are not stale."""
         listed = frozenset(members)
         self._stale &= listed
@@ -406,12 +406,12 @@ class Monitor:
         return [] if wait is None else culprits(wait, self._names.get)
 
     @property
-    def waiting(self) -> Waiting | None:
+    def waiting(self) -> CurrentWait | None:
         """The current wait."""
         wait = self._machine.waits_for
         if wait is None:
             return None
-        return Waiting(wait.kind, tuple(self.culprits), self._stalls.waited_s(wait))
+        return CurrentWait(wait.kind, tuple(self.culprits), self._stalls.waited_s(wait))
 
     @property
     def own_message_s_max(self) -> float:
@@ -496,7 +496,7 @@ class Monitor:
                     f"{event.sender} was taken for stale, and has sent a message"
                 )
         elif isinstance(event, ConfigurationChange):
-            members = self._stale.living(event.members)
+            members = self._stale.live_members(event.members)
             return ConfigurationChange(members, event.left, event.joined)
         return event
 

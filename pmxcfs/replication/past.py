@@ -26,7 +26,7 @@ from pmxcfs.replication.events import (
     ChangesDropped,
     DropCommonTrees,
     Effect,
-    KeepLosingTree,
+    KeepTree,
     Loss,
     StoreCommonTree,
     StorePast,
@@ -205,7 +205,7 @@ class Past:
             )
             eras = frozenset(era.name for era in self.lineage.eras)
             loss = Loss(winners, theirs.root.version, fork, undos_of(self._steps), eras)
-            effects.append(KeepLosingTree(tuple(ours.entries()), now_s, loss))
+            effects.append(KeepTree(tuple(ours.entries()), now_s, loss))
         lineage.take(until(self.lineage.eras, told.certain))
         self.lineage = lineage
         self.absences.note_copy(lineage.version)

@@ -12,7 +12,7 @@ from pmxcfs.errors import WITHOUT_QUORUM, OperationError
 from pmxcfs.ids import Member, NodeId, value
 from pmxcfs.log import get_logger
 from pmxcfs.replication.arrival import Arrival
-from pmxcfs.replication.core import MessageHistory, Mode
+from pmxcfs.replication.core import MessageChain, Mode
 from pmxcfs.replication.events import (
     Answer,
     ConfigurationChange,
@@ -26,7 +26,14 @@ from pmxcfs.replication.events import (
     Ticket,
 )
 from pmxcfs.replication.machine import Machine
-from pmxcfs.replication.monitor import Moment, Monitor, NodesNamed, TimePassed, Waiting, WatchEvent
+from pmxcfs.replication.monitor import (
+    CurrentWait,
+    Moment,
+    Monitor,
+    NodesNamed,
+    TimePassed,
+    WatchEvent,
+)
 from pmxcfs.replication.past import Past
 from pmxcfs.replication.tree_group import TREE_PROTOCOL_VERSION, DiskState, TreeApplication
 from pmxcfs.tree.entry import Change, is_lock_path
@@ -98,10 +105,10 @@ class Replica:
         self.sync_moment = Moment()
         self.disk_moment = Moment()
         self.arrival = Arrival(is_complete=standalone)
-        history = MessageHistory()
+        chain = MessageChain()
         is_in_cluster = not standalone or memdb.tree.find(COROSYNC_CONF) is not None
         past = Past(memdb.tree, past_record, unshared_since) if is_in_cluster else None
-        self._application = TreeApplication(memdb, history, past)
+        self._application = TreeApplication(memdb, chain, past)
         self._claims = self._application.claims
         self._application.is_quorate = standalone
         self._application.is_standalone = standalone
@@ -110,7 +117,7 @@ class Replica:
             self._application,
             protocol_version=TREE_PROTOCOL_VERSION,
             domain="dcdb",
-            history=history,
+            chain=chain,
         )
         self._core = self._machine.core
         self._monitor = Monitor(
@@ -141,9 +148,9 @@ class Replica:
         return self._machine.mode
 
     @property
-    def history(self) -> MessageHistory:
+    def chain(self) -> MessageChain:
         """The changes applied since the group last agreed."""
-        return self._machine.history
+        return self._machine.chain
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -192,7 +199,7 @@ class Replica:
         return self._monitor.culprits
 
     @property
-    def waiting(self) -> Waiting | None:
+    def waiting(self) -> CurrentWait | None:
         """The group's current wait."""
         return self._monitor.waiting
 
@@ -329,26 +336,26 @@ class Replica:
         """Note that the process is about to leave the group because it ends."""
         self._is_stopping = True
 
-    def begin_anew(self, corosync_conf: bytes, now_s: int) -> list[Effect]:
+    def reset_for_join(self, corosync_conf: bytes, now_s: int) -> list[Effect]:
         """Replace a tree that belongs to another cluster with a newcomer's, and keep the old one.
 
         Call this only while this node is not in the group.
         """
-        effects = self._application.begin_anew(corosync_conf, now_s)
+        effects = self._application.reset_for_join(corosync_conf, now_s)
         self.is_newcomer = True
         return self._finish(effects, now_s)
 
     @property
-    def may_found(self) -> bool:
+    def may_bootstrap(self) -> bool:
         """Whether ``found`` has an effect: this is a newcomer with quorum, in sync with others."""
         return self.is_newcomer and self._application.is_quorate and self._core.mode is Mode.SYNCED
 
-    def found(self, now_s: int) -> list[Effect]:
+    def bootstrap(self, now_s: int) -> list[Effect]:
         """Found a cluster in which all members are newcomers, by making its first change.
 
         Call this on one node, once no absent node can have a tree that should win.
         """
-        if not self.may_found:
+        if not self.may_bootstrap:
             return []
         return self._send(SetMtime(COROSYNC_CONF, now_s), now_s)
 
@@ -407,7 +414,7 @@ class Replica:
         effects = claims.hold_answers(effects)
         is_cut_off = self.refusal is not None or mode is Mode.START or mode.is_error
         effects += claims.fail(is_cut_off=is_cut_off)
-        now = (self._core.history.era, self.memdb.tree.root.version)
+        now = (self._core.chain.era, self.memdb.tree.root.version)
         if mode is Mode.SYNCED and claims.begin_waiting(now):
             effects.append(self._application.echo(now_s))
         return effects

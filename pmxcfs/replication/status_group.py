@@ -24,7 +24,7 @@ from pmxcfs.replication.events import (
     Ticket,
 )
 from pmxcfs.replication.machine import Machine
-from pmxcfs.replication.monitor import Monitor, Waiting, WatchEvent
+from pmxcfs.replication.monitor import CurrentWait, Monitor, WatchEvent
 from pmxcfs.status.log_entry import LogEntry
 from pmxcfs.status.state import ClusterStatus, is_metrics
 from pmxcfs.status.values import StatusSubtype, Update, decode_update, encode_log, encode_update
@@ -183,7 +183,7 @@ class StatusNode:
         return self._monitor.needs_time
 
     @property
-    def waiting(self) -> Waiting | None:
+    def waiting(self) -> CurrentWait | None:
         """The group's current wait."""
         return self._monitor.waiting
 

@@ -127,8 +127,8 @@ class Deliveries:
             if is_own:
                 core.effects += core.callers.settle(count, -EPERM, core.outgoing.repeated)
             raise
-        if core.history.is_wanted:
-            core.history.note(sender, count)
+        if core.chain.is_wanted:
+            core.chain.note(sender, count)
         if effects:
             core.perform(effects, now_s)
         if is_own:
@@ -260,7 +260,7 @@ class Synchronisation:
         if len(core.members) > 1:
             self._begin_with_others(change, now_s)
         else:
-            core.history.begin(_name_of_epoch(core), is_replaced=False)
+            core.chain.begin(_name_of_epoch(core), is_replaced=False)
             core.become_synced((), now_s)
             core.members.mark_synced(core.members.all)
             self._deliveries.deliver_held(now_s)
@@ -306,7 +306,7 @@ class Synchronisation:
         core = self._core
         effects = core.application.commit(now_s)
         core.members.mark_synced(core.members.all)
-        core.history.begin(core.agreement, is_replaced=True)
+        core.chain.begin(core.agreement, is_replaced=True)
         core.become_synced([*effects, *core.application.on_agreed(now_s)], now_s)
         self._deliveries.deliver_following(now_s)
         self._deliveries.deliver_held(now_s)
@@ -341,7 +341,7 @@ class Synchronisation:
     def _follow_comparison(self, comparison: Comparison, now_s: int) -> None:
         core = self._core
         if core.me in comparison.synced:
-            core.history.begin(core.agreement, is_replaced=False)
+            core.chain.begin(core.agreement, is_replaced=False)
             core.become_synced(comparison.effects, now_s)
             core.application.drop_sync()
         else:

@@ -13,7 +13,7 @@ from pmxcfs.ids import Member, NodeId
 from pmxcfs.log import get_logger
 from pmxcfs.replication import wire
 from pmxcfs.replication.claims import Claims
-from pmxcfs.replication.core import MessageHistory
+from pmxcfs.replication.core import MessageChain
 from pmxcfs.replication.events import (
     Commit,
     Comparison,
@@ -21,7 +21,7 @@ from pmxcfs.replication.events import (
     DropCommonTrees,
     Effect,
     InvalidateAll,
-    KeepLosingTree,
+    KeepTree,
     Multicast,
     PublishCorosyncConf,
     Send,
@@ -34,7 +34,7 @@ from pmxcfs.tree.divergence import RevertedFiles
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.index import Index, TreeUpdate, catch_up, differing_inodes, index_of, tree_checksum
 from pmxcfs.tree.limits import Gauge, Level
-from pmxcfs.tree.newcomer import COROSYNC_CONF, begin_anew
+from pmxcfs.tree.newcomer import COROSYNC_CONF, reset_for_join
 from pmxcfs.tree.operations import (
     Create,
     Operation,
@@ -45,7 +45,7 @@ from pmxcfs.tree.operations import (
     encode_operation,
     encode_update,
 )
-from pmxcfs.tree.state import Applied, Memdb
+from pmxcfs.tree.state import AppliedMessage, Memdb
 
 log = get_logger("dcdb")
 
@@ -75,11 +75,11 @@ class TreeApplication:
 
     is_idempotent = False
 
-    def __init__(self, memdb: Memdb, history: MessageHistory, past: Past | None = None) -> None:
+    def __init__(self, memdb: Memdb, chain: MessageChain, past: Past | None = None) -> None:
         self.memdb = memdb
         self.past = past
         self.claims = Claims()
-        self._history = history
+        self._chain = chain
         self._echoed = (0, 0)
         self.is_standalone = False
         self.applied = 0
@@ -126,37 +126,37 @@ class TreeApplication:
             past = self.past
             if past is not None:
                 if past.lineage.current is None:
-                    effects += past.begin_era(self._history.agreement, tree, outcome.changes)
+                    effects += past.begin_era(self._chain.agreement, tree, outcome.changes)
                 past.note_change(outcome.changes, tree.root.version)
                 if not is_own:  # the token has passed the others since our last change
                     past.absences.confirm(tree.root.version)
                     effects += past.note_shown(sender.node_id)
-            message = Applied(
+            message = AppliedMessage(
                 root.version, root.writer, root.mtime, sender.node_id, time_s, subtype, payload
             )
             effects.append(Commit(outcome.changes, message=message, is_own=is_own, ticket=ticket))
             if isinstance(operation, Write):
                 self.applied_bytes += len(operation.data)
                 if operation.offset and not operation.data and not self.is_standalone:
-                    effects += self._emptying(operation)
+                    effects += self._truncate_message(operation)
             is_as_full = tree.content_size_bytes == content_size_bytes
             if not (is_as_full and isinstance(operation, (Write, SetMtime))):
                 _warn_of_limits(self._gauge.read(tree))
             if is_own and not self.is_standalone:
                 is_broken, writes = self.reverted.note_own(operation, outcome.changes)
                 if writes:
-                    effects += _rewriting(writes)
+                    effects += _rewrite_messages(writes)
                 if is_broken:  # it was applied, but relied on reverted content
                     result = -EIO
                 elif ticket is not None and result == 0:
-                    self.claims.note_applied(ticket, operation, outcome.changes, self._history.era)
+                    self.claims.note_applied(ticket, operation, outcome.changes, self._chain.era)
         elif outcome.expired is not None and self._is_coordinator():
             effects.append(Send(*encode_operation(outcome.expired)))
         if outcome.result >= 0 and touches_corosync_conf(operation):
             effects += self.publication(notify=is_own)
         return result, effects
 
-    def _emptying(self, operation: Write) -> list[Effect]:
+    def _truncate_message(self, operation: Write) -> list[Effect]:
         """Return the message that sets a file with a size, but without content, to size 0 again.
 
         A C daemon creates such a file when a program extends an empty one by truncation. It crashes
@@ -175,7 +175,7 @@ class TreeApplication:
 
     def echo(self, now_s: int) -> Multicast:
         """Return an ECHO, whose delivery shows that the token has gone round since now."""
-        self._echoed = (self._history.era, self.memdb.tree.root.version)
+        self._echoed = (self._chain.era, self.memdb.tree.root.version)
         return _remark(wire.MessageType.ECHO, wire.encode_echo(*self._echoed), now_s)
 
     @property
@@ -183,21 +183,21 @@ class TreeApplication:
         """Whether the others may lack something, and no ECHO is under way to find that out."""
         version = self.memdb.tree.root.version
         is_unconfirmed = self.past is not None and self.past.absences.is_unconfirmed(version)
-        return is_unconfirmed and self._echoed != (self._history.era, version)
+        return is_unconfirmed and self._echoed != (self._chain.era, version)
 
     def hear_remark(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
         """Process a remark; one that makes no sense is ignored, as other daemons ignore all."""
-        past, history = self.past, self._history
+        past, chain = self.past, self._chain
         if past is None:
             return ()
         if kind == wire.MessageType.LINEAGE and sender != self.me:
             past.hear(sender.node_id, payload)
-        elif kind == wire.MessageType.ECHO and history.is_open:
+        elif kind == wire.MessageType.ECHO and chain.is_open:
             if sender != self.me:  # it is only sent in SYNCED
                 return past.note_shown(sender.node_id)
             with suppress(ProtocolError):
                 era, version = wire.decode_echo(payload)
-                if era == history.era and self.is_quorate:
+                if era == chain.era and self.is_quorate:
                     past.absences.confirm(version)
                     return self.claims.answer((era, version), self.memdb.tree)
         return ()
@@ -276,12 +276,12 @@ class TreeApplication:
             *self.publication(notify=False),
         ]
 
-    def begin_anew(self, corosync_conf: bytes, now_s: int) -> list[Effect]:
+    def reset_for_join(self, corosync_conf: bytes, now_s: int) -> list[Effect]:
         """Keep the tree beside the database, and replace it by a newcomer's."""
         old = self.memdb.tree
-        tree, changes = begin_anew(old, corosync_conf)
+        tree, changes = reset_for_join(old, corosync_conf)
         self.memdb.replace(tree, now_s)
-        kept = KeepLosingTree(tuple(old.entries()), now_s)
+        kept = KeepTree(tuple(old.entries()), now_s)
         past = self.restore_past(b"")
         forgotten = (DropCommonTrees(frozenset(), are_all=True), past.record())
         return [kept, Commit(changes, is_copy=True), InvalidateAll(), *forgotten]
@@ -366,7 +366,7 @@ def _updates_of(entries: Iterable[Entry | None]) -> Iterator[bytes]:
             yield encode_update(entry)
 
 
-def _rewriting(writes: Iterable[Write]) -> Iterator[Send]:
+def _rewrite_messages(writes: Iterable[Write]) -> Iterator[Send]:
     """Yield messages that write content again which a synchronisation had reverted."""
     for write in writes:
         if write.truncate:

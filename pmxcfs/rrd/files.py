@@ -201,9 +201,9 @@ def archive_update(key: bytes, text: bytes, now_s: int) -> ArchiveUpdate:
     *live, written = text.split(b":", form.live)
     stamp, _, values = _ascii(written if len(live) == form.live else b"").partition(":")
     if not _usual_values(form).fullmatch(values):
-        values = ":".join(_checked_values(form, values.split(":")))
+        values = ":".join(_check_values(form, values.split(":")))
     padding = f":{_UNKNOWN}" * (len(form.schema.columns) - form.columns)
-    fields = f"{_checked_time(stamp, now_s)}:{values}{padding}"
+    fields = f"{_check_time(stamp, now_s)}:{values}{padding}"
     return ArchiveUpdate(f"{form.schema.folder}/{names}", form.schema, fields)
 
 
@@ -359,7 +359,7 @@ def _usual_values(form: _Form) -> re.Pattern[str]:
     return re.compile(":".join(patterns))
 
 
-def _checked_time(stamp: str, now_s: int) -> str:
+def _check_time(stamp: str, now_s: int) -> str:
     if stamp == _NOW:
         return str(now_s)  # rrdcached takes no other
     if not _TIME.fullmatch(stamp):
@@ -369,17 +369,17 @@ def _checked_time(stamp: str, now_s: int) -> str:
     return stamp
 
 
-def _checked_values(form: _Form, values: Sequence[str]) -> list[str]:
+def _check_values(form: _Form, values: Sequence[str]) -> list[str]:
     """Return the values of the columns that we know; invalid numbers become unknown."""
     if len(values) < form.columns or (len(values) > form.columns and not form.may_have_more):
         raise ProtocolError(f"{len(values)} columns instead of {form.columns}")
     return [
-        _checked_value(name, value, is_counter=name in form.schema.counters)
+        _check_value(name, value, is_counter=name in form.schema.counters)
         for name, value in zip(form.schema.columns, values[: form.columns], strict=False)
     ]
 
 
-def _checked_value(name: str, value: str, *, is_counter: bool) -> str:
+def _check_value(name: str, value: str, *, is_counter: bool) -> str:
     if (_INTEGER if is_counter else _NUMBER).fullmatch(value) and math.isfinite(float(value)):
         return value
     if value == _UNKNOWN or _NO_NUMBER.fullmatch(value):

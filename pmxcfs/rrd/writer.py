@@ -302,7 +302,7 @@ class RrdWriter:
     def _write(self, values: Sequence[tuple[bytes, bytes, int]]) -> None:
         updates: list[tuple[bytes, Path, str]] = []
         for key, text, came_s in values:
-            with self._accounting(key):
+            with self._count_failures(key):
                 update = archive_update(key, text, came_s)
                 updates.append((key, self._files.prepare(update), update.text))
         is_left_alone = time.monotonic() < self._retry_at_s
@@ -315,12 +315,12 @@ class RrdWriter:
             elif time.monotonic() < self._retry_at_s:
                 self._count_dropped()
             else:
-                with self._accounting(key):
+                with self._count_failures(key):
                     self._hand_over(path, fields)
                     self.written += 1
 
     @contextmanager
-    def _accounting(self, key: bytes) -> Iterator[None]:
+    def _count_failures(self, key: bytes) -> Iterator[None]:
         """Count and log what keeps a value from its file."""
         name = key.decode(errors="backslashreplace")
         try:

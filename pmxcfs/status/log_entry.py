@@ -54,7 +54,7 @@ class LogEntry:
         node: name of the node.
         ident: name of the user.
         tag: what kind of program logged it.
-        message: the text, converted; see ``converted``.
+        message: the text, converted; see ``escape_message``.
     """
 
     uid: int
@@ -122,7 +122,7 @@ def new_entry(
         message=b"",
     )
     limit = ENTRY_BYTES_MAX - place_of_message - _RESERVED_BYTES
-    return replace(entry, message=converted(text, limit))
+    return replace(entry, message=escape_message(text, limit))
 
 
 def decode_entry(data: bytes) -> LogEntry:
@@ -178,7 +178,7 @@ def _strings(data: bytes, lengths: Iterable[int]) -> tuple[bytes, bytes, bytes, 
     return node, ident, tag, message
 
 
-def converted(text: bytes, limit: int) -> bytes:
+def escape_message(text: bytes, limit: int) -> bytes:
     """Return a message in the escaped form that the log uses.
 
     Quotes and everything outside printable ASCII are escaped, backslashes are not. Characters that

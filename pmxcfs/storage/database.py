@@ -23,7 +23,7 @@ from pmxcfs.errors import (
     StorageError,
     TemporaryStorageError,
 )
-from pmxcfs.process.start_checks import mending
+from pmxcfs.process.start_checks import repair_advice
 from pmxcfs.storage import opening
 from pmxcfs.storage.leftovers import set_aside_foreign_logs
 from pmxcfs.storage.opening import (
@@ -347,7 +347,7 @@ def _size_bytes(change: Change) -> int:
 
 
 def _refusal(path: Path, reason: Exception, *, has_cluster: bool) -> DamagedDatabaseError:
-    advice = mending(path, has_cluster=has_cluster)
+    advice = repair_advice(path, has_cluster=has_cluster)
     return DamagedDatabaseError(
         f"cannot use {path}: {reason}. List all problems: pmxcfs-db check "
         f"{shlex.quote(str(path))}; {advice.details[0]}: {'; '.join(advice.commands)}"

@@ -12,7 +12,7 @@ from zlib import crc32
 
 from pmxcfs.ids import value
 from pmxcfs.storage.journal import records_in
-from pmxcfs.tree.state import Applied
+from pmxcfs.tree.state import AppliedMessage
 
 BASE_SUFFIX = "-base"
 
@@ -29,7 +29,7 @@ def is_of_this_boot(content: bytes) -> bool:
     return content[:_BOOT_ID_BYTES] == boot_id
 
 
-def messages_in(content: bytes) -> list[Applied]:
+def messages_in(content: bytes) -> list[AppliedMessage]:
     """Return the messages in a redo log, without older ones that are still behind them."""
     log = memoryview(content)
     found = list(records_in(log[_BOOT_ID_BYTES:])) or list(records_in(log))

@@ -22,7 +22,7 @@ from pmxcfs.errors import StorageError
 from pmxcfs.ids import value
 from pmxcfs.log import get_logger
 from pmxcfs.process.files import sync
-from pmxcfs.tree.state import Applied
+from pmxcfs.tree.state import AppliedMessage
 
 log = get_logger("database")
 
@@ -42,7 +42,7 @@ _HALF: Final = struct.Struct("<8sIIQ24x")
 """Magic, number, checksum of the half before, and whether the database has all before this one."""
 
 _RECORD: Final = struct.Struct("<IQ5I")
-"""The size of the payload, then the other fields of ``Applied`` in order."""
+"""The size of the payload, then the other fields of ``AppliedMessage`` in order."""
 
 _CHECKSUM_BYTES: Final = 4
 _HALF_HEADER_BYTES: Final = _HALF.size + _CHECKSUM_BYTES
@@ -61,7 +61,7 @@ class Half:
     number: int
     follows: int
     is_first: bool
-    messages: list[Applied]
+    messages: list[AppliedMessage]
     checksum: int
 
 
@@ -80,7 +80,7 @@ def is_ours(halves: Sequence[Half], mark: int) -> bool:
     return _oldest_mark(halves) <= mark < halves[-1].number + _AHEAD_MAX
 
 
-def unstored_messages(halves: Sequence[Half]) -> list[Applied]:
+def unstored_messages(halves: Sequence[Half]) -> list[AppliedMessage]:
     """Return the messages that the journal's own database may have lacked."""
     return messages_after(halves, _oldest_mark(halves)) if halves else []
 
@@ -93,9 +93,9 @@ def _oldest_mark(halves: Sequence[Half]) -> int:
     return min(halves[0].number, last.number - 1)  # a power failure can take the half before
 
 
-def messages_after(halves: Sequence[Half], mark: int) -> list[Applied]:
+def messages_after(halves: Sequence[Half], mark: int) -> list[AppliedMessage]:
     """Return the messages that a database with this mark lacks."""
-    messages: list[Applied] = []
+    messages: list[AppliedMessage] = []
     before: Half | None = None
     for half in halves:
         if half.number < mark or not mark:
@@ -119,7 +119,9 @@ def _half_in(content: memoryview) -> Half | None:
     return Half(number, follows, bool(is_first), [message for message, _ in found], end)
 
 
-def records_in(content: memoryview, chain: int | None = None) -> Iterator[tuple[Applied, int]]:
+def records_in(
+    content: memoryview, chain: int | None = None
+) -> Iterator[tuple[AppliedMessage, int]]:
     """Yield messages with their checksums, up to the first record that is not valid.
 
     Each checksum continues from the one before, and the first from ``chain``. Without that, none
@@ -135,7 +137,7 @@ def records_in(content: memoryview, chain: int | None = None) -> Iterator[tuple[
         )
         if len(payload) < size_bytes or content[header_end:at] != _bytes_of(checksum):
             return  # incomplete, or from an earlier use
-        yield Applied(*fields, *[payload]), checksum
+        yield AppliedMessage(*fields, *[payload]), checksum
         chain, at = None if chain is None else checksum, at + size_bytes
 
 
@@ -166,7 +168,7 @@ class Journal:
         self._checksum = 0
         self._follows = 0
 
-    def append(self, messages: Sequence[Applied | None]) -> bool:
+    def append(self, messages: Sequence[AppliedMessage | None]) -> bool:
         """Append messages; return false if one is missing, or if there is no room for them."""
         if not self.is_open:
             return False

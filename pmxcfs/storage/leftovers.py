@@ -23,7 +23,7 @@ from pmxcfs.storage import former
 from pmxcfs.storage.journal import SUFFIX, halves_in, is_ours, messages_after, unstored_messages
 from pmxcfs.tree.entry import Change
 from pmxcfs.tree.operations import Rename, decode_operation
-from pmxcfs.tree.state import Applied, Memdb, apply_again
+from pmxcfs.tree.state import AppliedMessage, Memdb, apply_again
 
 log = get_logger("database")
 
@@ -118,13 +118,13 @@ def left_out_journals(database: Path) -> list[Path]:
     return sorted(database.parent.glob(f"{database.name}{SUFFIX}.*[0-9]"))
 
 
-def messages_of(journal: bytes) -> list[Applied]:
+def messages_of(journal: bytes) -> list[AppliedMessage]:
     """Return the messages of a journal that its own database may have lacked."""
     halves = halves_in(journal)
     return unstored_messages(halves) if halves else former.messages_in(journal)
 
 
-def paths_of(messages: Iterable[Applied]) -> list[bytes]:
+def paths_of(messages: Iterable[AppliedMessage]) -> list[bytes]:
     """Return the paths that messages change, each once, in their order."""
     paths: list[bytes] = []
     for message in messages:
@@ -136,14 +136,14 @@ def paths_of(messages: Iterable[Applied]) -> list[bytes]:
     return list(dict.fromkeys(paths))
 
 
-def _facts_of(left_out: Sequence[Applied]) -> dict[str, object]:
+def _facts_of(left_out: Sequence[AppliedMessage]) -> dict[str, object]:
     """Return what the log says about changes that were not applied."""
     paths = [path.decode(errors="backslashreplace") for path in paths_of(left_out)]
     return {"changes_left_out": len(left_out), "paths": some_of(paths, PATHS_LOGGED_MAX)}
 
 
 @dataclass(slots=True)
-class Replayed:
+class Replay:
     """What the database lacks, and how many messages made it.
 
     Those left out do not fit the database, because another program has changed it.
@@ -151,14 +151,14 @@ class Replayed:
 
     changes: list[Change]
     count: int
-    left_out: Sequence[Applied]
+    left_out: Sequence[AppliedMessage]
 
 
-def apply_journal(content: bytes, memdb: Memdb, mark: int, now_s: int) -> Replayed:
+def apply_journal(content: bytes, memdb: Memdb, mark: int, now_s: int) -> Replay:
     """Apply the messages of a journal that a database with this mark and tree lacks."""
     halves = halves_in(content)
     messages = messages_after(halves, mark) if halves else former.messages_in(content)
-    replayed, root = Replayed([], 0, ()), memdb.tree.root
+    replayed, root = Replay([], 0, ()), memdb.tree.root
     if messages and messages[0].version == root.version == 1:
         # As it was in memory: see ``Database.load``
         memdb.tree.put(root.touched(messages[0].root_mtime))
@@ -183,7 +183,7 @@ def replay(memdb: Memdb, database: Path, mark: int, now_s: int) -> list[Change]:
         log.warning(
             "another program has changed the database since the daemon crashed: "
             "the last changes before the crash no longer fit, and are left out",
-            kept=_copied(Path(f"{database}{SUFFIX}.{now_s}"), content),
+            kept=_keep_copy(Path(f"{database}{SUFFIX}.{now_s}"), content),
             **_facts_of(replayed.left_out),
         )
     if replayed.changes:
@@ -195,7 +195,7 @@ def replay(memdb: Memdb, database: Path, mark: int, now_s: int) -> list[Change]:
     return replayed.changes
 
 
-def _copied(path: Path, content: bytes) -> Path | None:
+def _keep_copy(path: Path, content: bytes) -> Path | None:
     """Keep a journal of which only a part could be used; return its path."""
     try:
         write_whole(path, content)

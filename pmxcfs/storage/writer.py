@@ -16,12 +16,12 @@ from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.log import get_logger
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.process.counts import Durations
-from pmxcfs.replication.events import KeepLosingTree
+from pmxcfs.replication.events import KeepTree
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.journal import Journal
-from pmxcfs.storage.kept.lost_trees import LostTrees
+from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.entry import Change, Inode
-from pmxcfs.tree.state import Applied
+from pmxcfs.tree.state import AppliedMessage
 
 log = get_logger("database")
 
@@ -55,7 +55,7 @@ class Writer:
         trouble: why the last one failed; None if it succeeded.
     """
 
-    def __init__(self, database: Database, journal: Journal, kept_trees: LostTrees) -> None:
+    def __init__(self, database: Database, journal: Journal, kept_trees: KeptTrees) -> None:
         self.durations = Durations()
         self.trouble: TemporaryStorageError | None = None
         self.journal = journal
@@ -66,13 +66,13 @@ class Writer:
         self._transaction: _Transaction | None = None
         self._waiting: Sequence[Change] | None = None
         self._stored: Sequence[Change] | None = None
-        self._losing: KeepLosingTree | None = None
+        self._losing: KeepTree | None = None
         self._failures = 0
         self._has_given_up = False
         self._wanted = trio.Event()
         self._urgent = trio.Event()
 
-    def commit(self, changes: list[Change], messages: Sequence[Applied | None]) -> None:
+    def commit(self, changes: list[Change], messages: Sequence[AppliedMessage | None]) -> None:
         """Store changes so that they survive at least the end of this process.
 
         Args:
@@ -110,7 +110,7 @@ class Writer:
         if self.trouble is not None:
             raise self.trouble
 
-    def keep(self, losing: KeepLosingTree) -> None:
+    def keep(self, losing: KeepTree) -> None:
         """Keep a whole tree before the next changes are stored."""
         self._losing = losing
 

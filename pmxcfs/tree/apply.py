@@ -139,7 +139,7 @@ class Workspace:
         self.version = self.writer = self.time = self.now_s = 0
         self.changes: list[Change] = []
 
-    def existing(self, path: bytes) -> Entry:
+    def require_entry(self, path: bytes) -> Entry:
         """Return the entry at a path.
 
         Raises:
@@ -175,7 +175,7 @@ class Workspace:
         Raises:
             OperationError: ENOENT, or ENOTDIR.
         """
-        entry = self.existing(path)
+        entry = self.require_entry(path)
         if not entry.is_directory:
             raise OperationError(ENOTDIR)
         return entry.inode
@@ -262,7 +262,7 @@ def set_mtime(work: Workspace, operation: SetMtime) -> int:
 def delete(work: Workspace, operation: Delete | Unlock) -> int:
     """Remove a file or an empty directory."""
     path = operation.path
-    entry = work.existing(path)
+    entry = work.require_entry(path)
     if entry.inode == ROOT_INODE:
         raise OperationError(EACCES)
     if work.tree.has_children(entry.inode):
@@ -313,7 +313,7 @@ def rename(work: Workspace, operation: Rename) -> int:
     Two cases never come from a kernel, and crash the C daemon or break its tree: an entry renamed
     to itself is left unchanged, and a directory renamed into itself gives EINVAL.
     """
-    source = work.existing(operation.path)
+    source = work.require_entry(operation.path)
     _check_source(work, source, operation)
     target = work.tree.find(operation.target)
     parent = _check_target(work, target, operation.target)

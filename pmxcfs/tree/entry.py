@@ -144,7 +144,7 @@ class Change:
         return self.before.inode
 
 
-def merged(changes: Iterable[Change]) -> list[Change]:
+def combine_changes(changes: Iterable[Change]) -> list[Change]:
     """Combine changes: return at most one per inode, from its first state to its last."""
     net: dict[Inode, Change] = {}
     for change in changes:

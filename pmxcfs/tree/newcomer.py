@@ -25,7 +25,7 @@ def is_newcomers(tree: Tree) -> bool:
     return root.mtime == 0 and root.version == _VERSION and tree.find(COROSYNC_CONF) is not None
 
 
-def begin_anew(tree: Tree, corosync_conf: bytes) -> tuple[Tree, tuple[Change, ...]]:
+def reset_for_join(tree: Tree, corosync_conf: bytes) -> tuple[Tree, tuple[Change, ...]]:
     """Return a newcomer's tree with this corosync.conf, and the changes that lead to it."""
     size = len(corosync_conf)
     conf = Entry(

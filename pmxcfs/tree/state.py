@@ -132,7 +132,7 @@ def _locks_of(tree: Tree) -> Iterator[tuple[bytes, Entry]]:
 
 
 @value(slots=True, unsafe_hash=True)
-class Applied:
+class AppliedMessage:
     """A message that has changed the tree.
 
     ``version``, ``root_writer`` and ``root_mtime`` are those of the root before, and identify that
@@ -179,7 +179,7 @@ class Applied:
 
 
 def apply_again(
-    memdb: Memdb, messages: Iterable[Applied], now_s: int
+    memdb: Memdb, messages: Iterable[AppliedMessage], now_s: int
 ) -> Iterator[Sequence[Change]]:
     """Replay messages on the tree they were first applied to; yield the changes of each.
 

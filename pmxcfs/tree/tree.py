@@ -6,7 +6,7 @@ Source: docs/protocol/filesystem.md, "Operations".
 from collections.abc import Iterable, Iterator, Sequence
 
 from pmxcfs.errors import StorageError
-from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, EntryType, Inode, merged
+from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, EntryType, Inode, combine_changes
 
 _VERSION_MAX = 2**63 - 1  # SQLite's largest integer; leaves no room for the counter to wrap
 
@@ -64,7 +64,7 @@ class Tree:
         for entry in by_inode.values():
             _check_entry(entry, root)
             if (twin := tree.child(entry.parent, entry.name)) is not None:
-                raise StorageError(f"{_called(twin)} and {_called(entry)} have the same path")
+                raise StorageError(f"{_label(twin)} and {_label(entry)} have the same path")
             tree.put(entry)
         tree._check_parents()
         return tree
@@ -160,7 +160,7 @@ class Tree:
 
     def revert(self, changes: Sequence[Change]) -> None:
         """Undo changes, given in the order in which they were made."""
-        self.redo([Change(change.after, change.before) for change in merged(changes)])
+        self.redo([Change(change.after, change.before) for change in combine_changes(changes)])
 
     def redo(self, changes: Sequence[Change]) -> None:
         """Repeat changes that were undone, given in the order in which they were made.
@@ -168,7 +168,7 @@ class Tree:
         All old names are removed before the first new one is added, since a synchronisation may
         have exchanged the names of entries.
         """
-        net = merged(changes)
+        net = combine_changes(changes)
         for change in net:
             if change.before is not None and change.inode != ROOT_INODE:
                 self.remove(change.inode)
@@ -189,8 +189,8 @@ class Tree:
             if holder is not None and holder.is_directory:
                 continue
             child = next(iter(names.values()))
-            what = "is missing" if holder is None else f"is a file: {_called(holder)}"
-            raise StorageError(f"the parent of {_called(child)}, inode {parent}, {what}")
+            what = "is missing" if holder is None else f"is a file: {_label(holder)}"
+            raise StorageError(f"the parent of {_label(child)}, inode {parent}, {what}")
         reached = {ROOT_INODE}
         waiting = [ROOT_INODE]
         while waiting:
@@ -198,7 +198,7 @@ class Tree:
             reached.update(below)
             waiting.extend(below)
         for inode in sorted(self._entries.keys() - reached):
-            raise StorageError(f"{_called(self._entries[inode])} is its own ancestor")
+            raise StorageError(f"{_label(self._entries[inode])} is its own ancestor")
 
 
 def _check_root(root: Entry) -> None:
@@ -212,15 +212,15 @@ def _check_entry(entry: Entry, root: Entry) -> None:
     if not entry.name:
         raise StorageError(f"inode {entry.inode} has no name")
     if b"/" in entry.name or b"\0" in entry.name:
-        raise StorageError(f"{_called(entry)} has a slash or a NUL in its name")
+        raise StorageError(f"{_label(entry)} has a slash or a NUL in its name")
     if entry.is_directory and (entry.data or entry.size):
-        raise StorageError(f"{_called(entry)} is a directory and has content")
+        raise StorageError(f"{_label(entry)} is a directory and has content")
     if entry.inode > root.version:
         raise StorageError(
-            f"{_called(entry)} has an inode number above the tree's version, {root.version}"
+            f"{_label(entry)} has an inode number above the tree's version, {root.version}"
         )
 
 
-def _called(entry: Entry) -> str:
+def _label(entry: Entry) -> str:
     """Return the description of an entry for error messages."""
     return f"inode {entry.inode} ({entry.name.decode(errors='backslashreplace')!r})"

@@ -54,7 +54,7 @@ from pmxcfs.corosync.cpg import CpgHandle
 from pmxcfs.corosync.member import DURABLE_GROUP
 from pmxcfs.corosync.handle import Code, CorosyncError
 from pmxcfs.replication.core import Point
-from pmxcfs.replication.fsync.messages import Message, DurabilityMessageType
+from pmxcfs.replication.fsync.messages import Message, FsyncMessageType
 chance, handle = random.Random(1), CpgHandle()
 def persist(request, argument):
     while True:
@@ -68,7 +68,7 @@ persist(handle.join, DURABLE_GROUP)
 while not any(handle.me in getattr(event, "members", ()) for event in handle.dispatch()):
     select.select([handle.fd], [], [], 1)
 for number in range(2000):
-    kind = chance.choice(list(DurabilityMessageType))
+    kind = chance.choice(list(FsyncMessageType))
     point = Point(chance.getrandbits(64), chance.randbytes(16))
     data = bytearray(Message(kind, point).encode())
     if number % 3 == 0:

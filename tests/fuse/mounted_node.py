@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager, suppress
 
 import trio
 
-from pmxcfs.fuse.mount import mounted
+from pmxcfs.fuse.mount import open_mount
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.node.driver import Driver, LoopbackGroup
@@ -40,7 +40,7 @@ class Node:
         self.is_debug_on = is_on
 
     def mounted(self):
-        return mounted(self.operations, self.mountpoint, self.binding)
+        return open_mount(self.operations, self.mountpoint, self.binding)
 
     @asynccontextmanager
     async def running(self):

@@ -19,8 +19,7 @@ from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.replication.wire import MessageType, decode_base, decode_normal
 from pmxcfs.status.log_entry import decode_entry
 from pmxcfs.status.values import StatusSubtype
-from tests.golden import test_replay as tree_replay
-from tests.golden import test_status_replay as status_replay
+from tests.golden import status_lives, tree_lives
 from tests.golden.reliving import Process
 from tests.golden.reliving_status import StatusProcess
 
@@ -55,7 +54,7 @@ class Asked:
 
     def __init__(self, step, tmp_path):
         status = StatusProcess(
-            next(status_replay.lives_of(1)), status_replay.CLUSTER, status_replay.original
+            next(status_lives.lives_of(1)), status_lives.CLUSTER, status_lives.original
         )
         status.relive(until=step)
         (self.now_s, _), *_ = exchanges()
@@ -115,14 +114,14 @@ def comparable(response):
     elif number == RequestId.GET_METRICS:
         payload = sorted(payload.split(b"\n"))
     elif number == RequestId.GET_LOG:
-        payload = payload.replace(status_replay.NOT_JSON, status_replay.JSON)
+        payload = payload.replace(status_lives.NOT_JSON, status_lives.JSON)
         size = 0
     return error, size, payload
 
 
 def pid_of_client():
     """Return the process id that asked in step 14, which its log entries tell."""
-    life = next(status_replay.lives_of(1))
+    life = next(status_lives.lives_of(1))
     marks = [i for i, e in enumerate(life.events) if e["ev"] == "mark" and e["step"][:2] == "14"]
     for event in life.events[marks[0] :]:
         data = bytes.fromhex(event.get("hex", ""))
@@ -139,9 +138,9 @@ def tree_before(step, tmp_path):
     with lzma.open(VECTORS / "cpg/node1.jsonl.xz") as lines:
         events = [json.loads(line) for line in lines]
     (until,) = {e["t"] for e in events if e["ev"] == "mark" and e["step"].startswith(step)}
-    life = next(tree_replay.lives_of(1))
+    life = next(tree_lives.lives_of(1))
     before = list(takewhile(lambda event: event["t"] < until, life.events))
-    memdb = tree_replay.first_memdb(1, tmp_path)
+    memdb = tree_lives.first_memdb(1, tmp_path)
     process = Process(memdb, replace(life, events=before))
     process.relive()
     return process.replica

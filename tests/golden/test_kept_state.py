@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.node.storage_care import opened
+from pmxcfs.node.storage_care import open_storage
 from pmxcfs.options import Options
 from tests.golden.recordings import unpack
 
@@ -21,7 +21,7 @@ def test_what_a_daemon_had_answered_before_it_was_killed_is_there(tmp_path, stat
     texts = {path: text for path, (_, text) in answered.items()}
     options = Options("node1", state_dir=tmp_path / "state", is_local=True)
     for _ in range(2):
-        with opened(options) as stored:
+        with open_storage(options) as stored:
             assert contents_of(stored.memdb.tree) == texts
 
 

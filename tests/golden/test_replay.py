@@ -6,20 +6,15 @@ The starting trees are those of the recorded databases, or empty; see `reliving`
 import json
 import lzma
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
 from pmxcfs.corosync.member import DCDB_GROUP, KVSTORE_GROUP
-from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication.wire import MessageType
 from pmxcfs.tree.operations import Create, Delete, Write, decode_update
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
-from tests.golden.recordings import tree_in, unpack
-from tests.golden.reliving import Life, Process, change_offline, import_of_corosync_conf
+from tests.golden.reliving import Process, change_offline, import_of_corosync_conf
+from tests.golden.tree_lives import VECTORS, first_memdb, lives_of
 
-VECTORS = Path(__file__).parent / "vectors"
 COROSYNC_CONF = (VECTORS / "corosync.conf").read_bytes()
 
 SENT = {
@@ -61,32 +56,6 @@ def test_the_groups_have_the_names_under_which_the_reference_joined(node):
         joins = [event for event in map(json.loads, lines) if event["ev"] == "join"]
     names = {bytes.fromhex(event["group_hex"]): event["group_len"] for event in joins}
     assert names == {DCDB_GROUP: 12, KVSTORE_GROUP: 15}
-
-
-def lives_of(node):
-    """Yield the node's processes, each with what happened in the configuration tree's group."""
-    with lzma.open(VECTORS / f"cpg/node{node}.jsonl.xz") as lines:
-        events = [json.loads(line) for line in lines]
-    lives = []
-    for event in events:
-        if event["ev"] == "join" and event["group_len"] == len("pve_dcdb_v1") + 1:
-            lives.append([])
-        elif event.get("group") == "pve_dcdb_v1":
-            lives[-1].append(event)
-    for life in lives:
-        (pid,) = {pid for node_id, pid, _ in life[0]["members"] if node_id == node}
-        begin = life[0]["t"]
-        there = [{"t": begin, "ev": "join"}, {"t": begin, "ev": "quorum", "quorate": 1}]
-        yield Life(Member(NodeId(node), Pid(pid)), [*there, *life])
-
-
-def first_memdb(node, tmp_path):
-    """Return the tree with which the node's first recorded process began, imports aside."""
-    names = {1: "01-empty-with-corosync.conf", 3: "10-node3-local-before-join"}
-    if node not in names:
-        return Memdb(Tree.new(), now_s=0)
-    unpack(VECTORS / f"db/{names[node]}.tar.xz", tmp_path)
-    return Memdb(tree_in(tmp_path / names[node] / "config.db"), now_s=0)
 
 
 def leaders_changes(life):

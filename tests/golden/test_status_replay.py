@@ -4,18 +4,20 @@ See `reliving_status` for how, and what is left to chance.
 """
 
 import json
-import lzma
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
-from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.node import virtual_files
-from pmxcfs.status.state import ClusterInfo, ClusterNode
-from tests.golden.reliving_status import StatusLife, StatusProcess
-
-VECTORS = Path(__file__).parent / "vectors"
+from tests.golden.reliving_status import StatusProcess
+from tests.golden.status_lives import (
+    CLUSTER,
+    JSON,
+    NOT_JSON,
+    VECTORS,
+    lives_of,
+    original,
+)
 
 SENT = {
     1: {"NORMAL": 42, "SYNC_START": 13, "STATE": 13},
@@ -23,22 +25,6 @@ SENT = {
     3: {"NORMAL": 14, "STATE": 8},
 }
 """How many messages each node sent, by type; all of them are compared."""
-
-CLUSTER = ClusterInfo(
-    "hG", 1, tuple(ClusterNode(NodeId(number), f"node{number}") for number in (1, 2, 3))
-)
-
-ORIGINALS = {
-    b'quote \\" back\\ tab#009 nl#010 end': b'quote " back\\ tab\t nl\n end',
-    b"utf8 \\u00e4\\u20ac end": "utf8 ä€ end".encode(),
-    b"L" * 4026: b"L" * 5000,
-}
-"""What clients wrote that was logged in another form."""
-
-
-def original(message):
-    """Return what a client wrote that is logged as this."""
-    return ORIGINALS.get(message, message)
 
 
 VIEWS = [
@@ -52,9 +38,6 @@ VIEWS = [
     ("13-node3", 3, "14"),
 ]
 """Recorded views, their nodes, and the step that had not begun when they were recorded."""
-
-NOT_JSON, JSON = b"back\\ tab", b"back\\\\ tab"
-"""The only bytes that differ: the reference's cluster log cannot be read by any parser there."""
 
 
 @pytest.mark.parametrize("node", [1, 2, 3])
@@ -97,20 +80,3 @@ def status_part(text):
     """Return start time, clinfo, and what follows the observed files."""
     start, clinfo = text.splitlines()[1:3]
     return [start, clinfo, text.partition(b'"kvstore"')[2]]
-
-
-def lives_of(node):
-    """Yield the node's processes, each with what happened in the status group."""
-    with lzma.open(VECTORS / f"cpg/node{node}.jsonl.xz") as lines:
-        events = [json.loads(line) for line in lines]
-    lives = []
-    for event in events:
-        if event["ev"] == "join" and event["group_len"] == len("pve_kvstore_v1") + 1:
-            lives.append([])
-        elif lives and (event["ev"] == "mark" or event.get("group") == "pve_kvstore_v1"):
-            lives[-1].append(event)
-    for life in lives:
-        changes = (event for event in life if event["ev"] == "confchg")
-        (pid,) = {pid for node_id, pid, _ in next(changes)["members"] if node_id == node}
-        there = {"t": life[0]["t"], "ev": "join"}
-        yield StatusLife(Member(NodeId(node), Pid(pid)), [there, *life])

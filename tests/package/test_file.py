@@ -3,7 +3,7 @@
 import subprocess
 
 from pmxcfs import __version__
-from tests.unit.test_documents import dead_links
+from tests.links import dead_links
 
 
 def field(package, name):

@@ -10,10 +10,16 @@ from hypothesis import strategies as st
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.node import virtual_files
-from pmxcfs.node.virtual_files import quoted
+from pmxcfs.node.virtual_files import quote
 from pmxcfs.replication.status_group import StatusApplication
 from pmxcfs.status.cluster_log import RING_BYTES, ClusterLog, Ring, decode_ring
-from pmxcfs.status.log_entry import ENTRY_BYTES_MAX, LogEntry, converted, decode_entry, new_entry
+from pmxcfs.status.log_entry import (
+    ENTRY_BYTES_MAX,
+    LogEntry,
+    decode_entry,
+    escape_message,
+    new_entry,
+)
 from pmxcfs.status.state import ClusterInfo, ClusterNode, ClusterStatus
 from pmxcfs.status.values import Update, decode_update, encode_update
 
@@ -77,14 +83,14 @@ def test_backslashes_and_quotes_read_as_they_were_logged(text):
 def test_ordinary_messages_are_shown_byte_for_byte_like_the_references(text):
     status = ClusterStatus("node1")
     status.log.add(priority=6, ident=b"", tag=b"", text=text.encode(), pid=1, now_s=NOW_S)
-    assert b'"msg": "' + converted(text.encode(), 4000) + b'"}' in virtual_files.clusterlog_text(
-        status
-    )
+    assert b'"msg": "' + escape_message(
+        text.encode(), 4000
+    ) + b'"}' in virtual_files.clusterlog_text(status)
 
 
 @given(st.binary(max_size=50))
 def test_any_name_is_quoted_as_json(name):
-    assert isinstance(json.loads(quoted(name)), str)
+    assert isinstance(json.loads(quote(name)), str)
 
 
 @given(st.builds(Update, st.binary(max_size=255).map(lambda key: key.replace(b"\0", b"")), RAW))

@@ -15,11 +15,11 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from pmxcfs.errors import TemporaryStorageError
 from pmxcfs.node import loading, storage_care
 from pmxcfs.node.committer import Committer
-from pmxcfs.node.storage_care import opened
+from pmxcfs.node.storage_care import open_storage
 from pmxcfs.options import Options
 from pmxcfs.replication.events import (
     Commit,
-    KeepLosingTree,
+    KeepTree,
     StorePast,
 )
 from pmxcfs.replication.tree_group import DiskState
@@ -34,7 +34,7 @@ from pmxcfs.tree.operations import (
     Write,
     encode_operation,
 )
-from pmxcfs.tree.state import Applied
+from pmxcfs.tree.state import AppliedMessage
 from pmxcfs.tree.tree import Tree
 
 State = frozenset[Entry]
@@ -144,7 +144,7 @@ class Daemon:
         return marked
 
     async def _live(self):
-        with ExitStack() as until_closed, opened(self._options) as stored:
+        with ExitStack() as until_closed, open_storage(self._options) as stored:
             self._stored = stored
             self._replica = _Replica(stored.memdb)
             self._committer = Committer(self._replica, stored.storage, lambda: self._time_s)
@@ -220,7 +220,7 @@ class Daemon:
             if changes := self._apply(operation):
                 self._begins()  # a part of the batch can survive
                 made = (root.version, root.writer, root.mtime, 1, self._time_s)
-                message = Applied(*made, *encode_operation(operation))
+                message = AppliedMessage(*made, *encode_operation(operation))
                 effects.append(Commit(changes, message=message, is_own=True))
         if effects and self._rng.random() < 0.1:
             effects.insert(0, StorePast(b"%d" % self._stored.memdb.tree.root.version))
@@ -232,7 +232,7 @@ class Daemon:
         changes = [change for _ in range(4) for change in self._apply(self._operation())]
         effects = [Commit(tuple(changes), is_copy=True)] if changes else []
         if effects and self._rng.random() < 0.3:
-            effects.insert(0, KeepLosingTree(before, self._time_s))
+            effects.insert(0, KeepTree(before, self._time_s))
             self._past.dropped[len(self._past.states)] = state_of(Tree.from_entries(before))
         self._commit(effects)
 

@@ -21,7 +21,7 @@ from zlib import crc32
 
 from pmxcfs.cli.db.copies import take_snapshot
 from pmxcfs.errors import FullDiskError, StorageError
-from pmxcfs.node.storage_care import opened
+from pmxcfs.node.storage_care import open_storage
 from pmxcfs.storage import database, journal
 from pmxcfs.storage.database import Database
 from tests.logs import be_quiet, capture_logs
@@ -214,7 +214,7 @@ class World:
         cause = f"{cut.kind} ({_files_in(self._state)}) and a start on a full disk"
         with patch.object(database, "guard_mapping", side_effect=FullDiskError("the disk is full")):
             try:
-                with capture_logs(), opened(options_for(self._state)) as stored:
+                with capture_logs(), open_storage(options_for(self._state)) as stored:
                     found = state_of(stored.memdb.tree)
             except StorageError as error:
                 raise DiskError(f"{cause}: {error}") from error
@@ -282,7 +282,7 @@ class World:
         cause = f"after {cause} ({_files_in(self._state)}), a start"
         with capture_logs() as lines:
             try:
-                with opened(options_for(self._state)) as stored:
+                with open_storage(options_for(self._state)) as stored:
                     served = state_of(stored.memdb.tree)
             except StorageError as error:
                 raise DiskError(f"{cause} fails: {error}") from error

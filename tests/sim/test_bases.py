@@ -11,9 +11,9 @@ import pytest
 
 from pmxcfs.ids import NodeId
 from pmxcfs.node.merge_storage import do_job
-from pmxcfs.replication.events import KeepLosingTree
+from pmxcfs.replication.events import KeepTree
 from pmxcfs.storage.kept.common_trees import PER_NODE_MAX, bases_of
-from pmxcfs.storage.kept.lost_trees import LostTrees
+from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.tree import Tree
 from tests.sim.checkers.checker import Checker
 from tests.sim.checkers.lineage import state_of
@@ -82,13 +82,13 @@ class StoringWorld(World):
             self.stores += 1
             write(path, entries)
 
-        if isinstance(job, KeepLosingTree):
-            trees = LostTrees(self._place(node_id), write, read)
+        if isinstance(job, KeepTree):
+            trees = KeptTrees(self._place(node_id), write, read)
             before = trees.kept()
             trees.keep(job)
             self.bases.look_at(node_id, *set(trees.kept()) - set(before))
         else:
-            do_job(job, LostTrees(self._place(node_id), write_and_count))
+            do_job(job, KeptTrees(self._place(node_id), write_and_count))
 
 
 @pytest.fixture(autouse=True)

@@ -69,7 +69,7 @@ def test_newcomers_with_quorum_can_begin_without_a_node_that_never_returns(optio
         hosts.restart_corosync(node_id)
     hosts.settle()
     assert hosts.write(TWO, b"too-early") == -EACCES
-    hosts.nodes[TWO].running.driver.found()
+    hosts.nodes[TWO].running.driver.bootstrap()
     hosts.settle()
     assert hosts.write(THREE, b"in-time") == 0
 

@@ -22,7 +22,7 @@ from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.loop.coroutines import Future
 from pmxcfs.node.driver import Driver
-from pmxcfs.storage.kept.lost_trees import LostTrees
+from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.guests import GuestList
 from pmxcfs.tree.locks import LockTable
 from pmxcfs.tree.operations import Operation, Rename, Write
@@ -106,7 +106,7 @@ def _set_later_times(
     return apply(self, operation, writer, time + is_later, now_s)
 
 
-@bug("keeping", LostTrees, "keep")
+@bug("keeping", KeptTrees, "keep")
 def _keep_no_lost_tree(*_: object) -> None:
     pass
 

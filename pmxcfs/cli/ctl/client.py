@@ -191,14 +191,14 @@ def obstacles(options: Options) -> Iterator[Advice]:
         sentence = "only root can do the checks of a start"
         yield Advice("not-root", sentence, (), ("sudo pmxcfs-ctl explain",))
         return
-    yield from start_checks.of_host(options)
-    others = list(start_checks.of_other_daemon(options))
+    yield from start_checks.check_host(options)
+    others = list(start_checks.check_other_daemon(options))
     yield from others
     yield from damage_of(options.database, other=another_node(options.corosync_conf))
     if options.corosync_conf.exists():
-        yield from start_checks.of_address(options.node_name)
+        yield from start_checks.check_address(options.node_name)
     if not others:  # whose mount it may be
-        yield from start_checks.of_mount(options.mountpoint, options.pid_file)
+        yield from start_checks.check_mount(options.mountpoint, options.pid_file)
 
 
 def last_end() -> str | None:

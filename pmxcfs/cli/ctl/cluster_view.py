@@ -66,7 +66,7 @@ def problem_of(member: MemberReport, status: NodeReport) -> str:
     return ""
 
 
-def called(member: MemberReport) -> str:
+def node_label(member: MemberReport) -> str:
     """Return how a node is called in a sentence."""
     return f"{member['name']} (id {member['node_id']}, {plural(member['votes'], 'vote')})"
 

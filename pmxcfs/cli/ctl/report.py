@@ -170,12 +170,12 @@ def _rows(status: NodeReport, corosync: Corosync, found: Findings) -> Iterator[R
         yield "quorum", _quorum(status, corosync)
         yield "sync", _sync(status)
         has_failed = status["database"]["state"] == "failed"
-        promise = (
+        guarantee = (
             "fails, since the database has failed"
             if has_failed
             else _FSYNC.get(status["fsync"], "")
         )
-        yield "fsync", Text(promise or str(status["fsync"]))
+        yield "fsync", Text(guarantee or str(status["fsync"]))
         yield "corosync", Text(_corosync(corosync), _COROSYNC_STYLES.get(corosync.state, BAD))
     yield "tree", _tree(status)
     yield "database", _database(status)

@@ -344,7 +344,7 @@ _FREE_BYTES_MIN = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Carved:
+class CarvedTable:
     """The rows of a table, and the numbers of the damaged pages.
 
     ``adrift`` are rows in places that nothing refers to: a damaged page has cut them off, or they
@@ -356,7 +356,7 @@ class Carved:
     damaged_pages: tuple[int, ...]
 
 
-def carve(image: Image) -> Carved:
+def carve(image: Image) -> CarvedTable:
     """Return all rows of the table ``tree`` that can be found."""
     carver = _Carver(image)
     carver.follow(SCHEMA_ROOT)
@@ -368,7 +368,7 @@ def carve(image: Image) -> Carved:
     carver.search()
     connected = {cell.rowid for cell in carver.rows}
     adrift = tuple(cell for cell in carver.adrift if cell.rowid not in connected)
-    return Carved(tuple(carver.rows), adrift, tuple(sorted(carver.damaged)))
+    return CarvedTable(tuple(carver.rows), adrift, tuple(sorted(carver.damaged)))
 
 
 def _roots(image: Image, schema: Sequence[Record]) -> tuple[int, list[int]]:

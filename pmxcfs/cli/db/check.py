@@ -15,13 +15,13 @@ from pmxcfs.cli.db.rows import (
     DatabaseProblem,
     Kind,
     Severity,
-    called,
     claims_of,
+    entry_label,
     read_contents,
 )
 from pmxcfs.cli.output import moment, plural
 from pmxcfs.errors import StorageError
-from pmxcfs.process.start_checks import mending
+from pmxcfs.process.start_checks import repair_advice
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.leftovers import has_foreign_log, mark_in
 from pmxcfs.tree.entry import ROOT_INODE, Entry, Inode
@@ -85,7 +85,7 @@ def damage_of(database: Path, *, other: str | None) -> Iterator[Advice]:
     found = [each.sentence for each in faults[:PROBLEMS_SHOWN_MAX]]
     if len(faults) > PROBLEMS_SHOWN_MAX:
         found.append(f"and {plural(len(faults) - PROBLEMS_SHOWN_MAX, 'more problem')}")
-    advice = mending(
+    advice = repair_advice(
         database,
         has_cluster=other is not None,
         is_readable=examination.is_readable,
@@ -113,13 +113,17 @@ def _structure_problems(entries: list[Entry]) -> Iterator[DatabaseProblem]:
     by_place: dict[tuple[Inode, bytes], Entry] = {}
     for entry in entries:
         if entry.inode in by_inode:
-            sentence = f"{called(entry)} has the inode number of {called(by_inode[entry.inode])}"
+            sentence = (
+                f"{entry_label(entry)} has the inode number of {entry_label(by_inode[entry.inode])}"
+            )
             yield _refused(Kind.DUPLICATE_INODE, sentence, entry)
             continue
         by_inode[entry.inode] = entry
         twin = by_place.setdefault((entry.parent, entry.name), entry)
         if twin is not entry:
-            sentence = f"{called(entry)} has the same directory and name as {called(twin)}"
+            sentence = (
+                f"{entry_label(entry)} has the same directory and name as {entry_label(twin)}"
+            )
             yield _refused(Kind.DUPLICATE_NAME, sentence, entry)
     yield from _parent_problems(by_inode)
     yield from _cycle_problems(by_inode)
@@ -132,16 +136,18 @@ def _parent_problems(by_inode: Mapping[Inode, Entry]) -> Iterator[DatabaseProble
         if entry.parent == ROOT_INODE:
             continue
         if entry.parent == NOWHERE:
-            yield _refused(Kind.MISSING_PARENT, f"{called(entry)} has no parent directory", entry)
+            yield _refused(
+                Kind.MISSING_PARENT, f"{entry_label(entry)} has no parent directory", entry
+            )
         elif parent is None:
             orphans[entry.parent].append(entry)
         elif not parent.is_directory:
-            sentence = f"{called(entry)} has a file as its parent: {called(parent)}"
+            sentence = f"{entry_label(entry)} has a file as its parent: {entry_label(parent)}"
             yield _refused(Kind.FILE_AS_PARENT, sentence, entry)
 
     for inode, entries in orphans.items():
         more = f" and {len(entries) - 1} more" if len(entries) > 1 else ""
-        sentence = f"inode {inode} is missing, the directory of {called(entries[0])}{more}"
+        sentence = f"inode {inode} is missing, the directory of {entry_label(entries[0])}{more}"
         yield DatabaseProblem(Kind.MISSING_PARENT, Severity.REFUSED, sentence, inode)
 
 
@@ -160,7 +166,7 @@ def _cycle_problems(by_inode: Mapping[Inode, Entry]) -> Iterator[DatabaseProblem
             first = by_inode[min(ring)]
             others = ", ".join(str(number) for number in sorted(ring) if number != first.inode)
             through = f" through inode {others}" if others else ""
-            sentence = f"{called(first)} is its own ancestor{through}"
+            sentence = f"{entry_label(first)} is its own ancestor{through}"
             yield _refused(Kind.CYCLE, sentence, first)
         settled.update(trail)
 

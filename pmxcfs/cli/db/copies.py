@@ -27,7 +27,7 @@ import apsw
 from pmxcfs.errors import DamagedDatabaseError, StorageError
 from pmxcfs.options import behind_links
 from pmxcfs.process.files import put_in_place, sync
-from pmxcfs.process.instance import StartError, claimed_database
+from pmxcfs.process.instance import StartError, claim_database
 from pmxcfs.storage import opening
 from pmxcfs.storage.database import Database, write_database
 from pmxcfs.storage.former import BASE_SUFFIX
@@ -60,7 +60,7 @@ _WITHOUT_LINKS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
 
 _MODE = 0o600
 
-_MARKS = (".past", ".unshared")  # they say what other nodes have of a database
+_RECORDS = (".past", ".unshared")  # they say what other nodes have of a database
 
 
 @contextmanager
@@ -141,7 +141,7 @@ def restore(snapshot: Path, database: Path) -> Path | None:
             kept = _keep(database)
             # From here to the end the old database is without its log: a new database beside an
             # old log would be worse, SQLite would write the one into the other.
-            for ending in (*LOGS_AND_INDEX, *_MARKS):
+            for ending in (*LOGS_AND_INDEX, *_RECORDS):
                 _beside(database, ending).unlink(missing_ok=True)
             put_in_place(draft, database)
         except OSError as error:
@@ -246,7 +246,7 @@ def no_daemon(database: Path) -> Iterator[None]:
     """
     with ExitStack() as locks:
         try:
-            locks.enter_context(claimed_database(database))
+            locks.enter_context(claim_database(database))
         except StartError as error:
             raise StorageError(str(error)) from error
         yield
@@ -409,7 +409,7 @@ def _keep(database: Path) -> Path | None:
         OSError: the disk failed, or the name is taken.
     """
     kept = database.with_name(f"{database.name}.{_now()}")
-    endings = ("", *LOGS, SUFFIX, *_MARKS)
+    endings = ("", *LOGS, SUFFIX, *_RECORDS)
     present = [ending for ending in endings if _beside(database, ending).exists()]
     for ending in present:
         os.link(_beside(database, ending), _beside(kept, ending))

@@ -122,10 +122,10 @@ class _Judge:
         for kind, (pattern, purpose) in needed.items():
             yield kind, pattern, (Need.NEEDED, purpose)
         drafts = rf"{name}\.(lost|common)-new.*|({name}|{re.escape(LOCK_NAME)}).*\.new"
-        yield "draft", drafts, self._of_draft
-        yield "kept-tree", rf"{name}\.lost-\d+T\d+", self._of_kept_tree
-        yield "left-out-journal", rf"{name}-redo\.\d+", _of_journal
-        yield "found-below-mount", f"{FOUND_PREFIX}.+", self._of_found
+        yield "draft", drafts, self._judge_draft
+        yield "kept-tree", rf"{name}\.lost-\d+T\d+", self._judge_kept_tree
+        yield "left-out-journal", rf"{name}-redo\.\d+", _judge_journal
+        yield "found-below-mount", f"{FOUND_PREFIX}.+", self._judge_found
         to_review = {
             "conflicts": (rf"{name}\.merge-.+", "Both versions of files that were not merged."),
             "replaced-database": (
@@ -143,12 +143,12 @@ class _Judge:
             yield kind, pattern, (Need.REVIEW, purpose)
         yield "backup", "backup", (Need.FOREIGN, "Dumps that pvecm makes before a host joins.")
 
-    def _of_draft(self, path: Path) -> _Verdict:
+    def _judge_draft(self, path: Path) -> _Verdict:
         if daemon_of(self._database) is not None:
             return Need.NEEDED, "A file that the daemon may be writing."
         return Need.SPARE, "A file that a daemon did not finish."
 
-    def _of_kept_tree(self, path: Path) -> _Verdict:
+    def _judge_kept_tree(self, path: Path) -> _Verdict:
         what, note, kept = "A tree that this node would have lost.", note_of(path), _tree_in(path)
         if self._tree is None or kept is None:
             return Need.REVIEW, f"{what} It cannot be compared, see pmxcfs-db check."
@@ -166,7 +166,7 @@ class _Judge:
             command = "pmxcfs-ctl merge"
         return Need.REVIEW, f"{what} It differs in {_named(lacking)}. See: {command}"
 
-    def _of_found(self, directory: Path) -> _Verdict:
+    def _judge_found(self, directory: Path) -> _Verdict:
         what = "Files that were written to /etc/pve while nothing was mounted."
         files = [
             path for path in sorted(directory.rglob("*")) if path.is_symlink() or not path.is_dir()
@@ -188,7 +188,7 @@ class _Judge:
         return _tree_in(self._database)
 
 
-def _of_journal(path: Path) -> _Verdict:
+def _judge_journal(path: Path) -> _Verdict:
     what = "The journal of a crashed daemon, whose database was then changed or replaced."
     messages = messages_of(path.read_bytes())
     if not messages:

@@ -23,7 +23,7 @@ from pmxcfs.cli.db.rows import (
     DatabaseProblem,
     Kind,
     Severity,
-    called,
+    entry_label,
     name_fault,
 )
 from pmxcfs.cli.output import printable
@@ -185,7 +185,7 @@ def place(claims: Claims) -> Placement:
     misfits += [_content_of(entry) for entry in placed.values() if _has_odd_content(entry)]
     tree = Tree(root)
     for entry in placed.values():
-        fitting, changes = _fitted(entry, root.version)
+        fitting, changes = _fit_entry(entry, root.version)
         amendments += [*winners[entry.inode].substitutions, *changes]
         tree.put(fitting)
     return Placement(tree, tuple(misfits), tuple(amendments))
@@ -241,7 +241,7 @@ def _one_for_each_inode(others: Iterable[Claim]) -> tuple[dict[Inode, Claim], li
     for claim in sorted(others, key=_rank, reverse=True):
         winner = winners.setdefault(claim.entry.inode, claim)
         if winner is not claim:
-            misfits.append(Misfit(claim.entry, f"has the number of {called(winner.entry)}"))
+            misfits.append(Misfit(claim.entry, f"has the number of {entry_label(winner.entry)}"))
     return winners, misfits
 
 
@@ -269,7 +269,7 @@ def _walk(below: Mapping[Inode, list[Claim]]) -> tuple[dict[Inode, Entry], dict[
             if reason := _unfit(claim):
                 reasons[entry.inode] = reason
             elif entry.name in taken:
-                reasons[entry.inode] = f"has the path of {called(taken[entry.name])}"
+                reasons[entry.inode] = f"has the path of {entry_label(taken[entry.name])}"
             else:
                 taken[entry.name] = placed[entry.inode] = entry
         waiting += [entry.inode for entry in taken.values() if entry.is_directory]
@@ -313,14 +313,14 @@ def _root_of(
     return root, amendments
 
 
-def _fitted(entry: Entry, version: int) -> tuple[Entry, list[str]]:
+def _fit_entry(entry: Entry, version: int) -> tuple[Entry, list[str]]:
     """Return an entry that is valid in a tree of this version, and its corrections."""
     changes = []
     if _has_odd_content(entry):
         entry = replace(entry, size=0, data=b"")
-        changes.append(f"{called(entry)} is a directory, and loses its content")
+        changes.append(f"{entry_label(entry)} is a directory, and loses its content")
     if entry.version > version:
-        changes.append(f"{called(entry)} gets the version {version}, it had {entry.version}")
+        changes.append(f"{entry_label(entry)} gets the version {version}, it had {entry.version}")
         entry = replace(entry, version=version)
     return entry, changes
 
@@ -361,7 +361,7 @@ def _reason_of(entry: Entry, winners: Mapping[Inode, Claim]) -> str | None:
     if parent is None:
         return "has no parent directory"
     if not parent.entry.is_directory:
-        return f"has a file as its parent: {called(parent.entry)}"
+        return f"has a file as its parent: {entry_label(parent.entry)}"
     return None
 
 
@@ -469,7 +469,7 @@ def _free_path(entry: Entry, directory: Path) -> Path:
 def _line_of(entry: Entry, reason: str, path: Path) -> dict[str, object]:
     return {
         "saved": str(path),
-        "reason": f"{called(entry)} {reason}",
+        "reason": f"{entry_label(entry)} {reason}",
         "inode": entry.inode,
         "parent": entry.parent,
         "version": entry.version,

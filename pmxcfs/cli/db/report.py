@@ -131,7 +131,7 @@ def entries_json(tree: Tree, *, with_content: bool) -> str:
     )
 
 
-_MARKS = {Manner.ADDED: "+", Manner.REMOVED: "-", Manner.CHANGED: "M", Manner.METADATA: "m"}
+_SIGNS = {Manner.ADDED: "+", Manner.REMOVED: "-", Manner.CHANGED: "M", Manner.METADATA: "m"}
 
 
 def show_differences(differences: Sequence[Difference], *, with_content: bool) -> None:
@@ -142,7 +142,7 @@ def show_differences(differences: Sequence[Difference], *, with_content: bool) -
             f"{name} {getattr(difference.before, name)} -> {getattr(difference.after, name)}"
             for name in difference.fields
         )
-        out.print(f"{_MARKS[difference.manner]} {path}" + (f"  ({fields})" if fields else ""))
+        out.print(f"{_SIGNS[difference.manner]} {path}" + (f"  ({fields})" if fields else ""))
         if with_content and difference.manner is not Manner.METADATA:
             _show_content(difference)
 
@@ -167,7 +167,7 @@ def show_plan(repair: Repair, side: Path) -> None:
     for sentence in repair.amendments:
         out.print(f"change   {sentence}")
     for misfit in repair.misfits:
-        out.print(f"aside    {_described(misfit)}")
+        out.print(f"aside    {_describe(misfit)}")
     for number, content in repair.lost_pages:
         if content:
             out.print(f"aside    page {number}, which is not fully readable")
@@ -243,7 +243,7 @@ def _show_content(difference: Difference) -> None:
         out.print(line, style={"+": "green", "-": "red"}.get(line[:1]))
 
 
-def _described(misfit: Misfit) -> str:
+def _describe(misfit: Misfit) -> str:
     entry = misfit.entry
     what = "directory" if entry.is_directory else f"file of {entry.size} bytes"
     count = len(misfit.below)

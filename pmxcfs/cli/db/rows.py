@@ -187,7 +187,7 @@ def read_contents(copy: Path) -> Contents:
         if not _is_suspect(problems):
             problems.append(_refused(Kind.CORRUPT, f"SQLite cannot read it: {error}"))
     if _is_suspect(problems):
-        return _carved(image, problems)
+        return _carve_rows(image, problems)
     return Contents(tuple(rows), tuple(problems))
 
 
@@ -200,11 +200,11 @@ def claims_of(rows: Iterable[Row]) -> Claims:
     root = max(roots, key=lambda claim: (not claim.is_adrift, claim.entry.version), default=None)
     others = [claim for claim in claims if claim.entry.inode != ROOT_INODE]
     version = root.entry.version if root and 0 < root.entry.version <= VERSION_MAX else None
-    checked = [_checked(claim, version) for claim in others]
-    return Claims(_checked_root(root) if root else None, tuple(checked))
+    checked = [_check_entry(claim, version) for claim in others]
+    return Claims(_check_root(root) if root else None, tuple(checked))
 
 
-def called(entry: Entry) -> str:
+def entry_label(entry: Entry) -> str:
     """Return the description of an entry for messages."""
     return f"inode {entry.inode} ('{printable(entry.name)}')"
 
@@ -270,7 +270,7 @@ def _is_suspect(problems: list[DatabaseProblem]) -> bool:
     return any(problem.severity is Severity.REFUSED for problem in problems)
 
 
-def _carved(image: Image, problems: list[DatabaseProblem]) -> Contents:
+def _carve_rows(image: Image, problems: list[DatabaseProblem]) -> Contents:
     """Return the rows that can be recovered from the pages."""
     carved = carving.carve(image)
     found = [(cell, False) for cell in carved.rows] + [(cell, True) for cell in carved.adrift]
@@ -326,33 +326,38 @@ def _number_problems(row: Row, entry: Entry) -> Iterator[DatabaseProblem]:
     for column in ("parent", "version", "writer", "mtime", "type"):
         value, limit = getattr(row, column), _limit_of(column)
         if not isinstance(value, int):
-            sentence = f"{called(entry)} has no number as its {column}, but {_shown(value)}"
+            sentence = f"{entry_label(entry)} has no number as its {column}, but {_shown(value)}"
             yield _refused(Kind.WRONG_TYPE, sentence, entry)
         elif limit is not None and not 0 <= value <= limit:
-            sentence = f"{called(entry)} has {value} as its {column}, of which {limit:#x} is used"
+            sentence = (
+                f"{entry_label(entry)} has {value} as its {column}, of which {limit:#x} is used"
+            )
             yield DatabaseProblem(Kind.OUT_OF_RANGE, Severity.WARNING, sentence, entry.inode)
 
 
 def _type_problems(row: Row, entry: Entry) -> Iterator[DatabaseProblem]:
     if _number(row.type, 0) & _U8 not in tuple(EntryType):
-        sentence = f"{called(entry)} is neither a file (8) nor a directory (4), but {row.type!r}"
+        sentence = (
+            f"{entry_label(entry)} is neither a file (8) nor a directory (4), but {row.type!r}"
+        )
         yield _refused(Kind.UNKNOWN_TYPE, sentence, entry)
 
 
 def _substitutions(row: Row, entry: Entry) -> tuple[str, ...]:
     """Return the corrections of a row's invalid values."""
     sentences = [
-        f"{called(entry)} gets {getattr(entry, column)} as its {column} instead of {_shown(value)}"
+        f"{entry_label(entry)} gets {getattr(entry, column)} as its {column} instead of "
+        f"{_shown(value)}"
         for column in ("version", "writer", "mtime")
         if not isinstance(value := getattr(row, column), int)
     ]
     if not isinstance(row.type, int) or row.type & _U8 != entry.type:
         kind = "directory" if entry.is_directory else "file"
-        sentences.append(f"{called(entry)} becomes a {kind}")
+        sentences.append(f"{entry_label(entry)} becomes a {kind}")
     return tuple(sentences)
 
 
-def _checked_root(claim: Claim) -> Claim:
+def _check_root(claim: Claim) -> Claim:
     entry, problems = claim.entry, list(claim.problems)
     if entry.name != ROOT_NAME:
         sentence = f"the version row (inode 0) is called '{printable(entry.name)}'"
@@ -367,9 +372,9 @@ def _checked_root(claim: Claim) -> Claim:
     return replace(claim, entry=root, problems=tuple(problems))
 
 
-def _checked(claim: Claim, version: int | None) -> Claim:
+def _check_entry(claim: Claim, version: int | None) -> Claim:
     """Add the problems that an entry has by itself, or because of the tree's version."""
-    entry, who, problems = claim.entry, called(claim.entry), list(claim.problems)
+    entry, who, problems = claim.entry, entry_label(claim.entry), list(claim.problems)
     if claim.is_adrift:
         sentence = f"{who} is in an unused part of the file"
         problems.append(_refused(Kind.CUT_OFF, sentence, entry))

@@ -5,7 +5,7 @@ program calls ``fsync``. Like all of ``replication``, it is pure.
 
 **The way of a call.** The mount calls ``Fsyncs.wait`` in ``node/fsync.py``, which has all I/O:
 
-1. ``Durability.ask`` notes the current point in the chain of applied messages, and sends ASK.
+1. ``FsyncProtocol.ask`` notes the current point in the chain of applied messages, and sends ASK.
 2. This node syncs its disk, and so does every other member once it has reached that point.
 3. Each of them sends DURABLE.
 4. When nodes with more than half of the votes have the point, the caller is answered.

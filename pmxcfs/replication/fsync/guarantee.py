@@ -55,7 +55,7 @@ class Votes:
         return -1
 
 
-class Promise(Enum):
+class Guarantee(Enum):
     """What a successful ``fsync`` means. The values are shown to people."""
 
     MAJORITY = "majority"
@@ -64,7 +64,7 @@ class Promise(Enum):
     """It does not return yet: quorum, other nodes or the list of nodes are missing."""
 
 
-class Promises:
+class Guarantees:
     """Determines what ``fsync`` can guarantee.
 
     Attributes:
@@ -78,14 +78,14 @@ class Promises:
         self.present: frozenset[NodeId] = frozenset()
         self.is_quorate = False
         self._few_s = 0.0
-        self._said = Promise.MAJORITY
+        self._said = Guarantee.MAJORITY
 
     @property
-    def now(self) -> Promise:
+    def now(self) -> Guarantee:
         """What a successful ``fsync`` currently means."""
         if self.votes.are_majority(self.present):
-            return Promise.MAJORITY
-        return Promise.THIS_NODE if self._few_s >= FEW_S_MAX else Promise.NOTHING
+            return Guarantee.MAJORITY
+        return Guarantee.THIS_NODE if self._few_s >= FEW_S_MAX else Guarantee.NOTHING
 
     @property
     def is_changing(self) -> bool:
@@ -100,7 +100,7 @@ class Promises:
     def pass_time(self, passed_s: float) -> None:
         """Process the passing of time, and log a changed guarantee."""
         self._few_s = self._few_s + passed_s if self._are_too_few else 0.0
-        if self.now is not Promise.NOTHING and self.now is not self._said:
+        if self.now is not Guarantee.NOTHING and self.now is not self._said:
             self._say()
 
     @property
@@ -114,7 +114,7 @@ class Promises:
             "present": sorted(self.present),
             "missing": sorted(self.votes.of.keys() - self.present),
         }
-        if self._said is Promise.MAJORITY:
+        if self._said is Guarantee.MAJORITY:
             log.info("fsync waits for a majority of the nodes again", **nodes)
         else:
             log.warning(

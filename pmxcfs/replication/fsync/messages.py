@@ -21,7 +21,7 @@ _CHECKSUM = Struct("<I")
 MESSAGE_BYTES = _MESSAGE.size + _CHECKSUM.size
 
 
-class DurabilityMessageType(IntEnum):
+class FsyncMessageType(IntEnum):
     """The type of a durability message."""
 
     ASK = 1
@@ -42,7 +42,7 @@ class NewerProtocolError(ProtocolError):
 class Message:
     """A message without its sender, which the group reports."""
 
-    type: DurabilityMessageType
+    type: FsyncMessageType
     point: Point
 
     def encode(self) -> bytes:
@@ -71,7 +71,7 @@ def decode(data: bytes) -> Message:
         raise ProtocolError(f"{len(data)} bytes are no message in version {version}")
     if _CHECKSUM.pack(crc32(data[: _MESSAGE.size])) != data[_MESSAGE.size :]:
         raise ProtocolError("a message of the durability group has a wrong checksum")
-    if kind not in DurabilityMessageType.__members__.values():
+    if kind not in FsyncMessageType.__members__.values():
         raise ProtocolError(f"a message of the durability group has the unknown type {kind}")
     *_, position, digest = _MESSAGE.unpack_from(data)
-    return Message(DurabilityMessageType(kind), Point(position, digest))
+    return Message(FsyncMessageType(kind), Point(position, digest))

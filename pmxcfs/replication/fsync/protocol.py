@@ -1,6 +1,6 @@
 """The durability protocol of one member, as a value: events in, effects out.
 
-A member that wants its changes to be durable asks the group for a point in the history. Every
+A member that wants its changes to be durable asks the group for a point in the chain. Every
 member that has reached this point syncs its disk, and reports up to which point it has everything.
 All members receive all reports, so one question serves all waiting callers. Reports are only valid
 within one era, as a synchronisation could revert the changes.
@@ -16,7 +16,7 @@ from errno import EIO
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import Member, NodeId, value
 from pmxcfs.log import get_logger
-from pmxcfs.replication.core import MessageHistory, Point
+from pmxcfs.replication.core import MessageChain, Point
 from pmxcfs.replication.events import (
     Answer,
     ConfigurationChange,
@@ -29,9 +29,9 @@ from pmxcfs.replication.events import (
     SendFailed,
     Ticket,
 )
-from pmxcfs.replication.fsync.guarantee import Promise, Promises, Votes
+from pmxcfs.replication.fsync.guarantee import Guarantee, Guarantees, Votes
 from pmxcfs.replication.fsync.messages import (
-    DurabilityMessageType,
+    FsyncMessageType,
     Message,
     NewerProtocolError,
     decode,
@@ -46,7 +46,7 @@ class PendingFsync:
     """A pending ``fsync``.
 
     Attributes:
-        position: of the last message whose changes have to be on disk; None until the history is
+        position: of the last message whose changes have to be on disk; None until the chain is
             open.
         is_here: whether this node's own disk has everything up to there.
     """
@@ -82,9 +82,9 @@ class PendingFsyncs:
             waiter.position for waiter in self if waiter.is_here and waiter.position is not None
         ]
 
-    def add(self, ticket: Ticket, history: MessageHistory) -> None:
+    def add(self, ticket: Ticket, chain: MessageChain) -> None:
         """Add a caller, who waits for all present changes of this node."""
-        self.by_ticket[ticket] = PendingFsync(ticket, history.replacements)
+        self.by_ticket[ticket] = PendingFsync(ticket, chain.replacements)
 
     def get(self, ticket: Ticket) -> PendingFsync | None:
         """Return the caller with this ticket, if it is still waiting."""
@@ -94,19 +94,19 @@ class PendingFsyncs:
         """Remove a caller, if it is still there."""
         self.by_ticket.pop(ticket, None)
 
-    def assign_positions(self, history: MessageHistory) -> list[Ticket]:
-        """Assign points to all callers in an open history; return those that can never have one.
+    def assign_positions(self, chain: MessageChain) -> list[Ticket]:
+        """Assign points to all callers in an open chain; return those that can never have one.
 
         A new era has at its beginning all that this node had before, unless another tree took the
         place of this node's: nobody knows then whether what is waited for is in it.
         """
         lost = []
         for waiter in self:
-            if waiter.replacements != history.replacements:
+            if waiter.replacements != chain.replacements:
                 lost.append(waiter.ticket)
                 self.remove(waiter.ticket)
-            elif waiter.era != history.era:
-                waiter.era, waiter.position = history.era, history.position
+            elif waiter.era != chain.era:
+                waiter.era, waiter.position = chain.era, chain.position
         return lost
 
 
@@ -117,23 +117,23 @@ useless if it names a point that we no longer remember."""
 
 @value(frozen=True, slots=True)
 class SyncDisk(Effect):
-    """Sync this node's disk: take a mark, sync, then pass the mark to ``note_synced``."""
+    """Sync this node's disk: take a ``SyncPoint``, sync, then pass it to ``note_synced``."""
 
 
 @value(frozen=True, slots=True)
-class Mark:
+class SyncPoint:
     """How far the database had all changes when a sync of the disk began."""
 
     era: int
     position: int
 
 
-class Durability:
+class FsyncProtocol:
     """What this node knows of all nodes' disks, and its pending calls of ``fsync``.
 
     Args:
-        history: of the tree's group; the same object for good.
-        is_settled: returns whether the database has all messages of the history.
+        chain: of the tree's group; the same object for good.
+        is_settled: returns whether the database has all messages of the chain.
         tree_nodes: returns the nodes in the tree's group. A node whose disk fails leaves that, but
             stays in this group. ``fsync`` does not wait for it.
 
@@ -143,15 +143,15 @@ class Durability:
 
     def __init__(
         self,
-        history: MessageHistory,
+        chain: MessageChain,
         is_settled: Callable[[], bool],
         tree_nodes: Callable[[], AbstractSet[NodeId]] = frozenset,
     ) -> None:
         self.roll = RollCall()
-        self._history = history
+        self._chain = chain
         self._is_settled = is_settled
         self._tree_nodes = tree_nodes
-        self._promises = Promises()
+        self._guarantees = Guarantees()
         self._waiters = PendingFsyncs()
         self._me: Member | None = None
         self._members: frozenset[Member] = frozenset()
@@ -167,38 +167,38 @@ class Durability:
         self._warned_about: set[Member] = set()
 
     @property
-    def promise(self) -> Promise:
+    def guarantee(self) -> Guarantee:
         """What a successful ``fsync`` currently means."""
-        return self._promises.now
+        return self._guarantees.now
 
     @property
     def needs_time(self) -> bool:
         """Whether a caller is waiting, or the guarantee will change with time."""
-        return bool(self._waiters) or self._promises.is_changing
+        return bool(self._waiters) or self._guarantees.is_changing
 
     @property
     def is_idle(self) -> bool:
         """Whether nobody, on any node, waits for this node."""
         return not (self._waiters.by_ticket or self._asks)
 
-    def lacking(self, ticket: Ticket) -> list[str]:
+    def missing_nodes(self, ticket: Ticket) -> list[str]:
         """Return the nodes that a caller waits for, by name."""
         waiter = self._waiters.get(ticket)
         position = None if waiter is None else waiter.position
-        if not self._promises.is_quorate:
+        if not self._guarantees.is_quorate:
             return ["quorum"]
         if position is None:
             return ["the group to be in sync"]
         return [
             f"{self._names.get(node_id, 'a node without name')} (id {node_id}"
-            f"{'' if node_id in self._promises.present else ', not in the group'})"
-            for node_id in sorted(self._promises.votes.of)
+            f"{'' if node_id in self._guarantees.present else ', not in the group'})"
+            for node_id in sorted(self._guarantees.votes.of)
             if self._position_of.get(node_id, -1) < position
         ]
 
     def ask(self, ticket: Ticket) -> list[Effect]:
         """Begin an ``fsync``: answer the ticket when a majority has this node's present changes."""
-        self._waiters.add(ticket, self._history)
+        self._waiters.add(ticket, self._chain)
         return self.advance()
 
     def call_roll(self) -> list[Effect]:
@@ -210,40 +210,42 @@ class Durability:
         """Remove a caller that no longer waits."""
         self._waiters.remove(ticket)
 
-    def mark(self) -> Mark | None:
+    def sync_point(self) -> SyncPoint | None:
         """Return how far a sync that begins now will reach; None if that is unknown."""
         if not self._is_here():
             return None
-        return Mark(self._history.era, self._history.position)
+        return SyncPoint(self._chain.era, self._chain.position)
 
-    def note_synced(self, mark: Mark | None, ticket: Ticket | None = None) -> list[Effect]:
+    def note_synced(
+        self, sync_point: SyncPoint | None, ticket: Ticket | None = None
+    ) -> list[Effect]:
         """Note that a sync of our disk has succeeded.
 
         Args:
-            mark: taken when it began.
+            sync_point: taken when it began.
             ticket: of the caller who asked for it, if one did.
         """
         waiter = None if ticket is None else self._waiters.get(ticket)
         if waiter is not None:
             waiter.is_here = True
         self._begin_era()
-        if mark is not None and mark.era == self._era:
-            self._own = max(self._own, mark.position)
+        if sync_point is not None and sync_point.era == self._era:
+            self._own = max(self._own, sync_point.position)
         return self.advance()
 
     def learn_nodes(self, votes: Votes, names: Mapping[NodeId, str]) -> list[Effect]:
         """Process a new node list with votes."""
-        self._promises.votes, self._names = votes, names
+        self._guarantees.votes, self._names = votes, names
         return self.advance()
 
     def learn_quorum(self, is_quorate: bool) -> None:
         """Process a change of quorum."""
-        self._promises.learn_quorum(is_quorate)
+        self._guarantees.learn_quorum(is_quorate)
 
     def pass_time(self, passed_s: float) -> list[Effect]:
         """Process the passing of time, as in ``monitor.TimePassed``."""
         self._note_present()
-        self._promises.pass_time(passed_s)
+        self._guarantees.pass_time(passed_s)
         self._asked_ago_s += passed_s
         self._is_ask_due |= self._asked_ago_s >= ASK_PERIOD_S
         return self.advance()
@@ -267,12 +269,12 @@ class Durability:
         return answers + self.advance()
 
     def advance(self) -> list[Effect]:
-        """Answer, sync or ask, as far as possible now. Call this when the history has advanced."""
+        """Answer, sync or ask, as far as possible now. Call this when the chain has advanced."""
         self._note_present()
         if not self._is_here():
             return self._answer_local()
         self._begin_era()
-        lost = self._waiters.assign_positions(self._history)
+        lost = self._waiters.assign_positions(self._chain)
         if lost:
             log.warning(
                 "a synchronisation replaced the tree during an fsync: the synced changes "
@@ -288,12 +290,12 @@ class Durability:
         return effects
 
     def _is_here(self) -> bool:
-        return self._history.is_open and self._is_settled()
+        return self._chain.is_open and self._is_settled()
 
     def _begin_era(self) -> None:
         """Drop positions of an earlier era; the last reports may already belong to the new one."""
-        if self._era != self._history.era:
-            self._era = self._history.era
+        if self._era != self._chain.era:
+            self._era = self._chain.era
             self._position_of.clear()
             self._own = self._asked = -1
 
@@ -308,7 +310,7 @@ class Durability:
         here = frozenset(member.node_id for member in self._members)
         in_tree = self._tree_nodes()
         is_member = self._me is not None and self._me.node_id in in_tree
-        self._promises.present = here & in_tree if is_member else here
+        self._guarantees.present = here & in_tree if is_member else here
 
     def _receive(self, sender: Member, data: bytes) -> None:
         try:
@@ -316,11 +318,11 @@ class Durability:
         except ProtocolError as error:
             self._warn_of(sender, error)
             return
-        if message.type in (DurabilityMessageType.CALL, DurabilityMessageType.HERE):
+        if message.type in (FsyncMessageType.CALL, FsyncMessageType.HERE):
             self.roll.hear(sender, self._me, message)
         elif sender == self._me:
             return
-        elif message.type is DurabilityMessageType.ASK:
+        elif message.type is FsyncMessageType.ASK:
             self._asks[sender] = message.point
         else:
             self._reports[sender.node_id] = message.point
@@ -339,16 +341,16 @@ class Durability:
             )
 
     def _accept_reports(self) -> None:
-        """Use the members' reports that belong to our history."""
+        """Use the members' reports that belong to our chain."""
         for node_id, point in self._reports.items():
-            if self._history.holds(point):
+            if self._chain.holds(point):
                 known = self._position_of.get(node_id, -1)
                 self._position_of[node_id] = max(known, point.position)
         if self._me is not None and self._own >= 0:
             self._position_of[self._me.node_id] = self._own
 
     def _answer_agreed(self) -> list[Effect]:
-        agreed = self._promises.votes.majority_position(self._position_of)
+        agreed = self._guarantees.votes.majority_position(self._position_of)
         done = [
             waiter.ticket
             for waiter in self._waiters
@@ -358,7 +360,7 @@ class Durability:
 
     def _answer_local(self) -> list[Effect]:
         """Answer callers for whom this node's disk is enough."""
-        if self.promise is not Promise.THIS_NODE:
+        if self.guarantee is not Guarantee.THIS_NODE:
             return []
         return self._answer([waiter.ticket for waiter in self._waiters if waiter.is_here])
 
@@ -372,15 +374,15 @@ class Durability:
 
         After a new era has begun, local callers need this sync too.
         """
-        due = {member: point for member, point in self._asks.items() if self._history.holds(point)}
+        due = {member: point for member, point in self._asks.items() if self._chain.holds(point)}
         wanted = [point.position for point in due.values()] + self._waiters.synced_before
         effects: list[Effect] = []
         if any(position > self._own for position in wanted):
             effects.append(SyncDisk())
-        own = self._history.point_at(self._own)
+        own = self._chain.point_at(self._own)
         answered = [member for member, point in due.items() if point.position <= self._own]
         if own is not None and answered:
-            effects.append(Multicast(Message(DurabilityMessageType.DURABLE, own).encode()))
+            effects.append(Multicast(Message(FsyncMessageType.DURABLE, own).encode()))
             for member in answered:
                 del self._asks[member]
         return effects
@@ -396,7 +398,7 @@ class Durability:
         is_open = min(positions) <= self._asked
         if is_open and not self._is_ask_due:
             return []
-        again = self._history.point_at(self._asked) if is_open else None
-        point = again or self._history.point
+        again = self._chain.point_at(self._asked) if is_open else None
+        point = again or self._chain.point
         self._asked, self._asked_ago_s, self._is_ask_due = point.position, 0.0, False
-        return [Multicast(Message(DurabilityMessageType.ASK, point).encode())]
+        return [Multicast(Message(FsyncMessageType.ASK, point).encode())]

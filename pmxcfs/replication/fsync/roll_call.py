@@ -12,7 +12,7 @@ from struct import Struct
 
 from pmxcfs.ids import Member, NodeId
 from pmxcfs.replication.core import DIGEST_BYTES, Point
-from pmxcfs.replication.fsync.messages import DurabilityMessageType, Message
+from pmxcfs.replication.fsync.messages import FsyncMessageType, Message
 
 _CALLER = Struct(f"<II{DIGEST_BYTES - 8}x")
 
@@ -52,11 +52,11 @@ class RollCall:
         self._number += 1
         self._call = Point(self._number, _CALLER.pack(me.node_id, me.pid))
         self._called, self._here = frozenset(members), {me}
-        return Message(DurabilityMessageType.CALL, self._call).encode()
+        return Message(FsyncMessageType.CALL, self._call).encode()
 
     def hear(self, sender: Member, me: Member | None, message: Message) -> None:
         """Process a call, or an answer to ours."""
-        if message.type is DurabilityMessageType.HERE:
+        if message.type is FsyncMessageType.HERE:
             if message.point == self._call:
                 self._here.add(sender)
         elif sender == me:
@@ -73,4 +73,4 @@ class RollCall:
     def answers_owed(self) -> list[bytes]:
         """Return the outstanding answers to other members, each only once."""
         owed, self._owed = self._owed, []
-        return [Message(DurabilityMessageType.HERE, point).encode() for point in owed]
+        return [Message(FsyncMessageType.HERE, point).encode() for point in owed]

@@ -65,7 +65,7 @@ class ClaimsReachAll(Checker):
 
 def _era_of(node):
     """Return what is equal on members that have agreed in the same synchronisation."""
-    return node.running.replica.history.point_at(0)
+    return node.running.replica.chain.point_at(0)
 
 
 def _path_of(operation):

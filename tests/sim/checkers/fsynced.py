@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 
 from pmxcfs.ids import NodeId
-from pmxcfs.replication.fsync.guarantee import Promise
+from pmxcfs.replication.fsync.guarantee import Guarantee
 from tests.sim.checkers.checker import Checker
 from tests.sim.world.durable_node import DurableNode, Fsync
 
@@ -37,7 +37,7 @@ class FsyncedSurvives(Checker):
 
     def on_fsync(self, fsync):
         """A caller is told that its fsync succeeded."""
-        if fsync.promise is not Promise.MAJORITY:
+        if fsync.guarantee is not Guarantee.MAJORITY:
             return
         promise = _Promise(fsync)
         for node_id, state in self._overruled:
@@ -105,7 +105,7 @@ class SameHistory(Checker):
     def on_settled(self, rings):
         for ring in rings:
             points = {
-                node.node_id: node.running.replica.history.point
+                node.node_id: node.running.replica.chain.point
                 for node in ring
                 if not node.is_failed
             }

@@ -1,31 +1,31 @@
 """Bugs of what fsync waits for, each with the claim that finds it."""
 
-from pmxcfs.replication.core import MessageHistory
+from pmxcfs.replication.core import MessageChain
 from pmxcfs.replication.fsync.guarantee import Votes
-from pmxcfs.replication.fsync.protocol import Durability
+from pmxcfs.replication.fsync.protocol import FsyncProtocol
 from tests.sim.checkers.fsynced import FsyncedSurvives
 
 
 def tell_without_a_sync(patch):
-    advance = Durability.advance
+    advance = FsyncProtocol.advance
 
     def believe_oneself(self):
         if self._is_here():
             self._begin_era()
-            self._own = self._history.position
+            self._own = self._chain.position
         return advance(self)
 
-    patch.setattr(Durability, "advance", believe_oneself)
+    patch.setattr(FsyncProtocol, "advance", believe_oneself)
 
 
 def count_what_came_during_a_sync(patch):
-    note_synced = Durability.note_synced
+    note_synced = FsyncProtocol.note_synced
 
-    def mark_late(self, mark, ticket=None):
-        late = None if mark is None else self.mark()
+    def mark_late(self, sync_point, ticket=None):
+        late = None if sync_point is None else self.sync_point()
         return note_synced(self, late, ticket)
 
-    patch.setattr(Durability, "note_synced", mark_late)
+    patch.setattr(FsyncProtocol, "note_synced", mark_late)
 
 
 def be_content_with_any_other_node(patch):
@@ -41,17 +41,17 @@ def believe_every_number(patch):
     def holds(self, point):
         return (self.is_open and point.position <= self.position) or None
 
-    patch.setattr(MessageHistory, "holds", holds)
+    patch.setattr(MessageChain, "holds", holds)
 
 
 def promise_what_is_not_in_the_tree(patch):
     """Those who wait while another tree takes the place of theirs go on waiting for that one."""
-    begin = MessageHistory.begin
+    begin = MessageChain.begin
 
     def begin_as_if_nothing_was_lost(self, agreement, *, is_replaced):
         begin(self, agreement, is_replaced=False)
 
-    patch.setattr(MessageHistory, "begin", begin_as_if_nothing_was_lost)
+    patch.setattr(MessageChain, "begin", begin_as_if_nothing_was_lost)
 
 
 BUGS = [

@@ -5,7 +5,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from pmxcfs.ids import NodeId
-from pmxcfs.replication.core import MessageHistory
+from pmxcfs.replication.core import MessageChain
 from pmxcfs.replication.events import (
     Answer,
     ConfigurationChange,
@@ -14,8 +14,8 @@ from pmxcfs.replication.events import (
     Multicast,
     Ticket,
 )
-from pmxcfs.replication.fsync.guarantee import Promise, Votes
-from pmxcfs.replication.fsync.protocol import ASK_PERIOD_S, Durability, Mark, SyncDisk
+from pmxcfs.replication.fsync.guarantee import Guarantee, Votes
+from pmxcfs.replication.fsync.protocol import ASK_PERIOD_S, FsyncProtocol, SyncDisk, SyncPoint
 from pmxcfs.tree.entry import ROOT_INODE, Change
 from pmxcfs.tree.tree import Tree
 from tests.disks import database_in_memory
@@ -32,14 +32,14 @@ class Fsync:
     state: State
     result: int | None = None
     is_synced_here: bool = False
-    promise: Promise = Promise.NOTHING
+    guarantee: Guarantee = Guarantee.NOTHING
 
 
 @dataclass(slots=True)
 class _Sync:
     """A sync of the disk that runs."""
 
-    mark: Mark | None
+    sync_point: SyncPoint | None
     commits: int
     callers: list[Fsync]
 
@@ -64,7 +64,7 @@ class DurableNode(Node):
         self._records = deque()  # of the past, before each unsynced commit
         self._sync = None
         self._is_sync_wanted = False
-        self.machine = Durability(MessageHistory(), lambda: False)
+        self.machine = FsyncProtocol(MessageChain(), lambda: False)
 
     @property
     def synced_state(self):
@@ -85,9 +85,9 @@ class DurableNode(Node):
         """Start the process, with a machine that knows nothing."""
         super().start()
         driver = self.running.driver
-        self.machine = Durability(driver.replica.history, lambda: driver.is_settled)
+        self.machine = FsyncProtocol(driver.replica.chain, lambda: driver.is_settled)
         driver.fsyncs.majority = self  # in the place of its own, which needs an event loop
-        driver.replica.history.is_wanted = True
+        driver.replica.chain.is_wanted = True
 
     def stop(self):
         """Lose the process and whoever waits for it."""
@@ -163,16 +163,16 @@ class DurableNode(Node):
         if self._sync is None:
             self._is_sync_wanted = False
             callers = [fsync for fsync in self.fsyncs if not fsync.is_synced_here]
-            self._sync = _Sync(self.machine.mark(), len(self._unsynced), callers)
+            self._sync = _Sync(self.machine.sync_point(), len(self._unsynced), callers)
             return
         sync, self._sync = self._sync, None
         for _ in range(sync.commits):
             self._synced = self._unsynced.popleft()
             self._records.popleft()
-        self._perform(self.machine.note_synced(sync.mark))
+        self._perform(self.machine.note_synced(sync.sync_point))
         for fsync in sync.callers:
             fsync.is_synced_here = True
-            self._perform(self.machine.note_synced(sync.mark, fsync.ticket))
+            self._perform(self.machine.note_synced(sync.sync_point, fsync.ticket))
         self._acknowledge()
 
     def read_durable(self, count):
@@ -210,7 +210,7 @@ class DurableNode(Node):
                     self._is_sync_wanted = True
                 case Answer(ticket, result):
                     fsync = next(one for one in self.fsyncs if one.ticket == ticket)
-                    fsync.result, fsync.promise = result, self.machine.promise
+                    fsync.result, fsync.guarantee = result, self.machine.guarantee
         self._acknowledge()
         self._is_sync_wanted |= any(not fsync.is_synced_here for fsync in self.fsyncs)
 

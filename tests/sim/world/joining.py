@@ -9,7 +9,7 @@ from pmxcfs.conf.identity import (
     cluster_of,
     is_to_change,
     judge,
-    may_found,
+    may_bootstrap,
     tree_cluster,
 )
 from pmxcfs.ids import NodeId
@@ -163,8 +163,8 @@ class Hosts:
                 while node.has_unread():
                     node.read(10)
                     is_busy = True
-                if may_found(node.running.replica, cluster_of(self.running[node_id] or b"")):
-                    node.running.driver.found()
+                if may_bootstrap(node.running.replica, cluster_of(self.running[node_id] or b"")):
+                    node.running.driver.bootstrap()
                     is_busy = True
 
     def has(self, node_id, path):
@@ -175,7 +175,7 @@ class Hosts:
         running = cluster_of(self.running[node.node_id] or b"")
         verdict = judge(tree_cluster(node.running.replica), self._host(node), running)
         if verdict is JoinDecision.BEGIN_ANEW:
-            node.running.driver.begin_anew(node.host_file or b"")
+            node.running.driver.reset_for_join(node.host_file or b"")
         return verdict is not JoinDecision.WAIT
 
     def _has_cluster(self, node_id):

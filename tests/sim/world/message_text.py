@@ -78,7 +78,7 @@ def texts_of(effects):
             case events.Commit(changes):
                 kind = "copy" if effect.is_copy else "own" if effect.is_own else "other"
                 yield f"commit {_text_of_changes(changes)} ({kind})"
-            case events.KeepLosingTree(entries, _, loss):
+            case events.KeepTree(entries, _, loss):
                 winners = () if loss is None else loss.winners
                 yield f"keep {len(entries)} entries that lose to {_nodes(winners)}"
             case events.StoreCommonTree(nodes, entries):

@@ -22,12 +22,12 @@ from pmxcfs.node.fsync import FsyncWait
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.options import Options
 from pmxcfs.process.logging import DebugSwitch
-from pmxcfs.replication.fsync.guarantee import Promise
+from pmxcfs.replication.fsync.guarantee import Guarantee
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.status.state import ClusterInfo, ClusterNode, ClusterStatus
 from pmxcfs.status.values import Update
-from pmxcfs.storage.kept.lost_trees import LostTrees
+from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create, Mkdir
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
@@ -60,11 +60,11 @@ class Node:
             self.status,
             virtual_files.Process(Pid(42), NOW_S),
             options,
-            LostTrees(options.database, lambda *_: None),
+            KeptTrees(options.database, lambda *_: None),
             dict,
             self.switch,
             exposition=lambda: "pmxcfs_up 1\n",
-            promise=lambda: Promise.THIS_NODE,
+            guarantee=lambda: Guarantee.THIS_NODE,
             fsync_wait=lambda: self.fsync_wait,
             roll=self._roll,
             feed=ChangeFeed(lambda: replica.memdb.tree, commits, lambda ticket: self.author),

@@ -33,25 +33,23 @@ def test_a_founded_cluster_is_one_that_corosync_can_work_with():
 def test_a_host_comes_votes_and_goes_and_the_rest_of_the_text_stays(text):
     invited = conf.with_node(text, "node2", ["10.97.0.2"], is_invited=True)
     assert conf.flaws(invited) == []
-    assert conf.parsed(invited).host("node2") == Host(
-        "node2", 2, ("10.97.0.2",), 0, is_invited=True
-    )
+    assert conf.parse(invited).host("node2") == Host("node2", 2, ("10.97.0.2",), 0, is_invited=True)
     joined = conf.with_votes(invited, "node2", 1)
-    assert conf.parsed(joined).host("node2") == Host("node2", 2, ("10.97.0.2",), 1)
+    assert conf.parse(joined).host("node2") == Host("node2", 2, ("10.97.0.2",), 1)
     assert "invited" not in joined
     assert conf.without_node(joined, "node2") == text
 
 
 def test_a_host_without_a_number_of_votes_gets_one():
     text = conf.with_votes(COMMENTED, "node1", 0)
-    assert [node.votes for node in conf.parsed(text).hosts] == [0]
+    assert [node.votes for node in conf.parse(text).hosts] == [0]
 
 
 def test_the_version_is_raised_above_both_texts():
-    assert conf.parsed(conf.raised(FOUNDED)).version == 2
-    assert conf.parsed(conf.raised(FOUNDED, above=7)).version == 8
+    assert conf.parse(conf.raise_version(FOUNDED)).version == 2
+    assert conf.parse(conf.raise_version(FOUNDED, above=7)).version == 8
     without = FOUNDED.replace("  config_version: 1\n", "")
-    assert conf.parsed(conf.raised(without)).version == 1
+    assert conf.parse(conf.raise_version(without)).version == 1
 
 
 def test_an_address_is_given_once_and_for_every_link():

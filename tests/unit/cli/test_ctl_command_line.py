@@ -17,7 +17,7 @@ from pmxcfs.cli.ctl import client
 from pmxcfs.cli.ctl.command_line import app, main
 from pmxcfs.cli.ctl.history.revisions import inner_path
 from tests.golden.command_line import CommandLine
-from tests.unit.cli.test_ctl_diagnosis import NOW_S, awaited, member, status
+from tests.unit.cli.reports import NOW_S, awaited, member, status
 
 COMMANDS = (
     *("status", "explain", "members", "log", "watch", "metrics", "list-values", "debug"),

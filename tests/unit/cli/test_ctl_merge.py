@@ -10,12 +10,12 @@ from pmxcfs.cli.ctl.merge import command_line as command
 from pmxcfs.cli.db.directories import extract
 from pmxcfs.ids import NodeId
 from pmxcfs.node.storage_care import read_database
-from pmxcfs.replication.events import KeepLosingTree, Loss, StoreCommonTree
+from pmxcfs.replication.events import KeepTree, Loss, StoreCommonTree
 from pmxcfs.storage.database import write_database
 from pmxcfs.storage.kept.common_trees import CommonTreeFiles, note_of
-from pmxcfs.storage.kept.lost_trees import LostTrees
+from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.divergence import Fork
-from tests.unit.merge.test_comparison import base, copied, move, remove, write
+from tests.unit.merge.scene import base, copied, move, remove, write
 
 OTHER = frozenset({NodeId(2)})
 ERA = b"12345678"
@@ -31,7 +31,7 @@ class Scene:
 
     @property
     def kept(self):
-        (kept,) = LostTrees(self.state / "config.db", write_database).kept()
+        (kept,) = KeptTrees(self.state / "config.db", write_database).kept()
         return kept
 
     def split(self, there, here, *, has_base=True):
@@ -45,8 +45,8 @@ class Scene:
             trees.store(StoreCommonTree(OTHER, tuple(common.tree.entries()), (), ERA))
         entries, version = tuple(lost.tree.entries()), common.tree.root.version
         loss = Loss(OTHER, cluster.tree.root.version, Fork(version, version), (), frozenset([ERA]))
-        kept = KeepLosingTree(entries, 1_700_000_000, loss)
-        LostTrees(self.state / "config.db", write_database).keep(kept)
+        kept = KeepTree(entries, 1_700_000_000, loss)
+        KeptTrees(self.state / "config.db", write_database).keep(kept)
         trees.complete(self.kept, entries, loss)
         self.show(cluster)
 

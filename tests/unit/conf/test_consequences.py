@@ -11,7 +11,7 @@ from pmxcfs.conf.consequences import (
     needs_restart,
     surprises,
 )
-from pmxcfs.conf.editing import parsed
+from pmxcfs.conf.editing import parse
 from tests.unit.conf.slips import GOOD
 
 TWO = editing.without_node(GOOD, "node3")
@@ -23,8 +23,8 @@ ONLY_SECOND = SECOND_LINK.replace("ring0_addr", "# ring0_addr")
 
 def is_stopped(old, new, ring=(1, 2), down=None, unused=()):
     presence = Presence(1, {*ring}, down or {}, 0, lambda _, address: address in unused)
-    lost = losses(parsed(old), parsed(new), presence).keys()
-    return lack_of_quorum(parsed(old), parsed(new), presence, lost) is not None
+    lost = losses(parse(old), parse(new), presence).keys()
+    return lack_of_quorum(parse(old), parse(new), presence, lost) is not None
 
 
 @pytest.mark.parametrize(
@@ -61,24 +61,24 @@ def test_a_new_address_counts_only_if_some_host_has_it():
 
 def test_settings_that_a_reload_ignores_are_named():
     new = TWO.replace("hG", "other").replace("linknumber: 0", "mcastport: 5415")
-    assert needs_restart(parsed(TWO), parsed(new)) == ["cluster_name", "mcastport of link 0"]
-    assert needs_restart(parsed(TWO), parsed(TWO.replace("transport: knet", "token: 5000"))) == []
+    assert needs_restart(parse(TWO), parse(new)) == ["cluster_name", "mcastport of link 0"]
+    assert needs_restart(parse(TWO), parse(TWO.replace("transport: knet", "token: 5000"))) == []
 
 
 def test_exchanged_addresses_are_named():
     new = GOOD.replace("0.2", "0.x").replace("0.3", "0.2").replace("0.x", "0.3")
-    assert len([*surprises(parsed(GOOD), parsed(new))]) == 2
+    assert len([*surprises(parse(GOOD), parse(new))]) == 2
 
 
 def test_another_name_and_the_end_of_encryption_are_named():
     secure = GOOD.replace("cipher: none", "cipher: aes256").replace("hash: none", "hash: sha256")
-    found = [*surprises(parsed(secure), parsed(GOOD.replace("node3", "node33")))]
+    found = [*surprises(parse(secure), parse(GOOD.replace("node3", "node33")))]
     assert ["without encryption" in found[0], "listed as node33" in found[1]] == [True, True]
-    assert [*surprises(parsed(secure), parsed(secure))] == []
+    assert [*surprises(parse(secure), parse(secure))] == []
 
 
 def test_a_restart_is_due_while_corosync_has_another_value():
     running = {"totem.cluster_name": "hG", "totem.ip_version": "ipv4"}
     running["system.move_to_root_cgroup"] = "no"
-    assert awaits_restart(parsed(GOOD), running) == []
-    assert awaits_restart(parsed(GOOD.replace("hG", "other")), running) == ["cluster_name"]
+    assert awaits_restart(parse(GOOD), running) == []
+    assert awaits_restart(parse(GOOD.replace("hG", "other")), running) == ["cluster_name"]

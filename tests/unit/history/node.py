@@ -13,7 +13,7 @@ from pmxcfs.history.store import HistoryStore
 from pmxcfs.history.timeline import DIRECTORY
 from pmxcfs.replication.events import Commit
 from pmxcfs.tree.operations import Create, Mkdir, Rename, Write
-from pmxcfs.tree.state import Applied, Memdb
+from pmxcfs.tree.state import AppliedMessage, Memdb
 from pmxcfs.tree.tree import Tree
 
 MIB = 2**20
@@ -48,7 +48,7 @@ class Node:
         version, now_s = self.memdb.tree.root.version, int(self.now_s)
         outcome = self.memdb.apply(operation, 2, now_s, now_s)
         assert outcome.result >= 0, operation
-        return Commit(outcome.changes, message=Applied(version, 0, 0, 2, now_s, 0, b""))
+        return Commit(outcome.changes, message=AppliedMessage(version, 0, 0, 2, now_s, 0, b""))
 
     def do(self, *operations):
         for commit in map(self.apply, operations):

@@ -7,7 +7,7 @@ import pytest
 from pmxcfs.history import recorder
 from pmxcfs.history.steps import key_of
 from pmxcfs.replication.events import Commit
-from pmxcfs.tree.entry import merged
+from pmxcfs.tree.entry import combine_changes
 from pmxcfs.tree.operations import Create, Delete, Mkdir, SetMtime, Write
 from tests.unit.history.node import ANN, BOB, MIB
 
@@ -59,7 +59,9 @@ def test_an_author_who_is_announced_late_is_added_to_that_change_alone(node):
 
 
 def by_a_synchronisation(node, change, monkeypatch):
-    changes = merged(each for operation in change for each in node.apply(operation).changes)
+    changes = combine_changes(
+        each for operation in change for each in node.apply(operation).changes
+    )
     node.recorder.put([(Commit(tuple(changes), is_copy=True), node.now_s)])
 
 

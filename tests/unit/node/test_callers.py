@@ -11,7 +11,7 @@ from pmxcfs.node import driver as driver_module
 from pmxcfs.replication.events import Delivered
 from pmxcfs.tree.operations import Delete, Write
 from tests.disks import Disk
-from tests.unit.node.test_driver import ME, Outbox, clustered, standalone
+from tests.unit.node.scene import ME, Outbox, clustered, standalone
 
 
 @pytest.fixture(autouse=True)

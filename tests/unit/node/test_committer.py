@@ -8,7 +8,7 @@ from pmxcfs.node.committer import Committer
 from pmxcfs.replication.events import (
     Answer,
     Commit,
-    KeepLosingTree,
+    KeepTree,
     LeaveGroup,
     Multicast,
     StorePast,
@@ -19,7 +19,7 @@ from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.tree.operations import Create
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.unit.node.test_driver import BROKEN, LOCKED
+from tests.unit.node.scene import BROKEN, LOCKED
 
 NOW_S = 1_700_000_000
 
@@ -75,7 +75,7 @@ def changes_in(effects):
 
 
 def test_what_a_commit_would_drop_is_kept_before_it(scene):
-    effects = scene.effects(StorePast(b"era"), KeepLosingTree((), NOW_S))
+    effects = scene.effects(StorePast(b"era"), KeepTree((), NOW_S))
     assert scene.committer.commit(effects) == effects
     assert scene.disk.asked == [
         ("keep", (), NOW_S),
@@ -92,7 +92,7 @@ def test_the_past_of_a_copied_tree_is_not_stored_before_the_copy(scene):
 
 def test_a_tree_that_cannot_be_kept_yet_delays_the_commit_that_would_drop_it(scene):
     scene.disk.refusal["keep"] = LOCKED
-    effects = scene.effects(KeepLosingTree((), NOW_S))
+    effects = scene.effects(KeepTree((), NOW_S))
     assert scene.committer.commit(effects) == []
     assert scene.committer.retry() == []
     assert scene.disk.asked == [("keep", (), NOW_S)] * 2

@@ -8,43 +8,29 @@ import pytest
 import trio
 import trio.testing
 
-from pmxcfs.errors import OperationError, StorageError, TemporaryStorageError
-from pmxcfs.ids import Member, NodeId, Pid
+from pmxcfs.errors import OperationError
 from pmxcfs.node import driver as driver_module
-from pmxcfs.node.driver import Driver, Group, LoopbackGroup
 from pmxcfs.node.fsync import DROPPED_S_MAX
 from pmxcfs.node.timer import steady_s
 from pmxcfs.replication.events import (
     ChangesDropped,
     ConfigurationChange,
-    Connected,
     Delivered,
 )
 from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX
-from pmxcfs.replication.replica import QuorumChanged, Replica
+from pmxcfs.replication.replica import QuorumChanged
 from pmxcfs.tree.operations import Create, Mkdir, SetMtime
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
 from tests.disks import Disk
-
-NOW_S = 1_700_000_000
-BROKEN, LOCKED = StorageError("the disk is broken"), TemporaryStorageError("it is locked")
-ALONE = Member(NodeId(0), Pid(42))
-ME, OTHER = Member(NodeId(1), Pid(101)), Member(NodeId(2), Pid(202))
-
-
-class Outbox(Group):
-    """A group whose messages go nowhere until the test delivers them."""
-
-    def __init__(self):
-        self.sent = []
-        self.left_for_good = []
-
-    def multicast(self, data):
-        self.sent.append(data)
-
-    def leave(self, *, for_good):
-        self.left_for_good.append(for_good)
+from tests.unit.node.scene import (
+    BROKEN,
+    LOCKED,
+    ME,
+    NOW_S,
+    OTHER,
+    Outbox,
+    clustered,
+    standalone,
+)
 
 
 class Cache:
@@ -58,24 +44,6 @@ class Cache:
 
     def invalidate_all(self):
         self.invalidated.append(None)
-
-
-def standalone(disk, clock=lambda: NOW_S, steady_clock=None):
-    replica = Replica(Memdb(Tree.new(), NOW_S), node_name="alone", standalone=True)
-    driver = Driver(replica, disk, clock, steady_clock or clock)
-    group = LoopbackGroup(ALONE, driver.feed)
-    driver.attach(group)
-    group.start()
-    return driver
-
-
-def clustered(disk, outbox, me=ME, **options):
-    """Return a node, alone in its group, in sync and quorate."""
-    replica = Replica(Memdb(Tree.new(), NOW_S), node_name="node1", standalone=False)
-    driver = Driver(replica, disk, lambda: NOW_S, lambda: NOW_S, **options)
-    driver.attach(outbox)
-    driver.feed([Connected(me), ConfigurationChange((me,), joined=(me,)), QuorumChanged(True)])
-    return driver
 
 
 async def test_deliveries_of_one_wake_up_are_one_commit():

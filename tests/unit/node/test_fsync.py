@@ -9,15 +9,16 @@ import trio.testing
 from pmxcfs.errors import OperationError
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.node.driver import Group
-from pmxcfs.node.fsync import ROLL_WAIT_S_MAX, DurableDriver, FsyncWait
-from pmxcfs.replication.core import MessageHistory
+from pmxcfs.node.fsync import ROLL_WAIT_S_MAX, FsyncDriver, FsyncWait
+from pmxcfs.replication.core import MessageChain
 from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered
-from pmxcfs.replication.fsync.messages import DurabilityMessageType, Message, decode
-from pmxcfs.replication.fsync.protocol import ASK_PERIOD_S, Durability
+from pmxcfs.replication.fsync.messages import FsyncMessageType, Message, decode
+from pmxcfs.replication.fsync.protocol import ASK_PERIOD_S, FsyncProtocol
 from pmxcfs.replication.monitor import TimePassed
 from pmxcfs.status.state import ClusterInfo, ClusterNode
+from tests import disks
 from tests.logs import capture_logs
-from tests.unit.node import test_driver
+from tests.unit.node import scene as drivers
 
 ME, TWO, THREE = (Member(NodeId(number), Pid(number * 11)) for number in (1, 2, 3))
 CLUSTER = ClusterInfo(
@@ -45,9 +46,9 @@ class Scene(Group):
 
     def __init__(self, members=(ME, TWO, THREE)):
         self.sent = []
-        self.disk, self.history = Disk(), MessageHistory()
-        self.history.begin(b"era", is_replaced=False)
-        self.driver = DurableDriver(Durability(self.history, lambda: True), self.disk.sync)
+        self.disk, self.chain = Disk(), MessageChain()
+        self.chain.begin(b"era", is_replaced=False)
+        self.driver = FsyncDriver(FsyncProtocol(self.chain, lambda: True), self.disk.sync)
         self.driver.attach(self)
         self.driver.learn_nodes(CLUSTER)
         self.driver.learn_quorum(is_quorate=True)
@@ -60,7 +61,7 @@ class Scene(Group):
         pytest.fail("nothing makes us leave the durability group")
 
     def hear(self, sender, kind):
-        self.hear_point(sender, kind, self.history.point)
+        self.hear_point(sender, kind, self.chain.point)
 
     def hear_point(self, sender, kind, point):
         self.driver.feed([Delivered(sender, Message(kind, point).encode())])
@@ -95,8 +96,8 @@ async def test_who_is_not_answered_gets_eio_at_the_bound(autojump_clock, scene):
 
 
 async def test_the_bound_is_that_of_the_options(autojump_clock):
-    driver = test_driver.clustered(test_driver.Disk(), test_driver.Outbox(), fsync_wait_s=3)
-    driver.fsyncs.majority.attach(test_driver.Outbox())
+    driver = drivers.clustered(disks.Disk(), drivers.Outbox(), fsync_wait_s=3)
+    driver.fsyncs.majority.attach(drivers.Outbox())
     with pytest.raises(OperationError):
         await driver.fsyncs.wait()
     assert trio.current_time() == pytest.approx(3, abs=0.1)
@@ -105,8 +106,8 @@ async def test_the_bound_is_that_of_the_options(autojump_clock):
 async def test_our_disk_failing_is_eio_whatever_others_have(scene):
     scene.disk.error = OperationError(EIO)
     scene.disk.may_end.release()
-    scene.hear(TWO, DurabilityMessageType.DURABLE)
-    scene.hear(THREE, DurabilityMessageType.DURABLE)
+    scene.hear(TWO, FsyncMessageType.DURABLE)
+    scene.hear(THREE, FsyncMessageType.DURABLE)
     with pytest.raises(OperationError):
         await scene.driver.wait()
 
@@ -117,8 +118,8 @@ async def test_a_caller_that_is_cancelled_is_forgotten(scene, nursery):
             callers.start_soon(scene.driver.wait)
             await trio.testing.wait_all_tasks_blocked()
             scope.cancel()
-    scene.hear(TWO, DurabilityMessageType.DURABLE)
-    scene.hear(THREE, DurabilityMessageType.DURABLE)
+    scene.hear(TWO, FsyncMessageType.DURABLE)
+    scene.hear(THREE, FsyncMessageType.DURABLE)
     sent = len(scene.sent)
     scene.driver.feed([TimePassed(ASK_PERIOD_S)])
     assert len(scene.sent) == sent, "nobody waits any more"
@@ -126,13 +127,13 @@ async def test_a_caller_that_is_cancelled_is_forgotten(scene, nursery):
 
 async def test_the_disk_is_synced_for_others_and_then_they_are_told(scene, nursery):
     nursery.start_soon(scene.driver.run)
-    scene.hear(TWO, DurabilityMessageType.ASK)
-    scene.hear(THREE, DurabilityMessageType.ASK)
+    scene.hear(TWO, FsyncMessageType.ASK)
+    scene.hear(THREE, FsyncMessageType.ASK)
     await trio.testing.wait_all_tasks_blocked()
     assert (scene.disk.begun, scene.sent) == (1, [])
     scene.disk.may_end.release()
     await trio.testing.wait_all_tasks_blocked()
-    assert scene.sent == [Message(DurabilityMessageType.DURABLE, scene.history.point)]
+    assert scene.sent == [Message(FsyncMessageType.DURABLE, scene.chain.point)]
     assert scene.disk.begun == 1, "one sync was enough"
 
 
@@ -140,20 +141,20 @@ async def test_a_failed_sync_for_others_tells_nothing_and_is_tried_again(scene, 
     nursery.start_soon(scene.driver.run)
     scene.disk.error = OperationError(EIO)
     scene.disk.may_end.release()
-    scene.hear(TWO, DurabilityMessageType.ASK)
+    scene.hear(TWO, FsyncMessageType.ASK)
     await trio.testing.wait_all_tasks_blocked()
     assert scene.sent == []
     scene.disk.error = None
     scene.disk.may_end.release()
     scene.driver.on_progress()
     await trio.testing.wait_all_tasks_blocked()
-    assert [message.type for message in scene.sent] == [DurabilityMessageType.DURABLE]
+    assert [message.type for message in scene.sent] == [FsyncMessageType.DURABLE]
 
 
 def answer_roll(scene, *members):
     """Bring our call back, and the answers of these members."""
-    call = next(each for each in reversed(scene.sent) if each.type is DurabilityMessageType.CALL)
-    answer = Message(DurabilityMessageType.HERE, call.point).encode()
+    call = next(each for each in reversed(scene.sent) if each.type is FsyncMessageType.CALL)
+    answer = Message(FsyncMessageType.HERE, call.point).encode()
     scene.driver.feed([Delivered(ME, call.encode())])
     scene.driver.feed([Delivered(member, answer) for member in members])
 
@@ -186,11 +187,11 @@ async def test_however_many_want_to_know_there_is_one_call_a_second(autojump_clo
     await ask()
     assert scene.driver.count_silent() == 0
     assert answers == [{1: True, 2: True, 3: True}] * 51
-    calls = [message for message in scene.sent if message.type is DurabilityMessageType.CALL]
+    calls = [message for message in scene.sent if message.type is FsyncMessageType.CALL]
     assert len(calls) == 1
     await trio.sleep(ROLL_WAIT_S_MAX)
     assert scene.driver.count_silent() == 0
-    assert sum(message.type is DurabilityMessageType.CALL for message in scene.sent) == 2
+    assert sum(message.type is FsyncMessageType.CALL for message in scene.sent) == 2
 
 
 async def test_a_roll_call_that_corosync_does_not_carry_names_nobody(autojump_clock, scene):
@@ -229,7 +230,7 @@ async def test_what_becomes_of_fsyncs_is_counted(autojump_clock, scene):
     scene.disk.may_end.release()
     with pytest.raises(OperationError):
         await scene.driver.wait()
-    scene.hear(TWO, DurabilityMessageType.DURABLE)
+    scene.hear(TWO, FsyncMessageType.DURABLE)
     scene.disk.may_end.release()
     await scene.driver.wait()
     scene.disk.error = OperationError(EIO)

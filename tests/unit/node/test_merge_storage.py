@@ -7,19 +7,19 @@ import trio
 
 from pmxcfs.ids import NodeId
 from pmxcfs.node import merge_storage
-from pmxcfs.node.merge_storage import common_trees_stored
-from pmxcfs.replication.events import KeepLosingTree, Loss, StoreCommonTree
+from pmxcfs.node.merge_storage import run_merge_storage
+from pmxcfs.replication.events import KeepTree, Loss, StoreCommonTree
 from pmxcfs.replication.replica import Replica
 from pmxcfs.storage.database import write_database
 from pmxcfs.storage.kept.common_trees import note_merged, note_of
-from pmxcfs.storage.kept.lost_trees import LostTrees
+from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.divergence import Fork
 from tests.unit.tree.scene import a_memdb
 
 WINNER, ERA = frozenset({NodeId(2)}), b"12345678"
 COMMON, LOST = (a_memdb(*names).tree for names in (("a",), ("a", "b")))
 FORK = Fork(COMMON.root.version, COMMON.root.version)
-LOSING = KeepLosingTree(
+LOSING = KeepTree(
     tuple(LOST.entries()), 1_700_000_000, Loss(WINNER, 99, FORK, (), frozenset({ERA}))
 )
 
@@ -44,12 +44,12 @@ class Parts:
 
 @pytest.fixture
 def trees(tmp_path):
-    return LostTrees(tmp_path / "config.db", write_database)
+    return KeptTrees(tmp_path / "config.db", write_database)
 
 
 async def test_all_is_stored_before_the_end_and_the_cluster_log_tells_of_it(tmp_path, trees):
     parts = Parts()
-    async with common_trees_stored(parts, parts, trees):
+    async with run_merge_storage(parts, parts, trees):
         trees.keep(LOSING)
         parts.store(StoreCommonTree(WINNER, tuple(COMMON.entries()), (), ERA))
         parts.store(LOSING)
@@ -67,7 +67,7 @@ async def test_a_tree_that_an_earlier_process_has_kept_is_published_until_it_is_
     parts = Parts()
     trees.keep(LOSING)
     (kept,) = trees.kept()
-    async with common_trees_stored(parts, parts, trees):
+    async with run_merge_storage(parts, parts, trees):
         checksum = note_of(kept).checksum
         assert await parts.values.receive() == f"{os.getpid()} {checksum}\0".encode()
         note_merged(kept, note_of(kept))

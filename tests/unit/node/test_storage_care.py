@@ -11,19 +11,19 @@ from pmxcfs.errors import OperationError
 from pmxcfs.node import committer, storage_care
 from pmxcfs.node.driver import Driver, LoopbackGroup
 from pmxcfs.node.fsync import SharedSync
-from pmxcfs.node.storage_care import Stored, looked_after, opened, stored
+from pmxcfs.node.storage_care import OpenStorage, open_journal, open_storage, run_storage
 from pmxcfs.options import Options
-from pmxcfs.replication.events import KeepLosingTree
+from pmxcfs.replication.events import KeepTree
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.storage import writer
 from pmxcfs.storage.database import Database, write_database
-from pmxcfs.storage.kept.lost_trees import LostTrees
+from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.logs import capture_logs
-from tests.unit.node.test_driver import ALONE
+from tests.unit.node.scene import ALONE
 
 WITHIN_S = 20
 
@@ -33,7 +33,7 @@ class Scene:
 
     def __init__(self, path):
         self.path = path
-        self.lost_trees = LostTrees(path, write_database)
+        self.kept_trees = KeptTrees(path, write_database)
 
     @contextlib.asynccontextmanager
     async def running(self):
@@ -43,7 +43,7 @@ class Scene:
         with (
             trio.fail_after(WITHIN_S),
             contextlib.closing(database),
-            stored(database, memdb, self.lost_trees, self.path) as storage,
+            open_journal(database, memdb, self.kept_trees, self.path) as storage,
         ):
             replica = Replica(memdb, node_name="a", standalone=True)
             syncs = SharedSync(storage.sync)
@@ -51,9 +51,9 @@ class Scene:
             group = LoopbackGroup(ALONE, driver.feed)
             driver.attach(group)
             group.start()
-            parts = Stored(database, storage, memdb, self.lost_trees, self.path)
+            parts = OpenStorage(database, storage, memdb, self.kept_trees, self.path)
             self.storage = storage
-            async with looked_after(parts, driver, syncs):
+            async with run_storage(parts, driver, syncs):
                 yield driver
 
     def saved(self, path=None):
@@ -64,8 +64,8 @@ class Scene:
 
     def kept(self):
         """Return the names in the tree that was kept."""
-        assert self.lost_trees.rescued is not None
-        return self.saved(self.lost_trees.rescued)
+        assert self.kept_trees.rescued is not None
+        return self.saved(self.kept_trees.rescued)
 
 
 @pytest.fixture
@@ -139,7 +139,7 @@ async def test_a_backup_written_over_the_database_stays_as_it_is(scene, tmp_path
         await driver.submit(Create(b"a"))
         scene.path.write_bytes(backup.read_bytes())
         if is_noticed:
-            await until(lambda: scene.lost_trees.rescued is not None)
+            await until(lambda: scene.kept_trees.rescued is not None)
     assert scene.kept() == {"a"}
     assert scene.saved() == set()
     assert not scene.path.with_name("config.db-redo").exists()
@@ -155,11 +155,11 @@ async def test_a_lost_tree_is_kept_as_soon_as_there_is_room(scene, monkeypatch):
             raise OSError(errno.ENOSPC, "No space left on device")
         write_database(path, entries)
 
-    scene.lost_trees = LostTrees(scene.path, write)
+    scene.kept_trees = KeptTrees(scene.path, write)
     async with scene.running() as driver:
         await driver.submit(Create(b"a"))
         scene.path.unlink()
-        await until(lambda: scene.lost_trees.rescued is not None)
+        await until(lambda: scene.kept_trees.rescued is not None)
     assert scene.kept() == {"a"}
 
 
@@ -169,13 +169,13 @@ async def test_a_sound_database_leaves_nothing_behind_and_no_warning(scene):
             await driver.submit(Create(b"a"))
             await driver.submit(Write(b"a", 0, b"text"))
             scene.path.touch()
-    assert scene.lost_trees.kept() == []
+    assert scene.kept_trees.kept() == []
     assert not [line for line in logs if line["log_level"] != "info"]
 
 
 def test_who_starts_with_a_new_database_is_told_of_the_trees_kept_beside_it(tmp_path):
     options = Options("n", state_dir=tmp_path, corosync_conf=tmp_path / "none")
-    LostTrees(options.database, write_database).keep(KeepLosingTree(tuple(Tree.new().entries()), 0))
-    with capture_logs() as logs, opened(options):
+    KeptTrees(options.database, write_database).keep(KeepTree(tuple(Tree.new().entries()), 0))
+    with capture_logs() as logs, open_storage(options):
         pass
     assert "trees of an earlier one are kept beside it" in logs[0]["event"]

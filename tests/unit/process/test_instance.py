@@ -43,7 +43,7 @@ def predecessor(options):
     readable, writable = os.pipe()
     if not (child := os.fork()):
         try:
-            with instance.claimed(options):
+            with instance.claim_directories(options):
                 os.write(writable, b"claimed")
                 signal.pause()
         finally:
@@ -92,10 +92,10 @@ def test_no_other_account_can_keep_a_daemon_from_starting(options, monkeypatch, 
     options.lock_file.touch(0o666)
     with locked_by_a_stranger(options.state_dir.parent / name, is_orphan=is_orphan):
         assert instance.daemon_of(options.database) is None
-        with instance.claimed(options):
+        with instance.claim_directories(options):
             assert stat.S_IMODE(options.lock_file.stat().st_mode) == 0o600
             assert instance.daemon_of(options.database) == instance.Daemon(os.getpid())
-        with instance.claimed(options):
+        with instance.claim_directories(options):
             pass
 
 
@@ -104,7 +104,7 @@ def test_a_lock_file_that_was_open_to_all_still_keeps_out_every_release(options)
     """The C daemon and earlier releases open it once, and wait for that."""
     options.lock_file.write_text("1000")
     options.lock_file.chmod(0o666)
-    with options.lock_file.open() as earlier, instance.claimed(options):
+    with options.lock_file.open() as earlier, instance.claim_directories(options):
         for lock_file in (earlier, options.lock_file.open()):
             with lock_file, pytest.raises(BlockingIOError):
                 fcntl.flock(lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -124,7 +124,7 @@ def test_what_an_earlier_package_left_open_is_closed_before_a_database_is(
     os.chown(options.state_dir / "config.db", 33, 33)
     (options.state_dir / "backup").mkdir(0o755)
     instance.prepare_directories(options, 33)
-    with instance.claimed(options):
+    with instance.claim_directories(options):
         instance.make_files_private(options.state_dir)
     found = options.state_dir.stat()
     assert (stat.S_IMODE(found.st_mode), found.st_gid) == (0o750, 0)
@@ -150,12 +150,12 @@ def test_a_second_daemon_is_told_who_runs_whatever_was_removed(
         pytest.raises(
             StartError, match=rf"pmxcfs \(pid {predecessor.pid}\) uses .*: stop it first"
         ),
-        instance.claimed(options),
+        instance.claim_directories(options),
     ):
         pytest.fail("both run")
     with (
         pytest.raises(StartError, match=f"pid {predecessor.pid}"),
-        instance.claimed_database(options.database),
+        instance.claim_database(options.database),
     ):
         pytest.fail("a tool would replace the database under a daemon")
 
@@ -168,21 +168,21 @@ def test_a_daemon_with_the_same_run_directory_would_take_the_sockets(
     elsewhere.mkdir()
     with (
         pytest.raises(StartError, match=rf"pid {predecessor.pid}\) uses {options.run_dir}"),
-        instance.claimed(replace(options, state_dir=elsewhere)),
+        instance.claim_directories(replace(options, state_dir=elsewhere)),
     ):
         pytest.fail("both run")
 
 
 def test_a_predecessor_that_ends_is_waited_for(options, predecessor):
     threading.Timer(0.2, predecessor.kill).start()
-    with instance.claimed(options):
+    with instance.claim_directories(options):
         assert instance.daemon_of(options.database) == instance.Daemon(os.getpid())
 
 
 def test_a_directory_that_is_missing_is_named(tmp_path):
     with (
         pytest.raises(StartError, match="missing"),
-        instance.claimed_database(tmp_path / "missing" / "config.db"),
+        instance.claim_database(tmp_path / "missing" / "config.db"),
     ):
         pytest.fail("there is nothing to lock")
 
@@ -247,6 +247,6 @@ def test_the_restart_flag_replaces_a_link_and_follows_none(tmp_path):
 
 def test_a_lock_file_that_is_a_link_is_not_followed(options, tmp_path):
     options.lock_file.symlink_to(tmp_path / "elsewhere")
-    with pytest.raises(StartError, match="lockfile"), instance.claimed(options):
+    with pytest.raises(StartError, match="lockfile"), instance.claim_directories(options):
         pytest.fail("it was followed")
     assert not (tmp_path / "elsewhere").exists()

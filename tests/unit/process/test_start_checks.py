@@ -9,7 +9,7 @@ import pytest
 from pmxcfs.options import Options
 from pmxcfs.process import start_checks
 from pmxcfs.process.instance import StartError
-from pmxcfs.process.start_checks import check, of_host, of_mount
+from pmxcfs.process.start_checks import check_host, check_mount, raise_first
 
 
 def test_files_below_an_unmounted_mount_point_are_named_and_can_be_moved_away(
@@ -19,26 +19,26 @@ def test_files_below_an_unmounted_mount_point_are_named_and_can_be_moved_away(
     mountpoint.mkdir()
     for number in range(7):
         (mountpoint / f"{number}.cfg").touch()
-    (obstacle,) = of_mount(mountpoint, tmp_path / "pid")
+    (obstacle,) = check_mount(mountpoint, tmp_path / "pid")
     assert "0.cfg, 1.cfg, 2.cfg, 3.cfg, 4.cfg and 2 more" in obstacle.sentence
     found = tmp_path / "found"
     for command in obstacle.commands:
         command = command.replace("/root/found-below-mount", str(found))
         subprocess.run(command, shell=True, check=True)
     assert len(list(found.iterdir())) == 7
-    assert list(of_mount(mountpoint, tmp_path / "pid")) == []
+    assert list(check_mount(mountpoint, tmp_path / "pid")) == []
 
 
 def test_whoever_is_not_root_is_told_so(monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(StartError, match="only root can start pmxcfs: sudo pmxcfs"):
-        check(of_host(Options("node1")))
+        raise_first(check_host(Options("node1")))
 
 
 def test_a_damaged_database_is_copied_from_the_cluster_if_there_is_one():
     database = Path("/var/lib/pve-cluster/config.db")
-    assert "repair" in str(start_checks.mending(database, has_cluster=False))
-    in_cluster = str(start_checks.mending(database, has_cluster=True))
+    assert "repair" in str(start_checks.repair_advice(database, has_cluster=False))
+    in_cluster = str(start_checks.repair_advice(database, has_cluster=True))
     assert "'state  *writable' && mkdir -p /root/damaged && mv /var/lib/" in in_cluster
 
 
@@ -52,7 +52,7 @@ def test_a_directory_that_others_can_write_to_is_refused(tmp_path, which, owner,
     os.chown(directory, owner, 33)
     options = Options("node1", state_dir=tmp_path / "state_dir", run_dir=tmp_path / "run_dir")
     with pytest.raises(StartError, match=rf"other than root can write to .*{which}: chown root"):
-        check(of_host(options))
+        raise_first(check_host(options))
     assert directory.stat().st_uid == owner
 
 
@@ -60,7 +60,7 @@ def test_a_directory_that_others_can_write_to_is_refused(tmp_path, which, owner,
 def test_without_the_group_there_is_no_start(monkeypatch):
     monkeypatch.setattr(start_checks, "GROUP_NAME", "no-such-group")
     with pytest.raises(StartError, match="there is no group no-such-group: groupadd --system"):
-        check(of_host(Options("node1")))
+        raise_first(check_host(Options("node1")))
 
 
 @pytest.mark.needs("root")
@@ -76,9 +76,9 @@ def test_a_disk_that_takes_nothing_is_named_before_sqlite_fails(
     tmp_path, monkeypatch, field, value, said
 ):
     options = Options("node1", state_dir=tmp_path, run_dir=tmp_path)
-    check(of_host(options))
+    raise_first(check_host(options))
     disk = list(os.statvfs(tmp_path))
     disk[field] = value
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result(disk))
     with pytest.raises(StartError, match=f"the disk of .* {said}"):
-        check(of_host(options))
+        raise_first(check_host(options))

@@ -16,10 +16,10 @@ Outputs are the effects, and what ``fsync`` guarantees if that has changed.
 
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication import events
-from pmxcfs.replication.core import MessageHistory
+from pmxcfs.replication.core import MessageChain
 from pmxcfs.replication.fsync.guarantee import Votes
-from pmxcfs.replication.fsync.messages import DurabilityMessageType, Message, decode
-from pmxcfs.replication.fsync.protocol import Durability
+from pmxcfs.replication.fsync.messages import FsyncMessageType, Message, decode
+from pmxcfs.replication.fsync.protocol import FsyncProtocol
 from tests.sim.world.message_text import text_of_result
 
 
@@ -29,35 +29,37 @@ def member(number):
 
 
 class FsyncPlayer:
-    """One member, its history, and that of the others."""
+    """One member, its chain, and that of the others."""
 
     def __init__(self):
-        self.ours, self.theirs = MessageHistory(), MessageHistory()
+        self.ours, self.theirs = MessageChain(), MessageChain()
         self.tree_nodes = frozenset(map(NodeId, (1, 2, 3)))
         self.is_lagging = False
-        self.machine = Durability(self.ours, lambda: not self.is_lagging, lambda: self.tree_nodes)
+        self.machine = FsyncProtocol(
+            self.ours, lambda: not self.is_lagging, lambda: self.tree_nodes
+        )
         self._before = None
-        self._mark = None
+        self._sync_point = None
         self._call = None
         self._count = 0
         self._agreements = 0
         for line in ("votes 1 1 1", "quorum on", "connect", "members 1 2 3", "agree"):
             self._do(line)
-        self._promise = self.machine.promise
+        self._guarantee = self.machine.guarantee
 
     def play(self, line):
         """Do what a line says, and yield what came of it."""
         yield from map(self._text, self._do(line))
         if line.startswith("who"):
-            yield ", ".join(self.machine.lacking(events.Ticket(int(line.split()[1]))))
+            yield ", ".join(self.machine.missing_nodes(events.Ticket(int(line.split()[1]))))
         if line == "call" or "HERE" in line or "CALL" in line:
             answers = self.machine.roll.answers
             here = [str(node_id) for node_id, is_here in sorted(answers.items()) if is_here]
             end = "complete" if self.machine.roll.is_complete else "incomplete"
             yield f"answers of {' '.join(here) or 'nobody'} ({len(answers)} were called): {end}"
-        if self.machine.promise is not self._promise:
-            self._promise = self.machine.promise
-            yield f"fsync now guarantees: {self._promise.value}"
+        if self.machine.guarantee is not self._guarantee:
+            self._guarantee = self.machine.guarantee
+            yield f"fsync now guarantees: {self._guarantee.value}"
 
     def _do(self, line):
         if ":" in line:
@@ -68,10 +70,12 @@ class FsyncPlayer:
             case "fsync":
                 return machine.ask(events.Ticket(numbers[0]))
             case "mark":
-                self._mark = machine.mark()
+                self._sync_point = machine.sync_point()
             case "synced":
-                mark, self._mark = self._mark or machine.mark(), None
-                return machine.note_synced(mark, events.Ticket(numbers[0]) if numbers else None)
+                sync_point, self._sync_point = self._sync_point or machine.sync_point(), None
+                return machine.note_synced(
+                    sync_point, events.Ticket(numbers[0]) if numbers else None
+                )
             case "withdraw":
                 machine.withdraw(events.Ticket(numbers[0]))
             case "change":
@@ -118,10 +122,10 @@ class FsyncPlayer:
 
     def _change(self, words):
         self._before = self.theirs.point
-        for history in (self.ours, self.theirs):
+        for chain in (self.ours, self.theirs):
             self._count += bool(words)
-            if words != [{id(self.ours): "there", id(self.theirs): "here"}[id(history)]]:
-                history.note(member(2), self._count)
+            if words != [{id(self.ours): "there", id(self.theirs): "here"}[id(chain)]]:
+                chain.note(member(2), self._count)
 
     def _hear(self, who, text):
         kind, _, change = text.partition(" | ")
@@ -134,7 +138,7 @@ class FsyncPlayer:
         if kind in ("CALL", "HERE") and self._call is not None and change != "another":
             point = self._call
         assert point is not None
-        data = Message(DurabilityMessageType[kind], point).encode()
+        data = Message(FsyncMessageType[kind], point).encode()
         if change == "damaged":
             data = data[:-1] + bytes([data[-1] ^ 1])
         return self.machine.step(events.Delivered(sender, data))
@@ -145,7 +149,7 @@ class FsyncPlayer:
                 return f"answer {ticket}: {text_of_result(result)}"
             case events.Multicast(data):
                 message = decode(data)
-                if message.type is DurabilityMessageType.CALL:
+                if message.type is FsyncMessageType.CALL:
                     self._call = message.point
                 return f"send {message.type.name} {message.point.position}"
         return "sync the disk"

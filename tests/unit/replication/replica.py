@@ -152,9 +152,9 @@ class ReplicaPlayer:
             case "disk":
                 return self._note(getattr(self.replica, f"on_disk_{words[0]}")(self.now_s))
             case "anew":
-                return self._note(self.replica.begin_anew(b"totem {}", self.now_s))
+                return self._note(self.replica.reset_for_join(b"totem {}", self.now_s))
             case "found":
-                return self._note(self.replica.found(self.now_s))
+                return self._note(self.replica.bootstrap(self.now_s))
             case "stopping":
                 self.replica.on_stopping()
             case "quorum":

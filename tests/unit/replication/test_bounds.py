@@ -3,7 +3,7 @@
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication.core import Mode, Point
 from pmxcfs.replication.events import LeaveGroup
-from pmxcfs.replication.fsync.messages import DurabilityMessageType, Message
+from pmxcfs.replication.fsync.messages import FsyncMessageType, Message
 from pmxcfs.replication.fsync.roll_call import RollCall
 from pmxcfs.replication.wire import MessageType
 from tests.unit.replication.stage import HIGH, LOW, ME, normal, protocol, stage_in
@@ -30,5 +30,5 @@ def test_who_would_have_to_hold_more_than_64_mib_leaves():
 def test_a_flood_of_calls_is_answered_within_a_bound():
     roll, caller = RollCall(), Member(NodeId(2), Pid(22))
     for number in range(1000):
-        roll.hear(caller, LOW, Message(DurabilityMessageType.CALL, Point(number, bytes(16))))
+        roll.hear(caller, LOW, Message(FsyncMessageType.CALL, Point(number, bytes(16))))
     assert len(roll.answers_owed()) == 64

@@ -4,7 +4,7 @@ import pytest
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import NodeId
-from pmxcfs.replication.events import KeepLosingTree
+from pmxcfs.replication.events import KeepTree
 from pmxcfs.replication.lineage import (
     ERAS_MAX,
     FINGERPRINTS_MAX,
@@ -67,7 +67,7 @@ class Side:
         if is_told:
             self.past.hear(NodeId(2), encode_lineage(winner.past.lineage))
         effects = self.past.note_copy(self.memdb.tree, winner.memdb.tree, winners, NodeId(1), 0)
-        return next((each.loss for each in effects if isinstance(each, KeepLosingTree)), None)
+        return next((each.loss for each in effects if isinstance(each, KeepTree)), None)
 
 
 @pytest.fixture(params=[True, False], ids=["told", "of the reference"])

@@ -77,7 +77,7 @@ def test_it_is_known_who_is_waited_for_whose_tree_all_copied_and_what_was_applie
     replica = player.replica
     assert (replica.refusal, replica.delayed) == (WITHOUT_QUORUM, 1)
     assert (replica.source, replica.waiting, replica.culprits) == (1, None, [])
-    assert (replica.applied, replica.applied_bytes, replica.history.position) == (2, 4, 2)
+    assert (replica.applied, replica.applied_bytes, replica.chain.position) == (2, 4, 2)
     list(player.play("quorum on"))
     list(player.play("members 1 2 3"))
     assert replica.waiting.waits_for == tuple(replica.culprits) == ("node1 (id 1, pid 101)",)

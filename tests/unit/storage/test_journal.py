@@ -6,11 +6,11 @@ import pytest
 
 from pmxcfs.errors import StorageError
 from pmxcfs.storage.journal import HALF_BYTES, Journal, halves_in, is_ours, messages_after
-from pmxcfs.tree.state import Applied
+from pmxcfs.tree.state import AppliedMessage
 
 
 def message(number, size_bytes=10):
-    return Applied(number, 1, 2, 3, 4, 5, bytes([number % 256]) * size_bytes)
+    return AppliedMessage(number, 1, 2, 3, 4, 5, bytes([number % 256]) * size_bytes)
 
 
 class Scene:

@@ -10,9 +10,9 @@ import pytest
 
 from pmxcfs.cli.db.check import examine
 from pmxcfs.cli.db.copies import take_snapshot
-from pmxcfs.node.storage_care import stored
+from pmxcfs.node.storage_care import open_journal
 from pmxcfs.storage.database import Database, write_database
-from pmxcfs.storage.kept.lost_trees import LostTrees
+from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create, Delete, Rename, Write
 from pmxcfs.tree.state import Memdb
 from tests.crashes import crash_after
@@ -26,7 +26,7 @@ def files_in(path):
     database = Database.open(path, 2)
     memdb = Memdb(database.load(), 2)
     try:
-        with stored(database, memdb, LostTrees(path, write_database), path):
+        with open_journal(database, memdb, KeptTrees(path, write_database), path):
             return {entry.name.decode() for entry in memdb.tree.entries() if entry.inode}
     finally:
         database.close()

@@ -7,7 +7,7 @@ import pytest
 
 from pmxcfs.errors import OperationError
 from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.replication.core import MessageHistory
+from pmxcfs.replication.core import MessageChain
 from pmxcfs.replication.tree_group import TreeApplication
 from pmxcfs.tree import limits
 from pmxcfs.tree.entry import Inode
@@ -24,7 +24,7 @@ from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.disks import Disk
 from tests.logs import capture_logs
-from tests.unit.node.test_driver import NOW_S, standalone
+from tests.unit.node.scene import NOW_S, standalone
 from tests.unit.tree.scene import a_memdb, do
 
 ME = Member(NodeId(1), Pid(1))
@@ -189,5 +189,5 @@ def test_a_tree_that_is_nearly_full_is_told_of_at_the_start(small):
     assert entry.inode == inode
     memdb.tree.put(replace(entry, data=bytes(900), size=900))
     with capture_logs() as lines:
-        TreeApplication(memdb, MessageHistory())
+        TreeApplication(memdb, MessageChain())
     assert len(lines) == 1

@@ -12,9 +12,9 @@ from collections import Counter
 from collections.abc import Set as AbstractSet
 
 from pmxcfs.cli.ctl.cluster.host import COROSYNC_PORT, VerbError
-from pmxcfs.cli.output import listed, notes
+from pmxcfs.cli.output import join_words, notes
 from pmxcfs.conf.text import Configuration, Host, as_number
-from pmxcfs.conf.this_host import interface_addresses, resolved
+from pmxcfs.conf.this_host import interface_addresses, resolve
 
 SILENT_S_MIN = 8.0
 TURN_S_MAX = 25.0
@@ -32,14 +32,14 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
     """
     others = [each for each in cluster.hosts if each != own]
     earlier = {each for each in others if each.is_invited and each.node_id < own.node_id}
-    known = {str(ip): each for each in others for name in each.addresses for ip in resolved(name)}
+    known = {str(ip): each for each in others for name in each.addresses for ip in resolve(name)}
     # knet pings four times within the token's timeout.
     token_ms = cluster.number("totem.token", 3000) + 650 * len(others)
     silent_s_max = max(SILENT_S_MIN, 2 * token_ms / 1000)
     give_up_s, awaited = 0.0, None
     while others and (callers := _callers(cluster, own, silent_s_max)) is not None:
         if not callers:
-            ports = listed([str(_port_of(cluster, link)) for link in own.links])
+            ports = join_words([str(_port_of(cluster, link)) for link in own.links])
             raise VerbError(
                 f"no corosync of the cluster reaches {own.name}. Open UDP port {ports} between all "
                 f"hosts, and see that corosync runs on {others[0].name}. If the invitation was "
@@ -47,13 +47,13 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
             )
         if strangers := sorted(callers - known.keys()):
             raise VerbError(
-                f"the invitation is out of date: it does not list {listed(strangers)}, whose "
+                f"the invitation is out of date: it does not list {join_words(strangers)}, whose "
                 f"corosync calls {own.name}. Get a new one: {how_to_invite(cluster, own)}\n"
                 "If that host is in another cluster, which still lists this one, add --force"
             )
         absent = earlier - {known[each] for each in callers}
         if absent and absent != awaited:
-            names = listed(sorted(each.name for each in absent))
+            names = join_words(sorted(each.name for each in absent))
             notes.print(f"letting {names} join first, for up to {TURN_S_MAX:.0f} s ...")
             give_up_s, awaited = time.monotonic() + TURN_S_MAX, absent
         if not absent or time.monotonic() > give_up_s:
@@ -81,7 +81,7 @@ def _callers(cluster: Configuration, own: Host, silent_s_max: float) -> Abstract
         return None
     heard, is_known = set[str](), False
     for link, name in own.by_link.items():
-        for address in set(resolved(name)) & set(interface_addresses()):
+        for address in set(resolve(name)) & set(interface_addresses()):
             try:
                 heard |= _listen(str(address), _port_of(cluster, link), silent_s_max)
             except OSError:

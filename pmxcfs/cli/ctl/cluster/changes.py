@@ -13,10 +13,10 @@ from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.cli.ctl.client import look_at_corosync
 from pmxcfs.cli.ctl.cluster import host
 from pmxcfs.cli.ctl.cluster.host import CONF, TREE_CONF, VerbError
-from pmxcfs.cli.output import listed, notes
+from pmxcfs.cli.output import join_words, notes
 from pmxcfs.conf import editing, this_host
 from pmxcfs.conf.consequences import Presence, lack_of_quorum
-from pmxcfs.conf.editing import encoded, parsed
+from pmxcfs.conf.editing import encode, parse
 from pmxcfs.conf.text import version_of
 from pmxcfs.options import MOUNTPOINT
 from pmxcfs.process.files import write_whole
@@ -66,7 +66,7 @@ def change(edit: Callable[[str], str], *, is_followed: bool = True) -> str:
     """
     text = present()
     if edit(text) != text:
-        with locked():
+        with hold_lock():
             text = present()
             if (after := edit(text)) != text:
                 _require_loaded(text)
@@ -80,7 +80,7 @@ def change(edit: Callable[[str], str], *, is_followed: bool = True) -> str:
 
 def _require_loaded(text: str) -> None:
     """Refuse to build on a text that corosync cannot load, as it would not load the next either."""
-    version = parsed(text).version
+    version = parse(text).version
     if 0 < host.running_version() < version and host.is_reload_refused():
         raise VerbError(
             f"nothing was changed, because corosync on {host.name()} cannot load version {version} "
@@ -90,8 +90,8 @@ def _require_loaded(text: str) -> None:
 
 def put_as_newest(text: str) -> str:
     """Put a text into the tree with a version above the tree's and the host's, and return it."""
-    versions = (version_of(encoded(each)) for each in (tree_text(), host.conf_text()))
-    text = editing.raised(text, above=max(versions))
+    versions = (version_of(encode(each)) for each in (tree_text(), host.conf_text()))
+    text = editing.raise_version(text, above=max(versions))
     put(text)
     return text
 
@@ -103,12 +103,12 @@ def put(text: str) -> None:
         VerbError: it is certain to fail, or the node is read-only.
     """
     used = this_host.text_in_use(CONF)
-    lacks = this_host.lack_of_host(encoded(text), CONF.parent, used)
+    lacks = this_host.lack_of_host(encode(text), CONF.parent, used)
     if found := editing.flaws(text, used.decode(errors="surrogateescape")) or [*map(str, lacks)]:
         raise VerbError(f"corosync could not work with this corosync.conf: {'; '.join(found)}")
     draft = TREE_CONF.with_name("corosync.conf.new")
     try:
-        draft.write_bytes(encoded(text))
+        draft.write_bytes(encode(text))
         draft.rename(TREE_CONF)
     except OSError as error:
         with suppress(OSError):
@@ -129,9 +129,9 @@ def without_daemon() -> dict[int, str]:
 
 def wait_until_on_host(text: str) -> None:
     """Wait until the daemon has written a text, or a later one, to the host's file."""
-    version = parsed(text).version
+    version = parse(text).version
     host.wait_until(
-        lambda: version_of(encoded(host.conf_text())) >= version,
+        lambda: version_of(encode(host.conf_text())) >= version,
         f"pmxcfs to write {CONF}",
         "journalctl -u pve-cluster -n 50 says why",
         within_s=FOLLOWED_WITHIN_S,
@@ -144,7 +144,7 @@ def follow(text: str) -> None:
     Raises:
         VerbError: some do not, and are named.
     """
-    version, names = parsed(text).version, {each.node_id: each.name for each in parsed(text).hosts}
+    version, names = parse(text).version, {each.node_id: each.name for each in parse(text).hosts}
     began_s = reloaded_s = time.monotonic()
     excused, is_refused = without_daemon(), False
     while True:
@@ -156,8 +156,8 @@ def follow(text: str) -> None:
         if is_refused or time.monotonic() - began_s > FOLLOWED_WITHIN_S:
             raise VerbError(
                 f"corosync has not loaded version {version} of corosync.conf on "
-                f"{listed(late or [host.name()])}: pmxcfs-ctl explain and journalctl -u corosync "
-                "there say why"
+                f"{join_words(late or [host.name()])}: pmxcfs-ctl explain and journalctl -u "
+                "corosync there say why"
             )
         if time.monotonic() - reloaded_s > RELOAD_PERIOD_S:  # some host had not written its file
             is_refused, reloaded_s = host.is_reload_refused(), time.monotonic()
@@ -183,7 +183,7 @@ def follow_or_revert(text: str, before: str, staying: AbstractSet[int]) -> None:
     except VerbError as failure:
         notes.print(f"{failure}. Putting the old text back ...")
         try:
-            _revert(editing.raised(before, above=parsed(text).version))
+            _revert(editing.raise_version(before, above=parse(text).version))
         except VerbError as error:
             raise VerbError(
                 f"the old text could not be put back on all nodes: {error}. This host has it in "
@@ -199,13 +199,13 @@ def _check_ring(text: str, staying: AbstractSet[int]) -> None:
     except OSError:
         raise VerbError(f"{host.name()} became read-only with the new text") from None
     gone = staying - host.ring()
-    if names := [each.name for each in parsed(text).hosts if each.node_id in gone]:
-        raise VerbError(f"corosync lost {listed(names)} with the new text")
+    if names := [each.name for each in parse(text).hosts if each.node_id in gone]:
+        raise VerbError(f"corosync lost {join_words(names)} with the new text")
 
 
 def _revert(text: str) -> None:
     """Put a text in use, first on this host alone if the tree cannot be changed without that."""
-    write_whole(CONF, encoded(text), 0o644)
+    write_whole(CONF, encode(text), 0o644)
     if not host.is_writable():
         host.is_reload_refused()
         host.wait_until_writable(within_s=FOLLOWED_WITHIN_S)
@@ -221,19 +221,19 @@ def take_vote(name: str) -> None:
     """
 
     def edit(text: str) -> str:
-        listed_host = parsed(text).host(name)
+        listed_host = parse(text).host(name)
         if listed_host is None or not listed_host.votes:
             return text
         new = editing.with_votes(text, name, 0)
         presence = Presence(0, host.ring(), {}, look_at_corosync().device_votes, lambda *_: False)
-        if lack := lack_of_quorum(parsed(text), parsed(new), presence, set()):
+        if lack := lack_of_quorum(parse(text), parse(new), presence, set()):
             raise VerbError(
                 f"without {name} the cluster would become read-only: {lack}. First start the "
                 "hosts that are down, or take them out with pmxcfs-ctl cluster remove"
             )
         return new
 
-    if len(parsed(present()).hosts) > 1:
+    if len(parse(present()).hosts) > 1:
         change(edit)
 
 
@@ -261,7 +261,7 @@ def wait_until_parted() -> None:
 
 
 @contextmanager
-def locked() -> Iterator[None]:
+def hold_lock() -> Iterator[None]:
     """Keep others from changing the file, for two minutes at most.
 
     A lock that an earlier verb on this host could not release, because it was killed or the node
@@ -270,7 +270,7 @@ def locked() -> Iterator[None]:
     with OWN_LOCK.open("a+") as own:
         fcntl.flock(own, fcntl.LOCK_EX)
         with suppress(OSError):
-            if OWN_LOCK.read_text() == _mark_of_lock():
+            if OWN_LOCK.read_text() == _lock_identity():
                 LOCK.rmdir()
         host.wait_until(
             _take_lock,
@@ -280,16 +280,16 @@ def locked() -> Iterator[None]:
         )
         try:
             with suppress(OSError):
-                OWN_LOCK.write_text(_mark_of_lock())
+                OWN_LOCK.write_text(_lock_identity())
             yield
         finally:
             with suppress(OSError):
-                if OWN_LOCK.read_text() in ("", _mark_of_lock()):
+                if OWN_LOCK.read_text() in ("", _lock_identity()):
                     LOCK.rmdir()
                 own.truncate(0)
 
 
-def _mark_of_lock() -> str:
+def _lock_identity() -> str:
     found = LOCK.stat()
     return f"{found.st_ino} {found.st_mtime_ns}"
 

@@ -18,11 +18,11 @@ from pmxcfs.cli.ctl.client import look_at_corosync
 from pmxcfs.cli.ctl.cluster import changes, host
 from pmxcfs.cli.ctl.cluster.host import CONF, TREE_CONF, VerbError
 from pmxcfs.cli.ctl.cluster_view import argument
-from pmxcfs.cli.output import listed, notes, out, printable
+from pmxcfs.cli.output import join_words, notes, out, printable
 from pmxcfs.conf import consequences, editing, this_host
-from pmxcfs.conf.editing import encoded, parsed
+from pmxcfs.conf.editing import encode, parse
 from pmxcfs.conf.likely_mistakes import ignored_lines, likely_mistakes
-from pmxcfs.conf.text import Configuration, Host, not_in_use, settings_of, version_of, without_mark
+from pmxcfs.conf.text import Configuration, Host, not_in_use, settings_of, version_of, without_bom
 from pmxcfs.conf.trial import try_text
 from pmxcfs.process.files import write_whole
 
@@ -72,7 +72,7 @@ def edit(request: Request) -> None:
         _carry_out(before, after, _shown_review(before, after, request), request)
         return
     draft = Path(tempfile.mkdtemp(prefix="pmxcfs-"), "corosync.conf")
-    draft.write_bytes(encoded(before))
+    draft.write_bytes(encode(before))
     is_kept = False
     try:
         while True:
@@ -116,7 +116,7 @@ def _text_in(path: Path) -> str:
         raise VerbError(f"cannot read {path}: {error.strerror}") from None
     if len(text) > FILE_SIZE_BYTES_MAX:
         raise VerbError(f"{path} is larger than 1 MiB, the limit of a file in /etc/pve")
-    return without_mark(text).decode(errors="surrogateescape")
+    return without_bom(text).decode(errors="surrogateescape")
 
 
 def _open_editor(path: Path) -> None:
@@ -132,8 +132,8 @@ def _open_editor(path: Path) -> None:
 
 def _is_unchanged(before: str, after: str) -> bool:
     """Whether a text differs at most by an older version, as a script's template does."""
-    version = version_of(encoded(before))
-    is_older = 0 <= version_of(encoded(after)) < version and not editing.flaws(after)
+    version = version_of(encode(before))
+    is_older = 0 <= version_of(encode(after)) < version and not editing.flaws(after)
     return version > 0 and before == (editing.with_version(after, version) if is_older else after)
 
 
@@ -144,7 +144,7 @@ def _shown_review(before: str, after: str, request: Request) -> Review:
     old, new = before.splitlines(), after.splitlines()
     for line in difflib.unified_diff(old, new, "in use", "new", lineterm="", n=2):
         style = {"+": "green", "-": "red"}.get(line[0])
-        out.print(printable(encoded(line.expandtabs())), style=style)
+        out.print(printable(encode(line.expandtabs())), style=style)
     review = _review(before, after, is_local=request.is_local)
     restarts = [f"corosync must be restarted: {each}" for each in review.restarts]
     for kind, sentences in (
@@ -153,19 +153,19 @@ def _shown_review(before: str, after: str, request: Request) -> Review:
         ("Danger", review.dangers),
     ):
         for sentence in sentences:
-            notes.print(f"{kind}: {printable(encoded(sentence))}.")
+            notes.print(f"{kind}: {printable(encode(sentence))}.")
     return review
 
 
 def _review(before: str, after: str, *, is_local: bool) -> Review:
-    text, used = encoded(after), b"" if is_local else this_host.text_in_use(CONF)
+    text, used = encode(after), b"" if is_local else this_host.text_in_use(CONF)
     # A text with the same flaw as the one in use is left to the trial, if it can be read at all.
     flaws = editing.flaws(after, used.decode(errors="surrogateescape"))
     if flaws or not settings_of(text).hosts:
         return Review(refusals=flaws or editing.flaws(after))
     if lacks := this_host.lack_of_host(text, CONF.parent, used):
         return Review(refusals=[*map(str, lacks)])
-    new = parsed(after)
+    new = parse(after)
     if this_host.own_host(new.hosts) is None:
         way = "pmxcfs-ctl cluster leave takes it out of the cluster"
         return Review(refusals=[f"this host, {host.name()}, is not in the list; {way}"])
@@ -174,7 +174,7 @@ def _review(before: str, after: str, *, is_local: bool) -> Review:
     review = Review()
     for find in (likely_mistakes, ignored_lines):
         review.doubts += map(
-            str, not_in_use(find(text), text, find(encoded(before)), encoded(before))
+            str, not_in_use(find(text), text, find(encode(before)), encode(before))
         )
     _add_trial(review, after, used.decode(errors="surrogateescape") if old.hosts else "")
     if old.hosts and not review.refusals:
@@ -216,7 +216,7 @@ def _add_consequences(
         is_unused,
     )
     if changed := consequences.needs_restart(old, new):
-        review.restarts.append(f"it reads {listed(changed)} only at its start")
+        review.restarts.append(f"it reads {join_words(changed)} only at its start")
     if 0 < host.running_version() < old.version:
         review.restarts.append(f"it has not yet loaded version {old.version} either")
     lost = consequences.losses(old, new, presence)
@@ -253,23 +253,23 @@ def _carry_out(before: str, after: str, review: Review, request: Request) -> Non
 
 
 def _publish(before: str, after: str, review: Review) -> None:
-    with changes.locked():
+    with changes.hold_lock():
         if changes.present() != before:
             raise VerbError("somebody else has changed corosync.conf meanwhile: edit it again")
         used, ring = host.conf_text(), host.ring()
         text = changes.put_as_newest(after)
         if review.restarts or review.dangers:  # corosync is not expected to follow
             changes.wait_until_on_host(text)
-            out.print(f"{TREE_CONF} has version {parsed(text).version}.")
+            out.print(f"{TREE_CONF} has version {parse(text).version}.")
             _print_restarts(
                 text, ring - changes.without_daemon().keys(), is_needed=bool(review.restarts)
             )
             return
         staying = ring - {each.node_id for each in review.lost}
         changes.follow_or_revert(text, used, staying)
-    out.print(f"corosync uses version {parsed(text).version} of {TREE_CONF}.")
+    out.print(f"corosync uses version {parse(text).version} of {TREE_CONF}.")
     if unread := look_at_corosync().awaits_restart:
-        out.print(f"It still has to be restarted on all nodes, for {listed(unread)}.")
+        out.print(f"It still has to be restarted on all nodes, for {join_words(unread)}.")
     if absent := _absent(text, staying):
         out.print("A host that is away needs the new file before its corosync can join again:")
         for each in absent:
@@ -277,7 +277,7 @@ def _publish(before: str, after: str, review: Review) -> None:
 
 
 def _absent(text: str, present: set[int]) -> list[Host]:
-    own = this_host.own_host(hosts := parsed(text).hosts)
+    own = this_host.own_host(hosts := parse(text).hosts)
     return [
         each
         for each in hosts
@@ -293,7 +293,7 @@ def _print_restarts(text: str, present: set[int], *, is_needed: bool = True) -> 
     out.print("To put it in use, type this. Nodes may be read-only until the last has restarted:")
     for each in _absent(text, present):
         out.print(f"    scp {CONF} {argument(each.name)}:{CONF.parent}/")
-    own = this_host.own_host(hosts := parsed(text).hosts)
+    own = this_host.own_host(hosts := parse(text).hosts)
     for each in hosts:
         if not each.is_invited:
             place = "" if each == own else f"ssh {argument(each.name)} "
@@ -303,8 +303,8 @@ def _print_restarts(text: str, present: set[int], *, is_needed: bool = True) -> 
 def _write_to_host(after: str) -> None:
     """Replace the host's file by a text with the highest version, which no daemon overwrites."""
     known = [host.conf_text(), changes.tree_text()]
-    text = editing.raised(after, above=max(version_of(encoded(each)) for each in known))
-    write_whole(CONF, encoded(text), 0o644)
-    out.print(f"{CONF} has version {parsed(text).version}, on this host only.")
+    text = editing.raise_version(after, above=max(version_of(encode(each)) for each in known))
+    write_whole(CONF, encode(text), 0o644)
+    out.print(f"{CONF} has version {parse(text).version}, on this host only.")
     _print_restarts(text, set())
     out.print(f"    cp {CONF} {TREE_CONF}   # as soon as this node is writable")

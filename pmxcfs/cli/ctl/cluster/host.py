@@ -15,7 +15,7 @@ from pathlib import Path
 from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.cli.ctl.client import AnswerError, UnreachableError, ask, run_tool
 from pmxcfs.cli.output import notes
-from pmxcfs.conf.this_host import interface_addresses, resolved
+from pmxcfs.conf.this_host import interface_addresses, resolve
 from pmxcfs.options import MOUNTPOINT, RUN_DIR
 from pmxcfs.process.files import mount_on
 
@@ -76,7 +76,7 @@ def own_address() -> str:
     """
     own = [each for each in interface_addresses() if not (each.is_loopback or each.is_link_local)]
     own = [each for each in own if each.version == 4] or own
-    found = [str(each) for each in [each for each in resolved(name()) if each in own][:1] or own]
+    found = [str(each) for each in [each for each in resolve(name()) if each in own][:1] or own]
     if len(found) != 1:
         which = f"has several addresses ({', '.join(found)})" if found else "has no address"
         raise VerbError(f"this host {which}: name the one for the cluster with --address")

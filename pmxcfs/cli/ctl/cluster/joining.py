@@ -14,9 +14,9 @@ from pathlib import Path
 from pmxcfs.cli.ctl.cluster import calls, changes, host
 from pmxcfs.cli.ctl.cluster.host import CONF, COROSYNC, KEY, PMXCFS, TREE_CONF, VerbError
 from pmxcfs.cli.ctl.cluster.invitation import Invitation
-from pmxcfs.cli.output import listed, notes, out, plural
+from pmxcfs.cli.output import join_words, notes, out, plural
 from pmxcfs.conf import editing, this_host
-from pmxcfs.conf.editing import encoded, parsed
+from pmxcfs.conf.editing import encode, parse
 from pmxcfs.conf.text import Configuration, Host, settings_of
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import write_whole
@@ -35,22 +35,22 @@ def create(cluster: str, address: str | None) -> None:
     """
     host.start_if_stopped()
     text = changes.tree_text()
-    if not text or parsed(text).is_sample:
+    if not text or parse(text).is_sample:
         address = address or host.own_address()
         if not this_host.has_address(address):
             raise VerbError(f"no interface of this host has the address {address}: see ip address")
         text = editing.with_node(
             editing.template(cluster, uuid.uuid4().hex), host.name(), [address]
         )
-        if parsed(text).is_sample:
+        if parse(text).is_sample:
             raise VerbError(f"other hosts cannot reach {address}: choose another with --address")
         if found := editing.flaws(text):
             raise VerbError("; ".join(found))
         write_whole(KEY, os.urandom(KEY_BYTES), 0o400)  # without it the text would be refused
         changes.put(text)
-    elif (known := parsed(text).value("totem.cluster_name")) != cluster:
+    elif (known := parse(text).value("totem.cluster_name")) != cluster:
         raise VerbError(f"this host is in the cluster {known}: pmxcfs-ctl cluster leave ends that")
-    if len(parsed(text).hosts) == 1:
+    if len(parse(text).hosts) == 1:
         _use(text)
     host.wait_until_writable()
     out.print(f"{host.name()} is the first node of the cluster {cluster}. Add another host there:")
@@ -65,7 +65,7 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
     Raises:
         VerbError: it is not the host that is invited, or something fails.
     """
-    cluster, me = parsed(invitation.conf), host.name()
+    cluster, me = parse(invitation.conf), host.name()
     node = cluster.host(invitation.node)
     assert node is not None, "an invitation lists its host"
     _refuse_member_of_another(invitation.conf)
@@ -91,7 +91,7 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
         kept = _set_database_aside()
         if invitation.key:
             write_whole(KEY, invitation.key, 0o400)
-        write_whole(CONF, encoded(text), 0o644)
+        write_whole(CONF, encode(text), 0o644)
     host.systemctl("start", COROSYNC, PMXCFS)
     again = (
         f". If the cluster has changed since the invitation: {calls.how_to_invite(cluster, node)}"
@@ -107,13 +107,13 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
 def _refuse_member_of_another(invited_to: str) -> None:
     """Refuse to take a host out of a cluster that counts on its vote."""
     text = changes.tree_text() or host.conf_text()
-    own = settings_of(encoded(text))
+    own = settings_of(encode(text))
     me = this_host.own_host(own.hosts)
     others = [each.name for each in own.hosts if each != me and not each.is_invited]
     if me is not None and others and not _is_same_cluster(text, invited_to):
         raise VerbError(
             f"{host.name()} is a node of another cluster, {own.value('totem.cluster_name')}, with "
-            f"{listed(others)}. Take it out of that one first: pmxcfs-ctl cluster leave"
+            f"{join_words(others)}. Take it out of that one first: pmxcfs-ctl cluster leave"
         )
 
 
@@ -142,7 +142,7 @@ def leave(*, is_agreed: bool) -> None:
 
 def _part_from_others(text: str, me: str, *, is_agreed: bool) -> None:
     """Take this host out of the list, and wait until the others have read that."""
-    is_listed = parsed(text).host(me) is not None and len(parsed(text).hosts) > 1
+    is_listed = parse(text).host(me) is not None and len(parse(text).hosts) > 1
     found = host.status()
     if is_listed and found is not None and found["quorum"]["quorate"]:
         question = f"Take {me} out of its cluster? It keeps a copy of all files."
@@ -169,9 +169,9 @@ def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> N
             )
     others = [each for each in cluster.hosts if each != node]
     for address in (address for each in others for address in each.addresses):
-        if not this_host.resolved(address):
+        if not this_host.resolve(address):
             raise VerbError(f"{node.name} cannot resolve {address}: add it to /etc/hosts")
-    for lack in this_host.lack_of_host(encoded(invitation.conf), CONF.parent):
+    for lack in this_host.lack_of_host(encode(invitation.conf), CONF.parent):
         if str(KEY) not in lack.sentence:  # which the invitation brings
             raise VerbError(f"corosync would not start on {node.name}: {lack}")
     if others and all(host.is_silent(address) for each in others for address in each.addresses):
@@ -185,16 +185,16 @@ def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> N
 def _use(text: str) -> None:
     """Restart corosync and the daemon with a corosync.conf, unless they already use it."""
     found = host.status()
-    version = parsed(text).version
+    version = parse(text).version
     is_used = host.conf_text() == text and host.running_version() == version
     if is_used and found is not None and found["mode"] == "cluster":
         return
-    write_whole(CONF, encoded(text), 0o644)
+    write_whole(CONF, encode(text), 0o644)
     host.systemctl("restart", COROSYNC, PMXCFS)
 
 
 def _with_vote(text: str, name: str) -> str:
-    node = parsed(text).host(name)
+    node = parse(text).host(name)
     return editing.with_votes(text, name, 1) if node is not None and not node.votes else text
 
 
@@ -207,14 +207,14 @@ def _has_begun(invited_to: str, first_text: str) -> bool:
     text = host.conf_text()
     if not (STATE_DIR / DATABASE_NAME).exists() or not _is_same_cluster(text, invited_to):
         return False
-    return text == first_text or parsed(text).version >= parsed(invited_to).version
+    return text == first_text or parse(text).version >= parse(invited_to).version
 
 
 def _is_same_cluster(one: str, other: str) -> bool:
     """Whether two texts describe the same cluster, in whatever version."""
     from pmxcfs.conf.identity import cluster_of  # other commands start without the tree
 
-    first, second = cluster_of(encoded(one)), cluster_of(encoded(other))
+    first, second = cluster_of(encode(one)), cluster_of(encode(other))
     if first is None or second is None:
         return False
     if first.uuid or second.uuid:

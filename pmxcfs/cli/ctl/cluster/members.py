@@ -10,8 +10,8 @@ from pmxcfs.cli.ctl.cluster.host import KEY, VerbError
 from pmxcfs.cli.ctl.cluster.invitation import Invitation
 from pmxcfs.cli.output import out
 from pmxcfs.conf import editing
-from pmxcfs.conf.editing import ConfError, parsed
-from pmxcfs.conf.this_host import resolved
+from pmxcfs.conf.editing import ConfError, parse
+from pmxcfs.conf.this_host import resolve
 from pmxcfs.options import MOUNTPOINT
 
 NEW_KEY = "/root/authkey"
@@ -30,7 +30,7 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
         )
 
     def add(text: str) -> str:
-        node = parsed(text).host(name)
+        node = parse(text).host(name)
         if node is None:
             _check_addresses(addresses)
             return editing.with_node(text, name, addresses, is_invited=True)
@@ -50,10 +50,10 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
         raise VerbError(f"{host.name()} cannot invite {name}: {error}") from None
     key = KEY.read_bytes() if KEY.exists() else b""
     if (
-        parsed(text).is_encrypted
+        parse(text).is_encrypted
         and not key
-        and not parsed(text).value("totem.keyfile")
-        and not parsed(text).value("totem.key")
+        and not parse(text).value("totem.keyfile")
+        and not parse(text).value("totem.key")
     ):
         raise VerbError(f"{host.name()} has no {KEY} to hand on: invite on another node")
     invitation = Invitation(name, int(time.time()), text, key, changes.guests(except_on=name))
@@ -64,7 +64,7 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
 def _check_addresses(addresses: list[str]) -> None:
     """Refuse a name without an address, with which no corosync would start again."""
     for address in addresses:
-        if not resolved(address):
+        if not resolve(address):
             raise ConfError(f"`{address}` is not an IP address, nor a name that it can resolve")
 
 
@@ -76,7 +76,7 @@ def remove(name: str, *, is_agreed: bool) -> None:
     """
     if name == host.name():
         raise VerbError("this is the host itself: pmxcfs-ctl cluster leave takes it out")
-    if parsed(changes.present()).host(name) is None:
+    if parse(changes.present()).host(name) is None:
         out.print(f"{name} is not in the cluster.")
         return
     found = host.status()
@@ -85,7 +85,7 @@ def remove(name: str, *, is_agreed: bool) -> None:
     if _is_present(name):
         changes.take_vote(name)
     changes.change(
-        lambda text: editing.without_node(text, name) if parsed(text).host(name) else text
+        lambda text: editing.without_node(text, name) if parse(text).host(name) else text
     )
     out.print(f"{name} is out of the cluster. If it still runs: pmxcfs-ctl cluster leave there.")
     if (MOUNTPOINT / "nodes" / name).exists():
@@ -96,10 +96,10 @@ def remove(name: str, *, is_agreed: bool) -> None:
 def _offer_new_key(removed: str) -> None:
     """Say how to replace the key, which a removed host still has."""
     text = changes.present()
-    if not parsed(text).is_encrypted:
+    if not parse(text).is_encrypted:
         return
     out.print(f"{removed} still has the cluster's key. If others can use it, replace the key:")
-    others = [node.name for node in parsed(text).hosts if node.name != host.name()]
+    others = [node.name for node in parse(text).hosts if node.name != host.name()]
     copying = [f"scp {NEW_KEY} {shlex.quote(other)}:{KEY.parent}/" for other in others]
     for command in (
         f"corosync-keygen -k {NEW_KEY}",

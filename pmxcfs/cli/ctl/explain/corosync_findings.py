@@ -11,13 +11,13 @@ from pmxcfs.cli.ctl.cluster_view import (
     UNREACHABLE,
     addresses_of,
     argument,
-    called,
     is_only_invited,
+    node_label,
     on_node,
     since,
     votes,
 )
-from pmxcfs.cli.output import duration, listed, plural
+from pmxcfs.cli.output import duration, join_words, plural
 
 EDIT = "pmxcfs-ctl cluster edit"
 HOST_CONF, TREE_CONF = "/etc/corosync/corosync.conf", "/etc/pve/corosync.conf"
@@ -41,15 +41,15 @@ def causes_in_corosync(status: NodeReport, corosync: Corosync) -> Iterator[Advic
     ]
     is_cut_off = not status["quorum"]["quorate"]
     if corosync.state == "dead":
-        yield _of_dead(status, troubles)
+        yield _check_dead(status, troubles)
     elif corosync.state == "hangs":
-        yield _of_hanging(corosync, troubles)
-    elif is_cut_off and (newcomer := _of_newcomer(status)) is not None:
+        yield _check_hanging(corosync, troubles)
+    elif is_cut_off and (newcomer := _check_newcomer(status)) is not None:
         yield newcomer
     elif is_cut_off and (addresses := _conf(status).get("absent_addresses")):
-        yield _of_other_address(addresses, status)
+        yield _check_other_address(addresses, status)
     elif is_cut_off and _is_removed(status):
-        yield _of_removal(status)
+        yield _check_removal(status)
     elif is_cut_off and corosync.age_s is not None and corosync.age_s < START_S_MAX:
         yield Advice(
             "corosync-starts",
@@ -65,10 +65,10 @@ def causes_in_corosync(status: NodeReport, corosync: Corosync) -> Iterator[Advic
                 tuple(troubles),
                 ("systemctl status corosync", LOGS),
             )
-        yield _of_quorum(status, corosync)
+        yield _check_quorum(status, corosync)
 
 
-def _of_newcomer(status: NodeReport) -> Advice | None:
+def _check_newcomer(status: NodeReport) -> Advice | None:
     """Return what a newcomer waits for; None if the node is none, or something else comes first."""
     newcomer = status.get("newcomer")
     if newcomer is None or not any(member["in_ring"] for member in status["members"]):
@@ -79,11 +79,12 @@ def _of_newcomer(status: NodeReport) -> Advice | None:
         return Advice("newcomer", "this node is about to take over the cluster's files", (), ())
     is_outdated = not listed_names.issuperset([*names, str(status["node"])])
     running = [
-        f"corosync runs with another configuration, which has only {listed(sorted(listed_names))}"
+        "corosync runs with another configuration, which has only "
+        f"{join_words(sorted(listed_names))}"
     ]
     return Advice(
         "newcomer",
-        f"this node is new in its cluster, and waits for the files of {listed(names)}",
+        f"this node is new in its cluster, and waits for the files of {join_words(names)}",
         (
             *(running if is_outdated else []),
             "it becomes writable as soon as it meets a node that has the cluster's files",
@@ -123,7 +124,7 @@ def _others(status: NodeReport) -> list[MemberReport]:
     return [each for each in members if not each["is_this_node"] and not is_only_invited(each)]
 
 
-def _of_dead(status: NodeReport, troubles: list[str]) -> Advice:
+def _check_dead(status: NodeReport, troubles: list[str]) -> Advice:
     conf = _conf(status)
     flaw = conf.get("host_flaw") or conf.get("lack")
     broken = [f"corosync cannot work with {HOST_CONF}: {flaw}"] if flaw else []
@@ -153,7 +154,7 @@ def _of_dead(status: NodeReport, troubles: list[str]) -> Advice:
     )
 
 
-def _of_hanging(corosync: Corosync, troubles: list[str]) -> Advice:
+def _check_hanging(corosync: Corosync, troubles: list[str]) -> Advice:
     details = ["corosync is running, but does not answer: changes wait, then fail with EIO"]
     details += ["its process is stopped (SIGSTOP)"] if corosync.is_stopped else []
     commands = [f"kill -CONT {corosync.pid}"] if corosync.is_stopped else []
@@ -165,12 +166,12 @@ def _of_hanging(corosync: Corosync, troubles: list[str]) -> Advice:
     )
 
 
-def _of_other_address(addresses: Sequence[str], status: NodeReport) -> Advice:
+def _check_other_address(addresses: Sequence[str], status: NodeReport) -> Advice:
     """Explain why a host whose address was changed cannot reach the others."""
     old = addresses[0]
     return Advice(
         "other-address",
-        f"corosync.conf has {listed(addresses)} for this node, and no interface here has that "
+        f"corosync.conf has {join_words(addresses)} for this node, and no interface here has that "
         "address",
         (
             "so corosync cannot reach the other nodes, which may be working without this one",
@@ -196,12 +197,12 @@ def _is_removed(status: NodeReport) -> bool:
     return not is_listed or bool(known and status["node_id"] not in (None, *known))
 
 
-def _of_removal(status: NodeReport) -> Advice:
+def _check_removal(status: NodeReport) -> Advice:
     others = [member["name"] for member in _others(status)]
     return Advice(
         "not-in-the-cluster",
         "this host has been removed from the cluster's corosync.conf",
-        (f"the cluster has {listed(others)}",) if others else (),
+        (f"the cluster has {join_words(others)}",) if others else (),
         (
             f"cat {TREE_CONF}",
             *(on_node(each, "pmxcfs-ctl status") for each in _others(status)[:1]),
@@ -210,12 +211,12 @@ def _of_removal(status: NodeReport) -> Advice:
     )
 
 
-def _of_quorum(status: NodeReport, corosync: Corosync) -> Advice:
+def _check_quorum(status: NodeReport, corosync: Corosync) -> Advice:
     known = bool(status["members"])
     present, needed, total = votes(status, corosync)
     absent = [member for member in _others(status) if not member["in_ring"]]
     details = [f"no quorum {since(status['quorum']['since_s'], status)}"]
-    details += [f"{called(member)}: {UNREACHABLE}" for member in absent]
+    details += [f"{node_label(member)}: {UNREACHABLE}" for member in absent]
     details.append(_what_restores_quorum(present, needed, absent) if known else _NO_LIST)
     commands = [
         "corosync-cfgtool -s",
@@ -227,7 +228,7 @@ def _of_quorum(status: NodeReport, corosync: Corosync) -> Advice:
     elif absent:
         commands.append(
             f"corosync-quorumtool -e {max(1, present)}   # only if "
-            f"{listed([str(member['name']) for member in absent])} cannot come back by itself: "
+            f"{join_words([str(member['name']) for member in absent])} cannot come back by itself: "
             "if both sides are writable, changes are lost"
         )
     return Advice(
@@ -249,9 +250,9 @@ def _what_restores_quorum(present: int, needed: int, absent: list[MemberReport])
         return "all configured nodes are present: check expected_votes in corosync.conf"
     names = [member["name"] for member in absent]
     if sum(member["votes"] for member in absent) == lacking:
-        return f"the node becomes writable when it reaches {listed(names)} again"
+        return f"the node becomes writable when it reaches {join_words(names)} again"
     votes_wanted = plural(lacking, "more vote")
-    return f"the node becomes writable with {votes_wanted} of {listed(names, 'or')}"
+    return f"the node becomes writable with {votes_wanted} of {join_words(names, 'or')}"
 
 
 # What needs attention although the node is writable.
@@ -259,11 +260,11 @@ def _what_restores_quorum(present: int, needed: int, absent: list[MemberReport])
 
 def concerns_with_corosync(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
     """Yield what is wrong with the configuration, and a quorum device that does not help."""
-    yield from _of_device(status, corosync)
+    yield from _check_device(status, corosync)
     conf = _conf(status)
     tree, host, used = _versions(status)
     if status["quorum"]["quorate"] and conf.get("absent_addresses"):
-        yield _of_other_address(conf["absent_addresses"], status)
+        yield _check_other_address(conf["absent_addresses"], status)
     if _is_removed(status):
         return  # its own file stays as it was
     if conf.get("doubts") and not conf.get("tree_flaw"):
@@ -276,11 +277,11 @@ def concerns_with_corosync(status: NodeReport, corosync: Corosync) -> Iterator[A
     if tree is None:
         is_expected = status["forced_local"] or conf.get("is_sample")
         if status["host_has_corosync_conf"] and not is_expected:
-            yield _of_missing_conf(status)
+            yield _check_missing_conf(status)
     elif conf.get("is_sample"):
-        yield _of_sample()
+        yield _check_sample()
     elif conf.get("tree_flaw") or not tree:
-        yield _of_unusable(status)
+        yield _check_unusable(status)
     elif conf.get("lack"):
         yield Advice(
             "corosync-conf-lack",
@@ -293,15 +294,16 @@ def concerns_with_corosync(status: NodeReport, corosync: Corosync) -> Iterator[A
             ),
         )
     elif host and host > tree:
-        yield _of_newer_host(status)
+        yield _check_newer_host(status)
     elif host and not tree == host == used:
-        yield _of_refused_reload(tree, host, used)
+        yield _check_refused_reload(tree, host, used)
     elif conf.get("differences"):
-        yield _of_edited_host(status)
+        yield _check_edited_host(status)
     elif corosync.awaits_restart:
         yield Advice(
             "corosync-conf",
-            f"corosync has to be restarted: it reads {listed(corosync.awaits_restart)} only then",
+            f"corosync has to be restarted: it reads {join_words(corosync.awaits_restart)} only "
+            "then",
             ("nodes may be read-only until the last one has restarted",),
             ("systemctl restart corosync   # on all nodes",),
         )
@@ -324,7 +326,7 @@ def _versions(status: NodeReport) -> tuple[int | None, int | None, int | None]:
     return known["tree_config_version"], known["host_config_version"], used
 
 
-def _of_device(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
+def _check_device(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
     if not _conf(status).get("has_device") or corosync.votes is None or corosync.device_votes:
         return
     present, needed, _ = votes(status, corosync)
@@ -344,7 +346,7 @@ def _of_device(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
     )
 
 
-def _of_unusable(status: NodeReport) -> Advice:
+def _check_unusable(status: NodeReport) -> Advice:
     """Report a corosync.conf that no host uses."""
     conf = _conf(status)
     flaw = conf.get("tree_flaw") or "it has no config_version"
@@ -358,7 +360,7 @@ def _of_unusable(status: NodeReport) -> Advice:
     )
 
 
-def _of_newer_host(status: NodeReport) -> Advice:
+def _check_newer_host(status: NodeReport) -> Advice:
     tree, host, used = _versions(status)
     return Advice(
         "corosync-conf",
@@ -373,7 +375,7 @@ def _of_newer_host(status: NodeReport) -> Advice:
     )
 
 
-def _of_refused_reload(tree: int, host: int, used: int | None) -> Advice:
+def _check_refused_reload(tree: int, host: int, used: int | None) -> Advice:
     return Advice(
         "corosync-conf",
         "corosync is not using the current corosync.conf",
@@ -390,7 +392,7 @@ def _of_refused_reload(tree: int, host: int, used: int | None) -> Advice:
     )
 
 
-def _of_edited_host(status: NodeReport) -> Advice:
+def _check_edited_host(status: NodeReport) -> Advice:
     return Advice(
         "corosync-conf-edited",
         f"{HOST_CONF} was edited on this host: it is not the cluster's",
@@ -405,7 +407,7 @@ def _of_edited_host(status: NodeReport) -> Advice:
     )
 
 
-def _of_sample() -> Advice:
+def _check_sample() -> Advice:
     return Advice(
         "sample",
         "corosync has Debian's sample configuration: this host is in no cluster",
@@ -417,7 +419,7 @@ def _of_sample() -> Advice:
     )
 
 
-def _of_missing_conf(status: NodeReport) -> Advice:
+def _check_missing_conf(status: NodeReport) -> Advice:
     """Report a corosync.conf that the tree lacks, since a start looks for it there."""
     restore = f"cp {HOST_CONF} {TREE_CONF}"
     if status["mode"] == "cluster":
@@ -446,7 +448,7 @@ def _of_missing_conf(status: NodeReport) -> Advice:
 # What is worth knowing, and no fault.
 
 
-def _of_anothers(refused: RefusedConf, status: NodeReport) -> Advice:
+def _check_anothers(refused: RefusedConf, status: NodeReport) -> Advice:
     ago = duration(status["now_s"] - refused["time_s"])
     me = argument(status["node"])
     return Advice(
@@ -464,10 +466,10 @@ def notices_of_corosync_conf(status: NodeReport) -> Iterator[Advice]:
     """Yield refused and replaced texts, lines without effect, and unused invitations."""
     conf = _conf(status)
     if conf.get("is_sample") and conf.get("tree_config_version") is None:
-        yield _of_sample()
+        yield _check_sample()
     refused = conf.get("refused")
     if refused and refused.get("is_anothers"):
-        yield _of_anothers(refused, status)
+        yield _check_anothers(refused, status)
     elif refused:
         draft = argument(f"/etc/pve/{refused['draft']}")
         found = [

@@ -13,7 +13,7 @@ from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl.client import LOGS, Corosync
 from pmxcfs.cli.ctl.cluster_view import (
     argument,
-    called,
+    node_label,
     on_node,
     problem_of,
     sees_the_group,
@@ -25,7 +25,7 @@ from pmxcfs.cli.ctl.explain.corosync_findings import (
     concerns_with_corosync,
     notices_of_corosync_conf,
 )
-from pmxcfs.cli.output import bytes_text, duration, listed, percent, period, plural
+from pmxcfs.cli.output import bytes_text, duration, join_words, percent, period, plural
 
 NEAR_LIMIT_PERCENT = 80
 FREE_BYTES_MIN = 64 * 1024 * 1024
@@ -64,10 +64,10 @@ class Findings:
 
 def findings(status: NodeView, corosync: Corosync) -> Findings:
     """Return all findings about a node."""
-    of_quorum = [*_of_arrival(status, corosync)] or causes_in_corosync(status, corosync)
-    causes = [*_of_mount(status), *of_quorum]
-    causes += [*_of_sync(status, is_cut_off=bool(causes)), *_of_database(status)]
-    causes += _of_callers(status)
+    of_quorum = [*_check_arrival(status, corosync)] or causes_in_corosync(status, corosync)
+    causes = [*_check_mount(status), *of_quorum]
+    causes += [*_check_sync(status, is_cut_off=bool(causes)), *_check_database(status)]
+    causes += _check_callers(status)
     if not causes and not status["writable"]:
         sentence = "changes were refused a moment ago; the reason is gone by now"
         causes.append(Advice("unknown", sentence, (), ("pmxcfs-ctl status", LOGS)))
@@ -76,7 +76,7 @@ def findings(status: NodeView, corosync: Corosync) -> Findings:
 
 def _wait_sentence(wait: WaitReport) -> str:
     """Return who is waited for, for how long, and why."""
-    whom = listed([str(each) for each in wait["waits_for"]])
+    whom = join_words([str(each) for each in wait["waits_for"]])
     return f"waiting for {whom} for {duration(wait['waited_s'])}: {wait['what']}"
 
 
@@ -95,7 +95,7 @@ def _commands_for(wait: WaitReport | None, status: NodeReport) -> tuple[str, ...
 # Why changes are refused or wait.
 
 
-def _of_mount(status: NodeView) -> Iterator[Advice]:
+def _check_mount(status: NodeView) -> Iterator[Advice]:
     if status["mounted"]:
         return
     place = status["mountpoint"]
@@ -123,12 +123,12 @@ def _of_mount(status: NodeView) -> Iterator[Advice]:
     )
 
 
-def _of_arrival(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
+def _check_arrival(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
     """Name the daemons that this one waits for, although corosync has quorum."""
     wait = next((each for each in status["waits"] if each["who"] == "arrival"), None)
     if wait is None or status.get("newcomer") or corosync.state in ("dead", "hangs"):
         return
-    whom = listed([str(each) for each in wait["waits_for"]])
+    whom = join_words([str(each) for each in wait["waits_for"]])
     yield Advice(
         "looking-around",
         f"this daemon has just started or regained quorum, and waits for the pmxcfs of {whom}",
@@ -140,7 +140,7 @@ def _of_arrival(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
     )
 
 
-def _of_sync(status: NodeReport, *, is_cut_off: bool) -> Iterator[Advice]:
+def _check_sync(status: NodeReport, *, is_cut_off: bool) -> Iterator[Advice]:
     if status["mode"] != "cluster":
         return
     mode, database = status["sync"]["mode"], status["database"]["state"]
@@ -170,7 +170,7 @@ def _of_sync(status: NodeReport, *, is_cut_off: bool) -> Iterator[Advice]:
         yield Advice("out", sentence, (), (LOGS, "systemctl restart pve-cluster"))
 
 
-def _of_database(status: NodeReport) -> Iterator[Advice]:
+def _check_database(status: NodeReport) -> Iterator[Advice]:
     database = status["database"]
     path, reason = database["path"], database["reason"]
     if database["state"] == "writable":
@@ -187,7 +187,7 @@ def _of_database(status: NodeReport) -> Iterator[Advice]:
     details = tuple(filter(None, [reason, _free_sentence(database)]))
     least = bytes_text(database["free_bytes_needed"])
     if database["state"] == "failed":
-        yield _of_failure(status, began, details)
+        yield _check_failure(status, began, details)
     elif database["state"] == "waiting":
         sentence = f"changes wait for the disk, {began}; after a minute they get EIO"
         yield Advice("database-waits", sentence, details, space)
@@ -201,7 +201,7 @@ def _of_database(status: NodeReport) -> Iterator[Advice]:
         )
 
 
-def _of_failure(status: NodeReport, began: str, details: tuple[str, ...]) -> Advice:
+def _check_failure(status: NodeReport, began: str, details: tuple[str, ...]) -> Advice:
     """Explain how to restart without losing changes that may only exist in the daemon's memory."""
     database = status["database"]
     path, rescued = database["path"], database.get("rescued")
@@ -211,7 +211,7 @@ def _of_failure(status: NodeReport, began: str, details: tuple[str, ...]) -> Adv
         absent = [str(each["name"]) for each in status["members"] if not each["in_ring"]]
         kept = "without a database this node copies the tree of the others"
         if absent:
-            kept += f"; start {listed(absent)} first, which may have changes that these lack"
+            kept += f"; start {join_words(absent)} first, which may have changes that these lack"
         writable = on_node(others[0], "pmxcfs-ctl status | grep 'state  *writable'")
         replacing = [f"{writable} && mkdir -p /root/damaged && mv {path}* /root/damaged/"]
     elif rescued is None:
@@ -246,7 +246,7 @@ def _free_sentence(database: DatabaseReport) -> str:
     return "" if free is None else f"{bytes_text(free)} free on that disk"
 
 
-def _of_callers(status: NodeReport) -> Iterator[Advice]:
+def _check_callers(status: NodeReport) -> Iterator[Advice]:
     queue = status["queue"]
     if queue["callers"] >= queue["callers_max"]:
         sentence = f"{queue['callers']} changes are waiting: more get EBUSY"
@@ -257,37 +257,37 @@ def _of_callers(status: NodeReport) -> Iterator[Advice]:
 
 
 def _concerns(status: NodeView, corosync: Corosync) -> Iterator[Advice]:
-    yield from _of_members(status, corosync)
-    yield from _of_clocks(status)
-    yield from _of_room(status)
-    yield from _of_status_group(status)
-    yield from _of_fsync(status)
+    yield from _check_members(status, corosync)
+    yield from _check_clocks(status)
+    yield from _check_room(status)
+    yield from _check_status_group(status)
+    yield from _check_fsync(status)
     yield from concerns_with_corosync(status, corosync)
-    yield from _of_name(status)
-    yield from _of_new_database(status)
-    yield from _of_unmerged_trees(status)
-    yield from _of_ipc(status)
+    yield from _check_name(status)
+    yield from _check_new_database(status)
+    yield from _check_unmerged_trees(status)
+    yield from _check_ipc(status)
 
 
-def _of_members(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
+def _check_members(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
     if not status["quorum"]["quorate"] or not sees_the_group(status):
         return  # then there is a cause, which says what is missing
     missing = [member for member in status["members"] if problem_of(member, status)]
     if not missing:
         return
-    details = [f"{called(each)}: {problem_of(each, status)}" for each in missing]
+    details = [f"{node_label(each)}: {problem_of(each, status)}" for each in missing]
     present, needed, _ = votes(status, corosync)
     if present - 1 < needed:
         details.append("if one more vote is lost, the cluster becomes read-only")
     yield Advice(
         "members-missing",
-        f"not all nodes take part: {listed([str(member['name']) for member in missing])}",
+        f"not all nodes take part: {join_words([str(member['name']) for member in missing])}",
         tuple(details),
         tuple(on_node(member, "pmxcfs-ctl status") for member in missing),
     )
 
 
-def _of_clocks(status: NodeReport) -> Iterator[Advice]:
+def _check_clocks(status: NodeReport) -> Iterator[Advice]:
     """Name the node whose clock is wrong: the one that differs from the most others."""
     ahead_s = {
         member["name"]: member.get("clock_ahead_s") or 0
@@ -305,7 +305,7 @@ def _of_clocks(status: NodeReport) -> Iterator[Advice]:
     right = [name for name in ahead_s if rivals(name) < worst]
     if not right:  # two nodes, or no two that agree
         apart_s = max(ahead_s.values()) - min(ahead_s.values())
-        sentence = f"the clocks of {listed(wrong)} differ by {duration(apart_s)}"
+        sentence = f"the clocks of {join_words(wrong)} differ by {duration(apart_s)}"
     else:
         by_s = {name: ahead_s[name] - ahead_s[right[0]] for name in wrong}
         sentence = "; ".join(
@@ -320,7 +320,7 @@ def _of_clocks(status: NodeReport) -> Iterator[Advice]:
     )
 
 
-def _of_room(status: NodeReport) -> Iterator[Advice]:
+def _check_room(status: NodeReport) -> Iterator[Advice]:
     tree, database = status["tree"], status["database"]
     for of, used, limit in (
         ("entries", tree["entries"], tree["entries_max"]),
@@ -339,21 +339,21 @@ def _of_room(status: NodeReport) -> Iterator[Advice]:
         yield Advice("disk-nearly-full", sentence, (), (f"df -h {database['path']}",))
 
 
-def _of_status_group(status: NodeReport) -> Iterator[Advice]:
+def _check_status_group(status: NodeReport) -> Iterator[Advice]:
     waits = [each for each in status["waits"] if each["who"] == "status"]
     if status["sync"]["mode"] == "synced" and waits and waits[0]["waited_s"] >= WAIT_S_NORMAL:
         sentence = "metrics, addresses and log entries of other nodes are missing"
         yield Advice("status-group", sentence, (_wait_sentence(waits[0]),), (LOGS,))
 
 
-def _of_fsync(status: NodeReport) -> Iterator[Advice]:
+def _check_fsync(status: NodeReport) -> Iterator[Advice]:
     wait = next((each for each in status["waits"] if each["who"] == "fsync"), None)
     if wait is not None and wait["waited_s"] >= WAIT_S_NORMAL:
         sentence = f"{plural(wait['callers'], 'caller')} of fsync waiting, about to get EIO"
         yield Advice("fsync-waits", sentence, (_wait_sentence(wait),), _commands_for(wait, status))
 
 
-def _of_name(status: NodeReport) -> Iterator[Advice]:
+def _check_name(status: NodeReport) -> Iterator[Advice]:
     this = next((member for member in status["members"] if member["is_this_node"]), None)
     if this is not None and this["name"] != status["node"]:
         yield Advice(
@@ -364,7 +364,7 @@ def _of_name(status: NodeReport) -> Iterator[Advice]:
         )
 
 
-def _of_new_database(status: NodeReport) -> Iterator[Advice]:
+def _check_new_database(status: NodeReport) -> Iterator[Advice]:
     """Report a new database on a standalone host whose old tree is still beside it."""
     kept, path = status["kept_trees"], status["database"]["path"]
     is_new = status["database"]["was_new_beside_kept_trees"]
@@ -381,7 +381,7 @@ def _of_new_database(status: NodeReport) -> Iterator[Advice]:
         )
 
 
-def _of_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
+def _check_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
     """Report changes that this node, or another, has lost in a synchronisation."""
     for name in status.get("unmerged_elsewhere", ()):
         yield Advice(
@@ -404,7 +404,7 @@ def _of_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
         )
 
 
-def _of_ipc(status: NodeView) -> Iterator[Advice]:
+def _check_ipc(status: NodeView) -> Iterator[Advice]:
     """Report problems of the IPC service, which the web interface, pvestatd and others need."""
     trouble, free_bytes = status["ipc_trouble"], status["shared_memory_free_bytes"]
     if trouble is None and free_bytes is not None and free_bytes < SHARED_MEMORY_BYTES_MIN:
@@ -423,10 +423,10 @@ def _of_ipc(status: NodeView) -> Iterator[Advice]:
 
 def _notices(status: NodeReport) -> Iterator[Advice]:
     yield from notices_of_corosync_conf(status)
-    yield from _of_silent(status)
-    yield from _of_strangers(status)
-    yield from _of_stray_guests(status)
-    yield from _of_set_aside(status)
+    yield from _check_silent(status)
+    yield from _check_strangers(status)
+    yield from _check_stray_guests(status)
+    yield from _check_set_aside(status)
     needed = {status["database"].get("rescued")}
     needed |= {tree["path"] for tree in status.get("lost_trees", ())}
     kept = [str(path) for path in status["kept_trees"] if path not in needed]
@@ -452,19 +452,19 @@ def _notices(status: NodeReport) -> Iterator[Advice]:
         yield Advice("debug", "debug logging is on", (), ("pmxcfs-ctl debug off",))
 
 
-def _of_strangers(status: NodeReport) -> Iterator[Advice]:
+def _check_strangers(status: NodeReport) -> Iterator[Advice]:
     """Say that a node with a new database may have forgotten changes which it had confirmed."""
     names = [str(each["name"]) for each in status["members"] if not each.get("was_in_sync", True)]
     if names and status["mode"] == "cluster" and status["writable"]:
         yield Advice(
             "not-met",
-            f"{listed(names)} may have changes that are missing here, as this node has not been in "
-            "sync with all nodes yet",
+            f"{join_words(names)} may have changes that are missing here, as this node has not "
+            "been in sync with all nodes yet",
             ("its database is new or restored, or another daemon has used it before",),
         )
 
 
-def _of_set_aside(status: NodeReport) -> Iterator[Advice]:
+def _check_set_aside(status: NodeReport) -> Iterator[Advice]:
     """Name what programs have written, and what a start could not put into the tree."""
     if journals := status.get("left_out_journals"):
         yield Advice(
@@ -483,7 +483,7 @@ def _of_set_aside(status: NodeReport) -> Iterator[Advice]:
         )
 
 
-def _of_stray_guests(status: NodeReport) -> Iterator[Advice]:
+def _check_stray_guests(status: NodeReport) -> Iterator[Advice]:
     """Name guests of hosts that were renamed or removed."""
     nodes = [status["node"], *(member["name"] for member in status["members"])]
     if status["mode"] == "cluster" and len(nodes) == 1:
@@ -503,7 +503,7 @@ def _of_stray_guests(status: NodeReport) -> Iterator[Advice]:
             )
 
 
-def _of_silent(status: NodeReport) -> Iterator[Advice]:
+def _check_silent(status: NodeReport) -> Iterator[Advice]:
     """Name nodes that cannot be queried, such as C daemons, and whose metrics have stopped."""
     for member in status["members"]:
         age_s, is_asked = member["metrics_age_s"], member["answers"] is not None

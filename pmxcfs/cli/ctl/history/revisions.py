@@ -17,7 +17,7 @@ import typer
 
 from pmxcfs.cli.ctl.client import AnswerError, UnreachableError, ask
 from pmxcfs.cli.ctl.history.people import change_line
-from pmxcfs.cli.output import listed, moment, notes, plural, printable
+from pmxcfs.cli.output import join_words, moment, notes, plural, printable
 from pmxcfs.history.database import (
     UNKNOWN,
     ForeignHistoryError,
@@ -93,8 +93,8 @@ def history(
     unnamed = {row.node for row in rows if row.node and row.author.program is None}
     if others := sorted(printable(node.encode()) for node in unnamed - {_host()}):
         notes.print(
-            f"Where no program is named, only {listed(others)} can know it: this node was away, or "
-            "that one runs the C daemon or an earlier release."
+            f"Where no program is named, only {join_words(others)} can know it: this node was "
+            "away, or that one runs the C daemon or an earlier release."
         )
 
 

@@ -14,7 +14,7 @@ from pmxcfs.errors import StorageError
 from pmxcfs.merge.comparison import MergePlan, plan_merge
 from pmxcfs.storage.database import write_database
 from pmxcfs.storage.kept.common_trees import Note, bases_of, note_merged, note_of
-from pmxcfs.storage.kept.lost_trees import LostTrees
+from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.newcomer import COROSYNC_CONF
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
@@ -63,7 +63,7 @@ def merge_all(
 
 def _unmerged(database: Path, mountpoint: Path) -> Iterator[Lost]:
     """Yield the kept trees that nobody has merged, the oldest first."""
-    for path in LostTrees(database, write_database).kept():
+    for path in KeptTrees(database, write_database).kept():
         note = note_of(path)
         if note is not None and (note.is_merged or note.is_rescued):
             continue

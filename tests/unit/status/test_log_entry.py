@@ -7,9 +7,9 @@ import pytest
 from pmxcfs.errors import ProtocolError
 from pmxcfs.status.log_entry import (
     ENTRY_BYTES_MAX,
-    converted,
     decode_entry,
     digest,
+    escape_message,
     new_entry,
 )
 
@@ -70,4 +70,4 @@ def test_what_is_not_exactly_an_entry_is_refused(data):
     ],
 )
 def test_a_message_is_logged_in_printable_ascii(text, form):
-    assert converted(text, 1000) == form
+    assert escape_message(text, 1000) == form

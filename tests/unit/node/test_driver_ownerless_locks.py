@@ -10,7 +10,7 @@ from pmxcfs.replication.wire import is_normal
 from pmxcfs.tree.operations import Delete, Mkdir
 from tests.coroutines import start
 from tests.disks import Disk
-from tests.unit.node.test_driver import ME, OTHER, Outbox, clustered
+from tests.unit.node.scene import ME, OTHER, Outbox, clustered
 
 LOCK = b"priv/lock/storage-a"
 

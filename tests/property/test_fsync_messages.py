@@ -9,7 +9,7 @@ from pmxcfs.replication.core import DIGEST_BYTES, Point
 from pmxcfs.replication.fsync.messages import (
     MAGIC,
     MESSAGE_BYTES,
-    DurabilityMessageType,
+    FsyncMessageType,
     Message,
     NewerProtocolError,
     decode,
@@ -20,7 +20,7 @@ POINTS = st.builds(
     st.integers(0, 2**64 - 1),
     st.binary(min_size=DIGEST_BYTES, max_size=DIGEST_BYTES),
 )
-MESSAGES = st.builds(Message, st.sampled_from(DurabilityMessageType), POINTS)
+MESSAGES = st.builds(Message, st.sampled_from(FsyncMessageType), POINTS)
 
 
 @given(MESSAGES)
@@ -64,6 +64,6 @@ def test_a_later_version_is_recognised_whatever_follows(version, rest):
 
 def test_the_bytes_of_a_message():
     point = Point(5, bytes(range(16)))
-    assert Message(DurabilityMessageType.ASK, point).encode().hex() == (
+    assert Message(FsyncMessageType.ASK, point).encode().hex() == (
         "706d7844010001000500000000000000000102030405060708090a0b0c0d0e0feb8df5bd"
     )

@@ -1,18 +1,18 @@
-"""A history: what two members can tell about each other from a point in it."""
+"""A chain: what two members can tell about each other from a point in it."""
 
 from hashlib import blake2b, sha256
 from struct import pack
 
 from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.replication.core import MessageHistory, Mode, Point
+from pmxcfs.replication.core import MessageChain, Mode, Point
 from pmxcfs.replication.wire import MessageType
 from tests.unit.replication.stage import EPOCH, HIGH, LOW, ME, normal, protocol, stage_in
 
 ONE, TWO = Member(NodeId(1), Pid(11)), Member(NodeId(2), Pid(22))
 
 
-def history(*messages, agreement=b"epoch"):
-    made = MessageHistory()
+def chain(*messages, agreement=b"epoch"):
+    made = MessageChain()
     made.begin(agreement, is_replaced=False)
     for sender, count in messages:
         made.note(sender, count)
@@ -25,44 +25,44 @@ def test_a_point_is_the_digest_of_the_agreement_and_of_each_message_after_it():
     for member, text in ((LOW, b"wins"), (ME, b"wins"), (HIGH, b"another")):
         stage.hears(member, protocol(MessageType.STATE, text))
     digest = blake2b(EPOCH.encode() + sha256(b"wins").digest(), digest_size=16).digest()
-    assert stage.machine.history.point == Point(0, digest)
+    assert stage.machine.chain.point == Point(0, digest)
     stage.hears(HIGH, normal(2**40))
     digest = blake2b(digest + pack("<IIQ", 3, 33, 2**40), digest_size=16).digest()
-    assert stage.machine.history.point == Point(1, digest)
+    assert stage.machine.chain.point == Point(1, digest)
 
 
 def test_as_many_other_messages_lead_to_another_point():
-    ours = history((ONE, 1), (TWO, 1))
-    assert ours.holds(history((ONE, 1), (TWO, 1)).point) is True
+    ours = chain((ONE, 1), (TWO, 1))
+    assert ours.holds(chain((ONE, 1), (TWO, 1)).point) is True
     for other in (
-        history((TWO, 1), (ONE, 1)),
-        history((ONE, 1), (TWO, 2)),
-        history((ONE, 1), (Member(NodeId(2), Pid(23)), 1)),
-        history((ONE, 1), (TWO, 1), agreement=b"another"),
+        chain((TWO, 1), (ONE, 1)),
+        chain((ONE, 1), (TWO, 2)),
+        chain((ONE, 1), (Member(NodeId(2), Pid(23)), 1)),
+        chain((ONE, 1), (TWO, 1), agreement=b"another"),
     ):
         assert ours.holds(other.point) is False
 
 
 def test_what_lies_behind_is_known_and_what_lies_ahead_is_not():
-    ours, ahead = history((ONE, 1)), history((ONE, 1), (TWO, 1))
+    ours, ahead = chain((ONE, 1)), chain((ONE, 1), (TWO, 1))
     assert ours.holds(ahead.point) is None
     ours.note(TWO, 1)
     ours.note(TWO, 2)
     assert ours.holds(ahead.point) is True
-    assert ours.point_at(0) == history().point
+    assert ours.point_at(0) == chain().point
     assert (ours.point_at(4), ours.point_at(-1)) == (None, None)
 
 
 def test_nothing_is_known_between_eras_and_a_new_one_begins_at_nothing():
-    ours = history((ONE, 1))
+    ours = chain((ONE, 1))
     before = ours.point
     ours.end()
     assert (ours.holds(before), ours.point_at(1)) == (None, None)
-    ours = history((ONE, 1), (TWO, 1))
+    ours = chain((ONE, 1), (TWO, 1))
     ours.begin(b"next", is_replaced=True)
     assert (ours.era, ours.position, ours.replacements) == (2, 0, 1)
     assert ours.holds(before) is None
-    assert ours.point == history(agreement=b"next").point
+    assert ours.point == chain(agreement=b"next").point
 
 
 def test_only_for_who_copied_a_tree_a_new_era_replaces_what_was_there():
@@ -70,12 +70,12 @@ def test_only_for_who_copied_a_tree_a_new_era_replaces_what_was_there():
     for mode in (Mode.SYNCED, Mode.UPDATE):
         stage = stage_in(mode)
         stage.hears(LOW, protocol(MessageType.UPDATE_COMPLETE))
-        replacements.append(stage.machine.history.replacements)
+        replacements.append(stage.machine.chain.replacements)
     assert replacements == [0, 1]
 
 
 def test_only_the_last_points_are_remembered():
-    ours = history()
+    ours = chain()
     for count in range(32_768 + 10):
         ours.note(ONE, count)
     assert ours.holds(ours.point) is True
@@ -84,7 +84,7 @@ def test_only_the_last_points_are_remembered():
 
 
 def test_where_nobody_will_ask_nothing_is_noted():
-    ours = MessageHistory()
+    ours = MessageChain()
     ours.is_wanted = False
     ours.begin(b"agreement", is_replaced=False)
     ours.note(ONE, 1)

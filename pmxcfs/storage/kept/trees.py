@@ -15,7 +15,7 @@ from pathlib import Path
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.log import get_logger
 from pmxcfs.process.files import put_in_place
-from pmxcfs.replication.events import KeepLosingTree, Loss
+from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.storage.kept.common_trees import (
     BASE,
     CERTAIN,
@@ -38,7 +38,7 @@ _DATE = "%Y%m%dT%H%M%S"
 _SUFFIXES_OF_A_DATABASE = ("", "-wal", "-shm", "-journal", BASE, CERTAIN, NOTE)
 
 
-class LostTrees:
+class KeptTrees:
     """The files beside one database.
 
     Args:
@@ -60,11 +60,11 @@ class LostTrees:
         self._prefix = f"{database.name}.lost-"
         self._directory = database.parent
         self._write = write
-        self._last: KeepLosingTree | None = None
+        self._last: KeepTree | None = None
         self.common = CommonTreeFiles(database, write, read)
         self.past = PastFile(database)
 
-    def keep(self, losing: KeepLosingTree) -> None:
+    def keep(self, losing: KeepTree) -> None:
         """Keep a tree, with its date in its name, unless it was kept already.
 
         Raises:

@@ -7,19 +7,19 @@ from contextlib import closing
 import pytest
 
 from pmxcfs.cli.db.copies import build, restore
-from pmxcfs.process.instance import claimed_database
-from pmxcfs.replication.events import KeepLosingTree, Loss
+from pmxcfs.process.instance import claim_database
+from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.storage.database import Database, write_database
 from pmxcfs.storage.kept.common_trees import note_merged, note_of
-from pmxcfs.storage.kept.lost_trees import LostTrees
+from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create
 from tests.crashes import crash_after
 
 
 def keep(database, tree, now_s):
     """Keep a tree as a synchronisation does; return its path."""
-    entries, trees = tuple(tree.entries()), LostTrees(database, write_database)
-    trees.keep(KeepLosingTree(entries, now_s, Loss(frozenset({2}), 99, None)))
+    entries, trees = tuple(tree.entries()), KeptTrees(database, write_database)
+    trees.keep(KeepTree(entries, now_s, Loss(frozenset({2}), 99, None)))
     return trees.kept()[-1]
 
 
@@ -60,7 +60,7 @@ def test_beside_a_damaged_database_no_tree_is_spare(run, database, tree):
 
 def test_a_draft_of_a_running_daemon_is_needed(run, database):
     database.with_name("config.db.lost-new").touch()
-    with claimed_database(database):
+    with claim_database(database):
         assert listed(run, database)["config.db.lost-new"]["need"] == "needed"
 
 

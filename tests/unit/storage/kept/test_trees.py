@@ -6,10 +6,10 @@ from errno import EDQUOT, ENOSPC
 import pytest
 
 from pmxcfs.errors import StorageError, TemporaryStorageError
-from pmxcfs.replication.events import KeepLosingTree, Loss
+from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.storage.database import Database, write_database
 from pmxcfs.storage.kept.common_trees import is_unmerged, note_merged, note_of
-from pmxcfs.storage.kept.lost_trees import KEPT_MAX, LostTrees
+from pmxcfs.storage.kept.trees import KEPT_MAX, KeptTrees
 from pmxcfs.tree.index import tree_checksum
 from pmxcfs.tree.operations import Create, Mkdir, Write
 from pmxcfs.tree.state import Memdb
@@ -29,7 +29,7 @@ def a_tree():
 
 @pytest.fixture
 def trees(tmp_path):
-    return LostTrees(tmp_path / "config.db", write_database)
+    return KeptTrees(tmp_path / "config.db", write_database)
 
 
 def names(directory):
@@ -38,7 +38,7 @@ def names(directory):
 
 def test_a_kept_tree_is_a_whole_database_for_its_owner_alone(trees, tmp_path):
     tree = a_tree()
-    trees.keep(KeepLosingTree(tuple(tree.entries()), NOW_S))
+    trees.keep(KeepTree(tuple(tree.entries()), NOW_S))
     assert names(tmp_path) == [NAME]
     assert (tmp_path / NAME).stat().st_mode & 0o777 == 0o600
     database = Database.open(tmp_path / NAME, NOW_S)
@@ -47,7 +47,7 @@ def test_a_kept_tree_is_a_whole_database_for_its_owner_alone(trees, tmp_path):
 
 
 def test_the_same_tree_is_kept_once_and_another_of_the_same_second_too(trees, tmp_path):
-    one, other = (KeepLosingTree(tuple(a_tree().entries()), NOW_S) for _ in range(2))
+    one, other = (KeepTree(tuple(a_tree().entries()), NOW_S) for _ in range(2))
     trees.keep(one)
     trees.keep(one)
     assert names(tmp_path) == [NAME]
@@ -58,7 +58,7 @@ def test_the_same_tree_is_kept_once_and_another_of_the_same_second_too(trees, tm
 def test_the_newest_ten_stay(trees, tmp_path):
     (tmp_path / "config.db.lost-and-found").touch()
     for number in range(KEPT_MAX + 3):
-        trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S + 60 * number))
+        trees.keep(KeepTree(tuple(a_tree().entries()), NOW_S + 60 * number))
     kept = trees.kept()
     assert len(kept) == KEPT_MAX
     assert kept[0].name == time.strftime("config.db.lost-%Y%m%dT%H%M%S", time.gmtime(NOW_S + 180))
@@ -66,23 +66,23 @@ def test_the_newest_ten_stay(trees, tmp_path):
 
 
 def test_a_tree_that_is_still_to_be_merged_stays(trees, tmp_path):
-    trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S, Loss(frozenset(), 9, None)))
+    trees.keep(KeepTree(tuple(a_tree().entries()), NOW_S, Loss(frozenset(), 9, None)))
     (first,) = trees.kept()
     assert trees.unmerged() == [tree_checksum(a_tree()).hex()]
     for number in range(1, KEPT_MAX + 3):
-        trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S + 60 * number))
+        trees.keep(KeepTree(tuple(a_tree().entries()), NOW_S + 60 * number))
     assert trees.kept()[0] == first
     note_merged(first, note_of(first))
-    trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S + 6000))
+    trees.keep(KeepTree(tuple(a_tree().entries()), NOW_S + 6000))
     assert first not in trees.kept()
     assert not list(tmp_path.glob(f"{first.name}*"))
 
 
 def test_what_was_just_kept_stays_though_the_clock_was_set_back(trees):
     for number in range(KEPT_MAX):
-        trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S + 60 * number))
+        trees.keep(KeepTree(tuple(a_tree().entries()), NOW_S + 60 * number))
     oldest = trees.kept()[0]
-    trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S - 31_536_000))
+    trees.keep(KeepTree(tuple(a_tree().entries()), NOW_S - 31_536_000))
     kept = trees.kept()
     assert len(kept) == KEPT_MAX
     assert kept[0].name < oldest.name
@@ -101,7 +101,7 @@ def test_what_cannot_be_rescued_is_to_be_copied_from_the_mount(tmp_path):
     def write(path, entries):
         raise StorageError("broken")
 
-    trees = LostTrees(tmp_path / "config.db", write)
+    trees = KeptTrees(tmp_path / "config.db", write)
     with capture_logs() as lines:
         trees.rescue(tuple(a_tree().entries()), NOW_S)
     assert trees.rescued is None
@@ -112,7 +112,7 @@ def test_a_new_database_beside_kept_trees_is_spoken_of(trees, tmp_path):
     with capture_logs() as lines:
         trees.remind()
         assert lines == []
-        trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S))
+        trees.keep(KeepTree(tuple(a_tree().entries()), NOW_S))
         trees.remind()
     assert lines[-1]["newest"] == str(tmp_path / NAME)
 
@@ -134,9 +134,9 @@ def test_what_cannot_be_kept_stops_the_synchronisation_and_leaves_nothing(
         path.write_text("half")
         raise error
 
-    trees = LostTrees(tmp_path / "config.db", write)
+    trees = KeptTrees(tmp_path / "config.db", write)
     with pytest.raises(StorageError) as caught:
-        trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S))
+        trees.keep(KeepTree(tuple(a_tree().entries()), NOW_S))
     assert isinstance(caught.value, TemporaryStorageError) is is_temporary
     assert names(tmp_path) == []
 
@@ -144,5 +144,5 @@ def test_what_cannot_be_kept_stops_the_synchronisation_and_leaves_nothing(
 def test_what_a_crash_left_of_a_tree_being_kept_is_in_nobodys_way(trees, tmp_path):
     for ending in ("", "-wal", "-shm", "-journal"):
         (tmp_path / f"config.db.lost-new{ending}").write_bytes(b"half of it" * 1000)
-    trees.keep(KeepLosingTree(tuple(a_tree().entries()), NOW_S))
+    trees.keep(KeepTree(tuple(a_tree().entries()), NOW_S))
     assert names(tmp_path) == [NAME]

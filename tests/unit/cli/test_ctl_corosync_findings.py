@@ -5,7 +5,7 @@ import pytest
 from pmxcfs.cli.ctl.client import Corosync
 from pmxcfs.cli.ctl.explain.corosync_findings import START_S_MAX
 from pmxcfs.cli.ctl.explain.diagnosis import findings
-from tests.unit.cli.test_ctl_diagnosis import DEAD, LONELY, NOW_S, WORKS, member, status
+from tests.unit.cli.reports import DEAD, LONELY, NOW_S, WORKS, member, status
 
 SOUND = {
     "tree_config_version": 1,

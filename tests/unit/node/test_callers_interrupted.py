@@ -12,7 +12,7 @@ from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX
 from pmxcfs.tree.operations import Create
 from tests.coroutines import start
 from tests.disks import Disk
-from tests.unit.node.test_driver import ME, OTHER, Outbox, clustered
+from tests.unit.node.scene import ME, OTHER, Outbox, clustered
 
 
 class Caller:

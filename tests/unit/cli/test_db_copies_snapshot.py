@@ -108,7 +108,7 @@ def test_restore_keeps_a_log_without_its_database_out_of_the_way(state, database
 def test_restore_refuses_while_a_daemon_runs(state, database):
     before = state.read_bytes()
     with (
-        instance.claimed_database(state),
+        instance.claim_database(state),
         pytest.raises(StorageError, match=r"uses .*: stop it first"),
     ):
         restore(database, state)
@@ -122,7 +122,7 @@ def test_a_link_is_followed_and_its_own_daemon_kept_out(state, database, tmp_pat
     link.parent.mkdir()
     link.symlink_to(state)
     with (
-        instance.claimed_database(link),
+        instance.claim_database(link),
         pytest.raises(StorageError, match="stop it first"),
     ):
         restore(database, link)
@@ -138,7 +138,7 @@ def test_no_daemon_starts_during_restore(state, database, monkeypatch):
     def start_a_daemon(draft, target):
         with (
             pytest.raises(instance.StartError),
-            instance.claimed_database(target),
+            instance.claim_database(target),
         ):
             pytest.fail("it started")
         attempts.append(target)

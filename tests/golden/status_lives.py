@@ -1,0 +1,48 @@
+"""What each recorded C daemon heard and sent in the status group, from start to stop."""
+
+import json
+import lzma
+from pathlib import Path
+
+from pmxcfs.ids import Member, NodeId, Pid
+from pmxcfs.status.state import ClusterInfo, ClusterNode
+from tests.golden.reliving_status import StatusLife
+
+VECTORS = Path(__file__).parent / "vectors"
+
+CLUSTER = ClusterInfo(
+    "hG", 1, tuple(ClusterNode(NodeId(number), f"node{number}") for number in (1, 2, 3))
+)
+
+ORIGINALS = {
+    b'quote \\" back\\ tab#009 nl#010 end': b'quote " back\\ tab\t nl\n end',
+    b"utf8 \\u00e4\\u20ac end": "utf8 ä€ end".encode(),
+    b"L" * 4026: b"L" * 5000,
+}
+"""What clients wrote that was logged in another form."""
+
+
+def original(message):
+    """Return what a client wrote that is logged as this."""
+    return ORIGINALS.get(message, message)
+
+
+NOT_JSON, JSON = b"back\\ tab", b"back\\\\ tab"
+"""The only bytes that differ: the reference's cluster log cannot be read by any parser there."""
+
+
+def lives_of(node):
+    """Yield the node's processes, each with what happened in the status group."""
+    with lzma.open(VECTORS / f"cpg/node{node}.jsonl.xz") as lines:
+        events = [json.loads(line) for line in lines]
+    lives = []
+    for event in events:
+        if event["ev"] == "join" and event["group_len"] == len("pve_kvstore_v1") + 1:
+            lives.append([])
+        elif lives and (event["ev"] == "mark" or event.get("group") == "pve_kvstore_v1"):
+            lives[-1].append(event)
+    for life in lives:
+        changes = (event for event in life if event["ev"] == "confchg")
+        (pid,) = {pid for node_id, pid, _ in next(changes)["members"] if node_id == node}
+        there = {"t": life[0]["t"], "ev": "join"}
+        yield StatusLife(Member(NodeId(node), Pid(pid)), [there, *life])
