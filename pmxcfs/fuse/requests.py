@@ -37,8 +37,8 @@ LOOK_PERIOD_S = 0.5
 """How often to look for callers that have waited too long, or were interrupted."""
 
 Handler = Coroutine[Any, Any, Any]
-Reply = Callable[["CData", Any], int | None]
-"""Sends an answer; returns its errno if it is an error."""
+Reply = Callable[["CData", Any], None]
+"""Sends the result of a handler."""
 
 
 class _Waiting:
@@ -81,9 +81,9 @@ class RequestRunner:
         self, request: "CData", name: str, reply: Reply, handler: Callable[..., Any], *asked: object
     ) -> None:
         """Answer a request that never waits, and count it by its name."""
-        began_ns = perf_counter_ns()
+        began_ns, errno = perf_counter_ns(), 0
         try:
-            errno = reply(request, handler(*asked)) or 0
+            reply(request, handler(*asked))
         except Exception as error:
             errno = _refuse(request, error)
         self.operations.requests.note(name, perf_counter_ns() - began_ns, errno)
@@ -112,8 +112,9 @@ class RequestRunner:
         self, request: "CData", name: str, reply: Reply, handler: Handler, began_ns: int
     ) -> None:
         """Answer a request with the result or the error of its handler."""
+        errno = 0
         try:
-            errno = reply(request, await handler) or 0
+            reply(request, await handler)
         except Exception as error:
             errno = _refuse(request, error)
         except trio.Cancelled:  # the end of the mount; there still is a session to answer by
