@@ -199,15 +199,21 @@ class Writer:
         self.journal.close(is_needed=is_needed)
 
     def _write_last(self) -> None:
+        """Write everything, and clear the mark unless rows remain in the write-ahead log.
+
+        Other databases have no mark either, so the next start could not tell whose rows they are.
+        """
+        can_clear = True
         try:
             self.write_all()
         except TemporaryStorageError:
             transaction = self._transaction
             if self._behind or transaction is None or not transaction.is_done:
                 raise
-            # Somebody reads the database, which only delays the checkpoint.
+            can_clear = False  # somebody reads the database, which only delays the checkpoint
         self.journal.sync()  # or a power failure could bring back records that the database has
-        self._database.commit((), mark=0)
+        if can_clear:
+            self._database.commit((), mark=0)
 
     async def _wait_until_due(self) -> None:
         """Wait until changes have paused for a while, or somebody waits for the database."""

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from contextlib import closing
 
+import apsw
 import pytest
 
 from pmxcfs.cli.db.check import examine
@@ -15,7 +16,7 @@ from pmxcfs.storage.database import Database, write_database
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create, Delete, Rename, Write
 from pmxcfs.tree.state import Memdb
-from tests.crashes import crash_after
+from tests.crashes import crash_after, put
 from tests.logs import capture_logs
 
 SQL = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).execute(sys.argv[2]).fetchall()"
@@ -60,6 +61,19 @@ def test_a_backup_in_its_place_is_served_as_it_is(path, tmp_path, recipe, *, is_
         assert files_in(path) == {"a", "b"}
     assert any("replaced after a crash" in line["event"] for line in logs)
     assert list(path.parent.glob("config.db-redo.*")), "the changes are kept"
+
+
+def test_a_backup_does_not_get_the_log_that_a_reader_has_kept_over_a_stop(path, tmp_path):
+    crash_after(path, Create(b"a"))
+    night = take_snapshot(path, tmp_path / "night.db")
+    with closing(Database.open(path, 2)) as database, closing(apsw.Connection(str(path))) as reader:
+        memdb = Memdb(database.load(), 2)
+        with open_journal(database, memdb, KeptTrees(path, write_database), path) as storage:
+            reader.execute("BEGIN; SELECT count(*) FROM tree").fetchall()
+            put(storage, memdb, [Delete(b"a"), Create(b"b")])
+        elsewhere = shutil.copytree(path.parent, tmp_path / "after the power failure")
+    shutil.copy(night, elsewhere / path.name)
+    assert files_in(elsewhere / path.name) == {"a"}
 
 
 def test_a_plain_copy_of_a_quiet_daemon_is_a_backup_too(path, tmp_path):
