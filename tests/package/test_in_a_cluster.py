@@ -71,10 +71,10 @@ def cluster(bare):
 
 @pytest.fixture
 def earlier(release, bare):
-    """Three machines on which an earlier release of ours runs."""
+    """Three machines on which our last release runs."""
 
     def install(machine):
-        shutil.copy(package_for(release, "001d7fa"), machine.disk / "root" / "earlier.deb")
+        shutil.copy(package_for(release, "9075d37"), machine.disk / "root" / "earlier.deb")
         return f"{INSTALL} install /root/earlier.deb"
 
     with running(bare, install) as machines:

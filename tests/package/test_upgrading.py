@@ -8,7 +8,7 @@ from tests.package.machines import package_for
 
 pytestmark = [pytest.mark.needs("root"), pytest.mark.needs("fuse")]
 
-RELEASES = ("2d0d517", "001d7fa")
+RELEASES = ("2d0d517", "001d7fa", "9075d37")
 INSTALL = "apt-get -q -y --allow-downgrades --no-install-recommends install"
 # Writes all the time, whether the file system is there or not, and notes what was acknowledged.
 WRITER = """\
