@@ -87,6 +87,13 @@ my %calls = (
         $env->write_lrm_status({ mode => 'active', state => 'active', timestamp => time(), results => {} });
         print "reported\n";
     },
+    # The main loops of pve-ha-crm and pve-ha-lrm.
+    'ha-daemon' => sub {
+        my $class = "PVE::HA::$_[0]";
+        eval "require $class" or die $@;
+        my $daemon = $class->new(ha());
+        1 while $daemon->do_one_iteration();
+    },
 );
 
 my $name = shift @ARGV;
