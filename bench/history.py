@@ -3,7 +3,8 @@
     make bench-history
 
 It measures the processor time of the event loop, for which a writer waits, that of the whole
-daemon, and what goes to the disk. The history is off and on in turns.
+daemon, and what goes to the disk. The history is off and on in turns. With ``--guests``, it
+measures instead how long it takes to undo the removal of that many guests.
 """
 
 import argparse
@@ -30,12 +31,18 @@ def main() -> None:
     parser.add_argument("--turns", type=int, default=5)
     parser.add_argument("--writes", type=int, default=2000, help="in each turn")
     parser.add_argument("--nodes", type=int, default=1, help="the first of them is measured")
+    parser.add_argument("--guests", type=int, help="remove that many, and measure their undo")
     wanted = parser.parse_args()
+    if wanted.guests:
+        for what, figure in _measure(None, ["undo", wanted.guests], wanted.nodes).items():
+            print(f"{what}: {figure:.1f}")
+        return
+    burst = ["burst", wanted.writes]
     turns: dict[str, list[Figures]] = {"off": [], "on": []}
     for turn in range(wanted.turns):
         print(f"turn {turn + 1} of {wanted.turns}", file=sys.stderr, flush=True)
-        turns["off"].append(_measure(program_with(["--history=0"]), wanted.writes, wanted.nodes))
-        turns["on"].append(_measure(None, wanted.writes, wanted.nodes))
+        turns["off"].append(_measure(program_with(["--history=0"]), burst, wanted.nodes))
+        turns["on"].append(_measure(None, burst, wanted.nodes))
     print("| for each file written and renamed | history off | on | ratio |\n|---|---|---|---|")
     for what in turns["on"][0]:
         off, on = (
@@ -44,13 +51,18 @@ def main() -> None:
         print(f"| {what} | {off:.1f} | {on:.1f} | {on / off if off else 1:.3f} |")
 
 
-def _measure(binary: str | None, writes: int, nodes: int) -> Figures:
+def _measure(binary: str | None, arguments: list[object], nodes: int) -> Figures:
     lab = open_lab(f"history-{os.getpid()}", lambda text: None)
     binaries = {} if binary is None else {"node1": binary}
     try:
         lab.up(make_plan(lab.name, nodes, binaries, local=nodes == 1))
         ended = lab.exec(
-            "node1", sys.executable, "-c", PROBE.read_text(), str(writes), timeout_s=RUN_S_MAX
+            "node1",
+            sys.executable,
+            "-c",
+            PROBE.read_text(),
+            *map(str, arguments),
+            timeout_s=RUN_S_MAX,
         )
     finally:
         lab.down()

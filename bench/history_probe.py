@@ -1,9 +1,12 @@
 """Writes files and says what each cost the daemon; run on the node, with the standard library only.
 
-history_probe.py COUNT
+history_probe.py burst|undo COUNT
 """
 
 import json
+import os
+import shutil
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -22,9 +25,12 @@ def spent_us(tasks: list[Path]) -> float:
 
 def main() -> None:
     """Print one JSON object."""
-    count = int(sys.argv[1])
+    count = int(sys.argv[2])
     daemon = Path("/proc") / PID_FILE.read_text().strip()
     loop = [daemon / "task" / daemon.name]
+    if sys.argv[1] == "undo":
+        print(json.dumps(undo_guests(count, loop)))
+        return
     write_files(WARM_UP)
     time.sleep(WRITTEN_S)
     before = look(daemon, loop)
@@ -40,6 +46,28 @@ def write_files(count: int) -> None:
         draft = MOUNT / f"draft-{number % 100}"
         draft.write_text(f"{number:1024}")
         draft.rename(MOUNT / f"file-{number % 100}")
+
+
+def undo_guests(count: int, loop: list[Path]) -> dict[str, float]:
+    """Remove a directory of guests, and return what its undo takes."""
+    place = MOUNT / "nodes/bench/qemu-server"
+    place.mkdir(parents=True)
+    texts = {f"{100 + number}.conf": f"name: {number:500}\n" for number in range(count)}
+    for name, text in texts.items():
+        (place / name).write_text(text)
+    time.sleep(WRITTEN_S)
+    shutil.rmtree(place)
+    time.sleep(WRITTEN_S)
+    undo = [Path(sys.executable).with_name("pmxcfs-ctl"), "undo", "--yes", place]
+    began_s, before_us = time.monotonic(), spent_us(loop)
+    subprocess.run(undo, check=True, stdout=subprocess.DEVNULL)
+    figures = {
+        "time of the undo, s": time.monotonic() - began_s,
+        "processor time of the command, s": sum(os.times()[2:4]),
+        "processor time of the event loop, s": (spent_us(loop) - before_us) / 1e6,
+    }
+    assert {file.name: file.read_text() for file in place.iterdir()} == texts
+    return figures
 
 
 def look(daemon: Path, loop: list[Path]) -> dict[str, float]:

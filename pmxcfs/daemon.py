@@ -24,8 +24,6 @@ from pmxcfs.errors import (
 )
 from pmxcfs.fuse.mount import Mount, MountError, open_mount
 from pmxcfs.fuse.operations import PmxcfsOperations
-from pmxcfs.history.authors import Authors
-from pmxcfs.history.commits import Commits
 from pmxcfs.history.feed import ChangeFeed
 from pmxcfs.history.recorder import HistoryRecorder, history_recorded
 from pmxcfs.ids import LOCAL_NODE_ID, Member, Pid, value
@@ -102,7 +100,6 @@ class _Node:
     syncs: SharedSync
     rrd: RrdWriter
     history: HistoryRecorder | None
-    authors: Authors
     feed: ChangeFeed
 
 
@@ -186,10 +183,8 @@ async def _live(process: _Process) -> None:
                 record_metrics(status, options) as rrd,
                 _history(options, replica, status) as history,
             ):
-                commits = Commits(time.time)
-                driver.attach_tap(commits.put)
-                authors = Authors(commits)
-                feed = ChangeFeed(lambda: replica.memdb.tree, commits, authors.take, history)
+                feed = ChangeFeed(lambda: replica.memdb.tree, time.time, history)
+                driver.attach_tap(feed.put)
                 node = _Node(
                     driver=driver,
                     status=status,
@@ -202,7 +197,6 @@ async def _live(process: _Process) -> None:
                     syncs=syncs,
                     rrd=rrd,
                     history=history,
-                    authors=authors,
                     feed=feed,
                 )
                 try:
@@ -363,7 +357,7 @@ def _operations(process: _Process, node: _Node, ipc: IpcService) -> PmxcfsOperat
     operations = PmxcfsOperations(
         node.driver, virtual, gid=process.gid, ignores_chmod=process.options.ignores_chmod
     )
-    operations.authors = node.authors
+    operations.authors = node.feed.authors
     return operations
 
 

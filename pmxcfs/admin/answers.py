@@ -21,7 +21,7 @@ from pmxcfs.admin.conf_state import look_at_host
 from pmxcfs.admin.control import CONTROL_NAME, Answerer, ControlSocket, RefusedError, Reply, Request
 from pmxcfs.admin.node_report import LostTreeReport, NodeReport, ServiceReport
 from pmxcfs.admin.state import Files, QueriedState, node_name, status_report
-from pmxcfs.history.feed import ChangeFeed, Missed, PathChange
+from pmxcfs.history.feed import ChangeFeed, PathChange
 from pmxcfs.history.recorder import HistoryRecorder
 from pmxcfs.ids import NodeId
 from pmxcfs.loop.threads import in_thread
@@ -267,12 +267,13 @@ class Inquiries:
         with self.feed.watched(path, hides) as watcher:
             yield {"watching": request.text("path")}
             while True:
-                for news in await watcher.take():
-                    if isinstance(news, PathChange) and news.caller is not None:
-                        await news.caller.wait()
-                    yield (
-                        {"missed": news.changes} if isinstance(news, Missed) else self._change(news)
-                    )
+                changes, missed = await watcher.take()
+                for change in changes:
+                    if change.caller is not None:
+                        await change.caller.wait()
+                    yield self._change(change)
+                if missed:
+                    yield {"missed": missed}
 
     def _change(self, seen: PathChange) -> Reply:
         replica, membership = self.driver.replica, self.status.node.status.membership

@@ -6,9 +6,9 @@ saved. Unknown is never taken for "unchanged": the path is named, and the exit s
 
 **The way of a change.** The event loop only passes changes on, and a thread does the rest::
 
-    driver -> commits -> feed -> recorder -> steps -> store -> history.db
-                          |         ^
-    mount  -> authors  -> announcer-+  <->  the announcers of the other nodes
+    driver -> feed -> recorder -> steps -> store -> history.db
+               |         ^
+    mount -> authors -> announcer  <->  the announcers of the other nodes
 
     history.db -> database -> timeline -> plan (with guests) -> pmxcfs-ctl undo
 

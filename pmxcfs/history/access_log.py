@@ -16,8 +16,6 @@ _REQUEST = re.compile(
 )
 """A request that may have changed something: one with a status of 4xx was refused."""
 
-_TIMES = ("%d/%m/%Y:%H:%M:%S %z", "%d/%b/%Y:%H:%M:%S %z")
-
 
 def web_user(time_s: float, log: Path = ACCESS_LOG) -> str | None:
     """Return who has made a request when a recent change was made; None if the log has nobody."""
@@ -26,13 +24,8 @@ def web_user(time_s: float, log: Path = ACCESS_LOG) -> str | None:
         with suppress(OSError), path.open("rb") as file:
             file.seek(max(0, path.stat().st_size - _TAIL_BYTES))
             for user, written in _REQUEST.findall(file.read()):
-                if int(time_s) <= _seconds(written) <= time_s + REQUEST_S_MAX:
-                    users.add(user.decode(errors="replace"))
+                with suppress(ValueError):
+                    at_s = datetime.strptime(written.decode(), "%d/%m/%Y:%H:%M:%S %z").timestamp()
+                    if int(time_s) <= at_s <= time_s + REQUEST_S_MAX:
+                        users.add(user.decode(errors="replace"))
     return " or ".join(sorted(users)) or None
-
-
-def _seconds(written: bytes) -> float:
-    for form in _TIMES:
-        with suppress(ValueError):
-            return datetime.strptime(written.decode(), form).timestamp()
-    return 0

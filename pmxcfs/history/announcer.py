@@ -11,22 +11,17 @@ import trio
 
 from pmxcfs.history.access_log import REQUEST_S_MAX, web_user
 from pmxcfs.history.authors import Caller
-from pmxcfs.history.commits import Timed
 from pmxcfs.history.programs import Author
 from pmxcfs.history.recorder import Note
 from pmxcfs.history.steps import Key, key_of
 from pmxcfs.log import get_logger
-from pmxcfs.loop.event_loop import plain_calls
 from pmxcfs.loop.threads import in_thread
-from pmxcfs.replication.events import Delivered, GroupEvent
+from pmxcfs.replication.events import Commit, Delivered, GroupEvent
 from pmxcfs.tree.paths import STATE_NAMES
 
 log = get_logger("main")
 
 AUTHORS_GROUP: Final = b"pmxcfs_authors_v1\0"
-
-PERIOD_S: Final = 0.1
-"""The first change is announced at once, and those that follow it in one message per period."""
 
 
 class Announcer:
@@ -40,26 +35,22 @@ class Announcer:
         self.multicast: Callable[[bytes], None] = lambda message: None
         self._record = record
         self._untold: dict[Caller, list[Key]] = {}
-        self._is_timed = False
 
-    def add(self, commits: list[Timed], callers: list[Caller | None]) -> None:
-        """Announce who has asked for these changes, now or with the next message."""
-        for (commit, _), caller in zip(commits, callers, strict=True):
-            if caller is not None:
-                entry = commit.changes[0].after or commit.changes[0].before
-                if entry is not None and not entry.name.startswith(STATE_NAMES):
-                    self._untold.setdefault(caller, []).append(key_of(commit))
-        if not self._is_timed:
-            self._on_time()
+    def add(self, commit: Commit, caller: Caller) -> None:
+        """Note who has asked for a change, for the next message."""
+        entry = commit.changes[0].after or commit.changes[0].before
+        if entry is not None and not entry.name.startswith(STATE_NAMES):
+            self._untold.setdefault(caller, []).append(key_of(commit))
 
-    def announce(self) -> None:
-        """Announce what was added, as far as its callers are known."""
+    def announce(self) -> bool:
+        """Announce what was added, as far as its callers are known; return whether that is all."""
         known = [caller for caller in self._untold if caller.is_known]
         notes = [(caller.author, self._untold.pop(caller)) for caller in known]
         self._send(notes)
         for note in notes:
             if note[0].is_web:
                 trio.lowlevel.spawn_system_task(self._guess, note)
+        return not self._untold
 
     def hear(self, events: Sequence[GroupEvent]) -> None:
         """Take the messages of the group."""
@@ -70,12 +61,6 @@ class Announcer:
                         self._record(note)
                 except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
                     log.debug("ignored a message about authors", sender=event.sender.node_id)
-
-    def _on_time(self) -> None:
-        self._is_timed = bool(self._untold)
-        if self._is_timed:
-            plain_calls().call_later(PERIOD_S, self._on_time)
-            self.announce()
 
     def _send(self, notes: list[Note]) -> None:
         for note in notes:

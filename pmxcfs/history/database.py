@@ -8,8 +8,7 @@ Source: docs/protocol/interfaces.md, "History".
 import json
 import time
 import zlib
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -23,6 +22,13 @@ FORMAT = 1
 
 UNKNOWN = bytes(32)
 """Takes the place of the digest of a content that was never recorded, or has been dropped."""
+
+NOT_KEPT = (
+    "that content is not kept: it was lost in a gap, had to make room (see pmxcfs --history), or "
+    "was private for more than a day; another node may have it"
+)
+
+READ_ERRORS = (apsw.Error, zlib.error)
 
 BUSY_TIMEOUT_MS = 5000
 
@@ -71,40 +77,25 @@ class Revision(NamedTuple):
     author: Author
 
 
-class ForeignHistoryError(Exception):
-    """The file is damaged, or not a history of pmxcfs; the text says why."""
-
-
-class MissingContentError(Exception):
-    """A content is not available; the text says why."""
-
-
 def connect(path: Path) -> apsw.Connection:
-    """Open an existing file; even its readers write to the shared memory beside it.
-
-    Raises:
-        ForeignHistoryError: it has another format.
-        apsw.Error: it cannot be opened.
-    """
-    connection = apsw.Connection(str(path), apsw.SQLITE_OPEN_READWRITE)
-    try:
+    """Open an existing file, or raise apsw.Error; even readers write to its shared memory."""
+    with ExitStack() as stack:
+        connection = apsw.Connection(str(path), apsw.SQLITE_OPEN_READWRITE)
+        stack.enter_context(closing(connection))
         connection.set_busy_timeout(BUSY_TIMEOUT_MS)
         connection.pragma("temp_store", "memory")
-        found = connection.pragma("user_version")
-    except apsw.Error:
-        connection.close(True)
-        raise
-    if found not in (0, FORMAT):
-        connection.close(True)
-        raise ForeignHistoryError(f"its format is {found}, and only {FORMAT} is supported")
+        if (found := connection.pragma("user_version")) not in (0, FORMAT):
+            raise apsw.NotADBError(f"its format is {found}, and only {FORMAT} is supported")
+        stack.pop_all()
     return connection
 
 
 class History:
-    """The history, open for reading."""
+    """The history, open for reading, whether or not a daemon is writing to it."""
 
-    def __init__(self, connection: apsw.Connection) -> None:
-        self._execute = connection.execute
+    def __init__(self, path: Path) -> None:
+        connection = connect(path)
+        self._execute, self.close = connection.execute, connection.close
         for name, columns in _LATER_TABLES.items():
             if not connection.table_exists("main", name):  # an earlier release made the file
                 self._execute(f"CREATE TEMP TABLE {name} ({columns})")
@@ -128,37 +119,13 @@ class History:
         """Return what the daemon has noted about this file, such as its run directory."""
         return self._execute("SELECT value FROM state WHERE key = ?", (key,)).get
 
-    def content(self, digest: bytes) -> bytes:
-        """Return a recorded content, also a private one.
-
-        Raises:
-            MissingContentError: it is no longer kept, or never was.
-        """
+    def content(self, digest: bytes | None) -> bytes | None:
+        """Return a recorded content, also a private one; None if it is not kept."""
         for table in ("contents", "private_contents"):
             packed = self._execute(f"SELECT packed FROM {table} WHERE digest = ?", (digest,)).get
             if packed is not None:
                 return zlib.decompress(packed)
-        raise MissingContentError(
-            "that content is not kept: it was lost in a gap, had to make room (see pmxcfs "
-            "--history), or was private for more than a day; another node may have it"
-        )
-
-
-@contextmanager
-def reading(path: Path) -> Iterator[History]:
-    """Open a history for reading, whether or not a daemon is writing to it.
-
-    Raises:
-        FileNotFoundError: there is none.
-        PermissionError: we may not read it.
-        ForeignHistoryError: it is damaged, has another format, or cannot be read.
-    """
-    path.open("rb").close()
-    try:
-        with closing(connect(path)) as connection:
-            yield History(connection)
-    except (apsw.Error, zlib.error) as error:
-        raise ForeignHistoryError(f"{type(error).__name__}: {error}") from error
+        return None
 
 
 @lru_cache(maxsize=64)

@@ -4,24 +4,28 @@ The receivers are watching clients and the history. Each has a bounded queue, an
 daemon: changes that do not fit are counted as missed.
 """
 
-from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import trio
 
 from pmxcfs.history.announcer import Announcer
-from pmxcfs.history.authors import Caller
-from pmxcfs.history.commits import Commits, Timed
+from pmxcfs.history.authors import Authors, Caller
 from pmxcfs.history.recorder import HistoryRecorder
-from pmxcfs.history.steps import action_of, path_of
-from pmxcfs.replication.events import Ticket
+from pmxcfs.history.steps import Timed, action_of, path_of
+from pmxcfs.loop.event_loop import plain_calls
+from pmxcfs.replication.events import Commit, Effect
 from pmxcfs.tree.entry import ROOT_INODE, Entry, Inode
 from pmxcfs.tree.tree import Tree
 
-QUEUE_MAX = 1024
+QUEUE_MAX: Final = 1024
 """How many changes wait for one watcher."""
+
+KEPT_S: Final = 0.05
+"""The history and the other nodes hear of a change this much later, when nobody waits for it."""
+
+KEPT_MAX: Final = 64
 
 
 class PathChange(NamedTuple):
@@ -38,12 +42,6 @@ class PathChange(NamedTuple):
     caller: Caller | None = None
 
 
-class Missed(NamedTuple):
-    """How many changes a watcher has missed."""
-
-    changes: int
-
-
 class Watcher:
     """A client that watches a part of the tree.
 
@@ -55,31 +53,27 @@ class Watcher:
     def __init__(self, path: bytes, hides: Callable[[bytes], bool]) -> None:
         self._path = path
         self._hides = hides
-        self._queue: deque[PathChange] = deque()
+        self._queue: list[PathChange] = []
         self._missed = 0
-        self._news = trio.Event()
+        self._has_changes = trio.Event()
 
     def put(self, change: PathChange) -> None:
         """Queue a change, or count it as missed if there is no room."""
         shown = self._view(change)
         if shown is None:
             return
-        if self._missed or len(self._queue) >= QUEUE_MAX:
+        if len(self._queue) >= QUEUE_MAX:
             self._missed += 1
         else:
             self._queue.append(shown)
-        self._news.set()
+        self._has_changes.set()
 
-    async def take(self) -> list[PathChange | Missed]:
-        """Wait for changes, and return all of them in order."""
-        await self._news.wait()
-        self._news = trio.Event()
-        news: list[PathChange | Missed] = [*self._queue]
-        if self._missed:
-            news.append(Missed(self._missed))
-        self._queue.clear()
-        self._missed = 0
-        return news
+    async def take(self) -> tuple[list[PathChange], int]:
+        """Wait for changes; return them in order, and how many were missed after them."""
+        await self._has_changes.wait()
+        taken = self._queue, self._missed
+        self._queue, self._missed, self._has_changes = [], 0, trio.Event()
+        return taken
 
     def _view(self, change: PathChange) -> PathChange | None:
         """Return the visible part of a change; a move to a private path appears as a deletion."""
@@ -98,33 +92,28 @@ class Watcher:
 
 
 class ChangeFeed:
-    """Distributes the changes of the tree.
+    """Distributes the changes of the tree, which cost nothing while there is no receiver.
 
     Args:
         tree: returns the present tree, to which all changes are applied already.
-        commits: has the changes. They cost nothing while there is no receiver.
-        caller_of: returns who has asked for a change, by its ticket; asked once for each.
+        clock: returns UNIX seconds.
         history: records the changes, unless that is turned off.
 
     Attributes:
+        authors: the mount notes here who asks for a change.
         announcer: tells the other nodes who has made a change; None without a history.
     """
 
     def __init__(
-        self,
-        tree: Callable[[], Tree],
-        commits: Commits,
-        caller_of: Callable[[Ticket], Caller | None] = lambda ticket: None,
-        history: HistoryRecorder | None = None,
+        self, tree: Callable[[], Tree], clock: Callable[[], float], history: HistoryRecorder | None
     ) -> None:
-        self.announcer = None if history is None else Announcer(history.put_note)
-        self._tree = tree
-        self._commits = commits
-        commits.take = self.take
-        self._caller_of = caller_of
-        self._history = history
+        self.authors = Authors()
+        self.authors.are_wanted = history is not None
+        self.announcer = None if history is None else Announcer(history.notes.append)
+        self._tree, self._clock, self._history = tree, clock, history
         self._watchers: list[Watcher] = []
-        self._note_receivers()
+        self._kept: list[Timed] = []
+        self._is_timed = False
 
     def __len__(self) -> int:
         """Return the number of watchers."""
@@ -133,43 +122,56 @@ class ChangeFeed:
     @contextmanager
     def watched(self, path: bytes, hides: Callable[[bytes], bool]) -> Iterator[Watcher]:
         """Watch for the duration of the block."""
-        self._commits.pass_on()
         watcher = Watcher(path, hides)
         self._watchers.append(watcher)
-        self._note_receivers()
+        self.authors.are_wanted = True
         try:
             yield watcher
         finally:
             self._watchers.remove(watcher)
-            self._note_receivers()
+            self.authors.are_wanted = bool(self._watchers) or self._history is not None
 
-    def catch_up(self) -> None:
-        """Distribute what was committed until now."""
-        self._commits.pass_on()
-        if self.announcer is not None:
-            self.announcer.announce()
-
-    def take(self, commits: list[Timed]) -> None:
-        """Distribute commits; never blocks."""
-        callers = [
-            None if commit.ticket is None else self._caller_of(commit.ticket)
-            for commit, _ in commits
+    def put(self, effects: Sequence[Effect]) -> None:
+        """Take what the driver has performed; never blocks."""
+        if not self.authors.are_wanted:
+            return
+        now_s = self._clock()
+        commits = [
+            (one, self.authors.take(one.ticket)) for one in effects if isinstance(one, Commit)
         ]
-        if self._history is not None and self.announcer is not None:
-            self._history.put(commits)
-            self.announcer.add(commits, callers)
         if self._watchers:
-            for change in _with_paths(commits, callers, self._tree()):
+            for change in _with_paths(commits, self._tree(), int(now_s)):
                 for watcher in self._watchers:
                     watcher.put(change)
+        if self.announcer is not None:
+            for commit, caller in commits:
+                self._kept.append((commit, now_s))
+                if caller is not None:
+                    self.announcer.add(commit, caller)
+            if len(self._kept) >= KEPT_MAX:
+                self._record()
+            if not self._is_timed:
+                self._is_timed = True
+                plain_calls().call_later(KEPT_S, self._on_time)
 
-    def _note_receivers(self) -> None:
-        self._commits.are_urgent = bool(self._watchers)  # their paths are those of the present tree
-        self._commits.are_followed = bool(self._watchers) or self._history is not None
+    def catch_up(self) -> bool:
+        """Pass on what was committed until now; return whether its authors are announced."""
+        self._record()
+        return self.announcer is None or self.announcer.announce()
+
+    def _record(self) -> None:
+        if self._kept and self._history is not None:
+            self._history.put(self._kept)
+            self._kept = []
+
+    def _on_time(self) -> None:
+        self._is_timed = not self.catch_up()
+        if self._is_timed:
+            plain_calls().call_later(KEPT_S, self._on_time)
 
 
 def _with_paths(
-    commits: list[Timed], callers: list[Caller | None], tree: Tree
+    commits: list[tuple[Commit, Caller | None]], tree: Tree, time_s: int
 ) -> Iterator[PathChange]:
     """Yield the changes of all entries but the root, also those in directories that are gone."""
     gone = {change.inode: change.before for commit, _ in commits for change in commit.changes}
@@ -177,7 +179,7 @@ def _with_paths(
     def entry_of(inode: Inode) -> Entry | None:
         return tree.get(inode) or gone.get(inode)
 
-    for (commit, time_s), caller in zip(commits, callers, strict=True):
+    for commit, caller in commits:
         last = commit.changes[-1] if commit.changes else None
         root = last.after if last and last.inode == ROOT_INODE and last.after else tree.root
         for change in commit.changes:
@@ -190,7 +192,7 @@ def _with_paths(
                     size=None if after is None or after.is_directory else after.size,
                     version=(after or root).version,
                     writer=None if commit.is_copy and after is None else (after or root).writer,
-                    time_s=int(time_s),
+                    time_s=time_s,
                     is_sync=commit.is_copy,
                     caller=caller,
                 )

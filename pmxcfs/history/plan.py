@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from pmxcfs.history.database import UNKNOWN, MissingContentError, Revision
+from pmxcfs.history.database import NOT_KEPT, UNKNOWN, Revision
 from pmxcfs.history.guests import lock_of, misfit
 from pmxcfs.history.timeline import DIRECTORY, Goal, State, Timeline, Transition
 from pmxcfs.tree.guests import parse_guest_path
@@ -55,7 +55,7 @@ class Planner:
 
     Args:
         revisions: the whole history.
-        content_of: returns a recorded content, or raises MissingContentError.
+        content_of: returns a recorded content, or None if it is not kept.
         look_at: returns what is at a path now, and its content.
 
     Attributes:
@@ -65,7 +65,7 @@ class Planner:
     def __init__(
         self,
         revisions: Iterable[Revision],
-        content_of: Callable[[bytes], bytes],
+        content_of: Callable[[State], bytes | None],
         look_at: Callable[[bytes], tuple[State, bytes]],
     ) -> None:
         self._content_of = content_of
@@ -124,10 +124,9 @@ class Planner:
         if step.is_swap and not is_exact:
             return "a file and a directory have changed places; --exact replaces it"
         if wanted not in (None, DIRECTORY):
-            try:
-                step.content = self._content_of(wanted)
-            except MissingContentError as error:
-                return str(error)
+            if (content := self._content_of(wanted)) is None:
+                return NOT_KEPT
+            step.content = content
         guest = parse_guest_path(path)
         if guest and None in (wanted, step.present):
             for other in self._places[guest.vmid]:
@@ -200,9 +199,7 @@ class Planner:
         return parse_guest_path(path) is not None and lock_of(self._text_of(state)) is not None
 
     def _text_of(self, state: State) -> bytes:
-        with suppress(MissingContentError):
-            return b"" if state is None else self._content_of(state)
-        return b""
+        return self._content_of(state) or b""
 
 
 def _person(revision: Revision) -> object:

@@ -1,11 +1,8 @@
 """Finds out from /proc what a process runs, and which person is behind it."""
 
-import os
 import pwd
 import re
 from collections.abc import Iterator
-from contextlib import suppress
-from pathlib import Path
 from typing import NamedTuple
 
 UNDO_NAME = "pmxcfs-undo"
@@ -16,8 +13,8 @@ NO_LOGIN = 2**32 - 1
 
 ANCESTORS_MAX = 16
 
-_PARENT, _SESSION, START = 1, 3, 19
-"""Fields of ``stat``, counted from behind the name; see proc(5)."""
+Identity = tuple[str, ...]
+"""The name, the session and the start of a process; empty if it is gone or hidden."""
 
 
 class Author(NamedTuple):
@@ -59,30 +56,39 @@ class Author(NamedTuple):
         return f"{account} as root@pam" if is_by_sudo else self.user or account
 
 
-def identify(process: Path) -> Iterator[Author]:
-    """Yield more and more of what is known about a process; each further step may block.
+def identity_of(processes: str, number: int) -> Identity:
+    """Return what tells a process from a later one with its number; never blocks."""
+    name, _, rest = _read(f"{processes}/{number}/stat").decode(errors="replace").rpartition(")")
+    fields = rest.split()  # see proc(5)
+    return (name.partition("(")[2], fields[3], fields[19]) if fields else ()
 
-    Raises:
-        OSError: the process is gone, or hidden from us.
-    """
-    name, fields = _stat_of(process)
-    own = f"{process.name} {fields[START]}"
-    yield Author(name)
-    program, user = program_of(_read(process / "cmdline"), name)
-    if Author(program).is_web:
-        yield Author(program, session=f"worker {own}")
+
+def identify(processes: str, number: int, identity: Identity) -> Iterator[Author]:
+    """Yield more and more of what is known about a process; only the first step never blocks."""
+    if not identity:
+        yield Author(None if number else "a process in another container")
         return
-    login, account = _number(process / "loginuid"), None
-    if login is None:
-        with suppress(OSError):
-            login, account = _person_above(process)
-    session = f"{login} {_number(process / 'sessionid') or fields[_SESSION]}"
-    if user is not None or name == UNDO_NAME:
-        program, session = (program if user else "pmxcfs-ctl undo"), f"task {own}"
-    user = user or account
-    yield Author(program, login, user, account if login is None else f"user {login}", session)
-    if login is not None:
-        yield Author(program, login, user, account_of(login), session)
+    name, session, start = identity
+    login = _login_of(processes, number)
+    session = f"{login} {_number(f'{processes}/{number}/sessionid') or session}"
+
+    def author_of(line: bytes) -> Author:
+        program, user = program_of(line or name.encode(), name)
+        if Author(program).is_web:
+            return Author(program, session=f"worker {number} {start}")
+        program = "pmxcfs-ctl undo" if name == UNDO_NAME else program
+        is_task = name == UNDO_NAME or program.startswith("task ")
+        account = None if login is None else f"user {login}"
+        return Author(
+            program, login, user, account, f"task {number} {start}" if is_task else session
+        )
+
+    yield author_of(b"")
+    line = _read(f"{processes}/{number}/cmdline")
+    author = author_of(line if identity_of(processes, number) in (identity, ()) else b"")
+    yield author
+    if author.login is not None:
+        yield author._replace(account=account_of(author.login))
 
 
 def account_of(login: int) -> str:
@@ -93,46 +99,39 @@ def account_of(login: int) -> str:
         return f"user {login}"
 
 
-def _person_above(process: Path) -> tuple[int | None, str | None]:
-    """Return who started a process, from its parents: without auditing there is no login id."""
-    for _ in range(ANCESTORS_MAX):
-        if owner := process.stat().st_uid:
-            return owner, None
-        name, fields = _stat_of(process)
-        if name.startswith("sshd") and (found := _SSH_SESSION.match(_read(process / "cmdline"))):
-            return None, found[1].decode()
-        if int(fields[_PARENT]) <= 1:
+def _login_of(processes: str, number: int) -> int | None:
+    """Return the user id of the login; without auditing, the ancestors of a process tell it."""
+    login = _number(f"{processes}/{number}/loginuid")
+    for _ in range(ANCESTORS_MAX if login is None else 0):
+        found = _STATUS.match(_read(f"{processes}/{number}/status"))  # stat may wait for an exec
+        if found is None:
             break
-        process = process.with_name(fields[_PARENT])
-    return None, None
+        if int(found["owner"]) or found["name"].startswith(b"sshd"):
+            return int(found["owner"])
+        number = int(found["parent"])
+    return login
 
 
-def _stat_of(process: Path) -> tuple[str, list[str]]:
-    name, _, fields = _read(process / "stat").decode(errors="replace").rpartition(")")
-    return name.partition("(")[2], fields.split()
-
-
-def _number(path: Path) -> int | None:
+def _number(path: str) -> int | None:
     """Return a number that a login has set for good; sudo and su do not change it."""
-    try:
-        number = int(_read(path))
-    except FileNotFoundError:  # a kernel without auditing
-        return None
+    number = int(_read(path) or NO_LOGIN)
     return None if number == NO_LOGIN else number
 
 
-def _read(path: Path) -> bytes:
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+def _read(path: str) -> bytes:
     try:
-        return os.read(descriptor, 4096)
-    finally:
-        os.close(descriptor)
+        with open(path, "rb", buffering=0) as file:  # noqa: PTH123  # a Path costs as much again
+            return file.read(4096)
+    except OSError:
+        return b""
 
 
-_SSH_SESSION = re.compile(rb"sshd[\w-]*: ([\w.-]+)[@ ]")
+_STATUS = re.compile(
+    rb"Name:\t(?P<name>.*?)\nPPid:\t(?P<parent>\d+).*?\nUid:\t(?P<owner>\d+)", re.S
+)
 _TASK = re.compile(r"task UPID:[^:]*:[^:]*:[^:]*:[^:]*:([\w-]*):([\w./-]*):([^:\s]*):")
 _ANSIBLE = re.compile(r"AnsiballZ_(\w+)\.py")
-_WORKER = re.compile(r"(\w+ worker)\b")
+_WORKER = re.compile(r"(\w+) worker?\b")  # the kernel cuts a name after 15 bytes
 _WORD = re.compile(r"[a-z][a-z-]*|[0-9]+")
 _PATH = re.compile(r"/[\w/.-]*")
 
@@ -169,7 +168,7 @@ def program_of(line: bytes, name: str) -> tuple[str, str | None]:
         return f"task {task[1]} {task[2]}".strip(), task[3] or None
     worker = _WORKER.match(words[0])
     if worker is not None:
-        return worker[1], None
+        return f"{worker[1]} worker", None
     program = _base(words.pop(0))
     if not program or " " in program:
         return name, None

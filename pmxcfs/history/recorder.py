@@ -8,36 +8,37 @@ from contextlib import contextmanager, suppress
 from itertools import groupby, islice
 from pathlib import Path
 
-from pmxcfs.history.commits import Timed
 from pmxcfs.history.programs import Author
-from pmxcfs.history.steps import PAUSE_S, Key, Step, Steps, size_of
+from pmxcfs.history.steps import PAUSE_S, Key, Step, Steps, Timed
 from pmxcfs.history.store import DAMAGES, WRITE_ERRORS, HistoryStore, set_aside
 from pmxcfs.log import get_logger
 from pmxcfs.replication.events import Commit
-from pmxcfs.tree.entry import ROOT_INODE, Change, Entry
+from pmxcfs.tree.entry import ROOT_INODE, Entry, combine_changes
 
 log = get_logger("main")
 
 GATHER_S = 1.0
 """How long to gather changes for one transaction."""
 
-RETRY_S = 15.0
+IDLE_S = 15.0
+"""How often to retry after a failure, and to look for private contents that have expired."""
+
 END_S_MAX = 2.0
 
 QUEUE_BYTES_MAX = 96 * 2**20
-"""Commits that do not fit become a gap. The thread is woken long before that."""
+"""A longer queue becomes a gap. The thread is woken long before that."""
 
 REMEMBERED_MAX = 20_000
 """How many changes wait for their authors, and how many authors for their changes."""
 
-_COMMIT_BYTES = 2000
+_CHANGE_BYTES = 1000
 
 Note = tuple[Author, list[Key]]
 """An author, and exactly the changes that they have made."""
 
 
 class HistoryRecorder:
-    """Writes the history.
+    """Writes the history, from now until it is stopped.
 
     Args:
         path: the file. If it is damaged, it is set aside, and a new one is begun.
@@ -45,6 +46,7 @@ class HistoryRecorder:
         entries: the tree before the first change.
 
     Attributes:
+        notes: the queue of authors, which are written with the next changes.
         written: how many revisions were stored.
         missed: how many changes became part of a gap instead.
         trouble: why the history cannot be written; empty if it can.
@@ -53,6 +55,7 @@ class HistoryRecorder:
     def __init__(
         self, path: Path, open_store: Callable[[], HistoryStore], entries: Iterable[Entry]
     ) -> None:
+        self.notes: deque[Note] = deque(maxlen=REMEMBERED_MAX)
         self.written = self.missed = 0
         self.trouble = ""
         self._path, self._open_store = path, open_store
@@ -63,18 +66,12 @@ class HistoryRecorder:
         self._followed_s = time.time()
         self._authors: dict[Key, Author] = {}
         self._revisions: dict[Key, tuple[int, list[Key]]] = {}
-        self._queue: list[list[Timed]] = []
+        self._queue: list[Timed] = []
         self._queued_bytes = 0
-        self._overflow: dict[int, Change] = {}
-        self._overflow_s = 0.0
-        self._notes: deque[Note] = deque(maxlen=REMEMBERED_MAX)
         self._flushes: list[Callable[[], object]] = []
         self._is_stopping = False
         self._work = threading.Condition()
         self._thread = threading.Thread(target=self._run, name="history", daemon=True)
-
-    def start(self) -> None:
-        """Start writing."""
         self._thread.start()
 
     def stop(self, within_s: float) -> bool:
@@ -95,22 +92,17 @@ class HistoryRecorder:
         """Queue commits; never blocks."""
         with self._work:
             was_idle = not self._queue
+            self._queue += commits
             if self._queued_bytes > QUEUE_BYTES_MAX:
-                self.missed += len(commits)
-                self._overflow_s = commits[-1][1]
-                changes = [each for commit, _ in commits for each in commit.changes]
-                self._overflow.update((change.inode, change) for change in changes)
-            else:
-                self._queue.append(commits)
-                self._queued_bytes += size_of(commits) + _COMMIT_BYTES * len(commits)
+                self.missed += len(self._queue)
+                changes = combine_changes(
+                    each for commit, _ in self._queue for each in commit.changes
+                )
+                self._queue = [(Commit(tuple(changes), is_copy=True), commits[-1][1])]
+                self._queued_bytes = 0
+            entries = (each.after or each.before for one, _ in commits for each in one.changes)
+            self._queued_bytes += sum(_CHANGE_BYTES + entry.size for entry in entries if entry)
             if was_idle or self._is_urgent():
-                self._work.notify()
-
-    def put_note(self, note: Note) -> None:
-        """Queue who has made some changes; never blocks."""
-        with self._work:
-            self._notes.append(note)
-            if not self._queue:
                 self._work.notify()
 
     def _is_urgent(self) -> bool:
@@ -122,12 +114,8 @@ class HistoryRecorder:
         while not is_last:
             with self._work:
                 self._gather()
-                commits = [commit for some in self._queue for commit in some]
-                if self._overflow:
-                    rest = Commit(tuple(self._overflow.values()), is_copy=True)
-                    commits.append((rest, self._overflow_s))
-                flushes, is_last = self._flushes, self._is_stopping
-                self._queue, self._overflow, self._flushes, self._queued_bytes = [], {}, [], 0
+                commits, flushes, is_last = self._queue, self._flushes, self._is_stopping
+                self._queue, self._flushes, self._queued_bytes = [], [], 0
             self._follow(commits)
             self._write(is_forced=is_last or bool(flushes))
             for on_written in flushes:
@@ -137,12 +125,11 @@ class HistoryRecorder:
 
     def _gather(self) -> None:
         """Wait for work, gather more of it, and let a save that is under way come to its end."""
-        idle_s = RETRY_S if self._store is None else self._store.idle_s
-        self._work.wait_for(lambda: self._is_urgent() or self._queue or self._notes, idle_s)
+        self._work.wait_for(lambda: self._is_urgent() or self._queue, IDLE_S)
         self._work.wait_for(self._is_urgent, GATHER_S)
         for _ in range(4):
-            if self._queue and time.time() - self._queue[-1][-1][1] < 2 * PAUSE_S:
-                self._work.wait_for(self._is_urgent, 2 * PAUSE_S)
+            if self._queue and time.time() - self._queue[-1][1] < 3 * PAUSE_S:
+                self._work.wait_for(self._is_urgent, 3 * PAUSE_S)
 
     def _follow(self, commits: list[Timed]) -> None:
         for is_copy, some in groupby(commits, lambda timed: timed[0].is_copy):
@@ -162,7 +149,8 @@ class HistoryRecorder:
         steps, version = self._steps.take(), self._steps.entries[ROOT_INODE].version
         try:
             store = self._store = self._store or self._open_store()
-            notes = [self._notes.popleft() for _ in range(len(self._notes))]
+            store.expire(time.time())
+            notes = [self.notes.popleft() for _ in range(len(self.notes))]
             for author, keys in notes:
                 self._authors.update(dict.fromkeys(keys, author))
             if self._former is not None:
@@ -240,7 +228,6 @@ def history_recorded(
     recorder = HistoryRecorder(
         path, lambda: HistoryStore(path, budget_bytes, run_dir, name_of), entries
     )
-    recorder.start()
     try:
         yield recorder
     finally:

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from struct import Struct
 from typing import Final
 
-from pmxcfs.history.commits import Timed
 from pmxcfs.replication.events import Commit
 from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, Inode
 from pmxcfs.tree.paths import is_draft, is_program_state, is_recorded
@@ -18,6 +17,9 @@ PAUSE_S: Final = 0.05
 
 LATE_S: Final = 2.0
 """A change that arrives this long after its sender's time took place at some time in between."""
+
+Timed = tuple[Commit, float]
+"""A commit, and when this node applied it, in UNIX seconds."""
 
 Key = tuple[int, int, int]
 """What identifies a change on all nodes: its writer, the tree's version, and its message's time."""
@@ -56,7 +58,6 @@ class Steps:
     def __init__(self, entries: Iterable[Entry]) -> None:
         self.entries = {entry.inode: entry for entry in entries}
         self.time_s = 0.0
-        self._directories: dict[Inode, bytes] = {}
         self._steps: dict[Step, None] = {}
         self._unfinished: dict[Inode, Step] = {}
 
@@ -84,13 +85,10 @@ class Steps:
     def follow(self, changes: Iterable[Change]) -> None:
         """Bring the copy of the tree up to date."""
         for change in changes:
-            inode = change.inode
-            if inode != ROOT_INODE:
-                self._directories.pop(inode, None)  # only an empty one can move
             if change.after is None:
-                self.entries.pop(inode, None)
+                self.entries.pop(change.inode, None)
             else:
-                self.entries[inode] = change.after
+                self.entries[change.inode] = change.after
 
     def compare(self, manifest: Mapping[bytes, bytes], former: Iterable[Entry]) -> list[Step]:
         """Return the steps that lead from a manifest to the tree.
@@ -99,7 +97,6 @@ class Steps:
             manifest: the stamp of each path that the history knows.
             former: earlier entries, among which the lost contents are looked for.
         """
-        self._directories.clear()
         present = {self._path_of(entry): entry for entry in self.entries.values() if entry.inode}
         lost = {(entry.name, stamp_of(entry)): entry for entry in former}
         steps = []
@@ -167,12 +164,7 @@ class Steps:
         return path if path.endswith(b"_status") and is_program_state(path) else b""
 
     def _path_of(self, entry: Entry) -> bytes:
-        above = self._directories.get(entry.parent)
-        if above is None:
-            parent = self.entries[entry.parent]
-            above = path_of(parent, self.entries.get) + b"/" if parent.inode else b""
-            self._directories[entry.parent] = above
-        return above + entry.name
+        return path_of(entry, self.entries.get)
 
 
 def key_of(commit: Commit) -> Key:
@@ -207,13 +199,3 @@ def path_of(entry: Entry, entry_of: Callable[[Inode], Entry | None]) -> bytes:
         entry = parent
         names.append(entry.name)
     return b"/".join(reversed(names))
-
-
-def size_of(commits: list[Timed]) -> int:
-    """Return how many bytes of content these commits keep in memory."""
-    size = 0
-    for commit, _ in commits:
-        for change in commit.changes:
-            entry = change.after or change.before
-            size += 0 if entry is None else entry.size
-    return size

@@ -17,7 +17,7 @@ from typing import cast
 import apsw
 
 from pmxcfs.errors import FullDiskError
-from pmxcfs.history.database import FORMAT, UNKNOWN, ForeignHistoryError, connect
+from pmxcfs.history.database import FORMAT, UNKNOWN, connect
 from pmxcfs.history.programs import Author
 from pmxcfs.history.steps import Step, stamp_of
 from pmxcfs.log import get_logger
@@ -27,8 +27,8 @@ from pmxcfs.tree.paths import is_secret
 
 log = get_logger("main")
 
-DAMAGES = (ForeignHistoryError, apsw.CorruptError, apsw.NotADBError)
-WRITE_ERRORS = (OSError, apsw.Error, ForeignHistoryError)
+DAMAGES = (apsw.CorruptError, apsw.NotADBError)
+WRITE_ERRORS = (OSError, apsw.Error)
 """What opening a history or writing to it can raise."""
 
 ROW_BYTES = 300
@@ -117,7 +117,6 @@ class HistoryStore:
     ) -> None:
         self._path, self._budget_bytes, self._name_of = path, budget_bytes, name_of
         self._run_dir = None if run_dir is None else str(run_dir)
-        self._expires_s: float | None = 0
         self._last_id = 0
         self._check_room()
         for suffix in ("", *_LOGS):  # SQLite gives new logs the mode of the file
@@ -130,16 +129,11 @@ class HistoryStore:
         self._execute, self._many = self._connection.execute, self._connection.executemany
         try:
             self._prepare()
-        except apsw.Error:
+        except WRITE_ERRORS:
             self.close()
             raise
         # An earlier release that goes on with this file does not keep the manifest up to date.
         self._has_manifest = self._state("manifest_id") == self._last_id
-
-    @property
-    def idle_s(self) -> float | None:
-        """The time after which ``keep_within_limits`` has work even without a change."""
-        return None if self._expires_s is None else max(1.0, self._expires_s - time.time())
 
     def manifest(self) -> dict[bytes, bytes]:
         """Return the stamp of each path, as of the last revision."""
@@ -188,9 +182,7 @@ class HistoryStore:
         self._has_manifest = True
 
     def keep_within_limits(self) -> None:
-        """Delete what has expired, and what exceeds the budget."""
-        if self._expires_s is not None and self._expires_s <= time.time():
-            self.expire(time.time())
+        """Delete what exceeds the budget."""
         for table, share in SHARES.items():
             if self._used[table] > share * self._budget_bytes:
                 with self._transaction():
@@ -199,9 +191,10 @@ class HistoryStore:
 
     def expire(self, now_s: float) -> None:
         """Delete the private contents whose time is up."""
-        with self._transaction():
-            self._execute("DELETE FROM private_contents WHERE until_s <= ?", (now_s,))
-        self._tidy()
+        if self._execute("SELECT min(until_s) <= ? FROM private_contents", (now_s,)).get:
+            with self._transaction():
+                self._execute("DELETE FROM private_contents WHERE until_s <= ?", (now_s,))
+            self._tidy()
 
     def close(self) -> None:
         """Close the file. Without room it is not touched, since btrfs would answer with SIGBUS."""
@@ -218,7 +211,7 @@ class HistoryStore:
             if self._has_room(3 * self._path.stat().st_size):
                 self._convert_contents()
             self._execute(_CREATE)
-        self._measure()
+        self._tidy()
 
     def _convert_contents(self) -> None:
         """Give row ids to the contents of earlier releases: a search without reads whole blobs."""
@@ -229,12 +222,6 @@ class HistoryStore:
                     f"INSERT INTO converted SELECT * FROM {table}; DROP TABLE {table};"
                     f"ALTER TABLE converted RENAME TO {table}"
                 )
-
-    def _measure(self) -> None:
-        rows, self._last_id = self._execute("SELECT count(*), ifnull(max(id), 0) FROM changes").get
-        self._used = {"changes": rows * ROW_BYTES}
-        for table in _AGES:
-            self._used[table] = self._execute(f"SELECT total(length(packed)) FROM {table}").get
 
     def _has_room(self, size_bytes: int = 0) -> bool:
         space = os.statvfs(self._path.parent)
@@ -279,7 +266,6 @@ class HistoryStore:
                 kept["contents"][digest] = (number, content)
             elif is_lost:  # a secret that is still there needs no copy
                 kept["private_contents"][digest] = (until_s, content)
-                self._expires_s = self._expires_s or until_s
             return digest
 
         for number, step in enumerate(steps, first):
@@ -353,8 +339,10 @@ class HistoryStore:
         self._execute("PRAGMA incremental_vacuum").fetchall()
         with suppress(apsw.BusyError):  # until then the log has them
             self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
-        self._measure()
-        self._expires_s = self._execute("SELECT min(until_s) FROM private_contents").get
+        rows, self._last_id = self._execute("SELECT count(*), ifnull(max(id), 0) FROM changes").get
+        self._used = {"changes": rows * ROW_BYTES}
+        for table in _AGES:
+            self._used[table] = self._execute(f"SELECT total(length(packed)) FROM {table}").get
 
 
 def set_aside(path: Path, reason: Exception) -> None:

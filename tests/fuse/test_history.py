@@ -117,10 +117,22 @@ def test_the_mount_itself_can_be_named_after_all_in_it_was_removed(told):
     assert contents(told.mount / "all") == before
 
 
-def test_a_moment_before_the_history_is_refused_with_the_earliest_one(told):
-    ended = told.run("undo", "--yes", "--since", "yesterday", status=1)
-    assert "The earliest here is --since '2" in ended.stderr
-    assert not ended.stdout
+def test_for_a_moment_before_the_history_only_removed_files_come_back(tmp_path):
+    daemon = Daemon(tmp_path)
+    told = Told(daemon)
+    try:
+        daemon.start("--local", "--history", "0")
+        shell(told, "echo old >removed; echo old >changed")
+        assert daemon.stop() == 0
+        daemon.start("--local")
+        shell(told, "rm removed; echo new >changed; echo new >made")
+        said = told.run("undo", "--yes", "--exact", "--since", "yesterday", status=1).stdout
+        assert "The earliest here is --since '2" in said
+        texts = [(told.mount / name).read_text() for name in ("removed", "changed", "made")]
+        assert texts == ["old\n", "new\n", "new\n"]
+    finally:
+        daemon.kill()
+        daemon.detach()
 
 
 def test_a_change_that_was_never_recorded_is_not_taken_for_the_last_one(tmp_path):
@@ -137,7 +149,7 @@ def test_a_change_that_was_never_recorded_is_not_taken_for_the_last_one(tmp_path
         said = told.run("undo", "--yes", "storage.cfg", status=1).stderr
         assert "the last action is unknown" in said
         assert place.read_text() == "3\n"
-        assert "may be missing" in told.run("undo", "--since", "0s", status=1).stdout
+        assert "may be missing" in told.run("undo", "--since", "0s", status=1).stderr
     finally:
         daemon.kill()
         daemon.detach()

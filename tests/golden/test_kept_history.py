@@ -8,7 +8,7 @@ from pathlib import Path
 import apsw
 import pytest
 
-from pmxcfs.history.database import reading
+from pmxcfs.history.database import History
 from pmxcfs.tree.operations import Delete
 from tests.golden.recordings import unpack
 from tests.unit.history.node import Node
@@ -25,7 +25,7 @@ def kept(tmp_path):
 
 def contents_in(path):
     """Return the content after each revision."""
-    with reading(path) as history:
+    with closing(History(path)) as history:
         rows = [row for row in history.revisions() if row.digest is not None]
         assert all(sha256(history.content(row.digest)).digest() == row.digest for row in rows)
         return {row.number: history.content(row.digest) for row in rows}

@@ -29,7 +29,7 @@ from pmxcfs.cli.ctl.cluster import command_line as cluster
 from pmxcfs.cli.ctl.cluster.host import VerbError
 from pmxcfs.cli.ctl.cluster.invitation import InvitationError
 from pmxcfs.cli.ctl.explain.diagnosis import Findings, findings
-from pmxcfs.cli.ctl.history import people, revisions, undo
+from pmxcfs.cli.ctl.history import revisions, undo
 from pmxcfs.cli.ctl.merge import command_line as merging
 from pmxcfs.cli.output import add_version, notes, out
 from pmxcfs.conf.editing import ConfError
@@ -253,7 +253,7 @@ def watch(
         if as_json:
             _print_json(answer)
         elif "change" in answer:
-            out.print(people.watched_line(answer["change"]))
+            out.print(revisions.watched_line(answer["change"]))
         elif "missed" in answer:
             notes.print(f"missed {answer['missed']} changes: they came faster than they were read")
         else:

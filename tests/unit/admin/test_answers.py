@@ -11,10 +11,7 @@ from pmxcfs.admin import answers as inquiries_module
 from pmxcfs.admin.answers import Inquiries
 from pmxcfs.admin.control import RefusedError, Request
 from pmxcfs.errors import StorageError, TemporaryStorageError
-from pmxcfs.history.authors import Caller
-from pmxcfs.history.commits import Commits
 from pmxcfs.history.feed import ChangeFeed
-from pmxcfs.history.programs import Author
 from pmxcfs.ids import LOCAL_NODE_ID, Member, NodeId, Pid
 from pmxcfs.node import virtual_files
 from pmxcfs.node.driver import Driver, LoopbackGroup
@@ -42,8 +39,6 @@ class Node:
     def __init__(self, directory):
         self.disk, self.roll_s = Disk(), 0.0
         self.fsync_wait = None
-        self.author = Caller()
-        self.author.note_known()
         replica = Replica(Memdb(Tree.new(), NOW_S), node_name="node1", standalone=True)
         self.driver = Driver(replica, self.disk, lambda: NOW_S, lambda: NOW_S)
         group = LoopbackGroup(Member(LOCAL_NODE_ID, Pid(42)), self.driver.feed)
@@ -53,8 +48,8 @@ class Node:
         options = Options("node1", state_dir=directory, run_dir=directory / "run")
         options.database.write_bytes(b"x" * 4096)
         self.switch = DebugSwitch(is_on=False)
-        commits = Commits(lambda: NOW_S)
-        self.driver.attach_tap(commits.put)
+        feed = ChangeFeed(lambda: replica.memdb.tree, lambda: NOW_S, None)
+        self.driver.attach_tap(feed.put)
         self.inquiries = Inquiries(
             self.driver,
             self.status,
@@ -67,7 +62,7 @@ class Node:
             guarantee=lambda: Guarantee.THIS_NODE,
             fsync_wait=lambda: self.fsync_wait,
             roll=self._roll,
-            feed=ChangeFeed(lambda: replica.memdb.tree, commits, lambda ticket: self.author),
+            feed=feed,
         )
 
     async def _roll(self):
@@ -213,23 +208,18 @@ async def test_changes_are_told_with_who_made_them(node):
     assert len(node.inquiries.feed) == 0
 
 
-async def test_a_change_is_told_once_its_program_is_known(node, autojump_clock):
-    author = node.author = Caller()
-
-    async def find_out():
-        await trio.sleep(0.05)
-        author.author = Author("vim")
-        author.note_known()
-
+async def test_a_change_is_told_with_its_program(node):
     request = Request("watch", is_root=True, arguments={"path": ""})
     async with (
-        trio.open_nursery() as nursery,
         aclosing(node.inquiries.answerers()["watch"].replies(request)) as replies,
+        trio.open_nursery() as nursery,
     ):
         assert "watching" in await anext(replies)
+        sleeper = await nursery.start(trio.run_process, ["sleep", "60"])
+        node.inquiries.feed.authors.note(node.driver.next_ticket, sleeper.pid)
         await node.driver.submit(Create(b"seen"))
-        nursery.start_soon(find_out)
-        assert (await anext(replies))["change"]["program"] == "vim"
+        assert (await anext(replies))["change"]["program"] == "sleep"
+        nursery.cancel_scope.cancel()
 
 
 async def test_members_are_shown_with_their_answers_and_the_age_of_their_metrics(node, monkeypatch):

@@ -85,7 +85,8 @@ def test_a_time_is_read_as_people_in_paris_mean_it(zone, now, text, meant):
         ("11:00 Mars/Olympus", "not a time zone"),
         *((text, "in the future") for text in ("12:01", "tomorrow", "+1h", "5 min left")),
         *((text, "is not a time") for text in ("", "1430", "soon", "10 apples", "9" * 5000 + "s")),
-        *((text, "is not a time") for text in ("25:00", "2026-02-30")),
+        ("25:00", "cannot use '25:00': hour must be"),
+        ("2026-02-30", "cannot use '2026-02-30': day "),
     ],
 )
 def test_what_is_ambiguous_or_impossible_is_refused_with_the_reason(zone, text, reason):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.cli.ctl.history.people import author_of
+from pmxcfs.cli.ctl.history.revisions import author_of
 from pmxcfs.history.programs import Author
 
 

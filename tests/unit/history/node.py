@@ -2,9 +2,10 @@
 
 import threading
 import time
+from contextlib import closing
 from hashlib import sha256
 
-from pmxcfs.history.database import reading
+from pmxcfs.history.database import History
 from pmxcfs.history.plan import Planner
 from pmxcfs.history.programs import Author
 from pmxcfs.history.recorder import HistoryRecorder
@@ -36,7 +37,6 @@ class Node:
         self.recorder = HistoryRecorder(
             self.path, lambda: self.open_store(), self.memdb.tree.entries()
         )
-        self.recorder.start()
 
     def stop(self):
         recorder, self.recorder = self.recorder, None
@@ -54,7 +54,7 @@ class Node:
         for commit in map(self.apply, operations):
             if self.recorder is not None:
                 if self.author is not None:
-                    self.recorder.put_note((self.author, [key_of(commit)]))
+                    self.recorder.notes.append((self.author, [key_of(commit)]))
                 self.recorder.put([(commit, self.now_s)])
 
     def save(self, path, text):
@@ -76,7 +76,7 @@ class Node:
 
     def revisions(self, path=b""):
         self.flush()
-        with reading(self.path) as history:
+        with closing(History(self.path)) as history:
             return history.revisions(path)
 
     def look_at(self, path):
@@ -87,7 +87,7 @@ class Node:
 
     def steps(self, *scopes, since=None, is_exact=False):
         self.flush()
-        with reading(self.path) as history:
+        with closing(History(self.path)) as history:
             planner = Planner(history.revisions(), history.content, self.look_at)
             timeline = planner.timeline
             goals = [

@@ -1,7 +1,6 @@
 """Nodes tell each other who has made which changes."""
 
 import pytest
-import trio
 
 from pmxcfs.history.announcer import Announcer
 from pmxcfs.history.authors import Caller
@@ -14,19 +13,18 @@ from tests.unit.history.node import ANN
 SENDER = Member(NodeId(2), Pid(7))
 
 
-async def test_the_first_change_is_told_at_once_and_a_burst_in_few_messages(node, autojump_clock):
-    sent, heard, caller = [], [], Caller()
-    caller.author, caller.is_known = ANN, True
+async def test_all_changes_of_a_process_are_told_in_one_message_but_for_states_of_ha(node):
+    sent, heard, caller = [], [], Caller(iter([ANN]))
+    await caller.wait()
     announcer = Announcer(lambda note: None)
     announcer.multicast = sent.append
     commits = [node.apply(Create(b"f%d" % number)) for number in range(100)]
     for commit in (*commits, node.apply(Create(b"lrm_status.tmp.1"))):
-        announcer.add([(commit, 0.0)], [caller])
-        assert len(sent) == 1
-    await trio.sleep(10)
-    Announcer(heard.append).hear([Delivered(SENDER, message) for message in sent])
-    keys = [key_of(commit) for commit in commits]
-    assert heard == [(ANN, keys[:1]), (ANN, keys[1:])]
+        announcer.add(commit, caller)
+    assert announcer.announce()
+    [message] = sent
+    Announcer(heard.append).hear([Delivered(SENDER, message)])
+    assert heard == [(ANN, [key_of(commit) for commit in commits])]
 
 
 @pytest.mark.parametrize(

@@ -3,10 +3,8 @@
 import os
 
 import pytest
-import trio
 
 from pmxcfs.history.authors import Authors
-from pmxcfs.history.commits import Commits
 from pmxcfs.history.programs import NO_LOGIN, program_of
 from pmxcfs.replication.events import Ticket
 
@@ -54,26 +52,31 @@ class Processes:
 
     def __init__(self, directory):
         self.directory = directory
-        self.authors = Authors(Commits(lambda: 0), str(directory))
+        self.authors = Authors(str(directory))
 
-    def add(self, number, name, line, parent=1):
+    def add(self, number, name, line, parent=1, owner=0):
         """Add one; without a line, its memory is locked, and who reads the line waits."""
         place = self.directory / str(number)
         place.mkdir()
         place.joinpath("loginuid").write_text(f"{NO_LOGIN}")
         place.joinpath("stat").write_text(f"{number} ({name}) S {parent} 1 1{' 0' * 17}")
+        status = f"Name:\t{name}\nPid:\t{number}\nPPid:\t{parent}\nUid:\t{owner}\t0\n"
+        place.joinpath("status").write_text(status)
         if line is None:
             os.mkfifo(place / "cmdline")
         else:
             place.joinpath("cmdline").write_text(line.replace(" ", "\0") + "\0")
 
-    async def author(self, number):
-        author = self.authors.note(Ticket(number), number)
-        with trio.fail_after(20):
-            await author.wait()
-        assert self.authors.take(Ticket(number)) is author
+    def caller(self, number):
+        self.authors.note(Ticket(number), number)
+        caller = self.authors.take(Ticket(number))
         assert self.authors.take(Ticket(number)) is None
-        return author.author
+        return caller
+
+    async def author(self, number):
+        caller = self.caller(number)
+        await caller.wait()
+        return caller.author
 
 
 @pytest.fixture
@@ -88,14 +91,13 @@ async def test_the_person_is_who_has_logged_in(processes):
     assert (author.program, author.login, author.user) == ("rm", 1000, None)
 
 
-async def test_where_logins_leave_no_number_the_session_has_a_name(processes):
+@pytest.mark.parametrize(("owner", "person"), [(1, "daemon"), (0, "root")])
+async def test_where_logins_leave_no_number_the_ancestors_tell(processes, owner, person):
     processes.add(5, "sshd", "sshd:")
-    processes.directory.joinpath("5/cmdline").write_text("sshd: ann@pts/0")
-    processes.add(6, "bash", "-bash", parent=5)
+    processes.add(6, "bash", "-bash", parent=5, owner=owner)
     processes.add(7, "rm", "rm -r x", parent=6)
     author = await processes.author(7)
-    expected = ("rm", None, "ann") if os.getuid() == 0 else ("rm", os.getuid(), None)
-    assert (author.program, author.login, author.user) == expected
+    assert (author.program, author.person) == ("rm", person)
 
 
 async def test_a_process_that_is_gone_or_in_a_container_is_no_error(processes):
@@ -103,18 +105,33 @@ async def test_a_process_that_is_gone_or_in_a_container_is_no_error(processes):
     assert (await processes.author(0)).program == "a process in another container"
 
 
-async def test_a_command_line_that_can_not_be_read_delays_nobody(processes):
-    for number in (7, 8):
-        processes.add(number, "cp", None)
-        assert (await processes.author(number)).program == "cp"
-    for number in (7, 8):  # the lock is free again
-        processes.directory.joinpath(f"{number}/cmdline").write_text("late\0")
-    processes.add(9, "cp", "cp x y")
-    assert (await processes.author(9)).program == "cp"
+@pytest.mark.parametrize(
+    ("name", "program", "session"),
+    [
+        ("cp", "cp", "1000 1"),
+        ("task UPID:pve1:", "task UPID:pve1:", "task 7 0"),
+        ("pvedaemon worke", "pvedaemon worker", "worker 7 0"),
+    ],
+)
+def test_program_and_action_are_known_without_the_command_line(processes, name, program, session):
+    processes.add(7, name, None)
+    processes.directory.joinpath("7/loginuid").write_text("1000")
+    author = processes.caller(7).author
+    processes.directory.joinpath("7/cmdline").write_text("late\0")  # the lock is free again
+    assert (author.program, author.session) == (program, session)
+
+
+async def test_the_command_line_of_a_later_program_is_not_taken(processes):
+    processes.add(7, "sh", None)
+    caller = processes.caller(7)
+    processes.directory.joinpath("7/stat").write_text(f"7 (rm) S 1 1 1{' 0' * 17}")
+    processes.directory.joinpath("7/cmdline").write_text("rm\0")
+    await caller.wait()
+    assert caller.author.program == "sh"
 
 
 async def test_a_process_is_looked_at_again_only_if_it_is_another(processes, monkeypatch):
-    monkeypatch.setattr("pmxcfs.history.authors.KNOWN_S", 0)
+    monkeypatch.setattr("pmxcfs.history.authors.TRUSTED_S", 0)
     processes.add(7, "ha-lrm", "ha-lrm")
     stat = processes.directory / "7/stat"
     stat.write_text(f"7 (ha-lrm) S 1{' 0' * 17} 100 0")

@@ -1,11 +1,13 @@
 """What watchers are told of changes: the right words, nothing hidden, and nobody waits for them."""
 
+import os
+from types import SimpleNamespace
+
 import pytest
 import trio
 
-from pmxcfs.history.commits import Commits
-from pmxcfs.history.feed import QUEUE_MAX, ChangeFeed, Missed, PathChange
-from pmxcfs.replication.events import Commit
+from pmxcfs.history.feed import QUEUE_MAX, ChangeFeed, PathChange
+from pmxcfs.replication.events import Commit, Ticket
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
@@ -26,11 +28,11 @@ class Node:
 
     def __init__(self):
         self.memdb = Memdb(Tree.new(), NOW_S)
-        self.feed = ChangeFeed(lambda: self.memdb.tree, Commits(lambda: NOW_S))
+        self.feed = ChangeFeed(lambda: self.memdb.tree, lambda: NOW_S, None)
 
     def do(self, *operations, writer=2):
         outcomes = [self.memdb.apply(each, writer, NOW_S, NOW_S) for each in operations]
-        self.feed.take([(Commit(outcome.changes), NOW_S) for outcome in outcomes])
+        self.feed.put([Commit(outcome.changes) for outcome in outcomes])
 
 
 @pytest.fixture
@@ -40,9 +42,9 @@ def node():
 
 async def told(watcher):
     with trio.fail_after(20):
-        news = await watcher.take()
-    assert all(isinstance(item, PathChange) for item in news)
-    return [(item.action, item.path, item.target) for item in news if isinstance(item, PathChange)]
+        changes, missed = await watcher.take()
+    assert not missed
+    return [(change.action, change.path, change.target) for change in changes]
 
 
 async def test_each_operation_has_its_word_and_its_path(node):
@@ -63,7 +65,7 @@ async def test_each_operation_has_its_word_and_its_path(node):
 async def test_a_change_names_writer_version_size_and_our_time(node):
     with node.feed.watched(b"", sees_all) as watcher:
         node.do(Create(b"f"), Write(b"f", 0, b"four"), writer=3)
-        [_, seen] = await watcher.take()
+        [_, seen], _ = await watcher.take()
     assert seen == PathChange(*("write", b"f", None, 4, 3, 3, NOW_S), is_sync=False)
 
 
@@ -101,9 +103,8 @@ async def test_a_slow_watcher_is_told_how_much_it_missed_and_nobody_waits(node):
     with node.feed.watched(b"", sees_all) as watcher:
         for number in range(QUEUE_MAX + 10):
             node.do(Create(b"f%d" % number))
-        news = await watcher.take()
-        assert len(news) == QUEUE_MAX + 1
-        assert news[-1] == Missed(10)
+        changes, missed = await watcher.take()
+        assert (len(changes), missed) == (QUEUE_MAX, 10)
         node.do(Delete(b"f1"))
         assert await told(watcher) == [("delete", b"f1", None)]
 
@@ -112,9 +113,8 @@ async def test_a_synchronisation_is_marked_and_its_deletions_have_no_writer(node
     node.do(Create(b"old"))
     changes = node.memdb.apply(Delete(b"old"), 2, NOW_S, NOW_S).changes
     with node.feed.watched(b"", sees_all) as watcher:
-        node.feed.take([(Commit(changes, is_copy=True), NOW_S)])
-        [seen] = await watcher.take()
-    assert isinstance(seen, PathChange)
+        node.feed.put([Commit(changes, is_copy=True)])
+        [seen], _ = await watcher.take()
     assert (seen.is_sync, seen.writer, seen.path) == (True, None, b"old")
 
 
@@ -122,3 +122,20 @@ def test_who_stopped_watching_is_forgotten(node):
     with node.feed.watched(b"", sees_all):
         assert len(node.feed) == 1
     assert len(node.feed) == 0
+
+
+async def test_a_burst_reaches_the_history_and_the_other_nodes_a_moment_later(node, autojump_clock):
+    recorded, sent = [], []
+    history = SimpleNamespace(put=recorded.extend, notes=[])
+    feed = ChangeFeed(lambda: node.memdb.tree, lambda: NOW_S, history)
+    feed.announcer.multicast = sent.append
+    for number in range(100):
+        feed.authors.note(Ticket(number), os.getpid())
+        changes = node.memdb.apply(Create(b"f%d" % number), 2, NOW_S, NOW_S).changes
+        feed.put([Commit(changes, ticket=Ticket(number))])
+    assert not sent
+    while not sent:  # noqa: ASYNC110
+        await trio.sleep(1)
+    [(author, keys)] = history.notes
+    assert (len(recorded), len(keys), len(sent)) == (100, 100, 1)
+    assert author.program

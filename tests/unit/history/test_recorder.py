@@ -54,7 +54,7 @@ def test_an_author_who_is_announced_late_is_added_to_that_change_alone(node):
     commits = [node.apply(Mkdir(name)) for name in (b"a", b"b")]
     node.recorder.put([(commit, node.now_s) for commit in commits])
     node.flush()
-    node.recorder.put_note((ANN, [key_of(commits[1])]))
+    node.recorder.notes.append((ANN, [key_of(commits[1])]))
     assert [row.author.account for row in node.revisions()] == [None, "ann"]
 
 

@@ -32,10 +32,6 @@ _MOMENT = re.compile(
 _HALF_DAY_S = 43_200
 
 
-class UnclearTimeError(ValueError):
-    """A text has the form of a time, but does not name one moment."""
-
-
 def moment_ms(text: str, now_s: float) -> int:
     """Return a moment of the past in UNIX milliseconds.
 
@@ -45,10 +41,8 @@ def moment_ms(text: str, now_s: float) -> int:
     words = " ".join(text.split())
     try:
         found_s = _seconds(words, now_s) if len(words) < 100 else None
-    except UnclearTimeError:
-        raise
-    except (ValueError, OverflowError, OSError):  # there is no such day or hour
-        found_s = None
+    except (ValueError, OverflowError, OSError) as error:
+        raise ValueError(f"cannot use {words!r}: {error}") from None
     if found_s is None:
         raise ValueError(
             f"{text[:100]!r} is not a time: write 10min, '2 hours ago', 14:30, yesterday or "
@@ -98,18 +92,16 @@ def _on_calendar(found: re.Match[str], now_s: float) -> float:
     if not (found["day"] or found["date"]) and wall.timestamp() - now_s >= _HALF_DAY_S:
         wall -= timedelta(1)  # 23:55 is typed just after midnight
     if found["weekday"] and found["weekday"].lower() != wall.ctime()[:3].lower():
-        raise UnclearTimeError(f"{wall:%Y-%m-%d} is a {wall:%A}")
+        raise ValueError(f"{wall:%Y-%m-%d} is a {wall:%A}")
     times = {wall.replace(fold=fold).timestamp() for fold in (0, 1)}
     times = {each for each in times if datetime.fromtimestamp(each, zone).time() == wall.time()}
     if name and zone is None:
         times = {each for each in times if time.localtime(each).tm_zone == name.upper()}
     if not times:
-        raise UnclearTimeError(
-            f"the clocks never showed {found[0]}, because of daylight saving time"
-        )
+        raise ValueError("the clocks never showed it, because of daylight saving time")
     if len(past := [each for each in times if each <= now_s]) > 1:
         choices = " or ".join(repr(spelled(int(each) * 1000)) for each in sorted(past))
-        raise UnclearTimeError(f"the clocks showed {found[0]} twice: write {choices}")
+        raise ValueError(f"the clocks showed it twice: write {choices}")
     return min(times) + second % 1
 
 
@@ -122,4 +114,4 @@ def _zone(name: str | None) -> tzinfo | None:
     try:
         return None if name.upper() in time.tzname else ZoneInfo(name)
     except (KeyError, ValueError):
-        raise UnclearTimeError(f"{name} is not a time zone, such as UTC or Europe/Paris") from None
+        raise ValueError(f"{name} is not a time zone, such as UTC or Europe/Paris") from None

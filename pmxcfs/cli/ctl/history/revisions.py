@@ -7,25 +7,20 @@ import difflib
 import json
 import os
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from pmxcfs.cli.ctl.client import AnswerError, UnreachableError, ask
-from pmxcfs.cli.ctl.history.people import change_line
 from pmxcfs.cli.output import join_words, moment, notes, plural, printable
-from pmxcfs.history.database import (
-    UNKNOWN,
-    ForeignHistoryError,
-    History,
-    MissingContentError,
-    Revision,
-    reading,
-)
+from pmxcfs.history.access_log import REQUEST_S_MAX, web_user
+from pmxcfs.history.database import NOT_KEPT, READ_ERRORS, UNKNOWN, History, Revision
+from pmxcfs.history.programs import Author
 from pmxcfs.history.timeline import DIRECTORY, State, Timeline, Transition, is_replaced_by
 from pmxcfs.options import HISTORY_NAME, MOUNTPOINT, STATE_DIR
 
@@ -73,18 +68,16 @@ def history(
       pmxcfs-ctl history -n 200 nodes/pve1
       pmxcfs-ctl history --json user.cfg | jq -r .action
     """
-    with opened(state_dir) as (found, doubt):
+    with opened(state_dir) as (found, _):
         inner = inner_path(path, mountpoint, found)
         rows = found.revisions(inner, -1 if inner else 2 * count)
     hidden = {one.number for one, later in pairwise(rows) if is_replaced_by(one, later)}
-    rows = [row for row in rows if row.number not in hidden][-count:]
+    rows = [row for row in rows if as_json or row.number not in hidden][-count:]
     if inner and not any(row.path for row in rows):
         rows = []
     for row in rows:
         sys.stdout.write(f"{json.dumps(_as_value(row)) if as_json else _line_of(row)}\n")
     sys.stdout.flush()
-    if doubt:
-        notes.print(f"The latest changes may be missing: {doubt}.")
     if as_json:
         return
     notes.print(
@@ -114,14 +107,12 @@ def show(
     Example:
       pmxcfs-ctl show nodes/pve1/qemu-server/100.conf 4711
     """
-    with opened(state_dir) as (found, doubt):
+    with opened(state_dir) as (found, _):
         inner = inner_path(path, mountpoint, found)
         change = change_of(Timeline(found.revisions(inner)), inner, revision)
         if change.after is None:
             raise HistoryError(f"the file did not exist after revision {change.revision.number}")
         sys.stdout.buffer.write(_public_content(found, inner, change.after))
-    if doubt and revision is None:
-        notes.print(f"There may be a later revision: {doubt}.")
 
 
 def diff(
@@ -145,7 +136,7 @@ def diff(
       pmxcfs-ctl diff storage.cfg
       pmxcfs-ctl diff storage.cfg 120 188
     """
-    with opened(state_dir) as (found, doubt):
+    with opened(state_dir) as (found, _):
         inner = inner_path(path, mountpoint, found)
         timeline = Timeline(found.revisions(inner))
         before = after = change_of(timeline, inner, new).after
@@ -156,8 +147,6 @@ def diff(
             if goal.gap is not None:
                 notes.print("This is all that changed during a gap, perhaps in several actions.")
         print_diff(inner, *(_public_content(found, inner, state) for state in (before, after)))
-    if doubt and new is None:
-        notes.print(f"There may be a later revision: {doubt}.")
 
 
 def inner_path(path: str, mountpoint: Path, found: History | None = None) -> bytes:
@@ -185,30 +174,31 @@ def inner_path(path: str, mountpoint: Path, found: History | None = None) -> byt
 
 
 @contextmanager
-def opened(state_dir: Path) -> Iterator[tuple[History, str]]:
-    """Open the history; yield it, and the reason if it may lack the latest changes.
+def opened(state_dir: Path) -> Iterator[tuple[History, bool]]:
+    """Open the history; yield it, and whether it has the latest changes. If not, say why.
 
     Raises:
         HistoryError: there is none, or it cannot be read.
     """
     path = state_dir / HISTORY_NAME
     try:
-        with reading(path) as found:
+        path.open("rb").close()
+        with closing(History(path)) as found:
             doubt = "the daemon does not answer"
             with suppress(UnreachableError, AnswerError):
                 answer = ask(Path(found.state("run_dir") or state_dir), "history")["history"]
                 doubt = answer.get("doubt", "") if answer else "pmxcfs runs with --history 0"
-            yield found, doubt
+            if doubt:
+                notes.print(f"The latest changes may be missing from the history: {doubt}.")
+            yield found, not doubt
     except FileNotFoundError:
         raise HistoryError(
             f"no history is kept in {state_dir}: start pmxcfs with --history 64, or without "
             "--history 0, see DAEMON_OPTS in /etc/default/pmxcfs"
         ) from None
-    except MissingContentError as error:
-        raise HistoryError(str(error)) from error
     except PermissionError:
         raise HistoryError(f"only root may read {path}") from None
-    except ForeignHistoryError as error:
+    except READ_ERRORS as error:
         raise HistoryError(f"{path} cannot be read: {error}") from error
 
 
@@ -244,20 +234,52 @@ def print_diff(path: bytes, old: bytes, new: bytes) -> None:
     sys.stdout.flush()
 
 
+def watched_line(change: Mapping[str, Any]) -> str:
+    """Return the line of a change that has just been made; waits for the web server's log."""
+    author = Author(change.get("program"), change.get("login"), change.get("user"))
+    while author.is_web and not author.guess and time.time() < change["time_s"] + REQUEST_S_MAX + 1:
+        time.sleep(0.1)
+        author = author._replace(guess=web_user(change["time_s"]))
+    return _change_line({**change, "person": author.person}, change["tree_version"])
+
+
+def author_of(person: str | None, program: str | None) -> str:
+    """Return the person and the program behind a change, as far as both are known."""
+    words = [printable(word.encode(errors="replace")) for word in (person, program) if word]
+    return f"{words[0]} ({words[1]})" if len(words) > 1 else "".join(words)
+
+
 def _public_content(found: History, path: bytes, state: State) -> bytes:
     from pmxcfs.tree.paths import is_secret  # tools start without the tree
 
     if state == DIRECTORY:
         raise HistoryError(f"{printable(path)} is a directory: name a file")
     content = b"" if state is None or is_secret(path) else found.content(state)
+    if content is None:
+        raise HistoryError(NOT_KEPT)
     if is_secret(path, content):
         raise HistoryError(f"{printable(path)} is private: only undo can restore its content")
     return content
 
 
+def _change_line(change: Mapping[str, Any], number: int) -> str:
+    """Return the line of a change that is given as in JSON, with its revision or tree version."""
+    node = change["node"] or ("-" if change["node_id"] is None else f"id {change['node_id']}")
+    names = printable(change["path"].encode())
+    if change["target"] is not None:
+        names += f" -> {printable(change['target'].encode())}"
+    size = "" if change["size"] is None else f" ({plural(change['size'], 'byte')})"
+    by_sync = " [sync]" if change["is_sync"] else ""
+    author = author_of(change.get("person"), change.get("program"))
+    return (
+        f"{moment(change['time_s'])} {number:>8} {printable(node.encode()):<12} "
+        f"{change['action']:<7} {names}{size}{by_sync}{f' by {author}' if author else ''}"
+    )
+
+
 def _line_of(row: Revision) -> str:
     if row.action != "missed":
-        return change_line(_as_value(row), row.number)
+        return _change_line(_as_value(row), row.number)
     count = f"up to {plural(row.size, 'change')}" if row.size else "some changes"
     since = f" since {moment(row.since_ms / 1000)}" if row.since_ms else ""
     return f"{moment(row.time_ms / 1000)} {row.number:>8} missing here: {count}{since}"

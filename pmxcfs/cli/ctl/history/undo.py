@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from pmxcfs.cli.ctl.history.moments import moment_ms, spelled
-from pmxcfs.cli.ctl.history.people import author_of
 from pmxcfs.cli.ctl.history.revisions import (
     HistoryError,
     MountPoint,
     StateDir,
+    author_of,
     change_of,
     inner_path,
     opened,
@@ -101,24 +101,21 @@ def undo(
             "pmxcfs-ctl status says whether pmxcfs runs"
         )
     look_at = partial(_look_at, mountpoint)
-    with opened(state_dir) as (found, doubt):
+    with opened(state_dir) as (found, is_current):
         scopes = [inner_path(path, mountpoint, found) for path in paths or [""]]
         planner = Planner(found.revisions(), cache(found.content), look_at)
-        timeline, doubts = planner.timeline, []
-        if doubt and to is None:
-            doubts.append(f"The latest changes may be missing from the history: {doubt}.")
+        timeline, doubts = planner.timeline, list[str]()
         for scope in scopes:
             is_there = is_recorded(scope) and look_at(scope)[0] is not None
             if not timeline.below(scope) and not (is_there and since_ms is not None):
                 name, begins = printable(scope) or "/", spelled(found.begins_ms)
-                sentence = f"no changes of {name} are recorded; the history begins at {begins}."
-                raise HistoryError(" ".join([sentence, *doubts]))
+                raise HistoryError(f"no changes of {name} are recorded since {begins}")
         if since_ms is not None:
             goals = _since(timeline, scopes, since_ms, found.begins_ms, doubts)
         elif to is not None:
             goals = [_to_revision(timeline, scopes[0], to, look_at(scopes[0])[0])]
-        elif doubts:
-            raise HistoryError(f"{doubts[0]} So the last action is unknown; try --since or --to.")
+        elif not is_current:
+            raise HistoryError("the last action is unknown; try --since or --to")
         else:
             goals = _last_actions(timeline, scopes, mountpoint)
         steps = planner.plan(goals, scopes, is_exact=is_exact)
@@ -135,7 +132,7 @@ def undo(
             f"{plural(len(doable), 'change')} in {mountpoint}: go on?", err=True, abort=True
         )
     failures = _carry_out(doable, mountpoint)
-    if is_left or failures or doubts:
+    if is_left or failures or doubts or (not is_current and to is None):
         made = plural(len(doable) - failures, "change")
         raise HistoryError(f"the undo is not complete ({made} made): the reasons are above")
     if [step.goal.path for step in doable] == scopes[:1] and doable[0].verb != "remove":
@@ -154,11 +151,6 @@ def undo(
 def _since(
     timeline: Timeline, scopes: Sequence[bytes], since_ms: int, begins_ms: int, doubts: list[str]
 ) -> list[Goal]:
-    if since_ms < begins_ms:
-        raise HistoryError(
-            f"the state at {spelled(since_ms)} is unknown, because this node's history begins "
-            f"later. Another node may know it. The earliest here is --since '{spelled(begins_ms)}'"
-        )
     _say(f"Going back to {spelled(since_ms)}.")
     for gap in timeline.gaps:
         if gap in timeline.unlisted_gaps(since_ms):
@@ -169,7 +161,13 @@ def _since(
                 "were made and removed during it cannot be named; another node may know them."
             )
     goals = {goal.path: goal for scope in scopes for goal in timeline.since(scope, since_ms)}
-    return list(goals.values())
+    if since_ms >= begins_ms:
+        return list(goals.values())
+    doubts.append(
+        "That moment is unknown, because this node's history begins later, so only removed files "
+        f"come back. Another node may know it. The earliest here is --since '{spelled(begins_ms)}'"
+    )
+    return [goal for goal in goals.values() if goal.undone[-1].after is None]
 
 
 def _to_revision(timeline: Timeline, path: bytes, number: int, present: State) -> Goal:
@@ -284,13 +282,10 @@ def _carry_out(steps: Sequence["UndoStep"], mountpoint: Path) -> int:
     """Restore first, and remove only if all of that has succeeded; return how many steps failed."""
     with suppress(OSError):
         Path("/proc/self/comm").write_text(UNDO_NAME)
-    swaps = tuple(step.goal.path + b"/" for step in steps if step.is_swap)
-    restores = [step for step in steps if step.goal.state is not None]
-    first = [step for step in restores if not (step.goal.path + b"/").startswith(swaps)]
-    last = [step for step in restores if (step.goal.path + b"/").startswith(swaps)]
-    removals = [step for step in reversed(steps) if step.goal.state is None]
+    last = [step for step in steps if step.goal.state is None or step.present == DIRECTORY]
+    first = [step for step in steps if step.goal.state and step.present != DIRECTORY]
     failures = 0
-    for count, step in enumerate((*first, *removals, *last), 1):
+    for count, step in enumerate((*first, *reversed(last)), 1):
         try:
             if failures and step.goal.state is None and step.present != DIRECTORY:
                 raise HistoryError("nothing is removed after a failure")  # noqa: TRY301
