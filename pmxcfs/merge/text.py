@@ -1,8 +1,8 @@
-"""Merges two versions of a text that have a common ancestor."""
+"""Merges and compares plain texts line by line."""
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable
 from typing import Final
 
 from merge3 import Merge3
@@ -10,38 +10,45 @@ from merge3 import Merge3
 LINES_MAX: Final = 20_000
 """Comparing more lines than that could take minutes."""
 
-_KEY = re.compile(rb"[A-Za-z0-9_-]+(?=:)")
-_SECTION = re.compile(rb"[A-Za-z0-9_-]+:[ \t]*(\S+)[ \t]*\r?\n?")
+_KEY: Final = re.compile(rb"\s*([\w-]+(?=:)|[\w -]+?(?= *=)|\[.*\])")
+
+_Line = tuple[bytes, bytes]
+"""The ``[heading]`` that a line stands under, and the line. Elsewhere it means something else."""
 
 
 def merged_text(base: bytes, kept: bytes, current: bytes) -> bytes | None:
-    """Return a text with the changes of both sides; None if they overlap, or it is no text.
-
-    Sections that both sides have added at the same place do not overlap if their names differ.
-    """
-    if not all(map(_is_text, (base, kept, current))):
+    """Return a text with the changes of both sides; None if they overlap, or it is no text."""
+    if not all(map(is_text, (base, kept, current))):
         return None
-    old, ours, theirs = (text.splitlines(keepends=True) for text in (base, kept, current))
+    old, ours, theirs = map(_lines, (base, kept, current))
     if max(map(len, (old, ours, theirs))) > LINES_MAX:
         return None
-    result: list[bytes] = []
-    for group in Merge3(old, ours, theirs).merge_groups():
-        if group[0] != "conflict":
-            result += group[1]
-            continue
-        _, replaced, added, added_here = group
-        if replaced:
+    result: list[_Line] = []
+    joined = ([b"\0".join(line) for line in lines] for lines in (old, ours, theirs))
+    for group in Merge3(next(joined), next(joined), next(joined)).merge_groups():
+        if group[0] == "conflict":
             return None
-        if _has_all(added_here, added):
-            result += added_here
-        elif _are_other_sections(added, added_here):
-            result += [*added_here, *added]
-        else:
-            return None
-    return None if _names_more_twice(result, ours, theirs) else b"".join(result)
+        result += (line.partition(b"\0")[::2] for line in group[1])
+    text = b"".join(line for _, line in result)
+    before = _keys(ours) | _keys(theirs)
+    is_any_twice = any(count > 1 >= before[key] for key, count in _keys(result).items())
+    return None if is_any_twice or _lines(text) != result else text
 
 
-def _is_text(content: bytes) -> bool:
+def changed_lines(old: bytes, new: bytes) -> list[bytes]:
+    """Return the lines that a text has lost, after ``-``, and those it has gained, after ``+``."""
+    before, after = (
+        Counter((heading, line.strip()) for heading, line in _lines(text)) for text in (old, new)
+    )
+    return [
+        sign + (line if line.startswith(heading) else heading + b" " + line)
+        for sign, lines in ((b"-", before - after), (b"+", after - before))
+        for heading, line in lines
+        if line
+    ]
+
+
+def is_text(content: bytes) -> bool:
     """Whether lines mean anything in this content; those of keys and certificates do not."""
     if b"\0" in content or b"-----BEGIN " in content:
         return False
@@ -52,47 +59,15 @@ def _is_text(content: bytes) -> bool:
     return True
 
 
-def _has_all(lines: Sequence[bytes], wanted: Sequence[bytes]) -> bool:
-    """Whether these lines are among others, one after the other, as after an earlier merge."""
-    starts = range(len(lines) - len(wanted) + 1)
-    return any(lines[start : start + len(wanted)] == wanted for start in starts)
+def _lines(text: bytes) -> list[_Line]:
+    heading, lines = b"", []
+    for line in text.splitlines(keepends=True):
+        if line.startswith(b"[") and b"]" in line:
+            heading = line[: line.index(b"]") + 1]
+        lines.append((heading if line.strip() else b"", line))
+    return lines
 
 
-def _are_other_sections(ours: Sequence[bytes], theirs: Sequence[bytes]) -> bool:
-    """Whether both are whole sections, as in ``storage.cfg``, and none has the name of another."""
-    names, others = _section_names(ours), _section_names(theirs)
-    return bool(names) and bool(others) and names.isdisjoint(others)
-
-
-def _section_names(lines: Sequence[bytes]) -> set[bytes]:
-    """Return the names of sections; none if there is anything else, or a section is cut off."""
-    names: set[bytes] = set()
-    has_content = False
-    for line in lines:
-        if line[:1] in (b" ", b"\t") and line.strip():
-            if not names:
-                return set()
-            has_content = True
-        elif line.strip():
-            header = _SECTION.fullmatch(line)
-            if header is None or header[1] in names:
-                return set()
-            names.add(header[1])
-    return names if has_content and lines[-1].endswith(b"\n") else set()
-
-
-def _names_more_twice(merged: Sequence[bytes], *sides: Sequence[bytes]) -> bool:
-    """Whether a merge has duplicated something that both sides added at different places."""
-    before = [_named(side) for side in sides]
-    return any(
-        count > 1 and all(names[name] <= 1 for names in before)
-        for name, count in _named(merged).items()
-    )
-
-
-def _named(lines: Sequence[bytes]) -> Counter[bytes]:
-    """Count the names of sections, or if there are none, the keys of lines."""
-    has_sections = any(line[:1] in (b" ", b"\t") and line.strip() for line in lines)
-    if has_sections:
-        return Counter(found[1] for line in lines if (found := _SECTION.fullmatch(line)))
-    return Counter(found[0] for line in lines if (found := _KEY.match(line)))
+def _keys(lines: Iterable[_Line]) -> Counter[_Line]:
+    """Count headings and the keys of settings: both sides may have added one, at two places."""
+    return Counter((heading, key[1]) for heading, line in lines if (key := _KEY.match(line[:200])))

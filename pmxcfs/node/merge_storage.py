@@ -13,12 +13,12 @@ from syslog import LOG_WARNING
 import trio
 
 from pmxcfs.loop.threads import in_thread
+from pmxcfs.merge.paths import MERGED_TREES
 from pmxcfs.node.driver import Driver, MergeEffect
 from pmxcfs.node.loading import has_corosync_conf
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.replication.events import DropCommonTrees, KeepTree, StoreCommonTree, StorePast
 from pmxcfs.replication.replica import Replica
-from pmxcfs.storage.kept.common_trees import MERGED_TREES
 from pmxcfs.storage.kept.trees import KeptTrees
 
 NEWS = b"this node has changes that the cluster does not have: run pmxcfs-ctl merge on it"
@@ -63,12 +63,12 @@ async def run_merge_storage(
             if job is not None:
                 await in_thread(do_job, job, kept_trees, abandon_on_cancel=True)
             is_loss = isinstance(job, KeepTree) and job.loss is not None
-            if is_loss:
+            if is_loss or published:
+                published = await publish(published)
+            if is_loss and published:
                 status.log(
                     priority=LOG_WARNING, ident=b"root", tag=b"pmxcfs", text=NEWS, pid=os.getpid()
                 )
-            if is_loss or published:
-                published = await publish(published)
 
     driver.attach_common_trees(put.send_nowait)
     async with trio.open_nursery() as nursery:

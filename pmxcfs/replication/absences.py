@@ -66,6 +66,11 @@ class Absences:
         self.confirmed = version
         self.left = {node: Fork(version, fork.possible) for node, fork in self.left.items()}
 
+    def seen_with(self, nodes: AbstractSet[NodeId]) -> int:
+        """Return the last version that absent nodes had certainly, if it was not copied since."""
+        forks = [self.left.get(node, self.left[OTHERS]) for node in nodes]
+        return max((fork.certain for fork in forks if fork.certain <= fork.possible), default=0)
+
     def fork_with(self, nodes: AbstractSet[NodeId], version: int) -> Fork:
         """Return where nodes that have one tree have probably parted from ours, at this version.
 

@@ -190,6 +190,7 @@ class Loss:
         fork: where both trees have parted; None if that is unknown.
         undos: what takes back the last changes of the losing tree.
         eras: the names of the eras that have led to it.
+        paths: what it has written since the fork, and the winners have otherwise.
     """
 
     winners: frozenset[NodeId]
@@ -197,6 +198,7 @@ class Loss:
     fork: Fork | None
     undos: tuple[Undo, ...] = ()
     eras: frozenset[bytes] = frozenset()
+    paths: tuple[bytes, ...] = ()
 
 
 @value(frozen=True, slots=True)

@@ -204,7 +204,8 @@ class Past:
                 paths=[path.decode(errors="replace") for path in lost[:LOST_PATHS_LOGGED_MAX]],
             )
             eras = frozenset(era.name for era in self.lineage.eras)
-            loss = Loss(winners, theirs.root.version, fork, undos_of(self._steps), eras)
+            undos = undos_of(self._steps)
+            loss = Loss(winners, theirs.root.version, fork, undos, eras, tuple(lost))
             effects.append(KeepTree(tuple(ours.entries()), now_s, loss))
         lineage.take(until(self.lineage.eras, told.certain))
         self.lineage = lineage
@@ -228,8 +229,11 @@ class Past:
         certain = max(proven, min(left.certain, told.possible))
         is_consistent = certain <= left.possible <= told.possible
         likely = Fork(certain, left.possible if is_consistent else told.possible)
+        # A tree that was copied while the winners were away may have changes that they never had.
+        is_seen = certain <= max(proven, self.absences.seen_with(winners))
+        base = likely if is_seen and certain < version else None
         if told.possible < version or contradicts(ours, theirs):
-            return likely if certain < version else None, Fork(proven, told.possible)
+            return base, Fork(proven, told.possible)
         # A winner that had our changes may have dropped them for the tree of one that had not.
         least = min(self.absences.fork_with({node}, version).certain for node in winners)
         doubt = Fork(max(proven, least), likely.possible)
@@ -238,7 +242,7 @@ class Past:
                 entry = ours.find(path)
                 if entry is not None and entry.writer == me and entry.version <= certain:
                     return None, doubt
-        return likely, likely
+        return base, likely
 
     def _heard_of(self, lineage: Lineage) -> Iterable[Era]:
         """Return the eras that other members have told of the tree with this lineage."""

@@ -1,6 +1,7 @@
 """After a split in which both halves were changed, one command brings back what was lost."""
 
 import pytest
+from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.faults.splits import ForcedQuorum
 
 from .recipes import Cook, recipes_in
@@ -16,7 +17,9 @@ for id in 100 101 102 103; do echo "name: guest $id" >{GUESTS}/$id.conf; done
 ON_ONE = f"""\
 cd /etc/pve
 sed -i 's/keyboard: de/keyboard: fr/' datacenter.cfg
-sed -i 's/vz/one/' storage.cfg
+printf '\\ndir: one\\n\\tpath /one\\n' >>storage.cfg
+echo 'memory: 8192' >>{GUESTS}/100.conf
+rm {GUESTS}/102.conf
 mv {GUESTS}/101.conf nodes/node2/qemu-server/
 echo 'name: made on node1' >{GUESTS}/104.conf
 echo 'name: made on node1' >{GUESTS}/105.conf
@@ -25,6 +28,7 @@ ON_TWO = """\
 cd /etc/pve
 sed -i 's/language: de/language: fr/' datacenter.cfg
 sed -i 's/vz/two/' storage.cfg
+echo 'cores: 2' >>nodes/node1/qemu-server/100.conf
 echo 'name: made on node2' >nodes/node2/qemu-server/105.conf
 for turn in $(seq 20); do echo $turn >notes; done
 """
@@ -47,19 +51,23 @@ def test_what_both_halves_have_changed_is_merged_as_it_is_written(lab):
 
     assert b"that the cluster does not have" in cook.shell("node1", "pmxcfs-ctl explain").stdout
     assert b"run pmxcfs-ctl merge on it" in cook.run("node2", "pmxcfs-ctl log")
-    (recipe,) = recipes_in("merge.md")
-    cook.carry_out(recipe)
+    eventually(
+        lambda: cook.run("node2", "pmxcfs-ctl status | grep 'node1 has changes'"), within_s=30
+    )
+    for recipe in recipes_in("merge.md"):
+        cook.carry_out(recipe)
 
     lab.trees_are_equal()
     shown = cook.run("node2", "cd /etc/pve && cat datacenter.cfg storage.cfg notes")
-    assert (
-        shown.split()
-        == b"keyboard: fr console: html5 language: fr dir: local path /var/lib/two 20".split()
+    assert b" ".join(shown.split()) == (
+        b"keyboard: fr console: html5 language: fr dir: local path /var/lib/two "
+        b"dir: one path /one 20"
     )
     guests = cook.run("node2", "cd /etc/pve/nodes && echo */qemu-server/*.conf").split()
     assert guests == [
-        *(b"node1/qemu-server/%d.conf" % number for number in (100, 102, 103, 104)),
+        *(b"node1/qemu-server/%d.conf" % number for number in (100, 103, 104)),
         *(b"node2/qemu-server/%d.conf" % number for number in (101, 105)),
     ]
     assert b"nothing to merge" in cook.run("node1", "pmxcfs-ctl merge")
-    assert cook.run("node1", "pmxcfs-ctl explain") == b"node1 is writable.\n"
+    for node in ("node1", "node2"):
+        assert cook.run(node, "pmxcfs-ctl explain") == b"%b is writable.\n" % node.encode()

@@ -6,9 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from pmxcfs.cli.ctl.merge.trees import Merger
+from pmxcfs.cli.db.directories import extract
 from pmxcfs.node.storage_care import open_storage
 from pmxcfs.options import Options
-from tests.golden.recordings import unpack
+from tests.golden.recordings import tree_in, unpack
 
 STATES = Path(__file__).parent / "vectors/state"
 
@@ -34,3 +36,15 @@ def contents_of(tree):
         for entry in tree.entries()
         if entry.inode
     }
+
+
+def test_a_tree_that_an_earlier_release_has_kept_is_merged_by_its_base(tmp_path, capsys):
+    unpack(STATES / "9075d37-lost-a-split.tar.xz", tmp_path)
+    database, mount = tmp_path / "state/config.db", tmp_path / "mount"
+    list(extract(tree_in(database), b"", mount))
+    assert Merger(database, mount, is_agreed=True, is_dry_run=False).merge(with_removals=True)
+    assert "An earlier release has kept this tree" in capsys.readouterr().out
+    guests = {path.name: path.read_text() for path in mount.glob("nodes/*/*/*")}
+    assert guests == {"100.conf": "memory: 2\nname: a\n", "102.conf": "name: c\n"}
+    assert (mount / "storage.cfg").read_text().split()[1::4] == ["local", "two", "one"]
+    assert not (mount / "gone").exists()

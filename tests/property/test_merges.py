@@ -1,16 +1,23 @@
-"""Merges after splits of two and three sides: nothing is missing that is not named."""
+"""Merges after random splits: no step is wrong, and nothing is missing that is not named.
 
+SEEDS=20000 makes the runs on Proxmox VE's files longer.
+"""
+
+import os
 from posixpath import basename, dirname
+from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pmxcfs.merge.comparison import compare, plan_merge
-from pmxcfs.merge.paths import paths_of
-from pmxcfs.merge.text import merged_text
+from pmxcfs.merge.plan import Removals, plan_merge
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
+from tests.property import proxmox_model as model
+
+SEEDS = range(int(os.environ.get("SEEDS", "200")))
 
 GUESTS = [
     f"nodes/{node}/{kind}/{vmid}.conf"
@@ -34,17 +41,18 @@ edits = st.lists(edit, max_size=6)
 class Side:
     """A tree that is changed as programs do it; what is refused changes nothing."""
 
-    def __init__(self, tree):
+    def __init__(self, tree, node_id=1):
         self.memdb = Memdb(Tree.from_entries(tree.entries()), now_s=0)
+        self.tree, self._node_id = self.memdb.tree, node_id
 
     @property
     def files(self):
-        tree = self.memdb.tree
-        found = ((path, tree.get(inode)) for inode, path in paths_of(tree).items())
-        return {path: each.data for path, each in found if each and not each.is_directory}
+        tree = self.tree
+        entries = (entry for entry in tree.entries() if not entry.is_directory)
+        return {tree.path_of(entry.inode): entry.data for entry in entries}
 
     def do(self, *operations):
-        return all(self.memdb.apply(each, 1, 0, 0).result >= 0 for each in operations)
+        return all(self.memdb.apply(each, self._node_id, 0, 0).result >= 0 for each in operations)
 
     def change(self, verb, path, other):
         if verb == "remove":
@@ -67,94 +75,186 @@ class Side:
             self.make_directory(dirname(path))
             self.do(Mkdir(path))
 
+    def save(self, files):
+        """Make these the files, as Proxmox VE would: by drafts, and guests move by a rename."""
+        files = {path.encode(): text.encode() for path, text in files.items()}
+        for path in self.files.keys() - files.keys():
+            moved = [new for new in files if basename(new) == basename(path)]
+            assert self.do(Rename(path, *moved) if moved else Delete(path))
+        for path, text in sorted(files.items() - self.files.items()):
+            self.change("save", path, text)
+
     def carry_out(self, plan):
         """Do what a merge does; all of it must be possible."""
         for change in plan.changes:
             before, after = change.before, change.after
+            if after is None:
+                assert self.do(Delete(before.path))
+                continue
             self.make_directory(dirname(after.path))
             if before is None:
                 assert self.do(Create(after.path)), after
             elif before.path != after.path:
-                assert self.do(Rename(before.path, after.path)), after
+                assert self.tree.find(after.path) is None
+                assert self.do(Delete(before.path), Create(after.path)), after
             assert self.do(Write(after.path, 0, after.content, truncate=True))
         for path in plan.directories:
             self.make_directory(path)
-        for path in plan.vacated:
+        for path in plan.emptied:
             self.do(Delete(path))
 
 
-def paths_in(plan):
-    """Return the files in conflict, and those that get the changes of both sides."""
-    versions = [
-        file
-        for conflict in plan.conflicts
-        for file in (conflict.versions.base, conflict.versions.kept, conflict.versions.current)
+class Split:
+    """Two sides that have run random commands of Proxmox VE, with their facts and trees."""
+
+    def __init__(self, seed):
+        chance = Random(seed)
+        common, self.base = Side(Tree.new()), {}
+        for directory in (b"firewall", *(b"nodes/%c/qemu-server" % node for node in b"abc")):
+            common.make_directory(directory)
+        for _ in range(80):
+            model.command(self.base, chance)
+        common.save(model.files_of(self.base, chance))
+        self.common, self.kept, self.current = common, Side(common.tree, 2), Side(common.tree, 3)
+        self.ours, self.theirs = dict(self.base), dict(self.base)
+        for side, facts in ((self.kept, self.ours), (self.current, self.theirs)):
+            for _ in range(chance.randrange(1, 10)):
+                model.command(facts, chance)
+            side.save(model.files_of(facts, chance))
+
+    def merge(self, removals):
+        """Return the plan, and the facts after it."""
+        plan = plan_merge([self.common.tree], self.kept.tree, self.current.tree, removals)
+        self.current.carry_out(plan)
+        files = {path.decode(): text.decode() for path, text in self.current.files.items()}
+        return plan, model.facts_in(files)
+
+    def changed(self, facts):
+        return {key for key in {*facts, *self.base} if facts.get(key) != self.base.get(key)}
+
+    def named_by(self, keys, facts):
+        versions = [(key, side[key]) for key in keys for side in (self.base, facts) if key in side]
+        return {name for version in versions for name in model.names(*version)}
+
+
+def moved_and_set(base, *sides):
+    """Return the guests that have the node of one side, and the settings of the other."""
+    if base is None or None in sides or {base.uuid} != {side.uuid for side in sides}:
+        return []
+    return [
+        other._replace(node=one.node)
+        for one, other in (sides, sides[::-1])
+        if one._replace(node=base.node) == base and other.node in (base.node, one.node)
     ]
-    for change in plan.changes:
-        versions += [change.before, change.after] if change.is_by_text else []
-    return {file.path for file in versions if file is not None}
 
 
-def has(base, content, files, path):
-    """Whether a file has the same change already, and others."""
-    here = files.get(path, b"")
-    return merged_text(base.files.get(path, b""), content, here) == here
+@pytest.mark.parametrize("removals", [Removals.LEAVE, Removals.TOO])
+def test_each_fact_ends_as_one_side_has_meant_it_or_is_laid_out(removals):
+    for seed in SEEDS:
+        split = Split(seed)
+        plan, result = split.merge(removals)
+        laid_out = {conflict.versions.path.decode() for conflict in plan.conflicts}
+        for key in {*split.base, *split.ours, *split.theirs, *result}:
+            base, ours, theirs = (each.get(key) for each in (split.base, split.ours, split.theirs))
+            now = result.get(key)
+            both = moved_and_set(base, ours, theirs) if key[0] == "guest" else []
+            if ours in (base, theirs):
+                assert now == theirs, (seed, key)
+            elif now not in [*both, *[ours] * (theirs == base)]:
+                assert now == theirs, (seed, key)
+                paths = {model.path_of(key, each) for each in (ours, theirs) if each is not None}
+                assert paths & laid_out, (seed, key)
+            if key[0] == "guest" and now not in (None, theirs):
+                assert not now.is_locked, (seed, key)
+        for key, value in result.items():
+            sides = [side for side in (split.ours, split.theirs) if side.get(key) == value]
+            for name in model.names(key, value):
+                assert name in result, (seed, key)
+                if name[0] == "guest":
+                    assert result[name].uuid in [side[name].uuid for side in sides], (seed, key)
 
 
-def split(base, *sides):
-    common = Side(Tree.new())
-    for each in base:
-        common.change(*each)
-    parted = [common, *(Side(common.memdb.tree) for _ in sides)]
-    for side, its_edits in zip(parted[1:], sides, strict=True):
-        for each in its_edits:
-            side.change(*each)
-    return parted
+def test_commands_that_have_nothing_to_do_with_each_other_are_all_merged():
+    count = 0
+    for seed in SEEDS:
+        split = Split(seed)
+        ours, theirs = split.changed(split.ours), split.changed(split.theirs)
+        guests = [side.get(key) for key in ours for side in (split.base, split.ours)]
+        if any(isinstance(guest, model.Guest) and guest.is_locked for guest in guests):
+            continue
+        our_names, their_names = (
+            split.named_by(ours, split.ours),
+            split.named_by(theirs, split.theirs),
+        )
+        gone = {
+            key
+            for side in (split.ours, split.theirs)
+            for key, was in split.base.items()
+            if key not in side or (key[0] == "guest" and side[key].uuid != was.uuid)
+        }
+        if ours & theirs or gone & ((ours & their_names) | (theirs & our_names)):
+            continue
+        plan, result = split.merge(Removals.TOO)
+        expected = split.theirs | {key: split.ours.get(key) for key in ours}
+        assert plan.conflicts == (), seed
+        assert result == {key: value for key, value in expected.items() if value is not None}, seed
+        count += bool(ours and theirs)
+    assert count > len(SEEDS) / 4
+
+
+def test_removals_that_are_done_afterwards_give_the_same_result():
+    for seed in SEEDS[::2]:
+        split = Split(seed)
+        split.merge(Removals.LEAVE)
+        assert split.merge(Removals.ONLY)[1] == Split(seed).merge(Removals.TOO)[1], seed
+
+
+def changed(tree, edits, node_id):
+    side = Side(tree, node_id)
+    for each in edits:
+        side.change(*each)
+    return side
+
+
+def named_in(plan):
+    versions = (conflict.versions for conflict in plan.conflicts)
+    return {file.path for each in versions for file in (each.base, each.kept, each.current) if file}
 
 
 @settings(deadline=None)
 @given(base=edits, winner=edits, losers=st.lists(edits, min_size=1, max_size=2))
 def test_after_merging_all_losers_only_named_conflicts_are_missing(base, winner, losers):
-    common, current, *lost = split(base, winner, *losers)
-    for kept in lost:
-        before = current.files
-        plan = compare(common.memdb.tree, kept.memdb.tree, current.memdb.tree)
+    common = changed(Tree.new(), base, 1)
+    current = changed(common.tree, winner, 2)
+    for node_id, loser in enumerate(losers, 3):
+        kept, before = changed(common.tree, loser, node_id), current.files
+        plan = plan_merge([common.tree], kept.tree, current.tree)
         current.carry_out(plan)
         after = current.files
-        named = paths_in(plan)
-        for path, content in kept.files.items():
-            is_new = content and content not in common.files.values()
-            if is_new and path not in named:
-                assert has(common, content, before, path) or content in after.values(), path
-            elif path not in {*common.files, *named}:  # or where its directory has moved to
-                assert basename(path) in map(basename, after), path
+        for path, content in kept.files.items() - common.files.items():
+            texts = [text for its, text in after.items() if basename(its) == basename(path)]
+            old = common.files.get(path, b"").split()
+            new = set(content.split()) - set(old)
+            is_there = any(new <= set(text.split()) for text in texts)
+            is_moved = content in common.files.values()
+            assert is_there or is_moved or path in named_in(plan), path
         for path, content in before.items():  # the cluster loses nothing of its own
             is_changed = any(each.before and each.before.path == path for each in plan.changes)
             assert after.get(path) == content or is_changed, path
-        again = compare(common.memdb.tree, kept.memdb.tree, current.memdb.tree)
-        assert again.changes == ()
+        assert plan_merge([common.tree], kept.tree, current.tree).changes == ()
 
 
 @settings(deadline=None)
-@given(base=edits, last=edits, winner=edits, loser=edits, is_received=st.booleans())
-def test_last_changes_that_the_winner_may_lack_are_not_missing_either(
-    base, last, winner, loser, is_received
+@given(base=edits, received=edits, unreceived=edits, winner=edits, loser=edits)
+def test_between_two_bases_only_those_steps_are_taken_that_the_true_one_gives(
+    base, received, unreceived, winner, loser
 ):
-    certain, common = split(base, last)
-    current = Side((common if is_received else certain).memdb.tree)
-    kept = Side(common.memdb.tree)
-    for side, its_edits in ((current, winner), (kept, loser)):
-        for each in its_edits:
-            side.change(*each)
-    bases = [common.memdb.tree, certain.memdb.tree]
-    plan = plan_merge(bases, kept.memdb.tree, current.memdb.tree)
-    if plan is None:
-        return  # the winner has another history than it could have
-    before = current.files
-    current.carry_out(plan)
-    known = {*certain.files.values(), *(common.files.values() if is_received else ())}
-    named = paths_in(plan)
-    for path, content in kept.files.items():
-        if content and content not in known and path not in named:
-            values = current.files.values()
-            assert has(certain, content, before, path) or content in values, path
+    earliest = changed(Tree.new(), base, 1)
+    true = changed(earliest.tree, received, 1)
+    latest = changed(true.tree, unreceived, 1)
+    kept, current = changed(latest.tree, loser, 1), changed(true.tree, winner, 2)
+    plan = plan_merge([latest.tree, earliest.tree], kept.tree, current.tree, Removals.TOO)
+    right = plan_merge([true.tree], kept.tree, current.tree, Removals.TOO)
+    written, right_ones = ({each.after for each in its.changes} - {None} for its in (plan, right))
+    assert written <= right_ones
+    assert {file.path for file in right_ones - written} <= named_in(plan)

@@ -1,22 +1,28 @@
-"""The base that a kept tree gets is the tree that both sides really began with.
+"""A kept tree gets the base that both sides really began with, and is merged by it.
 
 The nodes store their common trees in real files, by the daemon's own code.
 """
 
+import os
 import pickle
 import random
+from collections import defaultdict
 from functools import partial
 
 import pytest
 
 from pmxcfs.ids import NodeId
+from pmxcfs.merge.paths import is_merged
+from pmxcfs.merge.plan import Removals, plan_merge
 from pmxcfs.node.merge_storage import do_job
 from pmxcfs.replication.events import KeepTree
+from pmxcfs.replication.past import Past
 from pmxcfs.storage.kept.common_trees import PER_NODE_MAX, bases_of
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.tree import Tree
 from tests.sim.checkers.checker import Checker
-from tests.sim.checkers.lineage import state_of
+from tests.sim.checkers.lineage import Lineage, state_of
+from tests.sim.checkers.losses import KeepsWhatItDrops, files_of
 from tests.sim.soak import live, mending
 from tests.sim.world.cluster import World
 from tests.sim.world.vocabulary import perform
@@ -34,25 +40,68 @@ def read(path):
     return pickle.loads(path.read_bytes())
 
 
-class TrueBases(Checker):
-    """A base is the last common state; two bases are an earlier and a later state around it."""
+def contents_of(tree):
+    return {path: data for path, (_, data) in files_of(tree).items() if data is not None}
 
-    def __init__(self, lineage):
-        self._lineage = lineage
+
+class TrueBases(Checker):
+    """A base is the last common state; two bases are an earlier and a later state around it.
+
+    A merge by these only takes over what the loser has changed since the true base, where the
+    winner has not. Every other change of the loser is named.
+    """
+
+    def __init__(self):
+        self._lineage = Lineage()  # the world's forgets what was before the last rest
         self._replaced = {}
+        self._contents = defaultdict(dict)  # the first tree is empty
         self.counts = {"exact": 0, "around": 0, "none": 0}
+        self.plans = []
+
+    def on_rest(self, node):
+        self._remember(node, node.state)
+
+    def on_applied(self, node, operation, before, after):
+        self._lineage.add(before, operation, after)
+        self._remember(node, after)
 
     def on_replaced(self, node, before, after):
-        self._replaced[node.node_id] = before, self._lineage.common_ancestor(before, after)
+        self._remember(node, after)
+        winner = Tree.from_entries(node.running.replica.memdb.tree.entries())
+        self._replaced[node.node_id] = before, self._lineage.common_ancestor(before, after), winner
 
     def look_at(self, node_id, kept):
-        lost, common = self._replaced[node_id]
-        bases = [state_of(Tree.from_entries(read(path))) for path in bases_of(kept)]
+        lost, common, winner = self._replaced[node_id]
+        tree, *trees = (Tree.from_entries(read(path)) for path in (kept, *bases_of(kept)))
+        bases = [state_of(each) for each in trees]
         self.counts[("none", "exact", "around")[len(bases)]] += 1
-        if bases and common is not None:
-            chain = [lost, bases[0], common, bases[-1]]
-            if not all(map(self._lineage.includes, chain, chain[1:])):
-                self.refuse(f"node {node_id} takes {bases} for {common}")
+        self.plans.append(plan_merge(trees, tree, winner, Removals.TOO))
+        if common is None:
+            return
+        chain = [lost, bases[0], common, bases[-1]] if bases else []
+        if not all(map(self._lineage.includes, chain, chain[1:])):
+            self.refuse(f"node {node_id} takes {bases} for {common}")
+        self._judge(self.plans[-1], self._contents[common], contents_of(tree), contents_of(winner))
+
+    def _judge(self, plan, base, ours, theirs):
+        result = dict(theirs)
+        for change in plan.changes:
+            result.pop(change.before and change.before.path, None)
+            result |= {change.after.path: change.after.content} if change.after else {}
+        versions = [each.versions for each in plan.conflicts]
+        named = {file.path for each in versions for file in (each.kept, each.current) if file}
+        for path in filter(is_merged, {*base, *ours, *theirs, *result}):
+            was, own, other, now = (files.get(path) for files in (base, ours, theirs, result))
+            if own in (was, other) or path in named:
+                is_right = now == other
+            else:
+                is_right = now == own if other == was else now not in (None, other)
+            if not is_right:
+                self.refuse(f"{path} was {was}, became {own} and {other}, and is merged as {now}")
+
+    def _remember(self, node, state):
+        if state not in self._contents:
+            self._contents[state] = contents_of(node.running.replica.memdb.tree)
 
 
 class StoringWorld(World):
@@ -62,7 +111,7 @@ class StoringWorld(World):
         self._directory = directory
         self.stores = 0
         super().__init__(node_count)
-        self.bases = TrueBases(self.checkers.lineage)
+        self.bases = TrueBases()
         self.checkers.add(self.bases)
 
     def common_trees(self, node_id):
@@ -123,6 +172,55 @@ def test_no_base_is_wrong_in_random_runs_and_most_trees_get_one(node_count, tmp_
         world, _ = live(seed, 600, node_count, weather, mending, StoringWorld, directory=directory)
         counts = {kind: counts[kind] + count for kind, count in world.bases.counts.items()}
     assert counts["exact"] > counts["around"] + counts["none"], counts
+
+
+def random_history(chance, node_count):
+    """Yield absences, flaps, restarts and quiet times, after which all nodes are back."""
+    for _ in range(chance.randrange(8)):
+        away, other = chance.sample(range(1, node_count + 1), 2)
+        leave, back = chance.choice(
+            [(f"{end} {away}", f"restart {away}") for end in ("stop", "kill")]
+            + [(f"isolate {away}", "heal")]
+        )
+        for _ in range(chance.choice((1, 1, 5))):
+            yield f"{leave}; settle"
+            for path in chance.sample(("/a", "/b", "/c", "/d"), chance.randrange(3)):
+                yield chance.choice(
+                    (f"write {other} {path} {chance.random()}", f"delete {other} {path}")
+                )
+            yield f"settle; {back}; settle" + chance.choice(("", "; tick 1", "; tick 200"))
+
+
+@pytest.mark.parametrize("tells_lineage", [True, False], ids=["ours", "as_with_the_c_daemon"])
+def test_after_any_history_what_only_the_loser_of_a_split_has_changed_is_merged(
+    tells_lineage, tmp_path, monkeypatch
+):
+    if not tells_lineage:
+        monkeypatch.setattr(Past, "hear", lambda *_: None)
+        # A node that has only copied changes leaves it to their maker to keep them then.
+        monkeypatch.setattr(KeepsWhatItDrops, "on_committed", lambda *_: None)
+    for seed in range(int(os.environ.get("SEEDS", "10"))):
+        (directory := tmp_path / str(seed)).mkdir()
+        chance = random.Random(seed)
+        story = [*random_history(chance, 4), "settle; tick 1; settle" * (not tells_lineage)]
+        one, two, three, four = chance.sample(range(1, 5), 4)
+
+        def deliver(*nodes):
+            return ";".join(f"deliver {node} 99" for node in nodes * 4)
+
+        ours, is_restarted = deliver(one, two), seed % 2
+        story += [
+            f"partition {one},{two}|{three},{four}; {deliver(1, 2, 3, 4)}",
+            f"write {one} /a lost; write {two} /new lost; {ours}",
+            *(f"write {three} /b {number}; {deliver(three, four)}" for number in range(12)),
+        ]
+        if is_restarted:
+            story += [f"stop {two}; {ours}; write {one} /later lost; {ours}; restart {two}; {ours}"]
+            story += [f"quorum {two} on; {ours}; write {two} /last lost; {ours}"]
+        plans = after(directory, 4, ";".join([*story, "heal; settle"])).bases.plans
+        merged = [{each.after.path for each in plan.changes} for plan in plans]
+        lost = {b"a", b"new", *(b"later", b"last") * is_restarted}
+        assert lost in merged or (is_restarted and not tells_lineage), seed
 
 
 @pytest.mark.parametrize("quiet_s", [0, 5, 130])

@@ -25,7 +25,7 @@ from pmxcfs.storage.leftovers import PATHS_LOGGED_MAX, messages_of, paths_of
 from pmxcfs.tree.tree import Tree
 
 _COMPANION = re.compile(
-    r"(.+)(-wal|-shm|-journal|-redo|-base|-certain|-note|(?<=Z)\.(?:unshared|past))"
+    r"(.+)(-wal|-shm|-journal|-redo|-base|-certain|-fork|-note|(?<=Z)\.(?:unshared|past))"
 )
 """A file that belongs to the one with the shorter name."""
 

@@ -8,7 +8,8 @@ A file stays until its nodes have shown that they have a later tree.
 When this node's tree loses a synchronisation, the tree at the version where both have parted
 becomes ``config.db.lost-DATE-base``. If only a range of versions is known, ``-certain`` is the tree
 at its beginning. If no file reaches that version, there is no base, and nothing is merged
-automatically. ``config.db.lost-DATE-note`` names the winner.
+automatically. ``-fork`` has both versions, and ``-note`` names the winner. Earlier releases take a
+note with an unknown key for missing, so it must not get more.
 """
 
 import json
@@ -16,6 +17,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
+from itertools import takewhile
 from pathlib import Path
 from struct import Struct
 from typing import Final
@@ -23,6 +25,7 @@ from typing import Final
 from pmxcfs.errors import ProtocolError, StorageError
 from pmxcfs.ids import NodeId, value
 from pmxcfs.log import get_logger
+from pmxcfs.merge.plan import says_the_same
 from pmxcfs.process.files import write_whole
 from pmxcfs.replication.events import Loss, StoreCommonTree
 from pmxcfs.tree.divergence import Fork, Undo, rewound
@@ -33,12 +36,10 @@ from pmxcfs.tree.tree import Tree
 
 log = get_logger("database")
 
-MERGED_TREES: Final = b"priv/merged-trees"
-"""A file of the cluster with the checksums of merged trees: several nodes may keep the same."""
-
 BASE: Final = "-base"
 CERTAIN: Final = "-certain"
 NOTE: Final = "-note"
+FORK: Final = "-fork"
 _COMMON_DRAFT: Final = ".common-new"
 _OTHERS: Final = "others"
 _STORED: Final = re.compile(r"([0-9]+)-([0-9a-z+]+)")
@@ -113,9 +114,15 @@ def note_rescued(kept: Path, ended_s: int) -> None:
 def bases_of(kept: Path) -> list[Path]:
     """Return the databases with the common trees of a kept one, the one of certain state last.
 
-    There may be none, or only one.
+    There may be none, or only one. ``-certain`` is written first, and is no base by itself.
     """
-    return [path for suffix in (BASE, CERTAIN) if (path := _beside(kept, suffix)).exists()]
+    paths = (_beside(kept, suffix) for suffix in (BASE, CERTAIN))
+    return list(takewhile(Path.exists, paths))
+
+
+def has_older_base(kept: Path) -> bool:
+    """Whether a release has chosen the base that could take one from before the split."""
+    return _beside(kept, BASE).exists() and not _beside(kept, FORK).exists()
 
 
 def note_merged(kept: Path, note: Note | None) -> None:
@@ -173,18 +180,23 @@ class CommonTreeFiles:
             self._free_draft(_COMMON_DRAFT)
 
     def complete(self, kept: Path, entries: Sequence[Entry], loss: Loss) -> None:
-        """Give a kept tree, which has these entries, its base."""
+        """Give a kept tree its base. It counts as merged if it has only written files again."""
         fork, note = loss.fork, note_of(kept)
+        if fork is None or note is None:
+            return
         try:
-            source = None if fork is None else self._source(fork, entries, loss)
-            if fork is None or source is None or note is None:
+            if source := self._source(fork, entries, loss):
+                write_whole(_beside(kept, FORK), b"%d %d\n" % (fork.certain, fork.possible))
+                bases = [rewound(*source, each) for each in sorted({fork.certain, fork.possible})]
+            elif not (bases := self._inherited(fork, loss)):
                 return
-            for version, suffix in {fork.certain: CERTAIN, fork.possible: BASE}.items():
+            for base, suffix in zip(bases, (CERTAIN, BASE)[-len(bases) :], strict=True):
                 draft = self._free_draft(".lost-base-new")
-                self._write(draft, rewound(*source, version))
+                self._write(draft, base)
                 draft.rename(_beside(kept, suffix))
             times = [entry.mtime for entry in entries if entry.version > fork.certain]
-            _write_note(kept, replace(note, began_s=min(times, default=None)))
+            is_idle = len(bases) == 1 and _are_unchanged(loss.paths, bases[0], entries)
+            _write_note(kept, replace(note, began_s=min(times, default=None), is_merged=is_idle))
         except (OSError, StorageError) as error:
             log.warning("cannot prepare a merge", path=str(kept), error=str(error))
 
@@ -195,16 +207,23 @@ class CommonTreeFiles:
         if _reaches(fork, _root_of(entries).version, loss.undos):
             return entries, loss.undos
         for version, owners in sorted(self._stored()):
-            try:
+            with suppress(FileNotFoundError, ProtocolError):
                 era, undos = _decode_undos(self._undo_path(version).read_bytes())
-            except FileNotFoundError:  # an earlier release has stored this tree
-                era, undos = None, []
-            except ProtocolError:
-                continue
-            is_ancestor = era is None or era in loss.eras
-            if is_ancestor and self._read is not None and _reaches(fork, version, undos):
-                return self._read(self._path(version, owners)), undos
+                if era in loss.eras and self._read is not None and _reaches(fork, version, undos):
+                    return self._read(self._path(version, owners)), undos
         return None
+
+    def _inherited(self, fork: Fork, loss: Loss) -> list[tuple[Entry, ...]]:
+        """Return the trees that an earlier release has stored for the winners, if they fit."""
+        names = {_OTHERS, *map(str, loss.winners)}
+        paths = {
+            version: self._path(version, owners)
+            for version, owners in self._stored()
+            if owners & names and not self._undo_path(version).exists()
+        }
+        if self._read is None or not paths or not min(paths) <= fork.certain <= max(paths):
+            return []
+        return [tuple(self._read(paths[version])) for version in sorted({min(paths), max(paths)})]
 
     def _delete(self, names: set[str], versions: Collection[int]) -> None:
         """Remove nodes from the names of some files, and delete those that are left without any."""
@@ -243,6 +262,18 @@ def _reaches(fork: Fork, version: int, undos: Sequence[Undo]) -> bool:
     """Whether a tree at a version can be taken back to both ends of a fork."""
     oldest = undos[0].version - 1 if undos else version
     return oldest <= fork.certain <= fork.possible <= version
+
+
+def _are_unchanged(paths: Sequence[bytes], base: Iterable[Entry], kept: Iterable[Entry]) -> bool:
+    """Whether there are paths, and at each a kept tree has a file that says what its base says."""
+    before, after = Tree.from_entries(base), Tree.from_entries(kept)
+    for path in paths:
+        old, new = before.find(path), after.find(path)
+        if old is None or new is None or old.type is not new.type:
+            return False
+        if not says_the_same(path, new.data, old.data):
+            return False
+    return bool(paths)
 
 
 def _root_of(entries: Iterable[Entry]) -> Entry:

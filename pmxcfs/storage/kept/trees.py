@@ -19,6 +19,7 @@ from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.storage.kept.common_trees import (
     BASE,
     CERTAIN,
+    FORK,
     NOTE,
     CommonTreeFiles,
     Read,
@@ -35,7 +36,7 @@ log = get_logger("database")
 
 KEPT_MAX = 10
 _DATE = "%Y%m%dT%H%M%S"
-_SUFFIXES_OF_A_DATABASE = ("", "-wal", "-shm", "-journal", BASE, CERTAIN, NOTE)
+_SUFFIXES_OF_A_DATABASE = ("", "-wal", "-shm", "-journal", BASE, CERTAIN, FORK, NOTE)
 
 
 class KeptTrees:

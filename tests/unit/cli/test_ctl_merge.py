@@ -7,6 +7,7 @@ from typer.testing import CliRunner
 
 from pmxcfs.cli.ctl.command_line import app
 from pmxcfs.cli.ctl.merge import command_line as command
+from pmxcfs.cli.ctl.merge import steps
 from pmxcfs.cli.db.directories import extract
 from pmxcfs.ids import NodeId
 from pmxcfs.node.storage_care import read_database
@@ -34,7 +35,7 @@ class Scene:
         (kept,) = KeptTrees(self.state / "config.db", write_database).kept()
         return kept
 
-    def split(self, there, here, *, has_base=True):
+    def split(self, there, here, *, has_base=True, paths=()):
         common = base()
         lost, cluster = copied(common), copied(common)
         for side, edits in ((lost, there), (cluster, here)):
@@ -44,7 +45,8 @@ class Scene:
         if has_base:
             trees.store(StoreCommonTree(OTHER, tuple(common.tree.entries()), (), ERA))
         entries, version = tuple(lost.tree.entries()), common.tree.root.version
-        loss = Loss(OTHER, cluster.tree.root.version, Fork(version, version), (), frozenset([ERA]))
+        fork = Fork(version, version)
+        loss = Loss(OTHER, cluster.tree.root.version, fork, (), frozenset([ERA]), paths)
         kept = KeepTree(entries, 1_700_000_000, loss)
         KeptTrees(self.state / "config.db", write_database).keep(kept)
         trees.complete(self.kept, entries, loss)
@@ -76,19 +78,20 @@ def test_a_corosync_conf_that_only_this_node_had_is_named(scene):
     scene.split([write("corosync.conf", "totem { }\n")], [write(GUEST, "name: x\n")])
     status, output = scene.merge("--yes")
     assert status == 1
-    assert "another corosync.conf" in output
+    assert "corosync.conf: it is never merged" in output
     assert "has all changes" not in output
 
 
 def test_after_one_question_the_cluster_has_what_only_this_node_had(scene):
     old, new = "nodes/one/qemu-server/101.conf", "nodes/two/qemu-server/101.conf"
-    scene.split([write(GUEST, "name: x\n"), move(old, new)], [write(old, "name: c\n")])
+    scene.split([write(GUEST, "name: x\n"), move(old, new)], [write(old, "name: b\na: 1")])
     status, output = scene.merge(answer="y\n")
     assert status == 0
     assert f"{GUEST}: new" in output
     assert f"{old}: moved to {new}" in output
     assert output.count("?") == 1
-    assert (scene.text(GUEST), scene.text(new)) == ("name: x\n", "name: c\n")
+    assert output.endswith("\n2 changes merged, nothing left for you.\n")
+    assert (scene.text(GUEST), scene.text(new)) == ("name: x\n", "name: b\na: 1")
     assert not (scene.mount / old).exists()
     assert scene.merge() == (0, "There is nothing to merge on this node.\n")
 
@@ -103,28 +106,32 @@ def test_without_a_yes_nothing_happens_and_it_is_offered_again(scene, options, a
     assert not (scene.mount / "new").exists()
 
 
-def test_conflicts_are_laid_out_and_the_clusters_files_stay(scene):
-    scene.split([write("storage.cfg", "this\n")], [write("storage.cfg", "that\n")])
+def test_a_conflict_is_laid_out_with_what_this_node_had_changed_and_counted(scene):
+    path = "nodes/one/qemu-server/101.conf"
+    there, here = "name: b\nmemory: 8\n", "name: b\ncores: 2\n"
+    secrets = [write("priv/key", text) for text in ("secret", "other")]
+    scene.split([write(path, there), write("new", ""), secrets[0]], [write(path, here), secrets[1]])
     status, output = scene.merge("--yes")
-    assert status == 1
-    assert "storage.cfg: both sides have changed the same part" in output
-    assert scene.text("storage.cfg") == "that\n"
     (laid_out,) = scene.state.glob("config.db.merge-*")
-    texts = [
-        (laid_out / side / "storage.cfg").read_text() for side in ("before", "this-node", "cluster")
-    ]
-    assert texts[1:] == ["this\n", "that\n"]
-    assert "dir: local" in texts[0]
+    assert status == 1
+    for text in (output, (laid_out / "left.txt").read_text()):
+        assert f"{path}: both sides have changed it +memory: 8 priv/key" in " ".join(text.split())
+        assert "secret" not in text
+    assert output.endswith(f"\n1 change merged, 2 left for you: see {laid_out}\n")
+    texts = [(laid_out / side / path).read_text() for side in ("before", "this-node", "cluster")]
+    assert (scene.text(path), texts) == (here, ["name: b\n", there, here])
     assert laid_out.stat().st_mode & 0o777 == 0o700
 
 
 def test_a_number_given_away_twice_is_named_with_a_command_that_works(scene):
     scene.split([write(GUEST, "name: x\n")], [write("nodes/two/lxc/105.conf", "arch: y\n")])
+    (scene.mount / "priv/merged-trees").write_text("of-a-third-side 102\n")
     _, output = scene.merge("--yes")
     assert "guest 105: both sides have given this number to a new guest" in output
     (copy,) = (line for line in output.splitlines() if line.startswith("    cp "))
     assert os.system(copy) == 0
-    assert scene.text("nodes/one/qemu-server/102.conf") == "name: x\n"
+    assert scene.text("nodes/one/qemu-server/103.conf") == "name: x\n"
+    assert scene.text("priv/merged-trees").endswith(" 103\n")
 
 
 @pytest.mark.parametrize(("options", "stays"), [((), True), (("--removals",), False)])
@@ -141,6 +148,45 @@ def test_who_sees_only_removals_can_still_ask_for_them(scene):
     assert "storage.cfg: removed on this node" in output
     assert scene.merge("--removals", answer="y\n")[0] == 0
     assert not (scene.mount / "storage.cfg").exists()
+
+
+def test_removals_can_be_done_after_the_merge_once_and_nothing_else_is_repeated(scene):
+    scene.split([remove("storage.cfg"), write("new", "1")], [])
+    assert "1 change merged, 1 left for you" in scene.merge("--yes")[1]
+    (scene.mount / "new").unlink()
+    assert scene.merge("--removals", "--yes")[0] == 0
+    assert not any((scene.mount / name).exists() for name in ("storage.cfg", "new"))
+    assert scene.merge("--removals") == (0, "There is nothing to merge on this node.\n")
+
+
+def test_a_file_is_not_written_while_proxmox_holds_its_lock(scene, monkeypatch):
+    monkeypatch.setattr(steps, "LOCK_WAIT_S", 0)
+    scene.split([write("storage.cfg", "dir: new\n\tpath /\n")], [])
+    (lock := scene.mount / "priv/lock/file-storage_cfg").mkdir(parents=True)
+    assert "another program holds" in scene.merge("--yes")[1]
+    lock.rmdir()
+    assert scene.merge("--yes")[0] == 0
+    assert ("dir: new" in scene.text("storage.cfg"), lock.exists()) == (True, False)
+
+
+@pytest.mark.parametrize("suffix", ["", "-base"])
+def test_a_damaged_tree_is_not_merged_and_can_be_dismissed(scene, suffix):
+    scene.split([write("new", "1")], [])
+    scene.kept.with_name(scene.kept.name + suffix).write_text("garbage" * 1000)
+    status, output = scene.merge("--yes")
+    assert (status, "merge --dismiss" in output) == (1, True)
+    assert (
+        scene.merge("--dismiss", "--dry-run")[0] == scene.merge("--dismiss", answer="n\n")[0] == 1
+    )
+    assert scene.merge("--dismiss", "--yes")[0] == 0
+    assert scene.merge() == (0, "There is nothing to merge on this node.\n")
+    assert not (scene.mount / "new").exists()
+
+
+def test_a_tree_whose_files_were_only_written_again_raises_no_alarm(scene):
+    again = write("storage.cfg", "dir: local\n  path  /var/lib/vz")
+    scene.split([again], [write("storage.cfg", "")], paths=(b"storage.cfg",))
+    assert note_of(scene.kept).is_merged
 
 
 def test_a_file_that_changes_after_the_comparison_is_left_and_named(scene, monkeypatch):
@@ -166,9 +212,8 @@ def test_without_a_common_tree_both_sides_are_listed_and_nothing_is_merged(scene
     scene.split(there, [write("theirs", "2")], has_base=False)
     status, output = scene.merge("--yes")
     assert status == 1
-    for text in ("Only in the kept tree:\n  new\n", "Only in the cluster:\n  theirs\n"):
-        assert text in output
-    assert "Different:\n  storage.cfg\n" in output
+    for path in ("new", "storage.cfg", "theirs"):
+        assert f"  {path}: it is not known which side has changed it" in output
     assert not (scene.mount / "new").exists()
     assert scene.merge(answer="y\n")[0] == 0
     assert scene.merge() == (0, "There is nothing to merge on this node.\n")

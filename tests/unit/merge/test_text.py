@@ -4,9 +4,7 @@ import pytest
 
 from pmxcfs.merge.text import LINES_MAX, merged_text
 
-LOCAL = b"dir: local\n\tpath /var/lib/vz\n\n"
-ONE = b"dir: one\n\tpath /one\n\tcontent images\n\n"
-TWO = b"nfs: two\n\tserver two\n\tcontent images\n\n"
+RULES = b"[group a]\n\nIN DROP\nIN REJECT\nOUT DROP\n"
 
 
 def test_changes_of_different_lines_are_combined():
@@ -14,20 +12,15 @@ def test_changes_of_different_lines_are_combined():
     assert merged_text(base, b"A\nb\nc\nd\ne\n", b"a\nb\nc\nd\nE\n") == b"A\nb\nc\nd\nE\n"
 
 
-def test_sections_that_both_have_added_are_both_there_and_merging_again_changes_nothing():
-    merged = merged_text(LOCAL, LOCAL + ONE, LOCAL + TWO)
-    assert merged == LOCAL + TWO + ONE
-    assert merged_text(LOCAL, LOCAL + ONE, merged) == merged
-
-
 @pytest.mark.parametrize(
     ("base", "kept", "current"),
     [
         (b"a\n", b"b\n", b"c\n"),
         (b"a\n", b"", b"c\n"),
-        (LOCAL, LOCAL + ONE, LOCAL + ONE.replace(b"/one", b"/other")),
-        (LOCAL, LOCAL + ONE, LOCAL + ONE.replace(b"dir", b"nfs")),
-        (LOCAL, ONE + LOCAL, LOCAL + ONE.replace(b"/one", b"/other")),
+        (RULES, RULES.replace(b"OUT DROP", b"OUT ACCEPT"), RULES.replace(b" a]", b" b]")),
+        (RULES, RULES + b"IN ACCEPT\n", RULES.replace(b"IN DROP\n", b"IN DROP\n[group b]\n")),
+        (RULES, b"[OPTIONS]\nenable: 1\n" + RULES, RULES + b"[OPTIONS]\nenable: 0\n"),
+        (b"a = 1\nb = 1\n", b"c = 1\na = 1\nb = 1\n", b"a = 1\nb = 1\nc = 2\n"),
         (b"x: 1\ny: 1\nz: 1\n", b"cores: 1\nx: 1\ny: 1\nz: 1\n", b"x: 1\ny: 1\nz: 1\ncores: 2\n"),
         (b"a\0\nb\nc\n", b"A\0\nb\nc\n", b"a\0\nb\nC\n"),
         (b"\xff\nb\nc\n", b"A\nb\nc\n", b"\xff\nb\nC\n"),

@@ -27,6 +27,9 @@ def merge(
     with_removals: Annotated[
         bool, typer.Option("--removals", help="Also remove what this node had removed.")
     ] = False,
+    is_dismissal: Annotated[
+        bool, typer.Option("--dismiss", help="Merge nothing, and stop offering these changes.")
+    ] = False,
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
 ) -> None:
@@ -35,19 +38,24 @@ def merge(
     When two halves of a cluster were both changed, one tree wins as a whole, and the other nodes
     keep theirs. You see what the cluster lacks of this node's, and are asked once.
 
-    What only this node has changed is taken over. A text that both sides have changed at different
-    places gets both changes. All else stays as the cluster has it, and both versions are written to
-    files beside the database, for you to compare.
+    What only this node has changed is taken over. Files such as storage.cfg and user.cfg are merged
+    by their sections, users and rights. A guest that both sides have changed stays as the cluster
+    has it, and so does whatever else is not certain. All its versions are written to files beside
+    the database, for you to compare.
 
-    Never merged are corosync.conf, locks, and the states of the HA manager.
+    Files that this node had removed stay, unless you add --removals, now or afterwards. Never
+    merged are corosync.conf, locks, and the states of the HA manager.
 
-    The exit status is 1 if something is left to do.
+    The exit status is 1 if something is left for you to decide.
 
     \b
     Examples:
       pmxcfs-ctl merge
       pmxcfs-ctl merge --dry-run
+      pmxcfs-ctl merge --removals
     """
+    if is_dismissal and with_removals:
+        raise typer.BadParameter("--dismiss merges nothing, so it cannot be used with --removals")
     if os.geteuid() != 0:
         raise MergeError("only root may read the kept trees")
     if mount_on(mountpoint) is None:
@@ -55,16 +63,11 @@ def merge(
             f"nothing is mounted on {mountpoint}, where the files would be written; "
             "pmxcfs-ctl status says whether pmxcfs runs"
         )
-    from pmxcfs.cli.ctl.merge.trees import merge_all  # which brings SQLite along
+    from pmxcfs.cli.ctl.merge.trees import Merger  # which brings SQLite along
 
+    merger = Merger(state_dir / DATABASE_NAME, mountpoint, is_agreed, is_dry_run)
     try:
-        is_done = merge_all(
-            state_dir / DATABASE_NAME,
-            mountpoint,
-            is_agreed=is_agreed,
-            is_dry_run=is_dry_run,
-            with_removals=with_removals,
-        )
+        is_done = merger.dismiss() if is_dismissal else merger.merge(with_removals=with_removals)
     except (OSError, StorageError) as error:
         sentence = f"{error}; if the node is read-only, pmxcfs-ctl explain says why"
         raise MergeError(sentence) from error

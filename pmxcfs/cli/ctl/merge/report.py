@@ -1,132 +1,146 @@
 """What ``pmxcfs-ctl merge`` prints."""
 
 import os
-from collections.abc import Sequence
-from itertools import count
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from pmxcfs.cli.ctl.merge.steps import SIDES
-from pmxcfs.cli.output import out, period, printable, shell_word
-from pmxcfs.merge.comparison import Conflict, MergeChange, MergePlan, Reason, files_of
-from pmxcfs.storage.kept.common_trees import Note
-from pmxcfs.tree.tree import Tree
+from pmxcfs.cli.output import join_words, out, period, plural, printable, shell_word
+from pmxcfs.merge.files import Versions
+from pmxcfs.merge.plan import Conflict, MergeChange, MergePlan, Reason
+from pmxcfs.merge.text import changed_lines, is_text
+from pmxcfs.storage.kept.common_trees import Note, has_older_base
+from pmxcfs.tree.paths import is_secret
 
-VMID_MIN = 100
-
-SHOWN_MAX = 40
-"""How many files to list if the common tree is unknown."""
-
-_REASONS = {
-    Reason.OVERLAP: "both sides have changed the same part",
-    Reason.REMOVED_HERE: "the cluster has removed it, this node has changed it",
-    Reason.REMOVED_THERE: "this node has removed it, the cluster has changed it",
-    Reason.MOVED: "both sides have moved it, to different places",
-    Reason.GUEST: "both sides have given this number to a new guest",
-    Reason.OCCUPIED: "the cluster has something else there",
-    Reason.PAIR: "both sides have renewed this key or its certificate",
-}
+SHOWN_MAX = 6
+"""How many changed lines of a conflict are printed, and how many parts of a change."""
 
 
-def show_plan(plan: MergePlan, note: Note | None, *, with_removals: bool) -> None:
-    """Print what a merge would do, as a list."""
-    when = "" if note is None else f" {period(note.began_s, note.ended_s)}"
-    if plan.is_empty:
-        out.print(f"The cluster has all changes that this node made{when}.")
-        return
-    out.print(f"This node has changes{when} that the cluster does not have.")
-    changes = sorted(_change_line(change) for change in plan.changes)
-    changes += [f"{_path(path)}/: new directory" for path in plan.directories]
-    _show_list("To merge:", changes)
-    removed = [f"{_path(change.path)}: removed on this node" for change in plan.removals]
-    title = "To remove:" if with_removals else "Stays in the cluster (--removals removes it):"
-    _show_list(title, removed)
-    conflicts = [f"{_name(each)}: {_REASONS[each.reason]}" for each in plan.conflicts]
+@dataclass(slots=True)
+class Tally:
+    """How much was merged of all trees, how much is left, and in which directories that is."""
+
+    merged: int = 0
+    left: int = 0
+    directories: list[str] = field(default_factory=list)
+    has_finished_any: bool = False
+
+    def add(self, merged: int, left: int, directory: Path | None = None) -> None:
+        """Count the result of one tree."""
+        self.merged += merged
+        self.left += left
+        if left and directory is not None:
+            self.directories.append(_word(directory))
+
+
+def show_tally(tally: Tally, *, is_dry_run: bool) -> None:
+    """Print the last line."""
+    merged = f"{plural(tally.merged, 'change')} {'would be merged' if is_dry_run else 'merged'}"
+    where = (
+        f": see {join_words(tally.directories)}" if tally.directories and not is_dry_run else "."
+    )
+    out.print(f"\n{merged}, {tally.left or 'nothing'} left for you{where}")
+
+
+def show_tree(path: Path, note: Note | None) -> None:
+    """Say which tree is kept."""
+    out.print(f"{_word(path)} has changes that this node made{_when(note)}.")
+
+
+def show_plan(plan: MergePlan, path: Path, note: Note | None) -> None:
+    """Print what a merge of a kept tree would do, as lists."""
+    if not (plan.changes or plan.directories or plan.conflicts):
+        out.print(f"The cluster has all changes that this node made{_when(note)}.")
+    elif not plan.has_base:
+        out.print(
+            f"This node does not have the tree that {path} and the cluster's tree began with, so "
+            "nothing of it is merged automatically. Another node that has lost may have that tree."
+        )
+    else:
+        out.print(f"The cluster does not have all changes that this node made{_when(note)}.")
+    if plan.changes and has_older_base(path):
+        out.print(
+            "An earlier release has kept this tree, and may have chosen too old a base for it. "
+            "Check that the changes below were made during the split."
+        )
+    changes = [_change_line(change) for change in plan.changes if change.after]
+    directories = [f"{printable(each)}/: new directory" for each in plan.directories]
+    removed = [_change_line(change) for change in plan.changes if not change.after]
+    _show_list("To merge:" if plan.has_base else "Only on this node:", changes + directories)
+    _show_list("To remove:", removed)
+    removals = (each for each in plan.conflicts if each.is_removal)
+    _show_list("Stays in the cluster (--removals removes it):", _conflict_lines(removals, 0))
+    conflicts = _conflict_lines((each for each in plan.conflicts if not each.is_removal), SHOWN_MAX)
     _show_list("Stays as the cluster has it, for you to decide:", conflicts)
+    _show_list(
+        "Never merged, because programs keep their state in it:", map(printable, plan.ignored)
+    )
 
 
-def _show_list(title: str, lines: list[str], most: int = 100_000) -> None:
-    if lines:
-        out.print(f"\n{title}")
-        for line in lines[:most]:
-            out.print(f"  {line}")
-        if len(lines) > most:
-            out.print(f"  ... and {len(lines) - most} more")
+def text_of(conflicts: Iterable[Conflict]) -> str:
+    """Return all conflicts with all lines that this node had changed, for a file."""
+    return "".join(f"{line}\n" for line in _conflict_lines(conflicts, None))
+
+
+def show_ways_out(directory: Path, mountpoint: Path, numbers: Mapping[Versions, int]) -> None:
+    """Print how to compare what was laid out, and how to give guests these free numbers."""
+    before, ours, theirs = (_word(directory / side) for side in SIDES)
+    out.print("\nAll versions are in files. To see what this node, and the cluster, has changed:")
+    out.print(f"    diff -ruN {before} {ours}")
+    out.print(f"    diff -ruN {before} {theirs}")
+    for versions, free in numbers.items():
+        assert versions.kept is not None, "this node has made the guest"
+        path = os.fsdecode(versions.kept.path)
+        target = (mountpoint / path).with_name(f"{free}.conf")
+        out.print(f"\nTo have this node's guest {versions.kept.key!r} as {free}, which is free:")
+        out.print(f"    cp -i {_word(directory / SIDES[1] / path)} {_word(target)}")
+
+
+def _show_list(title: str, lines: Iterable[str]) -> None:
+    if text := "\n  ".join(lines):
+        out.print(f"\n{title}\n  {text}")
 
 
 def _change_line(change: MergeChange) -> str:
-    before, after = change.before, change.after
-    assert after is not None, "removals are shown elsewhere"
-    what = "changed on both sides, at different places" if change.is_by_text else "changed"
-    if before is None:
-        return f"{_path(after.path)}: new"
-    if before.path == after.path:
-        return f"{_path(after.path)}: {what}"
-    also = "" if before.content == after.content else f", and {what}"
-    return f"{_path(before.path)}: moved to {_path(after.path)}{also}"
+    before, after, name = change.before, change.after, printable(change.file.path)
+    if before is None or after is None:
+        return f"{name}: {'new' if after else Reason.REMOVAL.value}"
+    if before.path != after.path:
+        also = "" if before.content == after.content else ", and changed"
+        return f"{printable(before.path)}: moved to {name}{also}"
+    labels = [printable(label) for label in change.labels[:SHOWN_MAX]]
+    if len(change.labels) > SHOWN_MAX:
+        labels.append(f"{len(change.labels) - SHOWN_MAX} more")
+    return f"{name}: changed ({join_words(labels)})" if labels else f"{name}: changed"
 
 
-def _name(conflict: Conflict) -> str:
-    kept = conflict.versions.kept
-    guest = None if kept is None else kept.guest
-    is_number = conflict.reason is Reason.GUEST and guest is not None
-    return f"guest {guest.vmid}" if is_number and guest else _path(conflict.path)
-
-
-def show_ways_out(
-    conflicts: Sequence[Conflict], directory: Path, mountpoint: Path, numbers: set[int]
-) -> None:
-    """Print what to do about conflicts, whose files are in a directory.
-
-    Args:
-        conflicts: what was not merged.
-        directory: where its versions are.
-        mountpoint: where the cluster's files are.
-        numbers: of all guests.
-    """
-    out.print("\nBoth versions are in files. To compare them:")
-    before, ours, theirs = (_word(directory / side) for side in SIDES)
-    out.print(f"    diff -r {ours} {theirs}")
-    out.print(f"    ls -R {before}   # as it was before the split")
-    taken = set(numbers)
+def _conflict_lines(conflicts: Iterable[Conflict], shown_max: int | None) -> Iterator[str]:
+    """Yield each conflict with its reason, followed by what this node had changed."""
     for conflict in conflicts:
-        kept = conflict.versions.kept
-        if conflict.reason is not Reason.GUEST or kept is None or kept.guest is None:
-            continue
-        free = next(number for number in count(VMID_MIN) if number not in taken)
-        taken.add(free)
-        source = directory / SIDES[1] / os.fsdecode(kept.path)
-        target = mountpoint / os.fsdecode(kept.path)
-        out.print(f"\nTo have this node's guest {kept.guest.vmid} as {free}, which is free:")
-        out.print(f"    cp {_word(source)} {_word(target.with_name(f'{free}.conf'))}")
+        versions, (kind, thing) = conflict.versions, conflict.thing or ("", b"")
+        name = printable(b", ".join(filter(None, (versions.path, conflict.label))))
+        if conflict.reason is Reason.NUMBER and versions.kept is not None:
+            name = f"guest {versions.kept.key!r}"
+        yield f"{name}: {conflict.reason.value.format(f'{kind} {printable(thing)}')}"
+        lines = _diff(conflict) if shown_max != 0 else []
+        yield from (f"    {printable(line.expandtabs(1))}" for line in lines[:shown_max])
+        if shown_max is not None and len(lines) > shown_max:
+            yield f"    ... and {plural(len(lines) - shown_max, 'more line')}"
 
 
-def show_corosync_conf(path: Path) -> None:
-    """Say that a kept tree has a corosync.conf of its own, which is never merged."""
-    out.print("This node had another corosync.conf, which is never merged. To get it:")
-    out.print(f"    pmxcfs-db extract {_word(path)} /root/kept corosync.conf\n")
+def _diff(conflict: Conflict) -> list[bytes]:
+    base, kept = conflict.versions.base, conflict.versions.kept
+    moves = [b"moved to " + kept.path] if base and kept and base.path != kept.path else []
+    paths = [file.path for file in (base, kept) if file is not None]
+    is_hidden = any(is_secret(path, text) for path in paths for text in conflict.texts)
+    if kept is None or is_hidden or not all(map(is_text, conflict.texts)):
+        return moves
+    return moves + changed_lines(*conflict.texts)
 
 
-def show_sides(path: Path, kept_tree: Tree, current_tree: Tree) -> None:
-    """List the differences of two trees whose common one is not known."""
-    out.print(
-        f"This node does not have the tree that {path} and the cluster's tree began with. "
-        "So nothing of it is merged automatically."
-    )
-    kept, current = (files_of(tree) for tree in (kept_tree, current_tree))
-    both = kept.keys() & current.keys()
-    different = {path for path in both if kept[path] != current[path]}
-    for title, paths in (
-        ("Only in the kept tree:", kept.keys() - both),
-        ("Only in the cluster:", current.keys() - both),
-        ("Different:", different),
-    ):
-        _show_list(title, [_path(path) for path in sorted(paths)], SHOWN_MAX)
-    out.print("\nTo get its files:")
-    out.print(f"    pmxcfs-db extract {_word(path)} /root/kept")
-
-
-def _path(path: bytes) -> str:
-    return printable(path)
+def _when(note: Note | None) -> str:
+    return "" if note is None else f" {period(note.began_s, note.ended_s)}"
 
 
 def _word(place: Path) -> str:

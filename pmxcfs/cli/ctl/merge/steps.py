@@ -1,120 +1,155 @@
 """Carries out a merge through the mount, and lays out what is left to people."""
 
 import os
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+import re
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import count
 from pathlib import Path
 from typing import Final
 
-from pmxcfs.merge.comparison import Conflict, File, MergeChange, MergePlan
+from pmxcfs.merge.files import File
+from pmxcfs.merge.paths import MERGED_TREES
+from pmxcfs.merge.plan import Conflict, MergeChange, MergePlan
 from pmxcfs.process.files import write_whole
-from pmxcfs.storage.kept.common_trees import MERGED_TREES
 
 REMEMBERED_MAX: Final = 100
+VMID_MIN: Final = 100
+LOCK_WAIT_S: Final = 10.0
+"""Proxmox VE waits as long for the lock of a file."""
 
 SIDES: Final = ("before", "this-node", "cluster")
 
 
-class ChangedMeanwhileError(Exception):
-    """Somebody has changed a file since it was compared."""
+def carry_out(plan: MergePlan, mountpoint: Path) -> list[tuple[MergeChange, str]]:
+    """Make the changes; return those that were not made, with the reason.
 
-
-def carry_out(
-    plan: MergePlan, mountpoint: Path, *, with_removals: bool
-) -> list[tuple[MergeChange, str]]:
-    """Make the changes; return those that were not possible, with the reason.
-
-    Each is tried by itself: what has gone well stays, and a second merge only does the rest.
+    What has gone well stays, and a second merge only does the rest. Guests come first, because the
+    other files may name them.
     """
-    failed = []
-    for change in (*plan.changes, *(plan.removals if with_removals else ())):
+    failed: list[tuple[MergeChange, str]] = []
+    for change in sorted(plan.changes, key=lambda change: change.file.guest is None):
+        if change.file.guest is None and failed and failed[0][0].file.guest is not None:
+            failed.append((change, "it may depend on a guest that was not merged"))
+            continue
         try:
-            _make(change, mountpoint)
-        except ChangedMeanwhileError:
-            failed.append((change, "somebody has changed it in the meantime"))
+            with _lock_of(change, mountpoint):
+                _make(change.before, change.after, mountpoint)
         except OSError as error:
             failed.append((change, error.strerror or str(error)))
     for path in plan.directories:
         _place(path, mountpoint).mkdir(parents=True, exist_ok=True)
-    for path in (*plan.vacated, *(plan.emptied if with_removals else ())):
-        with suppress(OSError):  # there may be something new in it
+    for path in plan.emptied:
+        with suppress(OSError):  # there may be something left in it
             _place(path, mountpoint).rmdir()
     return failed
 
 
-def _make(change: MergeChange, mountpoint: Path) -> None:
-    before, after = change.before, change.after
-    _check_unchanged(before, after, mountpoint)
-    if after is None:
-        assert before is not None, "a change has at least one side"
-        _place(before.path, mountpoint).unlink()
+@contextmanager
+def _lock_of(change: MergeChange, mountpoint: Path) -> Iterator[None]:
+    """Hold the lock under which Proxmox VE reads a file with parts, and writes it back."""
+    path = change.file.path
+    name = b"domain-ha" if path.startswith(b"ha/") else b"file-" + re.sub(rb"[./]", b"_", path)
+    lock = _place(b"priv/lock/" + name, mountpoint)
+    if not change.labels or not lock.parent.is_dir():
+        yield
         return
-    place = _place(after.path, mountpoint)
-    place.parent.mkdir(parents=True, exist_ok=True)
-    if before is not None and before.path != after.path:
-        _place(before.path, mountpoint).rename(place)
-    if before is None or before.content != after.content:
-        draft = place.with_name(f"{place.name}.merge.{os.getpid()}")
-        try:
-            draft.write_bytes(after.content)
-            draft.rename(place)
-        finally:
-            draft.unlink(missing_ok=True)
+    deadline_s = time.monotonic() + LOCK_WAIT_S
+    while True:
+        with suppress(FileExistsError):
+            lock.mkdir()
+            break
+        with suppress(OSError):
+            os.utime(lock, (0, 0))  # this removes a lock that has expired
+        if time.monotonic() > deadline_s:
+            raise OSError(f"another program holds {lock}")
+        time.sleep(0.1)
+    try:
+        yield
+    finally:
+        lock.rmdir()
 
 
-def _check_unchanged(before: File | None, after: File | None, mountpoint: Path) -> None:
-    if before is not None and _content_at(_place(before.path, mountpoint)) != before.content:
-        raise ChangedMeanwhileError
-    is_new_place = after is not None and (before is None or before.path != after.path)
-    if after is not None and is_new_place and os.path.lexists(_place(after.path, mountpoint)):
-        raise ChangedMeanwhileError
+def _make(before: File | None, after: File | None, mountpoint: Path) -> None:
+    expected = {} if after is None else dict.fromkeys([after.path])
+    expected |= {} if before is None else {before.path: before.content}
+    if any(_content_at(_place(path, mountpoint)) != text for path, text in expected.items()):
+        raise OSError("somebody has changed it in the meantime")
+    kinds = {file.guest.kind for file in (before, after) if file and file.guest}
+    if before is not None and (after is None or len(kinds) > 1):
+        _place(before.path, mountpoint).unlink()
+        before = None
+    if after is not None:
+        place = _place(after.path, mountpoint)
+        place.parent.mkdir(parents=True, exist_ok=True)
+        if before is not None and before.path != after.path:
+            _place(before.path, mountpoint).rename(place)
+        if before is None or before.content != after.content:
+            _replace(place, after.content)
+
+
+def _replace(place: Path, content: bytes) -> None:
+    draft = place.with_name(f"{place.name[:60]}.merge.{os.getpid()}")
+    try:
+        draft.write_bytes(content)
+        draft.rename(place)
+    finally:
+        draft.unlink(missing_ok=True)
 
 
 def _content_at(place: Path) -> bytes | None:
     try:
         return place.read_bytes()
-    except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+    except (FileNotFoundError, NotADirectoryError):
         return None
 
 
-def lay_out(conflicts: Iterable[Conflict], directory: Path) -> None:
-    """Write each version of the files in conflict below a directory of its side.
+def lay_out(conflicts: Iterable[Conflict], summary: str, directory: Path) -> None:
+    """Write each version of the files in conflict below a directory of its side, and a summary.
 
     Raises:
         OSError: it cannot be written.
     """
-    directory.mkdir(mode=0o700)  # nobody else gets further, whatever the modes below are
+    directory.mkdir(mode=0o700, exist_ok=True)  # nobody else gets further, whatever is below
     for side in SIDES:
-        (directory / side).mkdir()
-    for conflict in conflicts:
-        versions = conflict.versions
+        (directory / side).mkdir(exist_ok=True)
+    for versions in {conflict.versions for conflict in conflicts}:
         for side, file in zip(SIDES, (versions.base, versions.kept, versions.current), strict=True):
-            if file is not None:
-                place = _place(file.path, directory / side)
+            if file is None:
+                continue
+            place = _place(file.path, directory / side)
+            if file is versions.current or not place.exists():  # somebody may have edited it
                 place.parent.mkdir(parents=True, exist_ok=True)
-                write_whole(place, file.content, is_synced=False)
+                place.write_bytes(file.content)
+    write_whole(directory / "left.txt", summary.encode())
 
 
-def merged_checksums(mountpoint: Path) -> Sequence[str]:
-    """Return the checksums of the trees that some node has merged."""
-    content = _content_at(_place(MERGED_TREES, mountpoint))
-    return [
-        line.split()[0] for line in (content or b"").decode(errors="replace").splitlines() if line
-    ]
+def merged_trees(mountpoint: Path) -> dict[str, list[str]]:
+    """Return the checksums of the trees that some node has merged, with the numbers it proposed."""
+    lines = (_content_at(_place(MERGED_TREES, mountpoint)) or b"").decode(errors="replace")
+    return {words[0]: words[1:] for line in lines.splitlines() if (words := line.split())}
 
 
-def remember(checksum: str, mountpoint: Path) -> None:
-    """Tell all nodes that a tree was merged.
+def free_numbers(guests: set[int], mountpoint: Path) -> Iterator[int]:
+    """Return the numbers that none of these guests has, and that no other merge has proposed."""
+    proposed = {number for numbers in merged_trees(mountpoint).values() for number in numbers}
+    return (each for each in count(VMID_MIN) if each not in guests and str(each) not in proposed)
+
+
+def remember(checksum: str, numbers: Iterable[int], mountpoint: Path) -> None:
+    """Tell all nodes that a tree was merged, and which free numbers were proposed for its guests.
 
     Raises:
         OSError: the node is read-only.
     """
     place = _place(MERGED_TREES, mountpoint)
-    known = [each for each in merged_checksums(mountpoint) if each != checksum]
+    known = {**merged_trees(mountpoint), checksum: list(map(str, numbers))}
+    lines = [" ".join([each, *proposed]) + "\n" for each, proposed in known.items()]
     place.parent.mkdir(exist_ok=True)
-    draft = place.with_name(f"{place.name}.merge.{os.getpid()}")
-    draft.write_text("".join(f"{each}\n" for each in [*known, checksum][-REMEMBERED_MAX:]))
-    draft.rename(place)
+    _replace(place, "".join(lines[-REMEMBERED_MAX:]).encode())
+    with suppress(OSError), place.open("rb") as file:  # it fails without a majority of the nodes
+        os.fsync(file.fileno())  # so that this node's note does not outlive the changes
 
 
 def _place(path: bytes, directory: Path) -> Path:

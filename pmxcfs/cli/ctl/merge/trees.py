@@ -1,84 +1,169 @@
-"""Finds the trees that this node has lost, and merges them."""
+"""Finds the trees that this node has lost, and merges or dismisses them."""
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import typer
 
-from pmxcfs.cli.ctl.merge import report
-from pmxcfs.cli.ctl.merge.steps import carry_out, lay_out, merged_checksums, remember
+from pmxcfs.cli.ctl.merge import report, steps
 from pmxcfs.cli.db.check import examine
 from pmxcfs.cli.output import notes, out, plural, printable
 from pmxcfs.errors import StorageError
-from pmxcfs.merge.comparison import MergePlan, plan_merge
+from pmxcfs.merge.plan import MergePlan, Reason, Removals, plan_merge
 from pmxcfs.storage.database import write_database
-from pmxcfs.storage.kept.common_trees import Note, bases_of, note_merged, note_of
+from pmxcfs.storage.kept.common_trees import bases_of, note_merged, note_of
 from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.tree.newcomer import COROSYNC_CONF
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 
-
-@dataclass(frozen=True, slots=True)
-class Lost:
-    """A tree that has lost, and what the cluster lacks of it; no plan without a common tree."""
-
-    path: Path
-    note: Note | None
-    kept: Tree
-    current: Tree
-    plan: MergePlan | None
-    has_own_corosync_conf: bool
+_OFFER = "removals-offered"
+"""Marks the directories of the last merge that has left removals, which can still be done."""
 
 
-def merge_all(
-    database: Path, mountpoint: Path, *, is_agreed: bool, is_dry_run: bool, with_removals: bool
-) -> bool:
-    """Merge the kept trees beside a database, one by one; return whether nothing is left to do.
+@dataclass(slots=True)
+class Merger:
+    """One run of the command.
 
-    Raises:
-        StorageError: a tree cannot be read.
-        OSError: the node is read-only, or the disk failed.
+    Attributes:
+        is_agreed: whether to merge without asking.
     """
-    is_done, is_any = True, False
-    for lost in _unmerged(database, mountpoint):
-        is_any = True
-        if lost.has_own_corosync_conf:
-            report.show_corosync_conf(lost.path)
-        if lost.plan is None:
-            report.show_sides(lost.path, lost.kept, lost.current)
-            is_done &= _is_dismissed(lost, is_agreed=is_agreed, is_dry_run=is_dry_run)
-            continue
-        if not (lost.plan.is_empty and lost.has_own_corosync_conf):
-            report.show_plan(lost.plan, lost.note, with_removals=with_removals)
-        if is_dry_run or not _is_confirmed(lost.plan, is_agreed, with_removals):
-            is_done = False
-            continue
-        is_done &= _carry_out(lost, lost.plan, mountpoint, with_removals=with_removals)
-    if not is_any:
-        out.print("There is nothing to merge on this node.")
-    return is_done
+
+    database: Path
+    mountpoint: Path
+    is_agreed: bool
+    is_dry_run: bool
+    _tally: report.Tally = field(default_factory=report.Tally)
+
+    def merge(self, *, with_removals: bool) -> bool:
+        """Merge the kept trees one by one, the oldest first; return whether all is done.
+
+        Raises:
+            StorageError: the cluster's tree cannot be read.
+            OSError: the node is read-only, or the disk failed.
+        """
+        offers = sorted(self.database.parent.glob(f"{self.database.name}.merge-*/{_OFFER}"))
+        paths, removals = list(self._unmerged()), Removals.TOO if with_removals else Removals.LEAVE
+        if with_removals and not paths:
+            paths = [path for path in self._kept() if _directory_of(path) / _OFFER in offers]
+            removals = Removals.ONLY
+        if not paths:
+            out.print("There is nothing to merge on this node.")
+            return True
+        results = [self._merge(path, removals) for path in paths]
+        if self._tally.has_finished_any:  # nobody is thinking of an older split any more
+            for offer in offers:
+                offer.unlink()
+        report.show_tally(self._tally, is_dry_run=self.is_dry_run)
+        return all(results)
+
+    def dismiss(self) -> bool:
+        """End the alarms for the kept trees without merging them; return whether none is left."""
+        paths = list(self._unmerged())
+        for path in paths:
+            report.show_tree(path, note_of(path))
+        if not paths:
+            out.print("There is nothing to merge on this node.")
+            return True
+        if not self._is_confirmed("Do without these changes? They are not offered again."):
+            return False
+        for path in paths:
+            note_merged(path, note_of(path))
+        out.print(f"{plural(len(paths), 'tree')} dismissed. The files stay: see pmxcfs-db files.")
+        return True
+
+    def _kept(self) -> list[Path]:
+        return KeptTrees(self.database, write_database).kept()
+
+    def _unmerged(self) -> Iterator[Path]:
+        merged = steps.merged_trees(self.mountpoint)
+        for path in self._kept():
+            note = note_of(path)
+            if note is None or not (note.is_merged or note.is_rescued or note.checksum in merged):
+                yield path
+            elif not (note.is_merged or note.is_rescued or self.is_dry_run):
+                note_merged(path, note)  # on another node, which had kept the same tree
+
+    def _merge(self, path: Path, removals: Removals) -> bool:
+        """Show what the cluster lacks of a tree, ask, and merge; return whether all is done."""
+        bases: list[Tree] = []
+        try:
+            kept = _tree_of(path)
+        except StorageError as error:
+            notes.print(f"{error}. To do without it: pmxcfs-ctl merge --dismiss")
+            self._tally.left += 1
+            return False
+        with suppress(StorageError):
+            bases = [_tree_of(base) for base in bases_of(path)]
+        current = _tree_of(self.database)
+        plan = plan_merge(bases, kept, current, removals)
+        report.show_plan(plan, path, note_of(path))
+        if not plan.has_base:
+            return self._lay_out_all(path, plan)
+        count = len(plan.changes) + len(plan.directories)
+        if self.is_dry_run:
+            self._tally.add(count, len(plan.conflicts))
+            return False
+        if not self.is_agreed and (count or any(each.is_removal for each in plan.conflicts)):
+            question = f"Merge {plural(count, 'change')} into the cluster?"
+            if not self._is_confirmed(question if count else "Leave these files in the cluster?"):
+                self._tally.add(0, count + len(plan.conflicts))
+                return False
+            current = _tree_of(self.database)
+            if plan_merge(bases, kept, current, removals) != plan:
+                out.print("\nThe cluster has changed these files in the meantime.")
+                return self._merge(path, removals)
+        failed = steps.carry_out(plan, self.mountpoint)
+        if failed:
+            for change, reason in failed:
+                notes.print(f"not merged: {printable(change.file.path)}: {reason}")
+            notes.print("Run the command again. If this node is read-only, see pmxcfs-ctl explain.")
+            self._tally.add(count - len(failed), len(failed) + len(plan.conflicts))
+            return False
+        guests = {guest.vmid for tree in (kept, current) for guest in Memdb(tree, 0).guests}
+        self._finish(path, plan, guests, is_first=removals is not Removals.ONLY)
+        return all(each.is_removal for each in plan.conflicts)
+
+    def _finish(self, path: Path, plan: MergePlan, guests: set[int], *, is_first: bool) -> None:
+        """Lay out what is left of a tree, and end its alarm on all nodes."""
+        directory, note = _directory_of(path), note_of(path)
+        numbers = steps.free_numbers(guests, self.mountpoint)
+        twins = [each.versions for each in plan.conflicts if each.reason is Reason.NUMBER]
+        offered = dict(zip(twins, numbers, strict=False)) if is_first else {}
+        if plan.conflicts:
+            steps.lay_out(plan.conflicts, report.text_of(plan.conflicts), directory)
+            report.show_ways_out(directory, self.mountpoint, offered)
+        if is_first and any(each.is_removal for each in plan.conflicts):
+            (directory / _OFFER).touch(0o600)
+        if is_first and note is not None:
+            steps.remember(note.checksum, offered.values(), self.mountpoint)
+        note_merged(path, note)
+        self._tally.add(len(plan.changes) + len(plan.directories), len(plan.conflicts), directory)
+        self._tally.has_finished_any = True
+
+    def _lay_out_all(self, path: Path, plan: MergePlan) -> bool:
+        """Lay out a tree without a base. It stays on offer: another node may have the base."""
+        directory = _directory_of(path)
+        self._tally.add(0, len(plan.conflicts) + len(plan.directories), directory)
+        if self.is_dry_run:
+            return False
+        steps.lay_out(plan.conflicts, report.text_of(plan.conflicts), directory)
+        report.show_ways_out(directory, self.mountpoint, {})
+        question = "Do you have all you need of it? It is not shown again."
+        if self.is_agreed or not self._is_confirmed(question):  # --yes has not looked at it
+            out.print("When you have all you need of it: pmxcfs-ctl merge --dismiss")
+            return False
+        note_merged(path, note_of(path))
+        return True
+
+    def _is_confirmed(self, question: str) -> bool:
+        return not self.is_dry_run and (self.is_agreed or typer.confirm(question, err=True))
 
 
-def _unmerged(database: Path, mountpoint: Path) -> Iterator[Lost]:
-    """Yield the kept trees that nobody has merged, the oldest first."""
-    for path in KeptTrees(database, write_database).kept():
-        note = note_of(path)
-        if note is not None and (note.is_merged or note.is_rescued):
-            continue
-        if note is not None and note.checksum in merged_checksums(mountpoint):
-            note_merged(path, note)  # on another node, which had kept the same tree
-            continue
-        kept, current = _tree_of(path), _tree_of(database)  # which an earlier merge has changed
-        bases = [_tree_of(base) for base in bases_of(path)]
-        is_own = _corosync_conf_in(kept) not in map(_corosync_conf_in, (current, *bases[-1:]))
-        yield Lost(path, note, kept, current, plan_merge(bases, kept, current), is_own)
-
-
-def _corosync_conf_in(tree: Tree) -> bytes | None:
-    entry = tree.find(COROSYNC_CONF)
-    return None if entry is None else entry.data
+def _directory_of(kept: Path) -> Path:
+    """Return the directory for what is left of a kept tree."""
+    return kept.with_name(".merge-".join(kept.name.rsplit(".lost-", 1)))
 
 
 def _tree_of(database: Path) -> Tree:
@@ -86,48 +171,3 @@ def _tree_of(database: Path) -> Tree:
     if not examination.is_sound:
         raise StorageError(f"{database} is damaged: see pmxcfs-db check {database}")
     return examination.placement.tree
-
-
-def _is_confirmed(plan: MergePlan, is_agreed: bool, with_removals: bool) -> bool:
-    count = len(plan.changes) + len(plan.directories) + len(plan.removals) * with_removals
-    if is_agreed or not (count or plan.removals):
-        return True
-    question = f"Merge {plural(count, 'change')} into the cluster?"
-    return typer.confirm(question if count else "Leave these files in the cluster?", err=True)
-
-
-def _carry_out(lost: Lost, plan: MergePlan, mountpoint: Path, *, with_removals: bool) -> bool:
-    """Merge a tree; return whether nothing is left to do."""
-    failed = carry_out(plan, mountpoint, with_removals=with_removals)
-    for change, reason in failed:
-        notes.print(f"not merged: {printable(change.path)}: {reason}")
-    if failed:
-        notes.print("The rest is merged. Run pmxcfs-ctl merge again.")
-        return False
-    if plan.conflicts:
-        directory = _free_directory(lost.path)
-        lay_out(plan.conflicts, directory)
-        guests = (*Memdb(lost.kept, 0).guests, *Memdb(lost.current, 0).guests)
-        report.show_ways_out(plan.conflicts, directory, mountpoint, {each.vmid for each in guests})
-    if lost.note is not None:
-        remember(lost.note.checksum, mountpoint)
-        note_merged(lost.path, lost.note)
-    out.print("Merged." if plan.changes or plan.directories else "Done.")
-    return not plan.conflicts and not lost.has_own_corosync_conf
-
-
-def _free_directory(kept: Path) -> Path:
-    """Return a new directory beside the database, named after the date of the kept tree."""
-    name = kept.name.replace(".lost-", ".merge-")
-    names = (name, *(f"{name}.{number}" for number in range(2, 1000)))
-    return next(place for each in names if not (place := kept.with_name(each)).exists())
-
-
-def _is_dismissed(lost: Lost, *, is_agreed: bool, is_dry_run: bool) -> bool:
-    """Ask whether a tree need not be shown again."""
-    if is_dry_run or is_agreed:  # nobody has looked at it
-        return False
-    if not typer.confirm("Do you have all you need of it? It is not shown again.", err=True):
-        return False
-    note_merged(lost.path, lost.note)
-    return True

@@ -86,7 +86,8 @@ def test_a_tree_of_another_history_is_no_base(common, tmp_path):
 
 def test_a_tree_that_an_earlier_release_has_stored_is_one(common, tmp_path):
     write_database(tmp_path / "config.db.common-5-2+3", tree_at(5)[0])
-    assert bases(common, tmp_path, 5, 5) == [5]
+    assert bases(common, tmp_path, 5, 20) == [5], "it has not noted when the nodes left"
+    assert bases(common, tmp_path, 6, 20) == []
 
 
 def test_a_file_stays_until_all_of_its_nodes_have_a_later_tree(common, tmp_path):

@@ -1,0 +1,151 @@
+"""Puts the files of the base, the kept tree and the current one side by side.
+
+A guest is the same file in two trees if it has the same number, and any other file if it has the
+same path. A file that the kept tree has renamed is recognised by its inode number.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+from pmxcfs.merge.paths import is_merged
+from pmxcfs.tree.divergence import contradicts, last_proven
+from pmxcfs.tree.entry import ROOT_INODE, Entry, is_lock_path
+from pmxcfs.tree.guests import GuestPath, parse_guest_path
+from pmxcfs.tree.tree import Tree
+
+
+@dataclass(frozen=True, slots=True)
+class File:
+    """A file of one of the trees, or one that a merge is going to write."""
+
+    path: bytes
+    content: bytes = field(repr=False)
+
+    @property
+    def guest(self) -> GuestPath | None:
+        """The guest whose configuration it is."""
+        return parse_guest_path(self.path)
+
+    @property
+    def key(self) -> int | bytes:
+        """What it has in common with the same file in another tree."""
+        guest = self.guest
+        return self.path if guest is None else guest.vmid
+
+
+@dataclass(frozen=True, slots=True)
+class Versions:
+    """One file in three trees; None where it does not exist.
+
+    Attributes:
+        is_base_known: if not, ``base`` is only the last version that both sides certainly had.
+    """
+
+    base: File | None
+    kept: File | None
+    current: File | None
+    is_base_known: bool = True
+
+    @property
+    def path(self) -> bytes:
+        """Where the cluster has the file, or else where it was."""
+        file = self.current or self.kept or self.base
+        assert file is not None, "it is in one of the trees"
+        return file.path
+
+
+class Side:
+    """The files and directories of a tree, without its locks."""
+
+    def __init__(self, tree: Tree) -> None:
+        self.tree = tree
+        self.files: dict[int | bytes, File] = {}
+        self.entries: dict[int | bytes, Entry] = {}
+        self.directories: dict[bytes, Entry] = {}
+        for entry in tree.entries():
+            if entry.inode == ROOT_INODE or is_lock_path(path := tree.path_of(entry.inode)):
+                continue
+            if entry.is_directory:
+                self.directories[path] = entry
+            else:
+                file = File(path, entry.data.ljust(entry.size, b"\0"))
+                self.files[file.key], self.entries[file.key] = file, entry
+
+
+class ThreeTrees:
+    """A kept tree, the current one, and what is known of the tree that both began with.
+
+    That tree lies between an earliest and a latest one, which are the same after an ordinary
+    split. A file has a known base if it is the same wherever the split was between these.
+
+    Args:
+        bases: the latest tree that may be the base, then the earliest. There may be one or none.
+        kept: the tree that has lost.
+        current: the cluster's tree.
+
+    Attributes:
+        has_base: whether the earliest tree has led to both others. If not, it is an empty one.
+        base_directories: the directories that both sides had.
+    """
+
+    def __init__(self, bases: Sequence[Tree], kept: Tree, current: Tree) -> None:
+        self.kept, self.current = Side(kept), Side(current)
+        self.has_base = bool(bases) and all(_has_led_to(bases[-1], to) for to in (kept, current))
+        earliest, latest = (bases[-1], bases[0]) if self.has_base else (Tree.new(), kept)
+        self._shared = max(earliest.root.version, last_proven(latest, current, latest.root.version))
+        if last_proven(kept, current, kept.root.version) > latest.root.version:
+            latest = kept  # earlier releases could choose a base from before the split
+        elif self._shared == latest.root.version:
+            earliest = latest
+        self._earliest, self._latest = Side(earliest), Side(latest)
+        self.base_directories = self._earliest.directories.keys() | {
+            path for path, entry in self._latest.directories.items() if entry.inode <= self._shared
+        }
+
+    def differences(self) -> Iterator[Versions]:
+        """Yield each file that is not the same in the kept tree and the current one."""
+        kept, current = self.kept.files, self.current.files
+        renamed = self._renamed()
+        for key in (kept.keys() | current.keys()) - set(renamed.values()):
+            if kept.get(key) != current.get(key):
+                side = self._side_with_base(key)
+                base = (side or self._earliest).files.get(key)
+                yield Versions(
+                    base, kept.get(renamed.get(key, key)), current.get(key), side is not None
+                )
+        for old, new in renamed.items():
+            if old not in current:
+                yield Versions(self._latest.files[old], kept[new], None)
+
+    def _side_with_base(self, key: int | bytes) -> Side | None:
+        """Return a tree that has a file as it was at the split; None if that is unknown."""
+        earliest, latest = self._earliest, self._latest
+        early, late, now = (side.entries.get(key) for side in (earliest, latest, self.current))
+        if late is not None and late.version <= self._shared:
+            return latest
+        if early is not None:
+            return earliest if early == now else None
+        may_be_between = now and earliest.tree.root.version < now.inode <= latest.tree.root.version
+        return None if late or may_be_between else latest
+
+    def _renamed(self) -> dict[int | bytes, int | bytes]:
+        """Return the new keys of files that the kept tree has renamed to an unused name.
+
+        A draft that gets its name is a new file.
+        """
+        taken = self._latest.files.keys() | self.current.files.keys()
+        new = {
+            entry.inode: key
+            for key, entry in self.kept.entries.items()
+            if key not in taken and is_merged(self.kept.files[key].path)
+        }
+        return {
+            key: new[entry.inode]
+            for key, entry in self._latest.entries.items()
+            if entry.inode in new and entry.version <= self._shared and key not in self.kept.files
+            if is_merged(self._latest.files[key].path)
+        }
+
+
+def _has_led_to(base: Tree, later: Tree) -> bool:
+    return base.root.version <= later.root.version and not contradicts(base, later)

@@ -1,0 +1,57 @@
+"""Reads from a guest's configuration which guest it is, what it uses, and whether it is locked."""
+
+import re
+from typing import Final
+
+from pmxcfs.merge.files import File
+from pmxcfs.merge.text import changed_lines
+
+_LOCK: Final = re.compile(rb"^lock: *(?!suspended\b)\S", re.MULTILINE)
+_IDENTITIES: Final = tuple(
+    re.compile(pattern, re.MULTILINE)
+    for pattern in (
+        rb"^smbios1:.*\buuid=([\w-]+)",
+        rb"^meta:.*\bctime=(\d+)",
+        rb"^net\d+:.*=((?:\w\w:){5}\w\w)",
+        rb"^(?:name|hostname): *(.*)",
+    )
+)
+"""What tells a guest from an earlier one with the same number, the most reliable first."""
+
+_DISK: Final = rb"(?:rootfs|(?:ide|sata|scsi|virtio|efidisk|tpmstate|unused|mp)\d+):"
+_STORAGE: Final = re.compile(rb"^" + _DISK + rb" *(?:file=|volume=)?([\w.-]+):", re.MULTILINE)
+_OF_THE_HOST: Final = re.compile(_DISK + rb"|(hostpci|usb|dev)\d+:|\[")
+
+
+def is_locked(file: File | None) -> bool:
+    """Whether this is a guest on which a task, such as a backup, was working."""
+    return file is not None and file.guest is not None and bool(_LOCK.search(_settings(file)))
+
+
+def is_same_guest(one: File | None, other: File | None) -> bool:
+    """Whether two configurations are of one guest, and not of two that had the same number."""
+    if one is None or other is None or one.guest is None or other.guest is None:
+        return False
+    if (one.guest.vmid, one.guest.kind) != (other.guest.vmid, other.guest.kind):
+        return False
+    for identity in _IDENTITIES:
+        marks, others = (set(identity.findall(_settings(file))) for file in (one, other))
+        if marks or others:
+            return not marks.isdisjoint(others)
+    return one.content == other.content
+
+
+def fits_any_node(old: File, new: File) -> bool:
+    """Whether a change leaves alone a guest's disks, devices and snapshots, which a node holds."""
+    lines = changed_lines(old.content, new.content)
+    return not any(_OF_THE_HOST.match(line, 1) for line in lines)
+
+
+def storages_of(file: File | None) -> set[bytes]:
+    """Return the storages on which a guest has disks."""
+    return set() if file is None or file.guest is None else set(_STORAGE.findall(file.content))
+
+
+def _settings(file: File) -> bytes:
+    """Return the lines before the first snapshot."""
+    return file.content.partition(b"\n[")[0]

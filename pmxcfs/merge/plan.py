@@ -1,0 +1,417 @@
+"""Finds the steps that bring the cluster what a kept tree has, and lays out the uncertain ones."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from itertools import zip_longest
+from typing import Final
+
+from pmxcfs.merge.files import File, ThreeTrees, Versions
+from pmxcfs.merge.guests import fits_any_node, is_locked, is_same_guest, storages_of
+from pmxcfs.merge.parts import (
+    GUEST,
+    SECRETS,
+    SECTIONS,
+    Format,
+    Part,
+    Thing,
+    adds_nothing,
+    has_sections,
+    names_in,
+)
+from pmxcfs.merge.paths import MERGED_TREES, is_merged, pair_of
+from pmxcfs.merge.text import merged_text
+from pmxcfs.merge.users import USERS
+from pmxcfs.tree.entry import split
+from pmxcfs.tree.newcomer import COROSYNC_CONF
+from pmxcfs.tree.tree import Tree
+
+_FORMATS: Final = {b"user.cfg": USERS, b"priv/shadow.cfg": SECRETS, b"priv/token.cfg": SECRETS}
+
+
+class Removals(Enum):
+    """Whether a merge removes the files that the kept tree has removed, or does only that."""
+
+    LEAVE = auto()
+    TOO = auto()
+    ONLY = auto()
+
+
+class Reason(Enum):
+    """Why a step is left to a person; ``{}`` stands for the thing that it depends on."""
+
+    BOTH = "both sides have changed it"
+    OVERLAP = "both sides have changed the same part"
+    REMOVED_IN_CLUSTER = "the cluster has removed it, this node has changed it"
+    REMOVED_HERE = "this node has removed it, the cluster has changed it"
+    NUMBER = "both sides have given this number to a new guest"
+    OTHER_GUEST = "one side may have given this number to another guest"
+    LOCKED = "a task has locked this guest"
+    NO_PLACE = "the cluster has removed its directory, or has something else there"
+    PAIR = "both sides have renewed this key or its certificate"
+    UNKNOWN_BASE = "it is not known which side has changed it"
+    NEVER = "it is never merged"
+    NAMES = "it names {}, which is not the same on both sides"
+    NAMED = "this node has removed or replaced {}, which the cluster still names"
+    REMOVAL = "removed on this node"
+    WITH_REMOVAL = "it goes with the removal of {}"
+    EARLIER = "it was merged before, and may have been taken back since"
+
+
+@dataclass(frozen=True, slots=True)
+class MergeChange:
+    """A change of a file of the cluster.
+
+    Attributes:
+        before: the file as the cluster has it now; None if it has none.
+        after: the file as it will be; None if it is to be removed.
+        labels: the parts that are taken over, if the file has parts.
+    """
+
+    before: File | None
+    after: File | None
+    labels: tuple[bytes, ...] = ()
+
+    @property
+    def file(self) -> File:
+        """The file as it will be, or as it was."""
+        file = self.after or self.before
+        assert file is not None, "a change has at least one side"
+        return file
+
+
+@dataclass(frozen=True, slots=True)
+class Conflict:
+    """A step that is left to a person.
+
+    Attributes:
+        versions: the file; the current one is what the cluster has after the merge.
+        label: the part of the file; empty if it is about the whole.
+        texts: that part in the base, or else in the cluster, and in the kept tree.
+        thing: what the reason is about.
+    """
+
+    reason: Reason
+    versions: Versions
+    label: bytes
+    texts: tuple[bytes, bytes]
+    thing: Thing | None
+
+    @property
+    def is_removal(self) -> bool:
+        """Whether it would be done if removals were asked for."""
+        return self.reason in (Reason.REMOVAL, Reason.WITH_REMOVAL)
+
+
+@dataclass(frozen=True, slots=True)
+class MergePlan:
+    """What a merge would do, sorted by path.
+
+    Attributes:
+        has_base: whether the tree is known that both sides began with. If not, nothing is done.
+        changes: the files to create, change, move or remove.
+        directories: empty ones that only the kept tree has.
+        emptied: directories to remove if they are empty afterwards, the deepest first.
+        conflicts: what is left to people.
+        ignored: states of programs and drafts that the kept tree has changed.
+    """
+
+    has_base: bool
+    changes: tuple[MergeChange, ...]
+    directories: tuple[bytes, ...]
+    emptied: tuple[bytes, ...]
+    conflicts: tuple[Conflict, ...]
+    ignored: tuple[bytes, ...]
+
+
+@dataclass(slots=True, eq=False)
+class _Difference:
+    """A part that is not the same in all three trees.
+
+    Attributes:
+        is_step: whether the kept tree has changed it, and the cluster lacks that change.
+        reason: why this step is not taken; None if it is.
+    """
+
+    versions: Versions
+    base: Part | None
+    kept: Part | None
+    current: Part | None
+    is_step: bool
+    reason: Reason | None = None
+    thing: Thing | None = None
+
+    @property
+    def is_taken(self) -> bool:
+        return self.is_step and self.reason is None
+
+    @property
+    def label(self) -> bytes:
+        return next(part.label for part in (self.kept, self.current, self.base) if part)
+
+
+@dataclass(frozen=True, slots=True)
+class _FilePlan:
+    """The differences in a file.
+
+    Attributes:
+        whole: what it becomes if all steps are taken; the current file if parts have to be joined.
+    """
+
+    versions: Versions
+    differences: list[_Difference]
+    whole: File | None
+    format: Format | None = None
+    current_parts: dict[bytes, Part] | None = None
+
+    def result(self) -> File | None:
+        """Return the file after those steps that are taken."""
+        versions, steps = self.versions, [each for each in self.differences if each.is_step]
+        if self.whole != versions.current and all(step.is_taken for step in steps):
+            return self.whole
+        taken = {step.label: step.kept for step in steps if step.is_taken}
+        if self.format is None or not taken:
+            return versions.current
+        parts = {**(self.current_parts or {}), **taken}
+        return File(versions.path, self.format.join(filter(None, parts.values())))
+
+
+def plan_merge(
+    bases: Sequence[Tree], kept: Tree, current: Tree, removals: Removals = Removals.LEAVE
+) -> MergePlan:
+    """Return what to do so that the current tree has the changes of the kept one too.
+
+    Args:
+        bases: the latest tree that may be the base, then the earliest. There may be one or none.
+        kept: the tree that has lost.
+        current: the cluster's tree.
+        removals: what to do about files that the kept tree has removed.
+    """
+    trees = ThreeTrees(bases, kept, current)
+    plans, ignored = [], []
+    for versions in sorted(trees.differences(), key=lambda versions: versions.path):
+        if is_merged(versions.path) or versions.path == COROSYNC_CONF:
+            plans.append(_by_parts(versions, trees) or _as_a_whole(versions, trees))
+        elif versions.kept not in (None, versions.base) and versions.path != MERGED_TREES:
+            ignored.append(versions.path)
+    _decide([each for plan in plans for each in plan.differences], removals)
+    changes, conflicts = [], []
+    for plan in plans:
+        before, after = plan.versions.current, plan.result()
+        labels = tuple(each.label for each in plan.differences if each.is_taken and each.label)
+        if after != before:
+            changes.append(MergeChange(before, after, labels))
+        for each in plan.differences:
+            if each.reason is not None and each.reason is not Reason.EARLIER:
+                other = each.base if each.versions.is_base_known else each.current
+                base, own = (part.text if part else b"" for part in (other, each.kept))
+                versions = replace(plan.versions, current=after)
+                conflicts.append(
+                    Conflict(each.reason, versions, each.label, (base, own), each.thing)
+                )
+    made, emptied = _directories(trees, changes, removals)
+    return MergePlan(
+        trees.has_base, tuple(changes), made, emptied, tuple(conflicts), tuple(ignored)
+    )
+
+
+def says_the_same(path: bytes, content: bytes, base: bytes) -> bool:
+    """Whether a file was only written again since its base, perhaps with lists in a new order."""
+    form = _format_of(path, content)
+    new, old = (form.parse(path, each) if form else None for each in (content, base))
+    if new is None or old is None:
+        return content == base
+    pairs = zip_longest(new.values(), old.values())
+    return all(adds_nothing(one, other) and adds_nothing(other, one) for one, other in pairs)
+
+
+# Each file by itself.
+
+
+def _format_of(path: bytes, *contents: bytes) -> Format | None:
+    is_sections = any(has_sections(path, content) for content in contents)
+    return _FORMATS.get(path, SECTIONS if is_sections else None)
+
+
+def _by_parts(versions: Versions, trees: ThreeTrees) -> _FilePlan | None:
+    """Compare the parts of a file; None if it has none, or was removed or renamed."""
+    base, kept, current, path = versions.base, versions.kept, versions.current, versions.path
+    if kept is None or kept.path != path or kept.guest or (base and not current):
+        return None
+    if not versions.is_base_known or path == COROSYNC_CONF or not _has_place(versions, trees):
+        return None
+    contents = [file.content if file else b"" for file in (base, kept, current)]
+    form = _format_of(path, *contents)
+    old, ours, theirs = (form.parse(path, content) if form else None for content in contents)
+    if old is None or ours is None or theirs is None:
+        return None
+    differences = []
+    for label in {**ours, **theirs, **old}:
+        was, own, now = old.get(label), ours.get(label), theirs.get(label)
+        is_step = not adds_nothing(own, was) and not adds_nothing(own, now)
+        reason = _clash(own, now, Reason.BOTH) if is_step and not adds_nothing(now, was) else None
+        if is_step or not adds_nothing(own, now):
+            differences.append(_Difference(versions, was, own, now, is_step, reason))
+    is_only_ours = current == base and not (
+        base and says_the_same(path, kept.content, base.content)
+    )
+    return _FilePlan(versions, differences, kept if is_only_ours else current, form, theirs)
+
+
+def _as_a_whole(versions: Versions, trees: ThreeTrees) -> _FilePlan:
+    """Compare a file that is a single part."""
+    base, kept, current = versions.base, versions.kept, versions.current
+    outcome: File | Reason | None
+    if not versions.is_base_known:
+        outcome = Reason.UNKNOWN_BASE
+    elif kept == base:
+        outcome = current
+    elif versions.path == COROSYNC_CONF:
+        outcome = Reason.NEVER
+    elif current == base:
+        outcome = kept
+    elif kept is None or current is None:
+        outcome = _clash(kept, current, Reason.BOTH)
+    elif kept.guest or current.guest or kept.path != current.path:
+        outcome = _moved_guest(base, kept, current)
+    else:
+        contents = (base.content if base else b"", kept.content, current.content)
+        text = None if _format_of(kept.path, *contents) else merged_text(*contents)
+        outcome = Reason.OVERLAP if text is None else File(kept.path, text)
+    if outcome != current and not isinstance(outcome, Reason):
+        if is_locked(kept) or is_locked(current):
+            outcome = Reason.LOCKED
+        elif not _has_place(replace(versions, kept=outcome), trees):
+            outcome = Reason.NO_PLACE
+    reason, whole = (outcome, current) if isinstance(outcome, Reason) else (None, outcome)
+    was, own, now = (_as_part(file, base) for file in (base, kept, current))
+    difference = _Difference(versions, was, own, now, outcome != current, reason)
+    return _FilePlan(versions, [difference], whole)
+
+
+def _clash(kept: object, current: object, otherwise: Reason) -> Reason:
+    if kept is None:
+        return Reason.REMOVED_HERE
+    return Reason.REMOVED_IN_CLUSTER if current is None else otherwise
+
+
+def _moved_guest(base: File | None, kept: File, current: File) -> File | Reason:
+    """Combine a guest that one side has only moved with the settings of the other side."""
+    if base is None:
+        return Reason.NUMBER
+    if kept.key != current.key:
+        return Reason.BOTH
+    if not is_same_guest(base, kept) or not is_same_guest(base, current):
+        return Reason.OTHER_GUEST
+    paths = {kept.path, current.path} - {base.path} or {base.path}
+    contents = {kept.content, current.content} - {base.content} or {base.content}
+    if len(paths) > 1 or len(contents) > 1:
+        return Reason.BOTH
+    both = File(*paths, *contents)
+    return both if both in (kept, current) or fits_any_node(base, both) else Reason.BOTH
+
+
+def _as_part(file: File | None, base: File | None) -> Part | None:
+    if file is None:
+        return None
+    defines = None if file.guest is None else (GUEST, b"%d" % file.guest.vmid)
+    storages = {("storage", name) for name in storages_of(file) - storages_of(base)}
+    return Part(b"", file.content, (), defines, names_in(file.path, file.content) | storages)
+
+
+def _has_place(versions: Versions, trees: ThreeTrees) -> bool:
+    """Whether the kept file can be put where it belongs."""
+    kept, current = versions.kept, versions.current
+    return kept is None or (current and current.path) == kept.path or _is_free(kept.path, trees)
+
+
+def _is_free(path: bytes, trees: ThreeTrees) -> bool:
+    """Whether the cluster has nothing at a path, and has not removed a directory above it."""
+    tree = trees.current.tree
+    return tree.find(path) is None and all(
+        entry.is_directory if (entry := tree.find(parent)) else parent not in trees.base_directories
+        for parent in _parents(path)
+    )
+
+
+def _directories(
+    trees: ThreeTrees, changes: Sequence[MergeChange], removals: Removals
+) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
+    """Return the directories to make, and those to remove."""
+    base, kept = trees.base_directories, trees.kept.directories.keys()
+    filled = {parent for file in trees.kept.files.values() for parent in _parents(file.path)}
+    made = [path for path in kept - base - filled if _is_free(path, trees)]
+    gone = (base & trees.current.directories.keys()) - kept
+    if removals is Removals.LEAVE:  # only those whose files have moved
+        gone &= {parent for each in changes if each.before for parent in _parents(each.before.path)}
+    return tuple(sorted(made) if removals is not Removals.ONLY else ()), tuple(sorted(gone)[::-1])
+
+
+def _parents(path: bytes) -> Iterator[bytes]:
+    while path := split(path)[0]:
+        yield path
+
+
+# Steps that depend on each other.
+
+
+def _decide(differences: Sequence[_Difference], removals: Removals) -> None:
+    """Give a reason to each step that cannot be taken because of others, or is not asked for."""
+    steps = [each for each in differences if each.is_step]
+    renewed = {
+        pair_of(each.versions.path)
+        for each in differences
+        if each.reason is not None or each.versions.current != each.versions.base
+    }
+    for step in steps:
+        if step.is_taken and pair_of(step.versions.path) in renewed - {None}:
+            step.reason = Reason.PAIR
+    _spread(differences, Reason.NAMES, Reason.NAMED)
+    if removals is Removals.TOO:
+        return
+    steps = [step for step in steps if step.is_taken]
+    for step in steps:
+        if step.versions.kept is None:
+            step.reason = Reason.REMOVAL
+    _spread(differences, Reason.WITH_REMOVAL, Reason.WITH_REMOVAL)
+    if removals is Removals.ONLY:
+        for step in steps:
+            step.reason = Reason.EARLIER if step.is_taken else None
+        _spread(differences, Reason.NAMES, Reason.NAMED)
+
+
+def _spread(differences: Sequence[_Difference], naming: Reason, removing: Reason) -> None:
+    """Hold back steps that name what is in dispute, or remove what stays named, until none does."""
+    while True:
+        disputed: set[Thing | None] = set()
+        in_use: set[Thing | None] = set()
+        for each in differences:
+            if not each.is_taken and _is_disputed(each):
+                disputed |= {part.defines for part in (each.kept, each.current) if part}
+            if not each.is_taken and each.current is not None:
+                in_use |= each.current.names
+        is_stable = True
+        for step in (each for each in differences if each.is_taken):
+            names = {name for part in (step.kept, step.current) if part for name in part.names}
+            if names & disputed:
+                step.reason, step.thing = naming, min(names & disputed)
+            elif step.current and step.current.defines in in_use and _is_replaced(step):
+                step.reason, step.thing = removing, step.current.defines
+            is_stable &= step.is_taken
+        if is_stable:
+            return
+
+
+def _is_disputed(each: _Difference) -> bool:
+    """Whether what a part defines stays something else in the cluster than in the kept tree."""
+    if any(file and file.guest for file in (each.versions.kept, each.versions.current)):
+        return each.is_step or _is_replaced(each)
+    return None in (each.base, each.kept, each.current) if each.is_step else each.current is None
+
+
+def _is_replaced(each: _Difference) -> bool:
+    """Whether a part defines the same thing on only one side."""
+    kept, current = each.versions.kept, each.versions.current
+    if current is not None and current.guest is not None:
+        return not is_same_guest(kept, current)
+    return each.kept is None or each.current is None

@@ -1,0 +1,119 @@
+"""Divides ``user.cfg`` into single users, memberships and rights, and writes these again.
+
+Proxmox VE gathers them in lines with lists, so its lines are not what people change. The meaning of
+a part is the kind of line that it comes from, followed by its fields.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from pmxcfs.merge.parts import GUEST, Format, Part, Thing
+
+_BLOCKS: Final = ((b"user", b"token"), (b"group",), (b"pool",), (b"role",), (b"acl",))
+"""The order of lines. Proxmox VE ignores a line that names something from a later one."""
+
+_OBJECTS: Final = {
+    b"/vms/": GUEST,
+    b"/pool/": "pool",
+    b"/storage/": "storage",
+    b"/access/groups/": "group",
+}
+
+
+def _split(_path: bytes, content: bytes) -> Iterator[Part]:
+    for line in filter(None, map(bytes.strip, content.split(b"\n"))):
+        if line.startswith(b"#"):
+            yield Part(line, line, (b"#", line))
+        else:
+            yield from _parts_of(*(field.strip() for field in line.rstrip(b":").split(b":")))
+
+
+def _parts_of(*fields: bytes) -> Iterator[Part]:
+    match (*fields, *[b""] * (5 - len(fields))):
+        case (b"user", name, *_) if name:
+            yield _definition(fields)
+        case (b"token", name, *_) if name:
+            yield _definition(fields, ("user", name.rpartition(b"!")[0]))
+        case (b"role", name, privileges, b"", b""):
+            yield _definition((b"role", name, b",".join(sorted(_listed(privileges)))))
+        case (b"group", name, users, comment, b""):
+            yield _definition((b"group", name, comment))
+            for user in _listed(users):
+                label = b"%b in group %b" % (user, name)
+                yield _part(label, (b"member", name, user), ("group", name), ("user", user))
+        case (b"pool", name, comment, guests, storages):
+            yield _definition((b"pool", name, comment), ("pool", name.rpartition(b"/")[0]))
+            for guest in _listed(guests):  # it can only be in one pool, so the label names none
+                label = b"the pool of guest " + guest
+                yield _part(label, (b"guest", name, guest), ("pool", name), (GUEST, guest))
+            for store in _listed(storages):
+                label = b"storage %b in pool %b" % (store, name)
+                yield _part(label, (b"storage", name, store), ("pool", name), ("storage", store))
+        case (b"acl", propagates, path, holders, roles):
+            for holder in _listed(holders):
+                for role in _listed(roles):
+                    yield _right(propagates, re.sub(rb"/+", b"/", path), holder, role)
+        case _:
+            raise ValueError("this is not a line of user.cfg")
+
+
+def _definition(fields: tuple[bytes, ...], *names: Thing) -> Part:
+    kind, name = fields[:2]
+    text = b":".join(fields)
+    return Part(kind + b" " + name, text, fields, (kind.decode(), name), frozenset(names))
+
+
+def _right(propagates: bytes, path: bytes, holder: bytes, role: bytes) -> Part:
+    path = path.rstrip(b"/") or b"/"
+    kind = "group" if holder.startswith(b"@") else "token" if b"!" in holder else "user"
+    names = [(kind, holder.removeprefix(b"@")), ("role", role)]
+    names += [(of, path[len(top) :]) for top, of in _OBJECTS.items() if path.startswith(top)]
+    label = b"role %b of %b on %b" % (role, holder, path)
+    return _part(label, (b"acl", propagates, path, holder, role), *names)
+
+
+def _part(label: bytes, fields: tuple[bytes, ...], *names: Thing) -> Part:
+    kind = {b"member": b"group", b"guest": b"pool", b"storage": b"pool"}.get(fields[0], fields[0])
+    return Part(label, b":".join([kind, *fields[1:]]), fields, None, frozenset(names))
+
+
+def _listed(field: bytes) -> list[bytes]:
+    return re.findall(rb"[^,;\s]+", field)
+
+
+def _join(parts: Iterable[Part]) -> bytes:
+    meanings = [part.meaning for part in parts]
+    lists: defaultdict[tuple[bytes, ...], list[bytes]] = defaultdict(list)
+    for meaning in meanings:
+        lists[meaning[:-1]].append(meaning[-1])
+
+    def listed(*owner: bytes) -> bytes:
+        return b",".join(sorted(set(lists[owner])))
+
+    for meaning in meanings:  # those with the same roles on a path share a line
+        if meaning[0] == b"acl":
+            lists[b"holders", *meaning[1:3], listed(*meaning[:4])].append(meaning[3])
+    lines: dict[bytes, dict[bytes, None]] = {kind: {} for block in _BLOCKS for kind in block}
+    comments: list[bytes] = []
+    for kind, *fields in meanings:
+        if kind == b"group":
+            fields.insert(1, listed(b"member", fields[0]))
+        elif kind == b"pool":
+            fields += [listed(b"guest", fields[0]), listed(b"storage", fields[0])]
+        elif kind == b"acl":
+            roles = listed(kind, *fields[:3])
+            fields[2:] = [listed(b"holders", *fields[:2], roles), roles]
+        elif kind == b"#":
+            comments += fields
+        fields += [b""] * ({b"user": 8, b"token": 4}.get(kind, 0) - len(fields))
+        if kind in lines:
+            lines[kind] |= dict.fromkeys([*comments, b":".join([kind, *fields, b""])])
+            comments = []
+    lines[b"acl"] |= dict.fromkeys(comments)
+    blocks = ([line + b"\n" for kind in block for line in lines[kind]] for block in _BLOCKS)
+    return b"\n".join(map(b"".join, blocks))
+
+
+USERS: Final = Format(_split, _join)

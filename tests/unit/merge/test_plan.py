@@ -1,0 +1,254 @@
+"""What a merge takes over, and what it leaves to people."""
+
+import pytest
+
+from pmxcfs.merge.files import File
+from pmxcfs.merge.plan import MergeChange, Reason, Removals, plan_merge
+from tests.unit.merge.scene import GUESTS, base, copied, move, remove, write
+
+VM, MOVED = f"{GUESTS}/100.conf", "nodes/two/qemu-server/100.conf"
+
+
+def edited(memdb, *edits):
+    side = copied(memdb)
+    for edit in edits:
+        edit(side)
+    return side
+
+
+def merged(there, here, before=(), removals=Removals.LEAVE):
+    """Return the plan after both sides of a split have done something."""
+    common = edited(base(), *before)
+    current = edited(common, write("priv/lock/of-the-cluster", ""), *here)
+    return plan_merge([common.tree], edited(common, *there).tree, current.tree, removals)
+
+
+def is_empty(plan):
+    return not (plan.changes or plan.directories or plan.conflicts)
+
+
+def changes(plan):
+    """Return what is where after the changes, for a plan without conflicts."""
+    assert plan.conflicts == ()
+    return {
+        change.file.path.decode(): change.after.content.decode()
+        for change in plan.changes
+        if change.after is not None
+    }
+
+
+def reasons(plan):
+    return {conflict.versions.path.decode(): conflict.reason for conflict in plan.conflicts}
+
+
+def test_what_only_the_other_side_has_made_or_changed_is_taken_over():
+    plan = merged([write("new", "1"), write("datacenter.cfg", "2")], [write("storage.cfg", "3")])
+    assert changes(plan) == {"new": "1", "datacenter.cfg": "2"}
+
+
+def test_what_the_other_side_has_not_touched_stays_as_the_cluster_has_it():
+    plan = merged([], [write("new", "1"), write("storage.cfg", "2"), remove("datacenter.cfg")])
+    assert is_empty(plan)
+
+
+def test_what_both_sides_have_done_alike_is_done():
+    alike = [write("new", "1"), write("storage.cfg", "2"), remove("datacenter.cfg")]
+    assert is_empty(merged(alike, alike))
+
+
+def test_what_the_other_side_has_removed_is_only_proposed():
+    plan = merged([remove("storage.cfg")], [])
+    assert plan.changes == ()
+    assert reasons(plan) == {"storage.cfg": Reason.REMOVAL}
+
+
+@pytest.mark.parametrize(
+    ("there", "here", "reason"),
+    [
+        (remove("storage.cfg"), write("storage.cfg", "2"), Reason.REMOVED_HERE),
+        (write("storage.cfg", "2"), remove("storage.cfg"), Reason.REMOVED_IN_CLUSTER),
+        (write("storage.cfg", "1 1"), write("storage.cfg", "2 2"), Reason.OVERLAP),
+        (write("new", "1"), write("new", "2"), Reason.OVERLAP),
+        (write("new", "1"), write("new/file", "2"), Reason.NO_PLACE),
+        (write("new/file", "1"), write("new", "2"), Reason.NO_PLACE),
+    ],
+)
+def test_a_conflict_is_left_as_the_cluster_has_it(there, here, reason):
+    plan = merged([there], [here])
+    assert plan.changes == ()
+    assert list(reasons(plan).values()) == [reason]
+
+
+def guest(memory=512, uuid="aaa", more=""):
+    return f"{more}cores: 1\nmemory: {memory}\nname: a\nostype: l26\nsmbios1: uuid={uuid}\n"
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_a_guest_that_one_side_has_only_moved_has_the_settings_of_the_other(step):
+    plan = merged(*[[move(VM, MOVED)], [write(VM, guest(1024))]][::step], [write(VM, guest())])
+    assert changes(plan) == {MOVED: guest(1024)}
+
+
+@pytest.mark.parametrize(
+    ("there", "here", "reason"),
+    [
+        ([write(VM, guest(1))], [write(VM, f"{guest()}\n[snap]\n{guest()}")], Reason.BOTH),
+        ([write(VM, guest(1))], [write(VM, guest(more="agent: 1\n"))], Reason.BOTH),
+        ([write(VM, guest(more="scsi0: a:b\n"))], [move(VM, MOVED)], Reason.BOTH),
+        ([move(VM, MOVED)], [write(VM, guest(uuid="bbb"))], Reason.OTHER_GUEST),
+        ([write(VM, guest(more="lock: backup\n"))], [], Reason.LOCKED),
+        ([move(VM, MOVED)], [write(VM, guest(more="lock: backup\n"))], Reason.LOCKED),
+    ],
+)
+def test_a_guest_is_laid_out_and_so_is_what_names_it(there, here, reason):
+    naming = {
+        "firewall/100.fw": "[OPTIONS]\nenable: 1\n",
+        "ha/resources.cfg": "vm: 100\n",
+        "ha/rules.cfg": "node-affinity: near\n\tresources ct:7,vm:100\n",
+        "replication.cfg": "local: 100-0\n\ttarget two\n",
+        "jobs.cfg": "vzdump: daily\n\texclude 100\n",
+        "vzdump.cron": "0 2 * * * root vzdump 101 100 --quiet 1\n",
+        "user.cfg": "a line that is not understood\nacl:1:/vms/100:ann@pve:PVEVMUser:\n",
+    }
+    plan = merged([*there, *(write(*each) for each in naming.items())], here, [write(VM, guest())])
+    found = reasons(plan)
+    assert plan.changes == ()
+    assert {path: found.pop(path) for path in naming} == dict.fromkeys(naming, Reason.NAMES)
+    assert list(found.values()) == [reason]
+
+
+def test_a_guest_that_got_another_number_is_renamed_or_not_there_twice():
+    other = f"{GUESTS}/200.conf"
+    before, after = (File(path.encode(), guest().encode()) for path in (VM, other))
+    assert merged([move(VM, other)], [], [write(VM, guest())]).changes == (
+        MergeChange(before, after),
+    )
+    assert merged([move(VM, other)], [write(VM, guest(1))], [write(VM, guest())]).changes == ()
+    assert merged([move(VM, other)], [remove(VM)]).changes == ()
+
+
+@pytest.mark.parametrize(("step", "reason"), [(1, Reason.NAMES), (-1, Reason.NAMED)])
+def test_no_guest_gets_a_disk_on_a_storage_that_the_other_side_has_removed(step, reason):
+    sides = [[write(VM, guest(more="scsi0: local:100/a.raw\n"))], [write("storage.cfg", "")]]
+    plan = merged(*sides[::step], [write(VM, guest())])
+    assert (plan.changes, list(reasons(plan).values())) == ((), [reason])
+
+
+def test_a_file_that_was_being_saved_when_the_split_began_is_new():
+    plan = merged([move("new.tmp.7", "new")], [], [write("new.tmp.7", "1")])
+    assert changes(plan) == {"new": "1"}
+
+
+def merged_file(path, before, there, here):
+    plan = merged([write(path, there)], [write(path, here)], [write(path, before)])
+    return [change.after.content.decode() for change in plan.changes], [
+        conflict.label.decode() for conflict in plan.conflicts
+    ]
+
+
+def test_sections_keep_their_comments_and_order_and_only_the_disputed_one_is_left():
+    one, two = "# ours\n\ndir: one\n\t# why\n\tpath /1\n\n", "dir: two\n\tpath /2\n\n"
+    new = "nfs: new\n\tserver a\n\n"
+    there = "dir: one\n\tpath /1\n\n" + two.replace("/2", "/a") + new
+    here = one + two.replace("/2", "/b")
+    assert merged_file("storage.cfg", one + two, there, here) == ([here + new], ["section two"])
+
+
+def test_mappings_are_sections_without_a_type():
+    gpu, nic = (f"{name}\n\tmap node=a\n\tmap node=b\n\n" for name in ("gpu", "nic"))
+    assert merged_file("mapping/pci.cfg", "", gpu, nic) == ([nic + gpu], [])
+
+
+@pytest.mark.parametrize(
+    ("path", "before"),
+    [
+        ("datacenter.cfg", "keyboard: de\n"),
+        ("storage.cfg", "dir: de\n\tpath /\ndir: next\n\tpath /\n"),
+        ("storage.cfg", "dir: a\n\tpath /de\n\nnfs: a\n\tpath /\n"),
+        ("user.cfg", "what:de:\n"),
+    ],
+)
+def test_what_only_looks_like_parts_is_not_merged_by_them(path, before):
+    there, here = (before.replace("de", word) for word in ("fr", "it"))
+    assert merged_file(path, before, there, here) == ([], [""])
+
+
+def test_user_cfg_is_written_in_the_order_that_proxmox_needs_with_its_comments():
+    before = "# people\nuser:ann@pve:1:0::::::\n\n\n\n\nacl:1:/:ann@pve:Own,PVEAuditor:\n"
+    there = (
+        f"{before}user:bob@pve:1:0::::::\ntoken:bob@pve!t:0:1::\nacl:1:/:bob@pve:Own,PVEAuditor:"
+    )
+    here = f"{before}role:Own:VM.Audit:\npool:p::100:local:\ngroup:g:ann@pve::\n"
+    assert merged_file("user.cfg", before, there, here)[0][0].split("\n") == [
+        *("# people", "user:ann@pve:1:0::::::", "user:bob@pve:1:0::::::", "token:bob@pve!t:0:1::"),
+        *("", "group:g:ann@pve::", "", "pool:p::100:local:", "", "role:Own:VM.Audit:", ""),
+        *("acl:1:/:ann@pve,bob@pve:Own,PVEAuditor:", ""),
+    ]
+
+
+def test_a_guest_moved_to_two_nodes_stays_where_the_cluster_has_it():
+    old = f"{GUESTS}/101.conf"
+    there, here = (f"nodes/{node}/qemu-server/101.conf" for node in ("two", "three"))
+    plan = merged([move(old, there)], [move(old, here)])
+    assert (plan.changes, reasons(plan)) == ((), {here: Reason.BOTH})
+
+
+@pytest.mark.parametrize("place", [GUESTS, "nodes/two/qemu-server", "nodes/two/lxc"])
+def test_a_number_that_both_sides_gave_away_is_named(place):
+    plan = merged([write(f"{GUESTS}/105.conf", "name: x\n")], [write(f"{place}/105.conf", "a: 1")])
+    assert (plan.changes, reasons(plan)) == ((), {f"{place}/105.conf": Reason.NUMBER})
+
+
+def test_a_directory_that_one_side_has_renamed_does_not_come_back():
+    renamed = [
+        move(f"{GUESTS}/100.conf", "nodes/new/qemu-server/100.conf"),
+        move(f"{GUESTS}/101.conf", "nodes/new/qemu-server/101.conf"),
+        remove(GUESTS),
+    ]
+    new = f"{GUESTS}/102.conf"
+    assert reasons(merged([write(new, "name: d\n")], renamed)) == {new: Reason.NO_PLACE}
+    assert merged(renamed, []).emptied == (GUESTS.encode(),)
+
+
+def test_states_of_programs_locks_and_drafts_are_never_merged():
+    paths = (
+        *("corosync.conf", "corosync.conf.new", "ha/manager_status", "ha/crm_commands"),
+        *("nodes/one/lrm_status", "priv/lock/file", "storage.cfg.tmp.77"),
+    )
+    plan = merged([write(path, "new") for path in paths], [])
+    assert (plan.changes, reasons(plan)) == ((), {"corosync.conf": Reason.NEVER})
+    assert set(map(bytes.decode, plan.ignored)) == set(paths[1:]) - {"priv/lock/file"}
+
+
+def test_a_key_and_its_certificate_are_taken_together_or_not_at_all():
+    key, certificate = "nodes/one/pve-ssl.key", "nodes/one/pve-ssl.pem"
+    both = [write(key, "key 2"), write(certificate, "pem 2")]
+    assert changes(merged(both, [])) == {key: "key 2", certificate: "pem 2"}
+    plan = merged(both, [write(certificate, "pem 3")])
+    assert (plan.changes, reasons(plan)) == ((), {key: Reason.PAIR, certificate: Reason.OVERLAP})
+
+
+def test_empty_directories_are_taken_over():
+    plan = merged([write("a/b/file", "1"), remove("a/b/file")], [])
+    assert plan.directories == (b"a", b"a/b")
+
+
+def test_a_tree_that_went_another_way_is_no_base():
+    other, later = (edited(base(), write(name, "1")) for name in ("other", "later"))
+    plan = plan_merge([other.tree], edited(other, write("new", "1")).tree, later.tree)
+    assert (plan.has_base, plan.changes) == (False, ())
+
+
+def test_a_last_change_is_taken_over_if_the_cluster_shows_that_it_never_got_it():
+    certain = base()
+    last = edited(certain, write("datacenter.cfg", "last"), write("last", "1"))
+    plan = plan_merge([last.tree, certain.tree], last.tree, certain.tree)
+    assert [change.file.path for change in plan.changes] == [b"datacenter.cfg"]
+    assert reasons(plan) == {"last": Reason.UNKNOWN_BASE}, "it may have got it, and removed it"
+
+
+def test_a_base_that_is_older_than_what_both_have_does_not_bring_back_a_destroyed_guest():
+    stale, new = base(), f"{GUESTS}/300.conf"
+    true = edited(stale, write(new, "name: x"), write("shared", "1"))
+    plan = plan_merge([stale.tree], true.tree, edited(true, remove(new)).tree)
+    assert (plan.changes, reasons(plan)) == ((), {new: Reason.UNKNOWN_BASE})
