@@ -43,4 +43,4 @@ RUN /opt/pmxcfs/bin/pip install -q --no-index --no-deps /wheels/pmxcfs/*.whl
 ENV PATH=/run/lab/bin:/opt/pmxcfs/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 HEALTHCHECK --interval=2s --timeout=5s --start-period=20s CMD ["grep", "-q", "\"quorate\": 1", "/etc/pve/.members"]
 STOPSIGNAL SIGTERM
-CMD ["python3", "-m", "pmxcfs_lab.node_agent"]
+CMD ["python3", "-m", "pmxcfs_lab.node.agent"]

@@ -29,9 +29,10 @@ describe_cluster() {
     OFFSET=10 PYTHONPATH=$SOURCE/lab "$PYTHON" - <<'END'
 import os
 from pathlib import Path
-from pmxcfs_lab import corosync_conf, node_agent
+from pmxcfs_lab import corosync_conf
+from pmxcfs_lab.node import agent
 
-plan = node_agent.plan_from(os.environ)
+plan = agent.plan_from(os.environ)
 Path("/etc/hosts").write_text(corosync_conf.hosts(plan))
 conf = Path(corosync_conf.CONF)
 if os.environ["AUTOSTART"] != "no" and not conf.exists():

@@ -8,10 +8,11 @@ from functools import partial
 from pathlib import Path
 from socket import socket
 
-from pmxcfs_lab import configuring, corosync_conf, disk_layer
+from pmxcfs_lab import configuring, corosync_conf
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import wait_while
 from pmxcfs_lab.links import KernelLinks, SwitchControl, cuts_between, sides
+from pmxcfs_lab.node import disk_layer
 from pmxcfs_lab.plan import WITNESS, Groups, Plan, parse_groups
 from pmxcfs_lab.provider import POLL_S, SETTLED_WITHIN_S, Capability, Nodes, Service, on_all
 from pmxcfs_lab.record import LabRecord, claim, lab_lock, read_record, require_record

@@ -10,10 +10,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
-from pmxcfs_lab import control, node_agent
+from pmxcfs_lab import control
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, eventually, wait_while
-from pmxcfs_lab.node_agent import States
+from pmxcfs_lab.node import agent
+from pmxcfs_lab.node.agent import States
 from pmxcfs_lab.plan import NETWORK, Options, Plan
 from pmxcfs_lab.record import Layout, require_record
 from pmxcfs_lab.status import (
@@ -42,7 +43,7 @@ BINDS = {
     "corosync-lib": "/var/lib/corosync",
     "corosync-etc": "/etc/corosync",
     "log": "/var/log",
-    "agent": str(node_agent.FOLDER),
+    "agent": str(agent.FOLDER),
 }
 """Folder of a node's state on this machine -> where the node has it. These outlive the node."""
 
@@ -100,7 +101,7 @@ class Completed:
 
 
 class Nodes(ABC):
-    """The nodes of a lab, each with a `node_agent` that runs its services.
+    """The nodes of a lab, each with an agent that runs its services.
 
     Subclasses create the nodes. This class has what they have in common: running commands, sending
     requests to agents, and comparing all nodes. `nodes` default to all.
@@ -184,7 +185,7 @@ class Nodes(ABC):
         node: str,
         verb: str,
         *,
-        socket: str = node_agent.SOCKET,
+        socket: str = agent.SOCKET,
         within_s: float = ANSWER_WITHIN_S,
         **arguments: object,
     ) -> Any:  # noqa: ANN401  # whatever JSON has

@@ -166,7 +166,7 @@ def test_a_node_has_processes_names_and_memory_of_its_own(name):
     succeed(name, "up", "--nodes", "1")
     assert succeed(name, "exec", "1", "--", "hostname") == "node1\n"
     assert succeed(name, "exec", "1", "--", "getent", "hosts", "node1").startswith("10.97.0.1 ")
-    assert "pmxcfs_lab.node_init" in succeed(name, "exec", "1", "--", "cat", "/proc/1/cmdline")
+    assert "pmxcfs_lab.node.init" in succeed(name, "exec", "1", "--", "cat", "/proc/1/cmdline")
     succeed(name, "exec", "1", "--", "touch", "/dev/shm/inside", "/etc/inside", "/run/inside")
     for path in ("/dev/shm/inside", "/etc/inside", "/run/inside"):
         assert not Path(path).exists()

@@ -7,10 +7,10 @@ from typing import Annotated, Literal, Self, get_args
 
 from msgspec import Meta
 
-from pmxcfs_lab import disk_layer
-from pmxcfs_lab.disk_layer import Failures
 from pmxcfs_lab.faults.fault import Fault, NodeFault
 from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.node import disk_layer
+from pmxcfs_lab.node.disk_layer import Failures
 from pmxcfs_lab.plan import Plan
 from pmxcfs_lab.provider import Service, on_all
 

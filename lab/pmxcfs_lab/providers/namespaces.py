@@ -19,7 +19,7 @@ from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.links import SwitchControl, ethernet_address
-from pmxcfs_lab.node_init import PATH
+from pmxcfs_lab.node.init import PATH
 from pmxcfs_lab.plan import NODES_MAX, NodePlan, Options, Plan
 from pmxcfs_lab.provider import Capability, wait_until_answered
 
@@ -146,7 +146,7 @@ class NamespacesLab(Lab):
         state = self._make_folders(node.name)
         unshare = ["unshare", "--fork", "--kill-child", "--pid", *NAMESPACES, "--mount-proc"]
         settings = (f"{key}={value}" for key, value in plan.settings(node).items())
-        program = [sys.executable, "-m", "pmxcfs_lab.node_init", node.name, str(state), hosts(plan)]
+        program = [sys.executable, "-m", "pmxcfs_lab.node.init", node.name, str(state), hosts(plan)]
         argv = [*unshare, "env", *settings, *program]
         processes.spawn(argv, self._layout.process(node.name), state / "init.log")
 

@@ -15,9 +15,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from pmxcfs_lab import node_agent
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.node import agent
 from pmxcfs_lab.plan import NodePlan, Options, Plan
 from pmxcfs_lab.provider import ANSWER_WITHIN_S, LOGS, Completed, Say, on_all
 from pmxcfs_lab.providers.docker import FOLDER
@@ -39,7 +39,7 @@ PUT = 'mkdir -p "$(dirname "$1")" && cat >"$1" && chmod 755 "$1"'
 START_AGENT = """
 systemctl is-active --quiet pmxcfs-lab-node && exit
 exec systemd-run --quiet --collect --unit=pmxcfs-lab-node --property=KillMode=mixed \\
-    --setenv=PYTHONPATH="$PYTHONPATH" "$@" -m pmxcfs_lab.node_agent
+    --setenv=PYTHONPATH="$PYTHONPATH" "$@" -m pmxcfs_lab.node.agent
 """
 KEPT_OPEN = """
 Host *
@@ -128,7 +128,7 @@ class VagrantLab(Lab):
         return ["ssh", "-F", str(self._config), terminal, node, shlex.join(command)]
 
     def _send(self, node: str, socket: str, request: dict[str, Any], within_s: float) -> Any:  # noqa: ANN401
-        path = str(node_agent.FOLDER / socket)
+        path = str(agent.FOLDER / socket)
         program = (self.python, "-m", "pmxcfs_lab.control", path, json.dumps(request))
         done = self.exec(node, *program, timeout_s=within_s)
         if done.exit_status != 0:

@@ -4,13 +4,12 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby, pairwise
-from math import nan
+from math import isnan, nan
 from operator import attrgetter, itemgetter
 from typing import get_args
 
 from pmxcfs_lab.runs.run_data import Call, Interval, Outcome, grouped
 from pmxcfs_lab.runs.run_format import Observation
-from pmxcfs_lab.view import duration_text
 
 MARKS_MAX = 12_000
 """How many calls of each outcome are drawn; so many marks draw in a tenth of a second."""
@@ -135,3 +134,16 @@ def stretches(observations: Iterable[Observation], until_s: float) -> list[Stret
 def _shown(look: Observation) -> tuple[str, ...]:
     members = " ".join(str(number) for number in sorted(look.members))
     return condition(look), members, str(look.leader or "-")
+
+
+def clock(t: float) -> str:
+    """Return a time of a run as minutes, seconds and tenths."""
+    tenths = round(t * 10)
+    return f"{tenths // 600}:{tenths % 600 // 10:02d}.{tenths % 10}"
+
+
+def duration_text(ms: float | None) -> str:
+    """Return a latency with three digits at most."""
+    if ms is None or isnan(ms):
+        return "-"
+    return f"{ms / 1000:.3g} s" if ms >= 999.5 else f"{ms:.3g} ms"

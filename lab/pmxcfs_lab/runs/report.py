@@ -12,11 +12,20 @@ from bokeh.embed import file_html
 from bokeh.resources import INLINE
 
 from pmxcfs_lab.runs import plots, run_format
-from pmxcfs_lab.runs.figures import SYNCED, UNSEEN, Stretch, call_table, drawn, latencies, stretches
+from pmxcfs_lab.runs.figures import (
+    SYNCED,
+    UNSEEN,
+    Stretch,
+    call_table,
+    clock,
+    drawn,
+    duration_text,
+    latencies,
+    stretches,
+)
 from pmxcfs_lab.runs.plots import THEME
 from pmxcfs_lab.runs.run_data import REFUSED, Call, Span, read_facts
 from pmxcfs_lab.runs.validators import catalogue
-from pmxcfs_lab.view import clock, duration_text
 
 PAGE = Path(__file__).parent / "page"
 

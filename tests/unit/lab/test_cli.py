@@ -1,7 +1,8 @@
 """The command line's words: for labs that are not there, and for wrong arguments."""
 
 import pytest
-from pmxcfs_lab import cli, cli_runs, record, view
+from pmxcfs_lab import cli, record
+from pmxcfs_lab.cli import runs, view
 from pmxcfs_lab.status import NodeStatus
 from rich.console import Console
 
@@ -74,7 +75,7 @@ def test_what_to_try_next_can_be_pasted():
 
 def test_a_run_never_touches_a_lab_that_is_there(capsys, monkeypatch):
     """It would remove that in the end, with all its data."""
-    monkeypatch.setattr(cli_runs, "existing_labs", lambda: ["mine"])
+    monkeypatch.setattr(runs, "existing_labs", lambda: ["mine"])
     monkeypatch.setenv("LAB", "mine")
     said = run(capsys, "run", "--minutes", "1")
     assert 'Lab "mine" exists already: a run creates its own lab' in said

@@ -3,7 +3,7 @@
 import errno
 
 import pytest
-from pmxcfs_lab.disk_layer import Failures, Layer
+from pmxcfs_lab.node.disk_layer import Failures, Layer
 
 
 @pytest.fixture

@@ -1,8 +1,8 @@
 """What a lab without a switch of its own asks of the kernel, and what a machine is told it is."""
 
 import pytest
-from pmxcfs_lab import node_agent
 from pmxcfs_lab.links import CUT, Quality, Rule, commands, cuts_between, table
+from pmxcfs_lab.node import agent
 from pmxcfs_lab.plan import make_plan
 
 PLAN = make_plan("lab", 3, network="10.97.9")
@@ -33,5 +33,5 @@ def test_what_is_late_is_late_for_one_node_only():
     ],
 )
 def test_a_containers_environment_tells_how_many_nodes_there_are(environment, names):
-    plan = node_agent.plan_from({**environment, "SUBNET": "10.97.9", "CLUSTER": "seven"})
+    plan = agent.plan_from({**environment, "SUBNET": "10.97.9", "CLUSTER": "seven"})
     assert (len(plan.nodes), plan.address("node1"), plan.lab) == (names, "10.97.9.1", "seven")

@@ -4,7 +4,7 @@ import hashlib
 import json
 
 import pytest
-from pmxcfs_lab import probe
+from pmxcfs_lab.node import probe
 
 
 @pytest.mark.parametrize(("status", "answers"), [(0, True), (2, True), (1, False)])

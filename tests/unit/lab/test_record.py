@@ -3,8 +3,9 @@
 import os
 
 import pytest
-from pmxcfs_lab import node_agent, record
+from pmxcfs_lab import record
 from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.node import agent
 from pmxcfs_lab.plan import Options, make_plan
 from pmxcfs_lab.record import (
     LabRecord,
@@ -68,7 +69,7 @@ def test_a_name_that_could_leave_the_folder_or_break_a_path_is_refused(name):
 
 def test_the_longest_name_still_fits_into_a_socket_address():
     folder = Layout("a" * 32).node_state("node9") / "agent"
-    assert len(str(folder / node_agent.SOCKET)) < 108
+    assert len(str(folder / agent.SOCKET)) < 108
 
 
 def test_labs_are_found_by_what_they_left_in_either_place(tmp_path):

@@ -5,16 +5,16 @@ import signal
 from pathlib import Path
 
 import pytest
-from pmxcfs_lab import node_agent
 from pmxcfs_lab.eventually import eventually
+from pmxcfs_lab.node import agent
 
 COMMANDS = {"corosync": ["sleep", "60"], "pmxcfs": ["sh", "-c", 'echo "said $*"; exit 3', "sh"]}
 
 
 @pytest.fixture
 def supervisor(tmp_path, monkeypatch):
-    monkeypatch.setattr(node_agent, "LOGS", tmp_path)
-    made = node_agent.Supervisor(COMMANDS)
+    monkeypatch.setattr(agent, "LOGS", tmp_path)
+    made = agent.Supervisor(COMMANDS)
     yield made
     made.signal("corosync", signal.SIGKILL)
     wait_for_end(made, "corosync")
@@ -36,8 +36,8 @@ def test_a_service_that_ended_is_remembered_by_its_status(supervisor, tmp_path):
 
 
 def test_a_program_that_is_not_there_is_an_error_and_no_process(tmp_path, monkeypatch):
-    monkeypatch.setattr(node_agent, "LOGS", tmp_path)
-    supervisor = node_agent.Supervisor({"pmxcfs": ["/nonexistent/pmxcfs"]})
+    monkeypatch.setattr(agent, "LOGS", tmp_path)
+    supervisor = agent.Supervisor({"pmxcfs": ["/nonexistent/pmxcfs"]})
     with pytest.raises(FileNotFoundError):
         supervisor.start("pmxcfs", [])
     assert supervisor.reap()["pmxcfs"] == {"pid": None, "exit_status": None}

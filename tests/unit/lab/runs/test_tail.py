@@ -4,10 +4,10 @@ import os
 import time
 
 import pytest
-from pmxcfs_lab import watch
+from pmxcfs_lab.cli import watch
+from pmxcfs_lab.cli.watch import going_on, last_calls
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.runs.run_format import CallEvent, Run, RunWriter
-from pmxcfs_lab.watch import going_on, last_calls
 
 RUN = Run(7, ("node1",), "namespaces", "pmxcfs-lab run", 1_795_000_000.0)
 

@@ -1,7 +1,7 @@
 """The first program of every node: runs corosync and pmxcfs, and answers the lab's requests.
 
-    python3 -m pmxcfs_lab.node_agent                serve until SIGTERM
-    python3 -m pmxcfs_lab.node_agent systemctl restart pve-cluster
+    python3 -m pmxcfs_lab.node.agent                serve until SIGTERM
+    python3 -m pmxcfs_lab.node.agent systemctl restart pve-cluster
 
 Its environment says what the node is: CLUSTER, SUBNET (three octets), NODES or COMPOSE_PROFILES
 (n4, n5), and OFFSET if node 1 has not the first address. A lab says AUTOSTART=no instead, since it
@@ -22,9 +22,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-from pmxcfs_lab import control, probe
+from pmxcfs_lab import control
 from pmxcfs_lab.corosync_conf import CONF, corosync_conf
 from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.node import probe
 from pmxcfs_lab.plan import Plan, make_plan
 
 FOLDER = Path("/run/lab")
@@ -33,7 +34,7 @@ FOLDER = Path("/run/lab")
 COMMANDS = FOLDER / "bin"
 SYSTEMCTL = f"""\
 #!/bin/sh
-exec {sys.executable} -m pmxcfs_lab.node_agent systemctl "$@"
+exec {sys.executable} -m pmxcfs_lab.node.agent systemctl "$@"
 """
 
 SOCKET = "agent.sock"

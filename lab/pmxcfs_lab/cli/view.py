@@ -1,6 +1,5 @@
 """What the lab shows to people, and the lab that was chosen before the verb."""
 
-import math
 import os
 import shutil
 import time
@@ -42,19 +41,6 @@ def make_table(*headings: str, title: str | None = None) -> Table:
     for heading in headings:
         table.add_column(heading, overflow="fold")
     return table
-
-
-def clock(t: float) -> str:
-    """Return a time of a run as minutes, seconds and tenths."""
-    tenths = round(t * 10)
-    return f"{tenths // 600}:{tenths % 600 // 10:02d}.{tenths % 10}"
-
-
-def duration_text(ms: float | None) -> str:
-    """Return a latency with three digits at most."""
-    if ms is None or math.isnan(ms):
-        return "-"
-    return f"{ms / 1000:.3g} s" if ms >= 999.5 else f"{ms:.3g} ms"
 
 
 def timekeeper() -> Say:

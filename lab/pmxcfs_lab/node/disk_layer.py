@@ -1,7 +1,7 @@
 """A disk that can fail: a pass-through file system that knows what has not been synced yet.
 
-`python -m pmxcfs_lab.disk_layer` mounts it over the folder of a node's database, and serves it in
-the background until it is unmounted. Requests come on a socket beside the one of the node's agent.
+`python -m pmxcfs_lab.node.disk_layer` mounts it over the folder of a node's database, and serves
+it in the background until it is unmounted. Requests come on a socket beside that of the agent.
 """
 
 # ruff: noqa: D102  (libfuse says what each operation is)
@@ -19,7 +19,7 @@ from pathlib import Path
 from random import Random
 
 from pmxcfs_lab import control
-from pmxcfs_lab.node_agent import FOLDER as AGENT
+from pmxcfs_lab.node.agent import FOLDER as AGENT
 
 FOLDER = "/var/lib/pve-cluster"
 SOCKET = "disk.sock"
@@ -38,7 +38,7 @@ VALID_S = 3600
 
 MOUNT = f"""\
 grep -q '^lab-disk {FOLDER} ' /proc/mounts ||
-    FUSE_LIBRARY_NAME=fuse3 exec "$1" -m pmxcfs_lab.disk_layer
+    FUSE_LIBRARY_NAME=fuse3 exec "$1" -m pmxcfs_lab.node.disk_layer
 """
 """Mounts the layer unless it is mounted; its argument is the Python interpreter."""
 

@@ -16,7 +16,9 @@ import typer
 
 from pmxcfs.cli.output import notes, version_option
 from pmxcfs.options import command_line as pmxcfs_command_line
-from pmxcfs_lab import cli_runs, view
+from pmxcfs_lab.cli import runs, view
+from pmxcfs_lab.cli.view import make_table, open_chosen, say, show
+from pmxcfs_lab.cli.watch import watch
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults import catalogue
 from pmxcfs_lab.faults.applying import Active
@@ -26,8 +28,6 @@ from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.plan import TOKEN_MS, Options, make_plan, node_name, parse_assignments
 from pmxcfs_lab.provider import SETTLED_WITHIN_S, services_named
 from pmxcfs_lab.record import existing_labs
-from pmxcfs_lab.view import make_table, open_chosen, say, show
-from pmxcfs_lab.watch import watch
 
 app = typer.Typer(
     name="pmxcfs-lab",
@@ -284,8 +284,8 @@ def heal(context: typer.Context) -> None:
     say(view.partition_text(()))
 
 
-app.command(name="scenarios")(cli_runs.list_scenarios)
-for verb in (cli_runs.run, cli_runs.replay, cli_runs.judge, cli_runs.report, watch):
+app.command(name="scenarios")(runs.list_scenarios)
+for verb in (runs.run, runs.replay, runs.judge, runs.report, watch):
     app.command()(verb)
 
 

@@ -11,11 +11,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-from pmxcfs_lab import node_agent
+from pmxcfs_lab.node import agent
 from pmxcfs_lab.provider import BINDS
 
 OURS = Path(sys.executable).parent
-PATH = f"{node_agent.COMMANDS}:{OURS}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+PATH = f"{agent.COMMANDS}:{OURS}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 """The commands of this checkout come first."""
 
 SCRATCH = Path("/run/.lab")
@@ -32,7 +32,7 @@ def main() -> None:
     _replace_text(Path("/etc/hostname"), name + "\n")
     _replace_text(Path("/etc/hosts"), hosts)
     os.environ["PATH"] = PATH
-    node_agent.run(os.environ)
+    agent.run(os.environ)
 
 
 def _cover(state: Path) -> None:

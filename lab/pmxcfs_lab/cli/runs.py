@@ -14,6 +14,8 @@ from typing import Annotated
 import typer
 
 from pmxcfs.options import FuseBinding
+from pmxcfs_lab.cli.view import make_table, say, show, timekeeper
+from pmxcfs_lab.cli.watch import RUNS
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.plan import Options, make_plan, parse_assignments
 from pmxcfs_lab.providers import DEFAULT, open_lab
@@ -24,8 +26,6 @@ from pmxcfs_lab.runs.runner import perform
 from pmxcfs_lab.runs.scenario import CHAOS, SCENARIOS, find_scenario
 from pmxcfs_lab.runs.validators import catalogue
 from pmxcfs_lab.status import describe
-from pmxcfs_lab.view import make_table, say, show, timekeeper
-from pmxcfs_lab.watch import RUNS
 
 NOT_WELL = 3
 """The exit status of a run in which an invariant did not hold."""

@@ -1,0 +1,5 @@
+"""The command `pmxcfs-lab`: its verbs, and what they print."""
+
+from pmxcfs_lab.cli.command_line import app, main
+
+__all__ = ["app", "main"]
