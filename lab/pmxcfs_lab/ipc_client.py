@@ -71,3 +71,7 @@ class IpcConnection:
         size, error = struct.unpack_from("<i4xi", response, 8)
         assert size == received
         return -error, response[RESPONSE_BYTES:]
+
+
+Connection = IpcConnection
+"""The earlier name of this class, which client programs import."""

@@ -66,6 +66,8 @@ class ClusterFiles:
         if root is not None:
             os.close(root)
 
+    forget = close  # its earlier name
+
     def names(self, folder: str) -> list[str]:
         """Return the names in a folder."""
         return [path.name for path in (self / folder).iterdir()]
@@ -91,6 +93,11 @@ class IpcClient:
         if error:
             raise OSError(error, os.strerror(error))
         return bytes(answer)
+
+
+Mount = ClusterFiles
+Service = IpcClient
+"""The earlier names of these classes, which client programs import."""
 
 
 def padded(name: str) -> bytes:

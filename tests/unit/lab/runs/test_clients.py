@@ -72,3 +72,13 @@ def test_a_call_is_recorded_with_what_its_error_says_of_its_outcome(tmp_path, bo
 def test_what_a_client_prints_is_not_taken_for_a_record(tmp_path):
     program = "def run(session):\n    print('hello')\n    session.call('x', 'f', lambda: None)\n"
     assert recorded(tmp_path, program) == [("invoke", None), ("ok", None)]
+
+
+def test_a_client_may_use_the_earlier_names_of_the_mount_and_the_service(tmp_path):
+    program = """
+from pmxcfs_lab.runs.session import Mount, Service
+def run(session):
+    assert isinstance(session.mount, Mount) and isinstance(session.service, Service)
+    session.call("x", "f", session.mount.forget)
+"""
+    assert recorded(tmp_path, program) == [("invoke", None), ("ok", None)]
