@@ -1,4 +1,4 @@
-"""A lab as a whole: up and down, services, partitions. It knows no provider by name."""
+"""Builds and removes a lab, starts and stops its services, and splits its network."""
 
 import shutil
 from collections.abc import Mapping, Sequence
@@ -11,7 +11,7 @@ from socket import socket
 from pmxcfs_lab import configuring, corosync_conf
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import wait_while
-from pmxcfs_lab.links import KernelLinks, SwitchControl, cuts_between, sides
+from pmxcfs_lab.links import KernelLinks, Quality, SwitchControl, cuts_between, sides
 from pmxcfs_lab.node import disk_layer
 from pmxcfs_lab.plan import WITNESS, Groups, Plan, parse_groups
 from pmxcfs_lab.provider import POLL_S, SETTLED_WITHIN_S, Capability, Nodes, Service, on_all
@@ -176,8 +176,11 @@ class Lab(Nodes):
         parsed = parse_groups(groups, self.plan.names)
         absent = {name for group in parsed for name in group}.difference(self.running())
         if absent:
-            raise LabError(f"{min(absent)} does not run.", "`up` starts it again.")
-        self.links().shape(PARTITION, cuts_between(parsed))
+            raise LabError(f"{min(absent)} is not running.", "`up` starts it again.")
+        links = self.links()
+        if reason := links.lacks(Quality(loss=1.0)):
+            raise LabError(reason)
+        links.shape(PARTITION, cuts_between(parsed))
         return parsed
 
     def heal(self) -> None:
@@ -198,7 +201,9 @@ class Lab(Nodes):
 
     def switch(self) -> SwitchControl:
         """Return the lab's own switch; LabError if it has none."""
-        raise LabError(f'Lab "{self.name}" has no switch of its own.', "`up --switch`.")
+        raise LabError(
+            f'Lab "{self.name}" has no switch of its own.', "Start it with `up --switch`."
+        )
 
     def _end(self, node: str, services: Sequence[Service], signal: str) -> None:
         """End services by a signal, and return when they have ended."""
@@ -207,9 +212,9 @@ class Lab(Nodes):
         def reason() -> str | None:
             states = self.services(node)
             running = [service for service in services if states[service]["pid"] is not None]
-            return f"{running[0]} still runs" if running else None
+            return f"{running[0]} is still running" if running else None
 
-        complaint = f"{node} did not obey {signal}"
+        complaint = f"The services of {node} did not end after {signal}"
         wait_while(reason, ENDED_WITHIN_S[signal], complaint, every_s=POLL_S)
 
     def _placed(self, plan: Plan) -> Plan:
@@ -219,23 +224,23 @@ class Lab(Nodes):
         options = plan.options
         is_special = options.links > 1 or options.switch or options.qdevice
         if is_special and Capability.NAMESPACES not in self.capabilities:
-            raise LabError("Only labs of namespaces have two links, a switch or a quorum device.")
-        lacking = [f"{what}: {advice}" for what, advice in self.missing(options)]
+            raise LabError("Two links, a switch and a quorum device need the provider namespaces.")
+        lacking = [f"A lab needs {what}: {advice}." for what, advice in self.missing(options)]
         if lacking:
-            raise LabError("Something that a lab needs is missing.", "\n".join(lacking))
+            raise LabError("\n".join(lacking))
         return replace(plan, network=self.network, offset=self.offset)
 
     def _begin(self, plan: Plan, databases: Mapping[str, Path], is_owned: bool) -> LabRecord:
         """Return the record of the lab to build or repair; an incomplete lab is removed first."""
         record = read_record(self._layout.record)
         if record is not None and record.is_complete:
-            there = f'Lab "{plan.lab}" is there already'
-            advice = "`pmxcfs-lab down` removes it; or choose another lab with LAB=name."
+            there = f'Lab "{plan.lab}" exists already'
+            advice = "Remove it with `pmxcfs-lab down`, or choose another name with --lab."
             if plan not in (record.plan, record.asked):
                 count = len(record.plan.nodes)
-                raise LabError(f"{there}, with {count} node(s) and maybe other settings.", advice)
+                raise LabError(f"{there} with other settings (nodes: {count}).", advice)
             if databases:
-                raise LabError(f"{there}. A database can only start a new one.", advice)
+                raise LabError(f"{there}. Only a new lab can start from a database.", advice)
             return replace(record, is_owned=is_owned)
         if self._layout.state.exists() or self._layout.run.exists():
             self._say("removing the remains of an unfinished `up`")
@@ -266,8 +271,8 @@ class Lab(Nodes):
         """Return the plan; LabError if nodes can't join or leave."""
         plan = self.plan
         if Capability.NAMESPACES not in self.capabilities or plan.local:
-            advice = "Use `down`, then `up` with other nodes."
-            raise LabError("This lab cannot grow or shrink.", advice)
+            advice = "That needs a cluster of namespaces. Use `down`, then `up` with other nodes."
+            raise LabError("Nodes cannot join or leave this lab.", advice)
         return plan
 
     def _resized(self, plan: Plan) -> None:

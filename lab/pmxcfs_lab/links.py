@@ -124,8 +124,8 @@ TRY_NETEM = "tc qdisc add dev lo root netem delay 1ms && tc qdisc del dev lo roo
 OVERTAKING_MS = 10.0
 """Netem sends reordered frames at once, so all others need a delay."""
 
-NO_NFT = "nft is not there: `apt-get install nftables`, or bring the lab up with `--switch`."
-NO_NETEM = "this kernel has no netem, so only loss can be had: bring the lab up with `--switch`."
+NO_NFT = "nft is missing: run `apt-get install nftables`, or start the lab with `--switch`."
+NO_NETEM = "This kernel has no netem, so it can only lose frames: start the lab with `--switch`."
 
 
 class KernelLinks:

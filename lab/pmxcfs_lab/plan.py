@@ -39,7 +39,7 @@ class Options:
 
     def __post_init__(self) -> None:
         if not 100 <= self.token_ms <= 60_000:
-            raise LabError(f"A token timeout has 100 to 60000 ms, not {self.token_ms}.")
+            raise LabError(f"The token timeout must be 100 to 60000 ms, not {self.token_ms}.")
         if not 1 <= self.links <= LINKS_MAX:
             raise LabError(f"A node has 1 to {LINKS_MAX} links, not {self.links}.")
 
@@ -151,7 +151,7 @@ def node_name(text: str) -> str:
         return f"node{match[1]}"
     if text.strip() == WITNESS:
         return WITNESS
-    raise LabError(f'"{text}" is not a node.', "Use 2 or node2.")
+    raise LabError(f'"{text}" is not a node.', "Write a node as 2 or node2.")
 
 
 def parse_assignments(texts: Iterable[str], what: str) -> dict[str, str]:
@@ -176,7 +176,9 @@ def parse_groups(texts: Sequence[str], names: Sequence[str]) -> Groups:
     groups = [tuple(node_name(item) for item in text.split(",")) for text in texts]
     named = [name for group in groups for name in group]
     if not named:
-        raise LabError("No groups given.", "For example: partition 1,2 3")
+        raise LabError(
+            "A partition needs at least one group of nodes.", "For example: partition 1,2 3"
+        )
     for name in named:
         if name not in names:
             raise LabError(f"{name} is not in this lab.", f"It has {', '.join(names)}.")

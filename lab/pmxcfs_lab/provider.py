@@ -120,7 +120,10 @@ class Nodes(ABC):
 
     @abstractmethod
     def missing(self, options: Options) -> Iterable[tuple[str, str]]:
-        """Name what this machine lacks for such a lab, each with what to do about it."""
+        """Yield what this machine lacks for such a lab, each with what to do about it.
+
+        A pair completes the sentence "A lab needs ...: ...".
+        """
 
     @abstractmethod
     def make_nodes(self, plan: Plan, guard_fd: int) -> None:
@@ -245,7 +248,7 @@ class Nodes(ABC):
                 rows, local=alone or plan.local or plan.options.sample, busy=busy
             )
 
-        wait_while(reason, within_s, "The lab has not settled")
+        wait_while(reason, within_s, "The nodes did not get in sync")
 
     def services(self, node: str) -> States:
         """Return "pid" and last "exit_status" of a node's services, by name."""
@@ -324,7 +327,7 @@ def wait_until_answered(name: str, ask: Callable[[], object], within_s: float) -
             return str(error).removesuffix(".")
         return None
 
-    wait_while(reason, within_s, f"{name} did not come up", every_s=POLL_S)
+    wait_while(reason, within_s, f"{name} did not start", every_s=POLL_S)
 
 
 def on_all(names: Sequence[str], work: Callable[[str], Seen]) -> dict[str, Seen]:
@@ -337,5 +340,5 @@ def _require_all_running(rows: Sequence[NodeStatus]) -> None:
     for row in rows:
         for service, word in row.services.items():
             if word.startswith(EXITED):
-                advice = f"`pmxcfs-lab logs {row.name}` shows what it said."
+                advice = f"`pmxcfs-lab logs {row.name}` shows its log."
                 raise LabError(f"{row.name}: {service} {word}.", advice)

@@ -103,7 +103,7 @@ def require_record(layout: Layout) -> LabRecord:
     record = read_record(layout.record)
     if record is None:
         others = ", ".join(existing_labs(layout.state_root, layout.run_root))
-        advice = f"There is: {others}." if others else "`pmxcfs-lab up` makes it."
+        advice = f"These labs exist: {others}." if others else "`pmxcfs-lab up` starts one."
         raise LabError(f'There is no lab "{layout.lab}".', advice)
     return record
 

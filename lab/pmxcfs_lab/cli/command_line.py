@@ -1,4 +1,4 @@
-"""The verbs of `pmxcfs-lab` that make a lab, look at it and change it; those for runs are added."""
+"""Defines `pmxcfs-lab`, and its commands that create a lab, show it and change it."""
 
 import json
 import os
@@ -29,19 +29,44 @@ from pmxcfs_lab.plan import TOKEN_MS, Options, make_plan, node_name, parse_assig
 from pmxcfs_lab.provider import SETTLED_WITHIN_S, services_named
 from pmxcfs_lab.record import existing_labs
 
+ABOUT = """\
+Run clusters of corosync and pmxcfs on this machine, and break them on purpose.
+
+A lab is such a cluster. Its nodes are Linux namespaces, containers or virtual machines. It needs
+root, and it runs until you remove it with `down`.
+
+\b
+Exit status:
+  0  done
+  1  failed: the message says why
+  2  wrong usage
+  3  run or judge found that an invariant was violated
+  4  replay had other faults or another verdict
+
+\b
+Examples:
+  pmxcfs-lab up --nodes 3
+  pmxcfs-lab exec 1 -- ls -l /etc/pve
+  pmxcfs-lab partition 1,2 3
+  pmxcfs-lab heal
+  pmxcfs-lab down
+"""
+
 app = typer.Typer(
     name="pmxcfs-lab",
-    help="Run corosync and pmxcfs clusters on this machine, in namespaces or containers.",
+    help=ABOUT,
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
+    rich_markup_mode=None,  # plain text is wrapped to the width of the terminal
+    context_settings={"help_option_names": ["-h", "--help"]},
 )
 NODE_GIVEN = re.compile(r"(?:node)?[1-9][0-9]?=")
 MOUNTED_WITHIN_S = 10.0
 
 
 class Which(StrEnum):
-    """Services a verb can be aimed at."""
+    """The services that a command acts on."""
 
     PMXCFS = "pmxcfs"
     COROSYNC = "corosync"
@@ -51,19 +76,24 @@ class Which(StrEnum):
 NodeArgument = Annotated[
     str, typer.Argument(metavar="NODE", parser=node_name, help="A node: 2 or node2.")
 ]
-ServiceOption = Annotated[Which, typer.Option(help="Only this service.")]
+ServiceOption = Annotated[Which, typer.Option(help="The service to act on.")]
 Within = Annotated[float, typer.Option(metavar="SECONDS", help="Give up after this time.")]
 
 
 @app.callback()
 def choose_lab(
     lab: Annotated[
-        str, typer.Option(envvar="LAB", help="The name of the lab. Several can run at once.")
+        str,
+        typer.Option(
+            metavar="NAME", envvar="LAB", help="The lab to use. Several labs can run at once."
+        ),
     ] = "lab",
     provider: Annotated[
         str | None,
         typer.Option(
-            envvar="PROVIDER", help="What the nodes are: namespaces (default), docker or vagrant."
+            metavar="NAME",
+            envvar="PROVIDER",
+            help="What creates the nodes: namespaces (default), docker or vagrant.",
         ),
     ] = None,
     is_version_wanted: Annotated[bool, version_option("pmxcfs-lab")] = False,
@@ -74,7 +104,9 @@ def choose_lab(
 @app.command(context_settings={"ignore_unknown_options": True, "allow_extra_args": True})
 def up(
     context: typer.Context,
-    nodes: Annotated[int, typer.Option("--nodes", "-n", help="How many nodes, 1 to 32.")] = 3,
+    nodes: Annotated[
+        int, typer.Option("--nodes", "-n", metavar="COUNT", help="The number of nodes, 1 to 32.")
+    ] = 3,
     binary: Annotated[
         list[str] | None,
         typer.Option(metavar="NODE=PATH", help="Run another pmxcfs on a node. Repeatable."),
@@ -90,27 +122,39 @@ def up(
         bool, typer.Option("--local", help="Run each node standalone: pmxcfs -l without corosync.")
     ] = False,
     crypto: Annotated[
-        bool, typer.Option("--crypto", help="Have corosync encrypt and sign.")
+        bool, typer.Option("--crypto", help="Let corosync encrypt and sign its messages.")
     ] = False,
-    token: Annotated[int, typer.Option(metavar="MS", help="corosync's token timeout.")] = TOKEN_MS,
-    links: Annotated[int, typer.Option(help="How many networks connect the nodes: 1 or 2.")] = 1,
+    token: Annotated[
+        int, typer.Option(metavar="MS", help="The token timeout of corosync.")
+    ] = TOKEN_MS,
+    links: Annotated[
+        int, typer.Option(metavar="COUNT", help="The number of networks between the nodes, 1 or 2.")
+    ] = 1,
     qdevice: Annotated[
         bool, typer.Option("--qdevice", help="Add a quorum device (corosync-qnetd) with one vote.")
     ] = False,
     sample: Annotated[
-        bool, typer.Option("--sample", help="No cluster yet: corosync runs on Debian's sample.")
+        bool,
+        typer.Option(
+            "--sample", help="Start hosts without a cluster, with Debian's sample corosync.conf."
+        ),
     ] = False,
     switch: Annotated[
-        bool, typer.Option("--switch", help="Connect the nodes with the lab's own switch.")
+        bool,
+        typer.Option(
+            "--switch",
+            help="Connect the nodes with the lab's own switch, which can delay and damage frames.",
+        ),
     ] = False,
     disk: Annotated[
         bool, typer.Option("--disk", help="Put databases on a disk that can fail.")
     ] = False,
     within: Within = SETTLED_WITHIN_S,
 ) -> None:
-    """Start a lab, or repair one that exists. Return when all nodes agree.
+    """Start a lab, or repair an existing one.
 
-    Other options are passed to pmxcfs on every node: `up --history 64`.
+    The command returns when all nodes are in sync. Options that are not listed here are
+    passed to pmxcfs on every node: `up --history 64`.
     """
     binaries = parse_assignments(binary or [], "PATH")
     assignments = [text if NODE_GIVEN.match(text) else f"1={text}" for text in database or []]
@@ -135,9 +179,12 @@ def up(
 @app.command()
 def status(
     context: typer.Context,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, for programs.")] = False,
 ) -> None:
-    """Show the nodes: quorum, synchronisation, and whether their trees are equal."""
+    """Show the state of all nodes.
+
+    The table shows their services, quorum and members, and whether their trees are equal.
+    """
     opened = open_chosen(context)
     if as_json:
         nodes = [asdict(row) for row in opened.statuses()]
@@ -157,16 +204,21 @@ def list_labs() -> None:
 def execute(
     context: typer.Context,
     node: NodeArgument,
-    command: Annotated[list[str], typer.Argument(metavar="-- CMD...", help="The command.")],
+    command: Annotated[
+        list[str], typer.Argument(metavar="-- CMD...", help="The command and its arguments.")
+    ],
 ) -> None:
-    """Run a command on a node in this terminal, and return its exit status."""
+    """Run a command on a node.
+
+    It runs as root in this terminal, and its exit status is passed on.
+    """
     argv = open_chosen(context).attach_argv(node, command)
     os.execvp(argv[0], argv)
 
 
 @app.command()
 def down(context: typer.Context) -> None:
-    """Remove a lab with all its data, in whatever state it is."""
+    """Remove a lab and all its data."""
     opened = open_chosen(context)
     say(f'Lab "{opened.name}" {"is removed" if opened.down() else "does not exist"}.')
 
@@ -174,9 +226,14 @@ def down(context: typer.Context) -> None:
 @app.command()
 def partition(
     context: typer.Context,
-    groups: Annotated[list[str], typer.Argument(help="For example: 1,2 3")],
+    groups: Annotated[
+        list[str], typer.Argument(metavar="GROUP...", help="Nodes joined by commas, such as 1,2.")
+    ],
 ) -> None:
-    """Split the network into groups. The remaining nodes form another group."""
+    """Split the network into groups of nodes.
+
+    The nodes that you do not name form one more group. `heal` reconnects them.
+    """
     say(view.partition_text(open_chosen(context).partition(*groups)))
 
 
@@ -197,9 +254,14 @@ def start(
     context: typer.Context,
     node: NodeArgument,
     service: ServiceOption = Which.ALL,
-    local: Annotated[bool, typer.Option("--local", help="Start pmxcfs with -l.")] = False,
+    local: Annotated[
+        bool, typer.Option("--local", help="Start pmxcfs standalone, with -l.")
+    ] = False,
 ) -> None:
-    """Start the stopped services of a node, and wait for the mount."""
+    """Start the stopped services of a node.
+
+    The command waits up to ten seconds for the mount, but not for quorum.
+    """
     opened = open_chosen(context)
     opened.start(node, services_named(service), local=local)
     give_up_s = time.monotonic() + MOUNTED_WITHIN_S
@@ -209,7 +271,10 @@ def start(
 
 @app.command()
 def join(context: typer.Context, node: NodeArgument) -> None:
-    """Add a node to the running cluster, through corosync.conf in /etc/pve."""
+    """Add a node to the running cluster.
+
+    The lab changes /etc/pve/corosync.conf for that, as an operator would.
+    """
     opened = open_chosen(context)
     opened.join(node)
     _show(opened)
@@ -232,7 +297,10 @@ def wait(
     ] = None,
     within: Within = SETTLED_WITHIN_S,
 ) -> None:
-    """Wait until exactly these nodes are quorate, in sync and equal."""
+    """Wait until nodes are in sync.
+
+    That is when these nodes, and no others, form a quorate cluster and have equal trees.
+    """
     open_chosen(context).wait(nodes or None, within_s=within)
 
 
@@ -241,9 +309,11 @@ def logs(
     context: typer.Context,
     node: NodeArgument,
     service: ServiceOption = Which.ALL,
-    lines: Annotated[int, typer.Option("--lines", "-n", help="How many lines of each file.")] = 40,
+    lines: Annotated[
+        int, typer.Option("--lines", "-n", metavar="COUNT", help="The number of lines of each log.")
+    ] = 40,
 ) -> None:
-    """Show the last lines of a node's logs, and the paths of the files."""
+    """Show the end of a node's logs, and their paths."""
     for title, path in open_chosen(context).logs(node).items():
         if service is Which.ALL or title.startswith(service.value):
             say(f"==> {title}: {path} <==", style="bold")
@@ -253,20 +323,26 @@ def logs(
 @app.command()
 def fault(
     context: typer.Context,
-    kind: Annotated[str, typer.Argument(metavar="KIND", help="`faults` lists them.")],
+    kind: Annotated[
+        str, typer.Argument(metavar="KIND", help="The kind of fault. `faults` lists all kinds.")
+    ],
     values: Annotated[
-        list[str] | None, typer.Argument(metavar="[FIELD=VALUE]...", help="Such as node=2.")
+        list[str] | None,
+        typer.Argument(metavar="[FIELD=VALUE]...", help="Its settings, such as node=2."),
     ] = None,
 ) -> None:
-    """Cause a fault. It lasts until `heal`."""
+    """Cause a fault, which lasts until `heal`."""
     chosen = catalogue.from_words(kind, values or [])
     Active(open_chosen(context)).inject(chosen)
-    say(f"{catalogue.to_words(chosen)}: done; `heal` ends it.")
+    say(f"The fault has begun: {catalogue.to_words(chosen)}. `heal` ends it.")
 
 
 @app.command()
 def faults(context: typer.Context) -> None:
-    """List all kinds of faults, whether this lab supports them, and the current ones."""
+    """List the kinds of faults, and the active faults.
+
+    The table also says whether this lab supports each kind.
+    """
     lab = open_chosen(context)
     table = make_table("kind and fields", "supported here")
     for kind in catalogue.CATALOGUE.values():
@@ -278,7 +354,10 @@ def faults(context: typer.Context) -> None:
 
 @app.command()
 def heal(context: typer.Context) -> None:
-    """End all faults, the last one first, and reconnect the network."""
+    """End all faults, and reconnect the network.
+
+    The newest fault is ended first. Services that `kill` or `stop` has ended need `start`.
+    """
     for healed in Active(open_chosen(context)).heal_all():
         say(f"{catalogue.to_words(healed)}: healed")
     say(view.partition_text(()))
@@ -290,7 +369,7 @@ for verb in (runs.run, runs.replay, runs.judge, runs.report, watch):
 
 
 def main() -> None:
-    """Run the program; an error that people can act on is said in words, not as a traceback."""
+    """Run the program, and print a LabError as a message instead of a traceback."""
     try:
         app()
     except LabError as error:
@@ -314,11 +393,11 @@ def _show(lab: Lab) -> None:
 
 
 def _daemon_options(words: Sequence[str]) -> tuple[str, ...]:
-    """Return what `up` does not know, if it is options of pmxcfs."""
+    """Return the arguments that `up` does not know; LabError unless pmxcfs accepts them."""
     options, strangers = pmxcfs_command_line().parse_known_args(words)
     if strangers:
-        advice = "`pmxcfs-lab up --help` and `pmxcfs --help` list what there is."
-        raise LabError(f"Neither `up` nor pmxcfs has an option {strangers[0]}.", advice)
+        advice = "`pmxcfs-lab up --help` and `pmxcfs --help` list the options."
+        raise LabError(f"Neither `up` nor pmxcfs has the option {strangers[0]}.", advice)
     if options.local:
         raise LabError("pmxcfs -l alone would leave corosync running.", "Use `up --local`.")
     return tuple(words)

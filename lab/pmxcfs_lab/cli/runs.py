@@ -35,47 +35,73 @@ SHOWN_MAX = 12
 
 SHOWS_IN = {"keeping": "stale-node-with-edits"}
 SHOWS_AFTER_S = {"progress": 25.0, "keeping": 40.0}
-"""Where and when a bug shows that is planted for a validator, if not at once and without faults."""
+"""The scenario and the time that some planted bugs need. Others show at once, without faults."""
 
 
 def run(
     context: typer.Context,
     seed: Annotated[
-        int | None, typer.Option(help="Determines faults and traffic. Default: random.")
+        int | None,
+        typer.Option(metavar="NUMBER", help="The seed for faults and traffic. Default: random."),
     ] = None,
-    minutes: Annotated[float | None, typer.Option(help="Duration of the traffic.")] = None,
+    minutes: Annotated[
+        float | None,
+        typer.Option(
+            "--minutes",
+            metavar="MINUTES",
+            help="How long the traffic lasts. The scenario has a default.",
+        ),
+    ] = None,
     nodes: Annotated[
-        int | None, typer.Option("--nodes", "-n", help="How many nodes, 1 to 32.")
+        int | None,
+        typer.Option("--nodes", "-n", metavar="COUNT", help="The number of nodes, 1 to 32."),
     ] = None,
     scenario: Annotated[
-        str | None, typer.Option(help="A name, see `scenarios`, or a Python file.")
+        str | None,
+        typer.Option(
+            metavar="NAME", help="A name from `scenarios`, or a Python file. Default: chaos."
+        ),
     ] = None,
     binary: Annotated[
         list[str] | None,
         typer.Option(metavar="[NODE=]PATH", help="Run another pmxcfs on all nodes, or on one."),
     ] = None,
     provider: Annotated[
-        str | None, typer.Option("--provider", envvar="PROVIDER", help="What the nodes are.")
+        str | None,
+        typer.Option(
+            "--provider",
+            metavar="NAME",
+            envvar="PROVIDER",
+            help="What creates the nodes: namespaces (default), docker or vagrant.",
+        ),
     ] = None,
     switch: Annotated[
         bool | None,
         typer.Option(
-            "--switch/--no-switch", help="Let the lab's own switch time the faults, not the clock."
+            "--switch/--no-switch",
+            help="Let the lab's own switch begin each fault at an exact frame. "
+            "Default: on with namespaces.",
         ),
     ] = None,
     folder: Annotated[
-        Path | None, typer.Option(help=f"Where to record the run. Default: below {RUNS}.")
+        Path | None,
+        typer.Option(metavar="PATH", help=f"Where to record the run. Default: below {RUNS}."),
     ] = None,
     plant: Annotated[
-        str | None, typer.Option(help="Plant a bug that this validator must find.")
+        str | None,
+        typer.Option(
+            metavar="INVARIANT", help="Give the daemons a bug that violates this invariant."
+        ),
     ] = None,
     fuse_binding: Annotated[
-        FuseBinding | None, typer.Option(help="How our daemons talk to the kernel.")
+        FuseBinding | None,
+        typer.Option(help="The library through which the daemons talk to the kernel."),
     ] = None,
 ) -> None:
-    """Run a scenario in a new lab, judge the result, and print how to repeat it.
+    """Run a scenario in a new lab, and judge the result.
 
-    Exit status 3: an invariant was violated; with --plant: the bug was not found.
+    The command prints how to repeat the run, and removes the lab afterwards. The exit status is 3
+    if an invariant was violated. With --plant it is 3 if the bug was not found.
     """
     if plant is not None:
         scenario = scenario or SHOWS_IN.get(plant, "calm")
@@ -131,12 +157,16 @@ def run(
 
 
 def replay(
-    folder: Annotated[Path, typer.Argument(help="The folder of a run.")],
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="The folder of a run.")],
     again: Annotated[
-        Path | None, typer.Option("--folder", help="Where to record the second run.")
+        Path | None,
+        typer.Option("--folder", metavar="PATH", help="Where to record the second run."),
     ] = None,
 ) -> None:
-    """Repeat a recorded run. Exit status 4: its faults or its verdict differ."""
+    """Repeat a recorded run.
+
+    The exit status is 4 if the second run has other faults or another verdict.
+    """
     first = read_run(folder)
     again = again or folder.with_name(f"{folder.name}-again-{datetime.now(UTC):%Y%m%dT%H%M%S}")
     if again.exists():
@@ -154,15 +184,16 @@ def replay(
 
 
 def judge(
-    folder: Annotated[Path, typer.Argument(help="The folder of a run.")],
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="The folder of a run.")],
     validator: Annotated[
-        list[str] | None, typer.Option(help="Only this validator. Repeatable.")
+        list[str] | None,
+        typer.Option(metavar="INVARIANT", help="Check only this invariant. Repeatable."),
     ] = None,
 ) -> None:
     """Judge a recorded run again, without changing it."""
     facts = read_facts(folder)
     if not facts.final.nodes:
-        raise LabError(f"The run in {folder} did not come to its end: there is nothing to judge.")
+        raise LabError(f"The run in {folder} was not finished, so it cannot be judged.")
     invariants, violations = catalogue.examine(facts, validator or ())
     _show_judgement(invariants, violations)
     if violations:
@@ -174,7 +205,10 @@ def report(
         list[Path], typer.Argument(metavar="FOLDER...", help="The folders of one or several runs.")
     ],
 ) -> None:
-    """Write report.html into the folder of a run: a single, self-contained page."""
+    """Write report.html into the folder of a run.
+
+    The report is a single page that needs no other file.
+    """
     for folder in folders:
         say(str(_write_report(folder)))
 

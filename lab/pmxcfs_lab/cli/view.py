@@ -1,4 +1,4 @@
-"""What the lab shows to people, and the lab that was chosen before the verb."""
+"""Prints tables and lines about a lab, and opens the lab that the options name."""
 
 import os
 import shutil
@@ -58,7 +58,7 @@ def open_chosen(context: typer.Context) -> Lab:
     chosen = context.find_root().params
     provider = chosen["provider"] or None
     if os.geteuid() != 0 and provider in (None, DEFAULT):
-        raise LabError("Labs need root.", "Use sudo.")
+        raise LabError("A lab needs root: run this with sudo.")
     return open_lab(chosen["lab"], timekeeper(), provider)
 
 

@@ -1,4 +1,4 @@
-"""The verb `watch`: a lab, its faults, and the calls of a run that goes on, again and again."""
+"""The command `watch`, which shows a lab, its faults and the calls of a run live."""
 
 import time
 from collections import Counter
@@ -52,7 +52,10 @@ def watch(
         float | None, typer.Option("--for", metavar="SECONDS", help="Stop after this time.")
     ] = None,
 ) -> None:
-    """Show the lab live: nodes, members, quorum, sync, faults, and the calls of a run going on."""
+    """Show the state of all nodes live.
+
+    The screen also shows the active faults, and the latest calls if a run is in progress.
+    """
     lab = open_chosen(context)
     until_s = time.monotonic() + (inf if seconds is None else seconds)
 

@@ -47,7 +47,10 @@ class Active:
         for was, row in zip(before, self._lab.glances(others), strict=True):
             for service, word in row.services.items():
                 if was.services[service] == "up" and (word == "down" or word.startswith(EXITED)):
-                    raise LabError(f"{row.name}: {service} {word} by {fault.name} elsewhere.")
+                    raise LabError(
+                        f"{service} on {row.name} has ended ({word}), "
+                        f"although {fault.name} should not affect that node."
+                    )
 
     def heal(self, fault: Fault) -> None:
         """Heal a fault; after the last one, wait until all nodes agree again."""

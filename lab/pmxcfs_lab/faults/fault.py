@@ -34,11 +34,11 @@ class Fault:
     def lacks(cls, plan: Plan) -> str | None:
         """Return why such a lab cannot have this kind, or None."""
         if len(plan.names) < cls.nodes_min:
-            return f"It takes a lab of at least {cls.nodes_min} nodes."
+            return f"It needs a lab of at least {cls.nodes_min} nodes."
         if cls.needs_corosync and plan.local:
             return "The nodes of this lab stand alone, without corosync."
         if cls.needs_disk and not plan.options.disk:
-            return "It takes a disk layer: bring the lab up with `--disk`."
+            return "It needs disks that can fail: start the lab with `--disk`."
         return None
 
     @classmethod

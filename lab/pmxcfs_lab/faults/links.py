@@ -218,7 +218,7 @@ class LinkQuality(LinkFault):
             raise LabError(f"There is no link {self.link} in this lab.")
         quality = Quality(**{field.name: getattr(self, field.name) for field in fields(Quality)})
         if quality == Quality():
-            raise LabError("No impairment given. For example: loss=0.1.")
+            raise LabError("Say what is wrong with the link, for example loss=0.1.")
         if self.from_ == self.to != EVERYBODY:
             raise LabError("from_ and to must be different nodes.")
         return tuple(

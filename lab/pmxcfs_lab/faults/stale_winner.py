@@ -82,7 +82,7 @@ def _obstacle(way: Way, plan: Plan) -> str | None:
         is_possible = plan.options.qdevice and len(plan.names) == 2
         return None if is_possible else "It takes two nodes and a quorum device."
     if way.startswith("power") and not plan.options.disk:
-        return "It takes a disk layer: bring the lab up with `--disk`."
+        return "It needs disks that can fail: start the lab with `--disk`."
     is_possible = way == "late_daemons" or len(plan.names) > 2
     return None if is_possible else "It takes a lab of at least 3 nodes."
 

@@ -36,7 +36,8 @@ MOUNTS = "PMXCFS_LAB_MOUNTS"
 PRIVILEGED = "PMXCFS_LAB_PRIVILEGED"
 """Environment variable; if set, docker-compose.privileged.yml is used too."""
 
-INSTALL = "`make engine` installs and starts it (Debian: docker.io, docker-compose)."
+INSTALL = "`make engine` installs and starts Docker (Debian: docker.io, docker-compose)."
+FROM_A_CHECKOUT = "install from a checkout with `pip install -e '.[lab]'` to use this provider"
 READY_WITHIN_S = 30.0
 ANSWER_WITHIN_S = 10.0
 WORK_WITHIN_S = 60.0
@@ -63,7 +64,7 @@ def engine() -> Iterator["DockerClient"]:
         yield found
     except (DockerException, requests.RequestException) as error:
         if any(isinstance(each, requests.Timeout) for each in (error, error.__context__)):
-            hint = "Try `systemctl restart docker`."
+            hint = "`systemctl restart docker` may help."
             raise LabError("The container engine does not answer.", hint) from None
         raise LabError(f"The container engine refused: {error}", INSTALL) from None
 
@@ -82,18 +83,21 @@ class DockerLab(Lab):
 
     def missing(self, options: Options) -> Iterator[tuple[str, str]]:
         if os.geteuid() != 0:
-            yield "root", "The lab keeps the nodes' databases and logs: use sudo."
+            yield "root", "run this with sudo"
         if not (FOLDER / "docker-compose.yml").is_file():
-            yield "lab/docker-compose.yml", "This provider works from a checkout of the repository."
+            yield "lab/docker-compose.yml", FROM_A_CHECKOUT
         if not Path("/dev/fuse").is_char_device():
-            yield "/dev/fuse", "Try `modprobe fuse`: the nodes get it from this machine."
+            yield "FUSE", "run `modprobe fuse`"
         try:
             with engine() as found:
                 found.ping()
         except LabError as error:
-            yield f"a container engine that answers ({error})", error.hint
+            yield (
+                f"a container engine ({str(error).removesuffix('.')})",
+                error.hint.removesuffix("."),
+            )
         if _compose_command() is None:
-            yield "docker compose, or docker-compose", INSTALL
+            yield "docker compose", "run `apt-get install docker-compose`"
 
     def make_nodes(self, plan: Plan, guard_fd: int) -> None:
         self._say("looking for the nodes' image (a first build takes minutes)")
@@ -105,7 +109,7 @@ class DockerLab(Lab):
         files = [FOLDER / "docker-compose.yml", override]
         if os.environ.get(PRIVILEGED):
             files.insert(1, FOLDER / "docker-compose.privileged.yml")
-        self._say(f"making {', '.join(plan.names)}")
+        self._say(f"creating {', '.join(plan.names)}")
         words = [word for file in files for word in ("--file", str(file))]
         words += ["--project-name", self._project, "up", "--detach", "--no-build", *plan.names]
         _compose(words, {"IMAGE": image, "SUBNET": plan.network}, guard_fd)

@@ -11,7 +11,6 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from pathlib import Path
 
 from pmxcfs_lab import processes
 from pmxcfs_lab.corosync_conf import hosts
@@ -53,21 +52,23 @@ class NamespacesLab(Lab):
 
     def missing(self, options: Options) -> Iterator[tuple[str, str]]:
         if os.geteuid() != 0:
-            yield "root", "Namespaces, mounts and network links need it: use sudo."
+            yield "root", "run this with sudo"
             return
-        for program, package in (PROGRAMS | (QUORUM_DEVICE if options.qdevice else {})).items():
-            if shutil.which(program, path=PATH) is None:
-                yield program, f"`apt-get install {package}` (or `make setup`)."
-        if not Path("/dev/fuse").is_char_device():
-            yield "/dev/fuse", "Try `modprobe fuse`; a container needs `--device /dev/fuse`."
+        programs = PROGRAMS | (QUORUM_DEVICE if options.qdevice else {})
+        absent = {programs[name] for name in programs if shutil.which(name, path=PATH) is None}
+        if packages := sorted(absent):
+            yield ", ".join(packages), f"run `apt-get install {' '.join(packages)}`"
+        try:
+            os.close(os.open("/dev/fuse", os.O_RDWR))
+        except OSError:
+            yield "FUSE", "run `modprobe fuse`, or start the container with `--device /dev/fuse`"
         if "www-data" not in {group.gr_name for group in grp.getgrall()}:
-            advice = "pmxcfs insists on it: `groupadd --system --gid 33 www-data`."
-            yield "the group www-data", advice
+            yield "the group www-data", "run `groupadd --system --gid 33 www-data`"
         if shutil.which("pmxcfs", path=PATH) is None:
-            yield "our daemon", "`make setup` builds and installs it."
+            yield "the command pmxcfs", f"install the package with `{sys.executable} -m pip`"
         attempt = ["unshare", "--fork", "--pid", *NAMESPACES, "true"]
         if shutil.which("unshare") and subprocess.run(attempt, capture_output=True).returncode:
-            yield "the right to make namespaces", "In a container add the capability SYS_ADMIN."
+            yield "the right to create namespaces", "start the container with `--privileged`"
 
     def make_nodes(self, plan: Plan, guard_fd: int) -> None:
         self._layout.run.mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -77,7 +78,7 @@ class NamespacesLab(Lab):
             self._make_switch(plan.options)
         absent = [machine for machine in plan.machines if not self._is_running(machine.name)]
         for machine in absent:
-            self._say(f"making {machine.name}")
+            self._say(f"creating {machine.name}")
             self._spawn(plan, machine)
         for machine in absent:
             self._wait_until_ready(machine.name, READY_WITHIN_S)
@@ -157,7 +158,7 @@ class NamespacesLab(Lab):
         """Return the process that holds the namespaces of a node, or of the switch."""
         pid = processes.pid_of(self._layout.process(name))
         if pid is None:
-            raise LabError(f"{name} does not run.", "`pmxcfs-lab up` starts it again.")
+            raise LabError(f"{name} is not running.", "`pmxcfs-lab up` starts it again.")
         return pid
 
     def _end_all(self, names: Iterable[str]) -> None:

@@ -20,7 +20,7 @@ from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.node import agent
 from pmxcfs_lab.plan import NodePlan, Options, Plan
 from pmxcfs_lab.provider import ANSWER_WITHIN_S, LOGS, Completed, Say, on_all
-from pmxcfs_lab.providers.docker import FOLDER
+from pmxcfs_lab.providers.docker import FOLDER, FROM_A_CHECKOUT
 from pmxcfs_lab.record import Layout
 
 READY_WITHIN_S = 60.0
@@ -76,20 +76,22 @@ class VagrantLab(Lab):
 
     def missing(self, options: Options) -> Iterator[tuple[str, str]]:
         if os.geteuid() != 0:
-            yield "root", "The lab keeps its records below /var/lib: use sudo."
+            yield "root", "run this with sudo"
         if not (FOLDER / "Vagrantfile").is_file():
-            yield "lab/Vagrantfile", "This provider works from a checkout of the repository."
+            yield "lab/Vagrantfile", FROM_A_CHECKOUT
         for program, package in TOOLS.items():
             if shutil.which(program) is None:
-                yield program, f"Debian: `apt-get install {package}`."
+                yield program, f"run `apt-get install {package}`"
         if not any(map(shutil.which, HYPERVISORS)):
             packages = "vagrant-libvirt libvirt-daemon-system qemu-system-x86"
-            yield "libvirt or VirtualBox", f"Debian: `apt-get install {packages}`."
+            yield "libvirt or VirtualBox", f"run `apt-get install {packages}`"
 
     def make_nodes(self, plan: Plan, guard_fd: int) -> None:
         self._layout.run.mkdir(mode=0o755, parents=True, exist_ok=True)
         self._known.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._say(f"vagrant makes {', '.join(plan.names)} (new machines take tens of minutes)")
+        self._say(
+            f"vagrant is creating {', '.join(plan.names)} (new machines take tens of minutes)"
+        )
         vagrant = ["vagrant", "up", "--no-color", *plan.names]
         done = subprocess.run(
             vagrant, stdout=sys.stderr, env=self._environment, pass_fds=[guard_fd]
@@ -121,7 +123,7 @@ class VagrantLab(Lab):
     def enter_argv(self, node: str, argv: Sequence[str]) -> list[str]:
         """See Nodes: ssh gives a terminal only to whoever has one."""
         if not self._config.is_file():
-            raise LabError(f"{node} does not run.", "`up` starts it.")
+            raise LabError(f"{node} is not running.", "`up` starts it.")
         terminal = "-t" if sys.stdout.isatty() else "-T"
         environment = [f"PATH={self.path}", f"PYTHONPATH={PACKAGES}"]
         command = ["sudo", "--", "env", *environment, "sh", "-c", AS_IN_A_SHELL, "sh", *argv]
@@ -186,4 +188,4 @@ class VagrantLab(Lab):
 
 
 def _last(text: bytes) -> str:
-    return (text.decode(errors="replace").strip().splitlines() or ["it left no word"])[-1]
+    return (text.decode(errors="replace").strip().splitlines() or ["it printed nothing"])[-1]

@@ -1,10 +1,12 @@
 """The command line's words: for labs that are not there, and for wrong arguments."""
 
 import pytest
+import typer.main
 from pmxcfs_lab import cli, record
 from pmxcfs_lab.cli import runs, view
 from pmxcfs_lab.status import NodeStatus
 from rich.console import Console
+from typer.testing import CliRunner
 
 from tests.unit.lab.fake_provider import PLAN
 from tests.unit.lab.runs.made_up import write_run
@@ -85,3 +87,11 @@ def test_a_replay_never_compares_with_what_was_there_before(capsys, tmp_path):
     write_run(tmp_path / "first")
     said = run(capsys, "replay", str(tmp_path / "first"), "--folder", str(tmp_path / "first"))
     assert "exists already" in said
+
+
+@pytest.mark.parametrize("verb", ["", *typer.main.get_command(cli.app).commands])
+def test_the_help_is_plain_text_and_shows_no_value_behind_a_flag(verb):
+    shown = CliRunner().invoke(cli.app, [*verb.split(), "-h"])
+    assert shown.exit_code == 0
+    assert shown.output.startswith("Usage: ")
+    assert "<bool>" not in shown.output

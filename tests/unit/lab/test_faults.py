@@ -168,9 +168,9 @@ def test_a_lab_that_can_have_none_of_the_kinds_is_told_so():
         (Partition((("node1",), ("node1", "node2"))), "two sides"),
         (Bridge("node1", ("node2",)), "at least 3 nodes"),
         (OneWayLoss("node1", "node1"), "must be different nodes"),
-        (LinkQuality(), "No impairment given"),
+        (LinkQuality(), "Say what is wrong with the link"),
         (LinkQuality(loss=0.5, link=1), "no link 1"),
-        (LinkQuality(delay_ms=5.0), "only loss can be had"),
+        (LinkQuality(delay_ms=5.0), "can only lose frames"),
     ],
 )
 def test_a_fault_that_cannot_be_says_why_and_nothing_is_done(lab, fault, reason):
@@ -207,7 +207,7 @@ def test_a_service_that_ends_where_the_fault_does_not_reach_is_an_error(lab, mon
         lab.serving.clear()
 
     monkeypatch.setattr(lab, "kill", kill)
-    with pytest.raises(LabError, match="node1: corosync exited 255 by kill elsewhere"):
+    with pytest.raises(LabError, match=r"corosync on node1 has ended \(exited 255\)"):
         Active(lab).inject(Kill("node2"))
 
 

@@ -34,22 +34,22 @@ def test_nodes_that_stand_alone_get_no_corosync_and_keep_their_tree(lab, databas
 def test_a_second_up_with_another_plan_is_refused_and_changes_nothing(lab):
     lab.up(PLAN)
     lab.asked.clear()
-    with pytest.raises(LabError, match="is there already"):
+    with pytest.raises(LabError, match="exists already"):
         lab.up(make_plan("lab", 3))
     assert lab.asked == []
 
 
 def test_a_database_for_a_lab_that_exists_is_refused(lab, database):
     lab.up(PLAN)
-    with pytest.raises(LabError, match="only start a new one"):
+    with pytest.raises(LabError, match="Only a new lab can start"):
         lab.up(PLAN, {"node1": database})
 
 
 def test_what_the_machine_lacks_is_named_before_anything_is_built(lab, layout):
-    lab.lacking = [("corosync", "`apt-get install corosync`")]
+    lab.lacking = [("corosync", "run `apt-get install corosync`")]
     with pytest.raises(LabError) as caught:
         lab.up(PLAN)
-    assert "corosync: `apt-get install corosync`" in caught.value.hint
+    assert str(caught.value) == "A lab needs corosync: run `apt-get install corosync`."
     assert not layout.state.exists()
 
 
@@ -101,7 +101,7 @@ def test_more_nodes_than_the_provider_has_are_refused(lab):
 
 @pytest.mark.parametrize("options", [Options(links=2), Options(switch=True)])
 def test_what_a_provider_does_not_have_is_refused(lab, options):
-    with pytest.raises(LabError, match="Only labs of namespaces"):
+    with pytest.raises(LabError, match="need the provider namespaces"):
         lab.up(make_plan("lab", 2, options=options))
     assert lab.asked == []
 
@@ -126,8 +126,8 @@ def test_a_plan_gets_and_loses_nodes_and_keeps_their_order():
 def test_a_lab_that_cannot_be_resized_says_so_and_stays(lab):
     lab.up(PLAN)
     lab.asked.clear()
-    with pytest.raises(LabError, match="cannot grow or shrink"):
+    with pytest.raises(LabError, match="cannot join or leave"):
         lab.join("node3")
-    with pytest.raises(LabError, match="cannot grow or shrink"):
+    with pytest.raises(LabError, match="cannot join or leave"):
         lab.remove("node2")
     assert lab.asked == []

@@ -40,7 +40,7 @@ def test_a_lab_that_is_not_there_is_refused_by_naming_those_that_are(tmp_path):
     (tmp_path / "state" / "two").mkdir(parents=True)
     with pytest.raises(LabError, match='no lab "lab"') as caught:
         require_record(Layout("lab", tmp_path / "run", tmp_path / "state"))
-    assert caught.value.hint == "There is: two."
+    assert caught.value.hint == "These labs exist: two."
 
 
 def test_a_second_command_is_refused(tmp_path, monkeypatch):

@@ -189,7 +189,7 @@ def test_a_command_that_takes_too_long_is_given_up(host, reached):
 
 
 def test_before_up_nobody_is_reached(provider):
-    with pytest.raises(LabError, match="node1 does not run"):
+    with pytest.raises(LabError, match="node1 is not running"):
         provider.exec("node1", "true")
 
 

@@ -29,7 +29,7 @@ def test_its_report_names_the_invariants_too(tmp_path):
     folder = shutil.copytree(FOLDER, tmp_path / "run")
     assert CliRunner().invoke(app, ["report", str(folder)]).exit_code == 0
     page = (folder / "report.html").read_text()
-    assert re.search(r"\d+ invariants were held against the run", page)
+    assert re.search(r"\d+ invariants were checked", page)
 
 
 def test_its_command_is_still_understood_and_its_faults_are_known():
