@@ -170,6 +170,9 @@ e2e-containers: setup ## the part of make e2e PROVIDER=docker that CI runs
 	@PROVIDER=docker ci/docker.sh run $(BIN)/pytest --require=root,fuse,corosync \
 	    $(patsubst %,tests/e2e/test_%.py,cluster lab locks) $(ARGS)
 
+example: setup ## install our wheel outside the checkout, and run examples/ and the README's test with its pytest plugin
+	@ci/example.sh $(ARGS)
+
 report-test: setup ## the lab's report in a headless Chromium (installs it on Debian)
 	@ci/want.sh chromedriver chromium chromium-driver fonts-dejavu-core && $(BIN)/pytest --require=chromium tests/report $(ARGS)
 

@@ -10,3 +10,5 @@ class LabError(Exception):
     def __init__(self, message: str, hint: str = "") -> None:
         super().__init__(message)
         self.hint = hint
+        if hint:
+            self.add_note(hint)  # for tracebacks, such as that of a failed test

@@ -40,6 +40,18 @@ class Lab(Nodes):
         """The file with the lab's present faults."""
         return self._layout.run / "faults.json"
 
+    def check(self, plan: Plan) -> None:
+        """Raise LabError if the provider cannot build such a lab on this machine."""
+        if len(plan.nodes) > self.nodes_max:
+            raise LabError(f"The provider {self.provider} has at most {self.nodes_max} nodes.")
+        options = plan.options
+        is_special = options.links > 1 or options.switch or options.qdevice
+        if is_special and Capability.NAMESPACES not in self.capabilities:
+            raise LabError("Two links, a switch and a quorum device need the provider namespaces.")
+        lacking = [f"A lab needs {what}: {advice}." for what, advice in self.missing(options)]
+        if lacking:
+            raise LabError("\n".join(lacking))
+
     def up(
         self,
         plan: Plan,
@@ -59,7 +71,8 @@ class Lab(Nodes):
             if not path.read_bytes().startswith(b"SQLite format 3\0"):
                 advice = "Use a config.db, not a dump of it."
                 raise LabError(f"{path} is not an SQLite database.", advice)
-        plan = self._placed(plan)
+        self.check(plan)
+        plan = replace(plan, network=self.network, offset=self.offset)
         if is_owned:
             self.own()
         with lab_lock(self._layout.run) as guard_fd:
@@ -92,15 +105,18 @@ class Lab(Nodes):
                 return False
             was_there = self._layout.state.exists() or self._layout.run.exists()
             self._remove()
-        if self._ownership is not None:
-            self._ownership.close()
-            self._ownership = None
+        self._release()
         return was_there
 
     def own(self) -> bool:
         """Own the lab until it is removed or this process ends; False if another one does."""
         self._ownership = self._ownership or claim(self._layout.state)
         return self._ownership is not None
+
+    def disown(self) -> None:
+        """Let an owned lab outlive this process: it stays until somebody removes it."""
+        replace(require_record(self._layout), is_owned=False).write(self._layout.record)
+        self._release()
 
     def start(
         self,
@@ -128,6 +144,15 @@ class Lab(Nodes):
             if plan.options.disk:
                 self.run(node, "sh", "-c", disk_layer.MOUNT, "sh", self.python)
             ask(service=Service.PMXCFS, extra=["-l"] if local or plan.local else [])
+
+    def unusual_services(self, node: str) -> list[Service]:
+        """Return the services that were last started with `local`, `program` or `environment`."""
+        usual = {
+            Service.COROSYNC: [[], None, None],
+            Service.PMXCFS: [["-l"] if self.plan.local else [], None, None],
+        }
+        started_with = self.ask(node, "started_with")
+        return [name for name in ALL if started_with.get(name, usual[name]) != usual[name]]
 
     def join(self, node: str) -> None:
         """Add a node to a lab that runs, as an operator does, and wait until all agree."""
@@ -217,19 +242,6 @@ class Lab(Nodes):
         complaint = f"The services of {node} did not end after {signal}"
         wait_while(reason, ENDED_WITHIN_S[signal], complaint, every_s=POLL_S)
 
-    def _placed(self, plan: Plan) -> Plan:
-        """Return the plan with addresses of the provider's, if it can be had from it here."""
-        if len(plan.nodes) > self.nodes_max:
-            raise LabError(f"The provider {self.provider} has at most {self.nodes_max} nodes.")
-        options = plan.options
-        is_special = options.links > 1 or options.switch or options.qdevice
-        if is_special and Capability.NAMESPACES not in self.capabilities:
-            raise LabError("Two links, a switch and a quorum device need the provider namespaces.")
-        lacking = [f"A lab needs {what}: {advice}." for what, advice in self.missing(options)]
-        if lacking:
-            raise LabError("\n".join(lacking))
-        return replace(plan, network=self.network, offset=self.offset)
-
     def _begin(self, plan: Plan, databases: Mapping[str, Path], is_owned: bool) -> LabRecord:
         """Return the record of the lab to build or repair; an incomplete lab is removed first."""
         record = read_record(self._layout.record)
@@ -280,6 +292,11 @@ class Lab(Nodes):
         record = require_record(self._layout)
         asked = record.asked or record.plan
         replace(record, plan=plan, asked=asked).write(self._layout.record)
+
+    def _release(self) -> None:
+        if self._ownership is not None:
+            self._ownership.close()
+            self._ownership = None
 
     def _remove(self) -> None:
         self.remove_nodes()

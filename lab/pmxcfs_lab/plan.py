@@ -1,5 +1,6 @@
 """The plan of a lab: its nodes and settings, from the command line, stored as JSON."""
 
+import os
 import re
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
@@ -168,6 +169,26 @@ def parse_assignments(texts: Iterable[str], what: str) -> dict[str, str]:
         if not Path(path).is_file():
             raise LabError(f"There is no file {path}.")
         paths[name] = str(Path(path).resolve())
+    return paths
+
+
+def parse_binaries(texts: Sequence[str], node_count: int, folder: Path = Path()) -> dict[str, str]:
+    """Return executables by node for texts like "2=PATH"; a PATH alone is for all other nodes.
+
+    Relative paths begin in `folder`.
+    """
+    paths: dict[str, str] = {}
+    named = []
+    for text in texts:
+        if match := re.fullmatch(r"(\w+)=(.+)", text):
+            named.append(f"{match[1]}={folder / match[2]}")
+        else:
+            everybody = [f"{number}={folder / text}" for number in range(1, node_count + 1)]
+            paths = parse_assignments(everybody, "PATH")
+    paths |= parse_assignments(named, "PATH")
+    for path in paths.values():
+        if not os.access(path, os.X_OK):
+            raise LabError(f"{path} is not executable.")
     return paths
 
 

@@ -243,12 +243,26 @@ class Nodes(ABC):
         def reason() -> str | None:
             rows = self.statuses(nodes)
             if give_up_on_exit:
-                _require_all_running(rows)
+                self._require_all_running(rows)
             return why_not_settled(
                 rows, local=alone or plan.local or plan.options.sample, busy=busy
             )
 
         wait_while(reason, within_s, "The nodes did not get in sync")
+
+    def wait_for_quorum_loss(
+        self, nodes: Sequence[str], *, within_s: float = SETTLED_WITHIN_S
+    ) -> None:
+        """Return when pmxcfs on each of these nodes has noticed that it has no quorum."""
+
+        def reason() -> str | None:
+            for row in self.glances(nodes):
+                if row.quorate is not False:
+                    why = "is still quorate" if row.quorate else f"has no mount ({row.pmxcfs})"
+                    return f"{row.name} {why}"
+            return None
+
+        wait_while(reason, within_s, "The nodes did not lose quorum")
 
     def services(self, node: str) -> States:
         """Return "pid" and last "exit_status" of a node's services, by name."""
@@ -302,7 +316,22 @@ class Nodes(ABC):
                 return None
             return seen
 
-        return on_all(self.plan.names if nodes is None else nodes, probe)
+        plan = self.plan
+        if isinstance(nodes, str):
+            raise LabError(f'Give the nodes as a list, such as ["{nodes}"].')
+        names = plan.names if nodes is None else [plan.node(name).name for name in nodes]
+        return on_all(names, probe)
+
+    def _require_all_running(self, rows: Sequence[NodeStatus]) -> None:
+        """Raise LabError, with the last line of its log, if a service has failed."""
+        for row in rows:
+            for service, word in row.services.items():
+                if word.startswith(EXITED):
+                    log = self.logs(row.name).get(service)
+                    lines = log.read_text(errors="replace").splitlines() if log else []
+                    last = f" Its log ends with: {lines[-1]}" if lines else ""
+                    advice = f"`pmxcfs-lab logs {row.name}` shows more."
+                    raise LabError(f"{row.name}: {service} {word}.{last}", advice)
 
     def _make_folders(self, node: str) -> Path:
         """Make the folders of a node's state, and return where they are."""
@@ -334,11 +363,3 @@ def on_all(names: Sequence[str], work: Callable[[str], Seen]) -> dict[str, Seen]
     """Call a function for several nodes at the same time; return the results by node."""
     with ThreadPoolExecutor(max_workers=max(1, len(names))) as pool:
         return dict(zip(names, pool.map(work, names), strict=True))
-
-
-def _require_all_running(rows: Sequence[NodeStatus]) -> None:
-    for row in rows:
-        for service, word in row.services.items():
-            if word.startswith(EXITED):
-                advice = f"`pmxcfs-lab logs {row.name}` shows its log."
-                raise LabError(f"{row.name}: {service} {word}.", advice)

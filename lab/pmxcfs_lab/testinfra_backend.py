@@ -25,3 +25,8 @@ class LabBackend(BaseBackend):  # type: ignore[misc] # testinfra has no types
 def connect(lab: Lab, node: str) -> testinfra.host.Host:
     """Return the testinfra host for a node of a lab that is up."""
     return testinfra.host.Host(LabBackend(lab, node))
+
+
+def connect_all(lab: Lab) -> dict[str, testinfra.host.Host]:
+    """Return the hosts for all nodes of a lab, by name."""
+    return {name: connect(lab, name) for name in lab.plan.names}

@@ -1,29 +1,20 @@
-"""What every end-to-end test has: a lab of its module's own, its nodes, evidence on failure."""
+"""Chooses the end-to-end tests of a run, and gives them labs from the lab's own pytest plugin.
 
-import itertools
-import os
+A test that needs no more than other projects get uses `pmxcfs_cluster` and `pmxcfs_nodes`. `lab`
+and `nodes` are for tests that also run in mixed clusters, or whose module prepares its lab once.
+"""
+
 import signal
-from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
-from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.plan import DEFAULT, make_plan
-from pmxcfs_lab.providers import open_lab
-from pmxcfs_lab.providers.docker import MOUNTS
-from pmxcfs_lab.record import existing_labs
-from pmxcfs_lab.testinfra_backend import connect
+from pmxcfs_lab.plan import DEFAULT
+from pmxcfs_lab.plugin.repairing import repair
+from pmxcfs_lab.testinfra_backend import connect_all
 
-from .evidence import save_evidence
 from .mixture import MIXTURES, OURS
-from .nodes import CAPABILITIES, PROVIDER, REPOSITORY
-
-PREFIX = "e2e-"
-
-OPEN_LABS = pytest.StashKey()
-"""Labs that are up now, by name."""
-
-SERIAL = itertools.count(1)
+from .nodes import CAPABILITIES, PROVIDER
 
 
 def pytest_addoption(parser):
@@ -38,7 +29,9 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
-    config.stash[OPEN_LABS] = {}
+    if config.getoption("--pmxcfs-provider") not in (None, PROVIDER):
+        raise pytest.UsageError("These tests take the provider from the environment: PROVIDER=...")
+    config.option.pmxcfs_provider = PROVIDER
     config.addinivalue_line(
         "markers", "lab_has(*capabilities): left out on providers without these (`Capability`)"
     )
@@ -77,20 +70,9 @@ def _is_left_out(item, *, mixed, thorough):
     return is_slow or is_long or not wanted <= CAPABILITIES
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item, call):
-    """Save what the labs show at the moment of a failure, and say where."""
-    report = yield
-    if report.failed:
-        for name, lab in item.config.stash[OPEN_LABS].items():
-            folder = item.config.rootpath / "build" / "evidence" / name / item.name / call.when
-            report.sections.append((f"lab {name}", _save(lab, folder)))
-    return report
-
-
 @pytest.fixture(scope="session", autouse=True)
 def _ends_by_sigterm_too():
-    """Tear labs down when a time limit ends the run: Python would just vanish."""
+    """Run the teardown of all fixtures when a time limit ends the run."""
 
     def interrupt(*_):
         raise KeyboardInterrupt("SIGTERM")
@@ -100,80 +82,29 @@ def _ends_by_sigterm_too():
     signal.signal(signal.SIGTERM, before)
 
 
-@pytest.fixture(scope="session", autouse=True)
-def _no_orphans():
-    """Remove labs whose test run was killed."""
-    for name in existing_labs():
-        with suppress(LabError):  # somebody is building it at this moment: no orphan
-            open_lab(name, print).down(only_if_orphaned=True)
+@pytest.fixture(scope="module")
+def make_lab(pmxcfs_clusters):
+    """A function that starts a lab; all of them are removed after the module's last test."""
 
+    def make(node_count=3, databases=None, binaries=None, *, local=False, options=DEFAULT):
+        files = {"databases": databases or {}, "binaries": binaries or {}}
+        return pmxcfs_clusters.make(node_count, local=local, **files, **asdict(options))
 
-@pytest.fixture(scope="session", autouse=True)
-def _nodes_see_the_tests(tmp_path_factory):
-    """Give containers this checkout and what the tests write: they run programs from there."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(MOUNTS, f"{REPOSITORY}:{tmp_path_factory.getbasetemp()}")
-        yield
+    return make
 
 
 @pytest.fixture(scope="module")
-def make_lab(pytestconfig):
-    """A function that brings a lab up; all of them are removed after the module's last test.
-
-    Its arguments are those of `make_plan`, and the databases of `Lab.up`.
-    """
-    open_labs = pytestconfig.stash[OPEN_LABS]
-    ours = []
-
-    def make(
-        node_count=3,
-        databases=None,
-        binaries=None,
-        *,
-        local=False,
-        options=DEFAULT,
-    ):
-        lab = open_lab(f"{PREFIX}{os.getpid()}-{next(SERIAL)}", print, PROVIDER)
-        ours.append(lab)
-        open_labs[lab.name] = lab
-        plan = make_plan(lab.name, node_count, binaries, local=local, options=options)
-        lab.up(plan, databases, is_owned=True)
-        return lab
-
-    yield make
-    for lab in ours:
-        open_labs.pop(lab.name, None)
-        lab.down()
-
-
-@pytest.fixture(scope="module")
-def lab(pytestconfig, make_lab, mixture):
+def lab(pmxcfs_clusters, mixture):
     """Three nodes with our daemon, or a mixture. A module that wants another lab overrides this."""
-    lab = make_lab(3, binaries=mixture.binaries())
+    lab = pmxcfs_clusters.make(3, binaries=mixture.binaries())
     if mixture.theirs:
         mixture.join_in_order(lab)
     yield lab
-    pytestconfig.stash[OPEN_LABS].pop(lab.name)
-    lab.down()
+    pmxcfs_clusters.remove(lab)
 
 
 @pytest.fixture
 def nodes(lab):
-    """The lab's nodes as testinfra hosts, by name; whatever the last test left is mended first."""
-    mend(lab)
-    return {name: connect(lab, name) for name in lab.plan.names}
-
-
-def mend(lab):
-    """Make the network whole, start what does not run, wait until all nodes agree."""
-    lab.heal()
-    for name in lab.plan.names:
-        lab.start(name)
-    lab.wait()
-
-
-def _save(lab, folder):
-    try:
-        return f"logs, views and databases are in {save_evidence(lab, folder)}"
-    except (LabError, OSError) as error:
-        return f"no evidence could be saved: {error}"
+    """The nodes of `lab` as testinfra hosts, by name. The lab is repaired first; files stay."""
+    repair(lab)
+    return connect_all(lab)

@@ -15,10 +15,10 @@ from pmxcfs_lab.faults.disks import (
     TornWrites,
 )
 from pmxcfs_lab.plan import Options
+from pmxcfs_lab.plugin.repairing import repair
 
 from pmxcfs.storage.writer import QUIET_S
 
-from .conftest import mend
 from .nodes import PYTHON
 
 FELT_WITHIN_S = 30.0
@@ -55,7 +55,7 @@ def fragile(make_lab):
 
 @pytest.fixture
 def lab(fragile):
-    mend(fragile)
+    repair(fragile)
     yield fragile
     Active(fragile).heal_all()
     fragile.trees_are_equal()

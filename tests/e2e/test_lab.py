@@ -13,8 +13,6 @@ from pmxcfs_lab.provider import Capability
 from pmxcfs_lab.providers import open_lab
 from pmxcfs_lab.record import Layout
 
-from .conftest import PREFIX
-
 PROGRAM = [sys.executable, "-m", "pmxcfs_lab"]
 
 MOMENTS = [
@@ -30,7 +28,7 @@ MOMENTS = [
 @pytest.fixture
 def name():
     """The name of a lab that is removed after the test, whatever became of it."""
-    name = f"{PREFIX}{os.getpid()}-cli"
+    name = f"e2e-{os.getpid()}-cli"
     yield name
     open_lab(name, print).down()
 

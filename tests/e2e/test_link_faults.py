@@ -13,9 +13,9 @@ from pmxcfs_lab.faults.applying import Active
 from pmxcfs_lab.faults.catalogue import draw
 from pmxcfs_lab.faults.links import Bridge, Halves, Isolate, LinkQuality, MajorityRing, OneWayLoss
 from pmxcfs_lab.plan import Options
+from pmxcfs_lab.plugin.repairing import repair
 from pmxcfs_lab.provider import Capability
 
-from .conftest import mend
 from .nodes import PYTHON
 
 PORT = 9753
@@ -113,7 +113,7 @@ def switched(make_lab):
 
 @pytest.fixture
 def lab(switched):
-    mend(switched)
+    repair(switched)
     yield switched
     Active(switched).heal_all()
     switched.trees_are_equal()

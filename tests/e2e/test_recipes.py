@@ -3,9 +3,9 @@
 import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.plan import Options
+from pmxcfs_lab.plugin.repairing import repair
 from pmxcfs_lab.provider import Service
 
-from .conftest import mend
 from .recipes import SETTLED_WITHIN_S, Cook, for_node3, recipes_in
 
 LIFE = recipes_in("cluster.md")
@@ -127,7 +127,7 @@ def test_a_cluster_gets_over_its_accidents_as_it_is_written(cluster):
     for title, happen in ACCIDENTS.items():
         happen(cook, cluster)
         carry_out(cook, IN_A_CLUSTER[title])
-    mend(cluster)
+    repair(cluster)
     cluster.trees_are_equal()
 
 

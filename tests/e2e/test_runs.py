@@ -9,6 +9,7 @@ import pytest
 from pmxcfs_lab.faults.catalogue import to_json
 from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.provider import Capability
+from pmxcfs_lab.providers.docker import MOUNTS
 from pmxcfs_lab.runs.run_format import fault_events, read_faults, read_run
 from pmxcfs_lab.runs.scenario import BRISK
 
@@ -59,7 +60,8 @@ scenario = Scenario("own", "it fails", traffic=(Program(__file__, on=("node1",))
 """
 
 
-def test_a_client_of_ones_own_that_fails_fails_the_run(tmp_path):
+def test_a_client_of_ones_own_that_fails_fails_the_run(tmp_path, monkeypatch):
+    monkeypatch.setenv(MOUNTS, str(tmp_path))  # for containers
     (tmp_path / "own.py").write_text(OWN_CLIENT)
     path = os.path.relpath(tmp_path / "own.py", REPOSITORY)
     folder = tmp_path / "run"

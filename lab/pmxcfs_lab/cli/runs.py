@@ -17,7 +17,7 @@ from pmxcfs.options import FuseBinding
 from pmxcfs_lab.cli.view import make_table, say, show, timekeeper
 from pmxcfs_lab.cli.watch import RUNS
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.plan import Options, make_plan, parse_assignments
+from pmxcfs_lab.plan import Options, make_plan, parse_binaries
 from pmxcfs_lab.providers import DEFAULT, open_lab
 from pmxcfs_lab.record import existing_labs
 from pmxcfs_lab.runs.run_data import grouped, read_facts
@@ -132,12 +132,9 @@ def run(
             f'Lab "{name}" exists already: a run creates its own lab, and removes it afterwards.',
             "Choose another name, or omit it.",
         )
-    of_all = [text for text in binaries if "=" not in text]
-    of_node = {f"node{number}": path for path in of_all for number in range(1, count + 1)}
-    of_node |= parse_assignments([text for text in binaries if "=" in text], "PATH")
     disk = chosen.disk and provider == DEFAULT
     options = Options(switch=switch, disk=disk, qdevice=chosen.qdevice, daemon=daemon)
-    plan = make_plan(name, count, of_node, options=options)
+    plan = make_plan(name, count, parse_binaries(binaries, count), options=options)
     traffic = tuple(kind.title for kind in chosen.traffic)
     programs = {node.name: node.binary for node in plan.nodes}
     planned = Run(seed, plan.names, provider, command, 0.0, programs, traffic)

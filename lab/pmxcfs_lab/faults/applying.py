@@ -63,15 +63,19 @@ class Active:
         if not active:
             self._lab.wait()
 
-    def heal_all(self) -> list[Fault]:
-        """Heal all faults, the last one first, and reconnect the network; return them."""
+    def heal_all(self, *, waits: bool = True) -> list[Fault]:
+        """Heal all faults, the last one first, and reconnect the network; return them.
+
+        If there were any, it `waits` until all nodes agree again.
+        """
         healed = self.faults()[::-1]
         for fault in healed:
             fault.heal(self._lab)
         self._lab.heal()
         if healed:
             self._write([])
-            self._lab.wait()
+            if waits:
+                self._lab.wait()
         return healed
 
     def _write(self, active: Sequence[Fault]) -> None:

@@ -67,6 +67,8 @@ class Supervisor:
     def __init__(self, commands: Mapping[str, Sequence[str]]) -> None:
         self._commands = commands
         self._states: States = {name: {"pid": None, "exit_status": None} for name in commands}
+        self.started_with: dict[str, tuple[object, ...]] = {}
+        """For each service, the arguments of `start` with which it was last started."""
 
     def start(
         self,
@@ -93,6 +95,7 @@ class Supervisor:
             )
         process.returncode = 0  # so that this object leaves it to `reap`
         self._states[service] = {"pid": process.pid, "exit_status": None}
+        self.started_with[service] = (extra, program, environment)
 
     def signal(self, service: str, number: int) -> None:
         """Send a signal to a service if it runs."""
@@ -143,6 +146,8 @@ def _perform(services: Supervisor, verb: str, arguments: Mapping[str, Any]) -> o
     match verb:
         case "states":
             return services.reap()
+        case "started_with":
+            return services.started_with
         case "start":
             services.start(**arguments)
         case "signal":

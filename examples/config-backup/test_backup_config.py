@@ -1,0 +1,69 @@
+"""Tests backup_config.py on a real cluster. The nodes see this folder, and tmp_path too."""
+
+import tarfile
+from pathlib import Path
+
+import pytest
+
+SCRIPT = str(Path(__file__).with_name("backup_config.py"))
+DATABASE = "/var/lib/pve-cluster/config.db"
+
+
+@pytest.fixture
+def archive(tmp_path):
+    return tmp_path / "backup.tar.gz"
+
+
+def back_up(node, archive):
+    return node.run("python3 %s %s", SCRIPT, str(archive))
+
+
+def set_keyboard(node, layout):
+    node.run_expect([0], "echo keyboard: %s >/etc/pve/datacenter.cfg", layout)
+
+
+def keyboard_in(archive):
+    with tarfile.open(archive) as tar:
+        return tar.extractfile("datacenter.cfg").read().decode().split()[1]
+
+
+def test_a_node_without_quorum_keeps_the_last_good_backup(pmxcfs_cluster, pmxcfs_nodes, archive):
+    set_keyboard(pmxcfs_nodes["node3"], "de")
+    assert back_up(pmxcfs_nodes["node3"], archive).succeeded
+    good = archive.read_bytes()
+
+    pmxcfs_cluster.partition("1,2", "3")
+    pmxcfs_cluster.wait_for_quorum_loss(["node3"])
+
+    refused = back_up(pmxcfs_nodes["node3"], archive)
+    assert refused.rc == 75
+    assert "no quorum" in refused.stderr
+    assert archive.read_bytes() == good
+
+
+def test_a_node_that_rejoins_saves_what_it_had_missed(pmxcfs_cluster, pmxcfs_nodes, archive):
+    pmxcfs_cluster.kill("node3")
+    pmxcfs_cluster.wait(["node1", "node2"])
+    set_keyboard(pmxcfs_nodes["node1"], "fr")
+    assert "not running" in back_up(pmxcfs_nodes["node3"], archive).stderr
+
+    pmxcfs_cluster.start("node3")
+    pmxcfs_cluster.wait()
+
+    assert back_up(pmxcfs_nodes["node3"], archive).succeeded
+    assert keyboard_in(archive) == "fr"
+
+
+def test_the_database_of_a_dead_cluster_can_be_saved_on_another_host(
+    pmxcfs_cluster, pmxcfs_nodes, pmxcfs_clusters, archive, tmp_path
+):
+    set_keyboard(pmxcfs_nodes["node1"], "es")
+    for name in pmxcfs_nodes:
+        pmxcfs_cluster.kill(name)
+    recovered = tmp_path / "config.db"
+    pmxcfs_nodes["node1"].run_expect([0], "pmxcfs-db snapshot %s %s", DATABASE, str(recovered))
+
+    rescue = pmxcfs_clusters.make(nodes=1, local=True, databases={"node1": recovered})
+
+    rescue.run("node1", "python3", SCRIPT, str(archive))
+    assert keyboard_in(archive) == "es"

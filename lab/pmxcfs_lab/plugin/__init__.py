@@ -1,0 +1,173 @@
+"""The lab as a pytest plugin: options, the marker `pmxcfs`, fixtures, and reports of failures.
+
+pytest imports this module at every start, so it imports nothing else of the lab until a test asks
+for a cluster. lab/README.md describes how to use it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+if TYPE_CHECKING:
+    from testinfra.host import Host
+
+    from pmxcfs_lab.lab import Lab
+    from pmxcfs_lab.plugin.clusters import Clusters
+
+MARKER = (
+    "pmxcfs(nodes=3, fresh=False, local=False, binaries={}, databases={}, **options): the cluster "
+    "of pmxcfs_cluster and pmxcfs_nodes. The options are crypto, token_ms, links, qdevice, sample, "
+    "disk, switch and daemon."
+)
+
+CLUSTERS: pytest.StashKey[Clusters] = pytest.StashKey()
+"""The clusters of the test file that is running, if it has asked for any."""
+
+USES_CLUSTER: pytest.StashKey[bool] = pytest.StashKey()
+"""Set on a test that has asked for `pmxcfs_cluster`, which it can also do while it runs."""
+
+KEPT = "pmxcfs_kept"
+"""The property of a report that names a cluster which stays. It also crosses pytest-xdist."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the plugin's options."""
+    group = parser.getgroup("pmxcfs", "clusters of pmxcfs")
+    group.addoption(
+        "--pmxcfs-provider",
+        choices=("namespaces", "docker", "vagrant"),
+        help="what creates the nodes (default: namespaces)",
+    )
+    group.addoption(
+        "--pmxcfs-binary",
+        action="append",
+        default=[],
+        metavar="[NODE=]PATH",
+        help="run another pmxcfs, such as the C daemon, on one node or on all; repeatable",
+    )
+    group.addoption(
+        "--pmxcfs-keep",
+        action="store_true",
+        help="leave the cluster of a failed test running, for up to three tests",
+    )
+    group.addoption(
+        "--pmxcfs-evidence",
+        default="build/evidence",
+        metavar="FOLDER",
+        help="where to save the logs and databases of failed tests (default: %(default)s)",
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Register the marker, and refuse a wrong --pmxcfs-binary before any test runs."""
+    config.addinivalue_line("markers", MARKER)
+    _binaries(config)
+
+
+@pytest.fixture(scope="module")
+def pmxcfs_clusters(
+    pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Clusters]:
+    """Make further clusters: `make(nodes=1, ...)` takes the settings of the marker `pmxcfs`.
+
+    They are removed after the last test of the file, or by `remove(cluster)`.
+    """
+    try:
+        from pmxcfs_lab.plugin.clusters import Clusters
+    except ModuleNotFoundError as error:
+        if (error.name or "").startswith("pmxcfs"):
+            raise
+        words = f"A lab needs the package {error.name}: run `pip install 'pmxcfs[lab]'`."
+        raise pytest.fail.Exception(words, pytrace=False) from None
+    clusters = Clusters(
+        pytestconfig.getoption("--pmxcfs-provider"),
+        _binaries(pytestconfig),
+        visible=(pytestconfig.rootpath, tmp_path_factory.getbasetemp()),
+    )
+    pytestconfig.stash[CLUSTERS] = clusters
+    yield clusters
+    del pytestconfig.stash[CLUSTERS]
+    clusters.remove_all()
+
+
+@pytest.fixture
+def pmxcfs_cluster(request: pytest.FixtureRequest, pmxcfs_clusters: Clusters) -> Iterator[Lab]:
+    """A running cluster that the test may break: partition(), kill(), start(), heal(), wait().
+
+    It has three nodes unless `@pytest.mark.pmxcfs(nodes=5)` says otherwise. The tests of a file
+    share it, and it is repaired before each of them.
+    """
+    request.node.stash[USES_CLUSTER] = True
+    settings: dict[str, Any] = {}
+    for mark in reversed(list(request.node.iter_markers("pmxcfs"))):  # the closest one wins
+        if mark.args:
+            words = "The marker pmxcfs takes keywords only, as in @pytest.mark.pmxcfs(nodes=5)."
+            pytest.fail(words, pytrace=False)
+        settings |= mark.kwargs
+    if settings.pop("fresh", False):
+        lab = pmxcfs_clusters.make(**settings)
+        yield lab
+        pmxcfs_clusters.remove(lab)
+    else:
+        yield pmxcfs_clusters.shared(**settings)
+
+
+@pytest.fixture
+def pmxcfs_nodes(pmxcfs_cluster: Lab) -> dict[str, Host]:
+    """The nodes of `pmxcfs_cluster` as testinfra hosts, by name: "node1", "node2" and so on."""
+    from pmxcfs_lab.testinfra_backend import connect_all
+
+    return connect_all(pmxcfs_cluster)
+
+
+@pytest.hookimpl(hookwrapper=True)  # the older form, which every pytest beside us understands
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
+    """Save what the clusters show at the moment of a failure, and say where in the report."""
+    report = (yield).get_result()
+    clusters = item.config.stash.get(CLUSTERS, None)
+    has_asked = USES_CLUSTER in item.stash or "pmxcfs_clusters" in getattr(item, "fixturenames", ())
+    if not report.failed or clusters is None or not has_asked:
+        return
+    from pmxcfs_lab.plugin.evidence import save_evidence
+
+    config = item.config
+    root = config.invocation_params.dir / Path(config.getoption("--pmxcfs-evidence"))
+    for lab in clusters.running():
+        lines = [save_evidence(lab, root / lab.name, item.name)]
+        if config.getoption("--pmxcfs-keep"):
+            lines.append(clusters.keep(lab))
+            report.user_properties.append((KEPT, f"{item.nodeid}: {lines[-1]}"))
+        title, text = f"pmxcfs cluster {lab.name}", "\n".join(lines)
+        if hasattr(report.longrepr, "addsection"):  # shown with --show-capture=no, and in JUnit
+            report.longrepr.addsection(title, text)
+        else:
+            report.sections.append((title, text))
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:  # noqa: ANN401  # pytest 8 hides its type
+    """Name the clusters that stay, since somebody has to remove them."""
+    stats = terminalreporter.stats
+    reports = [*stats.get("failed", ()), *stats.get("error", ())]
+    properties = [pair for report in reports for pair in getattr(report, "user_properties", ())]
+    if lines := [line for name, line in properties if name == KEPT]:
+        terminalreporter.section("pmxcfs clusters of failed tests")
+        for line in lines:
+            terminalreporter.line(line)
+
+
+def _binaries(config: pytest.Config) -> dict[str, str]:
+    """Return the executables of --pmxcfs-binary by node; one without a node is for all."""
+    texts: list[str] = config.getoption("--pmxcfs-binary")
+    if not texts:
+        return {}
+    from pmxcfs_lab.errors import LabError
+    from pmxcfs_lab.plan import NODES_MAX, parse_binaries
+
+    try:
+        return parse_binaries(texts, NODES_MAX, config.invocation_params.dir)
+    except LabError as error:
+        raise pytest.UsageError(f"--pmxcfs-binary: {error} {error.hint}".strip()) from None

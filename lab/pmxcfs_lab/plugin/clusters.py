@@ -1,0 +1,210 @@
+"""Makes the clusters of a test file, hands them from test to test, and removes them."""
+
+import os
+import secrets
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import Any, ClassVar
+
+import msgspec
+import pytest
+
+from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.plan import Options, make_plan, node_name, parse_assignments, parse_binaries
+from pmxcfs_lab.plugin.repairing import Condition, condition_of, restore
+from pmxcfs_lab.providers import DEFAULT, open_lab
+from pmxcfs_lab.providers.docker import MOUNTS
+from pmxcfs_lab.record import Layout, existing_labs, read_record
+
+KEPT_MAX = 3
+"""How many clusters a process leaves running: a node takes about 150 MB of memory."""
+
+AFTER_END_OF_INPUT = ("sh", "-c", 'read -r _; exec "$@"', "sh")
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """The cluster that a test has asked for."""
+
+    nodes: int
+    local: bool
+    binaries: Mapping[str, str]
+    databases: Mapping[str, str]
+    options: Options
+
+
+def read_settings(given: Mapping[str, Any]) -> Settings:
+    """Return the settings for the keywords of the marker; LabError if one of them is wrong."""
+    own = {"nodes": 3, "local": False, "binaries": {}, "databases": {}}
+    known = [*own, *(field.name for field in fields(Options))]
+    if unknown := sorted(given.keys() - set(known)):
+        raise LabError(f'A cluster has no setting "{unknown[0]}".', f"Known: {', '.join(known)}.")
+    values = own | dict(given)
+    options = {name: value for name, value in values.items() if name not in own}
+    try:
+        if isinstance(words := options.get("daemon"), str):
+            options["daemon"] = shlex.split(words)
+        plain = msgspec.to_builtins(values, enc_hook=os.fspath, str_keys=True)
+        found = msgspec.convert({**plain, "options": options}, Settings)
+    except (msgspec.ValidationError, TypeError, ValueError) as error:
+        reason = str(error).replace("$.options.", "").replace("$.", "")
+        raise LabError(f"A setting of the cluster is not valid: {reason}.") from None
+    binaries = [f"{node_name(node)}={path}" for node, path in found.binaries.items()]
+    databases = [f"{node}={path}" for node, path in found.databases.items()]
+    return Settings(
+        found.nodes,
+        found.local,
+        parse_binaries(binaries, found.nodes),
+        parse_assignments(databases, "FILE"),
+        found.options,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class _Shared:
+    """The cluster that tests take turns with."""
+
+    lab: Lab
+    settings: Settings
+    when_new: Condition
+
+
+class Clusters:
+    """The clusters of one test file.
+
+    Each has a guard: a process that removes it as soon as this process has ended, even by SIGKILL.
+
+    Args:
+        provider: what creates the nodes; None for the default.
+        binaries: other daemons by node name, for all clusters that have such a node.
+        visible: folders that the nodes must see, which matters for containers.
+    """
+
+    _kept: ClassVar[set[str]] = set()
+
+    def __init__(
+        self, provider: str | None, binaries: Mapping[str, str], visible: Sequence[Path]
+    ) -> None:
+        self._provider = provider or DEFAULT
+        self._binaries = binaries
+        self._visible = [str(path) for path in visible if path != path.parent]
+        self._guards: dict[Lab, subprocess.Popen[bytes]] = {}
+        self._broken: list[Lab] = []  # did not start, and stay until the failure is reported
+        self._shared: _Shared | None = None
+        _remove_orphans()
+
+    def make(self, nodes: int = 3, **settings: object) -> Lab:
+        """Start a new cluster, and return it when all its nodes are in sync."""
+        with _failing_in_words():
+            return self._start(read_settings({"nodes": nodes, **settings}))
+
+    def shared(self, **settings: object) -> Lab:
+        """Return the cluster of the previous test as good as new, or else a new one."""
+        with _failing_in_words():
+            wanted = read_settings(settings)
+            if self._shared is not None:
+                if self._shared.settings == wanted and _is_restored(self._shared):
+                    return self._shared.lab
+                self.remove(self._shared.lab)
+            lab = self._start(wanted)
+            self._shared = _Shared(lab, wanted, condition_of(lab))
+            return lab
+
+    def running(self) -> list[Lab]:
+        """Return the clusters that exist, the oldest one first."""
+        return [lab for lab in self._guards if lab.name in existing_labs()]
+
+    def keep(self, lab: Lab) -> str:
+        """Let a cluster outlive the tests, unless too many do; return what to tell the user."""
+        if lab.name not in self._kept and len(self._kept) >= KEPT_MAX:
+            return f"This cluster does not stay, because {KEPT_MAX} others already do."
+        self._kept.add(lab.name)
+        self._guards[lab].kill()
+        lab.disown()
+        if self._shared is not None and self._shared.lab is lab:
+            self._shared = None
+            self.remove(lab)  # later tests neither use it nor report it
+        command = f"{Path(sys.executable).with_name('pmxcfs-lab')} --lab {lab.name}"
+        return (
+            "The cluster is still running. Look at it, and remove it afterwards:\n"
+            f"    {command} status\n    {command} exec 1 -- sh\n    {command} down"
+        )
+
+    def remove(self, lab: Lab) -> None:
+        """Remove a cluster with all its data, unless it was kept for the user."""
+        if self._shared is not None and self._shared.lab is lab:
+            self._shared = None
+        if lab in self._guards:
+            if lab.name not in self._kept:
+                lab.down()
+            with self._guards.pop(lab) as guard:
+                guard.kill()
+
+    def remove_all(self) -> None:
+        """Remove all clusters, also if one of them resists."""
+        with ExitStack() as removals:
+            for lab in self._guards:
+                removals.callback(self.remove, lab)
+
+    def _start(self, settings: Settings) -> Lab:
+        while self._broken:
+            self.remove(self._broken.pop())
+        lab = open_lab(f"pytest-{secrets.token_hex(4)}", print, self._provider)
+        names = make_plan(lab.name, settings.nodes).names
+        binaries = {name: path for name, path in self._binaries.items() if name in names}
+        binaries |= settings.binaries
+        plan = make_plan(
+            lab.name, settings.nodes, binaries, local=settings.local, options=settings.options
+        )
+        lab.check(plan)
+        down = [sys.executable, "-m", "pmxcfs_lab", "--lab", lab.name, "--provider", lab.provider]
+        self._guards[lab] = subprocess.Popen(
+            [*AFTER_END_OF_INPUT, *down, "down"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,  # so that Ctrl-C does not reach it
+        )
+        self._broken.append(lab)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv(MOUNTS, ":".join([*self._visible, os.environ.get(MOUNTS, "")]))
+            databases = {node: Path(path) for node, path in settings.databases.items()}
+            lab.up(plan, databases, is_owned=True)
+        return self._broken.pop()
+
+
+def _is_restored(shared: _Shared) -> bool:
+    try:
+        restore(shared.lab, shared.when_new)
+    except (LabError, AssertionError) as error:
+        print(f"replacing the cluster of the previous test: {error}")
+        return False
+    return True
+
+
+def _remove_orphans() -> None:
+    """Remove the labs of test runs that ended together with their guards, as by a reboot."""
+    for name in existing_labs():
+        with suppress(LabError, OSError):
+            record = read_record(Layout(name).record)
+            if record is not None and record.is_owned:
+                lab = open_lab(name, print)
+                if lab.own():
+                    lab.down(only_if_orphaned=True)
+
+
+@contextmanager
+def _failing_in_words() -> Iterator[None]:
+    """Report a LabError as its sentence: a traceback through the lab would not help the user."""
+    try:
+        yield
+    except LabError as error:
+        # Advice about the command pmxcfs-lab is for labs that stay.
+        hint = "" if "pmxcfs-lab" in error.hint else error.hint
+        raise pytest.fail.Exception(f"{error} {hint}".strip(), pytrace=False) from None

@@ -1,0 +1,72 @@
+"""Saves what explains the failure of a test: the nodes' logs, databases and views."""
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import count
+from pathlib import Path
+
+from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.provider import on_all
+from pmxcfs_lab.runs.collecting import save_files
+
+COMMANDS = {
+    "members": ["cat", "/etc/pve/.members"],
+    "vmlist": ["cat", "/etc/pve/.vmlist"],
+    "listing": ["ls", "-lR", "--full-time", "/etc/pve"],
+    "processes": ["ps", "axf"],
+    "quorum": ["corosync-quorumtool", "-s", "-i"],
+    "corosync.conf": ["cat", "/etc/corosync/corosync.conf"],
+}
+COMMAND_WITHIN_S = 5.0
+NAME_CHARACTERS_MAX = 100
+
+
+def save_evidence(lab: Lab, parent: Path, test: str) -> str:
+    """Save the evidence in a new folder that is named after the test; return lines for a report."""
+    name = re.sub(r"[^A-Za-z0-9_.-]+", "-", test).strip("-.")[:NAME_CHARACTERS_MAX]
+    folders = (parent / (f"{name}-{number}" if number > 1 else name) for number in count(1))
+    try:
+        folder = next(folder for folder in folders if not folder.exists())
+        folder.mkdir(parents=True)
+        status = _status(lab)
+        (folder / "status").write_text(f"{status}\n")
+        on_all(lab.plan.names, lambda node: _save_node(lab, node, folder / node))
+    except (LabError, OSError) as error:
+        return f"Logs and databases could not be saved: {error}"
+    return f"{status}\nLogs and databases are in {folder}"
+
+
+def _status(lab: Lab) -> str:
+    """Return a line for each node, and one for a partition."""
+    quorum = {True: "quorate", False: "not quorate", None: "quorum unknown"}
+    lines = [
+        f"{row.name}: corosync {row.corosync}, pmxcfs {row.pmxcfs}, {quorum[row.quorate]}, "
+        f"sync {row.sync or 'unknown'}, members: {' '.join(row.members) or 'none'}"
+        for row in lab.glances()
+    ]
+    if len(groups := lab.groups()) > 1:
+        lines.append(f"The network is partitioned: {' | '.join(map(', '.join, groups))}")
+    return "\n".join(lines)
+
+
+def _save_node(lab: Lab, node: str, folder: Path) -> None:
+    with _noting(folder / "files"):
+        save_files(lab, node, folder)
+
+    def save(name: str) -> None:
+        with _noting(folder / name):
+            completed = lab.exec(node, *COMMANDS[name], timeout_s=COMMAND_WITHIN_S)
+            (folder / name).write_bytes(completed.stdout + completed.stderr)
+
+    on_all(list(COMMANDS), save)  # at the same time, since all may hang in a dead mount
+
+
+@contextmanager
+def _noting(path: Path) -> Iterator[None]:
+    """If something cannot be saved, write the reason into its file."""
+    try:
+        yield
+    except LabError as error:
+        path.write_text(f"This could not be saved: {error}\n")

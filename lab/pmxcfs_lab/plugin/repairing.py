@@ -1,0 +1,70 @@
+"""Repairs what a test has done to a cluster, and tells if that was not enough."""
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from pmxcfs_lab.configuring import KEY
+from pmxcfs_lab.corosync_conf import CONF
+from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.eventually import PATIENCE
+from pmxcfs_lab.faults.applying import Active
+from pmxcfs_lab.lab import ALL, Lab
+from pmxcfs_lab.plan import Plan
+from pmxcfs_lab.provider import SETTLED_WITHIN_S, on_all
+
+RESTORED_WITHIN_S = 20.0 * PATIENCE
+"""After this time a new cluster is the quicker way."""
+
+SHOW_HOST = f"cat {CONF} {KEY} /etc/hosts; ls /var/lib/pve-cluster | grep -F .lost-"
+"""Prints the node's configuration, and the names of the trees that it has kept."""
+
+REMOVE = "cd /etc/pve && test -e .version && xargs -0 rm -rf --"
+
+
+@dataclass(frozen=True, slots=True)
+class Condition:
+    """What a test can change in a cluster, and `repair` does not change back."""
+
+    plan: Plan
+    hosts: Mapping[str, bytes]  # the output of SHOW_HOST, by node
+    files: Mapping[str, Mapping[str, object]]  # the digest of each path in /etc/pve, by node
+
+
+def condition_of(lab: Lab) -> Condition:
+    """Return the condition of a cluster whose nodes are in sync."""
+    files = {
+        node: {path: entry.get("sha256") for path, entry in tree.items()}
+        for node, tree in lab.trees().items()
+    }
+    return Condition(lab.plan, _hosts(lab), files)
+
+
+def repair(lab: Lab, within_s: float = SETTLED_WITHIN_S) -> None:
+    """End all faults, run all services in the usual way, and wait until the nodes are in sync."""
+    names = lab.plan.names
+    on_all(names, lambda name: lab.signal(name, ALL, "SIGCONT"))
+    Active(lab).heal_all(waits=False)
+    on_all(names, lambda name: lab.kill(name, lab.unusual_services(name)))
+    on_all(names, lab.start)
+    lab.wait(within_s=within_s, give_up_on_exit=True)
+
+
+def restore(lab: Lab, when_new: Condition) -> None:
+    """Repair a cluster and remove what was added to /etc/pve; LabError if it still differs."""
+    if lab.plan != when_new.plan:
+        raise LabError("Nodes have joined or left.")
+    repair(lab, RESTORED_WITHIN_S)
+    if _hosts(lab) != when_new.hosts:
+        raise LabError("A node has another configuration, or has kept a tree.")
+    for node, files in when_new.files.items():
+        if added := lab.trees([node])[node].keys() - files.keys():
+            topmost = [path for path in added if path.rpartition("/")[0] not in added]
+            lab.run(node, "sh", "-c", REMOVE, stdin=b"\0".join(map(os.fsencode, topmost)))
+            lab.wait(within_s=RESTORED_WITHIN_S)
+    if condition_of(lab) != when_new:
+        raise LabError("Files that it began with were changed.")
+
+
+def _hosts(lab: Lab) -> dict[str, bytes]:
+    return on_all(lab.plan.names, lambda name: lab.exec(name, "sh", "-c", SHOW_HOST).stdout)
