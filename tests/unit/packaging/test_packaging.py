@@ -44,6 +44,7 @@ class Host:
         self.calls = []
         self._root = root
         self._calls = root / "calls"
+        self._calls.touch()
         self._programs = root / "programs"
         self._programs.mkdir()
         for name in ("systemctl", "deb-systemd-helper", "deb-systemd-invoke", "dpkg-divert"):
@@ -52,6 +53,12 @@ class Host:
             program.chmod(0o755)
         with (self._programs / "systemctl").open("a") as systemctl:
             systemctl.write('[ "$1" != is-active ] || echo failed\n')
+
+    def pretend_to_have(self, version):
+        """Let dpkg say that this version of the package is installed."""
+        program = self._programs / "dpkg-query"
+        program.write_text(f"#!/bin/sh\nprintf {version}\n")
+        program.chmod(0o755)
 
     def run(self, script, *arguments):
         """Run a script as dpkg does; return what it tells the user."""
@@ -111,6 +118,17 @@ def test_an_upgrade_restarts_the_daemon_unless_the_new_one_refuses_the_database(
     host.run("postinst", "configure", "0.1")
     assert restart in host.calls
     assert "deb-systemd-helper enable pve-cluster.service" in host.calls
+
+
+@pytest.mark.needs("root")
+@pytest.mark.parametrize(("new", "is_earlier"), [("0.9", True), ("0.10", False), ("0.11", False)])
+def test_only_a_downgrade_stops_the_daemon_and_stores_its_last_changes(host, new, is_earlier):
+    """An earlier release may not be able to read the journal."""
+    host.pretend_to_have("0.10")
+    crash_after(host.state / "config.db", Create(b"a"))
+    host.run("prerm", "upgrade", new)
+    assert ("deb-systemd-invoke stop pve-cluster.service" in host.calls) is is_earlier
+    assert (host.state / "config.db-redo").exists() is not is_earlier
 
 
 def test_uninstalling_leaves_only_options_that_somebody_has_changed(tmp_path):

@@ -1,0 +1,141 @@
+"""Whole daemons in a cluster, seen from outside: what corosync says reaches each of their parts.
+
+Each test here fails if a single line is missing where the daemon is put together. Those that need
+no cluster are in tests/fuse/test_wiring.py.
+"""
+
+import json
+import re
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+from pmxcfs_lab.eventually import eventually
+from pmxcfs_lab.provider import Capability, Service
+
+from tests.leaping import LeapingDaemon
+
+from .nodes import stopped
+
+pytestmark = [
+    pytest.mark.everyday,
+    pytest.mark.lab_has(Capability.NAMESPACES),
+    pytest.mark.pmxcfs(nodes=2),
+]
+
+DAEMON = [Service.PMXCFS]
+WITHIN_S = 30
+
+ASK = """
+import json, socket
+with socket.socket(socket.AF_UNIX) as client:
+    client.connect("/run/pve-cluster/control.sock")
+    client.sendall(b'{"version": 1, "request": "status"}\\n')
+    print(client.makefile().readline())
+"""
+"""Asks as `pmxcfs-ctl status --json` does, in a tenth of its time, and without asking corosync."""
+
+REFUSES_THE_STATUS_GROUP = """
+#define _GNU_SOURCE
+#include <corosync/cpg.h>
+#include <dlfcn.h>
+#include <string.h>
+
+cs_error_t cpg_join(cpg_handle_t handle, const struct cpg_name *group) {
+    __typeof__(cpg_join) *join = dlsym(dlopen("libcpg.so.4", RTLD_NOW), "cpg_join");
+    return strcmp(group->value, "pve_kvstore_v1") ? join(handle, group) : CS_ERR_ACCESS;
+}
+"""
+
+
+def status_of(lab, node):
+    asked = lab.exec(node, lab.python, "-I", "-S", "-c", ASK)
+    assert asked.stdout.strip(), asked.stderr
+    return json.loads(asked.stdout)["status"]
+
+
+def restart(lab, node, **how):
+    lab.stop(node, DAEMON)
+    lab.start(node, DAEMON, **how)
+
+
+@contextmanager
+def token_timeout(lab, timeout_ms):
+    """Change the timeout of running corosyncs: with a long one they need long to start."""
+
+    def change(to_ms):
+        for node in lab.plan.names:
+            lab.run(node, "corosync-cmapctl", "-s", "totem.token", "u32", str(to_ms))
+
+    change(timeout_ms)
+    try:
+        yield
+    finally:
+        change(lab.plan.options.token_ms)
+
+
+def test_the_status_shows_a_trouble_for_the_connection_that_has_it(pmxcfs_cluster, tmp_path):
+    library = tmp_path / "refuse.so"
+    build = ["gcc", "-shared", "-fPIC", "-o", library, "-x", "c", "-"]
+    subprocess.run(build, input=REFUSES_THE_STATUS_GROUP, text=True, check=True)
+    restart(pmxcfs_cluster, "node2", environment={"LD_PRELOAD": str(library)})
+
+    def check():
+        status = status_of(pmxcfs_cluster, "node2")
+        assert status["writable"]
+        assert [each["service"] for each in status["corosync"] if each["trouble"]] == ["status"]
+
+    eventually(check, within_s=WITHIN_S)
+
+
+def test_both_groups_know_the_name_of_the_node_that_they_wait_for(pmxcfs_cluster):
+    def check():
+        waits = status_of(pmxcfs_cluster, "node1")["waits"]
+        names = {wait["who"]: " ".join(wait["waits_for"]).partition(" (")[0] for wait in waits}
+        assert (names.get("tree"), names.get("status")) == ("node2", "node2")
+
+    with stopped(pmxcfs_cluster, "node2"):
+        restart(pmxcfs_cluster, "node1")
+        eventually(check, within_s=WITHIN_S)
+
+
+def test_changes_count_as_unshared_until_another_node_has_them(pmxcfs_cluster):
+    lab = pmxcfs_cluster
+
+    def restart_alone():
+        restart(lab, "node1", local=True)
+        lab.wait(["node1"], alone=True)
+
+    restart_alone()
+    lab.run("node1", "mkdir", "/etc/pve/alone")
+    assert status_of(lab, "node1")["unshared_since"] is not None
+    restart(lab, "node1")
+    lab.wait()
+    assert status_of(lab, "node1")["unshared_since"] is None
+    restart_alone()
+    assert status_of(lab, "node1")["unshared_since"] is None
+
+
+def test_a_change_waits_as_long_as_corosync_is_configured_to(pmxcfs_cluster, tmp_path):
+    """The daemon's clock leaps, and its log tells the limit that it had set."""
+    lab, leaping = pmxcfs_cluster, LeapingDaemon(tmp_path)
+    restart(lab, "node1", program=str(leaping.program))
+    lab.wait()
+
+    def limit_s():
+        leaping.leap()
+        lab.glances(["node1"])  # it notices when it has something to do
+        found = re.search(
+            r"gave up waiting.*waited_s=(\d+)", lab.logs("node1")["pmxcfs"].read_text()
+        )
+        assert found
+        return int(found[1])
+
+    with (
+        ThreadPoolExecutor() as pool,
+        token_timeout(lab, 60_000),
+        stopped(lab, "node2", service=Service.COROSYNC),
+    ):
+        pool.submit(lab.exec, "node1", "mkdir", "/etc/pve/late")
+        assert eventually(limit_s, within_s=WITHIN_S) > 60

@@ -1,0 +1,181 @@
+"""A whole daemon, seen from outside: what its parts can do is also connected, and takes effect.
+
+Each test here fails if a single line is missing where the daemon is put together. Those that need
+a cluster are in tests/e2e/test_wiring.py.
+"""
+
+import json
+import os
+import signal
+import socket
+import stat
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from pmxcfs_lab.eventually import eventually
+
+from pmxcfs.cli.ctl.client import ask
+from tests.fuse.daemon import WITHIN_S
+from tests.fuse.tools import resident_kib_of
+
+pytestmark = pytest.mark.everyday
+
+MIB = 2**20
+
+OWN_ETC = """
+mount -t tmpfs tmpfs "$0"
+mkdir "$0/upper" "$0/work"
+mount -t overlay -o "lowerdir=/etc,upperdir=$0/upper,workdir=$0/work" overlay /etc
+exec "$@"
+"""
+
+
+@pytest.fixture
+def daemon(new_daemon):
+    """One that has not started yet."""
+    return new_daemon()
+
+
+def open_files_of(daemon):
+    found = set()
+    for path in Path(f"/proc/{daemon.pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            found.add(str(path.readlink()))
+    return found
+
+
+def listening_addresses_of(daemon):
+    """Return the addresses of its TCP listeners, as the kernel lists them."""
+    sockets = open_files_of(daemon)
+    tables = [Path(f"/proc/{daemon.pid}/net/{name}") for name in ("tcp", "tcp6")]
+    lines = [line for path in tables if path.exists() for line in path.read_text().splitlines()]
+    rows = [line.split() for line in lines]
+    return [row[1] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in sockets]
+
+
+def test_metrics_are_served_on_the_given_address_only(daemon):
+    through = ["sh", "-ec", 'ip link set lo up; exec "$@"', "sh"]
+    daemon.start("-l", "--metrics-listen=127.0.0.1:19221", without_network=True, through=through)
+    loopback = int.from_bytes(socket.inet_aton("127.0.0.1"), sys.byteorder)
+    assert listening_addresses_of(daemon) == [f"{loopback:08X}:{19221:04X}"]
+
+
+def test_by_default_nothing_listens_and_other_users_can_reach_nothing(daemon):
+    daemon.start("-l", through=["sh", "-c", 'umask 0; exec "$@"', "sh"])
+    assert listening_addresses_of(daemon) == []
+    paths = [daemon.state_dir, daemon.run_dir, *daemon.state_dir.iterdir()]
+    paths += daemon.run_dir.iterdir()
+    assert [path for path in paths if path.stat().st_mode & stat.S_IRWXO] == []
+
+
+def cause_a_debug_line(daemon):
+    """Hang up on the status socket before the daemon can answer."""
+    os.kill(daemon.pid, signal.SIGSTOP)
+    os.waitid(os.P_PID, daemon.pid, os.WSTOPPED)
+    with socket.socket(socket.AF_UNIX) as client:
+        client.connect(str(daemon.run_dir / "status.sock"))
+    os.kill(daemon.pid, signal.SIGCONT)
+    daemon.status()
+
+
+def test_debug_lines_are_switched_on_and_off_by_the_file_and_by_the_command(daemon):
+    daemon.start("-l")
+    for switch in (
+        lambda is_on: (daemon.mountpoint / ".debug").write_text(f"{is_on:d}\n"),
+        lambda is_on: ask(daemon.run_dir, "debug", on=is_on),
+    ):
+        for is_on in (True, False):
+            switch(is_on)
+            cause_a_debug_line(daemon)
+    assert daemon.stop() == 0
+    periods = "\n".join(daemon.log).split("debug logging was switched")
+    assert ["] debug:" in period for period in periods] == [False, True, False, True, False]
+
+
+def test_the_history_has_the_last_changes_before_a_stop(daemon):
+    daemon.start("-l")
+    for number in range(3):
+        (daemon.mountpoint / f"last{number}").mkdir()
+    assert daemon.stop() == 0
+    places = [f"--state-dir={daemon.state_dir}", f"--mountpoint={daemon.mountpoint}"]
+    command = [Path(sys.executable).with_name("pmxcfs-ctl"), "history", "--json", *places]
+    lines = subprocess.run(command, capture_output=True, check=True).stdout.splitlines()
+    assert [json.loads(line)["action"] for line in lines] == ["mkdir"] * 3
+
+
+def test_the_memory_for_reading_a_crashed_daemons_journal_returns_to_the_system(daemon):
+    daemon.start("-l", "--history=0")
+    empty_kib = resident_kib_of(daemon.pid)
+    for _ in range(8):
+        (daemon.mountpoint / "large").write_bytes(os.urandom(MIB))
+    daemon.kill()
+    daemon.start("-l", "--history=0")
+    assert resident_kib_of(daemon.pid) - empty_kib < 15 * 1024  # 22 MiB if glibc keeps it
+
+
+def test_no_program_can_write_to_etc_pve_while_the_daemon_is_stopped(daemon, tmp_path):
+    """What it wrote would lie on the host's disk, and the next mount would hide it."""
+    (tmp_path / "layers").mkdir()
+    through = ["unshare", "--mount", "sh", "-ec", OWN_ETC, str(tmp_path / "layers")]
+    daemon.start("-l", "--mountpoint=/etc/pve", through=through)
+    assert "/etc/pve" not in open_files_of(daemon)
+    with Path(f"/proc/{daemon.pid}/ns/mnt").open() as mounts:
+        assert daemon.stop() == 0
+        enter = ["nsenter", f"--mount=/proc/{os.getpid()}/fd/{mounts.fileno()}"]
+        write = ["env", "LC_ALL=C", "touch", "/etc/pve/file"]
+        ended = subprocess.run([*enter, *write], capture_output=True, text=True, check=False)
+    assert "Operation not permitted" in ended.stderr
+
+
+def test_without_corosync_the_status_names_the_call_that_fails_for_each_service(daemon):
+    daemon.corosync_conf.write_text("totem {\n}\n")
+    daemon.start(without_network=True)
+
+    def check():
+        services = ask(daemon.run_dir, "status")["status"]["corosync"]
+        libraries = {each["service"]: str(each["trouble"]).partition("_")[0] for each in services}
+        assert libraries == {"quorum": "quorum", "cmap": "cmap", "tree": "cpg", "status": "cpg"}
+
+    eventually(check, within_s=WITHIN_S)
+
+
+def test_options_reach_the_parts_that_they_are_about(daemon):
+    def look():
+        """Return whether it uses pyfuse3, whether it has a history, and what fsync guarantees."""
+        libraries = Path(f"/proc/{daemon.pid}/maps").read_text()
+        has_history = (daemon.state_dir / "history.db").exists()
+        return "/pyfuse3/" in libraries, has_history, daemon.status()["fsync"]
+
+    daemon.corosync_conf.write_text("totem {\n}\n")
+    daemon.start("--fuse-binding=pyfuse3", "--history=0", "--fsync-wait=0", without_network=True)
+    assert look() == (True, False, "this node")
+    assert daemon.stop() == 0
+    daemon.start(without_network=True)
+    assert look() == (False, True, "nothing")  # it waits for a majority, and there is no corosync
+
+
+def test_an_earlier_releases_mark_of_unshared_changes_is_taken_over_and_removed(daemon):
+    daemon.start("-l")
+    for name in ("corosync.conf", "a", "b", "c"):
+        (daemon.mountpoint / name).touch()
+    version = daemon.status()["tree_version"]
+    assert daemon.stop() == 0
+    (daemon.state_dir / "config.db.past").unlink(missing_ok=True)
+    mark = daemon.state_dir / "config.db.unshared"
+    mark.write_text(f"{version}\n")
+
+    daemon.start("-l")
+    (daemon.mountpoint / "d").mkdir()
+    assert ask(daemon.run_dir, "status")["status"]["unshared_since"] == version
+    assert daemon.stop() == 0
+    assert not mark.exists()
+
+
+def test_the_status_says_why_management_tools_cannot_connect(daemon):
+    with socket.socket(socket.AF_UNIX) as predecessor:
+        predecessor.bind(f"\0{daemon.ipc_name}".ljust(108, "\0"))  # as libqb pads it
+        daemon.start("-l")
+        assert ask(daemon.run_dir, "status")["status"]["ipc_trouble"] is not None
