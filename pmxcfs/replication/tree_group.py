@@ -81,6 +81,7 @@ class TreeApplication:
         self.claims = Claims()
         self._chain = chain
         self._echoed = (0, 0)
+        self._has_unshown_copy = False
         self.is_standalone = False
         self.applied = 0
         self.applied_bytes = 0
@@ -176,14 +177,19 @@ class TreeApplication:
     def echo(self, now_s: int) -> Multicast:
         """Return an ECHO, whose delivery shows that the token has gone round since now."""
         self._echoed = (self._chain.era, self.memdb.tree.root.version)
+        self._has_unshown_copy = False
         return _remark(wire.MessageType.ECHO, wire.encode_echo(*self._echoed), now_s)
 
     @property
     def lacks_echo(self) -> bool:
-        """Whether the others may lack something, and no ECHO is under way to find that out."""
+        """Whether the others may lack something, and no ECHO is under way to find that out.
+
+        An ECHO after a copy also lets them delete the tree that they have stored for this node.
+        """
         version = self.memdb.tree.root.version
         is_unconfirmed = self.past is not None and self.past.absences.is_unconfirmed(version)
-        return is_unconfirmed and self._echoed != (self._chain.era, version)
+        is_due = is_unconfirmed or self._has_unshown_copy
+        return is_due and self._echoed != (self._chain.era, version)
 
     def hear_remark(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
         """Process a remark; one that makes no sense is ignored, as other daemons ignore all."""
@@ -268,6 +274,7 @@ class TreeApplication:
         self.reverted.begin(tree, changes, self.memdb.locks.steady_s(now_s))
         losing: Sequence[Effect] = ()
         if self.past is not None and self.me is not None:
+            self._has_unshown_copy = True
             losing = self.past.note_copy(ours, tree, self._winners, self.me.node_id, now_s)
         return [
             *losing,

@@ -246,6 +246,12 @@ def test_an_absence_costs_each_node_one_tree_and_none_without_a_change(tmp_path)
     assert not world.common_trees(NodeId(1))
 
 
+def test_a_node_that_never_writes_shows_in_a_busy_cluster_that_it_has_a_later_tree(tmp_path):
+    away = "stop 3; settle; write 1 /a 1; settle; restart 3; settle"
+    world = after(tmp_path, 3, f"{away}; write 1 /a 2; settle; tick 1; settle")
+    assert not world.common_trees(NodeId(1))
+
+
 def test_a_node_that_flaps_leaves_a_bounded_number_of_trees(tmp_path):
     flap = "stop 3; settle; write 1 /a {}; settle; restart 3; settle"
     world = after(tmp_path, 3, ";".join(flap.format(number) for number in range(10)))
