@@ -145,3 +145,13 @@ def test_a_separated_host_can_join_again(hosts):
     join(leaver)
     share_files([first, leaver])
     assert leaver.run("ls /etc/pve/nodes").split() == ["pve1", "pve2", "pve3"]
+
+
+def test_no_host_is_told_to_merge_after_all_this_and_an_absence(hosts):
+    first, _, leaver = hosts
+    leaver.run("systemctl stop pve-cluster")
+    share_files([first])
+    leaver.run("systemctl start pve-cluster")
+    share_files([first, leaver])
+    for host in (first, leaver):
+        assert "merge" not in host.run("! command -v pmxcfs-ctl || pmxcfs-ctl status")
