@@ -1,4 +1,4 @@
-"""Reads from a guest's configuration which guest it is, what it uses, and whether it is locked."""
+"""Reads from a guest's configuration which guest it is, and whether it is locked."""
 
 import re
 from typing import Final
@@ -18,9 +18,8 @@ _IDENTITIES: Final = tuple(
 )
 """What tells a guest from an earlier one with the same number, the most reliable first."""
 
-_DISK: Final = rb"(?:rootfs|(?:ide|sata|scsi|virtio|efidisk|tpmstate|unused|mp)\d+):"
-_STORAGE: Final = re.compile(rb"^" + _DISK + rb" *(?:file=|volume=)?([\w.-]+):", re.MULTILINE)
-_OF_THE_HOST: Final = re.compile(_DISK + rb"|(hostpci|usb|dev)\d+:|\[")
+DISK: Final = rb"(?:rootfs|(?:ide|sata|scsi|virtio|efidisk|tpmstate|unused|mp)\d+):"
+_OF_THE_HOST: Final = re.compile(DISK + rb"|(hostpci|usb|dev)\d+:|\[")
 
 
 def is_locked(file: File | None) -> bool:
@@ -45,11 +44,6 @@ def fits_any_node(old: File, new: File) -> bool:
     """Whether a change leaves alone a guest's disks, devices and snapshots, which a node holds."""
     lines = changed_lines(old.content, new.content)
     return not any(_OF_THE_HOST.match(line, 1) for line in lines)
-
-
-def storages_of(file: File | None) -> set[bytes]:
-    """Return the storages on which a guest has disks."""
-    return set() if file is None or file.guest is None else set(_STORAGE.findall(file.content))
 
 
 def _settings(file: File) -> bytes:

@@ -1,4 +1,4 @@
-"""Divides Proxmox VE's files into parts that are merged by themselves, and says what they name.
+"""Divides Proxmox VE's files into parts that are merged by themselves.
 
 The parsers keep comments and order, and give up on whatever they don't understand.
 """
@@ -8,10 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-GUEST: Final = "guest"
-
-Thing = tuple[str, bytes]
-"""What one part defines and others name: a kind and a name, such as ``("user", b"ann@pve")``."""
+from pmxcfs.merge.names import DEFINED_IN, Thing, claims_in, names_in
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +21,7 @@ class Part:
         meaning: the same for all ways to write it.
         defines: what exists because of it.
         names: what it refers to.
+        claims: what only one side may make use of, or change.
     """
 
     label: bytes
@@ -31,6 +29,7 @@ class Part:
     meaning: tuple[bytes, ...]
     defines: Thing | None = None
     names: frozenset[Thing] = frozenset()
+    claims: frozenset[Thing] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,39 +68,6 @@ _SECTION_WITH_SETTING: Final = re.compile(rb"^[\w.-]+(: *\S+)?[ \t\r]*\n[ \t]+\w
 _UNORDERED: Final = (b"content", b"content-dirs", b"nodes", b"exitnodes", b"resources")
 """Settings with a list that Proxmox VE puts in another order whenever it writes the file."""
 
-_DEFINED_IN: Final = {
-    b"storage.cfg": "storage",
-    b"ha/groups.cfg": "HA group",
-    b"sdn/zones.cfg": "zone",
-    b"sdn/vnets.cfg": "vnet",
-}
-_NAMED_IN: Final = {
-    b"ha/resources.cfg": {GUEST: rb"^\w+: *(\d+)", "HA group": rb"^[ \t]+group[ \t]+(\S+)"},
-    b"ha/rules.cfg": {GUEST: rb"^[ \t]+resources[ \t](.*)"},
-    b"replication.cfg": {GUEST: rb"^\w+: *(\d+)-"},
-    b"jobs.cfg": {
-        GUEST: rb"^[ \t]+(?:vmid|exclude)[ \t](.*)",
-        "pool": rb"^[ \t]+pool[ \t]+(\S+)",
-        "storage": rb"^[ \t]+storage[ \t]+(\S+)",
-    },
-    b"vzdump.cron": {GUEST: rb"\bvzdump (.*)"},
-    b"user.cfg": {GUEST: rb"(?:/vms/|^pool:[^:\n]*:[^:\n]*:)([\d, ]+)"},
-    b"sdn/vnets.cfg": {"zone": rb"^[ \t]+zone[ \t]+(\S+)"},
-    b"sdn/subnets.cfg": {"vnet": rb"^[ \t]+vnet[ \t]+(\S+)"},
-}
-_NAMED_BY_PATH: Final = {GUEST: rb"^firewall/(\d+)\.fw$", "storage": rb"^priv/storage/(.+)\.\w+$"}
-
-
-def names_in(path: bytes, text: bytes) -> frozenset[Thing]:
-    """Return what a file names, or some of its lines; this needs no parser."""
-    return frozenset(
-        (kind, name)
-        for patterns, where in ((_NAMED_IN.get(path, {}), text), (_NAMED_BY_PATH, path))
-        for kind, pattern in patterns.items()
-        for found in re.findall(pattern, where, re.MULTILINE)
-        for name in (re.findall(rb"\d+", found) if kind == GUEST else [found])
-    )
-
 
 def has_sections(path: bytes, content: bytes) -> bool:
     """Whether a file has the shape of ``storage.cfg``. HA's sections may have no settings."""
@@ -137,17 +103,19 @@ def _section(path: bytes, text: bytes, lines: list[bytes]) -> Part:
         if value and key in _UNORDERED:
             value = sorted(re.split(rb"[,;\s]+", value[0]))
         settings.append(b" ".join([key, *value]))
-    name, kind = header[1] or header[2], _DEFINED_IN.get(path)
+    name, kind = header[1] or header[2], DEFINED_IN.get(path)
     meaning = (b"".join(lines[0].split()), *settings)
     defines = None if kind is None else (kind, name)
-    return Part(b"section " + name, text, meaning, defines, names_in(path, text))
+    return Part(
+        b"section " + name, text, meaning, defines, names_in(path, text), claims_in(path, text)
+    )
 
 
 def _secrets(path: bytes, content: bytes) -> Iterator[Part]:
     """Yield the lines of ``priv/shadow.cfg`` or ``priv/token.cfg``, each with a user's secret."""
     for line in filter(bytes.strip, content.split(b"\n")):
         if path.endswith(b"shadow.cfg"):
-            kind, name = "user", line[: line.index(b":")] + b"@pve"
+            kind, name = "user", line[: line.index(b":")].removesuffix(b"@pve") + b"@pve"
         else:
             kind, name = "token", line[: line.index(b" ")]
         yield Part(b"the secret of " + name, line, (line,), None, frozenset([(kind, name)]))

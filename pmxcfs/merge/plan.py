@@ -7,18 +7,9 @@ from itertools import zip_longest
 from typing import Final
 
 from pmxcfs.merge.files import File, ThreeTrees, Versions
-from pmxcfs.merge.guests import fits_any_node, is_locked, is_same_guest, storages_of
-from pmxcfs.merge.parts import (
-    GUEST,
-    SECRETS,
-    SECTIONS,
-    Format,
-    Part,
-    Thing,
-    adds_nothing,
-    has_sections,
-    names_in,
-)
+from pmxcfs.merge.guests import fits_any_node, is_locked, is_same_guest
+from pmxcfs.merge.names import GUEST, Thing, names_and_claims
+from pmxcfs.merge.parts import SECRETS, SECTIONS, Format, Part, adds_nothing, has_sections
 from pmxcfs.merge.paths import MERGED_TREES, is_merged, pair_of
 from pmxcfs.merge.text import merged_text
 from pmxcfs.merge.users import USERS
@@ -53,6 +44,7 @@ class Reason(Enum):
     NEVER = "it is never merged"
     NAMES = "it names {}, which is not the same on both sides"
     NAMED = "this node has removed or replaced {}, which the cluster still names"
+    CLAIMED = "both sides have made a change that concerns {}"
     REMOVAL = "removed on this node"
     WITH_REMOVAL = "it goes with the removal of {}"
     EARLIER = "it was merged before, and may have been taken back since"
@@ -236,7 +228,8 @@ def _format_of(path: bytes, *contents: bytes) -> Format | None:
 def _by_parts(versions: Versions, trees: ThreeTrees) -> _FilePlan | None:
     """Compare the parts of a file; None if it has none, or was removed or renamed."""
     base, kept, current, path = versions.base, versions.kept, versions.current, versions.path
-    if kept is None or kept.path != path or kept.guest or (base and not current):
+    is_removed = base is not None and None in (kept, current)
+    if is_removed or any(file and (file.guest or file.path != path) for file in (kept, current)):
         return None
     if not versions.is_base_known or path == COROSYNC_CONF or not _has_place(versions, trees):
         return None
@@ -252,9 +245,7 @@ def _by_parts(versions: Versions, trees: ThreeTrees) -> _FilePlan | None:
         reason = _clash(own, now, Reason.BOTH) if is_step and not adds_nothing(now, was) else None
         if is_step or not adds_nothing(own, now):
             differences.append(_Difference(versions, was, own, now, is_step, reason))
-    is_only_ours = current == base and not (
-        base and says_the_same(path, kept.content, base.content)
-    )
+    is_only_ours = current == base and not (base and says_the_same(path, contents[1], contents[0]))
     return _FilePlan(versions, differences, kept if is_only_ours else current, form, theirs)
 
 
@@ -315,8 +306,9 @@ def _as_part(file: File | None, base: File | None) -> Part | None:
     if file is None:
         return None
     defines = None if file.guest is None else (GUEST, b"%d" % file.guest.vmid)
-    storages = {("storage", name) for name in storages_of(file) - storages_of(base)}
-    return Part(b"", file.content, (), defines, names_in(file.path, file.content) | storages)
+    return Part(
+        b"", file.content, (file.path, file.content), defines, *names_and_claims(file, base)
+    )
 
 
 def _has_place(versions: Versions, trees: ThreeTrees) -> bool:
@@ -363,9 +355,15 @@ def _decide(differences: Sequence[_Difference], removals: Removals) -> None:
         for each in differences
         if each.reason is not None or each.versions.current != each.versions.base
     }
-    for step in steps:
-        if step.is_taken and pair_of(step.versions.path) in renewed - {None}:
+    theirs = [each.current for each in differences if not adds_nothing(each.current, each.base)]
+    claimed = {claim for part in theirs if part for claim in part.claims}
+    named = {name for part in theirs if part for name in part.names}
+    for step in (step for step in steps if step.is_taken):
+        own = step.kept or Part(b"", b"", ())
+        if pair_of(step.versions.path) in renewed - {None}:
             step.reason = Reason.PAIR
+        elif both := ((own.claims | own.names) & claimed) | (own.claims & named):
+            step.reason, step.thing = Reason.CLAIMED, min(both)
     _spread(differences, Reason.NAMES, Reason.NAMED)
     if removals is Removals.TOO:
         return
@@ -388,6 +386,8 @@ def _spread(differences: Sequence[_Difference], naming: Reason, removing: Reason
         for each in differences:
             if not each.is_taken and _is_disputed(each):
                 disputed |= {part.defines for part in (each.kept, each.current) if part}
+            if each.reason is not None and each.kept is not None:
+                disputed |= each.kept.claims
             if not each.is_taken and each.current is not None:
                 in_use |= each.current.names
         is_stable = True

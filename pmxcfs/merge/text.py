@@ -32,7 +32,13 @@ def merged_text(base: bytes, kept: bytes, current: bytes) -> bytes | None:
     text = b"".join(line for _, line in result)
     before = _keys(ours) | _keys(theirs)
     is_any_twice = any(count > 1 >= before[key] for key, count in _keys(result).items())
-    return None if is_any_twice or _lines(text) != result else text
+    was, own, other, now = map(Counter, (old, ours, theirs, result))
+    is_any_back = any(  # one side has moved a line that the other has removed or moved too
+        was[line] in (own[line], other[line]) and count != own[line] + other[line] - was[line]
+        for line, count in now.items()
+        if line[1].strip()
+    )
+    return None if is_any_twice or is_any_back or _lines(text) != result else text
 
 
 def changed_lines(old: bytes, new: bytes) -> list[bytes]:

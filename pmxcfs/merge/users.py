@@ -9,7 +9,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from pmxcfs.merge.parts import GUEST, Format, Part, Thing
+from pmxcfs.merge.names import GUEST, Thing
+from pmxcfs.merge.parts import Format, Part
 
 _BLOCKS: Final = ((b"user", b"token"), (b"group",), (b"pool",), (b"role",), (b"acl",))
 """The order of lines. Proxmox VE ignores a line that names something from a later one."""
@@ -33,7 +34,7 @@ def _split(_path: bytes, content: bytes) -> Iterator[Part]:
 def _parts_of(*fields: bytes) -> Iterator[Part]:
     match (*fields, *[b""] * (5 - len(fields))):
         case (b"user", name, *_) if name:
-            yield _definition(fields)
+            yield _definition(fields, ("realm", name.rpartition(b"@")[2]))
         case (b"token", name, *_) if name:
             yield _definition(fields, ("user", name.rpartition(b"!")[0]))
         case (b"role", name, privileges, b"", b""):

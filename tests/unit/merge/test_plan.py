@@ -113,7 +113,7 @@ def test_a_guest_is_laid_out_and_so_is_what_names_it(there, here, reason):
     plan = merged([*there, *(write(*each) for each in naming.items())], here, [write(VM, guest())])
     found = reasons(plan)
     assert plan.changes == ()
-    assert {path: found.pop(path) for path in naming} == dict.fromkeys(naming, Reason.NAMES)
+    assert {found.pop(path) for path in naming} <= {Reason.NAMES, Reason.CLAIMED}
     assert list(found.values()) == [reason]
 
 
@@ -132,6 +132,49 @@ def test_no_guest_gets_a_disk_on_a_storage_that_the_other_side_has_removed(step,
     sides = [[write(VM, guest(more="scsi0: local:100/a.raw\n"))], [write("storage.cfg", "")]]
     plan = merged(*sides[::step], [write(VM, guest())])
     assert (plan.changes, list(reasons(plan).values())) == ((), [reason])
+
+
+FW, RULES = "firewall/cluster.fw", "[RULES]\n\nIN ACCEPT -p tcp\nIN ACCEPT -p udp\n"
+ALIASES = "[ALIASES]\n\nfoo 10.0.0.2\nbar 10.0.0.3\n\n[group web]\n\nIN DROP\n\n"
+
+
+@pytest.mark.parametrize("step", [1, -1])
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        (
+            write(FW, f"{ALIASES}{RULES}IN DROP -source dc/foo\n"),
+            write(FW, ALIASES.replace("foo 10.0.0.2\n", "") + RULES),
+        ),
+        (write("firewall/100.fw", "[RULES]\nGROUP web\n"), write(FW, RULES)),
+        (write("ha/rules.cfg", "a: r\n\tresources vm:100\n"), write("ha/resources.cfg", "")),
+        (
+            write("ha/rules.cfg", "a: r\n\tresources vm:100\n"),
+            write("ha/rules.cfg", "a: s\n\tresources vm:101,vm:100\n"),
+        ),
+        (write(VM, guest(more="hostpci0: mapping=gpu\n")), write("mapping/pci.cfg", "")),
+        (write("user.cfg", "user:eve@corp:1:0::::::\n"), write("domains.cfg", "")),
+        (
+            write("sdn/vnets.cfg", "vnet: a\n\ttag 2\n"),
+            write("sdn/vnets.cfg", "vnet: b\n\ttag 2\n"),
+        ),
+        (write("replication.cfg", "local: 100-0\n\ttarget two\n"), move(VM, MOVED)),
+    ],
+)
+def test_changes_that_proxmox_would_not_accept_together_are_not_merged(one, other, step):
+    before = [
+        *(write(VM, guest()), write(FW, ALIASES + RULES), write("ha/resources.cfg", "vm: 100\n")),
+        *(write("mapping/pci.cfg", "gpu\n\tmap a\n"), write("domains.cfg", "ldap: corp\n\ta b\n")),
+    ]
+    plan = merged(*[[one], [other]][::step], before)
+    assert (plan.changes, len(plan.conflicts)) == ((), 1)
+    assert changes(merged([(one, other)[step < 0]], [], before))
+
+
+def test_firewalls_of_two_guests_may_use_one_group_and_have_sets_of_one_name():
+    text = "[IPSET ipfilter-net0]\n10.0.0.1\n[RULES]\nGROUP web\n"
+    sides = ([write(f"firewall/{number}.fw", text)] for number in (100, 101))
+    assert changes(merged(*sides, [write(FW, ALIASES)])) == {"firewall/100.fw": text}
 
 
 def test_a_file_that_was_being_saved_when_the_split_began_is_new():

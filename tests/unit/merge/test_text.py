@@ -21,6 +21,7 @@ def test_changes_of_different_lines_are_combined():
         (RULES, RULES + b"IN ACCEPT\n", RULES.replace(b"IN DROP\n", b"IN DROP\n[group b]\n")),
         (RULES, b"[OPTIONS]\nenable: 1\n" + RULES, RULES + b"[OPTIONS]\nenable: 0\n"),
         (b"a = 1\nb = 1\n", b"c = 1\na = 1\nb = 1\n", b"a = 1\nb = 1\nc = 2\n"),
+        (b"1\n2\n3\n4\n", b"2\n3\n4\n1\n", b"2\n3\n4\n"),
         (b"x: 1\ny: 1\nz: 1\n", b"cores: 1\nx: 1\ny: 1\nz: 1\n", b"x: 1\ny: 1\nz: 1\ncores: 2\n"),
         (b"a\0\nb\nc\n", b"A\0\nb\nc\n", b"a\0\nb\nC\n"),
         (b"\xff\nb\nc\n", b"A\nb\nc\n", b"\xff\nb\nC\n"),

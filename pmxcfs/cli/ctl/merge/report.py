@@ -95,6 +95,8 @@ def show_ways_out(directory: Path, mountpoint: Path, numbers: Mapping[Versions, 
         target = (mountpoint / path).with_name(f"{free}.conf")
         out.print(f"\nTo have this node's guest {versions.kept.key!r} as {free}, which is free:")
         out.print(f"    cp -i {_word(directory / SIDES[1] / path)} {_word(target)}")
+        if (rules := directory / SIDES[1] / f"firewall/{versions.kept.key!r}.fw").exists():
+            out.print(f"    cp -i {_word(rules)} {_word(mountpoint / f'firewall/{free}.fw')}")
 
 
 def _show_list(title: str, lines: Iterable[str]) -> None:

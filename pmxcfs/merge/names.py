@@ -1,0 +1,113 @@
+"""Says what the entries of Proxmox VE's files define, name and claim.
+
+An entry *names* what must exist for it: a right names its user. It *claims* what no entry of the
+other side may have to do with: a VLAN can only belong to one vnet. Patterns find these in any lines
+of a file, so they also work where a parser gives up.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from pmxcfs.merge.files import File
+from pmxcfs.merge.guests import DISK
+from pmxcfs.merge.text import changed_lines
+
+Thing = tuple[str, bytes]
+"""A kind and a name, such as ``("user", b"ann@pve")``."""
+
+GUEST: Final = "guest"
+_RESOURCE: Final = "HA resource"
+_RULES: Final = "the HA rules of guest"
+_PLACE: Final = "the node and replication of guest"
+_FIREWALL: Final = "the firewall's"
+_NUMBERED: Final = (GUEST, _RESOURCE, _RULES, _PLACE)
+
+DEFINED_IN: Final = {
+    b"storage.cfg": "storage",
+    b"domains.cfg": "realm",
+    b"ha/groups.cfg": "HA group",
+    b"ha/resources.cfg": _RESOURCE,
+    b"mapping/pci.cfg": "PCI mapping",
+    b"mapping/usb.cfg": "USB mapping",
+    b"mapping/directory.cfg": "directory mapping",
+    b"sdn/zones.cfg": "zone",
+    b"sdn/vnets.cfg": "vnet",
+}
+"""What the sections of a file are."""
+
+
+def _setting(key: bytes) -> bytes:
+    return rb"^[ \t]+(?:%b)[ \t]+(.*\S)" % key
+
+
+_NAMED_IN: Final = {
+    b"ha/resources.cfg": {GUEST: rb"^\w+: *(\d+)", "HA group": _setting(b"group")},
+    b"ha/rules.cfg": dict.fromkeys((GUEST, _RESOURCE), _setting(b"resources")),
+    b"replication.cfg": {GUEST: rb"^\w+: *(\d+)-"},
+    b"jobs.cfg": {
+        GUEST: _setting(b"vmid|exclude"),
+        **{kind: _setting(kind.encode()) for kind in ("pool", "storage", "realm")},
+    },
+    b"vzdump.cron": {GUEST: rb"\bvzdump (.*)"},
+    b"user.cfg": {GUEST: rb"(?:/vms/|^pool:[^:\n]*:[^:\n]*:)([\d, ]+)"},
+    b"sdn/vnets.cfg": {"zone": _setting(b"zone")},
+    b"sdn/subnets.cfg": {"vnet": _setting(b"vnet")},
+}
+_NAMED_BY_PATH: Final = {GUEST: rb"^firewall/(\d+)\.fw$", "storage": rb"^priv/storage/(.+)\.\w+$"}
+_NAMED_BY_GUESTS: Final = {
+    "storage": rb"^" + DISK + rb" *(?:file=|volume=)?([\w.-]+):",
+    "PCI mapping": rb"^hostpci\d+:.*\bmapping=([\w.-]+)",
+    "USB mapping": rb"^usb\d+:.*\bmapping=([\w.-]+)",
+    "directory mapping": rb"^virtiofs\d+: *(?:.*\bdirid=)?([\w.-]+)",
+    "vnet": rb"^net\d+:.*\bbridge=([\w.-]+)",
+}
+_CLAIMED_IN: Final = {
+    b"ha/rules.cfg": {_RULES: _setting(b"resources")},
+    b"replication.cfg": {_PLACE: rb"^\w+: *(\d+)-"},
+    b"sdn/vnets.cfg": {"tag": _setting(b"tag")},
+}
+_FIREWALL_DEFINES: Final = re.compile(rb"\[(?:aliases\] |ipset |group )([\w-]+)", re.IGNORECASE)
+_FIREWALL_NAMES: Final = re.compile(
+    rb"(?:\] \|?group|-source|-dest|\[ipset [^]]*\]) [+!]?(?:\w+/)?([a-z][\w-]*)", re.IGNORECASE
+)
+
+
+def names_in(path: bytes, text: bytes) -> frozenset[Thing]:
+    """Return what some lines of a file name."""
+    return _found(_NAMED_IN.get(path, {}), text) | _found(_NAMED_BY_PATH, path)
+
+
+def claims_in(path: bytes, text: bytes) -> frozenset[Thing]:
+    """Return what some lines of a file claim."""
+    return _found(_CLAIMED_IN.get(path, {}), text)
+
+
+def names_and_claims(file: File, base: File | None) -> tuple[frozenset[Thing], frozenset[Thing]]:
+    """Return both for a whole file. Of guests and firewalls, only what is new since a base."""
+    names, old = names_in(file.path, file.content), b"" if base is None else base.content
+    if file.guest is not None:
+        is_moved = base is not None and base.path != file.path
+        names = _found(_NAMED_BY_GUESTS, file.content) - _found(_NAMED_BY_GUESTS, old)
+        return names, frozenset([(_PLACE, b"%d" % file.guest.vmid)] * is_moved)
+    if not file.path.endswith(b".fw"):
+        return names, claims_in(file.path, file.content)
+    # Aliases, IP sets and groups are those of the same file, or else those of the cluster.
+    own = b"" if file.path == b"firewall/cluster.fw" else b" in " + file.path
+    gained = [line for line in changed_lines(old, file.content) if line.startswith(b"+")]
+    used = _FIREWALL_NAMES.findall(b"\n".join(gained))
+    before, after = (
+        set(_FIREWALL_DEFINES.findall(b"\n".join(changed_lines(b"", text))))
+        for text in (old, file.content)
+    )
+    names |= {(_FIREWALL, name.lower() + scope) for name in used for scope in (b"", own)}
+    return names, frozenset((_FIREWALL, name.lower() + own) for name in before ^ after)
+
+
+def _found(patterns: Mapping[str, bytes], text: bytes) -> frozenset[Thing]:
+    return frozenset(
+        (kind, name)
+        for kind, pattern in patterns.items()
+        for found in re.findall(pattern, text, re.MULTILINE)
+        for name in (re.findall(rb"\d+", found) if kind in _NUMBERED else [found])
+    )
