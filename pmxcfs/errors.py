@@ -32,6 +32,10 @@ class ProtocolError(Exception):
     """A peer has violated the protocol."""
 
 
+class CommandError(Exception):
+    """An operator's command cannot be carried out; the text says why, and what to do."""
+
+
 class StorageError(Exception):
     """This node's database cannot be read or written."""
 

@@ -107,6 +107,11 @@ class Options:
         return self.run_dir / "cfs-restart-flag"
 
 
+def host_name() -> str:
+    """Return this host's name without its domain, which is the default name of its node."""
+    return os.uname().nodename.partition(".")[0]
+
+
 def behind_links(database: Path) -> Path:
     """Resolve a link to a database: SQLite keeps its logs beside the file, not beside the link."""
     return database.resolve() if database.is_symlink() else database
@@ -188,7 +193,7 @@ def parse(arguments: list[str], *, is_service: bool = False) -> Options:
         print(f"{parser.prog}: unexpected argument {rest[0]!r}", file=sys.stderr)
         sys.exit(ExitStatus.FAILURE)  # as the C daemon does
     return Options(
-        node_name=found.nodename or os.uname().nodename.partition(".")[0],
+        node_name=found.nodename or host_name(),
         has_given_name=found.nodename is not None,
         mountpoint=found.mountpoint,
         state_dir=found.state_dir,

@@ -27,7 +27,7 @@ from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
 from pmxcfs import __version__
-from pmxcfs.conf.identity import listed_hosts
+from pmxcfs.conf.identity import tree_hosts
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import FsyncDriver, SharedSync
 from pmxcfs.node.status_driver import StatusDriver
@@ -147,7 +147,7 @@ class NodeCollector(Collector):
         yield gauges("pmxcfs_synced", "Whether this node is in sync with a group.", "group", synced)
         yield gauge("pmxcfs_members", "Members of the tree's group.", len(replica.members))
         nodes = membership.info.nodes if membership.info is not None else ()
-        invited = {host.node_id for host in listed_hosts(replica).values() if host.is_invited}
+        invited = {host.node_id for host in tree_hosts(replica) if host.is_invited}
         nodes = tuple(node for node in nodes if node.node_id not in invited)
         online = sum(membership.is_online(node.node_id) for node in nodes)
         yield gauges(

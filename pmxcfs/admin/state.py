@@ -23,7 +23,7 @@ from pmxcfs.admin.node_report import (
     TreeReport,
     WaitReport,
 )
-from pmxcfs.conf.identity import awaited_names, listed_hosts
+from pmxcfs.conf.identity import awaited_names, tree_hosts
 from pmxcfs.ids import NodeId, value
 from pmxcfs.node.callers import CALLERS_MAX
 from pmxcfs.node.driver import Driver
@@ -191,7 +191,7 @@ def _member(
     ip = membership.ip_of(node.name)
     measured_s = status.node.status.measured_s.get(node.name)
     pids = [member.pid for member in replica.members if member.node_id == node.node_id]
-    host = listed_hosts(replica).get(node.node_id)
+    host = next((each for each in tree_hosts(replica) if each.node_id == node.node_id), None)
     return {
         "node_id": node.node_id,
         "name": node.name,

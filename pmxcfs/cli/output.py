@@ -25,6 +25,8 @@ out = Console(
 )
 notes = Console(stderr=True, highlight=False, markup=False, soft_wrap=True)
 
+AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, for programs.")]
+
 
 def print_table(table: Table) -> None:
     """Print a table without trailing blanks."""
@@ -67,12 +69,23 @@ def version_option(program: str) -> Any:  # noqa: ANN401  # typer does not say w
     return typer.Option("--version", is_eager=True, callback=show, help=about)
 
 
-def add_version(app: typer.Typer, program: str) -> None:
-    """Add the option ``--version`` to a program that has no others before the command."""
+def new_program(name: str, about: str) -> typer.Typer:
+    """Return a program without commands yet, which has ``--help`` and ``--version``."""
+    app = typer.Typer(
+        name=name,
+        help=about,
+        no_args_is_help=True,
+        add_completion=False,
+        pretty_exceptions_enable=False,
+        rich_markup_mode=None,  # plain text is wrapped to the width of the terminal
+        context_settings={"help_option_names": ["-h", "--help"]},
+    )
 
     @app.callback()
-    def options(is_wanted: Annotated[bool, version_option(program)] = False) -> None:
+    def options(is_wanted: Annotated[bool, version_option(name)] = False) -> None:
         """"""
+
+    return app
 
 
 def printable(name: bytes) -> str:

@@ -27,7 +27,7 @@ is never a reason to refuse. When in doubt, put the rule into ``likely_mistakes`
     consequences        what a change does to the nodes that are present
     editing             adds and removes hosts, and keeps all other lines
     identity            tells one cluster from another, before their trees meet
-    device              the votes of a quorum device
+    running             asks the running corosync for its votes, links and versions
 
 Nothing here uses corosync's libraries, so the tools can import it. ``pmxcfs.corosync.config_file``
 writes the host's file, and the verbs are in ``pmxcfs.cli.ctl.cluster``.

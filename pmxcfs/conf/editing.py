@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 from pmxcfs.conf.rules import problems
 from pmxcfs.conf.text import Configuration, ConfProblem, Section, host_of, read
+from pmxcfs.errors import CommandError
 
 _WORD = re.compile(r"[^\s{}#]+")
 
@@ -31,7 +32,7 @@ logging {{
 """
 
 
-class ConfError(Exception):
+class ConfError(CommandError):
     """The text cannot be used, or not be changed in this way; the text says why."""
 
 

@@ -13,10 +13,9 @@ from winning, in whatever order its corosync and its daemon are configured and s
 Source: docs/protocol/replication.md, "Newcomers".
 """
 
-from collections.abc import Iterable, Mapping
 from enum import Enum, auto
 
-from pmxcfs.conf.text import Host, host_of, ip_of, is_sample, settings_of
+from pmxcfs.conf.text import Host, ip_of, is_sample, settings_of
 from pmxcfs.ids import NodeId, value
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.replica import Replica
@@ -74,16 +73,11 @@ def cluster_of(text: bytes) -> Cluster | None:
     return Cluster(name, frozenset(found.hosts), uuid) if found.hosts else None
 
 
-def hosts_of(nodes: Iterable[Mapping[str, str]]) -> frozenset[Host]:
-    """Return the hosts of a list, whose settings are given by their keys."""
-    return frozenset(map(host_of, nodes))
-
-
 class JoinDecision(Enum):
     """Whether a node may join the group with its tree."""
 
     JOIN = auto()
-    BEGIN_ANEW = auto()
+    RESET = auto()
     """Its tree is another cluster's, and the host's file is that of the cluster to join."""
     WAIT = auto()
     """Its tree is another cluster's, and the host's file is not that of the cluster to join."""
@@ -104,7 +98,7 @@ def judge(own: Cluster | None, host: Cluster | None, running: Cluster | None) ->
         running = host  # whose text has the UUID, too
     if not own.is_another_than(running):
         return JoinDecision.JOIN
-    return JoinDecision.BEGIN_ANEW if is_host_running else JoinDecision.WAIT
+    return JoinDecision.RESET if is_host_running else JoinDecision.WAIT
 
 
 def is_to_change(own: Cluster | None, host: Cluster | None) -> bool:
@@ -120,16 +114,15 @@ def tree_cluster(replica: Replica) -> Cluster | None:
     return None if conf is None else cluster_of(conf.data)
 
 
-def listed_hosts(replica: Replica) -> dict[int, Host]:
-    """Return the hosts in the corosync.conf of a node's tree, by their ids."""
+def tree_hosts(replica: Replica) -> frozenset[Host]:
+    """Return the hosts in the corosync.conf of a node's tree."""
     cluster = tree_cluster(replica)
-    return {} if cluster is None else {host.node_id: host for host in cluster.hosts}
+    return frozenset() if cluster is None else cluster.hosts
 
 
 def address_of(replica: Replica) -> str | None:
     """Return the IP address that the tree's corosync.conf has for this node, if it has one."""
-    cluster = tree_cluster(replica)
-    for host in cluster.hosts if cluster is not None else ():
+    for host in tree_hosts(replica):
         if host.name == replica.node_name and not host.is_loopback and ip_of(host.address):
             return str(ip_of(host.address))
     return None
@@ -137,22 +130,15 @@ def address_of(replica: Replica) -> str | None:
 
 def is_removed(replica: Replica) -> bool:
     """Whether the tree's corosync.conf lists others, and not this node."""
-    cluster = tree_cluster(replica)
-    if cluster is None or cluster.is_sample:
-        return False
-    return all(host.name != replica.node_name for host in cluster.hosts)
+    names = {host.name for host in tree_hosts(replica)}
+    return bool(names) and replica.node_name not in names and not is_sample(tree_hosts(replica))
 
 
 def awaited_names(replica: Replica) -> list[str]:
     """Return the names of the nodes that a newcomer waits for, since they may have the files."""
-    cluster = tree_cluster(replica)
     present = {member.node_id for member in replica.members} - {replica.node_id}
-    hosts = cluster.hosts if cluster is not None else frozenset()
-    return sorted(
-        host.name
-        for host in hosts
-        if host.node_id not in present and host.name != replica.node_name
-    )
+    absent = (host.name for host in tree_hosts(replica) if host.node_id not in present)
+    return sorted(name for name in absent if name != replica.node_name)
 
 
 def may_bootstrap(replica: Replica, running: Cluster | None) -> bool:

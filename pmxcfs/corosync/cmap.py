@@ -9,15 +9,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from pmxcfs._corosync import ffi, lib
-from pmxcfs.corosync.handle import (
-    Calls,
-    Code,
-    Handle,
-    ask_in_time,
-    callback_failed,
-    check,
-    note_received,
-)
+from pmxcfs.corosync.handle import Code, Handle, ask_in_time, callback_failed, callbacks, check
 from pmxcfs.corosync.reconnecting import Timing, Watch
 from pmxcfs.ids import NodeId
 from pmxcfs.status.state import ClusterInfo, ClusterNode
@@ -63,14 +55,7 @@ class CmapHandle(Handle[bool]):
     """A connection to the configuration map; dispatch returns one True per changed key."""
 
     def __init__(self) -> None:
-        super().__init__(
-            Calls(
-                "cmap",
-                fd_get=lib.cmap_fd_get,
-                dispatch=ffi.addressof(lib, "cmap_dispatch"),
-                finalize=lib.cmap_finalize,
-            )
-        )
+        super().__init__("cmap")
 
     def read(self) -> dict[str, Value]:
         """Return all keys about the cluster and its nodes. Blocks.
@@ -171,14 +156,18 @@ def _other_votes(values: Mapping[str, Value], node_votes: Sequence[int]) -> int:
     return max(device_votes, missing, 0)
 
 
-def _nodes(values: Mapping[str, Value]) -> Iterator[ClusterNode]:
-    """Yield the nodes that count, in the order of their places in the list."""
+def node_settings(values: Mapping[str, Value]) -> list[dict[str, Value]]:
+    """Return the settings of each node, in the order of corosync's list."""
     fields_of: dict[int, dict[str, Value]] = {}
     for key, value in values.items():
         place, _, field = key.removeprefix(NODE_PREFIX).partition(".")
         if key.startswith(NODE_PREFIX) and place.isdecimal() and field:
             fields_of.setdefault(int(place), {})[field] = value
-    for _, fields in sorted(fields_of.items()):
+    return [fields for _, fields in sorted(fields_of.items())]
+
+
+def _nodes(values: Mapping[str, Value]) -> Iterator[ClusterNode]:
+    for fields in node_settings(values):
         node_id, name = fields.get("nodeid"), fields.get("name", fields.get("ring0_addr"))
         if isinstance(node_id, int) and node_id and isinstance(name, str) and name:
             votes = fields.get("quorum_votes")
@@ -233,4 +222,4 @@ def pmxcfs_cmap_notified(
     user_data: "CData",
 ) -> None:
     """Note that something has changed; it is read later."""
-    note_received(True)
+    callbacks.received.append(True)

@@ -10,16 +10,7 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
 from pmxcfs._corosync import ffi, lib
-from pmxcfs.corosync.handle import (
-    Calls,
-    Code,
-    CorosyncError,
-    Handle,
-    callback_failed,
-    callbacks,
-    check,
-    note_received,
-)
+from pmxcfs.corosync.handle import Code, CorosyncError, Handle, callback_failed, callbacks, check
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication.events import ConfigurationChange, Delivered
 
@@ -37,14 +28,7 @@ class CpgHandle(Handle[CpgEvent]):
     """
 
     def __init__(self) -> None:
-        super().__init__(
-            Calls(
-                "cpg",
-                fd_get=lib.cpg_fd_get,
-                dispatch=ffi.addressof(lib, "cpg_dispatch"),
-                finalize=lib.cpg_finalize,
-            )
-        )
+        super().__init__("cpg")
         self.me = Member(NodeId(0), Pid(0))
         self._group: bytes | None = None
         self._unfragmented_bytes_max = 0
@@ -181,7 +165,7 @@ def pmxcfs_cpg_changed(
     joined_count: int,
 ) -> None:
     """Keep a configuration change."""
-    note_received(
+    callbacks.received.append(
         ConfigurationChange(
             _members(members, member_count),
             _members(left, left_count),

@@ -15,17 +15,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from enum import IntEnum
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar, TypeVarTuple, Unpack
+from typing import Any, ClassVar, Final, Generic, TypeVar, TypeVarTuple, Unpack
 
 import trio
 
 from pmxcfs._corosync import ffi, lib
-from pmxcfs.ids import value
 from pmxcfs.loop.threads import in_thread
-
-if TYPE_CHECKING:
-    from pmxcfs._corosync import CData
-
 
 PIECE = 64
 """How many events one dispatch returns: enough for an efficient transaction, and few enough not to
@@ -106,25 +101,10 @@ def check(code: int, call: str) -> None:
         raise CorosyncError(code, call)
 
 
-@value(frozen=True, slots=True)
-class Calls:
-    """The functions of a library that every connection needs; each returns an error code.
-
-    Attributes:
-        dispatch: its address, for ``lib.pmxcfs_dispatch``.
-    """
-
-    service: str
-    fd_get: "Callable[[int, CData], int]"
-    dispatch: Any  # CData, which mypyc would look for at run time
-    finalize: Callable[[int], int]
-
-
 class Handle(ABC, Generic[Received]):
     """A connection to a service of corosync. It is opened and closed once.
 
-    Args:
-        calls: the library's functions.
+    ``service`` is the prefix of the library's functions: cpg, quorum or cmap.
 
     Attributes:
         fd: readable when there is something to dispatch.
@@ -133,8 +113,9 @@ class Handle(ABC, Generic[Received]):
     _table_lock: ClassVar[threading.Lock] = threading.Lock()
     """The libraries' tables of handles are not made for two threads that open or close."""
 
-    def __init__(self, calls: Calls) -> None:
-        self._calls = calls
+    def __init__(self, service: str) -> None:
+        self._service = service
+        self._dispatch: Any = ffi.addressof(lib, f"{service}_dispatch")
         self._requests = threading.Lock()
         self._id: int | None = None
         self._fault: CorosyncError | None = None
@@ -192,15 +173,15 @@ class Handle(ABC, Generic[Received]):
             CorosyncError: the connection is lost, and everything received before was returned.
         """
         if self._id is None:
-            raise CorosyncError(Code.BAD_HANDLE, f"{self._calls.service}_dispatch")
+            raise CorosyncError(Code.BAD_HANDLE, f"{self._service}_dispatch")
         received: list[Received] = []
         if self._fault is None:
             callbacks.received, callbacks.failure = received, None
-            code = lib.pmxcfs_dispatch(self._calls.dispatch, self._id, PIECE)
+            code = lib.pmxcfs_dispatch(self._dispatch, self._id, PIECE)
             if callbacks.failure is not None:
                 raise callbacks.failure
             if code and code not in _TEMPORARY:
-                self._fault = CorosyncError(code, f"{self._calls.service}_dispatch")
+                self._fault = CorosyncError(code, f"{self._service}_dispatch")
         if self._fault is not None and not received:
             raise self._fault
         return received
@@ -218,12 +199,13 @@ class Handle(ABC, Generic[Received]):
 
     def _open_id(self, what: str) -> int:
         if self._id is None:
-            raise CorosyncError(Code.BAD_HANDLE, f"{self._calls.service}_{what}")
+            raise CorosyncError(Code.BAD_HANDLE, f"{self._service}_{what}")
         return self._id
 
     def _get_fd(self, handle_id: int) -> int:
         fd = ffi.new("int *")
-        check(self._calls.fd_get(handle_id, fd), f"{self._calls.service}_fd_get")
+        call = f"{self._service}_fd_get"
+        check(getattr(lib, call)(handle_id, fd), call)
         return int(fd[0])
 
     def _finalize(self) -> None:
@@ -231,7 +213,7 @@ class Handle(ABC, Generic[Received]):
         handle_id, self._id = self._id, None
         if handle_id is not None:
             with self._table_lock:
-                self._calls.finalize(handle_id)
+                getattr(lib, f"{self._service}_finalize")(handle_id)
         if self._line is not None:
             self._line.close()
 
@@ -245,11 +227,6 @@ class _Callbacks:
 
 
 callbacks: Final = _Callbacks()
-
-
-def note_received(value: object) -> None:
-    """Keep the arguments of a C callback; ``dispatch`` returns them."""
-    callbacks.received.append(value)
 
 
 def callback_failed(
@@ -282,18 +259,6 @@ async def ask_in_time(
         return await in_worker(request, *arguments)
     handle.cut()
     raise CorosyncError(Code.TIMEOUT, f"corosync's {request.__name__}")
-
-
-async def open_with_notice(
-    handle: Handle[Any], after_s: float, on_late: Callable[[], None]
-) -> None:
-    """Open a connection; call ``on_late``, from another thread, if that takes long.
-
-    That wait has no bound: there is nothing to cut yet, and trying again would only wait again. It
-    ends when corosync answers or dies.
-    """
-
-    await in_worker(with_notice, handle.open, after_s, on_late)
 
 
 def with_notice(call: Callable[[], Result], after_s: float, on_late: Callable[[], None]) -> Result:

@@ -11,12 +11,7 @@ from functools import partial
 import trio
 
 from pmxcfs.corosync.cpg import CpgHandle
-from pmxcfs.corosync.handle import (
-    CorosyncError,
-    ask_in_time,
-    close_in_time,
-    open_with_notice,
-)
+from pmxcfs.corosync.handle import CorosyncError, ask_in_time
 from pmxcfs.corosync.quorum import QuorumWatch
 from pmxcfs.corosync.reconnecting import Restarts, Timing, Trouble
 from pmxcfs.corosync.sender import Sender
@@ -135,8 +130,7 @@ class CpgGroup:
         """
         handle = CpgHandle()
         try:
-            await open_with_notice(handle, self._timing.answer_s_max, self._restarts.note_silence)
-            self._restarts.note_connected()
+            await self._restarts.connect(handle)
             await self._be_member(handle)
         except CorosyncError as error:
             self._restarts.note_failure(error)
@@ -147,8 +141,7 @@ class CpgGroup:
             if others is not None:
                 raise others from None
         finally:
-            if not await close_in_time(handle, self._timing.close_s_max):
-                self._log.warning("corosync does not answer, cutting the connection")
+            await self._restarts.close(handle)
 
     async def _be_member(self, handle: CpgHandle) -> None:
         self._leave_asked = trio.Event()

@@ -11,15 +11,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from pmxcfs._corosync import ffi, lib
-from pmxcfs.corosync.handle import (
-    Calls,
-    Code,
-    CorosyncError,
-    Handle,
-    callback_failed,
-    check,
-    note_received,
-)
+from pmxcfs.corosync.handle import Code, CorosyncError, Handle, callback_failed, callbacks, check
 from pmxcfs.corosync.reconnecting import Timing, Watch
 from pmxcfs.ids import NodeId, value
 
@@ -39,20 +31,13 @@ class QuorumHandle(Handle[Notice]):
     """A connection to the quorum service; dispatch returns a notice per change."""
 
     def __init__(self) -> None:
-        super().__init__(
-            Calls(
-                "quorum",
-                fd_get=lib.quorum_fd_get,
-                dispatch=ffi.addressof(lib, "quorum_dispatch"),
-                finalize=lib.quorum_finalize,
-            )
-        )
+        super().__init__("quorum")
         self._has_provider = False
 
     def _initialize(self) -> int:
         handle, kind = ffi.new("quorum_handle_t *"), ffi.new("uint32_t *")
-        callbacks = ffi.new("quorum_callbacks_t *", (lib.pmxcfs_quorum_notified,))
-        check(lib.quorum_initialize(handle, callbacks, kind), "quorum_initialize")
+        functions = ffi.new("quorum_callbacks_t *", (lib.pmxcfs_quorum_notified,))
+        check(lib.quorum_initialize(handle, functions, kind), "quorum_initialize")
         self._has_provider = kind[0] == lib.QUORUM_SET
         return int(handle[0])
 
@@ -130,4 +115,4 @@ def pmxcfs_quorum_notified(
 ) -> None:
     """Keep whether we are quorate, and the nodes; our groups have processes as members."""
     nodes = frozenset(NodeId(int(view[index])) for index in range(view_size))
-    note_received(Notice(bool(quorate), nodes))
+    callbacks.received.append(Notice(bool(quorate), nodes))

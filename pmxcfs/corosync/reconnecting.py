@@ -6,7 +6,14 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
-from pmxcfs.corosync.handle import Code, CorosyncError, Handle, close_in_time, open_with_notice
+from pmxcfs.corosync.handle import (
+    Code,
+    CorosyncError,
+    Handle,
+    close_in_time,
+    in_worker,
+    with_notice,
+)
 from pmxcfs.ids import value
 from pmxcfs.log import Logger, get_logger
 
@@ -93,9 +100,19 @@ class Restarts:
         self._last_attempt_s = trio.current_time()
         self._has_connected = False
 
-    def note_connected(self) -> None:
-        """Note that corosync is there, whatever becomes of the service."""
+    async def connect(self, handle: Handle[Any]) -> None:
+        """Open a connection, and warn if that takes long.
+
+        This wait has no bound: there is nothing to cut yet, and trying again would only wait again.
+        It ends when corosync answers or dies.
+        """
+        await in_worker(with_notice, handle.open, self._timing.answer_s_max, self.note_silence)
         self._has_connected = True
+
+    async def close(self, handle: Handle[Any]) -> None:
+        """Close a connection, even if this task is cancelled."""
+        if not await close_in_time(handle, self._timing.close_s_max):
+            self._log.warning("corosync does not answer, cutting the connection")
 
     def note_left(self) -> None:
         """Note that this node leaves, to rejoin after a pause that grows each time in a row."""
@@ -173,18 +190,14 @@ class Watch(ABC, Generic[AnyHandle]):
             await self._restarts.turn()
             handle = self._make_handle()
             try:
-                await open_with_notice(
-                    handle, self._timing.answer_s_max, self._restarts.note_silence
-                )
-                self._restarts.note_connected()
+                await self._restarts.connect(handle)
                 self._restarts.note_success()
                 await self._listen(handle)
             except CorosyncError as error:
                 self._restarts.note_failure(error)
                 self._on_lost()
             finally:
-                if not await close_in_time(handle, self._timing.close_s_max):
-                    self._log.warning("corosync does not answer, cutting the connection")
+                await self._restarts.close(handle)
 
     @abstractmethod
     def _make_handle(self) -> AnyHandle:

@@ -12,13 +12,13 @@ from pmxcfs.conf.identity import (
     Cluster,
     JoinDecision,
     cluster_of,
-    hosts_of,
     is_to_change,
     judge,
     may_bootstrap,
     tree_cluster,
 )
-from pmxcfs.corosync.cmap import CLUSTER_NAME_KEY, NODE_PREFIX, CmapHandle, Value
+from pmxcfs.conf.text import host_of
+from pmxcfs.corosync.cmap import CLUSTER_NAME_KEY, CmapHandle, Value, node_settings
 from pmxcfs.corosync.handle import CorosyncError, ask_in_time, close_in_time
 from pmxcfs.log import get_logger
 from pmxcfs.node.driver import Driver
@@ -27,17 +27,13 @@ log = get_logger("dcdb")
 
 ANSWER_S_MAX = 10.0
 RETRY_S = 2.0
-FOUNDING_PERIOD_S = 0.2
+BOOTSTRAP_PERIOD_S = 0.2
 
 
 def running_cluster(values: Mapping[str, Value]) -> Cluster | None:
     """Return the cluster that corosync's configuration map describes; None if it lists no hosts."""
-    nodes: dict[str, dict[str, str]] = {}
-    for key, value in values.items():
-        place, _, field = key.removeprefix(NODE_PREFIX).partition(".")
-        if key.startswith(NODE_PREFIX):
-            nodes.setdefault(place, {})[field] = str(value)
-    hosts, name = hosts_of(nodes.values()), values.get(CLUSTER_NAME_KEY)
+    nodes = ({key: str(value) for key, value in node.items()} for node in node_settings(values))
+    hosts, name = frozenset(map(host_of, nodes)), values.get(CLUSTER_NAME_KEY)
     return Cluster(None if name is None else str(name), hosts) if hosts else None
 
 
@@ -52,9 +48,9 @@ class Admission:
     def __init__(self, driver: Driver, corosync_conf: Path) -> None:
         self._driver = driver
         self._path = corosync_conf
-        self._is_anew = trio.Event()
+        self._is_new = trio.Event()
         if driver.replica.is_newcomer:
-            self._is_anew.set()
+            self._is_new.set()
 
     def is_to_change(self) -> bool:
         """Whether the host is to join another cluster than the tree's."""
@@ -69,14 +65,14 @@ class Admission:
             match judge(tree_cluster(self._driver.replica), cluster_of(text), running):
                 case JoinDecision.JOIN:
                     return
-                case JoinDecision.BEGIN_ANEW if self._driver.waiting is None:
+                case JoinDecision.RESET if self._driver.waiting is None:
                     log.warning(
                         "the tree is another cluster's: keeping it beside the database, to join "
                         "this cluster without it",
                         cluster=None if running is None else running.name,
                     )
                     self._driver.reset_for_join(text)
-                    self._is_anew.set()
+                    self._is_new.set()
                     continue
                 case JoinDecision.WAIT if not is_logged:
                     is_logged = True
@@ -91,14 +87,14 @@ class Admission:
         """Begin the cluster's common history once all nodes are here, and all are new."""
         replica = self._driver.replica
         while True:
-            await self._is_anew.wait()
+            await self._is_new.wait()
             while replica.is_newcomer:
                 is_due = may_bootstrap(replica, tree_cluster(replica))
                 if is_due and may_bootstrap(replica, await self._running()):
                     log.info("all nodes of the cluster are new: beginning with this one's tree")
                     self._driver.bootstrap()
-                await trio.sleep(FOUNDING_PERIOD_S)
-            self._is_anew = trio.Event()
+                await trio.sleep(BOOTSTRAP_PERIOD_S)
+            self._is_new = trio.Event()
 
     def _host_text(self) -> bytes:
         try:

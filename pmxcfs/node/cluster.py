@@ -9,7 +9,7 @@ from pathlib import Path
 
 import trio
 
-from pmxcfs.conf.device import device_votes
+from pmxcfs.conf.running import device_votes
 from pmxcfs.corosync.cmap import ClusterMapWatch
 from pmxcfs.corosync.config_file import HostFile, Publisher
 from pmxcfs.corosync.member import DCDB_GROUP, DURABLE_GROUP, KVSTORE_GROUP, CpgGroup

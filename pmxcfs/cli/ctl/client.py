@@ -6,9 +6,7 @@ cannot block us: the daemon notices a hanging corosync only when it needs it.
 
 import json
 import os
-import re
 import socket
-import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import closing
@@ -16,27 +14,22 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from pmxcfs.admin.node_report import CONTROL_VERSION
+from pmxcfs.admin.node_report import CONTROL_VERSION, NodeReport
 from pmxcfs.advice import Advice
+from pmxcfs.conf import running
 from pmxcfs.conf.consequences import awaits_restart
-from pmxcfs.conf.device import device_votes_in
 from pmxcfs.conf.text import settings_of
 from pmxcfs.conf.this_host import another_node, text_in_use
-from pmxcfs.errors import ExitStatus
+from pmxcfs.errors import CommandError, ExitStatus
 from pmxcfs.options import COROSYNC_CONF, Options
 
 ANSWER_WAIT_S_MAX = 5.0
 """The daemon answers from memory, within milliseconds; the disk gets a second of this."""
 
-COROSYNC_WAIT_S_MAX = 3.0
-"""A working corosync answers within milliseconds, on an overloaded machine within a second."""
 
 SYSTEMD = Path("/run/systemd/system")
 LOGS = "journalctl -u pve-cluster -n 50"
 
-# Without -i it looks up the names of all nodes, which takes long when DNS does not answer.
-_QUORUMTOOL = ("corosync-quorumtool", "-s", "-i")
-_VOTES = {"expected": "Expected votes", "present": "Total votes", "needed": "Quorum"}
 
 _STATES = {
     "D": "it waits for a disk or for the kernel",
@@ -69,7 +62,7 @@ class UnreachableError(Exception):
         self.advice = advice
 
 
-class AnswerError(Exception):
+class AnswerError(CommandError):
     """The daemon refused the request; the text says why."""
 
 
@@ -83,6 +76,12 @@ def ask(run_dir: Path, word: str, **arguments: object) -> Value:
     for answer in follow(run_dir, word, is_endless=False, **arguments):
         return answer
     raise UnreachableError(_hanging(run_dir, "it closed the connection without an answer"))
+
+
+def status_of(run_dir: Path) -> NodeReport:
+    """Return what the daemon reports of itself; raise the errors of ``ask``."""
+    report: NodeReport = ask(run_dir, "status")["status"]
+    return report
 
 
 def follow(
@@ -205,13 +204,8 @@ def last_end() -> str | None:
     """Return how the last daemon ended according to systemd; None if that is unknown."""
     if not SYSTEMD.is_dir():
         return None
-    names = ("Result", "ExecMainStatus", "ExecMainExitTimestamp", "StatusText")
-    try:
-        text = run_tool(
-            "systemctl", "show", "pve-cluster", *(f"--property={name}" for name in names)
-        )
-    except (OSError, subprocess.TimeoutExpired):
-        return None
+    names = "Result,ExecMainStatus,ExecMainExitTimestamp,StatusText"
+    text = running.run_tool("systemctl", "show", "pve-cluster", f"--property={names}") or ""
     shown = dict(line.split("=", 1) for line in text.splitlines() if "=" in line)
     ended, status = shown.get("ExecMainExitTimestamp"), shown.get("ExecMainStatus", "")
     if not ended:
@@ -264,26 +258,19 @@ def look_at_corosync() -> Corosync:
     pid = processes[0] if len(processes) == 1 else None
     if _letter_of(pid) == "T":
         return Corosync("hangs", pid, is_stopped=True)
-    try:
-        text = run_tool(*_QUORUMTOOL)
-    except subprocess.TimeoutExpired:
+    text = running.run_tool(*running.QUORUMTOOL)
+    if text is None:
         return Corosync("hangs", pid)
-    except OSError:
-        text = ""
-    votes = votes_in(text)
-    if votes is not None:
-        return Corosync("works", pid, False, votes, device_votes_in(text), _age_s(pid), _unread())
+    if (votes := running.votes_in(text)) is not None:
+        device_votes = running.device_votes_in(text)
+        return Corosync("works", pid, False, votes, device_votes, _age_s(pid), _unread())
     return Corosync("unknown" if processes else "dead", pid, age_s=_age_s(pid))
 
 
 def _unread() -> tuple[str, ...]:
     """Return the settings of the host's file with which corosync was not started."""
-    try:
-        said = run_tool("corosync-cmapctl", "totem.", "system.")
-    except (OSError, subprocess.TimeoutExpired):
-        return ()
-    running = dict(re.findall(r"^(\S+) \(\w+\) = (.*)$", said, re.MULTILINE))
-    return (*awaits_restart(settings_of(text_in_use(COROSYNC_CONF)), running),) if running else ()
+    used = running.settings("totem.", "system.")
+    return (*awaits_restart(settings_of(text_in_use(COROSYNC_CONF)), used),) if used else ()
 
 
 def _age_s(pid: int | None) -> float | None:
@@ -293,37 +280,6 @@ def _age_s(pid: int | None) -> float | None:
         return None
     started_s = int(fields[19]) / os.sysconf("SC_CLK_TCK")  # after the boot
     return max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - started_s)
-
-
-def run_tool(*command: str) -> str:
-    """Return the output of a tool of the host.
-
-    Raises:
-        OSError: it is not installed.
-        subprocess.TimeoutExpired: it hangs.
-    """
-    path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
-    return subprocess.run(
-        command,
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        errors="replace",
-        timeout=COROSYNC_WAIT_S_MAX,
-        check=False,
-        env={**os.environ, "PATH": path, "LC_ALL": "C"},
-    ).stdout
-
-
-def votes_in(text: str) -> dict[str, int] | None:
-    """Parse the output of corosync-quorumtool; None if it has no votes."""
-    votes = {}
-    for key, label in _VOTES.items():
-        found = re.search(rf"^{label}:\s+(\d+)", text, re.MULTILINE)
-        if found is None:
-            return None
-        votes[key] = int(found[1])
-    return votes
 
 
 def free_bytes_of(directory: Path) -> int | None:

@@ -15,7 +15,6 @@ from pmxcfs.admin.node_report import NodeReport, NodeView
 from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl import report as rendering
 from pmxcfs.cli.ctl.client import (
-    AnswerError,
     Corosync,
     UnreachableError,
     ask,
@@ -24,16 +23,15 @@ from pmxcfs.cli.ctl.client import (
     last_end,
     look_at_corosync,
     obstacles,
+    status_of,
 )
 from pmxcfs.cli.ctl.cluster import command_line as cluster
-from pmxcfs.cli.ctl.cluster.host import VerbError
-from pmxcfs.cli.ctl.cluster.invitation import InvitationError
 from pmxcfs.cli.ctl.explain.diagnosis import Findings, findings
 from pmxcfs.cli.ctl.history import revisions, undo
 from pmxcfs.cli.ctl.merge import command_line as merging
-from pmxcfs.cli.output import add_version, notes, out
-from pmxcfs.conf.editing import ConfError
-from pmxcfs.options import MOUNTPOINT, RUN_DIR, STATE_DIR, Options
+from pmxcfs.cli.output import AsJson, new_program, notes, out
+from pmxcfs.errors import CommandError
+from pmxcfs.options import MOUNTPOINT, RUN_DIR, STATE_DIR, Options, host_name
 from pmxcfs.process.files import mount_on
 
 EXIT_DEGRADED = 1
@@ -70,18 +68,8 @@ Examples:
 """
 
 
-app = typer.Typer(
-    name="pmxcfs-ctl",
-    help=ABOUT,
-    no_args_is_help=True,
-    add_completion=False,
-    pretty_exceptions_enable=False,
-    rich_markup_mode=None,  # plain text is wrapped to the width of the terminal
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
-add_version(app, "pmxcfs-ctl")
+app = new_program("pmxcfs-ctl", ABOUT)
 
-AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, for programs.")]
 RunDir = Annotated[
     Path,
     typer.Option(
@@ -184,7 +172,7 @@ def members(as_json: AsJson = False, run_dir: RunDir = RUN_DIR) -> None:
     Example:
       pmxcfs-ctl members --json | jq -r '.members[] | select(.in_ring | not) | .name'
     """
-    state = _status_of(run_dir)
+    state = status_of(run_dir)
     if as_json:
         _print_json({"members": state["members"]})
     elif state["members"]:
@@ -323,13 +311,8 @@ for _command in (revisions.history, revisions.show, revisions.diff, undo.undo, m
     app.command()(_command)
 
 
-def _status_of(run_dir: Path) -> NodeReport:
-    state: NodeReport = ask(run_dir, "status")["status"]
-    return state
-
-
 def _look(run_dir: Path) -> tuple[NodeView, Corosync, Findings]:
-    report = _status_of(run_dir)
+    report = status_of(run_dir)
     looked_up = {
         "mounted": mount_on(Path(report["mountpoint"])) is not None,
         "shared_memory_free_bytes": free_bytes_of(SHARED_MEMORY),
@@ -356,8 +339,7 @@ def _not_starting(
     ended = last_end()
     if ended is not None:
         advice = replace(advice, details=(*advice.details[:1], ended))
-    name = os.uname().nodename.partition(".")[0]
-    options = Options(name, mountpoint=mountpoint, state_dir=state_dir, run_dir=run_dir)
+    options = Options(host_name(), mountpoint=mountpoint, state_dir=state_dir, run_dir=run_dir)
     return NotStartingError(advice, tuple(obstacles(options)))
 
 
@@ -401,14 +383,7 @@ def main() -> None:
     except EndedError:
         notes.print("pmxcfs has ended or closed the connection; see pmxcfs-ctl status")
         sys.exit(EXIT_UNREACHABLE)
-    except (
-        AnswerError,
-        revisions.HistoryError,
-        merging.MergeError,
-        VerbError,
-        ConfError,
-        InvitationError,
-    ) as error:
+    except CommandError as error:
         notes.print(f"pmxcfs-ctl: {error}")
         sys.exit(EXIT_DEGRADED)
     except BrokenPipeError:

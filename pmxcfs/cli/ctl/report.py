@@ -1,6 +1,5 @@
 """The output of ``pmxcfs-ctl`` for people: the status screen, findings, log entries, changes."""
 
-import time
 from collections.abc import Iterator, Sequence
 
 from rich.table import Table
@@ -21,6 +20,7 @@ from pmxcfs.cli.ctl.explain.diagnosis import Findings
 from pmxcfs.cli.output import (
     bytes_text,
     duration,
+    moment,
     out,
     percent,
     plural,
@@ -132,12 +132,11 @@ def show_advice(advice: Advice, style: str) -> None:
 
 def show_entry(entry: Value) -> None:
     """Print an entry of the cluster log."""
-    moment = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(entry["time"]))
     priority = int(entry["pri"])
     word = _PRIORITIES[priority] if priority < len(_PRIORITIES) else str(priority)
     style = {"emerg": BAD, "alert": BAD, "crit": BAD, "error": BAD, "warning": DOUBTFUL}.get(word)
-    line = f"{moment} {entry['node']} {entry['tag']}[{entry['pid']}] {entry['user']} {word}: "
-    out.print(Text(_line(line + str(entry["msg"])), style or ""))
+    line = f"{entry['node']} {entry['tag']}[{entry['pid']}] {entry['user']} {word}: {entry['msg']}"
+    out.print(Text(_line(f"{moment(entry['time'])} {line}"), style or ""))
 
 
 def show_values(tables: dict[str, Value]) -> None:

@@ -3,6 +3,7 @@
 import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from pmxcfs.cli.db.rows import (
     claims_of,
     entry_label,
     read_contents,
+    refusal,
 )
 from pmxcfs.cli.output import moment, plural
 from pmxcfs.errors import StorageError
@@ -116,7 +118,7 @@ def _structure_problems(entries: list[Entry]) -> Iterator[DatabaseProblem]:
             sentence = (
                 f"{entry_label(entry)} has the inode number of {entry_label(by_inode[entry.inode])}"
             )
-            yield _refused(Kind.DUPLICATE_INODE, sentence, entry)
+            yield refusal(Kind.DUPLICATE_INODE, sentence, entry)
             continue
         by_inode[entry.inode] = entry
         twin = by_place.setdefault((entry.parent, entry.name), entry)
@@ -124,7 +126,7 @@ def _structure_problems(entries: list[Entry]) -> Iterator[DatabaseProblem]:
             sentence = (
                 f"{entry_label(entry)} has the same directory and name as {entry_label(twin)}"
             )
-            yield _refused(Kind.DUPLICATE_NAME, sentence, entry)
+            yield refusal(Kind.DUPLICATE_NAME, sentence, entry)
     yield from _parent_problems(by_inode)
     yield from _cycle_problems(by_inode)
 
@@ -136,14 +138,14 @@ def _parent_problems(by_inode: Mapping[Inode, Entry]) -> Iterator[DatabaseProble
         if entry.parent == ROOT_INODE:
             continue
         if entry.parent == NOWHERE:
-            yield _refused(
+            yield refusal(
                 Kind.MISSING_PARENT, f"{entry_label(entry)} has no parent directory", entry
             )
         elif parent is None:
             orphans[entry.parent].append(entry)
         elif not parent.is_directory:
             sentence = f"{entry_label(entry)} has a file as its parent: {entry_label(parent)}"
-            yield _refused(Kind.FILE_AS_PARENT, sentence, entry)
+            yield refusal(Kind.FILE_AS_PARENT, sentence, entry)
 
     for inode, entries in orphans.items():
         more = f" and {len(entries) - 1} more" if len(entries) > 1 else ""
@@ -167,7 +169,7 @@ def _cycle_problems(by_inode: Mapping[Inode, Entry]) -> Iterator[DatabaseProblem
             others = ", ".join(str(number) for number in sorted(ring) if number != first.inode)
             through = f" through inode {others}" if others else ""
             sentence = f"{entry_label(first)} is its own ancestor{through}"
-            yield _refused(Kind.CYCLE, sentence, first)
+            yield refusal(Kind.CYCLE, sentence, first)
         settled.update(trail)
 
 
@@ -227,20 +229,13 @@ def _limit_problems(tree: Tree) -> Iterator[DatabaseProblem]:
 def _what_the_daemon_says(copy: Path) -> Iterable[DatabaseProblem]:
     """Load the database like the daemon; whatever it refuses must be among the problems."""
     try:
-        database = Database.open(copy, now_s=0)
-        try:
+        with closing(Database.open(copy, now_s=0)) as database:
             Memdb(database.load(), now_s=0)
-        finally:
-            database.close()
     except StorageError as error:
         sentence = str(error).replace(str(copy), "it").partition(". List all")[0]
-        return [DatabaseProblem(Kind.DAEMON, Severity.REFUSED, sentence)]
+        return [refusal(Kind.DAEMON, sentence)]
     return []
 
 
 def _inode_of(problem: DatabaseProblem) -> int:
     return -1 if problem.inode is None else problem.inode
-
-
-def _refused(kind: Kind, sentence: str, entry: Entry) -> DatabaseProblem:
-    return DatabaseProblem(kind, Severity.REFUSED, sentence, entry.inode)

@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from pmxcfs.cli.output import (
-    add_version,
+    AsJson,
     bytes_text,
+    new_program,
     notes,
     out,
     plural,
@@ -63,21 +64,11 @@ Examples:
 """
 
 
-app = typer.Typer(
-    name="pmxcfs-db",
-    help=ABOUT,
-    no_args_is_help=True,
-    add_completion=False,
-    pretty_exceptions_enable=False,
-    rich_markup_mode=None,  # plain text is wrapped to the width of the terminal
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
-add_version(app, "pmxcfs-db")
+app = new_program("pmxcfs-db", ABOUT)
 
 DatabaseArgument = Annotated[
     Path, typer.Argument(metavar="DB", help="A config.db.", callback=behind_links)
 ]
-AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, for programs.")]
 
 
 @app.command()
@@ -232,14 +223,13 @@ def snapshot(
       pmxcfs-db snapshot /var/lib/pve-cluster/config.db /root/before-upgrade.db
       pmxcfs-db snapshot /var/lib/pve-cluster/config.db /mnt/backup/
     """
-    from pmxcfs.cli.db.check import examine
     from pmxcfs.cli.db.copies import take_snapshot
 
     if target.endswith("/") and not Path(target).is_dir():
         raise StorageError(f"there is no directory {target}")
     written = take_snapshot(database, Path(target))
     out.print(f"{written} is a copy of {database}")
-    _report_damage(written, examine(written, is_complete=True))
+    _check_written(written)
 
 
 @app.command()
@@ -289,17 +279,12 @@ def settle(database: Annotated[Path, typer.Argument(metavar="DB", help="A config
     Example:
       pmxcfs-db settle /var/lib/pve-cluster/config.db
     """
-    from pmxcfs.cli.db.check import examine
     from pmxcfs.cli.db.copies import settle as settle_database
 
-    count = settle_database(database)
-    if not count and not examine(database).is_readable:
-        raise StorageError(
-            f"nothing in {database} is readable; see pmxcfs-db check {_typed(database)}"
-        )
-    if count:
+    if count := settle_database(database):
         out.print(f"{plural(count, 'change')} written to {database}")
     else:
+        _examine_readable(database)
         out.print(f"{database} already has all changes")
 
 
@@ -354,7 +339,7 @@ def repair(
         raise typer.Exit(EXIT_DIFFERENT)
     side = perform_repair(plan, target)
     out.print(f"{target} is written" + (f", and the rest to {side}" if side else ""))
-    _report_damage(target, examine(target, is_complete=True))
+    _check_written(target)
 
 
 @app.command(name="import")
@@ -472,20 +457,23 @@ def _typed(database: Path) -> str:
     return shlex.quote(str(database))
 
 
-def _tree_of(database: Path) -> "Tree":
-    """Return the tree of a database, or what repair would make of it, with a word about that.
-
-    Raises:
-        StorageError: nothing in it is readable.
-    """
+def _examine_readable(database: Path) -> "Examination":
+    """Check a database; raise StorageError if nothing in it is readable."""
     from pmxcfs.cli.db.check import examine
-    from pmxcfs.cli.db.repair import plan_repair
 
     examination = examine(database)
     if not examination.is_readable:
         raise StorageError(
             f"nothing in {database} is readable; see pmxcfs-db check {_typed(database)}"
         )
+    return examination
+
+
+def _tree_of(database: Path) -> "Tree":
+    """Return the tree of a database. If it is damaged, say so, and return the repaired tree."""
+    from pmxcfs.cli.db.repair import plan_repair
+
+    examination = _examine_readable(database)
     if examination.is_sound:
         return examination.placement.tree
     notes.print(
@@ -495,10 +483,12 @@ def _tree_of(database: Path) -> "Tree":
     return plan_repair(examination).tree
 
 
-def _report_damage(database: Path, examination: "Examination") -> None:
+def _check_written(database: Path) -> None:
+    """Check a database that was just written, and end with its problems if it has any."""
     from pmxcfs.cli.db import report
+    from pmxcfs.cli.db.check import examine
 
-    if not examination.is_sound:
+    if not (examination := examine(database, is_complete=True)).is_sound:
         report.show_findings(database, examination)
         raise typer.Exit(EXIT_DIFFERENT)
 

@@ -19,7 +19,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from typing import Any, Self, TypeAlias
+from typing import Self
 from urllib.parse import quote
 
 import apsw
@@ -35,8 +35,6 @@ from pmxcfs.storage.journal import SUFFIX
 from pmxcfs.storage.leftovers import apply_journal, has_foreign_log, read_log
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-
-Row: TypeAlias = tuple[Any, ...]
 
 BUSY_TIMEOUT_MS = 10_000
 
@@ -98,7 +96,7 @@ def copy_database(original: Path, copy: Path) -> None:
                 _add_changes(b"" if is_foreign else journal, copy)
                 return
         except OSError as error:
-            raise StorageError(f"cannot copy {original}: {_reason(error)}") from error
+            raise StorageError(f"cannot copy {original}: {error.strerror or error}") from error
         time.sleep(PAUSE_S)
     raise StorageError(f"{original} keeps changing; stop the daemon, or try again")
 
@@ -232,7 +230,7 @@ def refuse_existing(target: Path) -> None:
     Raises:
         StorageError: something of this name, or of a name of what belongs to it, is there.
     """
-    for path in (target, *(target.with_name(target.name + end) for end in LOGS_AND_INDEX)):
+    for path in (target, *(_beside(target, end) for end in LOGS_AND_INDEX)):
         if path.exists() or path.is_symlink():
             raise StorageError(f"{path} exists; nothing is overwritten")
 
@@ -287,7 +285,7 @@ class PrivateConnection:
         """Return the length of the database, in pages."""
         return int(next(self.select("PRAGMA page_count"))[0])
 
-    def select(self, statement: str) -> Iterator[Row]:
+    def select(self, statement: str) -> Iterator[opening.Row]:
         """Yield rows one by one; those before a damaged page come before the error."""
         with _storage_errors():
             yield from self._connection.execute(statement)
@@ -307,32 +305,24 @@ class PrivateConnection:
                 self._connection.pragma("application_id", 0)
 
 
-def copy_in_use(original: Path, copy: Path) -> None:
-    """Copy a database that another process has open, through SQLite.
+def _copy_through_sqlite(original: Path, copy: Path) -> bool:
+    """Copy a database that another process has open; return false if none has.
 
     Nothing of the original is written, not even its ``-shm``: a connection that may write that file
     would empty it wherever the other process has lost its locks, and might crash it.
-
-    Raises:
-        StorageError: it can't be read, or nobody has it open any more.
     """
-    uri = f"file:{quote(os.fspath(original.absolute()))}?mode=ro&readonly_shm=1"
-    with (
-        _storage_errors(),
-        closing(_open(uri, apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI)) as source,
-        closing(_open(copy, apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE)) as target,
-        target.backup("main", source, "main") as backup,
-    ):
-        while not backup.done:
-            backup.step(-1)
-
-
-def _copy_through_sqlite(original: Path, copy: Path) -> bool:
-    """Copy a database that is in use; return false if it is not."""
     if not _is_in_use(original):
         return False
+    uri = f"file:{quote(os.fspath(original.absolute()))}?mode=ro&readonly_shm=1"
     try:
-        copy_in_use(original, copy)
+        with (
+            _storage_errors(),
+            closing(_open(uri, apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI)) as source,
+            closing(_open(copy, apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE)) as target,
+            target.backup("main", source, "main") as backup,
+        ):
+            while not backup.done:
+                backup.step(-1)
     except StorageError as error:
         if not _is_in_use(original):  # its process has just ended
             return False
@@ -472,7 +462,3 @@ def _beside(database: Path, suffix: str) -> Path:
 
 def _now() -> str:
     return time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-
-
-def _reason(error: OSError) -> str:
-    return error.strerror or str(error)

@@ -15,7 +15,6 @@ from pmxcfs.cli.db.copies import build, refuse_existing
 from pmxcfs.cli.db.directories import DIRECTORY_MODE, FILE_MODE, write_file
 from pmxcfs.cli.db.rows import (
     NOWHERE,
-    ROOT_NAME,
     VERSION_MAX,
     Claim,
     Claims,
@@ -28,6 +27,7 @@ from pmxcfs.cli.db.rows import (
 )
 from pmxcfs.cli.output import printable
 from pmxcfs.errors import StorageError
+from pmxcfs.storage.opening import ROOT_NAME
 from pmxcfs.tree.entry import ROOT_INODE, Entry, EntryType, Inode
 from pmxcfs.tree.guests import KIND_OF_DIRECTORY, NODES_DIRECTORY, parse_guest_path
 from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX

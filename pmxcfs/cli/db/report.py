@@ -3,7 +3,6 @@
 import base64
 import difflib
 import json
-import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -14,8 +13,10 @@ from rich.table import Table
 from pmxcfs.cli.db.repair import Examination, Misfit, Repair
 from pmxcfs.cli.db.rows import Severity
 from pmxcfs.cli.output import moment, out, printable
+from pmxcfs.conf.text import settings_of, visible
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.index import tree_checksum
+from pmxcfs.tree.newcomer import COROSYNC_CONF
 from pmxcfs.tree.tree import Tree
 
 FIELDS = ("inode", "version", "writer", "mtime")
@@ -252,23 +253,11 @@ def _describe(misfit: Misfit) -> str:
 
 
 def _by_path(tree: Tree) -> list[tuple[bytes, Entry]]:
-    return sorted(((tree.path_of(entry.inode), entry) for entry in tree.entries()), key=_path_of)
-
-
-def _path_of(item: tuple[bytes, Entry]) -> list[bytes]:
-    return item[0].split(b"/")
+    return sorted(_entries_by_path(tree).items(), key=lambda item: item[0].split(b"/"))
 
 
 def _names_of_nodes(tree: Tree) -> dict[int, str]:
     """Return the names of nodes by their ids, as the tree's corosync.conf has them."""
-    conf = tree.find(b"corosync.conf")
-    names = {}
-    for node in [] if conf is None else _NODE.findall(conf.data):
-        settings = dict(_SETTING.findall(node))
-        if b"name" in settings and settings.get(b"nodeid", b"").isdigit():
-            names[int(settings[b"nodeid"])] = printable(settings[b"name"])
-    return names
-
-
-_NODE = re.compile(rb"^\s*node\s*\{([^{}]*)\}", re.MULTILINE)
-_SETTING = re.compile(rb"^\s*(\w+)\s*:\s*(\S+)\s*$", re.MULTILINE)
+    conf = tree.find(COROSYNC_CONF)
+    hosts = settings_of(b"" if conf is None else conf.data).hosts
+    return {host.node_id: visible(host.name) for host in hosts if host.node_id}

@@ -25,12 +25,6 @@ PAGE_FAULTS_MAX = 100
 
 _COLUMNS = len(opening.COLUMNS)
 
-_SELECT = """
-SELECT inode, parent, version, writer, mtime, type, CAST(name AS BLOB), CAST(data AS BLOB)
-FROM tree ORDER BY inode
-"""
-
-ROOT_NAME = b"__version__"
 
 NOWHERE = Inode(2**64 - 1)
 """The parent of an entry whose row names none."""
@@ -39,6 +33,7 @@ VERSION_MAX = 2**63 - 1
 """SQLite's largest number; the version of a tree can't be larger."""
 
 _U64, _U32, _U8 = 2**64 - 1, 2**32 - 1, 2**8 - 1
+_LIMITS = {"writer": _U32, "mtime": _U32, "type": _U8}
 
 
 class Severity(StrEnum):
@@ -181,11 +176,11 @@ def read_contents(copy: Path) -> Contents:
             connection.empty_log()
             problems += _problems_for_sqlite(connection)
             if connection.page_count() and not _is_suspect(problems):
-                rows = [Row(*values) for values in connection.select(_SELECT)]
+                rows = [Row(*values) for values in connection.select(opening.SELECT)]
                 problems += _problems_without_rows(rows, connection.page_count(), image.page_size)
     except StorageError as error:
         if not _is_suspect(problems):
-            problems.append(_refused(Kind.CORRUPT, f"SQLite cannot read it: {error}"))
+            problems.append(refusal(Kind.CORRUPT, f"SQLite cannot read it: {error}"))
     if _is_suspect(problems):
         return _carve_rows(image, problems)
     return Contents(tuple(rows), tuple(problems))
@@ -229,15 +224,15 @@ def _problems_of(image: Image, size: int) -> list[DatabaseProblem]:
         sentence = "it is empty; the daemon would make a new database of it"
         problems.append(DatabaseProblem(Kind.NO_ROWS, Severity.WRONG, sentence))
     elif not first.startswith(MAGIC):
-        problems.append(_refused(Kind.NOT_A_DATABASE, "it does not begin like an SQLite database"))
+        problems.append(refusal(Kind.NOT_A_DATABASE, "it does not begin like an SQLite database"))
     elif len(first) < image.page_size:
-        problems.append(_refused(Kind.TRUNCATED, f"it is truncated: it has only {size} bytes"))
+        problems.append(refusal(Kind.TRUNCATED, f"it is truncated: it has only {size} bytes"))
     elif image.number(first, AT_ENCODING) & 3 not in UTF8:
-        problems.append(_refused(Kind.SCHEMA, "it stores text in another encoding than UTF-8"))
+        problems.append(refusal(Kind.SCHEMA, "it stores text in another encoding than UTF-8"))
     missing = image.missing_pages if first.startswith(MAGIC) else 0
     if missing:
         sentence = f"it is truncated: {missing} pages of {image.page_count + missing} are missing"
-        problems.append(_refused(Kind.TRUNCATED, sentence))
+        problems.append(refusal(Kind.TRUNCATED, sentence))
     if image.log.fault:
         problems.append(DatabaseProblem(Kind.LOG, Severity.WARNING, image.log.fault))
     if image.log.ignored_frames:
@@ -251,8 +246,8 @@ def _problems_of(image: Image, size: int) -> list[DatabaseProblem]:
 
 def _problems_for_sqlite(connection: PrivateConnection) -> list[DatabaseProblem]:
     if faults := connection.schema_faults():
-        return [_refused(Kind.SCHEMA, fault) for fault in faults]
-    return [_refused(Kind.CORRUPT, fault) for fault in connection.page_faults(PAGE_FAULTS_MAX)]
+        return [refusal(Kind.SCHEMA, fault) for fault in faults]
+    return [refusal(Kind.CORRUPT, fault) for fault in connection.page_faults(PAGE_FAULTS_MAX)]
 
 
 def _problems_without_rows(
@@ -261,7 +256,7 @@ def _problems_without_rows(
     if rows or page_count == 0:
         return []
     if page_count > opening.pages_without_rows(page_bytes):
-        return [_refused(Kind.NO_ROWS, "its table is empty, but had rows")]
+        return [refusal(Kind.NO_ROWS, "its table is empty, but had rows")]
     sentence = "its table is empty; the daemon treats it as a new database"
     return [DatabaseProblem(Kind.NO_ROWS, Severity.WRONG, sentence)]
 
@@ -294,8 +289,9 @@ def _bytes(value: Value) -> bytes | None:
     return value if value is None or isinstance(value, bytes) else str(value).encode()
 
 
-def _refused(kind: Kind, sentence: str, entry: Entry | None = None) -> DatabaseProblem:
-    return DatabaseProblem(kind, Severity.REFUSED, sentence)
+def refusal(kind: Kind, sentence: str, entry: Entry | None = None) -> DatabaseProblem:
+    """Return a problem with which the daemon does not start: of an entry, or of the whole file."""
+    return DatabaseProblem(kind, Severity.REFUSED, sentence, None if entry is None else entry.inode)
 
 
 def _claim_of(row: Row, *, is_parent: bool) -> Claim:
@@ -324,10 +320,10 @@ def _type_of(row: Row, *, is_parent: bool) -> EntryType:
 
 def _number_problems(row: Row, entry: Entry) -> Iterator[DatabaseProblem]:
     for column in ("parent", "version", "writer", "mtime", "type"):
-        value, limit = getattr(row, column), _limit_of(column)
+        value, limit = getattr(row, column), _LIMITS.get(column)
         if not isinstance(value, int):
             sentence = f"{entry_label(entry)} has no number as its {column}, but {_shown(value)}"
-            yield _refused(Kind.WRONG_TYPE, sentence, entry)
+            yield refusal(Kind.WRONG_TYPE, sentence, entry)
         elif limit is not None and not 0 <= value <= limit:
             sentence = (
                 f"{entry_label(entry)} has {value} as its {column}, of which {limit:#x} is used"
@@ -340,7 +336,7 @@ def _type_problems(row: Row, entry: Entry) -> Iterator[DatabaseProblem]:
         sentence = (
             f"{entry_label(entry)} is neither a file (8) nor a directory (4), but {row.type!r}"
         )
-        yield _refused(Kind.UNKNOWN_TYPE, sentence, entry)
+        yield refusal(Kind.UNKNOWN_TYPE, sentence, entry)
 
 
 def _substitutions(row: Row, entry: Entry) -> tuple[str, ...]:
@@ -359,15 +355,15 @@ def _substitutions(row: Row, entry: Entry) -> tuple[str, ...]:
 
 def _check_root(claim: Claim) -> Claim:
     entry, problems = claim.entry, list(claim.problems)
-    if entry.name != ROOT_NAME:
+    if entry.name != opening.ROOT_NAME:
         sentence = f"the version row (inode 0) is called '{printable(entry.name)}'"
-        problems.append(_refused(Kind.VERSION_ROW, sentence, entry))
+        problems.append(refusal(Kind.VERSION_ROW, sentence, entry))
     if entry.data:
         sentence = f"the version row (inode 0) has content, {entry.size} bytes"
-        problems.append(_refused(Kind.VERSION_ROW, sentence, entry))
+        problems.append(refusal(Kind.VERSION_ROW, sentence, entry))
     if not 0 < entry.version <= VERSION_MAX:
         sentence = f"the version of the tree is invalid: {entry.version}"
-        problems.append(_refused(Kind.VERSION_ROW, sentence, entry))
+        problems.append(refusal(Kind.VERSION_ROW, sentence, entry))
     root = replace(entry, parent=ROOT_INODE, type=EntryType.DIRECTORY)
     return replace(claim, entry=root, problems=tuple(problems))
 
@@ -377,23 +373,23 @@ def _check_entry(claim: Claim, version: int | None) -> Claim:
     entry, who, problems = claim.entry, entry_label(claim.entry), list(claim.problems)
     if claim.is_adrift:
         sentence = f"{who} is in an unused part of the file"
-        problems.append(_refused(Kind.CUT_OFF, sentence, entry))
+        problems.append(refusal(Kind.CUT_OFF, sentence, entry))
     if claim.missing_bytes:
         sentence = f"{who} lacks the last {claim.missing_bytes} bytes of its content"
-        problems.append(_refused(Kind.CUT_OFF, sentence, entry))
+        problems.append(refusal(Kind.CUT_OFF, sentence, entry))
     if fault := name_fault(entry.name):
         is_tolerated = entry.name in (b".", b"..")
         severity = Severity.WRONG if is_tolerated else Severity.REFUSED
         problems.append(DatabaseProblem(Kind.BAD_NAME, severity, f"{who} {fault}", entry.inode))
     if entry.is_directory and entry.data:
         sentence = f"{who} is a directory and has content, {entry.size} bytes"
-        problems.append(_refused(Kind.DIRECTORY_WITH_CONTENT, sentence, entry))
+        problems.append(refusal(Kind.DIRECTORY_WITH_CONTENT, sentence, entry))
     elif entry.size > FILE_SIZE_BYTES_MAX:
         sentence = f"{who} has {entry.size} bytes, more than the {FILE_SIZE_BYTES_MAX} of a file"
         problems.append(DatabaseProblem(Kind.OVERSIZED, Severity.WRONG, sentence, entry.inode))
     if version is not None and entry.inode > version:
         sentence = f"{who} has a number above the version of the tree, {version}"
-        problems.append(_refused(Kind.INODE_ABOVE_VERSION, sentence, entry))
+        problems.append(refusal(Kind.INODE_ABOVE_VERSION, sentence, entry))
     if version is not None and entry.version > version:
         sentence = f"{who} has version {entry.version}, the tree only {version}"
         problem = DatabaseProblem(Kind.VERSION_ABOVE_VERSION, Severity.WRONG, sentence, entry.inode)
@@ -407,11 +403,6 @@ def _number(stored: Stored, default: int) -> int:
         return default if stored is None else int(stored)
     except (ValueError, OverflowError):
         return default
-
-
-def _limit_of(column: str) -> int | None:
-    """Return the largest number that is read from a column; None if there is no limit."""
-    return {"writer": _U32, "mtime": _U32, "type": _U8}.get(column)
 
 
 def _shown(stored: Stored) -> str:

@@ -174,7 +174,7 @@ class Hosts:
     def _is_admitted(self, node):
         running = cluster_of(self.running[node.node_id] or b"")
         verdict = judge(tree_cluster(node.running.replica), self._host(node), running)
-        if verdict is JoinDecision.BEGIN_ANEW:
+        if verdict is JoinDecision.RESET:
             node.running.driver.reset_for_join(node.host_file or b"")
         return verdict is not JoinDecision.WAIT
 

@@ -7,10 +7,11 @@ import textwrap
 import pytest
 
 from pmxcfs.cli.ctl.cluster import host
-from pmxcfs.cli.ctl.cluster.invitation import Invitation, InvitationError
+from pmxcfs.cli.ctl.cluster.invitation import Invitation
 from pmxcfs.cli.ctl.command_line import main
 from pmxcfs.conf import editing as conf
 from pmxcfs.conf.text import Host
+from pmxcfs.errors import CommandError
 from tests.golden.command_line import CommandLine
 
 FOUNDED = conf.with_node(conf.template("demo", "u"), "node1", ["10.97.0.1"])
@@ -94,7 +95,7 @@ def test_an_invitation_is_read_whatever_a_shell_prints_around_it():
 
 @pytest.mark.parametrize("cut", [0, 50, 200, -30])
 def test_a_part_of_an_invitation_is_refused(cut):
-    with pytest.raises(InvitationError):
+    with pytest.raises(CommandError):
         Invitation.decode(INVITATION.encode()[:cut])
 
 

@@ -4,8 +4,9 @@ import time
 
 import pytest
 
-from pmxcfs.cli.ctl.client import Corosync, votes_in
+from pmxcfs.cli.ctl.client import Corosync
 from pmxcfs.cli.ctl.explain.diagnosis import findings, problem_of, votes
+from pmxcfs.conf.running import votes_in
 from tests.unit.cli.reports import DEAD, HANGS, LONELY, NOW_S, WORKS, awaited, member, status
 
 ALONE = {"mode": "standalone", "cluster": None, "members": []}

@@ -40,7 +40,7 @@ def test_a_cluster_that_changes_stays_the_same(later):
     ids=["Debian's sample", "a sample with a UUID", "no host in common", "made twice", "with UUID"],
 )
 def test_a_tree_of_another_cluster_is_replaced_before_it_meets_others(other):
-    assert judge(other, DEMO, DEMO) is JoinDecision.BEGIN_ANEW
+    assert judge(other, DEMO, DEMO) is JoinDecision.RESET
     assert judge(other, other, DEMO) is JoinDecision.WAIT
 
 

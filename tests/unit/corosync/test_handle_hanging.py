@@ -7,15 +7,14 @@ import pytest
 import trio
 import trio.testing
 
-from pmxcfs._corosync import ffi
 from pmxcfs.corosync.handle import (
-    Calls,
     Code,
     CorosyncError,
     Handle,
     ask_in_time,
     close_in_time,
-    open_with_notice,
+    in_worker,
+    with_notice,
 )
 
 
@@ -27,7 +26,7 @@ class HangingHandle(Handle[None]):
         self.may_open = threading.Event()
         self.may_open.set()
         self.is_asked = threading.Event()
-        super().__init__(Calls("test", ffi.NULL, ffi.NULL, finalize=lambda handle: Code.OK))
+        super().__init__("cpg")
 
     def request(self, word):
         with self._requests:
@@ -104,12 +103,12 @@ async def test_who_waits_long_for_a_connection_is_told(handle):
         told.set()
         handle.may_open.set()
 
-    await open_with_notice(handle, 0.01, on_late)
+    await in_worker(with_notice, handle.open, 0.01, on_late)
     assert told.is_set()
     handle.close()
 
 
 async def test_who_is_connected_at_once_is_told_nothing(handle):
-    await open_with_notice(handle, 60, pytest.fail)
+    await in_worker(with_notice, handle.open, 60, pytest.fail)
     assert handle.is_open
     handle.close()

@@ -1,6 +1,7 @@
 """A service is tried again at the reference's pace, and only a series' first failure is logged."""
 
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -9,6 +10,8 @@ from pmxcfs.corosync.handle import Code, CorosyncError
 from pmxcfs.corosync.reconnecting import CALM_S, Restarts, Timing, Trouble
 from pmxcfs.log import get_logger
 from tests.logs import capture_logs
+
+CONNECTS = SimpleNamespace(open=lambda: None)
 
 
 def make():
@@ -31,7 +34,7 @@ async def test_a_failing_service_is_tried_every_six_seconds_and_an_absent_one_at
         await restarts.turn()
         attempts_s.append(trio.current_time())
         if is_there:
-            restarts.note_connected()
+            await restarts.connect(CONNECTS)
     gaps_s = [later - earlier for earlier, later in pairwise(attempts_s)]
     assert gaps_s == [gap_s, gap_s]
 
@@ -39,7 +42,7 @@ async def test_a_failing_service_is_tried_every_six_seconds_and_an_absent_one_at
 async def test_a_service_that_had_been_up_is_tried_after_a_second(autojump_clock):
     restarts = make()
     await restarts.turn()
-    restarts.note_connected()
+    await restarts.connect(CONNECTS)
     await trio.sleep(3600)
     ended_s = trio.current_time()
     await restarts.turn()
@@ -120,7 +123,7 @@ async def _pauses_after_leaving(times, stays_s):
     restarts, pauses_s = make(), []
     await restarts.turn()
     for _ in range(times):
-        restarts.note_connected()
+        await restarts.connect(CONNECTS)
         await trio.sleep(stays_s)
         left_s = trio.current_time()
         restarts.note_left()
@@ -133,7 +136,7 @@ async def test_a_pause_counts_from_the_leave_that_earned_it(autojump_clock):
     restarts = make()
     for _ in range(5):
         await restarts.turn()
-        restarts.note_connected()
+        await restarts.connect(CONNECTS)
         restarts.note_left()
     await restarts.turn()
     await trio.sleep(30 * 24 * 3600)

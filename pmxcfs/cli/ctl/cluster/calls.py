@@ -11,10 +11,11 @@ import time
 from collections import Counter
 from collections.abc import Set as AbstractSet
 
-from pmxcfs.cli.ctl.cluster.host import COROSYNC_PORT, VerbError
+from pmxcfs.cli.ctl.cluster.host import COROSYNC_PORT
 from pmxcfs.cli.output import join_words, notes
 from pmxcfs.conf.text import Configuration, Host, as_number
 from pmxcfs.conf.this_host import interface_addresses, resolve
+from pmxcfs.errors import CommandError
 
 SILENT_S_MIN = 8.0
 TURN_S_MAX = 25.0
@@ -28,7 +29,7 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
     do not know the later ones until they have joined.
 
     Raises:
-        VerbError: no node calls this host, or one that the invitation does not list.
+        CommandError: no node calls this host, or one that the invitation does not list.
     """
     others = [each for each in cluster.hosts if each != own]
     earlier = {each for each in others if each.is_invited and each.node_id < own.node_id}
@@ -40,13 +41,13 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
     while others and (callers := _callers(cluster, own, silent_s_max)) is not None:
         if not callers:
             ports = join_words([str(_port_of(cluster, link)) for link in own.links])
-            raise VerbError(
+            raise CommandError(
                 f"no corosync of the cluster reaches {own.name}. Open UDP port {ports} between all "
                 f"hosts, and see that corosync runs on {others[0].name}. If the invitation was "
                 f"taken back, get a new one: {how_to_invite(cluster, own)}"
             )
         if strangers := sorted(callers - known.keys()):
-            raise VerbError(
+            raise CommandError(
                 f"the invitation is out of date: it does not list {join_words(strangers)}, whose "
                 f"corosync calls {own.name}. Get a new one: {how_to_invite(cluster, own)}\n"
                 "If that host is in another cluster, which still lists this one, add --force"

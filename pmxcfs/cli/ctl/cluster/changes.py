@@ -12,13 +12,14 @@ from pathlib import Path
 from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.cli.ctl.client import look_at_corosync
 from pmxcfs.cli.ctl.cluster import host
-from pmxcfs.cli.ctl.cluster.host import CONF, TREE_CONF, VerbError
+from pmxcfs.cli.ctl.cluster.host import CONF, TREE_CONF
 from pmxcfs.cli.output import join_words, notes
-from pmxcfs.conf import editing, this_host
+from pmxcfs.conf import editing, running, this_host
 from pmxcfs.conf.consequences import Presence, lack_of_quorum
 from pmxcfs.conf.editing import encode, parse
 from pmxcfs.conf.text import version_of
-from pmxcfs.options import MOUNTPOINT
+from pmxcfs.errors import CommandError
+from pmxcfs.options import MOUNTPOINT, host_name
 from pmxcfs.process.files import write_whole
 
 LOCK = MOUNTPOINT / "priv/lock/file-corosync_conf"
@@ -47,12 +48,16 @@ def present() -> str:
     """Return the cluster's corosync.conf.
 
     Raises:
-        VerbError: this host is in no cluster.
+        CommandError: this host is in no cluster.
     """
     if not host.is_mounted():
-        raise VerbError(f"pmxcfs does not run on {host.name()}: pmxcfs-ctl explain there says why")
+        raise CommandError(
+            f"pmxcfs does not run on {host_name()}: pmxcfs-ctl explain there says why"
+        )
     if not TREE_CONF.exists():
-        raise VerbError(f"{host.name()} is in no cluster: pmxcfs-ctl cluster create NAME makes one")
+        raise CommandError(
+            f"{host_name()} is in no cluster: pmxcfs-ctl cluster create NAME makes one"
+        )
     return tree_text()
 
 
@@ -81,9 +86,9 @@ def change(edit: Callable[[str], str], *, is_followed: bool = True) -> str:
 def _require_loaded(text: str) -> None:
     """Refuse to build on a text that corosync cannot load, as it would not load the next either."""
     version = parse(text).version
-    if 0 < host.running_version() < version and host.is_reload_refused():
-        raise VerbError(
-            f"nothing was changed, because corosync on {host.name()} cannot load version {version} "
+    if 0 < running.version() < version and not running.reload():
+        raise CommandError(
+            f"nothing was changed, because corosync on {host_name()} cannot load version {version} "
             "of corosync.conf while it runs: restart it on all nodes first"
         )
 
@@ -100,12 +105,12 @@ def put(text: str) -> None:
     """Put a text into the tree.
 
     Raises:
-        VerbError: it is certain to fail, or the node is read-only.
+        CommandError: it is certain to fail, or the node is read-only.
     """
     used = this_host.text_in_use(CONF)
     lacks = this_host.lack_of_host(encode(text), CONF.parent, used)
     if found := editing.flaws(text, used.decode(errors="surrogateescape")) or [*map(str, lacks)]:
-        raise VerbError(f"corosync could not work with this corosync.conf: {'; '.join(found)}")
+        raise CommandError(f"corosync could not work with this corosync.conf: {'; '.join(found)}")
     draft = TREE_CONF.with_name("corosync.conf.new")
     try:
         draft.write_bytes(encode(text))
@@ -142,25 +147,27 @@ def follow(text: str) -> None:
     """Wait until all listed nodes that are present use a text.
 
     Raises:
-        VerbError: some do not, and are named.
+        CommandError: some do not, and are named.
     """
     version, names = parse(text).version, {each.node_id: each.name for each in parse(text).hosts}
     began_s = reloaded_s = time.monotonic()
     excused, is_refused = without_daemon(), False
     while True:
         # A version of 0 is that of a host that is just joining, and reloads by itself.
-        used = {key: value for key, value in host.versions_in_use().items() if key not in excused}
+        used = {
+            key: value for key, value in running.versions_of_nodes().items() if key not in excused
+        }
         late = [name for key, name in names.items() if 0 < used.get(key, 0) < version]
-        if used and not late and host.running_version() >= version:
+        if used and not late and running.version() >= version:
             return
         if is_refused or time.monotonic() - began_s > FOLLOWED_WITHIN_S:
-            raise VerbError(
+            raise CommandError(
                 f"corosync has not loaded version {version} of corosync.conf on "
-                f"{join_words(late or [host.name()])}: pmxcfs-ctl explain and journalctl -u "
+                f"{join_words(late or [host_name()])}: pmxcfs-ctl explain and journalctl -u "
                 "corosync there say why"
             )
         if time.monotonic() - reloaded_s > RELOAD_PERIOD_S:  # some host had not written its file
-            is_refused, reloaded_s = host.is_reload_refused(), time.monotonic()
+            is_refused, reloaded_s = not running.reload(), time.monotonic()
         time.sleep(host.POLL_S)
 
 
@@ -175,21 +182,21 @@ def follow_or_revert(text: str, before: str, staying: AbstractSet[int]) -> None:
         staying: the ids of the nodes that have to be present afterwards.
 
     Raises:
-        VerbError: the new text is not in use. It says whether the old one is.
+        CommandError: the new text is not in use. It says whether the old one is.
     """
     try:
         follow(text)
         _check_ring(text, staying)
-    except VerbError as failure:
+    except CommandError as failure:
         notes.print(f"{failure}. Putting the old text back ...")
         try:
             _revert(editing.raise_version(before, above=parse(text).version))
-        except VerbError as error:
-            raise VerbError(
+        except CommandError as error:
+            raise CommandError(
                 f"the old text could not be put back on all nodes: {error}. This host has it in "
                 f"{CONF}: copy that to the other hosts, and restart corosync on all of them"
             ) from None
-        raise VerbError("the change was reverted: corosync uses the old text again") from None
+        raise CommandError("the change was reverted: corosync uses the old text again") from None
 
 
 def _check_ring(text: str, staying: AbstractSet[int]) -> None:
@@ -197,17 +204,17 @@ def _check_ring(text: str, staying: AbstractSet[int]) -> None:
     try:
         os.utime(TREE_CONF)
     except OSError:
-        raise VerbError(f"{host.name()} became read-only with the new text") from None
+        raise CommandError(f"{host_name()} became read-only with the new text") from None
     gone = staying - host.ring()
     if names := [each.name for each in parse(text).hosts if each.node_id in gone]:
-        raise VerbError(f"corosync lost {join_words(names)} with the new text")
+        raise CommandError(f"corosync lost {join_words(names)} with the new text")
 
 
 def _revert(text: str) -> None:
     """Put a text in use, first on this host alone if the tree cannot be changed without that."""
     write_whole(CONF, encode(text), 0o644)
     if not host.is_writable():
-        host.is_reload_refused()
+        running.reload()
         host.wait_until_writable(within_s=FOLLOWED_WITHIN_S)
     put(text)
     follow(text)
@@ -217,7 +224,7 @@ def take_vote(name: str) -> None:
     """Take a present node's vote away, since the others would go on counting it.
 
     Raises:
-        VerbError: the others need that vote for their quorum.
+        CommandError: the others need that vote for their quorum.
     """
 
     def edit(text: str) -> str:
@@ -227,7 +234,7 @@ def take_vote(name: str) -> None:
         new = editing.with_votes(text, name, 0)
         presence = Presence(0, host.ring(), {}, look_at_corosync().device_votes, lambda *_: False)
         if lack := lack_of_quorum(parse(text), parse(new), presence, set()):
-            raise VerbError(
+            raise CommandError(
                 f"without {name} the cluster would become read-only: {lack}. First start the "
                 "hosts that are down, or take them out with pmxcfs-ctl cluster remove"
             )
@@ -250,7 +257,7 @@ def wait_until_parted() -> None:
         if not any(not each["is_this_node"] for each in others):
             return True
         time.sleep(RELOAD_PERIOD_S / 2)
-        host.is_reload_refused()
+        running.reload()
         return False
 
     host.wait_until(
@@ -322,11 +329,11 @@ def _has_holder_left(status: NodeReport) -> bool:
     return bool(members) and any(each and each not in members for each in holders)
 
 
-def _refusal(error: OSError) -> VerbError:
+def _refusal(error: OSError) -> CommandError:
     if error.errno in (errno.EACCES, errno.EPERM):
-        return VerbError(f"{host.name()} is read-only: pmxcfs-ctl explain there says why")
+        return CommandError(f"{host_name()} is read-only: pmxcfs-ctl explain there says why")
     reason = "pmxcfs-ctl explain says why" if error.errno == errno.EBADMSG else error.strerror
-    return VerbError(f"cannot change corosync.conf on {host.name()}: {reason}")
+    return CommandError(f"cannot change corosync.conf on {host_name()}: {reason}")
 
 
 def guests(except_on: str) -> tuple[int, ...]:

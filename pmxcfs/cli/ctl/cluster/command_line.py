@@ -9,10 +9,10 @@ import typer
 from pmxcfs.cli.ctl.client import ask
 from pmxcfs.cli.ctl.cluster import edit as editor
 from pmxcfs.cli.ctl.cluster import host, joining, members
-from pmxcfs.cli.ctl.cluster.host import VerbError
 from pmxcfs.cli.ctl.cluster.invitation import Invitation
 from pmxcfs.cli.output import out
-from pmxcfs.options import RUN_DIR
+from pmxcfs.errors import CommandError
+from pmxcfs.options import RUN_DIR, host_name
 
 ABOUT = """Create a cluster, and add, change and remove hosts.
 
@@ -59,7 +59,7 @@ def create(
         out.print("The cluster begins with the files of this node." if was_new else _NOT_NEW)
         return
     if not name:
-        raise VerbError("give the cluster a name: pmxcfs-ctl cluster create NAME")
+        raise CommandError("give the cluster a name: pmxcfs-ctl cluster create NAME")
     host.require_corosync()
     joining.create(name, address)
 
@@ -115,9 +115,9 @@ def join(
     host.refuse_on_proxmox("pvecm add")
     host.require_corosync()
     if sys.stdin.isatty():
-        raise VerbError(
+        raise CommandError(
             f"pipe an invitation into this command: ssh MEMBER pmxcfs-ctl cluster invite "
-            f"{host.name()} ADDRESS | pmxcfs-ctl cluster join"
+            f"{host_name()} ADDRESS | pmxcfs-ctl cluster join"
         )
     text = sys.stdin.buffer.read(INVITATION_BYTES_MAX).decode(errors="replace")
     joining.join(Invitation.decode(text), is_agreed=is_agreed, is_forced=is_forced)

@@ -16,14 +16,16 @@ from pathlib import Path
 
 from pmxcfs.cli.ctl.client import look_at_corosync
 from pmxcfs.cli.ctl.cluster import changes, host
-from pmxcfs.cli.ctl.cluster.host import CONF, TREE_CONF, VerbError
+from pmxcfs.cli.ctl.cluster.host import CONF, TREE_CONF
 from pmxcfs.cli.ctl.cluster_view import argument
 from pmxcfs.cli.output import join_words, notes, out, printable
-from pmxcfs.conf import consequences, editing, this_host
+from pmxcfs.conf import consequences, editing, running, this_host
 from pmxcfs.conf.editing import encode, parse
 from pmxcfs.conf.likely_mistakes import ignored_lines, likely_mistakes
 from pmxcfs.conf.text import Configuration, Host, not_in_use, settings_of, version_of, without_bom
 from pmxcfs.conf.trial import try_text
+from pmxcfs.errors import CommandError
+from pmxcfs.options import host_name
 from pmxcfs.process.files import write_whole
 
 EDITOR = "editor"
@@ -64,7 +66,7 @@ def edit(request: Request) -> None:
     """Get a new text from an editor or a file, review it, and put it in use.
 
     Raises:
-        VerbError: the text was not put in use, or was reverted.
+        CommandError: the text was not put in use, or was reverted.
     """
     before = _present(request)
     if request.file is not None:
@@ -95,12 +97,12 @@ def _present(request: Request) -> str:
     """Return the text to change, and fail before anybody has typed in vain."""
     if request.is_local:
         if not (text := host.conf_text()):
-            raise VerbError(f"this host has no {CONF}")
+            raise CommandError(f"this host has no {CONF}")
         return text
     text = changes.present()
     if not request.is_dry_run and (found := host.status()) is not None and not found["writable"]:
-        raise VerbError(
-            f"{host.name()} is read-only, and pmxcfs-ctl explain says why. If the reason is in "
+        raise CommandError(
+            f"{host_name()} is read-only, and pmxcfs-ctl explain says why. If the reason is in "
             "corosync.conf and no node is writable, use pmxcfs-ctl cluster edit --local"
         )
     return text
@@ -113,9 +115,9 @@ def _text_in(path: Path) -> str:
         with sys.stdin.buffer if str(path) == "-" else path.open("rb") as file:
             text = file.read(FILE_SIZE_BYTES_MAX + 1)
     except OSError as error:
-        raise VerbError(f"cannot read {path}: {error.strerror}") from None
+        raise CommandError(f"cannot read {path}: {error.strerror}") from None
     if len(text) > FILE_SIZE_BYTES_MAX:
-        raise VerbError(f"{path} is larger than 1 MiB, the limit of a file in /etc/pve")
+        raise CommandError(f"{path} is larger than 1 MiB, the limit of a file in /etc/pve")
     return without_bom(text).decode(errors="surrogateescape")
 
 
@@ -125,9 +127,9 @@ def _open_editor(path: Path) -> None:
         status = subprocess.run([*shlex.split(program), str(path)], check=False).returncode
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", error)
-        raise VerbError(f"cannot run `{program}`: {reason}. Set EDITOR, or use --file") from None
+        raise CommandError(f"cannot run `{program}`: {reason}. Set EDITOR, or use --file") from None
     if status:
-        raise VerbError(f"`{program}` ended with status {status}, so nothing was changed")
+        raise CommandError(f"`{program}` ended with status {status}, so nothing was changed")
 
 
 def _is_unchanged(before: str, after: str) -> bool:
@@ -168,7 +170,7 @@ def _review(before: str, after: str, *, is_local: bool) -> Review:
     new = parse(after)
     if this_host.own_host(new.hosts) is None:
         way = "pmxcfs-ctl cluster leave takes it out of the cluster"
-        return Review(refusals=[f"this host, {host.name()}, is not in the list; {way}"])
+        return Review(refusals=[f"this host, {host_name()}, is not in the list; {way}"])
     ring = set() if is_local else host.ring()
     old = settings_of(used if ring else b"")
     review = Review()
@@ -211,13 +213,13 @@ def _add_consequences(
     presence = consequences.Presence(
         0 if own is None else own.node_id,
         ring,
-        host.down_links(),
+        running.down_links(),
         look_at_corosync().device_votes,
         is_unused,
     )
     if changed := consequences.needs_restart(old, new):
         review.restarts.append(f"it reads {join_words(changed)} only at its start")
-    if 0 < host.running_version() < old.version:
+    if 0 < running.version() < old.version:
         review.restarts.append(f"it has not yet loaded version {old.version} either")
     lost = consequences.losses(old, new, presence)
     review.lost = {*lost}
@@ -232,10 +234,10 @@ def _add_consequences(
 
 def _carry_out(before: str, after: str, review: Review, request: Request) -> None:
     if review.refusals:
-        raise VerbError("nothing was changed")
+        raise CommandError("nothing was changed")
     if request.is_dry_run:
         if review.dangers and not request.is_forced:
-            raise VerbError("this text would only be used with --force")
+            raise CommandError("this text would only be used with --force")
         out.print("The text can be used. Nothing was changed, as this is a dry run.")
         return
     if _is_unchanged(before, after):
@@ -243,7 +245,7 @@ def _carry_out(before: str, after: str, review: Review, request: Request) -> Non
         return
     if review.dangers and not request.is_forced:
         if request.is_agreed or not host.confirms("This may stop the cluster. Use it anyway?"):
-            raise VerbError("nothing was changed: --force uses the text anyway")
+            raise CommandError("nothing was changed: --force uses the text anyway")
     elif review.doubts or review.restarts:
         host.agree("Use this text?", is_agreed=request.is_agreed or request.is_forced)
     if request.is_local:
@@ -255,7 +257,7 @@ def _carry_out(before: str, after: str, review: Review, request: Request) -> Non
 def _publish(before: str, after: str, review: Review) -> None:
     with changes.hold_lock():
         if changes.present() != before:
-            raise VerbError("somebody else has changed corosync.conf meanwhile: edit it again")
+            raise CommandError("somebody else has changed corosync.conf meanwhile: edit it again")
         used, ring = host.conf_text(), host.ring()
         text = changes.put_as_newest(after)
         if review.restarts or review.dangers:  # corosync is not expected to follow

@@ -7,12 +7,10 @@ import re
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from pmxcfs.errors import CommandError
+
 _FIRST = "pmxcfs invitation: contains the key of the cluster, which is root on all its nodes"
 _LAST = "end of invitation, sha256 "
-
-
-class InvitationError(Exception):
-    """The text is not an invitation, or not a whole one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,15 +42,15 @@ class Invitation:
         """Read an invitation, whatever a shell, a terminal or a mail has done to its white space.
 
         Raises:
-            InvitationError: there is none, or it is damaged.
+            CommandError: there is none, or it is damaged.
         """
         if not text.strip():
-            raise InvitationError(
+            raise CommandError(
                 "the input is empty: if pmxcfs-ctl cluster invite has failed, its error is above"
             )
         _, first, rest = _squeezed(text).partition(_squeezed(_FIRST))
         if not first:
-            raise InvitationError(
+            raise CommandError(
                 f'this is not an invitation: it should begin with "{_FIRST.partition(":")[0]}". '
                 "pmxcfs-ctl cluster invite prints one on a node of the cluster"
             )
@@ -61,10 +59,10 @@ class Invitation:
         bodies = (squeezed, *re.findall(r'\{"node": .*\}', text))
         body = next((each for each in bodies if end.startswith(_digest(each))), None)
         if body is None:
-            raise InvitationError("the invitation is damaged or incomplete: print it again")
+            raise CommandError("the invitation is damaged or incomplete: print it again")
         fields: dict[str, Any] = json.loads(body)
         if fields.pop("version") != 1:
-            raise InvitationError("the invitation is from a newer pmxcfs: upgrade this host first")
+            raise CommandError("the invitation is from a newer pmxcfs: upgrade this host first")
         key = base64.b64decode(fields.pop("key"))
         return cls(**{**fields, "guests": tuple(fields["guests"])}, key=key)
 

@@ -12,13 +12,14 @@ import uuid
 from pathlib import Path
 
 from pmxcfs.cli.ctl.cluster import calls, changes, host
-from pmxcfs.cli.ctl.cluster.host import CONF, COROSYNC, KEY, PMXCFS, TREE_CONF, VerbError
+from pmxcfs.cli.ctl.cluster.host import CONF, COROSYNC, KEY, PMXCFS, TREE_CONF
 from pmxcfs.cli.ctl.cluster.invitation import Invitation
 from pmxcfs.cli.output import join_words, notes, out, plural
-from pmxcfs.conf import editing, this_host
+from pmxcfs.conf import editing, running, this_host
 from pmxcfs.conf.editing import encode, parse
 from pmxcfs.conf.text import Configuration, Host, settings_of
-from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR
+from pmxcfs.errors import CommandError
+from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR, host_name
 from pmxcfs.process.files import write_whole
 
 KEY_BYTES = 256
@@ -31,31 +32,35 @@ def create(cluster: str, address: str | None) -> None:
     """Make a cluster of this host, which keeps its files.
 
     Raises:
-        VerbError: it is in another one, or something fails.
+        CommandError: it is in another one, or something fails.
     """
     host.start_if_stopped()
     text = changes.tree_text()
     if not text or parse(text).is_sample:
         address = address or host.own_address()
         if not this_host.has_address(address):
-            raise VerbError(f"no interface of this host has the address {address}: see ip address")
+            raise CommandError(
+                f"no interface of this host has the address {address}: see ip address"
+            )
         text = editing.with_node(
-            editing.template(cluster, uuid.uuid4().hex), host.name(), [address]
+            editing.template(cluster, uuid.uuid4().hex), host_name(), [address]
         )
         if parse(text).is_sample:
-            raise VerbError(f"other hosts cannot reach {address}: choose another with --address")
+            raise CommandError(f"other hosts cannot reach {address}: choose another with --address")
         if found := editing.flaws(text):
-            raise VerbError("; ".join(found))
+            raise CommandError("; ".join(found))
         write_whole(KEY, os.urandom(KEY_BYTES), 0o400)  # without it the text would be refused
         changes.put(text)
     elif (known := parse(text).value("totem.cluster_name")) != cluster:
-        raise VerbError(f"this host is in the cluster {known}: pmxcfs-ctl cluster leave ends that")
+        raise CommandError(
+            f"this host is in the cluster {known}: pmxcfs-ctl cluster leave ends that"
+        )
     if len(parse(text).hosts) == 1:
         _use(text)
     host.wait_until_writable()
-    out.print(f"{host.name()} is the first node of the cluster {cluster}. Add another host there:")
+    out.print(f"{host_name()} is the first node of the cluster {cluster}. Add another host there:")
     out.print(
-        f"    ssh {host.name()} pmxcfs-ctl cluster invite NAME ADDRESS | pmxcfs-ctl cluster join"
+        f"    ssh {host_name()} pmxcfs-ctl cluster invite NAME ADDRESS | pmxcfs-ctl cluster join"
     )
 
 
@@ -63,9 +68,9 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
     """Have this host join a cluster, with the cluster's files instead of its own.
 
     Raises:
-        VerbError: it is not the host that is invited, or something fails.
+        CommandError: it is not the host that is invited, or something fails.
     """
-    cluster, me = parse(invitation.conf), host.name()
+    cluster, me = parse(invitation.conf), host_name()
     node = cluster.host(invitation.node)
     assert node is not None, "an invitation lists its host"
     _refuse_member_of_another(invitation.conf)
@@ -78,7 +83,9 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
         own = {} if _is_same_cluster(host.conf_text(), text) else _own_guests()
         if taken := sorted(int(path.stem) for path in own if int(path.stem) in invitation.guests):
             numbers = ", ".join(map(str, taken))
-            raise VerbError(f"the cluster has other guests with the numbers {numbers}: rename them")
+            raise CommandError(
+                f"the cluster has other guests with the numbers {numbers}: rename them"
+            )
         question = f"Add this host, {me}, to the cluster {name}?"
         question += f" The cluster's files will replace those in {MOUNTPOINT}."
         if own:
@@ -111,8 +118,8 @@ def _refuse_member_of_another(invited_to: str) -> None:
     me = this_host.own_host(own.hosts)
     others = [each.name for each in own.hosts if each != me and not each.is_invited]
     if me is not None and others and not _is_same_cluster(text, invited_to):
-        raise VerbError(
-            f"{host.name()} is a node of another cluster, {own.value('totem.cluster_name')}, with "
+        raise CommandError(
+            f"{host_name()} is a node of another cluster, {own.value('totem.cluster_name')}, with "
             f"{join_words(others)}. Take it out of that one first: pmxcfs-ctl cluster leave"
         )
 
@@ -121,9 +128,9 @@ def leave(*, is_agreed: bool) -> None:
     """Make this host one without a cluster, with the files that it has.
 
     Raises:
-        VerbError: it cannot leave now.
+        CommandError: it cannot leave now.
     """
-    me, found = host.name(), host.status()
+    me, found = host_name(), host.status()
     if found is not None and found["forced_local"]:  # an interrupted attempt has left it
         host.end(found["pid"])
     host.start_if_stopped()
@@ -159,34 +166,38 @@ def _part_from_others(text: str, me: str, *, is_agreed: bool) -> None:
 
 def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> None:
     """Look whether this is the host that is meant, before anything is touched."""
-    if invitation.node != host.name():
-        raise VerbError(f"the invitation is for {invitation.node}, and this is {host.name()}")
+    if invitation.node != host_name():
+        raise CommandError(f"the invitation is for {invitation.node}, and this is {host_name()}")
     for address in node.addresses:
         if not this_host.has_address(address):
-            raise VerbError(
+            raise CommandError(
                 f"no interface of this host has the address {address}, which corosync.conf has for "
                 f"{node.name}: pmxcfs-ctl cluster remove {node.name} on a member, and invite again"
             )
     others = [each for each in cluster.hosts if each != node]
     for address in (address for each in others for address in each.addresses):
         if not this_host.resolve(address):
-            raise VerbError(f"{node.name} cannot resolve {address}: add it to /etc/hosts")
+            raise CommandError(f"{node.name} cannot resolve {address}: add it to /etc/hosts")
     for lack in this_host.lack_of_host(encode(invitation.conf), CONF.parent):
         if str(KEY) not in lack.sentence:  # which the invitation brings
-            raise VerbError(f"corosync would not start on {node.name}: {lack}")
+            raise CommandError(f"corosync would not start on {node.name}: {lack}")
     if others and all(host.is_silent(address) for each in others for address in each.addresses):
         names = ", ".join(f"{each.name} ({' '.join(each.addresses)})" for each in others)
-        raise VerbError(f"this host's network does not reach {names}: see ip address and ip route")
+        raise CommandError(
+            f"this host's network does not reach {names}: see ip address and ip route"
+        )
     behind_s = invitation.made_s - time.time()
     if behind_s > CLOCK_S_MAX:
-        raise VerbError(f"this host's clock is {behind_s:.0f} s behind the cluster's: set it first")
+        raise CommandError(
+            f"this host's clock is {behind_s:.0f} s behind the cluster's: set it first"
+        )
 
 
 def _use(text: str) -> None:
     """Restart corosync and the daemon with a corosync.conf, unless they already use it."""
     found = host.status()
     version = parse(text).version
-    is_used = host.conf_text() == text and host.running_version() == version
+    is_used = host.conf_text() == text and running.version() == version
     if is_used and found is not None and found["mode"] == "cluster":
         return
     write_whole(CONF, encode(text), 0o644)
@@ -241,7 +252,7 @@ GUESTS = STATE_DIR / "guests-to-join"
 
 def _own_guests() -> dict[Path, bytes]:
     """Return the guests of this host, by their files' places below its directory."""
-    home = MOUNTPOINT / "nodes" / host.name()
+    home = MOUNTPOINT / "nodes" / host_name()
     found = [path for kind in ("qemu-server", "lxc") for path in home.glob(f"{kind}/*.conf")]
     return {path.relative_to(home): path.read_bytes() for path in found if path.stem.isdecimal()}
 
@@ -254,7 +265,7 @@ def _keep_guests(guests: dict[Path, bytes]) -> None:
 
 def _bring_guests() -> None:
     """Write this host's saved guests into the cluster's tree, and delete each copy after that."""
-    home = MOUNTPOINT / "nodes" / host.name()
+    home = MOUNTPOINT / "nodes" / host_name()
     for path in sorted(GUESTS.glob("*/*.conf")):
         target, content = home / path.relative_to(GUESTS), path.read_bytes()
         if target.exists() and target.read_bytes() != content:
@@ -271,7 +282,7 @@ def _remove_conf_from_tree() -> None:
     """Have a daemon that works alone remove the cluster's list from the tree."""
     program = shutil.which("pmxcfs")
     if program is None:
-        raise VerbError("the program pmxcfs is not in the PATH")
+        raise CommandError("the program pmxcfs is not in the PATH")
     silent = subprocess.DEVNULL  # its log says that it works alone, as it is to
     daemon = subprocess.Popen([program, "-l", "-f"], stdin=silent, stdout=silent, stderr=silent)
     try:
@@ -290,4 +301,4 @@ def _remove_corosync_state() -> None:
     """Remove what corosync has of its cluster."""
     for path in (CONF, KEY, *host.STATE.glob("*")):
         path.unlink(missing_ok=True)
-    host.tool("systemctl", "reset-failed", COROSYNC)
+    running.run_tool("systemctl", "reset-failed", COROSYNC)

@@ -4,15 +4,16 @@ import shlex
 import sys
 import time
 
-from pmxcfs.cli.ctl.client import votes_in
+from pmxcfs.cli.ctl.client import look_at_corosync
 from pmxcfs.cli.ctl.cluster import changes, host
-from pmxcfs.cli.ctl.cluster.host import KEY, VerbError
+from pmxcfs.cli.ctl.cluster.host import KEY
 from pmxcfs.cli.ctl.cluster.invitation import Invitation
 from pmxcfs.cli.output import out
-from pmxcfs.conf import editing
+from pmxcfs.conf import editing, running
 from pmxcfs.conf.editing import ConfError, parse
 from pmxcfs.conf.this_host import resolve
-from pmxcfs.options import MOUNTPOINT
+from pmxcfs.errors import CommandError
+from pmxcfs.options import MOUNTPOINT, host_name
 
 NEW_KEY = "/root/authkey"
 
@@ -21,10 +22,10 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
     """Add a host without a vote, and print what it needs to join.
 
     Raises:
-        VerbError: the host cannot be added, or the key would be shown on a terminal.
+        CommandError: the host cannot be added, or the key would be shown on a terminal.
     """
     if sys.stdout.isatty() and not is_shown:
-        raise VerbError(
+        raise CommandError(
             "the invitation has the cluster's key, which is not shown on a terminal: add "
             f"`| ssh {name} pmxcfs-ctl cluster join --yes`, or --show"
         )
@@ -36,26 +37,23 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
             return editing.with_node(text, name, addresses, is_invited=True)
         if node.addresses != tuple(addresses):
             known = " ".join(node.addresses)
-            raise VerbError(
+            raise CommandError(
                 f"{name} is in the cluster with the address {known}. If it has another one now: "
                 f"pmxcfs-ctl cluster remove {name}, then invite it again"
             )
         return text
 
-    if name == host.name():
-        raise VerbError(f"{name} cannot invite itself: type this on a node of the cluster")
+    if name == host_name():
+        raise CommandError(f"{name} cannot invite itself: type this on a node of the cluster")
     try:
         text = changes.change(add)
     except ConfError as error:
-        raise VerbError(f"{host.name()} cannot invite {name}: {error}") from None
+        raise CommandError(f"{host_name()} cannot invite {name}: {error}") from None
     key = KEY.read_bytes() if KEY.exists() else b""
-    if (
-        parse(text).is_encrypted
-        and not key
-        and not parse(text).value("totem.keyfile")
-        and not parse(text).value("totem.key")
-    ):
-        raise VerbError(f"{host.name()} has no {KEY} to hand on: invite on another node")
+    cluster = parse(text)
+    names_key = cluster.value("totem.keyfile") or cluster.value("totem.key")
+    if cluster.is_encrypted and not key and not names_key:
+        raise CommandError(f"{host_name()} has no {KEY} to hand on: invite on another node")
     invitation = Invitation(name, int(time.time()), text, key, changes.guests(except_on=name))
     sys.stdout.write(invitation.encode())
     sys.stdout.flush()
@@ -72,10 +70,11 @@ def remove(name: str, *, is_agreed: bool) -> None:
     """Take a host out of the list, or take back its invitation.
 
     Raises:
-        VerbError: it is this host, or the cluster has no quorum and the operator does not force it.
+        CommandError: it is this host, or the cluster has no quorum and the operator does not force
+            it.
     """
-    if name == host.name():
-        raise VerbError("this is the host itself: pmxcfs-ctl cluster leave takes it out")
+    if name == host_name():
+        raise CommandError("this is the host itself: pmxcfs-ctl cluster leave takes it out")
     if parse(changes.present()).host(name) is None:
         out.print(f"{name} is not in the cluster.")
         return
@@ -99,7 +98,7 @@ def _offer_new_key(removed: str) -> None:
     if not parse(text).is_encrypted:
         return
     out.print(f"{removed} still has the cluster's key. If others can use it, replace the key:")
-    others = [node.name for node in parse(text).hosts if node.name != host.name()]
+    others = [node.name for node in parse(text).hosts if node.name != host_name()]
     copying = [f"scp {NEW_KEY} {shlex.quote(other)}:{KEY.parent}/" for other in others]
     for command in (
         f"corosync-keygen -k {NEW_KEY}",
@@ -118,15 +117,15 @@ def _is_present(name: str) -> bool:
 
 def _win_quorum(name: str, *, is_agreed: bool) -> None:
     """Give the remaining hosts quorum, after asking whether the removed one is really off."""
-    votes = votes_in(host.tool("corosync-quorumtool", "-s"))
+    votes = look_at_corosync().votes
     if votes is None:
-        raise VerbError(f"corosync does not run on {host.name()}: pmxcfs-ctl explain says why")
+        raise CommandError(f"corosync does not run on {host_name()}: pmxcfs-ctl explain says why")
     command = ("corosync-quorumtool", "-e", str(votes["present"]))
     host.agree(
-        f"{host.name()} has no quorum: it has {votes['present']} of {votes['expected']} votes. "
+        f"{host_name()} has no quorum: it has {votes['present']} of {votes['expected']} votes. "
         f"`{' '.join(command)}` lets it decide alone. If {name} still runs, changes on one of the "
         f"two sides will be lost. Is {name} switched off?",
         is_agreed=is_agreed,
     )
-    host.tool(*command)
+    running.run_tool(*command)
     host.wait_until_writable()

@@ -18,6 +18,7 @@ import typer
 
 from pmxcfs.cli.ctl.client import AnswerError, UnreachableError, ask
 from pmxcfs.cli.output import join_words, moment, notes, plural, printable
+from pmxcfs.errors import CommandError
 from pmxcfs.history.access_log import REQUEST_S_MAX, web_user
 from pmxcfs.history.database import NOT_KEPT, READ_ERRORS, UNKNOWN, History, Revision
 from pmxcfs.history.programs import Author
@@ -41,7 +42,7 @@ FileArgument = Annotated[
 _LINKS = ("local", "qemu-server", "lxc", "openvz")
 
 
-class HistoryError(Exception):
+class HistoryError(CommandError):
     """The command cannot be carried out; the text says why and what to do."""
 
 

@@ -6,14 +6,14 @@ from typing import Annotated
 import typer
 
 from pmxcfs.cli.ctl.history.revisions import MountPoint, StateDir
-from pmxcfs.errors import StorageError
+from pmxcfs.errors import CommandError, StorageError
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import mount_on
 
 EXIT_UNFINISHED = 1
 
 
-class MergeError(Exception):
+class MergeError(CommandError):
     """Nothing can be merged; the text says why and what to do."""
 
 

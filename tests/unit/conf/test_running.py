@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.conf import device
+from pmxcfs.conf import running
 from tests.unit.conf.slips import GOOD
 
 DEVICE = GOOD.replace("quorum {", "quorum {\n  device {\n    model: net\n  }")
@@ -26,11 +26,11 @@ Expected votes:   3
 )
 def test_it_is_asked_for_where_there_is_a_device(tmp_path, monkeypatch, row, votes):
     conf = tmp_path / "corosync.conf"
-    monkeypatch.setattr(device, "COMMAND", ("echo", PRINTED + row))
-    assert device.device_votes(conf) is None
+    monkeypatch.setattr(running, "QUORUMTOOL", ("echo", PRINTED + row))
+    assert running.device_votes(conf) is None
     conf.write_text(GOOD)
-    assert device.device_votes(conf) is None
+    assert running.device_votes(conf) is None
     conf.write_text(DEVICE)
-    assert device.device_votes(conf) == votes
-    monkeypatch.setattr(device, "COMMAND", ("false",))  # no corosync
-    assert device.device_votes(conf) is None
+    assert running.device_votes(conf) == votes
+    monkeypatch.setattr(running, "QUORUMTOOL", ("false",))  # no corosync
+    assert running.device_votes(conf) is None

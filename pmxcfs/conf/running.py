@@ -1,0 +1,102 @@
+"""Asks the running corosync through its command-line tools, which cannot block the caller."""
+
+import os
+import re
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+from pmxcfs.conf.text import settings_of
+from pmxcfs.conf.this_host import text_in_use
+
+ANSWER_S_MAX = 3.0
+"""A working corosync answers within milliseconds, on an overloaded machine within a second."""
+
+QUORUMTOOL = ("corosync-quorumtool", "-s", "-i")
+"""Without -i it looks up the names of all nodes, which takes long when DNS does not answer."""
+
+_VOTES = {"expected": "Expected votes", "present": "Total votes", "needed": "Quorum"}
+
+
+def run_tool(*command: str) -> str | None:
+    """Return the output of a tool of the host: empty if it is missing, and None if it hangs."""
+    path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
+    try:
+        return subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=ANSWER_S_MAX,
+            check=False,
+            env={**os.environ, "PATH": path, "LC_ALL": "C"},
+        ).stdout
+    except OSError:
+        return ""
+    except subprocess.TimeoutExpired:
+        return None
+
+
+def votes_in(text: str) -> dict[str, int] | None:
+    """Return the expected, present and needed votes from the output of ``QUORUMTOOL``, if any."""
+    votes = {}
+    for key, label in _VOTES.items():
+        found = re.search(rf"^{label}:\s+(\d+)", text, re.MULTILINE)
+        if found is None:
+            return None
+        votes[key] = int(found[1])
+    return votes
+
+
+def device_votes_in(text: str) -> int:
+    """Return the votes that the quorum device gives, from the output of ``QUORUMTOOL``."""
+    row = re.search(r"^\s*0\s+(\d+)\s+.*Qdevice", text, re.MULTILINE)
+    return int(row[1]) if row else 0
+
+
+def device_votes(corosync_conf: Path) -> int | None:
+    """Return the votes that the quorum device gives now; None without one, or if it is unknown."""
+    if not settings_of(text_in_use(corosync_conf)).has_device:
+        return None
+    text = run_tool(*QUORUMTOOL) or ""
+    return device_votes_in(text) if "Votequorum information" in text else None
+
+
+def settings(*prefixes: str) -> dict[str, str]:
+    """Return the values in corosync's configuration map whose keys have these prefixes."""
+    text = run_tool("corosync-cmapctl", *prefixes) or ""
+    return dict(re.findall(r"^(\S+) \(\w+\) = (.*)$", text, re.MULTILINE))
+
+
+def version() -> int:
+    """Return the config_version that corosync uses; 0 if it does not answer."""
+    with suppress(KeyError, ValueError):
+        return int(settings("totem.")["totem.config_version"])
+    return 0
+
+
+def versions_of_nodes() -> dict[int, int]:
+    """Return the config_version that the corosync of each present node uses, by node id."""
+    values = settings("runtime.members.")
+    return {
+        int(key.split(".")[2]): int(value)
+        for key, value in values.items()
+        if key.endswith(".config_version")
+        and values.get(f"{key.rpartition('.')[0]}.status") == "joined"
+    }
+
+
+def down_links() -> dict[int, set[int]]:
+    """Return the numbers of the links that corosync reports as disconnected, by node id."""
+    found: dict[int, set[int]] = {}
+    for part in (run_tool("corosync-cfgtool", "-s") or "").split("LINK ID ")[1:]:
+        for node_id in re.findall(r"nodeid:?\s+(\d+):\s+disconnected", part):
+            found.setdefault(int(node_id), set()).add(int(part.split()[0]))
+    return found
+
+
+def reload() -> bool:
+    """Make all corosyncs read their files; return false if this host's has refused its own."""
+    said = run_tool("corosync-cfgtool", "-R") or ""
+    return not said.startswith("Reloading") or "Done" in said
