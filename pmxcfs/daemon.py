@@ -3,17 +3,23 @@
 import os
 import signal
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import (
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
 from dataclasses import replace
-from functools import partial
+from typing import TYPE_CHECKING
 
 import trio
 
-from pmxcfs.admin.answers import Inquiries, Troubles
-from pmxcfs.admin.control import SOCKET_NAME, StatusSocket
-from pmxcfs.admin.metrics_listener import Exposition, MetricsListener
+from pmxcfs.admin.answers import Answers
+from pmxcfs.admin.control import CONTROL_NAME, SOCKET_NAME, ControlSocket, StatusSocket
+from pmxcfs.admin.metrics_listener import MetricsListener
+from pmxcfs.admin.parts import Parts
 from pmxcfs.admin.state import node_name
+from pmxcfs.conf.gate import ConfGate
 from pmxcfs.conf.identity import address_of, is_removed
 from pmxcfs.errors import (
     NO_THREAD,
@@ -25,7 +31,7 @@ from pmxcfs.errors import (
 from pmxcfs.fuse.mount import Mount, MountError, open_mount
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.history.feed import ChangeFeed
-from pmxcfs.history.recorder import HistoryRecorder, history_recorded
+from pmxcfs.history.recorder import history_recorded
 from pmxcfs.ids import LOCAL_NODE_ID, Member, Pid, value
 from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.ipc.server import IpcService
@@ -33,20 +39,13 @@ from pmxcfs.log import get_logger
 from pmxcfs.loop import event_loop
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.node import virtual_files
-from pmxcfs.node.driver import Driver, LoopbackGroup
-from pmxcfs.node.fsync import (
-    FsyncDriver,
-    SharedSync,
-    fsync_wait_of,
-    guarantee_of,
-    roll_of,
-)
+from pmxcfs.node.driver import Driver, LoopbackGroup, MergeEffect, Wiring
+from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.loading import has_corosync_conf
 from pmxcfs.node.merge_storage import run_merge_storage
-from pmxcfs.node.status_driver import StatusDriver, record_metrics
+from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.storage_care import OpenStorage, open_storage, run_storage
 from pmxcfs.node.timer import count_repetitions, now_s, steady_s
-from pmxcfs.node.virtual_files import status_files
 from pmxcfs.options import MOUNTPOINT, Options
 from pmxcfs.process import instance, start_checks
 from pmxcfs.process.instance import StartError
@@ -57,14 +56,18 @@ from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.rrd.writer import RrdWriter
 from pmxcfs.status.state import ClusterStatus
-from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.storage.writer import Writer
 from pmxcfs.tree import tree
+
+if TYPE_CHECKING:
+    from pmxcfs.node.cluster import ClusterConnection
 
 log = get_logger("main")
 
 FIRST_SYNCHRONISATION_S_MAX = 2.0
 FIRST_SYNCHRONISATION_POLL_S = 0.005
+
+LAST_METRICS_S_MAX = 1.0
+"""How long a stop waits for metrics that are not written yet."""
 
 
 @value(frozen=True, slots=True)
@@ -87,22 +90,6 @@ class _Process:
         self.supervisor.tell_ready(mode, self.options.mountpoint)
 
 
-@value(frozen=True, slots=True)
-class _Node:
-    """The parts that exist while the database is open."""
-
-    driver: Driver
-    status: StatusDriver
-    durable: FsyncDriver | None
-    identity: virtual_files.Process
-    kept_trees: KeptTrees
-    storage: Writer
-    syncs: SharedSync
-    rrd: RrdWriter
-    history: HistoryRecorder | None
-    feed: ChangeFeed
-
-
 def run(
     options: Options, switch: DebugSwitch, supervisor: ServiceManager, ready: Callable[[], None]
 ) -> ExitStatus:
@@ -117,6 +104,8 @@ def run(
     failures: list[BaseException] = []
     for reason in options.ignored:
         log.warning("ignored an option: correct /etc/default/pmxcfs", reason=reason)
+    if options.gathers_writes:
+        log.warning("--gather-writes no longer has any effect: remove it from the options")
     try:
         start_checks.raise_first(start_checks.check_host(options))
         gid = start_checks.group_id()
@@ -159,11 +148,12 @@ def _leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
 
 
 async def _live(process: _Process) -> None:
-    """Open the database, build the node on it, and serve."""
+    """Open the database, build all parts on it, and serve."""
     options = process.options
     with open_storage(options) as stored:
         replica = _replica(options, stored)
         syncs = SharedSync(stored.storage.sync)
+        is_alone = replica.is_standalone and not options.is_local
         driver = Driver(
             replica,
             stored.storage,
@@ -171,51 +161,100 @@ async def _live(process: _Process) -> None:
             steady_clock=steady_s,
             sync_disk=syncs.wait,
             fsync_wait_s=options.fsync_wait_s,
+            conf_gate=ConfGate(options.corosync_conf, is_alone=is_alone),
         )
-        driver.conf_gate.host_file = options.corosync_conf
-        driver.conf_gate.is_alone = replica.is_standalone and not options.is_local
-        status = await _status(options, replica)
+        rrd = RrdWriter(options.rrd_dir, options.rrdcached_socket)
+        status = StatusDriver(await _status_node(options, replica), now_s, rrd)
+        known = status.node.status
         async with (
             run_storage(stored, driver, syncs),
-            run_merge_storage(driver, status, stored.kept_trees),
+            run_merge_storage(driver, status, stored.kept_trees) as store_for_merge,
         ):
             with (
-                record_metrics(status, options) as rrd,
-                _history(options, replica, status) as history,
+                _run_rrd_writer(rrd),
+                history_recorded(
+                    options.history,
+                    options.history_mib * 2**20,
+                    replica.memdb.tree.entries(),
+                    run_dir=options.run_dir,
+                    name_of=lambda writer: node_name(writer, replica, known.membership),
+                ) as history,
             ):
                 feed = ChangeFeed(lambda: replica.memdb.tree, time.time, history)
-                driver.attach_tap(feed.put)
-                node = _Node(
+                started_s = instance.start_time(options.lock_file, now_s())
+                identity = virtual_files.Process(Pid(os.getpid()), started_s)
+                handlers = Handlers(replica, status, identity, process.gid, now_s)
+                ipc = IpcService(options.ipc_name, process.gid, handlers.answer)
+                virtual = virtual_files.status_files(
+                    replica, known, identity, process.switch, now_s, lambda: ipc.page.generation
+                )
+                operations = PmxcfsOperations(
+                    driver, virtual, gid=process.gid, ignores_chmod=options.ignores_chmod
+                )
+                parts = Parts(
+                    options=options,
+                    process=identity,
+                    switch=process.switch,
                     driver=driver,
                     status=status,
-                    durable=driver.fsyncs.majority,
-                    identity=virtual_files.Process(
-                        Pid(os.getpid()), instance.start_time(options.lock_file, now_s())
-                    ),
-                    kept_trees=stored.kept_trees,
+                    cluster=_cluster(options, driver, status, feed),
                     storage=stored.storage,
                     syncs=syncs,
+                    kept_trees=stored.kept_trees,
                     rrd=rrd,
                     history=history,
                     feed=feed,
+                    operations=operations,
+                    handlers=handlers,
+                    ipc=ipc,
                 )
+                _connect(parts, store_for_merge)
                 try:
-                    await _serve(process, node)
+                    await _serve(process, parts)
                 finally:
                     feed.catch_up()
 
 
-def _history(
-    options: Options, replica: Replica, status: StatusDriver
-) -> AbstractContextManager[HistoryRecorder | None]:
-    """Record the changes of the tree, unless the option turns that off."""
-    return history_recorded(
-        options.history,
-        options.history_mib * 2**20,
-        replica.memdb.tree.entries(),
-        run_dir=options.run_dir,
-        name_of=lambda writer: node_name(writer, replica, status.node.status.membership),
+def _connect(parts: Parts, store_for_merge: Callable[[MergeEffect], None]) -> None:
+    """Tell the drivers of the tree and of the status where their effects go."""
+    driver, cluster = parts.driver, parts.cluster
+    alone = LoopbackGroup(Member(LOCAL_NODE_ID, parts.process.pid), driver.feed)
+    driver.wiring = Wiring(
+        group=alone if cluster is None else cluster.groups["tree"],
+        on_change=parts.ipc.page.advance,
+        cache=parts.operations.inodes,
+        on_commit=parts.feed.put,
+        publisher=None if cluster is None else cluster.publisher,
+        store_for_merge=store_for_merge,
     )
+    parts.status.wiring = Wiring(
+        group=None if cluster is None else cluster.groups["status"],
+        on_change=parts.ipc.page.advance,
+    )
+    parts.operations.authors = parts.feed.authors
+    if cluster is None:
+        alone.start()
+
+
+def _cluster(
+    options: Options, driver: Driver, status: StatusDriver, feed: ChangeFeed
+) -> "ClusterConnection | None":
+    """Return the connections to corosync, whose libraries a standalone node does not load."""
+    if driver.replica.is_standalone:
+        return None
+    from pmxcfs.node.cluster import ClusterConnection
+
+    return ClusterConnection(driver, status, options.corosync_conf, feed.announcer)
+
+
+@contextmanager
+def _run_rrd_writer(writer: RrdWriter) -> Iterator[None]:
+    writer.start()
+    try:
+        yield
+    finally:
+        if not writer.stop(LAST_METRICS_S_MAX):
+            get_logger("status").warning("some metrics were not written", values=len(writer))
 
 
 def _replica(options: Options, stored: OpenStorage) -> Replica:
@@ -238,14 +277,14 @@ def _replica(options: Options, stored: OpenStorage) -> Replica:
     )
 
 
-async def _status(options: Options, replica: Replica) -> StatusDriver:
+async def _status_node(options: Options, replica: Replica) -> StatusNode:
     """Start with an empty status, and an entry in the cluster log about this start."""
     ip = None if replica.is_standalone else await _own_address(options, replica)
     # The microseconds, so that a daemon that restarts within a second uses other numbers.
     first_uid = time.time_ns() // 1000 % 1_000_000 + 1
     node = StatusNode(ClusterStatus(options.node_name, ip=ip, first_uid=first_uid))
     node.start_log(Pid(os.getpid()), now_s())
-    return StatusDriver(node, clock=now_s)
+    return node
 
 
 async def _own_address(options: Options, replica: Replica) -> str | None:
@@ -266,36 +305,32 @@ async def _own_address(options: Options, replica: Replica) -> str | None:
     return listed
 
 
-async def _serve(process: _Process, node: _Node) -> None:
+async def _serve(process: _Process, parts: Parts) -> None:
     """Serve the mount and, beside it, the management tools; stop in reverse order."""
-    options, gid, replica = process.options, process.gid, node.driver.replica
-    handlers = Handlers(replica, node.status, node.identity, gid, now_s)
-    ipc = IpcService(options.ipc_name, gid, handlers.answer)
-    node.driver.on_change = node.status.on_change = ipc.page.advance
-    operations = _operations(process, node, ipc)
-    exposition = Exposition(partial(_metrics, node, operations, handlers, ipc))
+    options, gid, replica = parts.options, process.gid, parts.driver.replica
+    answers = Answers(parts)
     is_served = trio.Event()
     async with (
         open_mount(
-            operations,
+            parts.operations,
             options.mountpoint,
             options.fuse_binding,
             moves_files_to=options.state_dir if options.mountpoint == MOUNTPOINT else None,
         ) as mount,
         _handle_signals(mount, process.supervisor),
-        _group(options, node, is_served) as troubles,
+        nullcontext() if parts.cluster is None else parts.cluster.take_part(is_served),
         trio.open_nursery() as services,
     ):
         ended = trio.Event()
         services.start_soon(_answer, mount, ended)  # while the others start
         services.start_soon(count_repetitions)
-        services.start_soon(node.status.tell_others_soon)
+        services.start_soon(parts.status.tell_others_soon)
         services.start_soon(process.supervisor.tell_progress)
-        await services.start(ipc.run)  # first, since clients of the next two may then use it
-        await services.start(_status_socket(process, node).run)
-        await services.start(_inquiries(process, node, troubles, exposition, ipc).socket(gid).run)
+        await services.start(parts.ipc.run)  # first, since clients of the next two may then use it
+        await services.start(StatusSocket(options.run_dir / SOCKET_NAME, gid, answers.line).run)
+        await services.start(ControlSocket(options.run_dir / CONTROL_NAME, gid, answers.all()).run)
         if options.metrics_listen is not None:
-            await services.start(MetricsListener(options.metrics_listen, exposition.encoded).run)
+            await services.start(MetricsListener(options.metrics_listen, answers.metrics).run)
         is_served.set()
         await _first_synchronisation(replica)
         with instance.restart_flag(options.restart_flag, gid):
@@ -321,108 +356,6 @@ async def _answer(mount: Mount, ended: trio.Event) -> None:
     ended.set()
 
 
-def _metrics(
-    node: _Node, operations: PmxcfsOperations, handlers: Handlers, ipc: IpcService
-) -> Callable[[], bytes]:
-    """Load the metrics, and return what generates their text."""
-    from pmxcfs.admin import metrics
-
-    return metrics.generator(
-        metrics.Parts(
-            driver=node.driver,
-            status=node.status,
-            durable=node.durable,
-            mount=operations,
-            storage=node.storage,
-            syncs=node.syncs,
-            rrd=node.rrd,
-            ipc=handlers.requests,
-            ipc_remembered=ipc.page.counts,
-        )
-    )
-
-
-def _operations(process: _Process, node: _Node, ipc: IpcService) -> PmxcfsOperations:
-    """Return the operations of the mount."""
-    virtual = status_files(
-        node.driver.replica,
-        node.status.node.status,
-        node.identity,
-        process.switch,
-        now_s,
-        lambda: ipc.page.generation,
-    )
-    if process.options.gathers_writes:
-        log.warning("--gather-writes no longer has any effect: remove it from the options")
-    operations = PmxcfsOperations(
-        node.driver, virtual, gid=process.gid, ignores_chmod=process.options.ignores_chmod
-    )
-    operations.authors = node.feed.authors
-    return operations
-
-
-def _status_socket(process: _Process, node: _Node) -> StatusSocket:
-    """Return the socket that prints a status line."""
-
-    def line() -> bytes:
-        guarantee = guarantee_of(node.durable)
-        return virtual_files.status_line(
-            node.driver.replica, node.status.node.status, node.identity, guarantee
-        )
-
-    return StatusSocket(process.options.run_dir / SOCKET_NAME, process.gid, line)
-
-
-def _inquiries(
-    process: _Process, node: _Node, troubles: Troubles, exposition: Exposition, ipc: IpcService
-) -> Inquiries:
-    """Return what answers ``pmxcfs-ctl``."""
-    return Inquiries(
-        driver=node.driver,
-        status=node.status,
-        process=node.identity,
-        options=process.options,
-        kept_trees=node.kept_trees,
-        feed=node.feed,
-        troubles=troubles,
-        switch=process.switch,
-        exposition=exposition.text,
-        guarantee=partial(guarantee_of, node.durable),
-        fsync_wait=partial(fsync_wait_of, node.durable, node.syncs),
-        roll=partial(roll_of, node.durable),
-        ipc_trouble=partial(getattr, ipc, "trouble"),
-        history=node.history,
-        storage=node.storage,
-    )
-
-
-def _group(
-    options: Options, node: _Node, is_served: trio.Event
-) -> AbstractAsyncContextManager[Troubles]:
-    """Join the cluster, or run standalone."""
-    if node.driver.replica.is_standalone:
-        return _alone(node.driver)
-    from pmxcfs.node.cluster import member_of_cluster  # with corosync's libraries
-
-    return member_of_cluster(
-        node.driver,
-        node.status,
-        node.durable,
-        options.corosync_conf,
-        is_served,
-        node.feed.announcer,
-    )
-
-
-@asynccontextmanager
-async def _alone(driver: Driver) -> AsyncIterator[Troubles]:
-    """Run the tree's group with this node as its only member; the status needs no group."""
-    group = LoopbackGroup(Member(LOCAL_NODE_ID, Pid(os.getpid())), driver.feed)
-    driver.attach(group)
-    group.start()
-    yield dict
-
-
 @asynccontextmanager
 async def _handle_signals(mount: Mount, supervisor: ServiceManager) -> AsyncIterator[None]:
     """Stop the mount on signals, also while the rest still starts."""
@@ -439,9 +372,7 @@ async def _stop_on_signal(
 ) -> None:
     numbers = signal.SIGHUP, signal.SIGINT, signal.SIGTERM
     signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
-    for (
-        number
-    ) in numbers:  # after the receiver has ended, a second signal must not interrupt the shutdown
+    for number in numbers:  # so that a second signal does not interrupt the shutdown
         signal.signal(number, signal.SIG_IGN)
     with trio.open_signal_receiver(*numbers) as signals:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)

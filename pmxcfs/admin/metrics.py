@@ -8,11 +8,9 @@ Source: docs/monitoring.md.
 
 import time
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
 from errno import errorcode
 from functools import partial
 from pathlib import Path
-from typing import Protocol, runtime_checkable
 
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import (
@@ -27,15 +25,11 @@ from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
 from pmxcfs import __version__
+from pmxcfs.admin.parts import Parts
 from pmxcfs.conf.identity import tree_hosts
-from pmxcfs.node.driver import Driver
-from pmxcfs.node.fsync import FsyncDriver, SharedSync
-from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.process.counts import Durations, MessageCounts, RequestCounts
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.fsync.guarantee import Guarantee
-from pmxcfs.rrd.writer import RrdWriter
-from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
 
 IO_COUNTS = Path("/proc/self/io")
@@ -44,55 +38,6 @@ Families = Iterator[Metric]
 
 Labelled = Mapping[str, float]
 """A value for each word that one label can have."""
-
-
-@runtime_checkable
-class Carrier(Protocol):
-    """A group that counts its traffic."""
-
-    @property
-    def traffic(self) -> MessageCounts:
-        """The traffic so far."""
-
-
-class MountCounters(Protocol):
-    """The mount's counters."""
-
-    @property
-    def requests(self) -> RequestCounts:
-        """Counts of the kernel's requests."""
-
-    @property
-    def notifications(self) -> int:
-        """How often the kernel was told to ask for attributes again."""
-
-
-@dataclass(frozen=True, slots=True)
-class Parts:
-    """The parts of the daemon that metrics are read from.
-
-    Attributes:
-        durable: what fsync waits for in a cluster; None if it never does.
-        ipc: counts of requests to the IPC service.
-        ipc_remembered: returns how many the IPC proxy answered by itself, by request.
-    """
-
-    driver: Driver
-    status: StatusDriver
-    durable: FsyncDriver | None
-    mount: MountCounters
-    storage: Writer
-    syncs: SharedSync
-    rrd: RrdWriter
-    ipc: RequestCounts
-    ipc_remembered: Callable[[], Mapping[str, int]]
-
-    def traffic(self) -> dict[str, MessageCounts]:
-        """Return the traffic of each group by its name; empty in standalone mode."""
-        groups: dict[str, object] = {"tree": self.driver.group, "status": self.status.group}
-        if self.durable is not None:
-            groups["durable"] = self.durable.group
-        return {name: each.traffic for name, each in groups.items() if isinstance(each, Carrier)}
 
 
 def generator(parts: Parts) -> Callable[[], bytes]:
@@ -146,9 +91,8 @@ class NodeCollector(Collector):
             synced["status"] = status.mode is Mode.SYNCED
         yield gauges("pmxcfs_synced", "Whether this node is in sync with a group.", "group", synced)
         yield gauge("pmxcfs_members", "Members of the tree's group.", len(replica.members))
-        nodes = membership.info.nodes if membership.info is not None else ()
         invited = {host.node_id for host in tree_hosts(replica) if host.is_invited}
-        nodes = tuple(node for node in nodes if node.node_id not in invited)
+        nodes = tuple(node for node in membership.nodes if node.node_id not in invited)
         online = sum(membership.is_online(node.node_id) for node in nodes)
         yield gauges(
             "pmxcfs_nodes",
@@ -188,7 +132,7 @@ class NodeCollector(Collector):
         )
 
     def _requests(self) -> Families:
-        fuse, ipc = self._parts.mount.requests, self._parts.ipc
+        fuse, ipc = self._parts.operations.requests, self._parts.handlers.requests
         yield request_durations(
             "pmxcfs_fuse_request_duration_seconds",
             "Duration of the kernel's requests.",
@@ -199,7 +143,7 @@ class NodeCollector(Collector):
             "pmxcfs_kernel_invalidations",
             "How often the kernel was told to drop cached data.",
             "what",
-            {"attributes": self._parts.mount.notifications, "names": 0},
+            {"attributes": self._parts.operations.inodes.notifications, "names": 0},
         )
         yield request_durations(
             "pmxcfs_ipc_request_duration_seconds",
@@ -210,7 +154,7 @@ class NodeCollector(Collector):
             "pmxcfs_ipc_remembered_answers",
             "Requests of management tools that the IPC proxy answered from its cache.",
             "request",
-            self._parts.ipc_remembered(),
+            self._parts.ipc.page.counts(),
         )
         yield request_errors(
             "pmxcfs_ipc_request_errors", "Failed requests of management tools.", ipc
@@ -250,8 +194,8 @@ class NodeCollector(Collector):
         )
 
     def _fsync(self) -> Families:
-        durable = self._parts.durable
-        guarantee = Guarantee.THIS_NODE if durable is None else durable.guarantee
+        fsyncs = self._parts.driver.fsyncs
+        majority, guarantee = fsyncs.majority, fsyncs.guarantee
         yield gauges(
             "pmxcfs_fsync_promise",
             "Which disks a successful fsync currently covers.",
@@ -261,22 +205,26 @@ class NodeCollector(Collector):
         yield histogram(
             "pmxcfs_fsync_wait_duration_seconds",
             "Duration of fsync.",
-            Durations() if durable is None else durable.waits,
+            Durations() if majority is None else majority.waits,
         )
         yield counters(
             "pmxcfs_fsync_waits",
             "Calls of fsync that waited for a majority, by result.",
             "result",
-            {} if durable is None else durable.results,
+            {} if majority is None else majority.results,
         )
         yield gauge(
             "pmxcfs_silent_members",
             "Members that did not answer the last query, without C daemons.",
-            0 if durable is None else durable.count_silent(),
+            0 if majority is None else majority.count_silent(),
         )
 
+    def _traffic(self) -> dict[str, MessageCounts]:
+        groups = {} if self._parts.cluster is None else self._parts.cluster.groups
+        return {name: group.traffic for name, group in groups.items()}
+
     def _groups(self) -> Families:
-        traffic = self._parts.traffic()
+        traffic = self._traffic()
         texts = {
             "sent": ("pmxcfs_group_messages_sent", "Messages that corosync accepted."),
             "sent_bytes": (
@@ -303,9 +251,9 @@ class NodeCollector(Collector):
             "invalidations": 0,  # the kernel is told at once
             "rrd": len(parts.rrd),
         }
-        if parts.durable is not None:
-            lengths["fsync"] = parts.durable.callers
-        for group, counts in parts.traffic().items():
+        if driver.fsyncs.majority is not None:
+            lengths["fsync"] = driver.fsyncs.majority.callers
+        for group, counts in self._traffic().items():
             lengths[f"outbox_{group}"] = counts.waiting
             lengths[f"under_way_{group}"] = counts.under_way
         yield gauges("pmxcfs_queue_length", "Length of the queues.", "queue", lengths)

@@ -17,8 +17,6 @@ log = get_logger("main")
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
-FRESH_S = 1.0
-"""How long the same text is returned, so that frequent requests cost little."""
 
 PATH = b"/metrics"
 CLIENT_WAIT_S_MAX = 5
@@ -30,32 +28,6 @@ RETRY_S = 10.0
 CLIENTS_MAX = 8
 REQUEST_BYTES_MAX = 8192
 _END_OF_REQUEST = b"\r\n\r\n"
-
-
-class Exposition:
-    """The text of all metrics.
-
-    Args:
-        load: returns what makes the text; called when somebody asks for the first time.
-    """
-
-    def __init__(self, load: Callable[[], Callable[[], bytes]]) -> None:
-        self._load = load
-        self._generate: Callable[[], bytes] | None = None
-        self._text = b""
-        self._made_s = -FRESH_S
-
-    def text(self) -> str:
-        """Return all metrics as text; see ``encoded``."""
-        return self.encoded().decode()
-
-    def encoded(self) -> bytes:
-        """Return all metrics, which may be a second old; call it on the event loop only."""
-        now_s = trio.current_time()
-        if now_s - self._made_s >= FRESH_S:
-            self._generate = self._generate or self._load()
-            self._text, self._made_s = self._generate(), now_s
-        return self._text
 
 
 class MetricsListener:

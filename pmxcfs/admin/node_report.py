@@ -227,8 +227,8 @@ class ServiceReport(TypedDict):
     since_s: int | None
 
 
-class ReplicaReport(TypedDict):
-    """The part of the status that describes the tree, its group and its database."""
+class NodeReport(TypedDict):
+    """The whole status, as the daemon sends it."""
 
     node: str
     node_id: int | None
@@ -258,11 +258,6 @@ class ReplicaReport(TypedDict):
     found_below_mount: NotRequired[Sequence[str]]
     unshared_since: int | None
     restart_flag: bool
-
-
-class NodeReport(ReplicaReport):
-    """The whole status, as the daemon sends it."""
-
     mountpoint: str
     forced_local: bool
     fsync: str

@@ -4,9 +4,8 @@ Everything comes from memory: nothing here waits for the mount, the group, coros
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import field
-from pathlib import Path
 
 from pmxcfs import __version__
 from pmxcfs.admin.conf_state import HostConf, conf_state
@@ -18,25 +17,24 @@ from pmxcfs.admin.node_report import (
     LocksReport,
     LostTreeReport,
     MemberReport,
-    ReplicaReport,
+    NodeReport,
     SyncReport,
     TreeReport,
     WaitReport,
 )
+from pmxcfs.admin.parts import Parts
 from pmxcfs.conf.identity import awaited_names, tree_hosts
 from pmxcfs.ids import NodeId, value
 from pmxcfs.node.callers import CALLERS_MAX
 from pmxcfs.node.driver import Driver
-from pmxcfs.node.fsync import FsyncWait
+from pmxcfs.node.fsync import fsync_wait_of
 from pmxcfs.node.merge_storage import nodes_with_unmerged_trees
 from pmxcfs.node.status_driver import StatusDriver
-from pmxcfs.node.virtual_files import Process, sync_word
-from pmxcfs.replication.monitor import CurrentWait
+from pmxcfs.node.virtual_files import sync_word
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.status.state import ClusterMembers, ClusterNode
 from pmxcfs.storage.room import FREE_BYTES_MIN
-from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
 from pmxcfs.tree.locks import LOCK_LIFETIME_S
 from pmxcfs.tree.newcomer import COROSYNC_CONF
@@ -56,7 +54,6 @@ class Files:
 
     answers: bool = False
     size_bytes: int | None = None
-    wal_bytes: int | None = None
     free_bytes: int | None = None
     kept_trees: tuple[str, ...] = ()
     lost_trees: tuple[LostTreeReport, ...] = ()
@@ -68,47 +65,20 @@ class Files:
     conf: HostConf = field(default_factory=HostConf)
 
 
-@value(frozen=True, slots=True)
-class QueriedState:
-    """The part of the state that is not in memory, and had to be queried.
-
-    Attributes:
-        files: the state of the files.
-        answers: which members of the durability group have answered.
-        fsync: the callers waiting in fsync.
-    """
-
-    files: Files = Files()
-    answers: Mapping[NodeId, bool] = field(default_factory=dict)
-    fsync: FsyncWait | None = None
-
-
 def status_report(
-    driver: Driver,
-    status: StatusDriver,
-    process: Process,
-    database: Path,
-    asked: QueriedState,
-    now_s: int,
-    storage: Writer | None,
-    *,
-    sees_private: bool,
-) -> ReplicaReport:
+    parts: Parts, files: Files, answers: Mapping[NodeId, bool], now_s: int, *, sees_private: bool
+) -> NodeReport:
     """Return the state of this node.
 
     Args:
-        driver: of the tree.
-        status: what is known of the cluster.
-        process: this daemon.
-        database: where it is.
-        asked: the answers of the disk and of other nodes.
-        now_s: UNIX seconds.
-        storage: of the tree.
+        files: what the disk has reported.
+        answers: which members have answered a query just now.
         sees_private: whether the client may see the names of locks.
     """
+    driver, status, process = parts.driver, parts.status, parts.process
     driver.read_clocks()
     replica, membership = driver.replica, status.node.status.membership
-    files = asked.files
+    troubles = {} if parts.cluster is None else parts.cluster.troubles()
     conf = _corosync_conf(driver, files)
     return {
         "node": replica.node_name,
@@ -125,12 +95,12 @@ def status_report(
         "cluster": _cluster(membership, conf),
         "host_has_corosync_conf": files.conf.text is not None,
         "corosync_conf": conf,
-        "members": [_member(node, replica, status, asked, now_s) for node in _nodes(membership)],
+        "members": [_member(node, replica, status, answers, now_s) for node in membership.nodes],
         "tree": _tree(replica),
         "guests": Counter(guest.node for guest in replica.memdb.guests),
-        "database": _database(driver, database, files, storage),
+        "database": _database(parts, files),
         "locks": _locks(replica, membership, now_s, sees_private=sees_private),
-        "waits": [*_waits(driver, status, asked.fsync, now_s)],
+        "waits": [*_waits(parts, now_s)],
         "queue": {
             "callers": driver.caller_count,
             "callers_max": CALLERS_MAX,
@@ -145,6 +115,20 @@ def status_report(
         "unshared_since": replica.unshared_since,
         "unmerged_elsewhere": nodes_with_unmerged_trees(replica, status),
         "restart_flag": files.restart_flag,
+        "mountpoint": str(parts.options.mountpoint),
+        "forced_local": parts.options.is_local,
+        "fsync": driver.fsyncs.guarantee.value,
+        "ipc_trouble": parts.ipc.trouble,
+        "corosync": [
+            {
+                "service": name,
+                "trouble": None if trouble is None else trouble.sentence,
+                "since_s": None if trouble is None else trouble.since_s,
+            }
+            for name, trouble in troubles.items()
+        ],
+        "debug": parts.switch.is_on,
+        "watchers": len(parts.feed),
     }
 
 
@@ -180,12 +164,12 @@ def _corosync_conf(driver: Driver, files: Files) -> ConfReport:
     return conf_state(text, in_use, files.conf, refusal, has_draft=draft is not None)
 
 
-def _nodes(membership: ClusterMembers) -> Sequence[ClusterNode]:
-    return membership.info.nodes if membership.info is not None else ()
-
-
 def _member(
-    node: ClusterNode, replica: Replica, status: StatusDriver, asked: QueriedState, now_s: int
+    node: ClusterNode,
+    replica: Replica,
+    status: StatusDriver,
+    answers: Mapping[NodeId, bool],
+    now_s: int,
 ) -> MemberReport:
     membership = status.node.status.membership
     ip = membership.ip_of(node.name)
@@ -206,7 +190,7 @@ def _member(
         "in_status_group": membership.is_online(node.node_id),
         "awaited": any(member.node_id == node.node_id for member in replica.awaiting),
         "was_in_sync": replica.has_met(node.node_id),
-        "answers": asked.answers.get(node.node_id),
+        "answers": answers.get(node.node_id),
         "metrics_age_s": None if measured_s is None else max(0, now_s - measured_s),
         "clock_ahead_s": status.node.status.clock_ahead_s.get(node.node_id),
     }
@@ -231,27 +215,25 @@ def _tree(replica: Replica) -> TreeReport:
     }
 
 
-def _database(driver: Driver, path: Path, files: Files, storage: Writer | None) -> DatabaseReport:
-    disk = driver.replica.disk
+def _database(parts: Parts, files: Files) -> DatabaseReport:
+    driver, storage, disk = parts.driver, parts.storage, parts.driver.replica.disk
     state = "waiting" if driver.waiting is not None else disk.name.lower()
     reason = driver.waiting.error if driver.waiting is not None else driver.storage_refusal
     since_s = driver.replica.disk_moment.since_s
-    # Changes go to the write-ahead log, and from there to the database.
-    journal_bytes = 0 if storage is None else storage.journal.size_bytes
     return {
-        "path": str(path),
+        "path": str(parts.options.database),
         "state": state,
         "since_s": driver.waiting.since_s if driver.waiting is not None else since_s,
         "reason": None if reason is None or state == "writable" else str(reason),
         "is_final": disk is DiskState.FAILED,
         "answers": files.answers,
         "size_bytes": files.size_bytes,
-        "wal_bytes": files.wal_bytes if storage is None else storage.journal.size_bytes,
+        "wal_bytes": storage.journal.size_bytes,
         "free_bytes": files.free_bytes,
-        "free_bytes_needed": FREE_BYTES_MIN + 2 * journal_bytes,
+        "free_bytes_needed": FREE_BYTES_MIN + 2 * storage.journal.size_bytes,
         "rescued": files.rescued,
         "was_new_beside_kept_trees": files.was_new_beside_kept_trees,
-        "behind_because": None if storage is None else storage.lasting_trouble,
+        "behind_because": storage.lasting_trouble,
     }
 
 
@@ -275,16 +257,21 @@ def node_name(node_id: int | None, replica: Replica, membership: ClusterMembers)
     """Return the name of the node that made a change; None if it is unknown."""
     if node_id == 0 or (replica.is_standalone and node_id is not None):
         return replica.node_name if node_id == 0 else f"node {node_id}"
-    return next((node.name for node in _nodes(membership) if node.node_id == node_id), None)
+    return None if node_id is None else membership.name_of(NodeId(node_id))
 
 
-def _waits(
-    driver: Driver, status: StatusDriver, fsync: FsyncWait | None, now_s: int
-) -> Iterable[WaitReport]:
+def _waits(parts: Parts, now_s: int) -> Iterable[WaitReport]:
+    driver, status = parts.driver, parts.status
     groups = (("tree", driver.replica.waiting), ("status", status.node.waiting))
     for who, waiting in () if driver.replica.is_standalone else groups:
         if waiting is not None:
-            yield _wait(who, waiting)
+            yield {
+                "who": who,
+                "kind": waiting.kind.name.lower(),
+                "what": waiting.kind.value,
+                "waits_for": list(waiting.waits_for),
+                "waited_s": round(waiting.waited_s, 1),
+            }
     arrival = driver.replica.arrival
     if arrival.awaited:
         membership = status.node.status.membership
@@ -305,7 +292,7 @@ def _waits(
             "waits_for": ["our database"],
             "waited_s": max(0, now_s - driver.waiting.since_s),
         }
-    if fsync is not None:
+    if (fsync := fsync_wait_of(driver.fsyncs.majority, parts.syncs)) is not None:
         yield {
             "who": "fsync",
             "kind": "durability",
@@ -314,13 +301,3 @@ def _waits(
             "waits_for": list(fsync.waits_for),
             "waited_s": round(fsync.waited_s, 1),
         }
-
-
-def _wait(who: str, waiting: CurrentWait) -> WaitReport:
-    return {
-        "who": who,
-        "kind": waiting.kind.name.lower(),
-        "what": waiting.kind.value,
-        "waits_for": list(waiting.waits_for),
-        "waited_s": round(waiting.waited_s, 1),
-    }

@@ -51,10 +51,10 @@ class ConfGate:
         host_file: the host's corosync.conf.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, host_file: Path = COROSYNC_CONF, *, is_alone: bool = False) -> None:
         self.refusal: Refusal | None = None
-        self.is_alone = False
-        self.host_file: Path = COROSYNC_CONF
+        self.is_alone = is_alone
+        self.host_file = host_file
         self._own: list[Host] = []  # the last hosts of the tree's file, which may be cut off now
 
     def check(self, path: bytes, text: bytes, in_use: int, present: bytes = b"") -> None:

@@ -4,8 +4,7 @@ The driver is synchronous: an event of the group, the quorum service or a local 
 at once, with everything that follows from it. Only local callers wait, for their answers. While the
 database refuses writes, events and callers are queued, and reads still work.
 
-Its group (in standalone mode a group of one) and the kernel's cache are the protocols at the
-beginning. The database is described in ``pmxcfs.node.committer``.
+``Wiring`` says where the effects go. The database is described in ``pmxcfs.node.committer``.
 """
 
 from collections import deque
@@ -19,7 +18,7 @@ import trio
 
 from pmxcfs.conf.gate import ConfGate
 from pmxcfs.errors import OperationError, StorageError, TemporaryStorageError
-from pmxcfs.ids import LOCAL_NODE_ID, Member
+from pmxcfs.ids import LOCAL_NODE_ID, Member, value
 from pmxcfs.log import get_logger
 from pmxcfs.loop.coroutines import Future
 from pmxcfs.node.callers import (
@@ -87,14 +86,35 @@ class KernelCache(Protocol):
         """Invalidate everything, modes included."""
 
 
-class NoKernelCache:
-    """Used while nothing is mounted."""
+class ConfPublisher(Protocol):
+    """Writes the tree's corosync.conf to the host."""
 
-    def invalidate(self, changes: Sequence[Change], ticket: Ticket | None) -> None:
-        """Do nothing."""
+    def put(self, text: bytes, *, notify: bool) -> None:
+        """Publish this text next; with ``notify`` corosync is made to reload it."""
 
-    def invalidate_all(self) -> None:
-        """Do nothing."""
+    def in_effect(self) -> Future[None]:
+        """Return a future for the end of the reload that is due."""
+
+
+@value(frozen=True, slots=True)
+class Wiring:
+    """Where the effects of a driver go. ``daemon.py`` builds it. None of these may block.
+
+    Attributes:
+        group: carries the messages, and passes its events to the driver's ``feed``.
+        on_change: called when something may have changed, before anybody is answered.
+        cache: the kernel's cache, which is invalidated after each change.
+        on_commit: receives the effects of each batch that has changed the tree.
+        publisher: writes each new corosync.conf to the host.
+        store_for_merge: stores what a later merge needs.
+    """
+
+    group: Group | None = None
+    on_change: Callable[[], None] | None = None
+    cache: KernelCache | None = None
+    on_commit: Callable[[Sequence[Effect]], None] | None = None
+    publisher: ConfPublisher | None = None
+    store_for_merge: Callable[[MergeEffect], None] | None = None
 
 
 class LoopbackGroup:
@@ -150,11 +170,10 @@ class Driver:
         fsync_wait_s: how long ``fsync`` waits for a majority of the nodes; 0 if it never does.
 
     Attributes:
-        replica: as given.
         conf_gate: checks each new corosync.conf of a local caller.
         fsyncs: lets callers wait until acknowledged changes are on disk.
         caller_count: how many local callers wait for the group.
-        on_change: called when something may have changed, before anybody is answered.
+        wiring: where the effects go; it has to be set before the first event.
     """
 
     def __init__(
@@ -166,21 +185,16 @@ class Driver:
         *,
         sync_disk: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
         fsync_wait_s: float = 0.0,
+        conf_gate: ConfGate | None = None,
     ) -> None:
         self.replica = replica
-        self.conf_gate = ConfGate()
-        self.on_change: Callable[[], None] = lambda: None
+        self.conf_gate = conf_gate or ConfGate()
+        self.wiring = Wiring()
         self.fsyncs = Fsyncs(self, sync_disk, fsync_wait_s)
         self._steady_clock = steady_clock
         self._committer = Committer(replica, storage, lambda: int(clock()))
         self._clock = clock
         self._now_s = -1
-        self._group: Group | None = None
-        self._cache: KernelCache = NoKernelCache()
-        self._publish: Callable[[PublishCorosyncConf], None] = lambda effect: None
-        self._in_effect: Callable[[], Future[None]] | None = None
-        self._store_common: Callable[[MergeEffect], None] = lambda effect: None
-        self._tap: Callable[[Sequence[Effect]], None] | None = None
         self._last_ticket = Ticket(0)
         self.caller_count = 0
         self._callers_bytes = 0
@@ -222,38 +236,9 @@ class Driver:
         return self.replica.needs_time
 
     @property
-    def group(self) -> Group | None:
-        """The group, once it is attached."""
-        return self._group
-
-    @property
     def next_ticket(self) -> Ticket:
         """The ticket that the next change will get."""
         return Ticket(self._last_ticket + 1)
-
-    def attach(self, group: Group) -> None:
-        """Set the group; its events go to ``feed``."""
-        self._group = group
-
-    def attach_cache(self, cache: KernelCache) -> None:
-        """Set the kernel's cache, which is invalidated after each change."""
-        self._cache = cache
-
-    def attach_publisher(
-        self,
-        publish: Callable[[PublishCorosyncConf], None],
-        in_effect: Callable[[], Future[None]] | None = None,
-    ) -> None:
-        """Set what writes a changed corosync.conf to the host, and what its author waits for."""
-        self._publish, self._in_effect = publish, in_effect
-
-    def attach_tap(self, tap: Callable[[Sequence[Effect]], None]) -> None:
-        """Set the function that receives changes after their commit; it must not block."""
-        self._tap = tap
-
-    def attach_common_trees(self, store: Callable[[MergeEffect], None]) -> None:
-        """Set the function that stores what a later merge needs; it must not block."""
-        self._store_common = store
 
     def begin(self, operation: Operation, on_result: Callable[[int], None]) -> Ticket:
         """Start a change. ``on_result`` gets a count or a negative errno, now or later, once."""
@@ -320,9 +305,10 @@ class Driver:
                 self._ownerless.note_not_removed(operation)
             raise OperationError(-result)
         self._has_granted = True
-        if self._in_effect is not None and touches_corosync_conf(operation):
+        publisher = self.wiring.publisher
+        if publisher is not None and touches_corosync_conf(operation):
             with suppress(OperationError):  # the caller was interrupted, but the change is made
-                await self._in_effect()
+                await publisher.in_effect()
         return result
 
     def end_overdue(self) -> None:
@@ -449,43 +435,50 @@ class Driver:
 
     def _perform(self, effects: Sequence[Effect]) -> None:
         """Carry out effects after the commit; ``match`` would be slow when compiled."""
-        self.on_change()
+        wiring = self.wiring
+        group, cache = wiring.group, wiring.cache
+        if wiring.on_change is not None:
+            wiring.on_change()
         has_changes = False
         for effect in effects:
             if isinstance(effect, Commit):
                 has_changes = True
-                if not effect.is_copy:
-                    self._cache.invalidate(effect.changes, effect.ticket)
+                if cache is not None and not effect.is_copy:
+                    cache.invalidate(effect.changes, effect.ticket)
             elif isinstance(effect, Answer):
                 on_result = self._callers.pop(effect.ticket, None)
                 if on_result is not None:
                     on_result(effect.result)
             elif isinstance(effect, Multicast):
-                assert self._group is not None, "events only come from an attached group"
-                self._group.multicast(effect.data)
+                assert group is not None, "events only come from a group"
+                group.multicast(effect.data)
             else:
                 self._perform_seldom(effect)
-        if has_changes and self._tap is not None:
-            self._tap(effects)
+        if has_changes and wiring.on_commit is not None:
+            wiring.on_commit(effects)
 
     def _perform_seldom(self, effect: Effect) -> None:
+        wiring = self.wiring
         match effect:
             case InvalidateAll():
-                self._cache.invalidate_all()
+                if wiring.cache is not None:
+                    wiring.cache.invalidate_all()
             case MulticastAll(messages):
-                assert self._group is not None, "events only come from an attached group"
-                self._group.multicast_all(messages)
+                assert wiring.group is not None, "events only come from a group"
+                wiring.group.multicast_all(messages)
             case LeaveGroup(for_good):
-                assert self._group is not None, "events only come from an attached group"
-                self._group.leave(for_good=for_good)
-            case PublishCorosyncConf():
-                self._publish(effect)
+                assert wiring.group is not None, "events only come from a group"
+                wiring.group.leave(for_good=for_good)
+            case PublishCorosyncConf(text, notify):
+                if wiring.publisher is not None:
+                    wiring.publisher.put(text, notify=notify)
             case RemoveLock(path, entry):
                 self._ownerless.kept[path] = entry
             case ChangesDropped():
                 self.fsyncs.dropped_at_s = trio.current_time() if self._has_granted else None
             case KeepTree() | StoreCommonTree() | DropCommonTrees() | StorePast():
-                self._store_common(effect)
+                if wiring.store_for_merge is not None:
+                    wiring.store_for_merge(effect)
 
     def _withdraw(self, ticket: Ticket) -> bool:
         """Withdraw a request; return false if it was sent."""

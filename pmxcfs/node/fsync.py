@@ -167,11 +167,6 @@ class FsyncDriver:
         return self._node.needs_time
 
     @property
-    def group(self) -> "Group | None":
-        """The group, once it is attached."""
-        return self._group
-
-    @property
     def callers(self) -> int:
         """The number of waiting callers."""
         return len(self._callers)
@@ -369,6 +364,11 @@ class Fsyncs:
             )
             self.majority = FsyncDriver(node, self._wait_here, wait_s_max)
 
+    @property
+    def guarantee(self) -> Guarantee:
+        """What a successful ``fsync`` currently means."""
+        return Guarantee.THIS_NODE if self.majority is None else self.majority.guarantee
+
     async def wait(self) -> None:
         """Return once all acknowledged changes survive a power failure.
 
@@ -399,11 +399,6 @@ class Fsyncs:
             raise OperationError(EIO)
 
 
-def guarantee_of(durable: FsyncDriver | None) -> Guarantee:
-    """Return what a successful ``fsync`` currently means."""
-    return Guarantee.THIS_NODE if durable is None else durable.guarantee
-
-
 def fsync_wait_of(durable: FsyncDriver | None, syncs: SharedSync) -> FsyncWait | None:
     """Return who is waiting in ``fsync``; None if nobody is."""
     if durable is not None:
@@ -412,8 +407,3 @@ def fsync_wait_of(durable: FsyncDriver | None, syncs: SharedSync) -> FsyncWait |
         return None
     began_s = next(iter(syncs.waiting.values()))
     return FsyncWait(len(syncs.waiting), ("our disk",), trio.current_time() - began_s)
-
-
-async def roll_of(durable: FsyncDriver | None) -> Mapping[NodeId, bool]:
-    """Return which members have just answered; see ``FsyncDriver.call_roll``."""
-    return {} if durable is None else await durable.call_roll()

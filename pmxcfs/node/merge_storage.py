@@ -6,8 +6,8 @@ process id, then their checksums. Other nodes ignore it if another process has t
 
 import math
 import os
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from syslog import LOG_WARNING
 
 import trio
@@ -36,8 +36,8 @@ LAST_JOBS_S_MAX = 10.0
 @asynccontextmanager
 async def run_merge_storage(
     driver: Driver, status: StatusDriver, kept_trees: KeptTrees
-) -> AsyncIterator[None]:
-    """Store the trees that absent nodes have too, and publish which kept trees are unmerged."""
+) -> AsyncIterator[Callable[[MergeEffect], None]]:
+    """Yield a function that stores what a merge needs; publish which kept trees are unmerged."""
     put, take = trio.open_memory_channel[MergeEffect](math.inf)
     replica = driver.replica
     if replica.is_standalone and not has_corosync_conf(replica.memdb):
@@ -70,11 +70,13 @@ async def run_merge_storage(
                     priority=LOG_WARNING, ident=b"root", tag=b"pmxcfs", text=NEWS, pid=os.getpid()
                 )
 
-    driver.attach_common_trees(put.send_nowait)
+    def store(effect: MergeEffect) -> None:
+        with suppress(trio.ClosedResourceError):  # the daemon is stopping
+            put.send_nowait(effect)
+
     async with trio.open_nursery() as nursery:
         nursery.start_soon(work)
-        yield
-        driver.attach_common_trees(lambda effect: None)
+        yield store
         put.close()
         nursery.cancel_scope.deadline = trio.current_time() + LAST_JOBS_S_MAX
 
@@ -101,7 +103,7 @@ def nodes_with_unmerged_trees(replica: Replica, status: StatusDriver) -> list[st
     known = status.node.status
     pid_of = {member.node_id: str(member.pid) for member in replica.members}
     names = []
-    for node in known.membership.info.nodes if known.membership.info is not None else ():
+    for node in known.membership.nodes:
         table = known.values.of(node.node_id)
         value = None if table is None else table.values.get(UNMERGED_KEY)
         if value is None or node.node_id == replica.node_id:

@@ -4,29 +4,20 @@ Nothing here waits. Values of local callers are set at once, and sent to the oth
 afterwards.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Sequence
 from typing import NoReturn, Protocol
 
 import trio
 
-from pmxcfs.log import get_logger
-from pmxcfs.node.driver import Group
-from pmxcfs.options import Options
+from pmxcfs.node.driver import Wiring
 from pmxcfs.replication.events import Effect, LeaveGroup, Multicast
 from pmxcfs.replication.status_group import RecordMetrics, StatusEvent, StatusNode
-from pmxcfs.rrd.writer import RrdWriter
 from pmxcfs.status.state import ClusterInfo
 from pmxcfs.status.values import METRICS_PREFIX
-
-log = get_logger("status")
 
 TELL_S = 0.005
 """How long the other nodes may wait for what clients publish: tools publish many values at once,
 and corosync carries them together at the price of one."""
-
-END_S_MAX = 1.0
-"""How long the end waits for metrics that are left to write."""
 
 
 class Recorder(Protocol):
@@ -39,22 +30,19 @@ class Recorder(Protocol):
 class StatusDriver:
     """The status of this node, with its group, if it has one, and its local callers.
 
-    Args:
-        node: the pure state.
-        clock: returns UNIX seconds.
-
     Attributes:
-        on_change: called when something may have changed, before anybody is answered.
+        wiring: has its group, if there is one, and what to call after a change.
         device_votes: what corosync's quorum device gives; None without one.
     """
 
-    def __init__(self, node: StatusNode, clock: Callable[[], int]) -> None:
+    def __init__(
+        self, node: StatusNode, clock: Callable[[], int], recorder: Recorder | None = None
+    ) -> None:
         self.node = node
-        self.on_change: Callable[[], None] = lambda: None
+        self.wiring = Wiring()
         self.device_votes: int | None = None
         self._clock = clock
-        self._group: Group | None = None
-        self._recorder: Recorder | None = None
+        self._recorder = recorder
         self._unsent: list[Effect] = []
         self._has_unsent = trio.Event()
 
@@ -63,30 +51,17 @@ class StatusDriver:
         """See ``timer.TimeListener``."""
         return self.node.needs_time
 
-    @property
-    def group(self) -> Group | None:
-        """The group, if there is one."""
-        return self._group
-
-    def attach(self, group: Group) -> None:
-        """Set the group; its events go to ``feed``, but never from within ``multicast``."""
-        self._group = group
-
-    def attach_recorder(self, recorder: Recorder) -> None:
-        """Set the recorder of metrics."""
-        self._recorder = recorder
-
     def feed(self, events: Iterable[StatusEvent]) -> None:
         """Process events, in order, with everything that follows from them."""
         self.tell_others()
         for event in events:
             self._perform(self.node.step(event, self._clock()))
-        self.on_change()
+        self._note_change()
 
     def learn_nodes(self, info: ClusterInfo) -> None:
         """Process a new node list from corosync's configuration."""
         self.node.status.learn_nodes(info)
-        self.on_change()
+        self._note_change()
 
     def publish(self, key: bytes, value: bytes) -> None:
         """Set a value of this node; an empty one removes it. ``tell_others`` sends it.
@@ -126,7 +101,11 @@ class StatusDriver:
     def _keep_unsent(self, effects: Sequence[Effect]) -> None:
         self._unsent += effects
         self._has_unsent.set()
-        self.on_change()
+        self._note_change()
+
+    def _note_change(self) -> None:
+        if self.wiring.on_change is not None:
+            self.wiring.on_change()
 
     def _perform(self, effects: Sequence[Effect]) -> None:
         for effect in effects:
@@ -136,21 +115,8 @@ class StatusDriver:
                         key = update.key.removeprefix(METRICS_PREFIX)
                         self._recorder.put(key, update.value.partition(b"\0")[0])
                 case Multicast(data):
-                    assert self._group is not None, "without a group nothing is sent"
-                    self._group.multicast(data)
+                    assert self.wiring.group is not None, "without a group nothing is sent"
+                    self.wiring.group.multicast(data)
                 case LeaveGroup(for_good):
-                    assert self._group is not None, "without a group nothing is sent"
-                    self._group.leave(for_good=for_good)
-
-
-@contextmanager
-def record_metrics(status: StatusDriver, options: Options) -> Iterator[RrdWriter]:
-    """Write published metrics to RRD files, for the duration of the block."""
-    writer = RrdWriter(options.rrd_dir, options.rrdcached_socket)
-    status.attach_recorder(writer)
-    writer.start()
-    try:
-        yield writer
-    finally:
-        if not writer.stop(END_S_MAX):
-            log.warning("some metrics were not written", values=len(writer))
+                    assert self.wiring.group is not None, "without a group nothing is sent"
+                    self.wiring.group.leave(for_good=for_good)

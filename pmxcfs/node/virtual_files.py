@@ -195,9 +195,9 @@ def sync_word(mode: Mode) -> str:
 
 def _value_versions(status: ClusterStatus) -> list[str]:
     """Return the values' versions of each node that has published some, this node first."""
-    info, values = status.membership.info, status.values
+    values = status.values
     pieces = [_table(status.node_name, values.own)]
-    for node in info.nodes if info is not None else ():
+    for node in status.membership.nodes:
         table = values.of(node.node_id)
         if table is not None and node.name != status.node_name:
             pieces.append(_table(node.name, table))

@@ -203,13 +203,14 @@ class ClusterMembers:
 
     def __init__(self) -> None:
         self.info: ClusterInfo | None = None
+        self.nodes: tuple[ClusterNode, ...] = ()
         self.version = 0
         self._online: frozenset[NodeId] = frozenset()
         self._ips: dict[str, bytes] = {}
 
     def learn_nodes(self, info: ClusterInfo) -> None:
         """Process a new node list."""
-        self.info = info
+        self.info, self.nodes = info, info.nodes
         self.version += 1
 
     def learn_online(self, node_ids: Iterable[NodeId]) -> None:
@@ -239,8 +240,7 @@ class ClusterMembers:
 
     def name_of(self, node_id: NodeId) -> str | None:
         """Return the configured name of a node; None if it is not configured."""
-        nodes = self.info.nodes if self.info is not None else ()
-        return next((node.name for node in nodes if node.node_id == node_id), None)
+        return next((node.name for node in self.nodes if node.node_id == node_id), None)
 
 
 def is_metrics(update: Update) -> bool:

@@ -15,6 +15,7 @@ from pmxcfs.replication.replica import QuorumChanged, Replica
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.disks import Disk
+from pmxcfs.node.driver import Wiring
 
 WITHIN_S = 60
 ME = Member(NodeId(1), Pid(1))
@@ -30,11 +31,12 @@ class Node:
         replica = Replica(Memdb(Tree.new(), 0), node_name="n", standalone=False)
         self.driver = Driver(replica, Disk(), lambda: 1_700_000_000, lambda: 0)
         group = LoopbackGroup(ME, self.driver.feed)
-        self.driver.attach(group)
+        self.driver.wiring = Wiring(group)
         self.driver.feed([QuorumChanged(True)])
         group.start()
         switch = debug_switch(lambda: self.is_debug_on, self._turn_debug)
         self.operations = PmxcfsOperations(self.driver, [switch, *node_links("n")], gid=33)
+        self.driver.wiring = Wiring(group, cache=self.operations.inodes)
 
     def _turn_debug(self, is_on):
         self.is_debug_on = is_on

@@ -21,6 +21,7 @@ from pmxcfs.replication.events import Delivered
 from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX
 from pmxcfs.tree.operations import Create
 from tests.fuse.mounted_node import ME
+from dataclasses import replace
 
 GONE_WITHIN_S = OWN_MESSAGE_S_MAX / 3
 """Far from the bound of those who were not interrupted, whatever else this machine does."""
@@ -77,7 +78,7 @@ class HeldGroup(Group):
 async def held(node):
     await node.elsewhere(Create(b"f"))
     group = HeldGroup(node)
-    node.driver.attach(group)
+    node.driver.wiring = replace(node.driver.wiring, group=group)
     node.driver.fsyncs.wait = group.wait_for_majority
     async with node.running():
         yield group

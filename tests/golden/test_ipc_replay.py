@@ -22,6 +22,7 @@ from pmxcfs.status.values import StatusSubtype
 from tests.golden import status_lives, tree_lives
 from tests.golden.reliving import Process
 from tests.golden.reliving_status import StatusProcess
+from pmxcfs.node.driver import Wiring
 
 VECTORS = Path(__file__).parent / "vectors"
 
@@ -60,7 +61,7 @@ class Asked:
         (self.now_s, _), *_ = exchanges()
         status.node.status.metrics.dump(self.now_s)  # ``.rrd`` had just been read
         driver = StatusDriver(status.node, clock=lambda: self.now_s)
-        driver.attach(Silence())
+        driver.wiring = Wiring(Silence())
         process = virtual_files.Process(status.life.me.pid, status.start_s)
         replica = tree_before(step, tmp_path)
         self.handlers = Handlers(replica, driver, process, GROUP_GID, lambda: self.now_s)

@@ -14,6 +14,7 @@ from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.ids import NodeId
 from tests.coroutines import start
 from tests.sim.world.cluster import World
+from dataclasses import replace
 
 ONE, TWO, THREE = (NodeId(number) for number in (1, 2, 3))
 
@@ -24,7 +25,9 @@ class MountedWorld(World):
     def __init__(self):
         super().__init__(3)
         self.settle()
-        self.fs = PmxcfsOperations(self.nodes[THREE].running.driver, [], gid=0)
+        driver = self.nodes[THREE].running.driver
+        self.fs = PmxcfsOperations(driver, [], gid=0)
+        driver.wiring = replace(driver.wiring, cache=self.fs.inodes)
 
     def call(self, request):
         """Do a request of the third node's kernel, letting that node read what it has to."""

@@ -24,6 +24,7 @@ from pmxcfs.tree.operations import Operation, UnlockRequest
 from pmxcfs.tree.state import Memdb
 from tests.disks import database_in_memory
 from tests.sim.checkers.lineage import state_of
+from pmxcfs.node.driver import Wiring
 
 CRASH_POINTS = [
     f"{step}-{place}"
@@ -225,9 +226,7 @@ class Node:
         memdb = WatchedMemdb(self.database.load(), self._clock(), self, self._watcher)
         replica = WatchedReplica(memdb, self, self._watcher)
         driver = Driver(replica, self, self._clock, self._steady_clock)
-        driver.attach(self)
-        driver.attach_common_trees(self.store_for_merge)
-        driver.attach_publisher(self.publish)
+        driver.wiring = Wiring(self, publisher=self, store_for_merge=self.store_for_merge)
         self.process = Process(member, replica, driver)
 
     def stop(self):
@@ -299,13 +298,13 @@ class Node:
         self.past_record = record
         self._pass("mark-after")
 
-    def publish(self, effect):
+    def put(self, text, *, notify):
         """Publisher of the driver: bring the host's corosync.conf up to the tree's."""
         self._pass("publish-before")
         before = self.host_file
-        if judge(effect.text, before) is PublishResult.WRITTEN:
-            self.host_file = effect.text
-            self._watcher.on_published(self, before, effect.text)
+        if judge(text, before) is PublishResult.WRITTEN:
+            self.host_file = text
+            self._watcher.on_published(self, before, text)
         self._pass("publish-after")
 
     def verify(self):

@@ -2,19 +2,21 @@
 
 import json
 from contextlib import aclosing
+from types import SimpleNamespace
 
 import pytest
 import trio
 import trio.testing
 
-from pmxcfs.admin import answers as inquiries_module
-from pmxcfs.admin.answers import Inquiries
+from pmxcfs.admin import answers as answers_module
+from pmxcfs.admin.answers import Answers
 from pmxcfs.admin.control import RefusedError, Request
+from pmxcfs.admin.parts import Parts
 from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.history.feed import ChangeFeed
 from pmxcfs.ids import LOCAL_NODE_ID, Member, NodeId, Pid
 from pmxcfs.node import virtual_files
-from pmxcfs.node.driver import Driver, LoopbackGroup
+from pmxcfs.node.driver import Driver, LoopbackGroup, Wiring
 from pmxcfs.node.fsync import FsyncWait
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.options import Options
@@ -33,45 +35,54 @@ from tests.disks import Disk
 NOW_S = 1_700_000_000
 
 
+class Majority:
+    """Stands for the other nodes' part in fsync: node 2 does not answer."""
+
+    guarantee = Guarantee.THIS_NODE
+    waiting = None
+
+    def on_progress(self):
+        pass
+
+    async def call_roll(self):
+        return {NodeId(2): False}
+
+
 class Node:
     """One node alone, with its answers."""
 
     def __init__(self, directory):
-        self.disk, self.roll_s = Disk(), 0.0
-        self.fsync_wait = None
+        self.disk = Disk()
+        self.disk.journal = SimpleNamespace(size_bytes=0)
+        self.disk.lasting_trouble = None
         replica = Replica(Memdb(Tree.new(), NOW_S), node_name="node1", standalone=True)
         self.driver = Driver(replica, self.disk, lambda: NOW_S, lambda: NOW_S)
+        self.feed = ChangeFeed(lambda: replica.memdb.tree, lambda: NOW_S, None)
         group = LoopbackGroup(Member(LOCAL_NODE_ID, Pid(42)), self.driver.feed)
-        self.driver.attach(group)
+        self.driver.wiring = Wiring(group, on_commit=self.feed.put)
         group.start()
+        self.driver.fsyncs.majority = self.majority = Majority()
         self.status = StatusDriver(StatusNode(ClusterStatus("node1")), lambda: NOW_S)
         options = Options("node1", state_dir=directory, run_dir=directory / "run")
         options.database.write_bytes(b"x" * 4096)
         self.switch = DebugSwitch(is_on=False)
-        feed = ChangeFeed(lambda: replica.memdb.tree, lambda: NOW_S, None)
-        self.driver.attach_tap(feed.put)
-        self.inquiries = Inquiries(
-            self.driver,
-            self.status,
-            virtual_files.Process(Pid(42), NOW_S),
-            options,
-            KeptTrees(options.database, lambda *_: None),
-            dict,
-            self.switch,
-            exposition=lambda: "pmxcfs_up 1\n",
-            guarantee=lambda: Guarantee.THIS_NODE,
-            fsync_wait=lambda: self.fsync_wait,
-            roll=self._roll,
-            feed=feed,
+        parts = Parts(
+            options=options,
+            process=virtual_files.Process(Pid(42), NOW_S),
+            switch=self.switch,
+            driver=self.driver,
+            status=self.status,
+            storage=self.disk,
+            kept_trees=KeptTrees(options.database, lambda *_: None),
+            feed=self.feed,
+            ipc=SimpleNamespace(trouble=None),
+            **dict.fromkeys(("cluster", "syncs", "rrd", "history", "operations", "handlers")),
         )
-
-    async def _roll(self):
-        await trio.sleep(self.roll_s)
-        return {NodeId(2): False}
+        self.answerers = Answers(parts).all()
 
     async def ask(self, word, *, is_root=True, **arguments):
         request = Request(word, is_root, arguments)
-        async with aclosing(self.inquiries.answerers()[word].replies(request)) as replies:
+        async with aclosing(self.answerers[word].replies(request)) as replies:
             async for reply in replies:
                 json.dumps(reply)
                 return reply
@@ -137,8 +148,8 @@ async def test_a_disk_that_does_not_answer_is_not_waited_for(node, monkeypatch):
     async def hang(*_, **__):
         await trio.sleep_forever()
 
-    monkeypatch.setattr(inquiries_module, "DISK_WAIT_S_MAX", 0.01)
-    monkeypatch.setattr(inquiries_module, "in_thread", hang)
+    monkeypatch.setattr(answers_module, "DISK_WAIT_S_MAX", 0.01)
+    monkeypatch.setattr(answers_module, "in_thread", hang)
     with trio.fail_after(20):
         state = (await node.ask("status"))["status"]
     assert (state["database"]["answers"], state["database"]["size_bytes"]) == (False, None)
@@ -155,7 +166,7 @@ async def test_the_log_is_told_from_the_oldest_and_followed(node, autojump_clock
         node.log(text)
     request = Request("log", is_root=False, arguments={"count": 2, "follow": True})
     told = []
-    async with aclosing(node.inquiries.answerers()["log"].replies(request)) as replies:
+    async with aclosing(node.answerers["log"].replies(request)) as replies:
         async for reply in replies:
             told.append(reply["entry"]["msg"])
             if len(told) == 2:
@@ -194,7 +205,7 @@ async def test_private_paths_are_watched_by_root_only(node, path):
 async def test_changes_are_told_with_who_made_them(node):
     request = Request("watch", is_root=False, arguments={"path": ""})
     changes = []
-    async with aclosing(node.inquiries.answerers()["watch"].replies(request)) as replies:
+    async with aclosing(node.answerers["watch"].replies(request)) as replies:
         async for reply in replies:
             if "watching" in reply:
                 await node.driver.submit(Mkdir(b"priv"))
@@ -205,18 +216,18 @@ async def test_changes_are_told_with_who_made_them(node):
             break
     [change] = changes
     assert (change["path"], change["node"], change["tree_version"]) == ("seen", "node1", 4)
-    assert len(node.inquiries.feed) == 0
+    assert len(node.feed) == 0
 
 
 async def test_a_change_is_told_with_its_program(node):
     request = Request("watch", is_root=True, arguments={"path": ""})
     async with (
-        aclosing(node.inquiries.answerers()["watch"].replies(request)) as replies,
+        aclosing(node.answerers["watch"].replies(request)) as replies,
         trio.open_nursery() as nursery,
     ):
         assert "watching" in await anext(replies)
         sleeper = await nursery.start(trio.run_process, ["sleep", "60"])
-        node.inquiries.feed.authors.note(node.driver.next_ticket, sleeper.pid)
+        node.feed.authors.note(node.driver.next_ticket, sleeper.pid)
         await node.driver.submit(Create(b"seen"))
         assert (await anext(replies))["change"]["program"] == "sleep"
         nursery.cancel_scope.cancel()
@@ -236,7 +247,7 @@ async def test_members_are_shown_with_their_answers_and_the_age_of_their_metrics
 
 
 async def test_callers_of_fsync_are_among_what_waits(node):
-    node.fsync_wait = FsyncWait(3, ("node2 (id 2)",), 4.25)
+    node.majority.waiting = FsyncWait(3, ("node2 (id 2)",), 4.25)
     [wait] = (await node.ask("status"))["status"]["waits"]
     assert (wait["who"], wait["callers"]) == ("fsync", 3)
     assert (wait["waits_for"], wait["waited_s"]) == (["node2 (id 2)"], 4.2)

@@ -19,6 +19,7 @@ from pmxcfs.tree.operations import Create, Mkdir, Write, encode_operation
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.disks import Disk
+from pmxcfs.node.driver import Wiring
 
 NOW_S = 1_700_000_000
 GID = 33
@@ -52,7 +53,7 @@ class Scene:
         replica = Replica(Memdb(Tree.new(), NOW_S), node_name="alone", standalone=True)
         self.driver = SpyDriver(replica)
         group = LoopbackGroup(Member(NodeId(0), Pid(42)), self.driver.feed)
-        self.driver.attach(group)
+        self.driver.wiring = Wiring(group)
         group.start()
         virtual = [
             *node_links("alone"),
@@ -60,6 +61,7 @@ class Scene:
             debug_switch(lambda: self.is_debug, self._turn_debug),
         ]
         self.fs = PmxcfsOperations(self.driver, virtual, gid=GID)
+        self.driver.wiring = Wiring(group, cache=self.fs.inodes)
 
     def _turn_debug(self, is_on):
         self.is_debug = is_on

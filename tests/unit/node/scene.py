@@ -7,6 +7,7 @@ from pmxcfs.replication.events import ConfigurationChange, Connected
 from pmxcfs.replication.replica import QuorumChanged, Replica
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
+from pmxcfs.node.driver import Wiring
 
 NOW_S = 1_700_000_000
 BROKEN, LOCKED = StorageError("the disk is broken"), TemporaryStorageError("it is locked")
@@ -32,7 +33,7 @@ def standalone(disk, clock=lambda: NOW_S, steady_clock=None):
     replica = Replica(Memdb(Tree.new(), NOW_S), node_name="alone", standalone=True)
     driver = Driver(replica, disk, clock, steady_clock or clock)
     group = LoopbackGroup(ALONE, driver.feed)
-    driver.attach(group)
+    driver.wiring = Wiring(group)
     group.start()
     return driver
 
@@ -41,6 +42,6 @@ def clustered(disk, outbox, me=ME, **options):
     """Return a node, alone in its group, in sync and quorate."""
     replica = Replica(Memdb(Tree.new(), NOW_S), node_name="node1", standalone=False)
     driver = Driver(replica, disk, lambda: NOW_S, lambda: NOW_S, **options)
-    driver.attach(outbox)
+    driver.wiring = Wiring(outbox)
     driver.feed([Connected(me), ConfigurationChange((me,), joined=(me,)), QuorumChanged(True)])
     return driver

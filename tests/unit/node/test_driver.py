@@ -31,6 +31,7 @@ from tests.unit.node.scene import (
     clustered,
     standalone,
 )
+from dataclasses import replace
 
 
 class Cache:
@@ -103,12 +104,12 @@ async def test_a_caller_never_waits_longer_than_the_bound(
 
 async def test_the_kernel_forgets_what_changed_and_everything_when_quorum_changes():
     driver, cache = standalone(Disk()), Cache()
-    driver.attach_cache(cache)
+    driver.wiring = replace(driver.wiring, cache=cache)
     await driver.submit(Create(b"a"))
     tree = driver.replica.memdb.tree
     assert [change and change.after for change in cache.invalidated] == [tree.find(b"a"), tree.root]
     clustered_driver = clustered(Disk(), Outbox())
-    clustered_driver.attach_cache(other := Cache())
+    clustered_driver.wiring = replace(clustered_driver.wiring, cache=(other := Cache()))
     clustered_driver.feed([QuorumChanged(False)])
     assert other.invalidated == [None]
 

@@ -32,8 +32,6 @@ class Parts:
         self.lines = []
         self._put, self.values = trio.open_memory_channel(9)
 
-    def attach_common_trees(self, store):
-        self.store = store
 
     def log(self, *, text, **_):
         self.lines.append(text)
@@ -49,15 +47,15 @@ def trees(tmp_path):
 
 async def test_all_is_stored_before_the_end_and_the_cluster_log_tells_of_it(tmp_path, trees):
     parts = Parts()
-    async with run_merge_storage(parts, parts, trees):
+    async with run_merge_storage(parts, parts, trees) as store:
         trees.keep(LOSING)
-        parts.store(StoreCommonTree(WINNER, tuple(COMMON.entries()), (), ERA))
-        parts.store(LOSING)
+        store(StoreCommonTree(WINNER, tuple(COMMON.entries()), (), ERA))
+        store(LOSING)
     assert parts.lines == [
         b"this node has changes that the cluster does not have: run pmxcfs-ctl merge on it"
     ]
     assert len(list(tmp_path.glob("config.db.common-*-2"))) == 1
-    parts.store(LOSING)  # too late, and no error
+    store(LOSING)  # too late, and no error
 
 
 async def test_a_tree_that_an_earlier_process_has_kept_is_published_until_it_is_dismissed(

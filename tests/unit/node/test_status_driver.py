@@ -10,6 +10,7 @@ from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered
 from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.replication.wire import NormalHeader
 from pmxcfs.status.state import ClusterInfo, ClusterNode, ClusterStatus
+from pmxcfs.node.driver import Wiring
 
 NOW_S = 1_700_000_000
 ONE, TWO = (Member(NodeId(number), Pid(100 + number)) for number in (1, 2))
@@ -39,8 +40,8 @@ class Archive:
 
 
 def test_own_metrics_are_handed_on_to_be_kept_and_refused_ones_are_not():
-    driver, archive = StatusDriver(StatusNode(ClusterStatus("node1")), lambda: NOW_S), Archive()
-    driver.attach_recorder(archive)
+    archive = Archive()
+    driver = StatusDriver(StatusNode(ClusterStatus("node1")), lambda: NOW_S, archive)
     with pytest.raises(OperationError):
         driver.publish(b"rrd/pve2-vm/1", b"1:2\0cut")
     assert archive.kept == []
@@ -51,8 +52,8 @@ def test_own_metrics_are_handed_on_to_be_kept_and_refused_ones_are_not():
 
 
 async def test_what_clients_change_is_told_soon_and_at_the_end(autojump_clock):
-    driver, archive = StatusDriver(StatusNode(ClusterStatus("node1")), lambda: NOW_S), Archive()
-    driver.attach_recorder(archive)
+    archive = Archive()
+    driver = StatusDriver(StatusNode(ClusterStatus("node1")), lambda: NOW_S, archive)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(driver.tell_others_soon)
         for number in range(3):
@@ -81,7 +82,7 @@ class Recorder:
 def test_the_driver_sends_and_leaves_as_told():
     group = Recorder()
     driver = StatusDriver(StatusNode(ClusterStatus("node1", ip="10.0.0.1")), clock=lambda: NOW_S)
-    driver.attach(group)
+    driver.wiring = Wiring(group)
     driver.feed([Connected(ONE), ConfigurationChange((ONE,), joined=(ONE,))])
     assert len(group.sent) == 1
     driver.publish(b"kv/x", b"1")
@@ -91,7 +92,7 @@ def test_the_driver_sends_and_leaves_as_told():
     driver.feed([Delivered(TWO, NormalHeader(1, 1, NOW_S, 1).encode())])
     assert group.left == [True], "somebody speaks a newer protocol"
     heard = []
-    driver.on_change = lambda: heard.append(driver.node.status.membership.info)
+    driver.wiring = Wiring(on_change=lambda: heard.append(driver.node.status.membership.info))
     driver.learn_nodes(CLUSTER)
     assert heard == [CLUSTER]
 

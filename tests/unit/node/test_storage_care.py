@@ -24,6 +24,7 @@ from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.logs import capture_logs
 from tests.unit.node.scene import ALONE
+from pmxcfs.node.driver import Wiring
 
 WITHIN_S = 20
 
@@ -49,7 +50,7 @@ class Scene:
             syncs = SharedSync(storage.sync)
             driver = Driver(replica, storage, lambda: 0, lambda: 0, sync_disk=syncs.wait)
             group = LoopbackGroup(ALONE, driver.feed)
-            driver.attach(group)
+            driver.wiring = Wiring(group)
             group.start()
             parts = OpenStorage(database, storage, memdb, self.kept_trees, self.path)
             self.storage = storage

@@ -1,0 +1,46 @@
+"""The parts of a running daemon, as one value. ``daemon.py`` builds and connects them."""
+
+from typing import TYPE_CHECKING
+
+from pmxcfs.fuse.operations import PmxcfsOperations
+from pmxcfs.history.feed import ChangeFeed
+from pmxcfs.history.recorder import HistoryRecorder
+from pmxcfs.ids import value
+from pmxcfs.ipc.handlers import Handlers
+from pmxcfs.ipc.server import IpcService
+from pmxcfs.node.driver import Driver
+from pmxcfs.node.fsync import SharedSync
+from pmxcfs.node.status_driver import StatusDriver
+from pmxcfs.node.virtual_files import Process
+from pmxcfs.options import Options
+from pmxcfs.process.logging import DebugSwitch
+from pmxcfs.rrd.writer import RrdWriter
+from pmxcfs.storage.kept.trees import KeptTrees
+from pmxcfs.storage.writer import Writer
+
+if TYPE_CHECKING:  # it needs corosync's libraries, which a standalone node can do without
+    from pmxcfs.node.cluster import ClusterConnection
+
+
+@value(frozen=True, slots=True)
+class Parts:
+    """Everything that exists while the database is open. Status and metrics are read from it.
+
+    ``cluster`` is None on a standalone node, and ``history`` is None if no history is kept.
+    """
+
+    options: Options
+    process: Process
+    switch: DebugSwitch
+    driver: Driver
+    status: StatusDriver
+    cluster: "ClusterConnection | None"
+    storage: Writer
+    syncs: SharedSync
+    kept_trees: KeptTrees
+    rrd: RrdWriter
+    history: HistoryRecorder | None
+    feed: ChangeFeed
+    operations: PmxcfsOperations
+    handlers: Handlers
+    ipc: IpcService
