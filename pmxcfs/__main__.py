@@ -111,7 +111,7 @@ def detach() -> Callable[[], None]:
 
 
 def _nothing() -> None:
-    """Nobody waits for a daemon in the foreground."""
+    """Do nothing, because no parent waits for a daemon in the foreground."""
 
 
 def _wait_for(child: int, readable: int) -> int:

@@ -93,14 +93,7 @@ class _Process:
 def run(
     options: Options, switch: DebugSwitch, supervisor: ServiceManager, ready: Callable[[], None]
 ) -> ExitStatus:
-    """Run until stopped; log what fails, and return the exit status.
-
-    Args:
-        options: from the command line.
-        switch: of the debug lines, for ``.debug``.
-        supervisor: is told about readiness, progress and failure.
-        ready: called once the mount answers.
-    """
+    """Run until stopped, and return the exit status. Call ``ready`` once the mount answers."""
     failures: list[BaseException] = []
     for reason in options.ignored:
         log.warning("ignored an option: correct /etc/default/pmxcfs", reason=reason)
@@ -278,7 +271,7 @@ def _replica(options: Options, stored: OpenStorage) -> Replica:
 
 
 async def _status_node(options: Options, replica: Replica) -> StatusNode:
-    """Start with an empty status, and an entry in the cluster log about this start."""
+    """Return an empty status, whose cluster log has an entry about this start."""
     ip = None if replica.is_standalone else await _own_address(options, replica)
     # The microseconds, so that a daemon that restarts within a second uses other numbers.
     first_uid = time.time_ns() // 1000 % 1_000_000 + 1
@@ -288,7 +281,7 @@ async def _status_node(options: Options, replica: Replica) -> StatusNode:
 
 
 async def _own_address(options: Options, replica: Replica) -> str | None:
-    """Return the address to publish: of the host's name, else that in corosync.conf.
+    """Return the address to publish: that of the host's name, or else the one in corosync.conf.
 
     On a new Debian the host's name only has a loopback address.
     """

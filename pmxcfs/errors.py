@@ -10,15 +10,11 @@ import enum
 from errno import EACCES, errorcode
 
 WITHOUT_QUORUM = EACCES
-"""What each change gets without quorum, as from the C daemon."""
+"""The errno that every change gets without quorum, as from the C daemon."""
 
 
 class OperationError(Exception):
-    """The caller's request cannot be carried out. Every replica returns the same error.
-
-    Attributes:
-        errno: a positive Linux error number, for example ``errno.ENOENT``.
-    """
+    """A request fails with ``errno``, a positive Linux error number, alike on all replicas."""
 
     def __init__(self, errno: int) -> None:
         super().__init__(errno)
@@ -60,7 +56,7 @@ NO_THREAD = "cannot start a thread: this host has reached its limit of processes
 
 
 def lacks_threads(error: BaseException) -> bool:
-    """Whether Python could not start a thread, for which it has no type of its own."""
+    """Whether an error means that no thread could be started. Python has no type for that."""
     return isinstance(error, RuntimeError) and "start new thread" in str(error)
 
 
@@ -74,5 +70,5 @@ class ExitStatus(enum.IntEnum):
     USAGE = 64
     """Wrong options (EX_USAGE)."""
     DAMAGED_DATABASE = 65
-    """EX_DATAERR."""
+    """The database is damaged (EX_DATAERR)."""
     FAILURE = 255

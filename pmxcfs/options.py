@@ -93,17 +93,17 @@ class Options:
 
     @property
     def lock_file(self) -> Path:
-        """Locked while the daemon runs, so that the C daemon does not start."""
+        """The file that a running daemon locks, so that no other daemon starts."""
         return self.state_dir / LOCK_NAME
 
     @property
     def pid_file(self) -> Path:
-        """Beside the run directory, as the C daemon has it."""
+        """The PID file, which is beside the run directory, as with the C daemon."""
         return self.run_dir.with_name(self.run_dir.name + ".pid")
 
     @property
     def restart_flag(self) -> Path:
-        """Tells IPC clients that the daemon will be back in a moment."""
+        """The file that tells IPC clients that the daemon will be back in a moment."""
         return self.run_dir / "cfs-restart-flag"
 
 
@@ -140,12 +140,12 @@ _FLAGS = (
     ("-l", "--local", "run standalone and writable, even if the tree belongs to a cluster"),
 )
 _PATHS = (
-    ("--mountpoint", MOUNTPOINT),
-    ("--state-dir", STATE_DIR),
-    ("--run-dir", RUN_DIR),
-    ("--corosync-conf", COROSYNC_CONF),
-    ("--rrd-dir", RRD_DIR),
-    ("--rrdcached-socket", RRDCACHED_SOCKET),
+    ("--mountpoint", MOUNTPOINT, "where to mount the file system"),
+    ("--state-dir", STATE_DIR, "directory of config.db and the files beside it"),
+    ("--run-dir", RUN_DIR, "directory of the sockets; the PID file is PATH.pid"),
+    ("--corosync-conf", COROSYNC_CONF, "the host's copy of corosync.conf"),
+    ("--rrd-dir", RRD_DIR, "directory of the RRD files, which hold the data of graphs"),
+    ("--rrdcached-socket", RRDCACHED_SOCKET, "socket of rrdcached"),
 )
 
 _SERVICE_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
@@ -172,7 +172,7 @@ class _Version(argparse.Action):
 
 
 def parse(arguments: list[str], *, is_service: bool = False) -> Options:
-    """Parse the arguments; exits after --help, and when they are wrong.
+    """Parse the arguments. Exit after --help, and if they are wrong.
 
     A service runs without the options that this release does not know, or whose values it does not
     accept: after a change of the release, its node must not be left without the file system.
@@ -219,7 +219,7 @@ def parse(arguments: list[str], *, is_service: bool = False) -> Options:
 def _parse_what_is_right(
     arguments: list[str], ignored: list[str]
 ) -> tuple[argparse.Namespace, list[str]]:
-    """Parse the arguments without options that have wrong values, and add these to a list."""
+    """Parse the arguments without the options that have wrong values; add why to ``ignored``."""
     parser, words = command_line(), list(arguments)
     parser.exit_on_error = False
     while True:
@@ -240,7 +240,7 @@ def _name_in(word: str) -> str:
 
 
 def command_line() -> argparse.ArgumentParser:
-    """Return the parser: what the manual page and the completions are made from."""
+    """Return the parser, from which the manual page and the completions are generated too."""
     parser = _Parser(
         prog="pmxcfs",
         description=DESCRIPTION,
@@ -250,12 +250,13 @@ def command_line() -> argparse.ArgumentParser:
     )
     for short, long, text in _FLAGS:
         parser.add_argument(short, long, action="store_true", help=text)
-    for long, default in _PATHS:
-        parser.add_argument(
-            long, default=default, type=_absolute, metavar="PATH", help="default: %(default)s"
-        )
+    for long, default, text in _PATHS:
+        about = f"{text}; default: %(default)s"
+        parser.add_argument(long, default=default, type=_absolute, metavar="PATH", help=about)
     parser.add_argument(
-        "--nodename", metavar="NAME", help="default: the host name up to the first dot"
+        "--nodename",
+        metavar="NAME",
+        help="name of this node; default: the host name up to the first dot",
     )
     parser.add_argument(
         "--ipc-name",
@@ -299,11 +300,7 @@ def command_line() -> argparse.ArgumentParser:
         choices=list(FuseBinding),
         help="library that talks to the kernel; default: %(default)s, which is faster",
     )
-    parser.add_argument(
-        "--gather-writes",
-        action="store_true",
-        help="no longer has any effect",
-    )
+    parser.add_argument("--gather-writes", action="store_true", help="no longer has any effect")
     parser.add_argument(
         "--keep-mounts",
         action="store_true",

@@ -1,1 +1,1 @@
-"""What operators query from a running daemon: its state, changes, history and metrics."""
+"""Answers operators: the state of a running daemon, its changes, its history and its metrics."""

@@ -1,4 +1,4 @@
-"""The control socket's answers, one for each request.
+"""Answers the requests of operators' tools and of Prometheus.
 
 Nothing here goes through the mount, waits for quorum, or queries corosync.
 
@@ -114,7 +114,7 @@ class Answers:
         yield {"status": state}
 
     def _on_present_clock(self, moment_s: int, present_s: int) -> int:
-        """Return a time of the past on the present clock, if the clock was set since then.
+        """Correct a past time if the clock has been set since then.
 
         A time before our start, or in the future, shows that. Smaller steps are not corrected.
         """
@@ -125,7 +125,7 @@ class Answers:
         return moment_s + present_s - began_s - ran_s
 
     async def _files(self) -> Files:
-        """Return what the disk reports, or that it does not answer."""
+        """Return the state of the files on disk, or an empty value if the disk does not answer."""
         parts, replica = self._parts, self._parts.driver.replica
         entry = replica.memdb.tree.find(COROSYNC_CONF)
         text = None if entry is None else entry.data
@@ -153,10 +153,10 @@ class Answers:
         yield {"debug": self._parts.switch.is_on}
 
     async def _bootstrap(self, request: Request) -> AsyncGenerator[Reply, None]:
-        """Have a newcomer wait no longer for nodes that may have the cluster's tree."""
+        """Make a newcomer stop waiting for absent nodes, which may have the cluster's tree."""
         await trio.lowlevel.checkpoint()
         if not request.is_root:
-            raise RefusedError("forbidden", "only root may begin a cluster anew")
+            raise RefusedError("forbidden", "only root may bootstrap a cluster")
         may_bootstrap = self._parts.driver.replica.may_bootstrap
         self._parts.driver.bootstrap()
         yield {"found": may_bootstrap}
@@ -166,7 +166,7 @@ class Answers:
         yield {"metrics": self.metrics().decode()}
 
     async def _history(self, request: Request) -> AsyncGenerator[Reply, None]:
-        """Write everything that is not in the history yet."""
+        """Write all pending changes to the history, and report whether it is complete."""
         if not request.is_root:
             raise RefusedError("forbidden", "only root may use the history")
         await trio.lowlevel.checkpoint()

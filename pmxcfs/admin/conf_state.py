@@ -1,4 +1,4 @@
-"""What is known of corosync.conf, in the tree and on the host, for ``pmxcfs-ctl``."""
+"""Reports the state of corosync.conf, in the tree and on the host, for ``pmxcfs-ctl``."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -21,9 +21,9 @@ class HostConf:
     Attributes:
         text: the file's content; None if there is none, or the disk did not answer.
         absent_addresses: this host's addresses in it that no interface has.
-        kept: files beside it, with texts that were replaced.
+        kept: the copies of earlier texts that are kept beside the file.
         is_listed: whether the tree's text has this host.
-        lack: what this host lacks for the tree's text.
+        lack: the key, user or directory that this host lacks for the tree's text.
     """
 
     text: bytes | None = None
@@ -60,14 +60,12 @@ def conf_state(
     *,
     has_draft: bool = True,
 ) -> ConfReport:
-    """Return the state of both files.
+    """Return the state of the tree's corosync.conf and of the host's.
 
     Args:
         tree_text: the tree's file; None if there is none.
-        in_use: the version of its entry.
-        host: what is known of the host's file.
-        refusal: the last new text that was refused here.
-        has_draft: whether the draft of that text still exists.
+        in_use: the version of that file's entry in the tree.
+        has_draft: whether the file with the last refused text still exists.
     """
     text, on_host = without_bom(tree_text or b""), settings_of(host.text or b"")
     used = b"" if on_host.is_sample else host.text or b""
@@ -118,7 +116,7 @@ def differences(host_text: bytes, tree_text: bytes) -> Sequence[str]:
 
 
 def _flat(configuration: Configuration) -> dict[str, str]:
-    """Return all values by a name for people."""
+    """Return all settings of a text, each under a name that people understand."""
     found = {path: each.value for path, each in configuration.settings.items()}
     for link, settings in configuration.links.items():
         found |= {f"interface {link} {key}": each.value for key, each in settings.items()}

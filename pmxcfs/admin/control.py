@@ -35,7 +35,7 @@ REST_WAIT_S = 0.05
 
 REQUEST_BYTES_MAX = 4096
 CLIENTS_MAX = 16
-"""How many connections root may have at a time, and all other users together."""
+"""How many connections root may have at a time. All other users share as many again."""
 
 _CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
 _GONE = (trio.BrokenResourceError, trio.ClosedResourceError)
@@ -60,33 +60,21 @@ class Request:
     arguments: Mapping[str, Any] = field(default_factory=dict)
 
     def text(self, name: str) -> str:
-        """Return a string among the arguments; empty if it is missing.
-
-        Raises:
-            RefusedError: it is no string.
-        """
+        """Return a string argument, or an empty string if it is missing. Refuse other types."""
         value = self.arguments.get(name, "")
         if not isinstance(value, str):
             raise RefusedError("bad-request", f"{name} must be a string")
         return value
 
     def number(self, name: str, default: int, greatest: int) -> int:
-        """Return a number from 0 to ``greatest`` among the arguments.
-
-        Raises:
-            RefusedError: it is no such number.
-        """
+        """Return a numeric argument. Refuse anything but a number from 0 to ``greatest``."""
         value = self.arguments.get(name, default)
         if type(value) is not int or not 0 <= value <= greatest:
             raise RefusedError("bad-request", f"{name} must be a number from 0 to {greatest}")
         return value
 
     def flag(self, name: str) -> bool:
-        """Return a truth value among the arguments; false if it is missing.
-
-        Raises:
-            RefusedError: it is no truth value.
-        """
+        """Return a boolean argument, or false if it is missing. Refuse other types."""
         value = self.arguments.get(name, False)
         if not isinstance(value, bool):
             raise RefusedError("bad-request", f"{name} must be true or false")
@@ -95,18 +83,14 @@ class Request:
 
 @value(frozen=True, slots=True)
 class Answerer:
-    """Answers one kind of request. ``replies`` yields values; if it ``streams``, without end."""
+    """Answers one kind of request. If it ``streams``, its replies have no time limit."""
 
     replies: Callable[[Request], AsyncGenerator[Reply, None]]
     streams: bool = False
 
 
 def parse_request(line: bytes, *, is_root: bool) -> Request:
-    """Read a request.
-
-    Raises:
-        RefusedError: this version does not understand it.
-    """
+    """Parse a request; raise RefusedError if this version does not understand it."""
     try:
         value = json.loads(line)
     except (ValueError, RecursionError):
@@ -121,13 +105,7 @@ def parse_request(line: bytes, *, is_root: bool) -> Request:
 
 
 class StatusSocket:
-    """A listening unix socket in the run directory.
-
-    Args:
-        path: where the socket is made; a leftover is replaced.
-        gid: the group that may connect, beside root.
-        line: returns the text that a client gets.
-    """
+    """A unix socket that sends ``line()`` to each client. Root and group ``gid`` may connect."""
 
     def __init__(self, path: Path, gid: int, line: Callable[[], bytes]) -> None:
         self._path = path
@@ -148,12 +126,9 @@ class StatusSocket:
 
 
 class ControlSocket:
-    """The socket that answers requests.
+    """A unix socket that passes each request to the answerer of its name.
 
-    Args:
-        path: where the socket is made; a leftover is replaced.
-        gid: the group that may connect, beside root.
-        answerers: by the word of the request.
+    Root and the group ``gid`` may connect.
     """
 
     def __init__(self, path: Path, gid: int, answerers: Mapping[str, Answerer]) -> None:
@@ -181,7 +156,7 @@ class ControlSocket:
 
     @contextmanager
     def _place(self, *, is_root: bool) -> Iterator[bool]:
-        """Reserve one of the connections; root has its own."""
+        """Count a connection, or refuse it if there are too many. Root has a limit of its own."""
         if self._clients[is_root] >= CLIENTS_MAX:
             raise RefusedError("busy", f"there are {CLIENTS_MAX} clients already; try again")
         self._clients[is_root] += 1
@@ -241,7 +216,7 @@ async def _send(client: trio.SocketStream, reply: Reply) -> None:
 
 
 async def _read_rest(client: trio.SocketStream) -> None:
-    """Read what is left: closing before that would reset the connection."""
+    """Read the client's remaining data, because closing before that would reset the connection."""
     with trio.move_on_after(REST_WAIT_S):
         await client.receive_some(REQUEST_BYTES_MAX)
 
@@ -295,7 +270,7 @@ async def _serve_for_good(
 
 @contextmanager
 def _listen(path: Path, gid: int) -> Iterator[trio.SocketListener]:
-    """Listen at a path that only root and one group may connect to."""
+    """Listen at a path that only root and one group may connect to, replacing an old socket."""
     path.unlink(missing_ok=True)
     try:
         server = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)

@@ -37,7 +37,7 @@ IO_COUNTS = Path("/proc/self/io")
 Families = Iterator[Metric]
 
 Labelled = Mapping[str, float]
-"""A value for each word that one label can have."""
+"""The values of a metric, by the value of its only label."""
 
 
 def generator(parts: Parts) -> Callable[[], bytes]:
@@ -56,7 +56,7 @@ class NodeCollector(Collector):
         self._parts = parts
 
     def collect(self) -> Families:
-        """Yield all families."""
+        """Yield all metrics of the daemon."""
         yield from self._node()
         yield from self._tree()
         yield from self._requests()
@@ -339,5 +339,5 @@ def _buckets(durations: Durations) -> list[tuple[str, float]]:
 
 
 def _text(bound_s: float) -> str:
-    """Format a bound; the label must never change."""
+    """Format the upper bound of a bucket. This label must never change."""
     return f"{bound_s:.6g}"

@@ -31,12 +31,7 @@ _END_OF_REQUEST = b"\r\n\r\n"
 
 
 class MetricsListener:
-    """The listening TCP socket.
-
-    Args:
-        address: where.
-        text: returns the metrics.
-    """
+    """A TCP socket that answers ``GET /metrics`` with ``text()``."""
 
     def __init__(self, address: LocalAddress, text: Callable[[], bytes]) -> None:
         self._address = address
@@ -84,7 +79,7 @@ class MetricsListener:
         method, _, rest = request.partition(b"\r\n")[0].partition(b" ")
         path, _, version = rest.partition(b" ")
         if not version.startswith(b"HTTP/1."):
-            return _response("400 Bad Request", b"this is no HTTP/1 request\n")
+            return _response("400 Bad Request", b"this is not an HTTP/1 request\n")
         if method not in (b"GET", b"HEAD"):
             return _response("405 Method Not Allowed", b"only GET\n", ("Allow: GET, HEAD",))
         if path.partition(b"?")[0] != PATH:
@@ -98,7 +93,7 @@ class MetricsListener:
 
 
 async def _request_of(client: trio.SocketStream) -> bytes:
-    """Return a request up to the empty line, or up to the largest size."""
+    """Read a request up to its empty line, or until it reaches the size limit."""
     request = b""
     while _END_OF_REQUEST not in request and len(request) < REQUEST_BYTES_MAX:
         piece = await client.receive_some()

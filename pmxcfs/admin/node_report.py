@@ -21,7 +21,7 @@ class QuorumReport(TypedDict):
 
 
 class NewcomerReport(TypedDict):
-    """The nodes for whose files a new member of a cluster waits."""
+    """The nodes that a newcomer waits for, because they may have the cluster's files."""
 
     waits_for: Sequence[str]
 
@@ -56,7 +56,7 @@ class ConfFlaw(TypedDict):
 
 
 class RefusedConf(TypedDict):
-    """A new corosync.conf that was refused; ``is_anothers`` if it is that of another cluster."""
+    """A new corosync.conf that was refused. ``is_anothers`` means that it is another cluster's."""
 
     draft: str
     time_s: int
@@ -66,16 +66,16 @@ class RefusedConf(TypedDict):
 
 
 class ConfReport(TypedDict):
-    """Both files, the tree's and the host's.
+    """The state of the tree's corosync.conf and of the host's.
 
     Attributes:
         tree_flaw: why corosync cannot work with the tree's file.
         doubts: likely mistakes in it, which corosync accepts.
         ignored: its lines that have no effect, and look like no mistake.
-        lack: what this host lacks for it.
+        lack: the key, user or directory that this host lacks for it.
         host_flaw: why corosync cannot work with the host's file.
         differences: settings that are not the same in both.
-        absent_addresses: those of this node that no interface has.
+        absent_addresses: the configured addresses of this node that no interface has.
         lists_this_host: whether the tree's file has this node.
         replaced: copies of the host's earlier files.
         has_device: whether there is a quorum device.
@@ -104,13 +104,13 @@ class MemberReport(TypedDict):
 
     Attributes:
         ip: the address of its host's name, as in ``.members``.
-        addresses: those of its links in corosync.conf.
+        addresses: the addresses of its links in corosync.conf.
         is_invited: whether it has got an invitation, and has no vote yet.
         in_ring: whether corosync reaches it.
         in_group: whether its daemon is in the tree's group.
         in_status_group: whether it is in the group for metrics and the log.
         awaited: whether a synchronisation waits for its state.
-        was_in_sync: whether it was in sync with this node since that has its present database.
+        was_in_sync: whether it has been in sync with this node since our database was created.
         answers: whether it has answered a query just now; None if it cannot be queried.
     """
 
@@ -190,7 +190,7 @@ class LocksReport(TypedDict):
 
 
 class WaitReport(TypedDict):
-    """``who`` waits for ``what``. Only fsync has ``callers``."""
+    """One part of the daemon (``who``) that is waiting, and why. Only fsync has ``callers``."""
 
     who: str
     kind: str
@@ -201,7 +201,7 @@ class WaitReport(TypedDict):
 
 
 class QueueReport(TypedDict):
-    """The changes of this node that wait, and events that have to wait."""
+    """The numbers of local changes and of group events that are waiting."""
 
     callers: int
     callers_max: int
@@ -268,7 +268,7 @@ class NodeReport(TypedDict):
 
 
 class NodeView(NodeReport):
-    """The status with what ``pmxcfs-ctl`` has looked up itself."""
+    """The daemon's status, together with what ``pmxcfs-ctl`` has looked up itself."""
 
     mounted: bool
     mount_is_hidden: NotRequired[bool]

@@ -49,7 +49,6 @@ class Files:
         lost_trees: those of them that a synchronisation has replaced.
         left_out_journals: paths of crashed daemons' journals that did not fit the database.
         found_below_mount: paths of directories with what was written while nothing was mounted.
-        conf: the host's corosync.conf.
     """
 
     answers: bool = False
@@ -68,12 +67,9 @@ class Files:
 def status_report(
     parts: Parts, files: Files, answers: Mapping[NodeId, bool], now_s: int, *, sees_private: bool
 ) -> NodeReport:
-    """Return the state of this node.
+    """Return the state of this node. Only with ``sees_private`` does it have the names of locks.
 
-    Args:
-        files: what the disk has reported.
-        answers: which members have answered a query just now.
-        sees_private: whether the client may see the names of locks.
+    ``answers`` says which members have answered a query just now.
     """
     driver, status, process = parts.driver, parts.status, parts.process
     driver.read_clocks()
@@ -296,7 +292,7 @@ def _waits(parts: Parts, now_s: int) -> Iterable[WaitReport]:
         yield {
             "who": "fsync",
             "kind": "durability",
-            "what": "what was written is to survive a loss of power",
+            "what": "the written data has to reach enough disks to survive a power failure",
             "callers": fsync.callers,
             "waits_for": list(fsync.waits_for),
             "waited_s": round(fsync.waited_s, 1),

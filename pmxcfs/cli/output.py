@@ -36,7 +36,7 @@ def print_table(table: Table) -> None:
 
 
 def print_sentence(text: str, style: str = "", indent: str = "") -> None:
-    """Print a sentence, which a terminal would otherwise break within words.
+    """Print a sentence, wrapped at spaces, because a terminal would break it within words.
 
     Don't use it for commands: they are only copied whole from a single line.
     """

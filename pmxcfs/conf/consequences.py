@@ -29,10 +29,10 @@ class Presence:
 
     Attributes:
         own_id: the id of that node.
-        ring: the ids of the nodes that its corosync reaches, its own too.
+        ring: the ids of the nodes that its corosync reaches, including its own.
         down_links: for the id of a node, the numbers of the links to it that are not connected.
         device_votes: the votes that the quorum device gives now.
-        is_unused: whether an address is known to be no host's; it may take seconds to find out.
+        is_unused: returns whether a host certainly lacks an address; this may take seconds.
     """
 
     own_id: int
@@ -43,13 +43,13 @@ class Presence:
 
 
 def successor(host: Host, new: Configuration) -> Host | None:
-    """Return what a new text lists for the same machine, which corosync finds by its name first."""
+    """Return the same machine in a new text. Like corosync, match by name, then by address."""
     by_address = (each for each in new.hosts if not set(each.addresses).isdisjoint(host.addresses))
     return new.host(host.name) or next(by_address, None)
 
 
 def needs_restart(old: Configuration, new: Configuration) -> list[str]:
-    """Return the changed settings that a running corosync accepts, but does not follow."""
+    """Return the changed settings that a running corosync accepts, but ignores until a restart."""
 
     def value(configuration: Configuration, path: str) -> str | None:
         return configuration.transport if path == "totem.transport" else configuration.value(path)
@@ -69,12 +69,10 @@ def needs_restart(old: Configuration, new: Configuration) -> list[str]:
 
 
 def awaits_restart(configuration: Configuration, running: Mapping[str, str]) -> list[str]:
-    """Return the settings of a loaded text for which corosync still has other values.
+    """Return the settings of a loaded text that only take effect when corosync is restarted.
 
-    Args:
-        configuration: the text that corosync has loaded.
-        running: its configuration map. A setting that was deleted from the text is not in it
-            either, so that cannot be seen.
+    ``running`` is corosync's configuration map. A setting that was deleted from the text is not in
+    that map either, so it cannot be detected.
     """
     found = []
     for path in _READ_AT_START:
@@ -150,7 +148,7 @@ def surprises(old: Configuration, new: Configuration) -> Iterator[str]:
         later = new.host(host.name)
         for other in old.hosts if later is not None else ():
             if other != host and later and not set(later.addresses).isdisjoint(other.addresses):
-                yield f"{host.name} gets an address that was that of {other.name}"
+                yield f"{host.name} gets an address that belonged to {other.name}"
     keys = [
         (each.is_encrypted, each.value("totem.keyfile"), each.value("totem.key"))
         for each in (old, new)

@@ -33,7 +33,7 @@ logging {{
 
 
 class ConfError(CommandError):
-    """The text cannot be used, or not be changed in this way; the text says why."""
+    """A corosync.conf cannot be read, or cannot be changed in this way."""
 
 
 def template(name: str, uuid: str) -> str:
@@ -44,16 +44,12 @@ def template(name: str, uuid: str) -> str:
 
 
 def encode(text: str) -> bytes:
-    """Return the bytes of a text, also those that are not UTF-8."""
+    """Encode a text, restoring any bytes that were not valid UTF-8."""
     return text.encode(errors="surrogateescape")
 
 
 def parse(text: str) -> Configuration:
-    """Return the settings of a text.
-
-    Raises:
-        ConfError: it cannot be read.
-    """
+    """Return the settings of a text; raise ConfError if it breaks corosync's grammar."""
     found = read(encode(text))
     if isinstance(found, ConfProblem):
         raise ConfError(f"corosync.conf cannot be read: {found}")
@@ -61,7 +57,7 @@ def parse(text: str) -> Configuration:
 
 
 def flaws(text: str, in_use: str = "") -> list[str]:
-    """Return why a text is certain to fail, without what the text in use has too."""
+    """Return why a text is certain to fail, except for problems that the text in use shares."""
     return [str(problem) for problem in problems(encode(text), encode(in_use))]
 
 

@@ -1,4 +1,4 @@
-"""Refuses a new corosync.conf where it is made, and remembers why.
+"""Refuses a bad corosync.conf on the node where it is written, and remembers why.
 
 Only callers on this node are refused. What another node has made is applied, as all members must,
 but it reaches no host either.
@@ -31,7 +31,7 @@ class Refusal:
         problems: the reasons, in the order of their lines.
         time_s: when it was refused, in UNIX seconds.
         in_use: the version of the entry that stays in use; 0 if there is none.
-        is_anothers: whether it is another cluster's, and not one with which corosync cannot work.
+        is_anothers: whether it was refused for belonging to another cluster.
     """
 
     path: str
@@ -45,10 +45,9 @@ class ConfGate:
     """Checks each new corosync.conf of the tree.
 
     Attributes:
-        refusal: the last one. It matters until the file's entry has another version.
-        is_alone: whether this host is in no cluster. A text with other hosts would then make it
+        refusal: the last refusal. It is reported until the file's entry gets another version.
+        is_alone: whether this host is not in a cluster. A text with other hosts would then make it
             join their cluster, whose tree might be replaced by this host's.
-        host_file: the host's corosync.conf.
     """
 
     def __init__(self, host_file: Path = COROSYNC_CONF, *, is_alone: bool = False) -> None:
@@ -58,34 +57,30 @@ class ConfGate:
         self._own: list[Host] = []  # the last hosts of the tree's file, which may be cut off now
 
     def check(self, path: bytes, text: bytes, in_use: int, present: bytes = b"") -> None:
-        """Accept a draft, or refuse it.
+        """Check a draft that is about to replace corosync.conf.
 
         Args:
             path: the path of the draft in the tree.
-            text: what the draft says. An empty one changes no host.
+            text: the content of the draft. An empty one is accepted, as it changes no host.
             in_use: the version of the present file's entry, 0 without one.
-            present: what the present file says.
+            present: the content of the present file.
 
         Raises:
-            OperationError: EBADMSG, as corosync could not work with the text, or it is another
-                cluster's.
+            OperationError: EBADMSG if corosync could not work with it, or it is another cluster's.
         """
         self.check_hosts(path, text, in_use, present)
         if text and (found := self.problems_of(text, present)):
             self._refuse(path, found, in_use)
 
     def problems_of(self, text: bytes, present: bytes = b"") -> list[ConfProblem]:
-        """Return why a text is certain to fail, without what the text in use has too."""
+        """Return why a text is certain to fail, except for problems that the text in use shares."""
         text, used = without_bom(text), text_in_use(self.host_file) or without_bom(present)
         return problems(text, used) or lack_of_host(text, self.host_file.parent, used)
 
     def check_hosts(self, path: bytes, text: bytes, in_use: int, present: bytes) -> None:
-        """Refuse a text with other hosts if this one is in no cluster; also one written in place.
+        """Refuse a text that lists other hosts if this one is not in a cluster; see ``check``.
 
-        Args: as for ``check``.
-
-        Raises:
-            OperationError: EBADMSG.
+        This also applies to a file that is written in place.
         """
         if not self.is_alone:
             return
@@ -94,7 +89,7 @@ class ConfGate:
         if len(hosts) < 2 or any(_is_same(own, host) for own in self._own for host in hosts):
             return
         names = ", ".join(visible(host.name) for host in hosts)
-        sentence = f"this host is in no cluster, and its files could replace those of {names}"
+        sentence = f"this host is not in a cluster, and its files could replace those of {names}"
         remedy = "use pmxcfs-ctl cluster join, or pvecm add on Proxmox VE"
         self._refuse(path, [ConfProblem(None, sentence, remedy)], in_use, is_anothers=True)
 
@@ -114,5 +109,5 @@ class ConfGate:
 
 
 def _is_same(one: Host, other: Host) -> bool:
-    """Whether a host of a cluster that grows is the one that began it."""
+    """Whether two entries are the same host: they have the same name, and share an address."""
     return one.name == other.name and not set(one.addresses).isdisjoint(other.addresses)

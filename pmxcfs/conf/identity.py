@@ -37,7 +37,7 @@ class Cluster:
 
     @property
     def identities(self) -> frozenset[tuple[str, int, str]]:
-        """What tells its hosts from others: name, id and first address, but not their votes."""
+        """The name, id and first address of each host. Votes do not identify a host."""
         return frozenset((host.name, host.node_id, host.address) for host in self.hosts)
 
     @property
@@ -88,8 +88,8 @@ def judge(own: Cluster | None, host: Cluster | None, running: Cluster | None) ->
 
     Args:
         own: the cluster of the tree's corosync.conf; None if it has none, or lists no hosts.
-        host: that of the host's file.
-        running: that of the configuration with which corosync runs; None if it does not say.
+        host: the cluster of the host's corosync.conf.
+        running: the cluster in which corosync runs; None if it does not answer.
     """
     if own is None or running is None or len(running.hosts) == 1:
         return JoinDecision.JOIN
@@ -142,12 +142,10 @@ def awaited_names(replica: Replica) -> list[str]:
 
 
 def may_bootstrap(replica: Replica, running: Cluster | None) -> bool:
-    """Whether this node is the one that ends the waiting: all nodes are here, and all are new.
+    """Whether this node should bootstrap the cluster: all nodes are present, and all are new.
 
-    Args:
-        replica: the state of the newcomer.
-        running: the cluster in which corosync runs. In that of Debian's sample every host is alone,
-            and has the id 1.
+    Corosync has to be ``running`` in the tree's cluster. With Debian's sample every host is alone,
+    and has the id 1.
     """
     if not replica.is_newcomer or replica.mode is not Mode.SYNCED or not replica.members:
         return False

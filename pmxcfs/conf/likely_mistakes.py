@@ -76,7 +76,7 @@ def _findings(text: bytes) -> list[tuple[ConfProblem, bool]]:
 
 
 def _check_sections(configuration: Configuration) -> Iterator[tuple[ConfProblem, bool]]:
-    """Report sections that corosync takes for something else."""
+    """Report sections that corosync ignores or misreads."""
     for section in configuration.text.everything():
         parent, _, name = section.path.rpartition(".")
         if section.path in ("", *_SECTIONS) or parent not in _KEYS:
@@ -119,7 +119,7 @@ def _check_hosts(configuration: Configuration) -> Iterator[ConfProblem]:
 
 
 def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
-    """Report two_node with more nodes: corosync says that it ignores it, but not after a cut."""
+    """Report two_node with more nodes. Corosync claims to ignore it, but uses it after a split."""
     count = len(configuration.hosts)
     if count > 2 and configuration.number("quorum.two_node"):
         sentence = f"with two_node and {count} nodes, each part of a cut network can be writable"
@@ -166,7 +166,7 @@ def _check_keys(configuration: Configuration) -> Iterator[tuple[ConfProblem, boo
 
 
 def _why_unused(section: str, key: str, configuration: Configuration) -> str | None:
-    """Return when corosync ignores a real option, if that is so in this text."""
+    """Return the condition under which corosync ignores a real option, if it holds in this text."""
     transport = configuration.transport
     if _DROPPED.fullmatch(key) or (section, key) == ("totem", "nodeid"):
         return "since version 3"

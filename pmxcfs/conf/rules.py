@@ -32,7 +32,7 @@ KNET_NODE_ID_END = 65536
 NODES_MAX = 384
 KEY_BYTES_MIN = 128
 PROBLEMS_MAX = 100
-"""How many are looked for in one step, so that a huge text is refused quickly."""
+"""How many problems are collected in one step, so that a huge text is refused quickly."""
 
 _LINK_KEYS = frozenset(
     {
@@ -59,9 +59,9 @@ def problems(text: bytes, in_use: bytes = b"") -> list[ConfProblem]:
     """Return why a cluster could not work with a text, in the order of its lines.
 
     Args:
-        text: the text to judge. After a line that is against the grammar, nothing more is read.
-        in_use: the text that the host has now. Its own problems are not reported, since the
-            cluster evidently lives with them, and must be able to change other lines.
+        text: the text to judge. Reading stops at the first line that breaks the grammar.
+        in_use: the text that the host has now. Its own problems are not reported, since the cluster
+            evidently lives with them, and must be able to change other lines.
     """
     known = [*chain(*_steps(in_use))] if in_use else []
     new = (not_in_use(step, text, known, in_use) for step in _steps(text))
@@ -174,7 +174,7 @@ def _check_node(
             sentence = (
                 f"there can be {LINKS_MAX} links, from ring0_addr to ring{LINKS_MAX - 1}_addr"
             )
-            yield ConfProblem(address.line, sentence, "take a lower number")
+            yield ConfProblem(address.line, sentence, "use a lower number")
         yield from _check_address(address, configuration, is_alone=len(nodes) == 1)
     node_id = as_number(node["nodeid"].value) if "nodeid" in node else 0
     is_knet = configuration.transport == "knet"
@@ -200,7 +200,7 @@ def _free_id(nodes: Sequence[Node]) -> int:
 
 
 def _label(node: Node) -> str:
-    """Return how to call a node in a sentence."""
+    """Return the name of a node for use in a sentence."""
     known = node.get("name") or node.get("ring0_addr") or node.get("nodeid")
     return "a node" if known is None else f"node {visible(known.value)}"
 
@@ -252,7 +252,7 @@ def _check_doubles(nodes: Sequence[Node]) -> Iterator[ConfProblem]:
         for what, setting in own.items():
             other = owners.setdefault(what, node)
             if other is not node:
-                sentence = f"{what[0]} {visible(setting.value)} is also that of {_label(other)}"
+                sentence = f"{what[0]} {visible(setting.value)} is also used by {_label(other)}"
                 unused = _free_id(nodes) if what[0] == "nodeid" else "ADDRESS"
                 yield ConfProblem(setting.line, sentence, f"write `{setting.key}: {unused}`")
 
@@ -304,7 +304,7 @@ def _check_families(addresses: Sequence[Setting | None]) -> Iterator[ConfProblem
     for setting, version in versions[1:]:
         if version != versions[0][1]:
             sentence = f"{setting.value} is IPv{version}, and {versions[0][0].value} is not"
-            yield ConfProblem(setting.line, sentence, "write addresses of one kind for a link")
+            yield ConfProblem(setting.line, sentence, "use one kind of address for each link")
 
 
 def _check_link(settings: Mapping[str, Setting], transport: str) -> Iterator[ConfProblem]:

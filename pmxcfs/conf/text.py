@@ -18,7 +18,7 @@ from functools import lru_cache
 from pmxcfs.ids import value
 
 LINE_BYTES_MAX = 510
-"""Corosync refuses longer ones, line feed not counted."""
+"""Corosync refuses longer lines. The line feed does not count."""
 
 PATH_CHARACTERS_MAX = 253
 _BLANKS = " \t\udca0"
@@ -34,9 +34,9 @@ class ConfProblem:
     """Why corosync cannot work with a text, or what is probably wrong with it.
 
     Attributes:
-        line: where, from 1; None if it is about the whole text.
+        line: the line number, from 1; None if it is about the whole text.
         sentence: what is wrong.
-        remedy: what to write instead, as an order.
+        remedy: what to do instead, as an instruction.
     """
 
     line: int | None
@@ -59,11 +59,10 @@ class Setting:
 
 @dataclass(slots=True)
 class Section:
-    """What stands between ``name {`` and ``}``, in order.
+    """The lines between ``name {`` and ``}``, in order.
 
-    Attributes:
-        path: the names of this section and those around it, joined by dots; empty for the text.
-        line: where it begins.
+    Its ``path`` joins its name to those of the enclosing sections with dots. The whole text is a
+    section with an empty path.
     """
 
     path: str
@@ -99,7 +98,6 @@ class Host:
         name: its ``name``, or else its first address.
         node_id: its ``nodeid``, or 0 if it has none.
         addresses: IP addresses or names, one for each of its links.
-        votes: its ``quorum_votes``.
         links: the numbers of its links.
         is_invited: whether it has got an invitation, and has not joined yet.
     """
@@ -166,11 +164,11 @@ class Configuration:
 
     Attributes:
         text: the sections as written.
-        settings: all outside of nodes and links, by path and key, such as ``totem.token``.
+        settings: all settings outside of nodes and links, by their paths, like ``totem.token``.
         node_lists: the nodes of each ``nodelist``, by their place in it.
         links: the settings of ``totem { interface { } }``, by link number.
-        nodes: those that count. The nodes of a second list replace the first's, from its beginning.
-        hosts: the same as values, in the same order.
+        nodes: the nodes in effect. Those of a second list replace the first ones of the first.
+        hosts: the same nodes as ``Host`` values, in the same order.
     """
 
     text: Section
@@ -240,13 +238,13 @@ def is_sample(hosts: Iterable[Host]) -> bool:
 
 
 def as_number(value: str) -> int | None:
-    """Return a number as corosync reads it, or None: nothing may stand behind it."""
+    """Parse a number as corosync does; None if there is any other text behind it."""
     return int(value) if re.fullmatch(r"[ \t\r\v\f]*[+-]?[0-9]+", value, re.ASCII) else None
 
 
 @lru_cache(maxsize=4)  # every check and every look at the state asks for the same few texts
 def read(text: bytes) -> Configuration | ConfProblem:
-    """Return a text's settings, or the first line that is against corosync's grammar."""
+    """Return a text's settings, or the first line that breaks corosync's grammar."""
     problem = _problem_of_encoding(text)
     if problem is not None:
         return problem
@@ -255,7 +253,7 @@ def read(text: bytes) -> Configuration | ConfProblem:
 
 
 def settings_of(text: bytes) -> Configuration:
-    """Return a text's settings; a text that is against the grammar has none."""
+    """Return a text's settings. A text that breaks the grammar has none."""
     found = read(without_bom(text))
     return found if isinstance(found, Configuration) else _configuration(Section("", 1))
 
@@ -263,7 +261,7 @@ def settings_of(text: bytes) -> Configuration:
 def not_in_use(
     found: Iterable[ConfProblem], text: bytes, known: Iterable[ConfProblem], in_use: bytes
 ) -> list[ConfProblem]:
-    """Return the problems of a text, without those that the text in use has with the same line."""
+    """Return the problems of a text, except those that the text in use has in an equal line."""
 
     def essence(problem: ConfProblem, lines: Sequence[bytes]) -> tuple[str, bytes]:
         return problem.sentence, lines[problem.line - 1].strip() if problem.line else b""
@@ -289,10 +287,10 @@ def version_of(text: bytes) -> int:
 
 
 def _problem_of_encoding(text: bytes) -> ConfProblem | None:
-    """Return what an editor of another system did to a text that corosync cannot read."""
+    """Return the problem of a text whose encoding or line ends corosync cannot read."""
     if text.startswith(codecs.BOM_UTF8):
         return ConfProblem(
-            None, "the text begins with a byte-order mark", "save it as UTF-8 without"
+            None, "the text begins with a byte-order mark", "save it as UTF-8 without one"
         )
     if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or b"t\0o\0t\0e\0m\0" in text:
         return ConfProblem(None, "the text is UTF-16", "save it as UTF-8")
@@ -331,7 +329,7 @@ def _sections(text: bytes) -> Section | ConfProblem:
 
 
 def _item(words: str, within: Section, line: int) -> Setting | Section | ConfProblem | None:
-    """Return what a line stands for: None for the end of a section."""
+    """Parse one line; return None if it ends a section."""
     prefix = f"{within.path}." if within.path else ""
     name, opening, rest = words.partition("{")
     if opening:
@@ -367,7 +365,7 @@ def _item(words: str, within: Section, line: int) -> Setting | Section | ConfPro
 
 
 def visible(words: str) -> str:
-    """Return a part of the text that can be printed anywhere."""
+    """Return the beginning of a string, escaped so that it is safe to print."""
     shown = words.encode(errors="surrogateescape").decode(errors="backslashreplace")
     return "".join(each if each.isprintable() else repr(each)[1:-1] for each in shown[:60])
 

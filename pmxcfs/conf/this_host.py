@@ -25,7 +25,7 @@ from pmxcfs.conf.text import (
 )
 
 KEPT_INFIX = ".replaced-"
-"""In the names of replaced files: ``corosync.conf.replaced-TIME``."""
+"""The middle of the names of replaced files: ``corosync.conf.replaced-TIME``."""
 
 MADE_AT_START = (Path("/var/log/corosync"), Path("/var/lib/corosync"))
 """The directories that systemd creates for newer corosyncs, each time it starts one."""
@@ -38,7 +38,7 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 def text_in_use(host_file: Path) -> bytes:
-    """Return the text of the host's file; nothing if there is none, or only Debian's sample."""
+    """Return the text of the host's file; empty if there is none, or only Debian's sample."""
     try:
         text = host_file.read_bytes()
     except OSError:
@@ -47,12 +47,10 @@ def text_in_use(host_file: Path) -> bytes:
 
 
 def is_listed(text: bytes, *, may_resolve: bool = True) -> bool:
-    """Whether a corosync.conf has this host.
+    """Whether a corosync.conf lists this host.
 
-    Args:
-        text: the file's content.
-        may_resolve: whether a name server may be asked, which can take seconds. If not, a list with
-            names for addresses counts as one with this host.
+    Asking a name server can take seconds. Without ``may_resolve``, a list that uses host names as
+    addresses is assumed to include this host.
     """
     hosts = settings_of(text).hosts
     if own_host(hosts, may_resolve=may_resolve) is not None:
@@ -84,11 +82,10 @@ def another_node(host_file: Path) -> str | None:
 
 
 def lack_of_host(text: bytes, directory: Path, in_use: bytes = b"") -> list[ConfProblem]:
-    """Return what this host lacks for corosync to start with a text.
+    """Return the keys, users and directories that corosync needs for a text, and this host lacks.
 
     Args:
-        text: the text to judge.
-        directory: where corosync has its files. Without it corosync is not installed.
+        directory: corosync's directory. If it is missing, corosync is not installed.
         in_use: the text that the host has now. What the host lacks for that too is not reported.
     """
     if not directory.is_dir():

@@ -1,4 +1,4 @@
-"""Tries a corosync.conf with this host's real corosync, where it can neither hear nor be heard.
+"""Tries a corosync.conf with this host's real corosync, isolated from the network.
 
 No list of rules is complete: what starts depends on the version of corosync, on the modules of knet
 and of the kernel, and on the host's files. So ``try_text`` runs this module as a program in new
@@ -29,7 +29,7 @@ from pmxcfs.conf.this_host import MADE_AT_START, interface_addresses, own_host, 
 READY_S_MAX = 15.0
 TRIAL_S_MAX = 90.0
 SETTLING_S = 0.3
-"""How long a corosync that is ready has to live on."""
+"""How long a corosync has to keep running after it became ready."""
 
 _APART = ("unshare", "--net", "--mount", "--ipc", "--pid", "--fork", "--kill-child")
 _SCRATCH = Path("/run")
@@ -56,7 +56,7 @@ _SIOCSIFFLAGS, _SIOCSIFADDR, _SIOCSIFNETMASK, _IFF_UP = 0x8914, 0x8916, 0x891C, 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """What corosync did with a text. All is well if there is none of these sentences.
+    """What corosync did with a text. All is well if none of these fields is set.
 
     Attributes:
         failure: why it does not start, in its own words.
@@ -74,12 +74,9 @@ class Trial:
 
 
 def try_text(text: str, in_use: str = "", program: str = "corosync") -> Trial:
-    """Start corosync on a text, and have one that runs on the text in use reload it.
+    """Start corosync on a text, and make another one that runs on ``in_use`` reload it.
 
-    Args:
-        text: a corosync.conf that can be read.
-        in_use: the text that corosync runs with; empty if no reload is to be tried.
-        program: the corosync to start.
+    The text has to follow the grammar. If ``in_use`` is empty, no reload is tried.
     """
     hosts = [host for each in (text, in_use) for host in parse(each).hosts]
     names = {each for host in hosts for each in host.addresses if ip_of(each) is None}
@@ -154,7 +151,7 @@ def _corosync(program: str, text: str) -> Iterator["subprocess.Popen[bytes]"]:
 
 
 def _harmless(text: str) -> bytes:
-    """Return a text with which corosync writes none of the host's files, but misses the same."""
+    """Rewrite a text so that corosync writes none of the host's files, but misses the same ones."""
     found, lines = parse(text), text.split("\n")
     state = Path(found.value("system.state_dir") or MADE_AT_START[1])
     for section in found.text.everything():

@@ -1,4 +1,4 @@
-"""Says which single lines of a corosync.conf every corosync refuses for their number or word.
+"""Finds the lines of a corosync.conf whose values every corosync refuses.
 
 Source: docs/compatibility.md, "corosync.conf".
 """
@@ -163,7 +163,7 @@ def _check_word(
 
 
 def _check_section(section: Section) -> Iterator[ConfProblem]:
-    """Judge what a section may have in it."""
+    """Check which keys and sections a section contains."""
     keys = {setting.key for setting in section.settings}
     match section.path:
         case path if (

@@ -1,1 +1,1 @@
-"""corosync: its C libraries, whose callbacks become event values."""
+"""Connects to corosync through its C libraries, and turns their callbacks into events."""

@@ -26,7 +26,7 @@ DEVICE_MODEL_KEY = "quorum.device.model"
 DEVICE_VOTES_KEY = "quorum.device.votes"
 TIMEOUTS_PREFIX = "runtime.config.totem."
 TIMEOUT_KEYS = (TIMEOUTS_PREFIX + "token", TIMEOUTS_PREFIX + "consensus")
-"""In milliseconds. Both grow with the number of nodes."""
+"""The keys of two timeouts in milliseconds. Both grow with the number of nodes."""
 
 _SINGLE_KEYS = (
     CLUSTER_NAME_KEY,
@@ -58,11 +58,7 @@ class CmapHandle(Handle[bool]):
         super().__init__("cmap")
 
     def read(self) -> dict[str, Value]:
-        """Return all keys about the cluster and its nodes. Blocks.
-
-        Raises:
-            CorosyncError: the connection is lost.
-        """
+        """Return all keys about the cluster and its nodes; blocks, and may raise CorosyncError."""
         with self._requests:
             handle_id = self._open_id("get")
             keys = [*_SINGLE_KEYS, *self._keys(handle_id, NODE_PREFIX)]
@@ -175,13 +171,9 @@ def _nodes(values: Mapping[str, Value]) -> Iterator[ClusterNode]:
 
 
 class ClusterMapWatch(Watch[CmapHandle]):
-    """Reports the cluster's description when connected, and whenever it has changed.
+    """Passes the cluster's description to ``sink`` when connected, and whenever it has changed.
 
     What was reported last stays valid while corosync is away.
-
-    Args:
-        sink: called with each description that differs from the one before.
-        timing: the time limits.
     """
 
     def __init__(self, sink: Callable[[ClusterInfo], None], timing: Timing | None = None) -> None:

@@ -39,11 +39,7 @@ CALLER_S_MAX = 10.0
 
 
 class Publisher:
-    """Publishes the newest text, one at a time.
-
-    Args:
-        publish: ``HostFile.publish``.
-    """
+    """Publishes the newest text with ``HostFile.publish``, one at a time."""
 
     def __init__(self, publish: Publish) -> None:
         self._publish = publish
@@ -68,7 +64,7 @@ class Publisher:
         self._news.set()
 
     def in_effect(self) -> Future[None]:
-        """Return a future for the end of the reload that is due, if any, or of ``CALLER_S_MAX``."""
+        """Return a future that is done when the pending reload is, or after ``CALLER_S_MAX``."""
         caller: Future[None] = Future()
         self._callers.append(caller)
         self._has_callers.set()
@@ -176,7 +172,6 @@ class HostFile:
     """The host's corosync.conf, which follows the tree's.
 
     Args:
-        path: of the file, which is replaced atomically and synced.
         reload_command: makes all corosyncs read their files.
         reload_delay_s: how long other nodes have to write theirs before that.
     """
@@ -191,9 +186,7 @@ class HostFile:
         self._path = path
         self._reload_command = reload_command
         self._reload_delay_s = reload_delay_s
-        self._known: bytes | None = (
-            None  # the last text from the tree; any other was written by hand
-        )
+        self._known: bytes | None = None  # the last text from the tree; others are hand-made
         self._is_reload_due = False
 
     async def publish(
@@ -251,7 +244,7 @@ class HostFile:
         )
 
     def _write_if_newer(self, text: bytes) -> tuple[PublishResult, bytes, ConfProblem | None]:
-        """Decide and write; return the result, the host's earlier text, and the reason."""
+        """Write a text if that is due; return the result, the old text, and any problem."""
         text = without_bom(text)
         try:
             host_text = self._path.read_bytes()

@@ -21,11 +21,7 @@ CpgEvent = ConfigurationChange | Delivered
 
 
 class CpgHandle(Handle[CpgEvent]):
-    """A connection that can be a member of one group at a time.
-
-    Attributes:
-        me: how the group will know us; set by ``open``.
-    """
+    """A connection that can be a member of one group at a time. ``open`` sets ``me``."""
 
     def __init__(self) -> None:
         super().__init__("cpg")
@@ -34,10 +30,7 @@ class CpgHandle(Handle[CpgEvent]):
         self._unfragmented_bytes_max = 0
 
     def join(self, name: bytes) -> None:
-        """Ask to join; a configuration change that lists us confirms it. Blocks.
-
-        Args:
-            name: the group's name with everything that belongs to it, a final NUL for example.
+        """Ask to join a group; a configuration change that lists us confirms it. Blocks.
 
         Raises:
             CorosyncError: TRY_AGAIN while the ring is being formed.
@@ -95,10 +88,9 @@ class CpgHandle(Handle[CpgEvent]):
         return False
 
     def multicast_some(self, messages: Sequence[bytes]) -> int:
-        """Send messages one after the other, as long as that is possible without waiting.
+        """Send messages as long as that is possible without waiting, and return how many were sent.
 
-        Returns:
-            How many were sent. ``multicast_at_once`` tells why the next one was not.
+        ``multicast_at_once`` tells why the next one was not.
         """
         first = list(takewhile(lambda data: not self.needs_pieces(data), messages))
         if not first or not self._requests.acquire(blocking=False):

@@ -149,7 +149,7 @@ _CPG_CALLBACKS = """
     const struct cpg_address *left, size_t left_count,
     const struct cpg_address *joined, size_t joined_count);
 """
-"""What a group tells its member; which one, and over which connection, is known."""
+"""The callbacks of a group, without the arguments that name the group and the connection."""
 
 _CALLBACKS = """
 extern "Python" void pmxcfs_quorum_notified(

@@ -76,9 +76,8 @@ class CorosyncError(Exception):
 
     Attributes:
         code: corosync's error number, see ``Code``.
-        call: the name of the function.
-        is_temporary: whether the request had no effect and may succeed later. It is no property:
-            mypyc's code for a property of an exception crashes.
+        is_temporary: whether the request had no effect and may succeed later. This is not a
+            property, because mypyc's code for a property of an exception crashes.
     """
 
     def __init__(self, code: int, call: str) -> None:
@@ -111,7 +110,7 @@ class Handle(ABC, Generic[Received]):
     """
 
     _table_lock: ClassVar[threading.Lock] = threading.Lock()
-    """The libraries' tables of handles are not made for two threads that open or close."""
+    """The libraries' tables of handles are not safe if two threads open or close at once."""
 
     def __init__(self, service: str) -> None:
         self._service = service
@@ -128,11 +127,7 @@ class Handle(ABC, Generic[Received]):
         return self._id is not None
 
     def open(self) -> None:
-        """Connect. Blocks.
-
-        Raises:
-            CorosyncError: corosync is not there or refused; the handle is closed again.
-        """
+        """Connect; blocks. After a CorosyncError the handle is closed again."""
         with self._requests:
             with self._table_lock:
                 self._id = self._initialize()
@@ -209,7 +204,7 @@ class Handle(ABC, Generic[Received]):
         return int(fd[0])
 
     def _finalize(self) -> None:
-        """Close; its result does not matter, the library forgets the handle in any case."""
+        """Close the handle. The result does not matter, as the library forgets it in any case."""
         handle_id, self._id = self._id, None
         if handle_id is not None:
             with self._table_lock:
@@ -219,7 +214,7 @@ class Handle(ABC, Generic[Received]):
 
 
 class _Callbacks:
-    """What the C callbacks of the dispatch call under way append to; they do nothing else."""
+    """The results of the current dispatch call. The C callbacks only append to them."""
 
     def __init__(self) -> None:
         self.received: list[Any] = []
@@ -232,7 +227,7 @@ callbacks: Final = _Callbacks()
 def callback_failed(
     kind: type[BaseException], failure: BaseException, trace: TracebackType
 ) -> None:
-    """Keep the exception of a C callback; ``dispatch`` raises it. A lost message is no option."""
+    """Keep the exception of a C callback for ``dispatch`` to raise: it has lost a message."""
     callbacks.failure = failure
 
 
@@ -250,11 +245,7 @@ async def ask_in_time(
     *arguments: *Arguments,
     within_s: float,
 ) -> Result:
-    """Make a request, and cut the connection if there is no answer in time.
-
-    Raises:
-        CorosyncError: TIMEOUT, or what the request raises.
-    """
+    """Make a request. After a timeout, cut the connection and raise CorosyncError."""
     with trio.move_on_after(within_s):
         return await in_worker(request, *arguments)
     handle.cut()

@@ -28,10 +28,10 @@ from pmxcfs.replication.events import (
 )
 
 DCDB_GROUP = b"pve_dcdb_v1\0"
-"""The group of the configuration tree. The NUL is part of the name: without it, another group."""
+"""The group of the configuration tree. The NUL is part of its name."""
 
 KVSTORE_GROUP = b"pve_kvstore_v1\0"
-"""The group of the volatile state."""
+"""The group of the status: published values, metrics and the cluster log."""
 
 DURABLE_GROUP = b"pmxcfs_durable_v1\0"
 """The group in which nodes ask each other which changes are on disk."""
@@ -46,16 +46,13 @@ class CpgGroup:
     delivered before ``Disconnected`` may or may not reach the others.
 
     Args:
-        name: the group's name, every byte of it.
         sink: takes events, some at a time. It is called from ``run``'s tasks only, so never from
             within ``multicast`` or ``leave``, both of which it may call.
         quorum: processed before any event is passed on. Its notices use another connection than the
             group's, so they could be read later. Then a node that was cut off would still apply
             messages that no other node gets.
-        log_domain: whose log lines these are.
-        timing: the time limits.
         admission: awaited before each attempt to join; returns when this node may join.
-        on_change: called when the members change, ourselves or others; the sink hears of it, too.
+        on_change: called whenever the members change. The sink gets an event too.
 
     Source: docs/protocol/replication.md, "corosync".
     """
@@ -159,11 +156,7 @@ class CpgGroup:
             self._sink([*map(SendFailed, self._sender.take_refused()), Disconnected()])
 
     async def _receive(self, handle: CpgHandle, membership: trio.CancelScope) -> None:
-        """Pass events on until the group no longer lists us.
-
-        Raises:
-            CorosyncError: the connection is lost.
-        """
+        """Pass events on until the group no longer lists us; raise CorosyncError if it is lost."""
         take = partial(self._take, handle, membership, plain_calls())
         await serve_readable(handle.fd, take, is_first=True)
 
@@ -218,7 +211,7 @@ class CpgGroup:
         """Make a request about the group, and repeat it while corosync is busy.
 
         Raises:
-            CorosyncError: TIMEOUT if corosync does not answer at all: the connection is cut.
+            CorosyncError: TIMEOUT if corosync does not answer at all. The connection is then cut.
         """
         began_s, is_logged = trio.current_time(), False
         while True:

@@ -53,7 +53,6 @@ class QuorumWatch(Watch[QuorumHandle]):
 
     Args:
         sink: called with the new value, only when it has changed; the first value is False.
-        timing: the time limits.
         on_ring: called with the nodes of the ring after each notice, and with none when the
             connection is lost; before ``sink``.
     """
@@ -113,6 +112,6 @@ class QuorumWatch(Watch[QuorumHandle]):
 def pmxcfs_quorum_notified(
     handle: int, quorate: int, ring: int, view_size: int, view: "CData"
 ) -> None:
-    """Keep whether we are quorate, and the nodes; our groups have processes as members."""
+    """Record a quorum notice. It lists nodes, whereas the members of groups are processes."""
     nodes = frozenset(NodeId(int(view[index])) for index in range(view_size))
     callbacks.received.append(Notice(bool(quorate), nodes))

@@ -1,4 +1,4 @@
-"""Connects to a service of corosync again after it was lost: how soon, and what is logged."""
+"""Reconnects to a lost service of corosync, and decides how soon and what is logged."""
 
 import time
 from abc import ABC, abstractmethod
@@ -27,7 +27,7 @@ class Timing:
         tick_s: a service that ended is started again after this long at the earliest.
         gap_s: at least this long lies between two starts of a service.
         retry_s_max: how long to wait before a request that found corosync busy is repeated.
-        stall_s_max: messages that corosync takes none of for this long go back to the sender.
+        stall_s_max: messages are given back if corosync accepts none for this long.
         close_s_max: how long leaving and closing may take before the connection is cut.
         answer_s_max: how long any other request may take before the connection is cut.
     """
@@ -49,7 +49,7 @@ CALM_S = 300.0
 
 
 ABSENCE_S_NORMAL = 15.0
-"""systemd starts corosync after this daemon, and stops it before. That is worth no warning."""
+"""No warning is logged for this long: systemd starts corosync after us, and stops it before."""
 
 
 @value(frozen=True, slots=True)
@@ -61,11 +61,7 @@ class Trouble:
 
 
 class Restarts:
-    """Decides when to connect to a service again, and warns once of a series of failures.
-
-    Args:
-        log: the logger of the service's domain.
-        timing: how far the attempts are apart.
+    """Decides when to connect to a service again, and warns once about a series of failures.
 
     Attributes:
         trouble: why the service does not work; None if it does.
@@ -115,14 +111,14 @@ class Restarts:
             self._log.warning("corosync does not answer, cutting the connection")
 
     def note_left(self) -> None:
-        """Note that this node leaves, to rejoin after a pause that grows each time in a row."""
+        """Note that this node leaves. The pause before it rejoins grows with each repetition."""
         now_s = trio.current_time()
         is_repeated = self._left_at_s is not None and now_s - self._left_at_s < CALM_S
         self._leaves = self._leaves + 1 if is_repeated else 1
         self._left_at_s = now_s
         if self._leaves > 1:
             self._log.warning(
-                "left again, waiting before we come back",
+                "left the group again, waiting before rejoining",
                 times=self._leaves,
                 pause_s=self._pause_s(),
             )
@@ -167,12 +163,7 @@ AnyHandle = TypeVar("AnyHandle", bound=Handle[Any])
 
 
 class Watch(ABC, Generic[AnyHandle]):
-    """Connects, listens, and reconnects when the connection is lost.
-
-    Args:
-        log_domain: whose log lines these are.
-        timing: the time limits.
-    """
+    """Connects to a service, listens, and reconnects when the connection is lost."""
 
     def __init__(self, log_domain: str, timing: Timing | None) -> None:
         self._timing = timing or Timing()

@@ -20,8 +20,7 @@ BYTES_UNDER_WAY_MAX = 4 << 20
 """How many bytes of our own may be undelivered at a time; one message of any size may always go."""
 
 TOGETHER_BYTES_MAX = 256 << 10
-"""How many bytes to generate before they are sent together. So an empty node joins an eighth sooner
-than if each message is generated and sent by itself."""
+"""How many bytes are generated and sent at once. This lets an empty node join an eighth sooner."""
 
 
 class Outbox:
@@ -32,7 +31,7 @@ class Outbox:
 
     Attributes:
         waiting: the waiting messages; an iterator stands for those that are not generated yet.
-        sizes_under_way: of the messages that were sent and not delivered yet.
+        sizes_under_way: the sizes of the messages that were sent and not delivered yet.
     """
 
     def __init__(
@@ -148,15 +147,10 @@ class Obstacle(Enum):
 
 
 class Sender:
-    """The sending half of a group's member.
+    """Sends the messages of one member of a group.
 
     Messages are accepted while we are a member; all others, and those that could not be sent, are
     handed to ``on_failure``, never from within ``put``.
-
-    Args:
-        on_failure: takes messages that will not be delivered, in order.
-        log: the logger of the group's domain.
-        timing: the time limits.
     """
 
     def __init__(
@@ -234,7 +228,7 @@ class Sender:
         )
 
     def take_refused(self) -> list[bytes]:
-        """Close, since the connection ends; return the messages that were not sent."""
+        """Close because the connection ends, and return the messages that were not sent."""
         self.close()
         self._outbox.clear_under_way()
         refused, self._refused = self._refused, []
@@ -377,7 +371,7 @@ class Sender:
         """Give back all waiting messages. This does not change the order of later ones."""
         waiting = self._outbox.take_back()
         self._log.warning(
-            "corosync takes no messages, giving them back",
+            "corosync accepts no messages, giving them up as failed",
             messages=len(waiting),
             waited_s=self._timing.stall_s_max,
         )

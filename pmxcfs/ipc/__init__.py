@@ -1,4 +1,4 @@
-"""The IPC service for management tools, which don't use the mount but libqb.
+"""Serves Proxmox's management tools, which read through libqb instead of the mount.
 
 Requests arrive at the *IPC proxy*, a separate process that runs libqb (``proxy.py``, ``libqb.py``).
 If it has no cached answer, it passes the request (``line.py``) to the daemon (``server.py``), which

@@ -24,9 +24,8 @@ class Answering(Line):
     """Serves one proxy.
 
     Args:
-        end: our end of a socket pair.
-        answer: returns the response to a request, or None if it has to go on after the mount and
-            everything else have had their turn; it must not wait.
+        answer: returns the response to a request without waiting, or None if it has to continue
+            after the mount and everything else have had their turn.
         on_heartbeat: called when the proxy has returned a heartbeat.
     """
 
@@ -76,7 +75,7 @@ class Answering(Line):
         return self._answer_all()
 
     def _answer_all(self) -> bool:
-        """Answer what was asked; false if the line is full, or it is the turn of others."""
+        """Answer the queued requests; return false if the line is full, or our turn is over."""
         end_s = perf_counter() + TURN_S
         while self._requests and not self._is_full:
             if not self._answer_next() or perf_counter() >= end_s:

@@ -43,17 +43,9 @@ _NAMES = {int(request): request.name.lower() for request in RequestId}
 
 
 class Handlers:
-    """Answers requests from the state of this node.
+    """Answers requests from the state of this node, and counts them in ``requests``.
 
-    Args:
-        replica: has the tree.
-        status: has published values and the cluster log.
-        process: the daemon's own identity.
-        group_gid: the group that may only read.
-        now_s: our clock.
-
-    Attributes:
-        requests: counts of all requests.
+    Clients in the group ``group_gid`` may only read.
     """
 
     def __init__(
@@ -195,7 +187,7 @@ class Handlers:
         """Return the properties of one guest, or of all guests that have a configuration.
 
         Raises:
-            OperationError: EIO, the configuration of the one guest is missing or empty.
+            OperationError: EIO if the configuration of the one guest is missing or empty.
             UnfinishedError: there are too many guests to do this at once.
         """
         memdb = self._replica.memdb
@@ -208,11 +200,7 @@ class Handlers:
         return properties_text(vmid, properties_of(config, names))
 
     def _check_guest(self, vmid: int) -> None:
-        """Accept 0 and guests that exist.
-
-        Raises:
-            OperationError: EINVAL for an invalid id, ENOENT for an unknown one.
-        """
+        """Accept 0 and existing guests. Fail with EINVAL for an invalid id, or ENOENT."""
         if 0 < vmid < VMID_MIN:
             raise OperationError(EINVAL)
         if vmid and self._replica.memdb.guests.get(vmid) is None:

@@ -1,4 +1,4 @@
-"""libqb's IPC server with its own poll loop. Only the IPC proxy uses it.
+"""Runs libqb's IPC server with its own poll loop. Only the IPC proxy uses it.
 
 It adds limits that libqb lacks: for the number of connections, the time to authenticate, the size
 of buffers, and the time that a response waits for room. Each connection has one request in
@@ -99,11 +99,7 @@ class LibqbServer:
         self._accept_at_s = 0.0
 
     def open(self) -> None:
-        """Start to accept clients.
-
-        Raises:
-            OSError: the name is in use, or the kernel refuses for another reason.
-        """
+        """Start to accept clients; raise OSError if the name is in use, or the kernel refuses."""
         global _server
         _server = self
         service = lib.qb_ipcs_create(self._name, SERVICE_ID, lib.QB_IPC_SHM, _SERVICE_HANDLERS)

@@ -20,7 +20,7 @@ from collections.abc import Mapping
 from pmxcfs.ipc.protocol import Client, RequestId
 
 NO_CONNECTION = 0
-"""The number of heartbeats: frames without a body, which the proxy returns."""
+"""The connection number of a heartbeat, a frame without a body that the proxy sends back."""
 
 REQUEST = struct.Struct("=IIiIII")
 """The header of a request to the daemon: size of the body, connection, and the client's pid, uid,
@@ -40,11 +40,7 @@ Frame = tuple[list[int], bytes]
 
 
 class Line:
-    """One end of the connection.
-
-    Args:
-        end: one end of a socket pair.
-        arriving: the header of frames from the other end.
+    """One end of the connection. ``arriving`` is the header format of the other end's frames.
 
     Attributes:
         unsent: data that there was no room for; call ``send_the_rest`` when there is.
@@ -144,8 +140,7 @@ class SharedPage:
         fd: the page's descriptor; None creates a new page.
 
     Attributes:
-        numbers: its content.
-        generation: the current one; only the daemon knows it.
+        generation: the current generation, as only the daemon knows it.
     """
 
     def __init__(self, fd: int | None = None) -> None:
@@ -165,7 +160,7 @@ class SharedPage:
 
 
 class Answers:
-    """The cache: the daemon's answers of this generation."""
+    """The proxy's cache of the daemon's answers in the current generation."""
 
     def __init__(self, page: SharedPage) -> None:
         self._numbers = page.numbers

@@ -17,23 +17,23 @@ from pmxcfs.tree.guests import DIRECTORY_OF_KIND, NODES_DIRECTORY, Guest, GuestL
 from pmxcfs.tree.tree import Tree
 
 PIECE_S = 0.002
-"""How long others wait for a piece of many new configurations."""
+"""How long new configurations are read before the mount and others get their turn."""
 
 LOOK_AT_CLOCK_EVERY = 16
 
 QUESTIONS_MAX = 4
-"""For how many different questions the answers are kept: tools ask one or two."""
+"""For how many different lists of properties the answers are cached. Tools use one or two."""
 
 Found = list[tuple[bytes, bytes]]
 """Names and values of a guest's properties."""
 
 
 class UnfinishedError(Exception):
-    """The answer takes longer than others should wait: ask again, and it goes on from here."""
+    """The answer is not complete yet. Ask again, and the work continues where it stopped."""
 
 
 class _Read:
-    """A configuration that was read, and what the answer has of it."""
+    """A configuration that was read, and its part of the answer."""
 
     def __init__(self, guest: Guest, config: Entry, text: str) -> None:
         self.guest = guest
@@ -43,12 +43,7 @@ class _Read:
 
 
 class _Question:
-    """Some names, and what was read for them.
-
-    Attributes:
-        read: by VM id.
-        directories: where the configurations were.
-    """
+    """A list of property names, with what was ``read`` for it by VM id, and from where."""
 
     def __init__(self, names: Sequence[bytes]) -> None:
         self.names = names
@@ -84,10 +79,10 @@ class AllProperties:
         self._questions: dict[tuple[bytes, ...], _Question] = {}
 
     def text(self, tree: Tree, guests: GuestList, names: Sequence[bytes]) -> bytes:
-        """Return the properties of all guests that have any of them, as JSON.
+        """Return the named properties of all guests as JSON.
 
         Raises:
-            UnfinishedError: too many configurations are new.
+            UnfinishedError: there are too many new configurations to read at once.
         """
         key = tuple(names)
         question = self._questions.pop(key, None) or _Question(key)
@@ -99,7 +94,7 @@ class AllProperties:
 
 
 def _texts(tree: Tree, guests: GuestList, question: _Question) -> list[str]:
-    """Return what the answer has of each guest, and note it."""
+    """Return each guest's part of the answer, and cache it."""
     texts, count, began_s, until_s = list[str](), 0, perf_counter(), 0.0
     known = question.read
     for guest in guests:
@@ -168,7 +163,7 @@ def properties_text(vmid: int, found: Found) -> bytes:
 
 
 def entry_text(vmid: int, found: Found) -> str:
-    """Return what the JSON has for a guest; nothing if there are no properties."""
+    """Return a guest's part of the JSON; empty if it has none of the properties."""
     if not found:
         return ""
     values = ",".join(

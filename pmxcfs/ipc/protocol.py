@@ -1,5 +1,7 @@
 """Encodes and decodes requests and responses of the IPC service.
 
+All decoders raise OperationError with EINVAL for a malformed request.
+
 Source: docs/protocol/interfaces.md, "IPC".
 """
 
@@ -12,7 +14,6 @@ from typing import NamedTuple
 from pmxcfs.errors import OperationError
 
 _REQUEST_HEADER = struct.Struct("<i4xi4x")
-HEADER_BYTES = _REQUEST_HEADER.size
 _RESPONSE_HEADER = struct.Struct("<i4xi4xi4x")
 RESPONSE_HEADER_BYTES = _RESPONSE_HEADER.size
 
@@ -57,7 +58,7 @@ def may_connect(uid: int, gid: int, group_gid: int) -> bool:
 
 
 def is_read_only(client: Client, group_gid: int) -> bool:
-    """Whether a client may only read, and no private files: the whole group, even root."""
+    """Whether a client may only read public data. That holds for the whole group, even for root."""
     return client.gid == group_gid
 
 
@@ -71,11 +72,7 @@ class LogRequest(NamedTuple):
 
 
 def decode_request(request: bytes) -> bytes:
-    """Return the payload of a request.
-
-    Raises:
-        OperationError: EINVAL, it is truncated or has a wrong size.
-    """
+    """Return the payload of a request, whose size has to match its header."""
     if len(request) < _REQUEST_HEADER.size:
         raise OperationError(EINVAL)
     _, size = _REQUEST_HEADER.unpack_from(request)
@@ -100,20 +97,20 @@ def encode_refusal(number: int, errno: int) -> bytes:
 
 
 def check_empty(payload: bytes) -> None:
-    """Check that there is no payload; raises OperationError: EINVAL."""
+    """Check that there is no payload."""
     if payload:
         raise OperationError(EINVAL)
 
 
 def decode_status(payload: bytes) -> tuple[bytes, bytes]:
-    """Return the key and value to set; raises OperationError: EINVAL."""
+    """Return the key and the value to set."""
     if len(payload) < NAME_BYTES:
         raise OperationError(EINVAL)
     return c_string(payload[: NAME_BYTES - 1]), payload[NAME_BYTES:]
 
 
 def decode_status_question(payload: bytes) -> tuple[bytes, bytes]:
-    """Return the requested key and node name; raises OperationError: EINVAL."""
+    """Return the requested key and node name."""
     if len(payload) < 2 * NAME_BYTES:
         raise OperationError(EINVAL)
     key, node = payload[: NAME_BYTES - 1], payload[NAME_BYTES : 2 * NAME_BYTES - 1]
@@ -121,18 +118,14 @@ def decode_status_question(payload: bytes) -> tuple[bytes, bytes]:
 
 
 def decode_text(payload: bytes) -> bytes:
-    """Return a C string, whose last byte is taken as NUL; raises OperationError: EINVAL."""
+    """Return a C string, whose last byte is taken as NUL."""
     if not payload:
         raise OperationError(EINVAL)
     return c_string(payload[:-1])
 
 
 def decode_log(payload: bytes) -> LogRequest:
-    """Return the entry to log.
-
-    Raises:
-        OperationError: EINVAL, a string is missing or does not end in NUL.
-    """
+    """Return the entry to log. Each of its strings has to end in NUL."""
     if len(payload) < _LOG_HEADER.size:
         raise OperationError(EINVAL)
     priority, ident_bytes, tag_bytes = _LOG_HEADER.unpack_from(payload)
@@ -144,11 +137,7 @@ def decode_log(payload: bytes) -> LogRequest:
 
 
 def decode_log_question(payload: bytes) -> tuple[int, bytes]:
-    """Return the largest number of entries (0: the default), and the user, if any.
-
-    Raises:
-        OperationError: EINVAL, it is truncated.
-    """
+    """Return how many entries are wanted (0 means the default), and the user, if any."""
     if len(payload) <= _LOG_QUESTION.size:
         raise OperationError(EINVAL)
     (entries_max,) = _LOG_QUESTION.unpack_from(payload)
@@ -156,7 +145,7 @@ def decode_log_question(payload: bytes) -> tuple[int, bytes]:
 
 
 def decode_vmid(payload: bytes) -> tuple[int, bytes]:
-    """Return the VM id at the beginning, and the rest; raises OperationError: EINVAL."""
+    """Return the VM id at the beginning of a payload, and the rest."""
     if len(payload) < _U32.size:
         raise OperationError(EINVAL)
     (vmid,) = _U32.unpack_from(payload)
@@ -164,12 +153,7 @@ def decode_vmid(payload: bytes) -> tuple[int, bytes]:
 
 
 def decode_names(payload: bytes) -> Sequence[bytes]:
-    """Return the requested property names.
-
-    Raises:
-        OperationError: EINVAL, there are none, their number is wrong, or one of them is empty or
-            does not begin with a lower-case letter.
-    """
+    """Return the requested property names. There must be one, and each begins with a to z."""
     count, names = payload[:1], payload[1:].split(b"\0")
     if len(names) - 1 != int.from_bytes(count) or names.pop() or not names:
         raise OperationError(EINVAL)
@@ -179,12 +163,7 @@ def decode_names(payload: bytes) -> Sequence[bytes]:
 
 
 def decode_token(payload: bytes) -> bytes:
-    """Return the token to verify.
-
-    Raises:
-        OperationError: EINVAL, it is empty, contains a line feed or NUL, or lacks the NUL at the
-        end.
-    """
+    """Return the token to verify: one line that is not empty, and ends at its only NUL."""
     token = payload[:-1]
     if not token or payload[-1:] != b"\0" or b"\n" in token or b"\0" in token:
         raise OperationError(EINVAL)

@@ -48,13 +48,9 @@ DESCRIPTORS = CONNECTIONS_MAX + NEWCOMERS_MAX + 128
 
 
 class IpcProxy:
-    """One loop over libqb's descriptors and the line to the daemon; nothing in it blocks.
+    """Serves libqb's descriptors and the line to the daemon in one loop, which never blocks.
 
-    Args:
-        line: the connection to the daemon.
-        answers: the cache.
-        name: the service name.
-        gid: the group that may connect, apart from root.
+    Root and the group ``gid`` may connect to the service ``name``.
     """
 
     def __init__(self, line: socket.socket, answers: Answers, name: str, gid: int) -> None:
@@ -66,11 +62,7 @@ class IpcProxy:
         self._ready: list[tuple[int, bytes]] = []
 
     def run(self) -> None:
-        """Serve until the daemon closes the connection.
-
-        Raises:
-            OSError: the service name is not available.
-        """
+        """Serve until the daemon closes the connection; raise OSError if the name is taken."""
         self._server.open()
         try:
             confine()

@@ -34,7 +34,7 @@ PING_PERIOD_S = IDLE_PERIOD_S
 
 SILENT_PIECES_MAX = 20
 SILENT_PIECE_S = 0.5
-"""How long it may take to answer one, in several steps."""
+"""The proxy may take this many steps of this length to answer a heartbeat."""
 
 END_WAIT_S_MAX = 2.0
 END_POLL_S = 0.01
@@ -51,12 +51,7 @@ _Process = subprocess.Popen[bytes]
 
 
 class IpcService:
-    """Serves management tools through libqb.
-
-    Args:
-        name: the service name, normally ``pve2``.
-        gid: the group that may connect, apart from root.
-        answer: see ``Answering``.
+    """Serves management tools through libqb. Root and the group ``gid`` may connect.
 
     Attributes:
         trouble: why clients cannot connect; None if no problem is known.
@@ -191,7 +186,7 @@ async def _tell_complaints(process: _Process) -> None:
     def tell() -> bool:
         text = os.read(descriptor, PIPE_BUF)
         if text:
-            log.error("message of the IPC proxy", text=text.decode(errors="replace"))
+            log.error("the IPC proxy reports a problem", text=text.decode(errors="replace"))
         return bool(text)
 
     with process.stderr:
@@ -200,7 +195,7 @@ async def _tell_complaints(process: _Process) -> None:
 
 
 async def _wait_for_end(process: _Process) -> None:
-    """Wait a moment for a process to end, without a thread: there may be none to be had."""
+    """Wait a moment for a process to end. It polls, because no thread may be available."""
     with trio.move_on_after(END_WAIT_S_MAX):
         while process.poll() is None:  # noqa: ASYNC110 - it is another process that is waited for
             await trio.sleep(END_POLL_S)

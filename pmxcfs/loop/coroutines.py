@@ -34,7 +34,7 @@ class Future(Generic[Result]):
             self._on_done()
 
     def then(self, on_done: Callable[[], None]) -> None:
-        """Set the function to call with the result, which must not be there yet."""
+        """Set the function to call with the result. The future must not be done yet."""
         self._on_done = on_done
 
     def __await__(self) -> Generator[Any, Any, Result]:
@@ -52,7 +52,7 @@ class Future(Generic[Result]):
 
 
 _running: "Final[list[CoroutineRunner]]" = []
-"""The runners at work, each called by the one before; none while a task runs."""
+"""The stack of runners that are running right now. It is empty while a task runs."""
 
 
 class CoroutineRunner:
@@ -61,7 +61,7 @@ class CoroutineRunner:
     The coroutine passes on its result itself: to return one would cost an exception each time.
 
     Args:
-        coroutine: awaits futures only, returns nothing and raises nothing.
+        coroutine: may only await futures, and must not return a value or raise.
 
     Attributes:
         awaited: the future that it waits for; None while it runs, and at its end.
@@ -113,4 +113,4 @@ class CoroutineRunner:
 
 
 def _ignore() -> None:
-    """Do nothing."""
+    """Ignore a result that comes after an interruption."""

@@ -40,7 +40,7 @@ Arguments = TypeVarTuple("Arguments")
 
 
 class _Outcome(Protocol):
-    """How a run of trio ended."""
+    """The result or the exception with which a run of trio ended."""
 
     def unwrap(self) -> object:
         """Return or raise what the main task did."""
@@ -96,13 +96,13 @@ async def serve_readable(
 
 
 class PlainCalls:
-    """Calls plain functions, with no task for them; this one is for an ordinary run of trio."""
+    """Calls plain functions without a task. This implementation is for an ordinary run of trio."""
 
     def __init__(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
 
     def call_soon(self, call: Callable[[], object]) -> None:
-        """Call a function; for other threads.
+        """Call a function in the loop's thread. Other threads may use this.
 
         Raises:
             trio.RunFinishedError: the run has ended, and the function will not be called.
@@ -123,7 +123,7 @@ class PlainCalls:
 
 
 def plain_calls() -> PlainCalls:
-    """Return the loop of the present run. Keep it: to find it costs more than a call."""
+    """Return the loop of the current run. Store the result, because looking it up is slow."""
     return _loop_of_run.get(None) or PlainCalls()
 
 
@@ -138,10 +138,10 @@ class _Server:
 
 
 class _Loop(PlainCalls):
-    """Calls the servers, and trio when it has something to do.
+    """Calls the server of each readable descriptor, and runs trio when it has work to do.
 
     Attributes:
-        calls: functions of trio to call next, in order.
+        calls: the functions of trio to call next, in order.
     """
 
     def __init__(self) -> None:  # the other one's token exists only in the run
@@ -159,7 +159,7 @@ class _Loop(PlainCalls):
         self._outcome: _Outcome | None = None
 
     def call_from_thread(self, call: Callable[[], object]) -> None:
-        """Have the loop call a function of trio, and keep trio's thread until it gets more to do.
+        """Make the loop call a function of trio, and park trio's thread until it gets more work.
 
         Otherwise the thread would end after ten seconds without work. The loop can be held up for
         longer, for example by a disk, and trio fails if it cannot start another thread then.
@@ -178,20 +178,20 @@ class _Loop(PlainCalls):
         is_over.acquire()
 
     def call_soon(self, call: Callable[[], object]) -> None:
-        """See ``PlainCalls``. After the end of the loop nothing is called."""
+        """Call a function in the loop's thread, unless the loop has ended."""
         with self._closing:
             if not self._is_closed:
                 self.calls.append(call)
                 os.eventfd_write(self._news, 1)
 
     def call_later(self, delay_s: float, call: Callable[[], object]) -> None:
-        """See ``PlainCalls``."""
+        """Call a function after this time; it must not raise."""
         due_s = monotonic() + delay_s
         self._next_s = min(self._next_s, due_s) if self._later else due_s
         self._later.append((due_s, call))
 
     def raise_priority(self) -> None:
-        """See ``PlainCalls``."""
+        """Give the loop's thread corosync's priority for a while."""
         self._priority.raise_for_a_while()
 
     def end(self, outcome: _Outcome) -> None:
@@ -228,7 +228,7 @@ class _Loop(PlainCalls):
         return self._outcome
 
     def _wait_s(self) -> float | None:
-        """Return how long there is nothing to call; None if that is not known."""
+        """Return how long the loop may sleep; None if no call is scheduled."""
         if not self._later:
             return 0.0 if self.calls else None
         now_s = monotonic()

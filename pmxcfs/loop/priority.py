@@ -1,4 +1,4 @@
-"""Corosync's priority for the event loop, while a program waits for a change.
+"""Gives the event loop corosync's real-time priority while a program waits for a change.
 
 That is a real-time priority, unless corosync.conf forbids it. Without it corosync interrupts the
 loop all the time. Our other threads and programs stay ordinary.
@@ -10,21 +10,18 @@ from pathlib import Path
 from time import monotonic
 
 PRIORITY_S = 0.6
-"""A little longer than the period in which the mount looks whether anybody waits."""
+"""How long the priority lasts. The mount checks a little more often whether anybody waits."""
 
 YIELD_S = 0.01
-"""How long corosync may wait for the processor. To let it run after each event takes longer."""
+"""How long corosync may wait for the processor. Yielding after each event would be slower."""
 
 COROSYNC_PID_FILE = Path("/run/corosync.pid")
 
 
 class Priority:
-    """The priority of the thread that uses it.
+    """The scheduling priority of one thread, in which ``call_later`` has to call its functions.
 
     What is known of corosync is kept from one time to the next, since a program is waiting.
-
-    Args:
-        call_later: calls a function in this thread after a time.
     """
 
     def __init__(self, call_later: Callable[[float, Callable[[], object]], None]) -> None:
@@ -35,7 +32,7 @@ class Priority:
         self._corosync: tuple[int, os.sched_param] | None = None
 
     def raise_for_a_while(self) -> None:
-        """Have corosync's priority for ``PRIORITY_S``.
+        """Raise the priority to corosync's for ``PRIORITY_S``.
 
         Nothing changes if the system forbids it, or if the operator has chosen a policy or niceness
         for the daemon.
@@ -48,7 +45,7 @@ class Priority:
             self._until_s = now_s + PRIORITY_S
 
     def share(self) -> None:
-        """Let corosync run where both share one processor.
+        """Yield the processor to corosync if both run on the same one.
 
         To be called between any two events: if corosync waits for too long, the others cut this
         node off.

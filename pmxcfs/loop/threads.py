@@ -1,4 +1,4 @@
-"""Blocking calls in threads, also where the system allows no new thread.
+"""Runs blocking calls in threads, even when the system refuses to start a new thread.
 
 If the machine has reached its limit of processes, for example because of a fork bomb, the file
 system must still work. So one thread is kept in reserve: it makes such calls then, which
@@ -29,13 +29,11 @@ async def in_thread(
     abandon_on_cancel: bool = False,
     limiter: trio.CapacityLimiter | None = None,
 ) -> Result:
-    """Run a blocking call in a new thread; if none can be started, in the one in reserve.
+    """Run a blocking call in a new thread, or in the reserve thread if none can be started.
 
     If that is busy too, wait until one of them can be had.
 
     Args:
-        call: the function.
-        arguments: its arguments.
         abandon_on_cancel: whether to return at once when cancelled, while the thread continues.
         limiter: limits the number of threads, including abandoned ones.
     """
@@ -86,7 +84,7 @@ class _Work:
 
 
 async def _start(work: Callable[[], None]) -> None:
-    """Start a thread as soon as the machine allows it, or use the one in reserve."""
+    """Start a thread as soon as the system allows it, or use the reserve thread."""
     reserve = reserve_of_run.get(None)
     is_logged = False
     while True:
@@ -102,7 +100,7 @@ async def _start(work: Callable[[], None]) -> None:
 
 
 class Reserve:
-    """A thread that makes one call at a time, where no other thread can be started."""
+    """A spare thread that makes one call at a time when no other thread can be started."""
 
     def __init__(self) -> None:
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
@@ -110,7 +108,7 @@ class Reserve:
         threading.Thread(target=self._run, name="reserve", daemon=True).start()
 
     def takes(self, call: Callable[[], None]) -> bool:
-        """Make a call, or return false because another one has not ended."""
+        """Start a call, or return false because the previous one has not ended."""
         is_free = self._is_busy.acquire(blocking=False)
         if is_free:
             self._calls.put(call)
@@ -127,4 +125,4 @@ class Reserve:
 
 
 reserve_of_run: trio.lowlevel.RunVar[Reserve | None] = trio.lowlevel.RunVar("reserve")
-"""The thread in reserve of the daemon's loop; an ordinary run of trio has none."""
+"""The reserve thread of the daemon's loop. An ordinary run of trio has none."""

@@ -1,4 +1,4 @@
-"""Lets a node join its group only with a tree that may meet the others'.
+"""Keeps a node out of the group while its tree belongs to another cluster.
 
 Source: docs/protocol/replication.md, "Newcomers".
 """
@@ -38,12 +38,7 @@ def running_cluster(values: Mapping[str, Value]) -> Cluster | None:
 
 
 class Admission:
-    """Compares this node's tree with the cluster's configuration before each attempt to join.
-
-    Args:
-        driver: of the tree.
-        corosync_conf: the host's.
-    """
+    """Compares this node's tree with the cluster's configuration before each attempt to join."""
 
     def __init__(self, driver: Driver, corosync_conf: Path) -> None:
         self._driver = driver
@@ -53,11 +48,11 @@ class Admission:
             self._is_new.set()
 
     def is_to_change(self) -> bool:
-        """Whether the host is to join another cluster than the tree's."""
+        """Whether the host's corosync.conf belongs to another cluster than the tree does."""
         return is_to_change(tree_cluster(self._driver.replica), cluster_of(self._host_text()))
 
     async def wait(self) -> None:
-        """Return once the tree may meet those of the others."""
+        """Return once it is safe for this node to join the group with its tree."""
         is_logged = False
         while True:
             await self._driver.wait_until_writable()
@@ -84,14 +79,16 @@ class Admission:
             await trio.sleep(RETRY_S)
 
     async def run(self) -> None:
-        """Begin the cluster's common history once all nodes are here, and all are new."""
+        """Bootstrap the cluster once all of its nodes are present, and all are newcomers."""
         replica = self._driver.replica
         while True:
             await self._is_new.wait()
             while replica.is_newcomer:
                 is_due = may_bootstrap(replica, tree_cluster(replica))
                 if is_due and may_bootstrap(replica, await self._running()):
-                    log.info("all nodes of the cluster are new: beginning with this one's tree")
+                    log.info(
+                        "all nodes of the cluster are new: bootstrapping it with this node's tree"
+                    )
                     self._driver.bootstrap()
                 await trio.sleep(BOOTSTRAP_PERIOD_S)
             self._is_new = trio.Event()
@@ -103,7 +100,7 @@ class Admission:
             return b""
 
     async def _running(self) -> Cluster | None:
-        """Return the cluster in which corosync runs now; None if it does not say."""
+        """Return the cluster in which corosync runs now; None if corosync does not answer."""
         handle = CmapHandle()
         try:
             await ask_in_time(handle, handle.open, within_s=ANSWER_S_MAX)

@@ -22,22 +22,21 @@ log = get_logger("dcdb")
 
 CALLERS_MAX: Final = 512
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
-"""What all waiting callers may want to write, and what may queue up behind the database."""
+"""The limit for the data of all waiting callers, and for the events that wait for the database."""
 
 
 Begin = Callable[[Operation, Callable[[int], None]], object]
 
 
 class OwnerlessLocks:
-    """The locks that this node still has to remove.
+    """The locks that this node has to remove, because their owners got an error.
 
     Args:
-        begin: starts a change and tells its result, see ``driver.Driver.begin``.
-        find: returns what is at a path.
+        begin: starts a change, as ``Driver.begin`` does.
         own_id: returns our node's id, which is the writer of our changes.
 
     Attributes:
-        kept: those that were to be removed, and could not be, by their paths.
+        kept: the locks whose removal was refused, by their paths.
     """
 
     def __init__(
@@ -49,7 +48,7 @@ class OwnerlessLocks:
         self.kept: dict[bytes, Entry] = {}
 
     def on_result_for_nobody(self, operation: Operation) -> Callable[[int], None] | None:
-        """Return what to call with the result of a change whose caller no longer waits.
+        """Return a callback for the result of a change whose caller has stopped waiting.
 
         It removes a lock that nobody would release. None for all other changes.
         """
@@ -72,7 +71,7 @@ class OwnerlessLocks:
                 self.kept[operation.path] = entry
 
     def remove(self) -> None:
-        """Remove the remembered locks, unless others have taken them; the group works again."""
+        """Remove the remembered locks, unless others have taken them. The group must be working."""
         kept, self.kept = self.kept, {}
         for path, entry in kept.items():
             self._release(path, entry)

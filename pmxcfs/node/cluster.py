@@ -33,7 +33,7 @@ FIRST_CONFIG_S_MAX = 5.0
 """How long the start waits until corosync's configuration is written."""
 
 SERVED_S_MAX = 5.0
-"""How long joining waits until everything is served."""
+"""How long joining the groups waits for the mount and the services to start."""
 
 
 class ClusterConnection:
@@ -133,7 +133,7 @@ async def _join_after(is_served: trio.Event, join: Callable[[], Awaitable[None]]
 
 
 async def _watch_device(status: StatusDriver, corosync_conf: Path) -> None:
-    """Look now and then whether the quorum device gives its vote, for which there is no event."""
+    """Poll whether the quorum device gives its vote, because corosync has no event for that."""
     while True:
         status.device_votes = await in_thread(device_votes, corosync_conf)
         await trio.sleep(DEVICE_PERIOD_S)

@@ -1,4 +1,4 @@
-"""Stores batches of effects: at once, after a while, or not at all.
+"""Stores the changes of each batch of effects, and decides what happens if the disk refuses.
 
 What the journal cannot take waits for the database. Meanwhile it is reverted in memory, so that
 memory never has more than the disk, and nothing else is processed. If the database takes nothing
@@ -53,10 +53,10 @@ class Committer:
 
     Attributes:
         waiting: the batch that waits for the database.
-        over: set unless changes are refused until the database can be written again.
-        failed: set once the storage has failed for good.
+        over: an event that is set except while changes are refused until the database recovers.
+        failed: an event that is set once the storage has failed for good.
         refusal: why changes are refused; None while they are not.
-        durations: of storing batches at once.
+        durations: how long it took to store each batch.
     """
 
     def __init__(self, replica: Replica, storage: Writer, clock: Callable[[], int]) -> None:
@@ -131,7 +131,7 @@ class Committer:
         return self._refused(batch.effects, self.refuse(batch.error))
 
     def refuse(self, error: TemporaryStorageError) -> list[Effect]:
-        """Refuse all changes until the database works again. Not while a batch waits."""
+        """Refuse all changes until the database works again. No batch may be waiting."""
         log.critical(
             "cannot write to the database: refusing changes until it works again", error=str(error)
         )

@@ -58,14 +58,14 @@ from pmxcfs.tree.entry import Change
 from pmxcfs.tree.operations import Operation, Write
 
 MergeEffect = StoreCommonTree | DropCommonTrees | KeepTree | StorePast
-"""What a later merge needs."""
+"""The effects that store what a later merge needs."""
 
 
 class Group(Protocol):
     """A closed process group, for changes or for the status."""
 
     def multicast(self, data: bytes) -> None:
-        """Send to all members and this one; never blocks. Failures are reported as events."""
+        """Send to all members, including this one, without blocking. Failures become events."""
 
     def multicast_all(self, messages: Iterator[bytes]) -> None:
         """Send messages that are created when it is their turn; failures are not reported."""
@@ -80,7 +80,7 @@ class KernelCache(Protocol):
     """The kernel's cache of the tree; never blocks."""
 
     def invalidate(self, changes: Sequence[Change], ticket: Ticket | None) -> None:
-        """Follow the changes of one operation; a ticket means that a local caller asked for it."""
+        """Invalidate what one operation has changed. It has a ticket if a local caller made it."""
 
     def invalidate_all(self) -> None:
         """Invalidate everything, modes included."""
@@ -120,9 +120,7 @@ class Wiring:
 class LoopbackGroup:
     """Delivers every message to its sender, so that standalone mode uses the same code.
 
-    Args:
-        me: the only member; node id 0 makes every change's writer 0.
-        sink: takes the events.
+    ``me`` is the only member. Its node id is the writer of every change.
     """
 
     def __init__(self, me: Member, sink: Callable[[Sequence[GroupEvent]], None]) -> None:
@@ -130,7 +128,7 @@ class LoopbackGroup:
         self._sink = sink
 
     def start(self) -> None:
-        """Join."""
+        """Report that we have joined the group."""
         members = (self._me,)
         self._sink((Connected(self._me), ConfigurationChange(members, joined=members)))
 
@@ -162,9 +160,6 @@ class Driver:
     """A replica with its database, its group and its local callers.
 
     Args:
-        replica: the pure state of this node.
-        storage: its database; a batch of deliveries is one commit.
-        clock: returns UNIX seconds, of which whole ones count.
         steady_clock: returns seconds of a clock that is never stepped, for the ages of locks.
         sync_disk: returns when all that was committed survives a power failure.
         fsync_wait_s: how long ``fsync`` waits for a majority of the nodes; 0 if it never does.
@@ -212,7 +207,7 @@ class Driver:
 
     @property
     def waiting(self) -> Batch | None:
-        """The batch that waits for the database, with everything behind it."""
+        """The batch that waits for the database. All later events wait behind it."""
         return self._committer.waiting
 
     @property
@@ -227,12 +222,12 @@ class Driver:
 
     @property
     def commits(self) -> Durations:
-        """The number of successful commits."""
+        """The number and the durations of successful commits."""
         return self._committer.durations
 
     @property
     def needs_time(self) -> bool:
-        """See ``timer.TimeListener``."""
+        """Whether something is waiting, so that the time has to be reported every second."""
         return self.replica.needs_time
 
     @property
@@ -241,7 +236,7 @@ class Driver:
         return Ticket(self._last_ticket + 1)
 
     def begin(self, operation: Operation, on_result: Callable[[int], None]) -> Ticket:
-        """Start a change. ``on_result`` gets a count or a negative errno, now or later, once."""
+        """Start a change. ``on_result`` is called once, with a count or a negative errno."""
         self._last_ticket = ticket = Ticket(self._last_ticket + 1)
         self._callers[ticket] = on_result
         self._inbox.append((ticket, operation))
@@ -265,16 +260,13 @@ class Driver:
         return -EIO
 
     async def submit(self, operation: Operation) -> int:
-        """Make a change, and return once all members in the group will have it.
-
-        Returns:
-            The count of bytes written, or zero.
+        """Make a change. Return the number of bytes written once the group has delivered it.
 
         Raises:
-            OperationError: it was refused; EACCES without quorum, EBUSY if the group could not
-                take it or too many wait already, EIO if its outcome is unknown or our database
-                failed, EINTR if the caller was interrupted: it is not done if it had not been sent,
-                else unknown.
+            OperationError: EACCES without quorum. EBUSY if the group could not take the change, or
+                too many are waiting. EIO if its outcome is unknown, or our database has failed.
+                EINTR if the caller was interrupted; a change that was already sent may still be
+                made.
         """
         size_bytes = len(operation.data) if isinstance(operation, Write) else 0
         if self.caller_count >= CALLERS_MAX or self._callers_bytes + size_bytes > WAITING_BYTES_MAX:
@@ -348,7 +340,7 @@ class Driver:
         self._pump(self._committer.stop_waiting)
 
     def start_refusing(self, error: TemporaryStorageError) -> None:
-        """Refuse all changes until ``retry`` succeeds; for a start, when no group is to be left."""
+        """Refuse all changes until ``retry`` succeeds. Only call this before joining the group."""
         self._committer.refuse(error)
 
     def on_storage_failed(self, error: StorageError) -> None:
@@ -381,7 +373,7 @@ class Driver:
         self._perform(self.replica.publication())
 
     def reset_for_join(self, corosync_conf: bytes) -> None:
-        """Keep the tree, which is another cluster's, and replace it by a newcomer's.
+        """Replace a tree that belongs to another cluster with a newcomer's, and keep the old one.
 
         Not to be called while in a group, nor while a batch waits for the database.
         """
@@ -392,7 +384,7 @@ class Driver:
         )
 
     def bootstrap(self) -> None:
-        """End the waiting of newcomers, see ``Replica.found``."""
+        """Make the first change of a cluster in which all members are newcomers."""
         self._pump(lambda: self.replica.bootstrap(int(self._clock())))
 
     def _pump(self, begin: Callable[[], list[Effect]] | None = None) -> None:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:  # the driver makes its Fsyncs
 log = get_logger("dcdb")
 
 QUIET_S = 10.0
-"""When many callers give up, only one line in this time is logged."""
+"""When many callers give up, at most one line is logged in this time."""
 
 ROLL_WAIT_S_MAX = 1.0
 """How long members may take to answer a query. It normally takes milliseconds. There is at most one
@@ -43,7 +43,7 @@ query in this time, since all members have to answer it."""
 
 
 DROPPED_S_MAX = 60
-"""Changes that were dropped longer ago don't let ``fsync`` fail: its caller did not write them."""
+"""For this long ``fsync`` fails after changes were dropped. Later callers did not write them."""
 
 SYNC_WAIT_S_MAX = 60
 """How long callers wait for the disk. After that the result is unknown."""
@@ -60,14 +60,14 @@ class _Turn:
 
 
 class SharedSync:
-    """Syncs of the disk that are shared by many callers, while ``run`` is running.
+    """Lets many callers share each sync of the disk. It only works while ``run`` is running.
 
     Args:
         sync: syncs the disk, in a thread; raises StorageError.
 
     Attributes:
-        durations: of all syncs, even failed ones.
-        waiting: since when (trio's clock) each caller has been waiting, the first one first.
+        durations: how long each sync took, including failed ones.
+        waiting: when each caller began to wait, by trio's clock, oldest first.
     """
 
     def __init__(self, sync: Callable[[], None]) -> None:
@@ -122,12 +122,11 @@ class FsyncWait:
 
 
 class FsyncDriver:
-    """The durability protocol of one node, with its group, its disk and its local callers.
+    """Drives the fsync protocol of one node, with its group, its disk and its local callers.
 
     Args:
-        node: the pure state.
-        sync_here: returns when all that was committed before survives a loss of power on this
-            node; raises OperationError if it may not.
+        sync_here: returns when all that was committed before survives a loss of power on this node;
+            raises OperationError if it may not.
         wait_s_max: how long a caller waits for others.
 
     Attributes:
@@ -163,7 +162,7 @@ class FsyncDriver:
 
     @property
     def needs_time(self) -> bool:
-        """See ``timer.TimeListener``."""
+        """Whether something is waiting, so that the time has to be reported every second."""
         return self._node.needs_time
 
     @property
@@ -181,11 +180,9 @@ class FsyncDriver:
         return FsyncWait(len(self._callers), tuple(whom), trio.current_time() - caller.began_s)
 
     def attach(self, group: "Group", speed_up_timer: Callable[[], None] = lambda: None) -> None:
-        """Set the group; its events go to ``feed``, but never from within ``multicast``.
+        """Set the group, whose events go to ``feed``, but never from within ``multicast``.
 
-        Args:
-            group: the durability group.
-            speed_up_timer: see ``timer.Ticker``.
+        ``speed_up_timer`` is called when a caller begins to wait.
         """
         self._group, self._speed_up_timer = group, speed_up_timer
 
@@ -210,7 +207,7 @@ class FsyncDriver:
         self._node.learn_quorum(is_quorate)
 
     def on_progress(self) -> None:
-        """Note that the database may have more changes; called for each change, so it is fast."""
+        """Note that the database may have more changes. This runs for every change."""
         if not self._node.is_idle:
             self._perform(self._node.advance())
 
@@ -218,7 +215,7 @@ class FsyncDriver:
         """Return once a majority of the cluster has this node's present changes on disk.
 
         Raises:
-            OperationError: EIO, our disk failed; or no majority has confirmed in time.
+            OperationError: EIO if our disk has failed, or no majority has confirmed in time.
         """
         ticket, caller = Ticket(next(self._tickets)), _Caller(trio.current_time())
         self._callers[ticket] = caller
@@ -318,7 +315,7 @@ class FsyncDriver:
 
 
 class _Caller:
-    """A waiting task."""
+    """A task that waits in ``fsync``."""
 
     __slots__ = ("began_s", "is_here", "result", "woken")
 
@@ -337,7 +334,6 @@ class Fsyncs:
     """Lets callers wait until all acknowledged changes survive a power failure.
 
     Args:
-        driver: the node whose changes these are.
         sync_disk: syncs this node's disk, usually ``SharedSync.wait``; raises StorageError.
         wait_s_max: how long a caller waits for other nodes; 0 if it never does.
 

@@ -1,4 +1,4 @@
-"""Loads the tree at a start. A new one takes over the host's corosync.conf."""
+"""Loads the tree at the start. A new tree takes over the host's corosync.conf."""
 
 import os
 from collections.abc import Sequence
@@ -22,10 +22,10 @@ log = get_logger("database")
 
 
 def load(database: Database, options: Options) -> Memdb:
-    """Load the tree; import the host's corosync.conf into a new one unless it is to run standalone.
+    """Load the tree. A new one imports the host's corosync.conf, unless ``--local`` is given.
 
     Raises:
-        StorageError: the rows describe no sound tree.
+        StorageError: the rows do not form a valid tree.
         StartError: the host's corosync.conf cannot be taken over.
     """
     tree = database.load()
@@ -41,11 +41,7 @@ def load(database: Database, options: Options) -> Memdb:
 
 
 def _import(corosync_conf: Path, memdb: Memdb) -> Sequence[Change]:
-    """Import the host's corosync.conf; return all changes, for one transaction.
-
-    Raises:
-        StartError: it can't be read, or is too large.
-    """
+    """Import the host's corosync.conf, and return the changes; raise StartError if that fails."""
     # With a leading slash, as in the C daemon: so the change counters do not move.
     path, time_s = b"/" + COROSYNC_CONF, now_s()
     try:

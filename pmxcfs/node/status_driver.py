@@ -21,18 +21,18 @@ and corosync carries them together at the price of one."""
 
 
 class Recorder(Protocol):
-    """Stores metrics."""
+    """Stores the metrics that nodes publish."""
 
     def put(self, key: bytes, text: bytes) -> None:
-        """Queue metrics, without NUL, under a key without prefix; never blocks."""
+        """Queue metrics without blocking. The key has no prefix, and the text has no NUL."""
 
 
 class StatusDriver:
-    """The status of this node, with its group, if it has one, and its local callers.
+    """Runs the status of this node: its values, its log, and its group if it has one.
 
     Attributes:
         wiring: has its group, if there is one, and what to call after a change.
-        device_votes: what corosync's quorum device gives; None without one.
+        device_votes: the votes that corosync's quorum device gives; None without a device.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class StatusDriver:
 
     @property
     def needs_time(self) -> bool:
-        """See ``timer.TimeListener``."""
+        """Whether something is waiting, so that the time has to be reported every second."""
         return self.node.needs_time
 
     def feed(self, events: Iterable[StatusEvent]) -> None:
@@ -67,7 +67,7 @@ class StatusDriver:
         """Set a value of this node; an empty one removes it. ``tell_others`` sends it.
 
         Raises:
-            OperationError: EFBIG, it is too long; ENOMEM, it is not what its key demands.
+            OperationError: EFBIG if the value is too long, ENOMEM if it does not fit its key.
         """
         self._keep_unsent(self.node.publish(key, value, self._clock()))
 

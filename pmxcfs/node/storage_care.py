@@ -1,4 +1,4 @@
-"""Opens the database with what an earlier daemon has left, and keeps the tree if that is lost."""
+"""Opens and watches the database. If that is lost, the tree in memory is saved as a file."""
 
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -34,7 +34,7 @@ RETRY_PERIOD_S = 60.0
 
 @value(frozen=True, slots=True)
 class OpenStorage:
-    """The loaded tree, with all that an earlier daemon had answered, and the storage of changes."""
+    """The open database, its writer, and its tree with all changes of the journal."""
 
     database: Database
     storage: Writer
@@ -45,7 +45,7 @@ class OpenStorage:
 
 @contextmanager
 def open_storage(options: Options) -> Iterator[OpenStorage]:
-    """Open and read the database, and close it in the end.
+    """Open and read the database, and close it at the end of the block.
 
     Raises:
         StorageError: it cannot be used, or is damaged; the sentence says what to do.
@@ -75,7 +75,7 @@ def open_storage(options: Options) -> Iterator[OpenStorage]:
 
 
 def read_database(path: Path) -> list[Entry]:
-    """Return the entries in a database that no daemon uses; raise StorageError."""
+    """Return the entries of a database that no daemon uses; raise StorageError if that fails."""
     database = Database.open(path, now_s=0)
     try:
         return list(database.load().entries())
@@ -92,7 +92,7 @@ def open_journal(
     In the end the database has everything, or the journal stays, for the next start.
 
     Raises:
-        StorageError: the database takes nothing any more.
+        StorageError: the database cannot be written, and retrying would not help.
     """
     mark = database.mark
     changes = replay(memdb, path, mark, now_s())
@@ -153,7 +153,7 @@ async def _watch(
 
 
 async def _is_lost(stored: OpenStorage, driver: Driver) -> bool:
-    """Check the files once more, when there will be no more changes."""
+    """Check the files one last time, and return whether the database has failed."""
     try:
         await in_thread(stored.database.check)
     except TemporaryStorageError:
@@ -166,7 +166,7 @@ async def _is_lost(stored: OpenStorage, driver: Driver) -> bool:
 
 
 async def _keep_tree_on_failure(stored: OpenStorage, driver: Driver) -> None:
-    """Keep the tree in memory as a file once the database has failed: a restart would lose it."""
+    """Save the tree as a file once the database has failed, because a restart would lose it."""
     await driver.wait_for_failure()
     while stored.kept_trees.rescued is None:
         await _keep(stored, driver)
@@ -174,7 +174,7 @@ async def _keep_tree_on_failure(stored: OpenStorage, driver: Driver) -> None:
 
 
 async def _keep(stored: OpenStorage, driver: Driver) -> None:
-    """Keep the tree, unless that was done, and write nothing more if the database is not ours."""
+    """Save the tree once, and stop writing to the database if its file was replaced."""
     if stored.kept_trees.rescued is None:
         entries = tuple(driver.replica.memdb.tree.entries())
         await in_thread(stored.kept_trees.rescue, entries, now_s())

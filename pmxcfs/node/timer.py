@@ -15,7 +15,7 @@ from pmxcfs.replication.replica import VerifyDue
 
 
 def now_s() -> int:
-    """Return the time since 1970."""
+    """Return the current UNIX time in whole seconds."""
     return int(time.time())
 
 
@@ -41,11 +41,11 @@ def next_tick_s(period_s: float) -> float:
 PERIOD_S = 1.0
 VERIFY_PERIOD_S = 3600
 STEP_S_MAX = 2.0
-"""Longer steps are cut: this process was stopped, and cannot say that others were silent."""
+"""The longest step that is reported. A longer one means that this process was stopped."""
 
 
 class TimeListener(Protocol):
-    """Something that measures durations."""
+    """A driver that needs to know how much time has passed."""
 
     @property
     def needs_time(self) -> bool:
@@ -56,11 +56,7 @@ class TimeListener(Protocol):
 
 
 class Ticker:
-    """Reports the time every second while something is waiting, otherwise rarely.
-
-    Args:
-        listeners: who is told.
-    """
+    """Reports the time to its listeners every second while one is waiting, and otherwise rarely."""
 
     def __init__(self, *listeners: TimeListener) -> None:
         self._listeners = listeners
@@ -89,7 +85,7 @@ class Ticker:
 
 
 async def verify_now_and_then(tell: Callable[[Sequence[VerifyDue]], None]) -> None:
-    """Have the members compare their trees from time to time, until cancelled."""
+    """Make the members compare their trees once an hour, until cancelled."""
     while True:
         await trio.sleep(VERIFY_PERIOD_S)
         tell([VerifyDue()])

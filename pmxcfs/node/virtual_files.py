@@ -41,12 +41,10 @@ _UNSAFE_IN_MESSAGE = re.compile(
 
 @value(frozen=True, slots=True)
 class VirtualFile:
-    """A file whose text is created when it is looked up.
+    """A file in the root directory whose text is created when it is looked up.
 
     Attributes:
-        name: its name in the root directory.
         mode: its permission bits; they do not depend on quorum.
-        read: returns the text of this moment.
         write: takes what was written at offset 0 and returns how many bytes it accepts, or raises
             OperationError; None makes every write EIO.
     """
@@ -108,13 +106,7 @@ def members_text(status: ClusterStatus, *, is_quorate: bool) -> bytes:
 def clusterlog_text(
     status: ClusterStatus, entries_max: int = LOG_FILE_ENTRIES, ident: bytes = b""
 ) -> bytes:
-    """Return ``.clusterlog``: the entries of all nodes, newest first.
-
-    Args:
-        status: has the log.
-        entries_max: how many entries at most.
-        ident: only those of this user, if not empty.
-    """
+    """Return ``.clusterlog``: the newest entries of all nodes, or those of the user ``ident``."""
     shown = islice(status.log.entries(ident), entries_max)
     entries = ",\n".join(map(log_line, shown))
     return _lines("{", '"data": [', *([entries] if entries else []), "]", "}")
@@ -194,7 +186,7 @@ def sync_word(mode: Mode) -> str:
 
 
 def _value_versions(status: ClusterStatus) -> list[str]:
-    """Return the values' versions of each node that has published some, this node first."""
+    """Return the versions of each node's published values, starting with this node."""
     values = status.values
     pieces = [_table(status.node_name, values.own)]
     for node in status.membership.nodes:

@@ -8,18 +8,13 @@ SHORTEST_NS: Final = 1 << 14
 """The upper bound of the first bucket, about 16 us; it doubles with each further bucket."""
 
 BUCKETS: Final = 21
-"""The last bounded bucket ends at 17 s; one more has everything longer."""
+"""The number of bounded buckets. The last one ends at 17 s, and an extra one counts the rest."""
 
 _SHIFT: Final = SHORTEST_NS.bit_length() - 1
 
 
 class Durations:
-    """How often something was done, and how long it took.
-
-    Attributes:
-        counts: the number of events in each bucket.
-        total_ns: the sum of all durations.
-    """
+    """A histogram of durations: ``counts`` has the events per bucket, ``total_ns`` their sum."""
 
     __slots__ = ("counts", "total_ns")
 
@@ -40,12 +35,7 @@ class Durations:
 
 
 class RequestCounts:
-    """Counts the requests of one kind of clients.
-
-    Attributes:
-        durations: by the name of the request.
-        errors: the number of failures, by request and errno.
-    """
+    """Counts requests: ``durations`` by their name, and ``errors`` by their name and errno."""
 
     def __init__(self) -> None:
         self.durations: dict[str, Durations] = {}
@@ -67,7 +57,6 @@ class MessageCounts:
 
     Attributes:
         sent: our messages that corosync has accepted.
-        sent_bytes: their size.
         delivered: delivered messages, including ours.
         retries: how often corosync returned TRY_AGAIN.
         given_back: messages that could not be sent.

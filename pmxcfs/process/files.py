@@ -19,12 +19,9 @@ OUR_MOUNTS = Path("/proc/self/mountinfo")
 
 
 def write_whole(path: Path, data: bytes, mode: int = 0o600, *, is_synced: bool = True) -> None:
-    """Replace a file atomically.
+    """Replace a file atomically. After an OSError it is unchanged.
 
     If it is not synced, which may take long, the old content may return after a power failure.
-
-    Raises:
-        OSError: it cannot be written, and is unchanged.
     """
     draft = path.with_name(f"{path.name}.new")
     try:
@@ -44,11 +41,7 @@ def write_whole(path: Path, data: bytes, mode: int = 0o600, *, is_synced: bool =
 
 
 def put_in_place(finished: Path, path: Path) -> None:
-    """Rename a finished file, replacing the target, and sync the directory.
-
-    Raises:
-        OSError: the disk failed.
-    """
+    """Sync a finished file, rename it over the target, and sync the directory."""
     sync(finished)
     finished.rename(path)
     sync(path.parent)
@@ -65,12 +58,7 @@ def sync(path: Path) -> None:
 
 @value(frozen=True, slots=True)
 class HostMount:
-    """A line of the mount table.
-
-    Attributes:
-        number: the mount's id, which is unique while it is mounted.
-        kind: the type of the file system: ``fuse``, ``tmpfs``, ...
-    """
+    """A line of the mount table: the mount's unique id, and its type, such as ``fuse``."""
 
     number: int
     kind: str
@@ -79,9 +67,7 @@ class HostMount:
 def mount_on(directory: Path, mounts: Path = OUR_MOUNTS) -> HostMount | None:
     """Return the topmost mount on a directory, without accessing it, as its server may hang.
 
-    Args:
-        directory: may contain symbolic links.
-        mounts: the mount table of a process.
+    The path may contain symbolic links. ``mounts`` is the mount table of some process.
     """
     wanted = os.fsencode(_behind_links(directory))
     found = None
@@ -108,11 +94,7 @@ def _unescape(field: bytes) -> bytes:
 
 
 class DirectoryWatch:
-    """Detects at once when other processes change files in a directory. Has to be closed.
-
-    Args:
-        directory: must exist.
-        names: the names of the files.
+    """Detects when other processes change the named files of a directory. It has to be closed.
 
     Raises:
         OSError: there are no more inotify watches.

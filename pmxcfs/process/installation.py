@@ -1,4 +1,4 @@
-"""The program's own files, which a package replaces while the daemon runs, or starts."""
+"""Notices when a package replaces the program's own files, during a start or afterwards."""
 
 import os
 import time
@@ -8,7 +8,7 @@ _UNPACKED = ".dpkg-new"
 """dpkg unpacks all files beside the old ones under such names, and then renames them."""
 
 UNPACKING_S_MAX = 30.0
-"""After a crash of dpkg the files stay. Then the start has to try with what is there."""
+"""How long a start waits for dpkg. If dpkg has crashed, its files stay there for good."""
 
 _PAUSE_S = 0.1
 _CODE = Path(__file__).parents[1]
@@ -26,11 +26,7 @@ def _is_unpacking(code: Path) -> bool:
 
 
 class Installation:
-    """The files that this process was started from.
-
-    Args:
-        marker: one of them, which each installation replaces.
-    """
+    """The files that this process was started from. Each installation replaces the ``marker``."""
 
     def __init__(self, marker: Path = _CODE / "__init__.py") -> None:
         self._marker = marker
@@ -38,7 +34,7 @@ class Installation:
 
     @property
     def is_replaced(self) -> bool:
-        """Whether another installation has removed or replaced them since."""
+        """Whether another installation has removed or replaced the files since the start."""
         return self._look() != self._identity
 
     def _look(self) -> tuple[int, int] | None:

@@ -44,11 +44,7 @@ class StartError(Exception):
 
 @value(frozen=True, slots=True)
 class Daemon:
-    """A running daemon.
-
-    Attributes:
-        pid: its process id; None if it runs in a container and is not visible from here.
-    """
+    """A running daemon. Its ``pid`` is None if it runs in a container, where we cannot see it."""
 
     pid: int | None
 
@@ -91,7 +87,7 @@ def claim_database(database: Path, wait_s: float = 0, deed: str = "") -> Iterato
     """Lock a database for a daemon, or for a tool that replaces the file.
 
     Args:
-        database: its path, which may be a link. Its directory must exist.
+        database: the path, which may be a link. Its directory must exist.
         wait_s: how long to wait until another process has ended.
         deed: what the other process does, for the error message.
 
@@ -106,11 +102,7 @@ def claim_database(database: Path, wait_s: float = 0, deed: str = "") -> Iterato
 
 @contextmanager
 def claim_directories(options: Options) -> Iterator[None]:
-    """Lock the state and run directories for the duration of the block.
-
-    Raises:
-        StartError: another daemon uses them; the text says which, and what to do.
-    """
+    """Lock the state and run directories; raise StartError if another daemon uses them."""
     mount = mount_on(options.mountpoint)
     is_served = mount is not None and mount.kind.startswith("fuse")
     deed = f"serves {options.mountpoint}" if is_served else f"uses {options.state_dir}"
@@ -134,10 +126,9 @@ def _locks_of(directories: Iterable[Path]) -> list[Path]:
 
 @contextmanager
 def _hold_lock(path: Path, wait_s: float, deed: str) -> Iterator[None]:
-    """Lock a lock file or a directory; a directory that other accounts have locked is left alone.
+    """Lock a lock file or a directory; raise StartError if another daemon keeps it locked.
 
-    Raises:
-        StartError: another daemon has it, or it cannot be locked.
+    A directory that another account has locked is left alone.
     """
     give_up_s = time.monotonic() + wait_s
     is_logged = False
@@ -158,11 +149,9 @@ def _hold_lock(path: Path, wait_s: float, deed: str) -> Iterator[None]:
 
 
 def _lock(path: Path, opened: ExitStack) -> Daemon | None:
-    """Try to lock a lock file or a directory; return the daemon that has it.
+    """Try to lock a lock file or a directory; return the daemon that holds it instead, if any.
 
-    Args:
-        path: of either.
-        opened: closes the descriptors, and so ends the locks.
+    The lock ends when ``opened`` is closed.
     """
     is_file = path.name == LOCK_NAME
     descriptor = _open(path, opened, is_file=is_file)
@@ -272,11 +261,7 @@ def _accounts_of(pid: int) -> set[int]:
 
 
 def prepare_directories(options: Options, gid: int) -> None:
-    """Create the state and run directories, or correct their modes and groups.
-
-    Raises:
-        StartError: one of them cannot be prepared.
-    """
+    """Create the state and run directories, or correct their modes; raise StartError on failure."""
     try:
         for path, group in ((options.state_dir, 0), (options.run_dir, gid)):
             path.mkdir(mode=_DIRECTORY_MODE, parents=True, exist_ok=True)
@@ -308,12 +293,12 @@ def make_files_private(state_dir: Path) -> None:
 
 
 def _restrict(path: Path, mode: int) -> bool:
-    """Take away what a mode does not allow; return whether there was any."""
+    """Remove the permissions that ``mode`` does not have; return whether there were any."""
     found = stat.S_IMODE(path.stat().st_mode)
     if not found & ~mode:
         return False
     path.chmod(found & mode)
-    log.info("took permissions away from other accounts", path=path, mode=f"{found & mode:04o}")
+    log.info("removed the permissions of other accounts", path=path, mode=f"{found & mode:04o}")
     return True
 
 

@@ -40,7 +40,7 @@ TEXT_MAX = 8192
 
 LINES_MAX = 20
 PERIOD_S = 60.0
-"""How many lines with the same message are logged within this time. The rest is counted."""
+"""At most ``LINES_MAX`` lines with the same message are logged in this time."""
 
 SENTENCES_MAX = 256
 """How many different messages are counted at a time; the oldest count is dropped first."""
@@ -53,10 +53,7 @@ SYSLOG_SOCKET = Path("/dev/log")
 
 _STDERR = 2
 _FACILITY_DAEMON = 3
-_UNCOUNTED = (
-    logging.DEBUG,
-    logging.CRITICAL,
-)  # debug lines were requested, and critical ones are rare
+_UNCOUNTED = (logging.DEBUG, logging.CRITICAL)  # the first were asked for, the others are rare
 _NO_FIELD_LETTERS = re.compile(r"[^A-Z0-9_]")
 _LOST = "log lines were lost, because the log did not accept them"
 
@@ -71,7 +68,7 @@ class DebugSwitch:
 
     @property
     def is_on(self) -> bool:
-        """Whether they are."""
+        """Whether debug lines are logged."""
         return logging.getLogger(IDENTIFIER).level == logging.DEBUG
 
     def turn(self, is_on: bool) -> None:
@@ -87,7 +84,6 @@ def configure(*, debug: bool, is_foreground: bool = True, is_json: bool = False)
     """Configure the log of this process; return the debug switch.
 
     Args:
-        debug: whether debug lines are logged from the start.
         is_foreground: log to standard error only, or directly to the journal if standard error
             leads there. Otherwise log to the host's log, and to standard error while it is open.
         is_json: log a JSON object per line to standard error.
@@ -135,13 +131,9 @@ class _Period:
 
 
 class RepeatLimiter(logging.Handler):
-    """Limits repeated messages: logs some per minute, then one line with the number of the rest.
+    """Passes a limited number of equal messages on to its handlers, and then a count of the rest.
 
     Only the message text is compared. Details vary, and some come from other nodes and clients.
-
-    Args:
-        handlers: get the remaining events.
-        clock: a monotonic clock, in seconds.
     """
 
     def __init__(
@@ -154,7 +146,7 @@ class RepeatLimiter(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Pass on an event, unless it is repeated too often."""
-        record.facts = {name: _as_it_is(fact) for name, fact in _facts_of(record).items()}
+        record.facts = {name: _snapshot(fact) for name, fact in _facts_of(record).items()}
         self.tell()
         if record.levelno in _UNCOUNTED:
             self._pass_on(record)
@@ -171,7 +163,7 @@ class RepeatLimiter(logging.Handler):
             self._pass_on(record)
 
     def tell(self, *, is_end: bool = False) -> None:
-        """Log the counts of past periods, or at the end of all periods."""
+        """Log the counts of all periods that have ended. With ``is_end``, all periods end now."""
         self.acquire()
         try:
             while self._periods:
@@ -210,11 +202,7 @@ class RepeatLimiter(logging.Handler):
 
 
 class Outlet(logging.Handler):
-    """Writes lines in a thread, and counts those that are lost.
-
-    Args:
-        write: writes one line; may block, or raise OSError.
-    """
+    """Calls ``write`` for each line in a thread, since it may block, and counts lost lines."""
 
     def __init__(self, write: Write) -> None:
         super().__init__()
@@ -387,8 +375,8 @@ def _facts_of(record: logging.LogRecord) -> dict[str, object]:
     return getattr(record, "facts", {})
 
 
-def _as_it_is(fact: object) -> object:
-    """Return a fact as it is now: the line is written later."""
+def _snapshot(fact: object) -> object:
+    """Return a snapshot of a logged value, because the line is only written later."""
     if isinstance(fact, bool | int | float | None):
         return fact
     text = str(fact)

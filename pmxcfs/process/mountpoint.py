@@ -44,7 +44,6 @@ def keep_empty(below: Path, mountpoint: Path, into: Path) -> None:
     Args:
         below: the directory, from ``keep_reachable``. After the mount no program can add files to
             it.
-        mountpoint: its path, for the log.
         into: where the new directory is made, which only root can read.
     """
     names = sorted(os.listdir(below))  # noqa: PTH208  (only the names)

@@ -28,7 +28,7 @@ log = get_logger("main")
 GROUP_NAME = "www-data"
 FUSE_DEVICE = Path("/dev/fuse")
 FREE_BYTES_MIN = 40 * 1024
-"""What a new database needs. One that exists is served from a full disk too."""
+"""The free space that a new database needs. An existing one is served from a full disk too."""
 ANSWER_S_MAX = 5.0
 """How long a check waits for a mount or a name server."""
 LOOKUP_S_MAX = 30
@@ -39,11 +39,7 @@ _WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
 
 
 def raise_first(obstacles: Iterable[Advice]) -> None:
-    """Raise an error for the first problem.
-
-    Raises:
-        StartError: there is a problem; the text has the commands that fix it.
-    """
+    """Raise StartError for the first problem, with the commands that fix it."""
     for obstacle in obstacles:
         raise StartError(str(obstacle))
 
@@ -73,7 +69,7 @@ def check_host(options: Options) -> Iterator[Advice]:
 
 
 def check_other_daemon(options: Options) -> Iterator[Advice]:
-    """Yield another daemon that uses the database."""
+    """Yield a problem if another daemon uses the database."""
     database = options.state_dir / DATABASE_NAME
     other = daemon_of(database)
     if other is not None:
@@ -89,12 +85,7 @@ def check_other_daemon(options: Options) -> Iterator[Advice]:
 
 
 def check_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
-    """Yield problems of the mount point.
-
-    Args:
-        mountpoint: not accessed if something is mounted there, as that may hang.
-        pid_file: the PID file of a daemon that may serve it.
-    """
+    """Yield problems of the mount point, without waiting for a mount that hangs."""
     mount = mount_on(mountpoint)
     if mount is None:
         yield from _check_files_below(mountpoint)

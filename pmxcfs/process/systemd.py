@@ -15,15 +15,13 @@ from collections.abc import MutableMapping
 import trio
 
 WORDS_A_PERIOD = 4
-"""Up to three may be late or lost before the watchdog reacts."""
+"""How many notifications are sent per watchdog timeout, so that three may be late or lost."""
 
 
 class ServiceManager:
-    """The service manager, if one has started us.
+    """The socket of the service manager. Its ``address`` is empty if none has started us.
 
-    Args:
-        address: its socket; empty if there is none.
-        watchdog_s: the watchdog's timeout; None if it is off.
+    ``watchdog_s`` is the timeout of its watchdog, or None if that is off.
     """
 
     def __init__(self, address: str = "", watchdog_s: float | None = None) -> None:

@@ -1,1 +1,1 @@
-"""RRD files with the history of metrics, written in a separate thread."""
+"""Writes the history of metrics to RRD files, in a separate thread."""

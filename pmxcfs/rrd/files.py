@@ -30,7 +30,7 @@ STEP_S = 60
 HEARTBEAT_S = 120
 
 FUTURE_S_MAX = 24 * 3600
-"""A file takes nothing older than its newest value, so one from far ahead would silence it."""
+"""How far ahead a value may be. A file refuses all values that are older than its newest."""
 
 _CONSOLIDATIONS = ("AVERAGE", "MAX")
 _STEPS_AND_ROWS = ((1, 1440), (30, 1440), (360, 1440), (10080, 570))
@@ -38,7 +38,7 @@ _UNKNOWN = "U"
 _NOW = "N"
 
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._:@+-]{0,200}")
-"""What a node, a guest or a storage may be called; it becomes the name of a file."""
+"""Matches a valid name of a node, guest or storage, which becomes the name of a file."""
 
 _TIME = re.compile(r"[0-9]{1,12}(\.[0-9]{1,9})?")
 _NUMBER = re.compile(r"[-+]?([0-9]{1,40}\.?[0-9]{0,40}|\.[0-9]{1,40})([eE][-+]?[0-9]{1,3})?")
@@ -48,18 +48,18 @@ _USUAL_NUMBER = r"-?[0-9]{1,40}+(?:\.[0-9]{1,40}+)?+"
 _NO_NUMBER = re.compile(r"[-+]?(nan|inf|infinity)", re.IGNORECASE)
 
 FILES_MAX = 32_768
-"""Of nodes, guests and storages, those of the past among them: what no cluster has."""
+"""How many files there may be, including those of removed guests. No real cluster has so many."""
 
 FREE_BYTES_MIN = 64 * 1024 * 1024
-"""What has to be left on that disk, on which the database may be as well."""
+"""The free space to leave on the disk, which may hold the database too."""
 
 COUNT_PERIOD_S = 60.0
-"""Files that somebody removed make room after at most that long."""
+"""How often the files are counted while there are too many, in case some were removed."""
 
 DIRECTORY_MODE = 0o750
 
 _HEADER = struct.Struct("@4s5sdL")
-"""Of an RRD file, in the machine's own layout: two words, a number, how many columns there are."""
+"""The header of an RRD file in native layout: two words, a number, and the count of columns."""
 
 _FIRST_WORD = b"RRD\0"
 
@@ -89,10 +89,10 @@ class Schema:
     """The data sources and archives of a kind of file.
 
     Attributes:
-        folder: where they are, below the directory of all RRD files.
+        folder: their directory, below that of all RRD files.
         columns: names of what is measured, in order.
-        counters: those columns whose change a second is kept, not their value.
-        names: how many names, with slashes between them, say whose file it is.
+        counters: the columns for which the rate of change is stored instead of the value.
+        names: how many names, separated by slashes, identify one file.
     """
 
     folder: str
@@ -145,7 +145,7 @@ class _Form:
 
     Attributes:
         prefix: what the keys begin with; a version may follow before the slash.
-        live: how many fields in front are only of the moment, and not written.
+        live: how many leading fields describe only the present, and are not written.
         columns: how many follow the time stamp.
         may_have_more: whether this is a version that we do not know.
     """
@@ -176,8 +176,8 @@ class ArchiveUpdate:
     """A value to write, and the file for it.
 
     Attributes:
-        file: below the directory of all RRD files, for example ``pve-vm-9.0/100``.
-        schema: what the file is to be like, if it has to be made.
+        file: its path below the directory of all RRD files, such as ``pve-vm-9.0/100``.
+        schema: the layout of the file, in case it has to be created.
         text: ``time:value:value...``, as ``rrdtool update`` takes it.
     """
 
@@ -187,15 +187,10 @@ class ArchiveUpdate:
 
 
 def archive_update(key: bytes, text: bytes, now_s: int) -> ArchiveUpdate:
-    """Return the update for published metrics.
-
-    Args:
-        key: without ``rrd/``.
-        text: the fields with colons between them, without the NUL.
-        now_s: when they came, by our clock.
+    """Return the update for published metrics, whose key has no ``rrd/`` and text no NUL.
 
     Raises:
-        ProtocolError: the key names no file, or the fields are not what such a file takes.
+        ProtocolError: the key names no file, or the fields do not fit such a file.
     """
     form, names = _form_of(key)
     *live, written = text.split(b":", form.live)
@@ -208,15 +203,10 @@ def archive_update(key: bytes, text: bytes, now_s: int) -> ArchiveUpdate:
 
 
 class Room:
-    """The remaining room for RRD files.
-
-    Args:
-        directory: of all RRD files.
-        files_max: how many there may be.
-        free_bytes_min: how much of its disk has to be free for another one.
+    """Limits the number of RRD files, and leaves free space on their disk.
 
     Attributes:
-        is_full: whether the last file that was to be made was not.
+        is_full: whether the last new file was refused.
     """
 
     def __init__(
@@ -234,11 +224,7 @@ class Room:
         self._counted_s = 0.0
 
     def take(self) -> None:
-        """Count a file that is about to be created.
-
-        Raises:
-            NoRoomError: there are too many, or too little of the disk is free.
-        """
+        """Count a file that is about to be created; raise NoRoomError if there is no room."""
         self.is_full = True
         if self._files() >= self._files_max:
             raise NoRoomError(f"there are already {self._count} RRD files")
@@ -261,12 +247,7 @@ class Room:
 class RrdFiles:
     """RRD files below an existing directory; nothing outside it is accessed.
 
-    All methods wait for the disk.
-
-    Args:
-        directory: of all RRD files; may be reached through links.
-        room: how many there may be.
-        clock: returns UNIX seconds.
+    All methods wait for the disk. The directory itself may be reached through links.
     """
 
     def __init__(self, directory: Path, room: Room, clock: Callable[[], float]) -> None:
@@ -283,9 +264,9 @@ class RrdFiles:
         A file is checked once, and again if another one has taken its place.
 
         Raises:
-            DirectoryMissingError: there is nothing to make it in.
-            NoRoomError: it would be one too many.
-            FileRefusedError: it cannot be made, or something else stands in its place.
+            DirectoryMissingError: the directory of all RRD files does not exist.
+            NoRoomError: there are too many files, or the disk is nearly full.
+            FileRefusedError: it cannot be created, or something else is in its place.
         """
         # By its name, not by where that leads: an operator can move the whole directory.
         try:
@@ -351,7 +332,7 @@ def _form_of(key: bytes) -> tuple[_Form, str]:
 
 @functools.cache
 def _usual_values(form: _Form) -> re.Pattern[str]:
-    """Return a pattern for values that are all there and all valid, so that none needs a look."""
+    """Return a pattern that matches complete and valid values, which need no further check."""
     patterns = (
         _USUAL_INTEGER if name in form.schema.counters else _USUAL_NUMBER
         for name in form.schema.columns[: form.columns]
@@ -409,13 +390,13 @@ def _check_columns(path: Path, update: ArchiveUpdate) -> None:
 
 
 def _identity(path: str) -> _Identity:
-    """Return in what another file differs. Its size follows from its columns."""
+    """Return what tells a file from one that has replaced it. Its columns determine its size."""
     found = os.stat(path)  # noqa: PTH116  # a path of pathlib takes twice as long
     return found.st_dev, found.st_ino, found.st_size
 
 
 def _make_directories(base: Path, directory: Path) -> None:
-    """Create the missing directories between the two."""
+    """Create the missing directories between the top directory and a file."""
     if directory != base:
         _make_directories(base, directory.parent)
         directory.mkdir(mode=DIRECTORY_MODE, exist_ok=True)

@@ -45,11 +45,9 @@ class SilentError(Exception):
 
 
 class Rrdcached:
-    """A connection to rrdcached, opened on demand and kept.
+    """A connection to the unix socket of rrdcached, which is opened on demand and kept.
 
-    Args:
-        path: its unix socket.
-        answer_s_max: how long one value may take, with all that belongs to it.
+    Sending one value may take ``answer_s_max`` in total.
 
     Attributes:
         answered_s: when it answered last, by the monotonic clock.
@@ -67,19 +65,17 @@ class Rrdcached:
         """Send a value for an existing file.
 
         Raises:
-            NotRunningError: it is not there; the value is not written.
+            NotRunningError: rrdcached is not running, and the value was not written.
             SilentError: it did not answer; nobody knows whether the value will be written.
             TooOldError: it has a value that is as new or newer.
-            FileRefusedError: it answered that it does not take the value.
+            FileRefusedError: rrdcached has refused the value.
         """
         self._command("UPDATE", str(path), text)
 
     def update_all(self, values: Sequence[tuple[Path, str]]) -> list[FileRefusedError | None]:
-        """Send values together: it answers once then, not to each.
+        """Send values as a batch, and return the error of each, or None for one that was accepted.
 
-        Returns:
-            What became of each; None if it has taken the value. Nothing at all if it did not
-            answer: nobody knows whether the values will be written.
+        The result is empty if rrdcached did not answer. The values may still be written then.
         """
         if self._socket is None:
             return []
@@ -99,12 +95,7 @@ class Rrdcached:
         return [refused.get(number) for number in range(1, len(requests) + 1)]
 
     def flush(self, path: Path) -> None:
-        """Make rrdcached write all cached values of a file; return once that is done.
-
-        Raises:
-            NotRunningError: it is not there.
-            SilentError: it did not answer.
-        """
+        """Make rrdcached write all cached values of a file; raise the same errors as ``update``."""
         with suppress(FileRefusedError):  # a file that it knows nothing of
             self._command("FLUSH", str(path))
 
@@ -203,30 +194,22 @@ RESTART_S_MAX = 60.0
 RESTART_POLL_S = 0.25
 
 COLLECT_S = 0.5
-"""Values come in bursts, and have their own time. Waking up for each would disturb the event loop,
-since only one thread can run Python at a time."""
+"""How long values are collected. Waking up for each would disturb the event loop, since only one
+thread can run Python at a time.
+"""
 
 TOGETHER_MAX = 64
 """How many values rrdcached gets at once: its answers fit into the socket's buffer."""
 
 
 class RrdWriter:
-    """A thread with a bounded queue.
+    """Writes metrics in a thread, from a bounded queue.
 
-    Args:
-        directory: of all RRD files.
-        rrdcached: its socket.
-        clock: returns UNIX seconds.
-        answer_s_max: how long rrdcached may take for one value.
-        retry_s: how long it is left alone when it took longer.
-        restart_s_max: how long values wait for it to come back when it has gone.
-        queue_max: how many values may wait.
-        collect_s: how long to wait for more values after the first.
-        room: how many files there may be.
+    The limits default to the constants of this module, which explain them.
 
     Attributes:
         written: how many values are in their files, or with rrdcached.
-        refused: how many made no sense, or were older than what their file has.
+        refused: how many were invalid, or older than the newest value of their file.
         dropped: how many were lost: the disk or rrdcached did not keep up, or had no room.
     """
 
@@ -277,14 +260,9 @@ class RrdWriter:
         return not self._runner.is_alive()
 
     def put(self, key: bytes, text: bytes) -> None:
-        """Queue metrics; never blocks.
-
-        Args:
-            key: without ``rrd/``.
-            text: without the NUL.
-        """
+        """Queue metrics without blocking. The key has no ``rrd/``, and the text has no NUL."""
         if len(self._queue) >= self._queue_max:
-            self._drop("RRD files are written too slowly", waiting=len(self._queue))
+            self._drop("RRD files are being written too slowly", waiting=len(self._queue))
             return
         self._queue.append((key, text, int(self._clock())))
         self._has_values.set()
@@ -321,7 +299,7 @@ class RrdWriter:
 
     @contextmanager
     def _count_failures(self, key: bytes) -> Iterator[None]:
-        """Count and log what keeps a value from its file."""
+        """Count and log the errors that keep a value from being written."""
         name = key.decode(errors="backslashreplace")
         try:
             yield
@@ -378,7 +356,7 @@ class RrdWriter:
                 if time.monotonic() >= self._rrdcached.answered_s + self._restart_s_max:
                     raise
             if self._is_stopping.wait(RESTART_POLL_S):
-                raise SilentError("it has gone, and we end")
+                raise SilentError("it has stopped, and this daemon is stopping too")
 
     def _refuse(self, sentence: str, name: str, error: Exception) -> None:
         log.warning(sentence, key=name, reason=str(error))

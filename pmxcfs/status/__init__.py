@@ -1,1 +1,1 @@
-"""State that is only in memory: members, published values, the cluster log. Pure, no I/O."""
+"""The state that is only in memory: members, published values and the cluster log. No I/O."""

@@ -50,7 +50,6 @@ class ClusterLog:
     """This node's copy of the log.
 
     Args:
-        node_name: under which this node logs.
         first_uid: the number of our first entry. It should increase within each second, so that
             entries after a quick restart differ from those before it.
 
@@ -104,11 +103,7 @@ class ClusterLog:
         self._now_s = now_s
 
     def receive(self, payload: bytes, now_s: int) -> None:
-        """Add another member's entry, unless it is a duplicate.
-
-        Raises:
-            ProtocolError: the payload is no entry.
-        """
+        """Add another member's entry unless it is a duplicate; raise ProtocolError if invalid."""
         self._now_s = now_s
         entry = decode_entry(payload)
         if (entry.time_s, entry.uid) > self._newest.get(entry.node_digest, (-1, -1)):
@@ -122,12 +117,7 @@ class ClusterLog:
         return bytes(self._ring)
 
     def merge(self, states: Mapping[Member, bytes], me: Member | None) -> None:
-        """Merge the logs of all members.
-
-        Args:
-            states: what each member sent, in the order of members. Ours is not used.
-            me: who we are.
-        """
+        """Merge the logs that all other members have sent, in the order of the members."""
         own = bytes(self._ring)
         senders = {own if member == me else ring: member for member, ring in states.items()}
         logs = [_log_of(member, ring) for ring, member in senders.items()]  # most have the same
@@ -167,7 +157,7 @@ class ClusterLog:
         self._latest_s[entry.node_digest] = max(known_s, entry.time_s)
 
     def _latest_believed_s(self, node_digest: int) -> int:
-        """Return the time from which on a node's clock is far ahead of ours and the other nodes'.
+        """Return the time beyond which a node's clock counts as far ahead of all others.
 
         The other nodes' entries show whether only our own clock is wrong, as after a boot.
         """
@@ -188,10 +178,7 @@ def _log_of(member: Member, ring: bytes) -> list[LogEntry]:
 def _newest_of(logs: Sequence[list[LogEntry]], latest_s: Mapping[int, int]) -> list[LogEntry]:
     """Return the newest entries of several logs (each newest first) that fit into one.
 
-    Args:
-        logs: to be merged.
-        latest_s: up to which time each node's entries are believed; later ones only get the
-            remaining room.
+    A node's entries after its ``latest_s`` only get the room that remains.
     """
     merged: dict[Key, LogEntry] = {}
     size = 0
@@ -280,7 +267,7 @@ def decode_ring(data: bytes) -> list[LogEntry]:
     Entries that lack the end of a string are left out, as the C daemon makes some that do.
 
     Raises:
-        ProtocolError: these bytes are no ring, or its links lead astray.
+        ProtocolError: the ring is malformed, or has invalid links.
     """
     if len(data) <= _HEAD.size or _HEAD.unpack_from(data)[0] != len(data):
         raise ProtocolError(f"invalid cluster log of {len(data)} bytes")

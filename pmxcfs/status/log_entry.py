@@ -42,19 +42,17 @@ _BEYOND_BMP = 0x10000
 
 @value(frozen=True, slots=True)
 class LogEntry:
-    """A log entry. Strings have no final NUL, and the message is converted.
+    """An entry of the cluster log. Strings have no final NUL, and the message is escaped.
 
     Attributes:
         uid: a number that the node gave it, rising within each second.
-        time_s: when, by the clock of that node.
-        node_digest: of the node's name.
-        ident_digest: of the user's name, for looking for a user's entries.
+        time_s: when it was logged, by the clock of that node.
+        node_digest: the hash of the node's name.
+        ident_digest: the hash of the user's name, to find a user's entries.
         pid: the process that logged it.
         priority: 0 to 7, as in syslog.
-        node: name of the node.
-        ident: name of the user.
+        ident: the name of the user.
         tag: what kind of program logged it.
-        message: the text, converted; see ``escape_message``.
     """
 
     uid: int
@@ -83,11 +81,9 @@ class LogEntry:
         return self.node, self.ident, self.tag, self.message
 
     def encode(self, previous: int = 0, following: int = 0) -> bytes:
-        """Encode the entry.
+        """Encode the entry with its links in a ring, which are both 0 in a message.
 
-        Args:
-            previous: place of the next older entry in a ring, 0 in a message.
-            following: place behind this entry in a ring, 0 in a message.
+        ``previous`` is the offset of the next older entry, and ``following`` the one behind this.
         """
         lengths = [len(text) + 1 for text in self._texts]
         numbers = (self.uid, self.time_s, self.node_digest, self.ident_digest)
@@ -126,11 +122,7 @@ def new_entry(
 
 
 def decode_entry(data: bytes) -> LogEntry:
-    """Decode an entry that fills ``data`` exactly.
-
-    Raises:
-        ProtocolError: these bytes are no entry.
-    """
+    """Decode an entry that fills ``data`` exactly; raise ProtocolError otherwise."""
     if not _OVERHEAD_BYTES <= len(data) <= ENTRY_BYTES_MAX:
         raise ProtocolError(f"invalid log entry of {len(data)} bytes")
     _, _, uid, time_s, node, ident, pid, priority, *lengths = _HEADER.unpack_from(data)
@@ -140,11 +132,7 @@ def decode_entry(data: bytes) -> LogEntry:
 
 
 def size_at(data: bytes, place: int) -> int:
-    """Return the size of the entry at an offset of a ring, according to its header.
-
-    Raises:
-        ProtocolError: it does not fit there.
-    """
+    """Return the size of the entry at an offset of a ring; raise ProtocolError if it cannot fit."""
     if place + _HEADER.size > len(data):
         raise ProtocolError(f"no room for a log entry at offset {place}")
     size: int = _OVERHEAD_BYTES + sum(_HEADER.unpack_from(data, place)[8:])

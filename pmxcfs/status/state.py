@@ -47,10 +47,8 @@ class ClusterInfo:
     """The cluster according to corosync's configuration map.
 
     Attributes:
-        name: of the cluster.
         config_version: counts the edits of the configuration.
-        nodes: by their ids.
-        other_votes: votes that are expected and belong to no node: a quorum device's.
+        other_votes: the expected votes that belong to no node, such as a quorum device's.
         ring_s: how long corosync takes to notice a dead node and go on without it. Nothing is
             delivered meanwhile.
     """
@@ -71,9 +69,7 @@ class ClusterStatus:
     """Members, values, metrics and log of the cluster.
 
     Args:
-        node_name: ours.
         ip: our address as text; None if we have none to publish.
-        first_uid: see ClusterLog.
 
     Attributes:
         measured_s: when the last metrics of each node came, by its name.
@@ -123,7 +119,7 @@ class ClusterStatus:
         since they are only sent once. Metrics are sent again and again, so they are not kept.
 
         Raises:
-            ProtocolError: the value is not what its key demands.
+            ProtocolError: the value is not valid for its key.
         """
         name = self.membership.name_of(node_id)
         if len(update.value) > VALUE_BYTES_MAX:

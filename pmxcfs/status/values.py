@@ -24,7 +24,7 @@ METRICS_BYTES_MAX = 4095
 """With the NUL."""
 
 SAMPLES_MAX = 65_536
-"""Of nodes, guests and storages of the whole cluster. The C daemon has no limit."""
+"""How many nodes, guests and storages may have metrics. The C daemon has no limit."""
 
 KEPT_S = 300
 FRESH_S = 2
@@ -96,19 +96,11 @@ class KeyValues:
         return self._others.get(node_id)
 
     def set(self, key: bytes, data: bytes) -> None:
-        """Publish a value of this node.
-
-        Raises:
-            ProtocolError: a limit is exceeded; the present values remain.
-        """
+        """Set a value of this node; raise ProtocolError if that would exceed a limit."""
         _put(self.own, key, data, "this node")
 
     def receive(self, node_id: NodeId, key: bytes, data: bytes) -> None:
-        """Process a value of another node.
-
-        Raises:
-            ProtocolError: a limit is exceeded; the node's present values remain.
-        """
+        """Set a value of another node; raise ProtocolError if that would exceed a limit."""
         _put(self._others.setdefault(node_id, Table()), key, data, f"node {node_id}")
 
     def keep_only(self, node_ids: Collection[NodeId]) -> None:
@@ -141,12 +133,9 @@ class Metrics:
         self._made_s: int | None = None
 
     def receive(self, key: bytes, value: bytes, now_s: int) -> None:
-        """Process metrics of any node.
+        """Store the metrics of any node, under a key without its prefix.
 
-        Args:
-            key: without its prefix.
-            value: numbers and words with colons between them, and a NUL.
-            now_s: our clock.
+        The value has numbers and words, separated by colons.
 
         Raises:
             ProtocolError: the value is empty, too long, or has no NUL at its end; or there are too
@@ -211,11 +200,7 @@ def encode_ip(ip: bytes) -> bytes:
 
 
 def decode_ip(value: bytes) -> bytes:
-    """Decode a published address; return it as text.
-
-    Raises:
-        ProtocolError: it is empty, too long, or has no NUL at its end.
-    """
+    """Decode a published address as text; raise ProtocolError if it is not a valid C string."""
     if not value.endswith(b"\0") or len(value) > IP_BYTES_MAX:
         raise ProtocolError(f"invalid address of {len(value)} bytes")
     return value.partition(b"\0")[0]

@@ -1,1 +1,1 @@
-"""The configuration tree in memory: entries, operations, locks, guests. Pure, no I/O."""
+"""The configuration tree in memory: entries, operations, locks and guests. It does no I/O."""

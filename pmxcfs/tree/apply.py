@@ -140,11 +140,7 @@ class Workspace:
         self.changes: list[Change] = []
 
     def require_entry(self, path: bytes) -> Entry:
-        """Return the entry at a path.
-
-        Raises:
-            OperationError: ENOENT.
-        """
+        """Return the entry at a path; raise OperationError with ENOENT if there is none."""
         entry = self.tree.find(path)
         if entry is None:
             raise OperationError(ENOENT)
@@ -170,11 +166,7 @@ class Workspace:
         return directory, parent.inode, name
 
     def directory_at(self, path: bytes) -> Inode:
-        """Return the directory at a path.
-
-        Raises:
-            OperationError: ENOENT, or ENOTDIR.
-        """
+        """Return the directory at a path; raise OperationError with ENOENT or ENOTDIR otherwise."""
         entry = self.require_entry(path)
         if not entry.is_directory:
             raise OperationError(ENOTDIR)

@@ -77,11 +77,7 @@ class Index:
 
     @classmethod
     def decode(cls, data: bytes) -> "Index":
-        """Decode an index.
-
-        Raises:
-            ProtocolError: these bytes are not an index.
-        """
+        """Decode an index; raise ProtocolError if it is malformed."""
         if len(data) < _HEADER.size:
             raise ProtocolError(f"an index of {len(data)} bytes is too short")
         version, last_inode, writer, mtime, count, size = _HEADER.unpack_from(data)
@@ -144,14 +140,14 @@ _ENTRY_OVERHEAD_BYTES = 256
 
 
 class TreeUpdate:
-    """Collects the entries that the source sends."""
+    """Collects the entries that the source sends in a synchronisation."""
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
         self._size_bytes = 0
 
     def collect(self, payload: bytes) -> None:
-        """Decode and add one.
+        """Decode an entry and add it.
 
         Raises:
             ProtocolError: the payload is malformed, or the source has sent too much.
@@ -205,12 +201,12 @@ def _entries_of(tree: Tree, source: Index, updates: Sequence[Entry]) -> Iterable
     digest_of = dict(_ENTRY.iter_unpack(source.digests))
     entries = {entry.inode: entry for entry in tree.entries() if entry.inode in digest_of}
     for entry in updates:
-        entries[entry.inode] = _as_the_leader_has_it(entry, digest_of.get(entry.inode))
+        entries[entry.inode] = _as_the_source_has_it(entry, digest_of.get(entry.inode))
     return entries.values()
 
 
-def _as_the_leader_has_it(entry: Entry, digest: Digest | None) -> Entry:
-    """Return the entry, without zeros if the source's file has a size but no content."""
+def _as_the_source_has_it(entry: Entry, digest: Digest | None) -> Entry:
+    """Return the entry as the source has it: without zeros if it has a size but no content."""
     if entry.size and digest is not None and not any(entry.data):
         hollow = entry.rewritten(b"", entry.size, entry.mtime)
         if index_digest(hollow) == digest:

@@ -19,8 +19,9 @@ ENTRIES_MAX: Final = 262_144
 """Including the root."""
 
 RESERVED_ENTRIES: Final = 1024
-"""Beyond the limit, for locks and for files that are about to replace others. Management tools need
-both for every change, also to make room."""
+"""How many entries beyond the limit are allowed for locks and drafts. Management tools need both
+for every change, even for one that makes room.
+"""
 
 NAME_BYTES_MAX: Final = 1024
 """The longest name that FUSE supports in every kernel. If other nodes create longer ones, these are
@@ -35,12 +36,9 @@ _SILENCE_PERCENT = 5
 
 
 def check_room(tree: Tree, operation: Operation) -> None:
-    """Refuse an operation that would exceed a limit of the tree.
+    """Refuse an operation with ENOSPC if it would exceed a limit of the tree.
 
     Concurrent changes of other nodes are not considered.
-
-    Raises:
-        OperationError: ENOSPC.
     """
     if isinstance(operation, Write):
         end = operation.offset + len(operation.data)

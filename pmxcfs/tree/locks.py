@@ -1,4 +1,4 @@
-"""Who may refresh a lock, and the ages of locks, by our own clock.
+"""Tracks who may refresh each lock, and how old it is by our own clock.
 
 A lock is a directory in ``priv/lock``. Its age never depends on stored times, but counts from when
 this process first saw the lock in its current state.
@@ -69,7 +69,7 @@ class LockTable:
         """Restart the timer of a lock. Only the node that holds it may do so.
 
         Raises:
-            OperationError: EACCES; also if the lock would get an earlier time.
+            OperationError: EACCES for any other node, or if the lock would get an earlier time.
         """
         if refreshed.writer != held.writer or refreshed.mtime < held.mtime:
             raise OperationError(EACCES)

@@ -2,8 +2,8 @@
 
 When nodes meet, the tree with the highest version replaces the others as a whole, then the one with
 the latest mtime. A newcomer's tree has the lowest version that a tree with a corosync.conf can
-have, and the mtime 0, which ends with the first change. So it needs no other mark: the database
-has it, and C daemons compare it in the same way.
+have, and the mtime 0, which ends with the first change. So it needs no flag of its own: the
+database has it, and C daemons compare it in the same way.
 
 Source: docs/protocol/replication.md, "Newcomers".
 """

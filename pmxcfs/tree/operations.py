@@ -121,7 +121,7 @@ class TreeSubtype:
 
 
 _FILE_OPERATION: Final = struct.Struct("<5I")
-"""Bytes of data, offset, bytes of path, bytes of target, flags."""
+"""The header of a file operation: size of the data, offset, sizes of path and target, flags."""
 
 _FILE_OPERATION_BYTES: Final = 20
 _TRUNCATE = 1
@@ -157,11 +157,7 @@ def encode_operation(operation: Operation) -> tuple[int, bytes]:
 
 
 def decode_operation(subtype: int, payload: bytes) -> Operation:
-    """Decode an operation.
-
-    Raises:
-        ProtocolError: the subtype is unknown, or the payload malformed.
-    """
+    """Decode an operation; raise ProtocolError if it is unknown or malformed."""
     if subtype in (TreeSubtype.UNLOCK, TreeSubtype.UNLOCK_REQUEST):
         path, checksum = _text(payload[_CHECKSUM_BYTES:]), payload[:_CHECKSUM_BYTES]
         if subtype == TreeSubtype.UNLOCK:
@@ -225,11 +221,7 @@ def encode_update(entry: Entry) -> bytes:
 
 
 def decode_update(payload: bytes) -> Entry:
-    """Decode an entry from the source.
-
-    Raises:
-        ProtocolError: these bytes are not an entry.
-    """
+    """Decode an entry from the source; raise ProtocolError if it is malformed."""
     if len(payload) < _UPDATE.size:
         raise ProtocolError(f"an update of {len(payload)} bytes is too short")
     fields = _UPDATE.unpack_from(payload)

@@ -1,4 +1,4 @@
-"""What a path stands for: a secret, a draft, a program's state, or a key of the cluster.
+"""Says what a path holds: a secret, a draft, a program's state, or a key of the cluster.
 
 The history, undo and merge all ask here. The rules that every replica must share, for locks and
 private directories, are in ``entry``.
@@ -21,7 +21,7 @@ _CREDENTIAL: Final = re.compile(
 )
 
 STATE_NAMES: Final = (b"lrm_status", b"manager_status", b"crm_commands")
-"""How the name of every file begins for which ``is_program_state`` holds."""
+"""The prefixes of the names of all files for which ``is_program_state`` holds."""
 
 
 def is_secret(path: bytes, content: bytes = b"") -> bool:

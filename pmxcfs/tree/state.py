@@ -65,10 +65,9 @@ class Memdb:
         """Apply an operation, or refuse it.
 
         Args:
-            operation: with values that fit into a message: offset and mtime are unsigned 32-bit.
+            operation: its values must fit into a message: offset and mtime are unsigned 32-bit.
             writer: the node id of the member that sent the operation; 0 in standalone mode.
             time: that member's clock, seconds since 1970.
-            now_s: our own clock, for the ages of locks.
         """
         work = self._work
         work.version, work.changes = self.tree.root.version + 1, []
@@ -85,7 +84,7 @@ class Memdb:
         """Replace the tree by one that was loaded, or received in a synchronisation.
 
         Raises:
-            StorageError: as for the constructor; nothing has changed.
+            StorageError: the tree breaks the rules for guests. Nothing has changed then.
         """
         guests = copy(self.guests)
         guests.rebuild(tree)
@@ -94,12 +93,9 @@ class Memdb:
         self._note_replacement(now_s)
 
     def revert(self, changes: Sequence[Change], now_s: int) -> None:
-        """Undo changes that could not be stored.
+        """Undo changes that could not be stored, given in the order in which they were made.
 
-        Args:
-            changes: of one or more Outcomes, in the order in which they were made, or the
-                differences to the tree that the current one replaced.
-            now_s: our own clock, for the ages of locks.
+        They may also be the differences to the tree that the current one has replaced.
         """
         self.tree.revert(changes)
         self._derive(now_s)
@@ -184,15 +180,11 @@ def apply_again(
     """Replay messages on the tree they were first applied to; yield the changes of each.
 
     On any other tree none is applied, not even later ones that seem to fit: programs can set times
-    (``cp -p``), so that another history may look the same there.
-
-    Args:
-        memdb: a tree that has either none of the messages or all.
-        messages: in the order in which they were applied.
-        now_s: our own clock, for the ages of locks.
+    (``cp -p``), so that another history may look the same there. The tree must have either none of
+    the messages or all.
 
     Raises:
-        ProtocolError: the next one is malformed.
+        ProtocolError: a message is malformed.
     """
     for message in messages:
         if not message.follows(memdb.tree.root):

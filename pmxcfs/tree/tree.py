@@ -18,9 +18,9 @@ class Tree:
     ``remove`` check no rules, and don't update versions.
 
     Attributes:
-        root: its version, writer and mtime are those of the last change to the tree.
+        root: the root entry, with the version, writer and mtime of the last change to the tree.
         content_size_bytes: the sum of the sizes of all files.
-        digests: inodes and digests of the last index, in its form, kept by ``tree.index``.
+        digests: the inodes and digests of the last index, cached by ``tree.index``.
         undigested: the entries that have changed since.
         checksum: the checksum of the whole tree, cached by ``tree.index`` until the next change.
     """
@@ -44,10 +44,7 @@ class Tree:
 
     @classmethod
     def from_entries(cls, entries: Iterable[Entry]) -> "Tree":
-        """Build a tree from all its entries, in any order; the root has an empty name.
-
-        Raises:
-            StorageError: the entries do not form a valid tree; the text says why.
+        """Build a tree from its entries, in any order; raise StorageError if they are not a tree.
 
         Source: docs/protocol/filesystem.md, "Database".
         """
@@ -102,11 +99,7 @@ class Tree:
         return entry
 
     def path_of(self, inode: Inode) -> bytes:
-        """Return the path of an entry, without a leading slash.
-
-        Raises:
-            KeyError: there is no such inode.
-        """
+        """Return the path of an entry without a leading slash; KeyError for an unknown inode."""
         entry = self._entries[inode]
         path = entry.name
         while entry.parent != ROOT_INODE:
@@ -145,11 +138,7 @@ class Tree:
         return before
 
     def remove(self, inode: Inode) -> Entry:
-        """Remove an entry that has no children, and return it.
-
-        Raises:
-            KeyError: there is no such inode.
-        """
+        """Remove an entry that has no children, and return it; KeyError for an unknown inode."""
         entry = self._entries[inode]
         self.content_size_bytes -= entry.size
         self.undigested.discard(inode)

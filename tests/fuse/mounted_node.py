@@ -8,14 +8,13 @@ import trio
 from pmxcfs.fuse.mount import open_mount
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.node.driver import Driver, LoopbackGroup
+from pmxcfs.node.driver import Driver, LoopbackGroup, Wiring
 from pmxcfs.node.virtual_files import debug_switch, node_links
 from pmxcfs.options import FuseBinding
 from pmxcfs.replication.replica import QuorumChanged, Replica
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.disks import Disk
-from pmxcfs.node.driver import Wiring
 
 WITHIN_S = 60
 ME = Member(NodeId(1), Pid(1))

@@ -38,7 +38,7 @@ def test_a_bad_text_replaces_no_good_one_and_its_writer_is_told(
         file.flush()
         os.fsync(file.fileno())
     assert daemon.stop() == 0
-    assert "nodeid 2 is also that of node node2" in "".join(daemon.complaints)
+    assert "nodeid 2 is also used by node node2" in "".join(daemon.complaints)
 
 
 @pytest.mark.parametrize("is_draft", [True, False], ids=["by mv", "in place"])

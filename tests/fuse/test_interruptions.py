@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 
@@ -21,7 +22,6 @@ from pmxcfs.replication.events import Delivered
 from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX
 from pmxcfs.tree.operations import Create
 from tests.fuse.mounted_node import ME
-from dataclasses import replace
 
 GONE_WITHIN_S = OWN_MESSAGE_S_MAX / 3
 """Far from the bound of those who were not interrupted, whatever else this machine does."""

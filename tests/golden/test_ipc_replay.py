@@ -15,6 +15,7 @@ import pytest
 from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.ipc.protocol import Client, RequestId
 from pmxcfs.node import virtual_files
+from pmxcfs.node.driver import Wiring
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.replication.wire import MessageType, decode_base, decode_normal
 from pmxcfs.status.log_entry import decode_entry
@@ -22,7 +23,6 @@ from pmxcfs.status.values import StatusSubtype
 from tests.golden import status_lives, tree_lives
 from tests.golden.reliving import Process
 from tests.golden.reliving_status import StatusProcess
-from pmxcfs.node.driver import Wiring
 
 VECTORS = Path(__file__).parent / "vectors"
 

@@ -5,6 +5,7 @@ apart and comes together again.
 """
 
 import stat
+from dataclasses import replace
 
 import pytest
 
@@ -14,7 +15,6 @@ from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.ids import NodeId
 from tests.coroutines import start
 from tests.sim.world.cluster import World
-from dataclasses import replace
 
 ONE, TWO, THREE = (NodeId(number) for number in (1, 2, 3))
 

@@ -24,7 +24,7 @@ from pmxcfs.errors import CommandError, ExitStatus
 from pmxcfs.options import COROSYNC_CONF, Options
 
 ANSWER_WAIT_S_MAX = 5.0
-"""The daemon answers from memory, within milliseconds; the disk gets a second of this."""
+"""How long to wait for the daemon. It answers from memory, and gives the disk one second."""
 
 
 SYSTEMD = Path("/run/systemd/system")
@@ -67,19 +67,14 @@ class AnswerError(CommandError):
 
 
 def ask(run_dir: Path, word: str, **arguments: object) -> Value:
-    """Send a request and return its only answer.
-
-    Raises:
-        UnreachableError: nobody answers.
-        AnswerError: the daemon refuses.
-    """
+    """Send a request and return its only answer; raise the same errors as ``follow``."""
     for answer in follow(run_dir, word, is_endless=False, **arguments):
         return answer
     raise UnreachableError(_hanging(run_dir, "it closed the connection without an answer"))
 
 
 def status_of(run_dir: Path) -> NodeReport:
-    """Return what the daemon reports of itself; raise the errors of ``ask``."""
+    """Return what the daemon reports of itself; raise the same errors as ``follow``."""
     report: NodeReport = ask(run_dir, "status")["status"]
     return report
 
@@ -87,13 +82,7 @@ def status_of(run_dir: Path) -> NodeReport:
 def follow(
     run_dir: Path, word: str, *, is_endless: bool = True, **arguments: object
 ) -> Iterator[Value]:
-    """Send a request and yield the answers as they arrive.
-
-    Args:
-        run_dir: where the daemon has its sockets.
-        word: what to ask.
-        is_endless: whether answers may take any time once the daemon has the request.
-        arguments: of the request.
+    """Send a request and yield the answers. They have no time limit if ``is_endless``.
 
     Raises:
         UnreachableError: nobody answers.
@@ -159,7 +148,7 @@ def _unreachable(run_dir: Path, error: OSError) -> Advice:
             "no-socket",
             f"process {pid}, which the PID file names, has no {run_dir}/control.sock",
             (
-                "it starts or stops, is the C daemon, which has none, or somebody has removed it"
+                "it is starting or stopping, it is the C daemon, or the socket was removed"
                 + _meaning(state),
             ),
             (
@@ -225,7 +214,7 @@ def _last_end(run_dir: Path, pid: int | None) -> str:
     if pid is not None:
         return f"process {pid} in the PID file is gone: it was killed or crashed"
     if (run_dir / "cfs-restart-flag").exists():
-        return "the last daemon that served was stopped, and ended cleanly"
+        return "the last daemon was stopped, and ended cleanly"
     return f"there is no {_pid_file(run_dir)}: the last daemon failed, or none has run since boot"
 
 
@@ -237,10 +226,10 @@ class Corosync:
         state: works, dead, hangs, or unknown if it could not be queried.
         pid: its process; None if there is none, or several.
         is_stopped: whether somebody has sent it SIGSTOP.
-        votes: expected, present and needed, as far as it reports them.
-        device_votes: what the quorum device gives at the moment.
+        votes: the expected, present and needed votes, if it reports them.
+        device_votes: the votes that the quorum device gives at the moment.
         age_s: how long its process has been running.
-        awaits_restart: the settings of the host's file that it only reads at its start.
+        awaits_restart: the changed settings that only take effect at its next start.
     """
 
     state: str
@@ -268,7 +257,7 @@ def look_at_corosync() -> Corosync:
 
 
 def _unread() -> tuple[str, ...]:
-    """Return the settings of the host's file with which corosync was not started."""
+    """Return the settings of the host's file that differ from those corosync was started with."""
     used = running.settings("totem.", "system.")
     return (*awaits_restart(settings_of(text_in_use(COROSYNC_CONF)), used),) if used else ()
 

@@ -1,4 +1,4 @@
-"""What a node reports about quorum and the other nodes, in an operator's words."""
+"""Describes quorum and the other nodes in an operator's words."""
 
 import shlex
 
@@ -39,7 +39,7 @@ def is_only_invited(member: MemberReport) -> bool:
 
 
 def addresses_of(member: MemberReport) -> list[str]:
-    """Return the addresses that corosync has for a node; an older daemon only tells its host's."""
+    """Return corosync's addresses of a node. An older daemon only reports that of its host name."""
     return [*member.get("addresses", ())] or [each for each in (member["ip"],) if each]
 
 
@@ -67,12 +67,12 @@ def problem_of(member: MemberReport, status: NodeReport) -> str:
 
 
 def node_label(member: MemberReport) -> str:
-    """Return how a node is called in a sentence."""
+    """Return the name, id and votes of a node, for use in a sentence."""
     return f"{member['name']} (id {member['node_id']}, {plural(member['votes'], 'vote')})"
 
 
 def argument(text: object) -> str:
-    """Return an argument for a shell, from a file or message that other nodes can write."""
+    """Quote a shell argument that comes from a file or message, which other nodes can write."""
     quoted = shlex.quote(str(text))
     return f"-- {quoted}" if str(text).startswith("-") else quoted
 

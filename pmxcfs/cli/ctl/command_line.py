@@ -84,7 +84,7 @@ RunDir = Annotated[
 
 SHARED_MEMORY = Path("/dev/shm")
 FOREIGN_METRICS = ("process_", "python_")
-"""The node exporter has metrics of these names, of its own process."""
+"""The prefixes of metrics that the node exporter already exports for its own process."""
 
 
 class EndedError(Exception):
@@ -110,7 +110,7 @@ class DebugSetting(Enum):
 def status(as_json: AsJson = False, run_dir: RunDir = RUN_DIR) -> None:
     """Show the state of this node on one screen.
 
-    Whether it is writable, quorum, synchronisation, the size of tree and database and their limits,
+    It shows whether the node is writable, quorum, synchronisation, the sizes of tree and database,
     who holds which lock, who is waiting for whom, and every node of the cluster.
 
     \b
@@ -253,8 +253,8 @@ def watch(
 def metrics(run_dir: RunDir = RUN_DIR) -> None:
     """Print the daemon's metrics for Prometheus.
 
-    They fit into the textfile collector of the node exporter: process_* and python_*, which that
-    has itself, are left out.
+    The output suits the node exporter's textfile collector. The metrics process_* and python_*
+    are left out, because the exporter has its own.
 
     \b
     Example:
@@ -271,7 +271,7 @@ def metrics(run_dir: RunDir = RUN_DIR) -> None:
 def list_values(as_json: AsJson = False, run_dir: RunDir = RUN_DIR) -> None:
     """List the status values that nodes publish.
 
-    With their versions and sizes.
+    Each is shown with its version and size.
 
     \b
     Example:
@@ -292,9 +292,9 @@ def debug(
     ] = None,
     run_dir: RunDir = RUN_DIR,
 ) -> None:
-    """Turn debug logging of the daemon on or off.
+    """Turn the daemon's debug logging on or off.
 
-    The same as writing to .debug; only root may.
+    This is the same as writing to .debug. Only root may do it.
 
     \b
     Example:
@@ -325,7 +325,7 @@ def _look(run_dir: Path) -> tuple[NodeView, Corosync, Findings]:
 
 
 def _has_own_mount(state: NodeReport) -> bool:
-    """Whether the daemon has a mount table of its own, with the mount in it; only root can look."""
+    """Whether the mount exists in the daemon's own mount namespace; only root can see that."""
     with suppress(OSError):
         mounts = Path("/proc", str(state["pid"]), "mountinfo")
         return mount_on(Path(state["mountpoint"]), mounts) is not None

@@ -1,4 +1,4 @@
-"""The output of ``pmxcfs-ctl`` for people: the status screen, findings, log entries, changes."""
+"""Prints the output of ``pmxcfs-ctl`` for people: status, findings and log entries."""
 
 from collections.abc import Iterator, Sequence
 
@@ -102,7 +102,7 @@ def _meaning(member: MemberReport, problem: str, status: NodeReport) -> Text:
 
 
 def _has_asked(status: NodeReport) -> bool:
-    """Whether the members were queried just now, which this node has answered itself."""
+    """Whether the members were queried just now, which shows in this node's own answer."""
     return any(member["is_this_node"] and member["answers"] for member in status["members"])
 
 

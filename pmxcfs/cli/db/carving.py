@@ -1,4 +1,4 @@
-"""Rows recovered from the pages of a damaged database, without SQLite.
+"""Recovers rows from the pages of a damaged database, without SQLite.
 
 SQLite stops at the first damaged page. Here every page is read on its own: first those that the
 tree of pages leads to, then leaves that nothing refers to any more. The write-ahead log is read up
@@ -92,14 +92,14 @@ def _checksum(order: str, start: Checksum, content: bytes) -> Checksum:
 
 MAGIC = b"SQLite format 3\0"
 PAGE_SIZES = (1024, 4096, 512, 2048, 8192, 16384, 32768, 65536)
-"""All that SQLite has; this daemon's databases have the first, the C daemon's the second."""
+"""All page sizes of SQLite. This daemon uses the first, and the C daemon the second."""
 
 _SAMPLE_BYTES = 1024 * 1024
 
 _RESERVED_BYTES_MAX = 32
 AT_ENCODING = 56
 UTF8 = (0, 1)
-"""Where the header has the encoding of texts, and what its last two bits are for UTF-8."""
+"""The offset of the text encoding in the header, and its last two bits for UTF-8."""
 
 _AT_PAGE_SIZE, _AT_RESERVED, _AT_PAGE_COUNT, _AT_FREE = 16, 20, 28, 32
 # The count of pages holds only if the change that it was written with is the last one.
@@ -110,10 +110,9 @@ class Image:
     """All pages of a database.
 
     Attributes:
-        page_size: in bytes, as the header or the log says; the likeliest if they are damaged.
-        usable: how many bytes of a page hold something.
-        page_count: how many pages there are.
-        log: the write-ahead log, as far as it counts.
+        page_size: in bytes, from the header or the log; the likeliest size if they are damaged.
+        usable: how many bytes of a page can hold data.
+        log: the valid part of the write-ahead log.
     """
 
     def __init__(self, content: bytes, log: bytes = b"", page_size: int | None = None) -> None:
@@ -140,11 +139,7 @@ class Image:
 
     @classmethod
     def of(cls, database: Path) -> "Image":
-        """Read a file and its log.
-
-        Raises:
-            OSError: one of them can't be read.
-        """
+        """Read a database file and its write-ahead log."""
         log = database.with_name(database.name + "-wal")
         return cls(database.read_bytes(), log.read_bytes() if log.exists() else b"")
 
@@ -182,7 +177,7 @@ class Image:
 
 
 def _likely_page_size(content: bytes, said: int) -> int:
-    """Return the page size with which most rows are readable; the header decides a draw."""
+    """Return the page size with which most rows are readable; the header breaks a tie."""
     sample = content[:_SAMPLE_BYTES]
 
     def rows(page_size: int) -> int:
@@ -222,16 +217,9 @@ class Cell:
 
 
 def read_cell(image: Image, page: bytes, start: int, used: set[int]) -> Cell:
-    """Return the cell at an offset of a leaf.
+    """Return the cell at offset ``start`` of a leaf page; raise DamagedError if there is none.
 
-    Args:
-        image: where its overflow pages are.
-        page: the leaf.
-        start: where the cell begins in it.
-        used: pages that belong to something else.
-
-    Raises:
-        DamagedError: there is no cell.
+    Its overflow pages must not be among ``used``, which belong to something else.
     """
     size, at = _varint(page, start)
     rowid, at = _varint(page, at)
@@ -335,7 +323,7 @@ def _signed(number: int) -> int:
 
 SCHEMA_ROOT = 1
 TREE_ROOT = 2
-"""Where the table begins in every database that the C daemon or this one has made."""
+"""The root page of the table in every database that the C daemon or this one has made."""
 
 _LEAF, _INTERIOR = 0x0D, 0x05
 _HEADER_BYTES = {_LEAF: 8, _INTERIOR: 12}

@@ -1,4 +1,4 @@
-"""The checks of a database: the file, and the rows together. ``rows`` checks each row."""
+"""Checks a database as a whole. The checks of single rows are in ``rows``."""
 
 import shlex
 from collections import defaultdict
@@ -39,11 +39,9 @@ _WITHOUT_LOG = b"\1"
 
 
 def examine(database: Path, *, is_complete: bool = False) -> Examination:
-    """Check a database without changing it, and return all problems.
+    """Check a database without changing it, even while its daemon runs, and return all problems.
 
-    Args:
-        database: its path; its daemon may run.
-        is_complete: whether it is known to have everything, so that it may be empty.
+    With ``is_complete`` an empty tree is not taken as a sign of a missing log.
 
     Raises:
         StorageError: the file can't be read at all.
@@ -67,11 +65,9 @@ def examine(database: Path, *, is_complete: bool = False) -> Examination:
 
 
 def damage_of(database: Path, *, other: str | None) -> Iterator[Advice]:
-    """Yield why the daemon refuses a database, and what to do.
+    """Yield why the daemon refuses a database, if it does, and what to do.
 
-    Args:
-        database: its path; there may be none.
-        other: the name of another node, which may have the tree; None if there is none.
+    ``other`` is the name of another node that may have the tree, if there is one.
     """
     if not database.exists():
         return  # a start makes one
@@ -208,7 +204,7 @@ def _missing_journal_problems(copy: Path, tree: Tree) -> Iterator[DatabaseProble
 
 
 def _missing_log_problems(tree: Tree) -> Iterator[DatabaseProblem]:
-    """Detect a file that was copied without its log, which has everything of a young node."""
+    """Detect a file that was copied without its log, where a young node has all its data."""
     if len(tree) <= 1:
         sentence = (
             "the tree is empty: was config.db copied without its config.db-wal? "

@@ -119,7 +119,7 @@ def dump(
 ) -> None:
     """List all entries.
 
-    By path, with inode, version, writer, time (UTC), type and size.
+    They are sorted by path, and shown with inode, version, writer, local time, type and size.
 
     \b
     Examples:
@@ -495,7 +495,7 @@ def _check_written(database: Path) -> None:
 
 @contextmanager
 def _private_copies_removed_on_signals() -> Iterator[None]:
-    """Clean up when a signal ends us, too, so that no copy of private keys is left behind."""
+    """Exit normally on a signal, so that no temporary copy of private keys is left behind."""
 
     def end(number: int, frame: object) -> None:
         sys.exit(EXIT_SIGNAL + number)

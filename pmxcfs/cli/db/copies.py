@@ -1,4 +1,4 @@
-"""Copies of databases: private ones for reading, snapshots, and restored ones.
+"""Copies databases: for private reading, as snapshots, and to restore them.
 
 Opening a database with SQLite is not harmless: the last one to close it empties and removes the
 write-ahead log, and a C daemon in the background has lost the locks that would tell SQLite that it
@@ -39,10 +39,10 @@ from pmxcfs.tree.tree import Tree
 BUSY_TIMEOUT_MS = 10_000
 
 LOGS = ("-wal", "-journal")
-"""What belongs to a database and holds changes that are not in its file yet."""
+"""The suffixes of SQLite's logs, which hold changes that are not in the file yet."""
 
 LOGS_AND_INDEX = (*LOGS, "-shm", SUFFIX, BASE_SUFFIX)
-"""What SQLite and the daemon add to the name of a database for what they keep beside it."""
+"""The suffixes of all files that SQLite and the daemon keep beside a database."""
 
 TRIES = 100
 
@@ -66,9 +66,6 @@ def private_copy(original: Path) -> Iterator[Path]:
     """Yield a private copy that may be read and changed, and remove it afterwards.
 
     It lies in a directory of its own below ``$TMPDIR``, which only its owner can enter.
-
-    Raises:
-        StorageError: the original can't be read, or there is no room for the copy.
     """
     with tempfile.TemporaryDirectory(prefix="pmxcfs-db-") as directory:
         copy = Path(directory) / "config.db"
@@ -83,7 +80,7 @@ def copy_database(original: Path, copy: Path) -> None:
     of another database are left out, as a start sets them aside.
 
     Raises:
-        StorageError: it can't be read or written, or is written to all the time.
+        StorageError: it cannot be read or written, or it keeps changing.
     """
     for _ in range(TRIES):
         try:
@@ -102,14 +99,9 @@ def copy_database(original: Path, copy: Path) -> None:
 
 
 def take_snapshot(database: Path, target: Path) -> Path:
-    """Write all committed changes to a new file; return its path.
+    """Copy a database, even while its daemon runs, to a new file, and return that file's path.
 
-    Args:
-        database: its daemon may run.
-        target: a new file, or a directory, where the file is named after the time (UTC).
-
-    Raises:
-        StorageError: it can't be read or written, or there is something of that name.
+    If the target is a directory, the file in it is named after the time (UTC).
     """
     if target.is_dir():
         target = target / f"{database.name}.{_now()}"
@@ -126,9 +118,6 @@ def restore(snapshot: Path, database: Path) -> Path | None:
 
     The old one keeps its log, under its new name. A crash on the way leaves the old database,
     perhaps without its last changes, which are then in the one that is kept.
-
-    Raises:
-        StorageError: its daemon runs, or something can't be read or written.
     """
     with ExitStack() as stack:
         stack.enter_context(no_daemon(database))  # whose lock is beside a link, if it is one
@@ -148,14 +137,11 @@ def restore(snapshot: Path, database: Path) -> Path | None:
 
 
 def settle(database: Path) -> int:
-    """Write a journal that was left behind to its database, and remove it.
-
-    Returns:
-        How many changes were brought in; 0 if nothing was left behind.
+    """Write a crashed daemon's journal to its database; return the number of changes.
 
     Raises:
-        StorageError: the daemon runs, the database can't be written, or has changed since; the
-            journal stays then.
+        StorageError: the daemon is running, or the database cannot be written or has changed since
+            the crash. The journal is then left in place.
     """
     if not behind_links(database).exists():
         raise StorageError(f"there is no {database}")
@@ -179,11 +165,7 @@ def settle(database: Path) -> int:
 
 
 def build(tree: Tree, target: Path) -> None:
-    """Write a tree to a new database, which the C daemon can open too.
-
-    Raises:
-        StorageError: there is something of that name, or it can't be written.
-    """
+    """Write a tree to a new database, which the C daemon can open too."""
     refuse_existing(target)
     with workshop(target) as directory:
         draft = directory / "config.db"
@@ -192,11 +174,7 @@ def build(tree: Tree, target: Path) -> None:
 
 
 def publish(finished: Path, target: Path) -> None:
-    """Give a finished file its name, unless that exists.
-
-    Raises:
-        StorageError: the name is taken, or the disk failed.
-    """
+    """Give a finished file its final name; raise StorageError if that is taken."""
     try:
         sync(finished)
         _name(finished, target)
@@ -209,11 +187,7 @@ def publish(finished: Path, target: Path) -> None:
 
 @contextmanager
 def workshop(target: Path) -> Iterator[Path]:
-    """Yield a temporary directory beside a target, on the same file system.
-
-    Raises:
-        StorageError: it can't be made.
-    """
+    """Yield a temporary directory beside a target, on the same file system."""
     try:
         directory = Path(tempfile.mkdtemp(prefix=".pmxcfs-db-", dir=target.parent))
     except OSError as error:
@@ -225,11 +199,7 @@ def workshop(target: Path) -> Iterator[Path]:
 
 
 def refuse_existing(target: Path) -> None:
-    """Refuse to overwrite a file, or to leave one that would be taken for the new database's log.
-
-    Raises:
-        StorageError: something of this name, or of a name of what belongs to it, is there.
-    """
+    """Raise StorageError if the target exists, or a file that would be taken for its log."""
     for path in (target, *(_beside(target, end) for end in LOGS_AND_INDEX)):
         if path.exists() or path.is_symlink():
             raise StorageError(f"{path} exists; nothing is overwritten")
@@ -237,11 +207,7 @@ def refuse_existing(target: Path) -> None:
 
 @contextmanager
 def no_daemon(database: Path) -> Iterator[None]:
-    """Hold the locks that a daemon needs to start.
-
-    Raises:
-        StorageError: a daemon holds them.
-    """
+    """Hold the locks that a daemon needs to start; raise StorageError if one is running."""
     with ExitStack() as locks:
         try:
             locks.enter_context(claim_database(database))
@@ -356,11 +322,7 @@ def _copy_as_one_file(original: Path, copy: Path) -> None:
 
 
 def _add_changes(journal: bytes, copy: Path) -> None:
-    """Bring the changes of a journal into a copy, unless that is damaged.
-
-    Raises:
-        StorageError: the copy can't be written; it lacks the last changes.
-    """
+    """Apply the changes of a journal to a copy, unless the copy is damaged."""
     if not (journal and copy.stat().st_size):
         return
     try:
@@ -376,11 +338,7 @@ def _add_changes(journal: bytes, copy: Path) -> None:
 
 
 def _name(finished: Path, target: Path) -> None:
-    """Rename a file, but never overwrite another.
-
-    Raises:
-        FileExistsError: there is another.
-    """
+    """Rename a file; raise FileExistsError instead of overwriting another."""
     try:
         os.link(finished, target)
     except OSError as error:
@@ -393,11 +351,7 @@ def _name(finished: Path, target: Path) -> None:
 
 
 def _keep(database: Path) -> Path | None:
-    """Make hard links to a database, its logs and its mark.
-
-    Raises:
-        OSError: the disk failed, or the name is taken.
-    """
+    """Keep a database, its logs and its records under a dated name, as hard links."""
     kept = database.with_name(f"{database.name}.{_now()}")
     endings = ("", *LOGS, SUFFIX, *_RECORDS)
     present = [ending for ending in endings if _beside(database, ending).exists()]
@@ -428,11 +382,7 @@ def _storage_errors() -> Iterator[None]:
 
 
 def _stamps(original: Path) -> list[tuple[str, int, int, int]]:
-    """Return name, inode, size and time stamp of each file.
-
-    Raises:
-        OSError: one of them can't be looked at.
-    """
+    """Return the name, inode, size and time stamp of each file of a database."""
     stamps = [(path.name, path.stat()) for path in files_of(original) or [original]]
     return [(name, stat.st_ino, stat.st_size, stat.st_mtime_ns) for name, stat in stamps]
 

@@ -34,13 +34,13 @@ class Import:
 
 
 def read_directory(source: Path, now_s: int) -> Import:
-    """Return the tree for a directory.
+    """Build a tree from a directory.
 
     Everything gets the same time and writer 0. Names are taken in their order, so that equal
     directories give equal trees. Virtual files in the top directory are left out.
 
     Raises:
-        StorageError: something in it can't be in the tree; the sentence has all of it.
+        StorageError: some files cannot be in a tree; the message lists all of them.
 
     Source: docs/protocol/filesystem.md, "Operations".
     """
@@ -92,11 +92,7 @@ def _import(memdb: Memdb, place: Path, path: bytes, now_s: int) -> Iterator[str]
 
 
 def _operations_for(place: Path, path: bytes) -> Sequence[Operation]:
-    """Return the operations that create a file or directory.
-
-    Raises:
-        OSError: it can't be read, or is something else.
-    """
+    """Return the operations that create a file or directory; raise OSError for anything else."""
     status = place.lstat()
     if stat.S_ISDIR(status.st_mode):
         return [Mkdir(path)]
@@ -116,14 +112,11 @@ def extract(tree: Tree, path: bytes, target: Path) -> Iterator[Path]:
     """Extract a part of a tree to a directory, and yield each file after it was written.
 
     Args:
-        tree: a sound one.
-        path: of a directory, whose contents are written, or of a file; empty for all.
-        target: a directory that does not exist yet, or is empty. A file may join others there,
-            but does not replace one.
+        path: the directory or file to extract; empty for the whole tree.
+        target: a new or empty directory. A single file may also be added to other files.
 
     Raises:
-        StorageError: there is nothing at the path, or something cannot be written, or the directory
-            is not the caller's alone.
+        StorageError: the path does not exist, writing fails, or others can change the target.
     """
     top = tree.find(path)
     if top is None:
@@ -149,11 +142,7 @@ def _is_ours_alone(directory: Path) -> bool:
 
 
 def write_file(entry: Entry, path: Path) -> Path:
-    """Write a file's content with its time; return the path.
-
-    Raises:
-        OSError: there is something already, or the name or the disk does not do.
-    """
+    """Write an entry to a new file, with its modification time, and return the path."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     with os.fdopen(os.open(path, flags, FILE_MODE), "wb") as file:
         file.write(entry.data)

@@ -27,7 +27,7 @@ from pmxcfs.tree.tree import Tree
 _COMPANION = re.compile(
     r"(.+)(-wal|-shm|-journal|-redo|-base|-certain|-fork|-note|(?<=Z)\.(?:unshared|past))"
 )
-"""A file that belongs to the one with the shorter name."""
+"""Matches a file that belongs to another one, whose name is the first group."""
 
 
 class Need(StrEnum):
@@ -41,12 +41,9 @@ class Need(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A file or directory, with the files that belong to it.
+    """A file or directory, followed in ``paths`` by the files that belong to it.
 
-    Attributes:
-        paths: its own comes first.
-        kind: names the kind for programs.
-        purpose: says what it is, in sentences.
+    ``kind`` names it for programs, and ``purpose`` explains it to people.
     """
 
     paths: tuple[Path, ...]
@@ -60,11 +57,7 @@ _Verdict = tuple[Need, str]
 
 
 def items_beside(database: Path) -> list[Item]:
-    """Return everything in the directory of a database, and in that of its target if it is a link.
-
-    Raises:
-        OSError: a directory cannot be read.
-    """
+    """Return everything in the directory of a database, and of its target if it is a link."""
     target = behind_links(database)
     judge = _Judge(database, target)
     directories = {directory.resolve(): directory for directory in (target.parent, database.parent)}
@@ -77,11 +70,7 @@ def items_beside(database: Path) -> list[Item]:
 
 
 def remove(item: Item) -> None:
-    """Remove an item, its own file first: without the others that would be misread.
-
-    Raises:
-        OSError: the disk failed.
-    """
+    """Remove an item. Its main file goes first, as it would be misread without the others."""
     for path in item.paths:
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
@@ -102,21 +91,21 @@ class _Judge:
             if re.fullmatch(pattern, path.name):
                 need, purpose = verdict if isinstance(verdict, tuple) else verdict(path)
                 return Item(paths, size_bytes, kind, need, purpose)
-        return Item(paths, size_bytes, "unknown", Need.FOREIGN, "pmxcfs has not made it.")
+        return Item(paths, size_bytes, "unknown", Need.FOREIGN, "It does not belong to pmxcfs.")
 
     def _kinds(self) -> Iterator[tuple[str, str, _Verdict | Callable[[Path], _Verdict]]]:
-        """Yield each kind with the pattern of its names, and its verdict or what finds that."""
+        """Yield each kind, the pattern of its names, and its verdict or a function for it."""
         name, history = re.escape(self._database.name), re.escape(HISTORY_NAME)
         needed = {
             "database": (f"{name}|{re.escape(self._link.name)}", "The tree of /etc/pve."),
             "log": (f"{name}-(wal|shm|journal|redo|base)", "A log whose database is missing."),
             "lock": (re.escape(LOCK_NAME), "It keeps a second daemon away."),
             "history": (history, "What pmxcfs-ctl history and undo read. It limits its own size."),
-            "unshared": (rf"{name}\.unshared", "It marks changes that other nodes may lack."),
+            "unshared": (rf"{name}\.unshared", "It notes that there are unshared changes."),
             "past": (rf"{name}\.past", "It records which changes other nodes may lack."),
             "common-tree": (
                 rf"{name}\.common-\d+[-.].+",
-                "The tree that absent nodes have too, for a merge. It goes when they are back.",
+                "The tree that absent nodes have too, for a merge. It is removed when they return.",
             ),
         }
         for kind, (pattern, purpose) in needed.items():
@@ -137,7 +126,7 @@ class _Judge:
                 "SQLite's log of a database that was replaced or removed after a crash.",
             ),
             "unusable-history": (rf"{history}\..+", "A history that was set aside."),
-            "workshop": (r"\.pmxcfs-db-.+", "The work of a pmxcfs-db that runs, or was killed."),
+            "workshop": (r"\.pmxcfs-db-.+", "Temporary files of a running or killed pmxcfs-db."),
         }
         for kind, (pattern, purpose) in to_review.items():
             yield kind, pattern, (Need.REVIEW, purpose)
@@ -211,7 +200,7 @@ def _named(paths: list[bytes]) -> str:
 
 
 def _size_bytes(path: Path) -> int:
-    """Return the room that a file or directory takes; the journal has holes."""
+    """Return the disk space that a file or directory takes, without the journal's holes."""
     try:
         below = list(path.rglob("*")) if path.is_dir() and not path.is_symlink() else []
         return sum(each.lstat().st_blocks * 512 for each in (path, *below))

@@ -35,7 +35,7 @@ from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 
 INODE_MAX = 2**62
-"""Larger numbers are taken for damage: they would use up the versions that a tree can have."""
+"""Larger inode numbers count as damage, because they would use up the tree's versions."""
 
 REPORT_NAME = "report.json"
 
@@ -70,7 +70,7 @@ class Placement:
 
 @dataclass(frozen=True, slots=True)
 class GuestFault:
-    """An entry that would have to be removed.
+    """An entry that breaks the rules for guests, and would have to be removed.
 
     ``reason`` ends a sentence that begins with the entry, which ``problem`` has as a whole.
     """
@@ -85,8 +85,8 @@ class Examination:
     """The readable part of a database, and all its problems.
 
     Attributes:
-        contents: the rows and what is wrong with the file.
-        placement: what of the rows forms a sound tree, and what does not.
+        contents: the rows, and the problems of the file.
+        placement: the sound tree that the rows form, and the entries that do not fit into it.
         problems: all findings, those of the file first, then by inode.
     """
 
@@ -115,11 +115,9 @@ class Repair:
     """A sound tree made from a damaged database.
 
     Attributes:
-        tree: what the new database will hold.
-        misfits: what of the old one is not in it, and goes to the side directory.
-        amendments: what else is not as it was, as sentences.
-        lost_pages: the bytes of pages that could not be read as a whole, by number; none of a
-            page that is missing.
+        misfits: the old entries that are left out, and go to the side directory.
+        amendments: all other changes, as sentences.
+        lost_pages: the bytes of damaged pages, by number; empty for a missing page.
     """
 
     tree: Tree
@@ -151,11 +149,7 @@ def plan_repair(examination: Examination) -> Repair:
 
 
 def perform_repair(repair: Repair, target: Path) -> Path | None:
-    """Write the repaired database, and everything else beside it; return the path of the latter.
-
-    Raises:
-        StorageError: one of the two is there already, or the disk failed.
-    """
+    """Write the repaired database, and what is left out beside it; return where, if anything."""
     side = side_directory_of(target)
     refuse_existing(target)
     if repair.has_losses:
@@ -388,7 +382,7 @@ def _take_below(
 
 
 def _lowest_of_a_ring(left: Mapping[Inode, Entry]) -> Inode:
-    """Return an entry that is its own ancestor; all remaining ones are below such entries."""
+    """Return an entry that is its own ancestor. All remaining entries are below such cycles."""
     inode = next(iter(left))
     trail: dict[Inode, None] = {}
     while inode not in trail:
@@ -404,14 +398,11 @@ def _content_of(entry: Entry) -> Misfit:
 
 
 def save(misfits: Sequence[Misfit], pages: Iterable[tuple[int, bytes]], side: Path) -> None:
-    """Write everything to a new directory.
+    """Write everything that a repair leaves out to a new directory.
 
     Each misfit is named after its inode, so that nothing can get lost among equal or impossible
     names; what is below keeps its name where it can. ``report.json`` has a line for every entry,
     with its fields, the reason, and its file.
-
-    Raises:
-        StorageError: the directory is there already, or the disk failed.
     """
     try:
         side.mkdir(mode=DIRECTORY_MODE)

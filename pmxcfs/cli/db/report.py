@@ -20,7 +20,7 @@ from pmxcfs.tree.newcomer import COROSYNC_CONF
 from pmxcfs.tree.tree import Tree
 
 FIELDS = ("inode", "version", "writer", "mtime")
-"""What two entries can differ in besides their content."""
+"""The fields in which two entries can differ, apart from their content."""
 
 _STYLES = {Severity.REFUSED: "bold red", Severity.WRONG: "red", Severity.WARNING: "yellow"}
 

@@ -141,12 +141,9 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class Claims:
-    """The entries of all rows.
+    """The entries that all rows describe: the root if it has a row, and the others by inode.
 
-    Attributes:
-        root: the claim of the row with inode 0; None if there is none.
-        others: by ascending inode; one inode may be claimed more than once.
-        problems: of single rows, whatever they say about each other.
+    Several rows may claim the same inode.
     """
 
     root: Claim | None
@@ -160,11 +157,7 @@ class Claims:
 
 
 def read_contents(copy: Path) -> Contents:
-    """Read a private copy of a database; its log may be merged into it.
-
-    Raises:
-        StorageError: the file can't be read at all.
-    """
+    """Read the rows of a private copy of a database. Its log may be merged into it."""
     try:
         image = Image.of(copy)
     except OSError as error:

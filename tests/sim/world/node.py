@@ -7,7 +7,7 @@ from errno import EBUSY
 from pmxcfs.corosync.config_file import PublishResult, judge
 from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.node.driver import Driver
+from pmxcfs.node.driver import Driver, Wiring
 from pmxcfs.replication.events import (
     ConfigurationChange,
     Connected,
@@ -24,7 +24,6 @@ from pmxcfs.tree.operations import Operation, UnlockRequest
 from pmxcfs.tree.state import Memdb
 from tests.disks import database_in_memory
 from tests.sim.checkers.lineage import state_of
-from pmxcfs.node.driver import Wiring
 
 CRASH_POINTS = [
     f"{step}-{place}"

@@ -65,13 +65,13 @@ def test_a_device_without_a_vote_says_what_would_follow():
 
 
 def test_a_refused_text_is_named_with_each_line_and_what_to_write():
-    problem = {"line": 25, "sentence": "nodeid 2 is also that of node2", "remedy": "write 3"}
+    problem = {"line": 25, "sentence": "nodeid 2 is also used by node2", "remedy": "write 3"}
     refused = {"draft": "corosync.conf.new", "time_s": NOW_S - 60, "problems": [problem]}
     result = found(refused=refused)
     assert result.is_all_well, "the text in use is sound"
     [notice] = result.notices
     assert "was refused 1 min 0 s ago" in notice.sentence
-    assert notice.details == ("line 25: nodeid 2 is also that of node2; write 3",)
+    assert notice.details == ("line 25: nodeid 2 is also used by node2; write 3",)
 
 
 def test_a_draft_that_is_gone_is_not_named():
@@ -93,7 +93,7 @@ def test_an_unused_invitation_is_no_missing_node():
 
 
 def test_who_copies_another_clusters_text_is_told_how_to_join_it():
-    problem = {"line": None, "sentence": "this host is in no cluster", "remedy": "join"}
+    problem = {"line": None, "sentence": "this host is not in a cluster", "remedy": "join"}
     refused = {"draft": "new", "time_s": NOW_S, "problems": [problem], "is_anothers": True}
     [notice] = found(refused=refused).notices
     assert "another cluster" in notice.sentence

@@ -345,8 +345,8 @@ def test_changes_that_the_cluster_lacks_are_a_concern_until_they_are_merged():
     found = findings(status(kept_trees=["/db.lost-1"], lost_trees=[tree]), WORKS)
     (concern,) = found.concerns
     assert concern.sentence == (
-        "node1 has changes from 2026-01-02 12:04 to 2026-01-02 12:31 that the cluster does not "
-        "have: run pmxcfs-ctl merge"
+        "node1 has changes made from 2026-01-02 12:04 to 2026-01-02 12:31 that the cluster does "
+        "not have: run pmxcfs-ctl merge"
     )
     assert found.notices == ()
     tree["is_merged"] = True

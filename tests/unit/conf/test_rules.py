@@ -54,11 +54,11 @@ def test_what_corosync_can_work_with_has_no_problem(text):
 @pytest.mark.parametrize(
     ("replacement", "place", "words"),
     [
-        (("nodeid: 3", "nodeid: 2"), "nodeid: 2", "also that of node node2; write `nodeid: 3`"),
+        (("nodeid: 3", "nodeid: 2"), "nodeid: 2", "also used by node node2; write `nodeid: 3`"),
         (("    nodeid: 3\n", ""), "name: node3", "write `nodeid: 3`"),
         (("nodeid: 3", "nodeld: 3"), "nodeld: 3", "node node3 has no nodeid"),
         (("ring0_addr: 10.97.0.3", "Ring0_Addr: x"), "Ring0_Addr: x", "node node3 has no address"),
-        (("10.97.0.3", "10.97.0.2"), "ring0_addr: 10.97.0.2", "also that of node node2"),
+        (("10.97.0.3", "10.97.0.2"), "ring0_addr: 10.97.0.2", "also used by node node2"),
         (("10.97.0.3", "10.97.0.300"), "ring0_addr: 10.97.0.300", "neither an IP address"),
         (("10.97.0.3", "127.0.0.1"), "ring0_addr: 127.0.0.1", "other nodes cannot reach"),
         (("10.97.0.3", "fd00::3"), "ring0_addr: fd00::3", "but ip_version is ipv4"),

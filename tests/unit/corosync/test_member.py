@@ -243,7 +243,7 @@ async def test_only_who_leaves_others_stays_away_for_longer_each_time(rig, is_al
             rig.handle.tell(WITHOUT_US)
             if number == 1:
                 await rig.requested("join", 2)
-    assert any("left again" in line["event"] for line in lines) is not is_alone
+    assert any("left the group again" in line["event"] for line in lines) is not is_alone
 
 
 async def test_what_corosync_goes_on_to_tell_one_that_has_left_is_not_heard(rig):

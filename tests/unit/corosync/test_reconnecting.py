@@ -81,7 +81,7 @@ async def test_who_leaves_again_and_again_stays_away_for_longer_and_longer(autoj
     assert pauses_s == [1.0, 6.0, 12.0, 24.0, 48.0, 60.0, 60.0]
     told = [(line["log_level"], line["times"], line["pause_s"]) for line in lines]
     assert told == [("warning", times, pauses_s[times - 1]) for times in range(2, 8)]
-    assert {line["event"] for line in lines} == {"left again, waiting before we come back"}
+    assert {line["event"] for line in lines} == {"left the group again, waiting before rejoining"}
 
 
 async def test_a_long_stay_ends_the_series(autojump_clock):

@@ -9,7 +9,7 @@ from pmxcfs.errors import OperationError
 from pmxcfs.fuse.attributes import ROOT_ID
 from pmxcfs.fuse.operations import PmxcfsOperations, Wanted
 from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.node.driver import Driver, LoopbackGroup
+from pmxcfs.node.driver import Driver, LoopbackGroup, Wiring
 from pmxcfs.node.virtual_files import debug_switch, node_links, read_only
 from pmxcfs.replication.events import Delivered
 from pmxcfs.replication.replica import QuorumChanged, Replica
@@ -19,7 +19,6 @@ from pmxcfs.tree.operations import Create, Mkdir, Write, encode_operation
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.disks import Disk
-from pmxcfs.node.driver import Wiring
 
 NOW_S = 1_700_000_000
 GID = 33

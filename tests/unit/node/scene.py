@@ -2,12 +2,11 @@
 
 from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.node.driver import Driver, Group, LoopbackGroup
+from pmxcfs.node.driver import Driver, Group, LoopbackGroup, Wiring
 from pmxcfs.replication.events import ConfigurationChange, Connected
 from pmxcfs.replication.replica import QuorumChanged, Replica
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from pmxcfs.node.driver import Wiring
 
 NOW_S = 1_700_000_000
 BROKEN, LOCKED = StorageError("the disk is broken"), TemporaryStorageError("it is locked")

@@ -2,6 +2,7 @@
 
 import time
 from contextlib import suppress
+from dataclasses import replace
 from errno import EBUSY, EIO
 
 import pytest
@@ -31,7 +32,6 @@ from tests.unit.node.scene import (
     clustered,
     standalone,
 )
-from dataclasses import replace
 
 
 class Cache:

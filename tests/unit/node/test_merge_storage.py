@@ -32,7 +32,6 @@ class Parts:
         self.lines = []
         self._put, self.values = trio.open_memory_channel(9)
 
-
     def log(self, *, text, **_):
         self.lines.append(text)
 

@@ -5,12 +5,12 @@ import trio
 
 from pmxcfs.errors import OperationError
 from pmxcfs.ids import Member, NodeId, Pid
+from pmxcfs.node.driver import Wiring
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered
 from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.replication.wire import NormalHeader
 from pmxcfs.status.state import ClusterInfo, ClusterNode, ClusterStatus
-from pmxcfs.node.driver import Wiring
 
 NOW_S = 1_700_000_000
 ONE, TWO = (Member(NodeId(number), Pid(100 + number)) for number in (1, 2))

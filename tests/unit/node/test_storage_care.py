@@ -9,7 +9,7 @@ import trio
 
 from pmxcfs.errors import OperationError
 from pmxcfs.node import committer, storage_care
-from pmxcfs.node.driver import Driver, LoopbackGroup
+from pmxcfs.node.driver import Driver, LoopbackGroup, Wiring
 from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.storage_care import OpenStorage, open_journal, open_storage, run_storage
 from pmxcfs.options import Options
@@ -24,7 +24,6 @@ from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.logs import capture_logs
 from tests.unit.node.scene import ALONE
-from pmxcfs.node.driver import Wiring
 
 WITHIN_S = 20
 

@@ -1,4 +1,4 @@
-"""Listens to the corosyncs that call a new host, to see whether its invitation is still good.
+"""Listens for corosync's pings on a new host, to see whether its invitation is still valid.
 
 Every running corosync pings all hosts of its list. So before a host starts its own, it can hear
 which nodes are up, and whether the network lets them through. That matters: a corosync that does
@@ -23,13 +23,13 @@ TURN_S_MAX = 25.0
 
 
 def wait_for_turn(cluster: Configuration, own: Host) -> None:
-    """Return when this host can start corosync with the list of its invitation.
+    """Wait until this host can start corosync with the node list of its invitation.
 
     Hosts that join at the same time go in the order of their invitations, since the earlier ones
     do not know the later ones until they have joined.
 
     Raises:
-        CommandError: no node calls this host, or one that the invitation does not list.
+        CommandError: no node pings this host, or one does that the invitation does not list.
     """
     others = [each for each in cluster.hosts if each != own]
     earlier = {each for each in others if each.is_invited and each.node_id < own.node_id}
@@ -42,14 +42,15 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
         if not callers:
             ports = join_words([str(_port_of(cluster, link)) for link in own.links])
             raise CommandError(
-                f"no corosync of the cluster reaches {own.name}. Open UDP port {ports} between all "
-                f"hosts, and see that corosync runs on {others[0].name}. If the invitation was "
+                f"no packet from the cluster's corosync reaches {own.name}. Open UDP port {ports} "
+                "between all "
+                f"hosts, and check that corosync runs on {others[0].name}. If the invitation was "
                 f"taken back, get a new one: {how_to_invite(cluster, own)}"
             )
         if strangers := sorted(callers - known.keys()):
             raise CommandError(
                 f"the invitation is out of date: it does not list {join_words(strangers)}, whose "
-                f"corosync calls {own.name}. Get a new one: {how_to_invite(cluster, own)}\n"
+                f"corosync pings {own.name}. Get a new one: {how_to_invite(cluster, own)}\n"
                 "If that host is in another cluster, which still lists this one, add --force"
             )
         absent = earlier - {known[each] for each in callers}
@@ -74,7 +75,7 @@ def _port_of(cluster: Configuration, link: int) -> int:
 
 
 def _callers(cluster: Configuration, own: Host, silent_s_max: float) -> AbstractSet[str] | None:
-    """Return the addresses that ping this host within one round; None if that cannot be heard."""
+    """Return the addresses that ping this host within one round; None if we cannot listen."""
     transports = (
         link["knet_transport"] for link in cluster.links.values() if "knet_transport" in link
     )
@@ -92,7 +93,7 @@ def _callers(cluster: Configuration, own: Host, silent_s_max: float) -> Abstract
 
 
 def _listen(address: str, port: int, silent_s_max: float) -> set[str]:
-    """Return who sends to a port until somebody repeats. A raw socket works beside a corosync."""
+    """Return who sends to a port, once a sender repeats. A raw socket works beside a corosync."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     counts = Counter[str]()
     give_up_s = time.monotonic() + silent_s_max

@@ -23,13 +23,13 @@ from pmxcfs.options import MOUNTPOINT, host_name
 from pmxcfs.process.files import write_whole
 
 LOCK = MOUNTPOINT / "priv/lock/file-corosync_conf"
-"""What pvecm holds while it changes the file."""
+"""The cluster lock that pvecm also holds while it changes the file."""
 
 OWN_LOCK = Path("/run/pmxcfs-ctl-cluster.lock")
-"""The verbs of one host take turns by this file, which names the lock that the last one held."""
+"""Commands on one host take turns by locking this file. It names the last cluster lock taken."""
 
 LOCKED_WITHIN_S = 130.0
-"""A little longer than it takes until the lock of a dead host can be broken."""
+"""How long to wait for the lock: a little longer than a dead host's lock takes to expire."""
 
 FOLLOWED_WITHIN_S = 20.0
 RELOAD_PERIOD_S = 2.0
@@ -37,7 +37,7 @@ RELOAD_PERIOD_S = 2.0
 
 
 def tree_text() -> str:
-    """Return the tree's corosync.conf; nothing if there is none, or the daemon does not run."""
+    """Return the tree's corosync.conf; empty if there is none, or the daemon is not running."""
     try:
         return TREE_CONF.read_bytes().decode(errors="surrogateescape") if host.is_mounted() else ""
     except OSError:
@@ -45,18 +45,14 @@ def tree_text() -> str:
 
 
 def present() -> str:
-    """Return the cluster's corosync.conf.
-
-    Raises:
-        CommandError: this host is in no cluster.
-    """
+    """Return the cluster's corosync.conf; fail if this host is not in a cluster."""
     if not host.is_mounted():
         raise CommandError(
-            f"pmxcfs does not run on {host_name()}: pmxcfs-ctl explain there says why"
+            f"pmxcfs is not running on {host_name()}: pmxcfs-ctl explain there says why"
         )
     if not TREE_CONF.exists():
         raise CommandError(
-            f"{host_name()} is in no cluster: pmxcfs-ctl cluster create NAME makes one"
+            f"{host_name()} is not in a cluster: pmxcfs-ctl cluster create NAME creates one"
         )
     return tree_text()
 
@@ -84,7 +80,7 @@ def change(edit: Callable[[str], str], *, is_followed: bool = True) -> str:
 
 
 def _require_loaded(text: str) -> None:
-    """Refuse to build on a text that corosync cannot load, as it would not load the next either."""
+    """Fail if corosync could not load this text, because it would not load the next one either."""
     version = parse(text).version
     if 0 < running.version() < version and not running.reload():
         raise CommandError(
@@ -102,11 +98,7 @@ def put_as_newest(text: str) -> str:
 
 
 def put(text: str) -> None:
-    """Put a text into the tree.
-
-    Raises:
-        CommandError: it is certain to fail, or the node is read-only.
-    """
+    """Write a text to the tree; fail if corosync cannot work with it, or the node is read-only."""
     used = this_host.text_in_use(CONF)
     lacks = this_host.lack_of_host(encode(text), CONF.parent, used)
     if found := editing.flaws(text, used.decode(errors="surrogateescape")) or [*map(str, lacks)]:
@@ -122,7 +114,7 @@ def put(text: str) -> None:
 
 
 def without_daemon() -> dict[int, str]:
-    """Return the names of the nodes whose corosync is present and whose daemon is not, by id."""
+    """Return the names of the nodes that run corosync but no daemon, by their ids."""
     found = host.status()
     members = [] if found is None or not found["writable"] else found["members"]
     return {
@@ -144,11 +136,7 @@ def wait_until_on_host(text: str) -> None:
 
 
 def follow(text: str) -> None:
-    """Wait until all listed nodes that are present use a text.
-
-    Raises:
-        CommandError: some do not, and are named.
-    """
+    """Wait until all present nodes use a text; fail with the names of those that do not."""
     version, names = parse(text).version, {each.node_id: each.name for each in parse(text).hosts}
     began_s = reloaded_s = time.monotonic()
     excused, is_refused = without_daemon(), False
@@ -172,17 +160,13 @@ def follow(text: str) -> None:
 
 
 def follow_or_revert(text: str, before: str, staying: AbstractSet[int]) -> None:
-    """Wait until corosync uses a text; if it does not, or loses nodes, put the old one back.
+    """Wait until corosync uses a new text. If it does not, or loses nodes, restore the old one.
 
     The caller holds the lock.
 
     Args:
-        text: the new text, which is in the tree.
-        before: the text that corosync used before.
+        before: the old text, which corosync has used until now.
         staying: the ids of the nodes that have to be present afterwards.
-
-    Raises:
-        CommandError: the new text is not in use. It says whether the old one is.
     """
     try:
         follow(text)
@@ -200,7 +184,7 @@ def follow_or_revert(text: str, before: str, staying: AbstractSet[int]) -> None:
 
 
 def _check_ring(text: str, staying: AbstractSet[int]) -> None:
-    """Send a change around the ring, which returns once corosync has noticed who is cut off."""
+    """Fail if the new text has cut off nodes. A change only returns once corosync has noticed."""
     try:
         os.utime(TREE_CONF)
     except OSError:
@@ -211,7 +195,7 @@ def _check_ring(text: str, staying: AbstractSet[int]) -> None:
 
 
 def _revert(text: str) -> None:
-    """Put a text in use, first on this host alone if the tree cannot be changed without that."""
+    """Put the old text back in use, on this host first if the tree is read-only until then."""
     write_whole(CONF, encode(text), 0o644)
     if not host.is_writable():
         running.reload()
@@ -221,10 +205,9 @@ def _revert(text: str) -> None:
 
 
 def take_vote(name: str) -> None:
-    """Take a present node's vote away, since the others would go on counting it.
+    """Take away the vote of a node that is about to leave; fail if the quorum depends on it.
 
-    Raises:
-        CommandError: the others need that vote for their quorum.
+    The others would otherwise go on counting that vote.
     """
 
     def edit(text: str) -> str:
@@ -321,7 +304,7 @@ def _take_lock() -> bool:
 
 
 def _has_holder_left(status: NodeReport) -> bool:
-    """Whether the lock is that of a host that took itself out, and so could not release it."""
+    """Whether the lock belongs to a host that has left the cluster, and so cannot release it."""
     holders = [
         each["node_id"] for each in status["locks"]["held"] if each["path"].endswith(LOCK.name)
     ]
@@ -337,7 +320,7 @@ def _refusal(error: OSError) -> CommandError:
 
 
 def guests(except_on: str) -> tuple[int, ...]:
-    """Return the numbers of all guests of the cluster that are on other nodes than this."""
+    """Return the VM ids of all guests in the cluster, except those on one node."""
     found = [
         path.stem
         for kind in ("qemu-server", "lxc")

@@ -16,7 +16,7 @@ from pmxcfs.options import RUN_DIR, host_name
 
 ABOUT = """Create a cluster, and add, change and remove hosts.
 
-Every verb can be interrupted, and typed again: it continues with what is left to do. On Proxmox VE
+Every command can be interrupted and run again: it continues where it stopped. On Proxmox VE
 use pvecm; only edit works there.
 
 \b
@@ -102,7 +102,7 @@ def join(
         bool, typer.Option("--force", help="Do not check first which nodes reach this host.")
     ] = False,
 ) -> None:
-    """Have this host join a cluster, with an invitation from standard input.
+    """Make this host join a cluster, with an invitation from standard input.
 
     The cluster's files replace those of this host, which are kept beside the database. Its own
     guests are brought along. Several hosts can join at the same time.
@@ -165,7 +165,7 @@ def remove(
 ) -> None:
     """Take a host out of the cluster, or take back its invitation.
 
-    Type it on a node that stays. If the host still runs, type pmxcfs-ctl cluster leave there.
+    Run it on a node that stays. If the host still runs, use pmxcfs-ctl cluster leave there.
 
     \b
     Example:

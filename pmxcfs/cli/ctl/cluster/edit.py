@@ -34,7 +34,7 @@ EDITOR = "editor"
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """The options of the verb; its help explains them."""
+    """The options of ``cluster edit``, which its help explains."""
 
     file: Path | None
     is_dry_run: bool
@@ -45,7 +45,7 @@ class Request:
 
 @dataclass(slots=True)
 class Review:
-    """What speaks against a new text, as sentences.
+    """The objections to a new text, as sentences for the operator.
 
     Attributes:
         refusals: why it cannot be used.
@@ -63,11 +63,7 @@ class Review:
 
 
 def edit(request: Request) -> None:
-    """Get a new text from an editor or a file, review it, and put it in use.
-
-    Raises:
-        CommandError: the text was not put in use, or was reverted.
-    """
+    """Get a new text from an editor or a file, review it, and put it in use."""
     before = _present(request)
     if request.file is not None:
         after = _text_in(request.file)
@@ -94,7 +90,7 @@ def edit(request: Request) -> None:
 
 
 def _present(request: Request) -> str:
-    """Return the text to change, and fail before anybody has typed in vain."""
+    """Return the text to edit. Fail now, before the editor opens, if it could not be saved."""
     if request.is_local:
         if not (text := host.conf_text()):
             raise CommandError(f"this host has no {CONF}")
@@ -133,14 +129,14 @@ def _open_editor(path: Path) -> None:
 
 
 def _is_unchanged(before: str, after: str) -> bool:
-    """Whether a text differs at most by an older version, as a script's template does."""
+    """Whether the new text is the same, except perhaps for an older version, as in a template."""
     version = version_of(encode(before))
     is_older = 0 <= version_of(encode(after)) < version and not editing.flaws(after)
     return version > 0 and before == (editing.with_version(after, version) if is_older else after)
 
 
 def _shown_review(before: str, after: str, request: Request) -> Review:
-    """Print the difference, review the new text, and print what speaks against it."""
+    """Print the difference, review the new text, and print the objections."""
     if _is_unchanged(before, after) and not (request.is_dry_run or request.is_local):
         return Review()
     old, new = before.splitlines(), after.splitlines()
@@ -225,7 +221,7 @@ def _add_consequences(
     review.lost = {*lost}
     review.doubts += [*lost.values(), *consequences.surprises(old, new)]
     review.doubts += [
-        f"pmxcfs does not run on {name}, so its corosync keeps the old text"
+        f"pmxcfs is not running on {name}, so its corosync keeps the old text"
         for name in changes.without_daemon().values()
     ]
     if lack := consequences.lack_of_quorum(old, new, presence, review.lost):
@@ -288,7 +284,7 @@ def _absent(text: str, present: set[int]) -> list[Host]:
 
 
 def _print_restarts(text: str, present: set[int], *, is_needed: bool = True) -> None:
-    """Print what to type so that all corosyncs use a text, which the present hosts have."""
+    """Print the commands that make all corosyncs use a text, which the present hosts have."""
     if not is_needed:
         out.print("If the cluster is read-only now, pmxcfs-ctl explain says what to do.")
         return

@@ -1,4 +1,4 @@
-"""What the verbs do with this host: services, files, addresses, and questions to its operator."""
+"""Acts on this host for the cluster commands: services, addresses, and questions to the user."""
 
 import errno
 import os
@@ -31,17 +31,17 @@ POLL_S = 0.1
 COROSYNC_PORT, DISCARD_PORT = 5405, 9
 ARP_TABLE, ARP_INCOMPLETE = Path("/proc/net/arp"), "0x0"
 ARP_S_MAX = 3.5
-"""Linux asks three times, once a second."""
+"""How long ARP may take. Linux asks three times, once a second."""
 
 
 def require_root() -> None:
-    """Raise an error for other users."""
+    """Fail unless the user is root."""
     if os.geteuid() != 0:
         raise CommandError(f"only root can do this on {host_name()}")
 
 
 def refuse_on_proxmox(command: str) -> None:
-    """Leave a Proxmox VE host to its own tool, which also cares for certificates and HA."""
+    """Fail on Proxmox VE, whose own tool also takes care of certificates and HA."""
     if shutil.which("pvecm") or Path("/usr/share/perl5/PVE/CLI/pvecm.pm").exists():
         raise CommandError(f"{host_name()} is a Proxmox VE host: use {command}")
 
@@ -53,7 +53,7 @@ def require_corosync() -> None:
 
 
 def conf_text() -> str:
-    """Return the host's corosync.conf; nothing if there is none."""
+    """Return the host's corosync.conf; empty if there is none."""
     try:
         return CONF.read_bytes().decode(errors="surrogateescape")
     except OSError:
@@ -61,11 +61,7 @@ def conf_text() -> str:
 
 
 def own_address() -> str:
-    """Return the address that others reach this host at.
-
-    Raises:
-        CommandError: it has none, or several.
-    """
+    """Return the address at which others reach this host; fail if it has none, or several."""
     own = [each for each in interface_addresses() if not (each.is_loopback or each.is_link_local)]
     own = [each for each in own if each.version == 4] or own
     found = [
@@ -100,11 +96,7 @@ def is_silent(address: str) -> bool:
 
 
 def systemctl(verb: str, *units: str) -> None:
-    """Have systemd start or stop services.
-
-    Raises:
-        CommandError: it failed; with its reason.
-    """
+    """Start or stop services; fail with systemd's reason."""
     ended = subprocess.run(
         ["systemctl", verb, *units],
         stdin=subprocess.DEVNULL,
@@ -130,20 +122,16 @@ def ring() -> set[int]:
 
 
 def is_mounted() -> bool:
-    """Whether the daemon's files are there."""
+    """Whether /etc/pve is mounted."""
     return mount_on(MOUNTPOINT) is not None
 
 
 def start_if_stopped() -> None:
-    """Start the daemon, which an interrupted verb may have stopped.
-
-    Raises:
-        CommandError: it does not start.
-    """
+    """Start the daemon, which an interrupted command may have stopped; fail if it does not run."""
     if not is_mounted():
         systemctl("start", PMXCFS)
     if not is_mounted():
-        raise CommandError("pmxcfs does not run here: pmxcfs-ctl explain says why")
+        raise CommandError("pmxcfs is not running here: pmxcfs-ctl explain says why")
 
 
 def end(pid: int) -> None:
@@ -156,23 +144,16 @@ def end(pid: int) -> None:
 def wait_until(
     is_true: Callable[[], bool], what: str, advice: str, *, within_s: float = SETTLED_WITHIN_S
 ) -> None:
-    """Wait for something, and say so if it takes long.
+    """Wait until ``is_true()``, and say so if it takes long. Fail with ``advice`` on a timeout.
 
-    Args:
-        is_true: whether it has come.
-        what: the words that follow "waiting for".
-        advice: what to do if it does not come.
-        within_s: when to give up.
-
-    Raises:
-        CommandError: it did not come in time.
+    ``what`` completes the phrase "waiting for".
     """
     began_s, is_announced = time.monotonic(), False
     while not is_true():
         waited_s = time.monotonic() - began_s
         if waited_s > within_s:
             raise CommandError(
-                f"{host_name()} waited {within_s:.0f} s in vain for {what}: {advice}"
+                f"{host_name()} waited {within_s:.0f} s for {what}, and gives up: {advice}"
             )
         if waited_s > 3 and not is_announced:
             is_announced = True
@@ -187,11 +168,7 @@ def is_writable() -> bool:
 
 
 def wait_until_writable(advice: str = "", *, within_s: float = SETTLED_WITHIN_S) -> None:
-    """Wait until this node accepts changes in its cluster.
-
-    Raises:
-        CommandError: it does not in time, or corosync has exited.
-    """
+    """Wait until this node accepts changes in its cluster; fail early if corosync has exited."""
 
     def is_member() -> bool:
         found = status()
@@ -214,7 +191,7 @@ def wait_until_writable(advice: str = "", *, within_s: float = SETTLED_WITHIN_S)
 
 
 def confirms(question: str) -> bool | None:
-    """Ask on the terminal, also if the standard input is something else; None without one."""
+    """Ask a question on the terminal, even if input is piped; None if there is no terminal."""
     try:
         with Path("/dev/tty").open("r+b", buffering=0) as terminal:
             terminal.write(f"{question} [y/N] ".encode())
@@ -225,11 +202,7 @@ def confirms(question: str) -> bool | None:
 
 
 def agree(question: str, *, is_agreed: bool) -> None:
-    """Go on only if the operator agrees, by ``--yes`` or on the terminal.
-
-    Raises:
-        CommandError: the answer is no, or nobody can answer.
-    """
+    """Fail unless the operator agrees, either with ``--yes`` or on the terminal."""
     answer = is_agreed or confirms(question)
     if answer is None:
         raise CommandError(f"{question} There is no terminal to ask on: add --yes")

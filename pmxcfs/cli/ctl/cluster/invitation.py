@@ -1,4 +1,4 @@
-"""What a member hands to a host that is to join: the list of hosts, and the cluster's key."""
+"""The invitation that a member gives to a new host: the node list, and the cluster's key."""
 
 import base64
 import hashlib
@@ -22,7 +22,7 @@ class Invitation:
         made_s: when it was made, by the member's clock.
         conf: the cluster's corosync.conf.
         key: corosync's key; empty if the cluster does not encrypt.
-        guests: the numbers that the cluster's guests have.
+        guests: the VM ids that are in use in the cluster.
     """
 
     node: str
@@ -32,18 +32,14 @@ class Invitation:
     guests: tuple[int, ...] = ()
 
     def encode(self) -> str:
-        """Return the text, with a checksum at its end. No white space in it has a meaning."""
+        """Return the invitation as text with a checksum. White space in it has no meaning."""
         fields = {**asdict(self), "key": base64.b64encode(self.key).decode(), "version": 1}
         body = json.dumps(fields, separators=(",", ":")).replace(" ", "\\u0020")
         return f"{_FIRST}\n{body}\n{_LAST}{_digest(body)}\n"
 
     @classmethod
     def decode(cls, text: str) -> "Invitation":
-        """Read an invitation, whatever a shell, a terminal or a mail has done to its white space.
-
-        Raises:
-            CommandError: there is none, or it is damaged.
-        """
+        """Parse an invitation, even if its white space was changed; fail if it is damaged."""
         if not text.strip():
             raise CommandError(
                 "the input is empty: if pmxcfs-ctl cluster invite has failed, its error is above"

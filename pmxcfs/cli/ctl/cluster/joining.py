@@ -1,4 +1,4 @@
-"""Makes this host the first of a cluster, has it join one, or leave it.
+"""Creates a cluster on this host, or makes this host join or leave one.
 
 Each step looks for what an earlier attempt has done, so that it can be repeated after any
 interruption.
@@ -29,11 +29,7 @@ BEFORE_JOIN = "/root/before-join"
 
 
 def create(cluster: str, address: str | None) -> None:
-    """Make a cluster of this host, which keeps its files.
-
-    Raises:
-        CommandError: it is in another one, or something fails.
-    """
+    """Create a cluster with this host as its only node. The host keeps its files."""
     host.start_if_stopped()
     text = changes.tree_text()
     if not text or parse(text).is_sample:
@@ -53,7 +49,7 @@ def create(cluster: str, address: str | None) -> None:
         changes.put(text)
     elif (known := parse(text).value("totem.cluster_name")) != cluster:
         raise CommandError(
-            f"this host is in the cluster {known}: pmxcfs-ctl cluster leave ends that"
+            f"this host is in the cluster {known}: leave it first with pmxcfs-ctl cluster leave"
         )
     if len(parse(text).hosts) == 1:
         _use(text)
@@ -65,11 +61,7 @@ def create(cluster: str, address: str | None) -> None:
 
 
 def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
-    """Have this host join a cluster, with the cluster's files instead of its own.
-
-    Raises:
-        CommandError: it is not the host that is invited, or something fails.
-    """
+    """Join the cluster of an invitation. The cluster's files replace those of this host."""
     cluster, me = parse(invitation.conf), host_name()
     node = cluster.host(invitation.node)
     assert node is not None, "an invitation lists its host"
@@ -125,11 +117,7 @@ def _refuse_member_of_another(invited_to: str) -> None:
 
 
 def leave(*, is_agreed: bool) -> None:
-    """Make this host one without a cluster, with the files that it has.
-
-    Raises:
-        CommandError: it cannot leave now.
-    """
+    """Leave the cluster. This host then runs standalone, with a copy of all files."""
     me, found = host_name(), host.status()
     if found is not None and found["forced_local"]:  # an interrupted attempt has left it
         host.end(found["pid"])
@@ -137,14 +125,16 @@ def leave(*, is_agreed: bool) -> None:
     text = changes.present() if TREE_CONF.exists() else ""
     if not text:
         _remove_corosync_state()
-        out.print(f"{me} is in no cluster.")
+        out.print(f"{me} is not in a cluster.")
         return
     _part_from_others(text, me, is_agreed=is_agreed)
     host.systemctl("stop", PMXCFS, COROSYNC)
     _remove_conf_from_tree()
     _remove_corosync_state()
     host.systemctl("start", PMXCFS)
-    out.print(f"{me} is in no cluster. Its copies of the others' files are in {MOUNTPOINT}/nodes.")
+    out.print(
+        f"{me} is not in a cluster. Its copies of the others' files are in {MOUNTPOINT}/nodes."
+    )
 
 
 def _part_from_others(text: str, me: str, *, is_agreed: bool) -> None:
@@ -157,7 +147,7 @@ def _part_from_others(text: str, me: str, *, is_agreed: bool) -> None:
         changes.take_vote(me)
         changes.change(lambda now: editing.without_node(now, me), is_followed=False)
     elif is_listed:
-        question = f"Without quorum {me} cannot tell the others that it leaves. Go on?"
+        question = f"Without quorum {me} cannot tell the others that it is leaving. Continue?"
         host.agree(question, is_agreed=is_agreed)
         notes.print(f"type this on one of the others: pmxcfs-ctl cluster remove {me}")
         return
@@ -165,7 +155,7 @@ def _part_from_others(text: str, me: str, *, is_agreed: bool) -> None:
 
 
 def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> None:
-    """Look whether this is the host that is meant, before anything is touched."""
+    """Check that this host matches the invitation and can join, before anything is changed."""
     if invitation.node != host_name():
         raise CommandError(f"the invitation is for {invitation.node}, and this is {host_name()}")
     for address in node.addresses:
@@ -247,11 +237,11 @@ def _set_database_aside() -> Path | None:
 
 
 GUESTS = STATE_DIR / "guests-to-join"
-"""Configurations of this host's guests on their way into the cluster."""
+"""The directory that holds this host's guests while it joins a cluster."""
 
 
 def _own_guests() -> dict[Path, bytes]:
-    """Return the guests of this host, by their files' places below its directory."""
+    """Return the configurations of this host's guests, by their paths below its directory."""
     home = MOUNTPOINT / "nodes" / host_name()
     found = [path for kind in ("qemu-server", "lxc") for path in home.glob(f"{kind}/*.conf")]
     return {path.relative_to(home): path.read_bytes() for path in found if path.stem.isdecimal()}
@@ -279,7 +269,7 @@ def _bring_guests() -> None:
 
 
 def _remove_conf_from_tree() -> None:
-    """Have a daemon that works alone remove the cluster's list from the tree."""
+    """Remove corosync.conf from the tree, by running a daemon in local mode for a moment."""
     program = shutil.which("pmxcfs")
     if program is None:
         raise CommandError("the program pmxcfs is not in the PATH")
@@ -298,7 +288,7 @@ def _remove_conf_from_tree() -> None:
 
 
 def _remove_corosync_state() -> None:
-    """Remove what corosync has of its cluster."""
+    """Remove corosync's configuration, key and state."""
     for path in (CONF, KEY, *host.STATE.glob("*")):
         path.unlink(missing_ok=True)
     running.run_tool("systemctl", "reset-failed", COROSYNC)

@@ -1,4 +1,4 @@
-"""Changes the list of a cluster's hosts on one of its nodes."""
+"""Invites and removes hosts, from a node that stays in the cluster."""
 
 import shlex
 import sys
@@ -19,11 +19,7 @@ NEW_KEY = "/root/authkey"
 
 
 def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
-    """Add a host without a vote, and print what it needs to join.
-
-    Raises:
-        CommandError: the host cannot be added, or the key would be shown on a terminal.
-    """
+    """Add a host without a vote, and print its invitation."""
     if sys.stdout.isatty() and not is_shown:
         raise CommandError(
             "the invitation has the cluster's key, which is not shown on a terminal: add "
@@ -53,28 +49,23 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
     cluster = parse(text)
     names_key = cluster.value("totem.keyfile") or cluster.value("totem.key")
     if cluster.is_encrypted and not key and not names_key:
-        raise CommandError(f"{host_name()} has no {KEY} to hand on: invite on another node")
+        raise CommandError(f"{host_name()} has no {KEY} to pass on: run this on another node")
     invitation = Invitation(name, int(time.time()), text, key, changes.guests(except_on=name))
     sys.stdout.write(invitation.encode())
     sys.stdout.flush()
 
 
 def _check_addresses(addresses: list[str]) -> None:
-    """Refuse a name without an address, with which no corosync would start again."""
+    """Refuse a name that does not resolve, because no corosync would start with it."""
     for address in addresses:
         if not resolve(address):
-            raise ConfError(f"`{address}` is not an IP address, nor a name that it can resolve")
+            raise ConfError(f"`{address}` is neither an IP address nor a name that it can resolve")
 
 
 def remove(name: str, *, is_agreed: bool) -> None:
-    """Take a host out of the list, or take back its invitation.
-
-    Raises:
-        CommandError: it is this host, or the cluster has no quorum and the operator does not force
-            it.
-    """
+    """Remove a host from the cluster, or take back its invitation."""
     if name == host_name():
-        raise CommandError("this is the host itself: pmxcfs-ctl cluster leave takes it out")
+        raise CommandError("a host cannot remove itself: use pmxcfs-ctl cluster leave")
     if parse(changes.present()).host(name) is None:
         out.print(f"{name} is not in the cluster.")
         return
@@ -119,7 +110,7 @@ def _win_quorum(name: str, *, is_agreed: bool) -> None:
     """Give the remaining hosts quorum, after asking whether the removed one is really off."""
     votes = look_at_corosync().votes
     if votes is None:
-        raise CommandError(f"corosync does not run on {host_name()}: pmxcfs-ctl explain says why")
+        raise CommandError(f"corosync is not running on {host_name()}: pmxcfs-ctl explain says why")
     command = ("corosync-quorumtool", "-e", str(votes["present"]))
     host.agree(
         f"{host_name()} has no quorum: it has {votes['present']} of {votes['expected']} votes. "

@@ -1,4 +1,4 @@
-"""Why corosync keeps a node read-only, and what is wrong with its configuration."""
+"""Finds out why corosync keeps a node read-only, and what is wrong with its configuration."""
 
 import re
 import shlex
@@ -31,7 +31,7 @@ START_S_MAX = 15.0
 
 
 def causes_in_corosync(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
-    """Yield why corosync gives this node no quorum, the reason before what follows from it."""
+    """Yield why corosync gives this node no quorum, starting with the root cause."""
     if status["mode"] != "cluster":
         return
     troubles = [
@@ -69,7 +69,7 @@ def causes_in_corosync(status: NodeReport, corosync: Corosync) -> Iterator[Advic
 
 
 def _check_newcomer(status: NodeReport) -> Advice | None:
-    """Return what a newcomer waits for; None if the node is none, or something else comes first."""
+    """Return what a newcomer waits for; None for other nodes, or if corosync has no ring yet."""
     newcomer = status.get("newcomer")
     if newcomer is None or not any(member["in_ring"] for member in status["members"]):
         return None
@@ -115,7 +115,7 @@ _NO_CONF: ConfReport = {
 
 
 def _conf(status: NodeReport) -> ConfReport:
-    """Return what is known of corosync.conf; an older daemon does not say."""
+    """Return the report about corosync.conf; an empty one if an old daemon does not send it."""
     return status.get("corosync_conf") or _NO_CONF
 
 
@@ -259,7 +259,7 @@ def _what_restores_quorum(present: int, needed: int, absent: list[MemberReport])
 
 
 def concerns_with_corosync(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
-    """Yield what is wrong with the configuration, and a quorum device that does not help."""
+    """Yield problems of corosync's configuration, and of the quorum device."""
     yield from _check_device(status, corosync)
     conf = _conf(status)
     tree, host, used = _versions(status)
@@ -302,8 +302,8 @@ def concerns_with_corosync(status: NodeReport, corosync: Corosync) -> Iterator[A
     elif corosync.awaits_restart:
         yield Advice(
             "corosync-conf",
-            f"corosync has to be restarted: it reads {join_words(corosync.awaits_restart)} only "
-            "then",
+            f"corosync has to be restarted: it reads {join_words(corosync.awaits_restart)} only at "
+            "its start",
             ("nodes may be read-only until the last one has restarted",),
             ("systemctl restart corosync   # on all nodes",),
         )
@@ -410,7 +410,7 @@ def _check_edited_host(status: NodeReport) -> Advice:
 def _check_sample() -> Advice:
     return Advice(
         "sample",
-        "corosync has Debian's sample configuration: this host is in no cluster",
+        "corosync has Debian's sample configuration: this host is not in a cluster",
         ("its address there is 127.0.0.1, so no other host can join",),
         (
             "pmxcfs-ctl cluster create NAME",
@@ -420,7 +420,7 @@ def _check_sample() -> Advice:
 
 
 def _check_missing_conf(status: NodeReport) -> Advice:
-    """Report a corosync.conf that the tree lacks, since a start looks for it there."""
+    """Report that the tree has no corosync.conf, which a start needs to join the cluster."""
     restore = f"cp {HOST_CONF} {TREE_CONF}"
     if status["mode"] == "cluster":
         return Advice(

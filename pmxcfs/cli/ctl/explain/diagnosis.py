@@ -1,4 +1,4 @@
-"""Why a node is read-only, what else needs attention, and which commands fix it.
+"""Finds out why a node is read-only, what else needs attention, and which commands fix it.
 
 The input is what the daemon reports of itself (``status --json``) and what corosync reports. Each
 finding is in an operator's words, with the commands to run next.
@@ -30,16 +30,16 @@ from pmxcfs.cli.output import bytes_text, duration, join_words, percent, period,
 NEAR_LIMIT_PERCENT = 80
 FREE_BYTES_MIN = 64 * 1024 * 1024
 SHARED_MEMORY_BYTES_MIN = 4 * 1024 * 1024
-"""A client and the service share about three buffers of 1 MiB."""
+"""The free space that /dev/shm needs. Each IPC client takes about three buffers of 1 MiB."""
 
 WAIT_S_NORMAL = 2.0
 """A step of a synchronisation, or a local change, takes less than this."""
 
 METRICS_AGE_S_NORMAL = 45
-"""A node sends its metrics every 10 s, once pvestatd runs on it."""
+"""Older metrics are suspicious, because pvestatd sends new ones every 10 s."""
 
 CLOCK_S_NORMAL = 60
-"""Messages of a busy node are late by some seconds; locks expire after 120."""
+"""How far clocks may differ. Messages can be late by seconds, and locks expire after 120 s."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class Findings:
     Attributes:
         causes: why changes are refused or wait; empty if the node is writable.
         concerns: what needs attention although the node is writable.
-        notices: what is worth knowing, and no fault.
+        notices: what is worth knowing, although it is not a fault.
     """
 
     causes: tuple[Advice, ...]
@@ -69,13 +69,13 @@ def findings(status: NodeView, corosync: Corosync) -> Findings:
     causes += [*_check_sync(status, is_cut_off=bool(causes)), *_check_database(status)]
     causes += _check_callers(status)
     if not causes and not status["writable"]:
-        sentence = "changes were refused a moment ago; the reason is gone by now"
+        sentence = "changes were refused a moment ago, but the reason has gone away"
         causes.append(Advice("unknown", sentence, (), ("pmxcfs-ctl status", LOGS)))
     return Findings(tuple(causes), tuple(_concerns(status, corosync)), tuple(_notices(status)))
 
 
 def _wait_sentence(wait: WaitReport) -> str:
-    """Return who is waited for, for how long, and why."""
+    """Return a sentence that says whom this node waits for, for how long, and why."""
     whom = join_words([str(each) for each in wait["waits_for"]])
     return f"waiting for {whom} for {duration(wait['waited_s'])}: {wait['what']}"
 
@@ -153,10 +153,10 @@ def _check_sync(status: NodeReport, *, is_cut_off: bool) -> Iterator[Advice]:
         sentence = "the nodes are synchronising their trees: changes wait, and get EBUSY after 10 s"
         yield Advice("not-synced", sentence, waited, _commands_for(wait, status))
     elif mode == "start" and not is_cut_off:
-        sentence = "not a member of the group yet: changes wait until it has joined"
+        sentence = "this node is not in the group yet: changes wait until it has joined"
         yield Advice("joining", sentence, waited, ("corosync-cpgtool", LOGS))
     elif mode == "leave" and database == "writable":
-        sentence = "leaving the group, to rejoin by itself and catch up"
+        sentence = "this node is leaving the group, and will rejoin by itself to catch up"
         yield Advice("leaving", sentence, waited, (LOGS,))
     elif mode == "version-error":
         yield Advice(
@@ -166,7 +166,7 @@ def _check_sync(status: NodeReport, *, is_cut_off: bool) -> Iterator[Advice]:
             (LOGS, "apt update && apt full-upgrade", "systemctl restart pve-cluster"),
         )
     elif mode == "error" and database != "failed":
-        sentence = "out of the group until a restart: it could not take over the others' tree"
+        sentence = "this node could not copy the others' tree, and stays out until a restart"
         yield Advice("out", sentence, (), (LOGS, "systemctl restart pve-cluster"))
 
 
@@ -387,7 +387,7 @@ def _check_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
         yield Advice(
             "unmerged-elsewhere",
             f"{name} has changes that the cluster does not have: run pmxcfs-ctl merge there",
-            ("its tree has lost against another one, and is kept on that node",),
+            ("its tree lost a synchronisation, and is kept on that node",),
             (f"ssh -t {argument(name)} pmxcfs-ctl merge",),
         )
     trees = [tree for tree in status.get("lost_trees", ()) if not tree["is_merged"]]
@@ -397,9 +397,9 @@ def _check_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
         when = period(first_s, max(tree["ended_s"] for tree in trees))
         yield Advice(
             "unmerged",
-            f"{status['node']} has changes {when} that the cluster does not have: run pmxcfs-ctl "
-            "merge",
-            ("other nodes had made more changes without these, and their tree has won",),
+            f"{status['node']} has changes made {when} that the cluster does not have: run "
+            "pmxcfs-ctl merge",
+            ("other nodes made more changes meanwhile, so their tree won",),
             ("pmxcfs-ctl merge",),
         )
 
@@ -433,7 +433,7 @@ def _notices(status: NodeReport) -> Iterator[Advice]:
     if kept:
         yield Advice(
             "kept-trees",
-            f"{plural(len(kept), 'older tree')} kept that this node would have lost; remove what "
+            f"{plural(len(kept), 'older tree')} kept beside the database; remove what "
             "you no longer need",
             tuple(kept),
             (f"pmxcfs-db diff {kept[-1]} {status['database']['path']}", "pmxcfs-db files"),
@@ -465,7 +465,7 @@ def _check_strangers(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_set_aside(status: NodeReport) -> Iterator[Advice]:
-    """Name what programs have written, and what a start could not put into the tree."""
+    """Report files and journals that a start has set aside instead of adding them to the tree."""
     if journals := status.get("left_out_journals"):
         yield Advice(
             "left-out-journal",
