@@ -10,12 +10,13 @@ from contextlib import (
     nullcontext,
 )
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
 
 from pmxcfs.admin.answers import Answers
-from pmxcfs.admin.control import CONTROL_NAME, SOCKET_NAME, ControlSocket, StatusSocket
+from pmxcfs.admin.control import CONTROL_NAME, SOCKET_NAME, ControlClients, send_line, serve_socket
 from pmxcfs.admin.metrics_listener import MetricsListener
 from pmxcfs.admin.parts import Parts
 from pmxcfs.admin.state import node_name
@@ -301,7 +302,8 @@ async def _own_address(options: Options, replica: Replica) -> str | None:
 async def _serve(process: _Process, parts: Parts) -> None:
     """Serve the mount and, beside it, the management tools; stop in reverse order."""
     options, gid, replica = parts.options, process.gid, parts.driver.replica
-    answers = Answers(parts)
+    answers, run_dir = Answers(parts), options.run_dir
+    control = ControlClients(answers.all())
     is_served = trio.Event()
     async with (
         open_mount(
@@ -320,8 +322,10 @@ async def _serve(process: _Process, parts: Parts) -> None:
         services.start_soon(parts.status.tell_others_soon)
         services.start_soon(process.supervisor.tell_progress)
         await services.start(parts.ipc.run)  # first, since clients of the next two may then use it
-        await services.start(StatusSocket(options.run_dir / SOCKET_NAME, gid, answers.line).run)
-        await services.start(ControlSocket(options.run_dir / CONTROL_NAME, gid, answers.all()).run)
+        await services.start(
+            serve_socket, run_dir / SOCKET_NAME, gid, partial(send_line, answers.line)
+        )
+        await services.start(serve_socket, run_dir / CONTROL_NAME, gid, control.serve)
         if options.metrics_listen is not None:
             await services.start(MetricsListener(options.metrics_listen, answers.metrics).run)
         is_served.set()

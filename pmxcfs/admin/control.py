@@ -104,44 +104,25 @@ def parse_request(line: bytes, *, is_root: bool) -> Request:
     return Request(value["request"], is_root, arguments)
 
 
-class StatusSocket:
-    """A unix socket that sends ``line()`` to each client. Root and group ``gid`` may connect."""
-
-    def __init__(self, path: Path, gid: int, line: Callable[[], bytes]) -> None:
-        self._path = path
-        self._gid = gid
-        self._line = line
-
-    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled."""
-        await _serve_for_good(self._path, self._gid, self._serve, task_status.started)
-
-    async def _serve(self, client: trio.SocketStream) -> None:
-        with trio.move_on_after(CLIENT_WAIT_S_MAX):
-            try:
-                await client.send_all(self._line())
-            except _GONE:
-                log.debug("a client of the status socket has disconnected")
-        await trio.aclose_forcefully(client)
+async def send_line(line: Callable[[], bytes], client: trio.SocketStream) -> None:
+    """Serve a client of the status socket, which gets one line."""
+    with trio.move_on_after(CLIENT_WAIT_S_MAX):
+        try:
+            await client.send_all(line())
+        except _GONE:
+            log.debug("a client of the status socket has disconnected")
+    await trio.aclose_forcefully(client)
 
 
-class ControlSocket:
-    """A unix socket that passes each request to the answerer of its name.
+class ControlClients:
+    """Serves the clients of the control socket: each request goes to the answerer of its name."""
 
-    Root and the group ``gid`` may connect.
-    """
-
-    def __init__(self, path: Path, gid: int, answerers: Mapping[str, Answerer]) -> None:
-        self._path = path
-        self._gid = gid
+    def __init__(self, answerers: Mapping[str, Answerer]) -> None:
         self._answerers = answerers
         self._clients = {True: 0, False: 0}
 
-    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled."""
-        await _serve_for_good(self._path, self._gid, self._serve, task_status.started)
-
-    async def _serve(self, client: trio.SocketStream) -> None:
+    async def serve(self, client: trio.SocketStream) -> None:
+        """Read a client's request, answer it, and close the connection."""
         try:
             with self._place(is_root=_is_root(client)) as is_root:
                 await self._answer(client, is_root=is_root)
@@ -241,13 +222,13 @@ def _is_root(client: trio.SocketStream) -> bool:
     return bool(uid == 0)
 
 
-async def _serve_for_good(
+async def serve_socket(
     path: Path,
     gid: int,
     serve: Callable[[trio.SocketStream], Awaitable[object]],
-    tell_started: Callable[[], None],
+    task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> NoReturn:
-    """Listen at a path, and retry if that fails. The file system works without the socket."""
+    """Serve a unix socket until cancelled. If it cannot be created, count as started and retry."""
     is_started = False
     while True:
         with ExitStack() as stack:
@@ -259,11 +240,11 @@ async def _serve_for_good(
                 if is_started:
                     log.info("listening on the socket now", path=str(path))
                 else:
-                    tell_started()
+                    task_status.started()
                 await trio.serve_listeners(serve, [listener])
         if not is_started:
             log.warning("cannot listen on a socket, trying again", path=str(path), error=reason)
-            tell_started()
+            task_status.started()
             is_started = True
         await sleep_until_tick(IDLE_PERIOD_S)
 

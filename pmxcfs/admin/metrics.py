@@ -170,7 +170,7 @@ class NodeCollector(Collector):
         yield histogram(
             "pmxcfs_database_commit_duration_seconds",
             "Duration of storing changes, usually in the journal.",
-            driver.commits,
+            driver.committer.durations,
         )
         yield histogram(
             "pmxcfs_database_sync_duration_seconds",
@@ -279,7 +279,7 @@ def _disk() -> Families:
 
 
 def gauge(name: str, text: str, value: float) -> Metric:
-    """Return a gauge."""
+    """Return a gauge without labels."""
     return GaugeMetricFamily(name, text, value=value)
 
 
@@ -292,7 +292,7 @@ def gauges(name: str, text: str, label: str, values: Labelled) -> Metric:
 
 
 def counter(name: str, text: str, value: float) -> Metric:
-    """Return a counter; ``_total`` is appended to its name."""
+    """Return a counter without labels; ``_total`` is appended to its name."""
     return CounterMetricFamily(name, text, value=value)
 
 

@@ -214,7 +214,7 @@ def _tree(replica: Replica) -> TreeReport:
 def _database(parts: Parts, files: Files) -> DatabaseReport:
     driver, storage, disk = parts.driver, parts.storage, parts.driver.replica.disk
     state = "waiting" if driver.waiting is not None else disk.name.lower()
-    reason = driver.waiting.error if driver.waiting is not None else driver.storage_refusal
+    reason = driver.waiting.error if driver.waiting is not None else driver.committer.refusal
     since_s = driver.replica.disk_moment.since_s
     return {
         "path": str(parts.options.database),

@@ -55,7 +55,7 @@ class Admission:
         """Return once it is safe for this node to join the group with its tree."""
         is_logged = False
         while True:
-            await self._driver.wait_until_writable()
+            await self._driver.committer.may_join.wait()
             running, text = await self._running(), self._host_text()
             match judge(tree_cluster(self._driver.replica), cluster_of(text), running):
                 case JoinDecision.JOIN:

@@ -53,7 +53,7 @@ class Committer:
 
     Attributes:
         waiting: the batch that waits for the database.
-        over: an event that is set except while changes are refused until the database recovers.
+        may_join: an event that is set unless changes are refused until the database recovers.
         failed: an event that is set once the storage has failed for good.
         refusal: why changes are refused; None while they are not.
         durations: how long it took to store each batch.
@@ -68,8 +68,8 @@ class Committer:
         self.waiting: Batch | None = None
         self.refusal: StorageError | None = None
         self.failed = trio.Event()
-        self.over = trio.Event()
-        self.over.set()
+        self.may_join = trio.Event()
+        self.may_join.set()
 
     def commit(self, effects: list[Effect]) -> list[Effect]:
         """Store a batch; if one of its changes has to wait, the whole batch does.
@@ -135,7 +135,7 @@ class Committer:
         log.critical(
             "cannot write to the database: refusing changes until it works again", error=str(error)
         )
-        self.over = trio.Event()
+        self.may_join = trio.Event()
         self.refusal = error
         return self._replica.on_disk_refusing(self._clock())
 
@@ -182,7 +182,7 @@ class Committer:
 
     def _recovered(self) -> list[Effect]:
         log.warning("the database works again: accepting changes")
-        self.over.set()
+        self.may_join.set()
         self.refusal = None
         return self._replica.on_disk_writable(self._clock())
 
@@ -190,7 +190,7 @@ class Committer:
         if self._replica.disk is DiskState.FAILED:
             return self._refused(effects, [])
         log.critical("the database failed: refusing changes until a restart", error=str(error))
-        self.over.set()
+        self.may_join.set()
         self.failed.set()
         self._replica.revert_past(self._past_record)
         self.refusal = error

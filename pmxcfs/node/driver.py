@@ -17,7 +17,7 @@ from typing import Protocol
 import trio
 
 from pmxcfs.conf.gate import ConfGate
-from pmxcfs.errors import OperationError, StorageError, TemporaryStorageError
+from pmxcfs.errors import OperationError, StorageError
 from pmxcfs.ids import LOCAL_NODE_ID, Member, value
 from pmxcfs.log import get_logger
 from pmxcfs.loop.coroutines import Future
@@ -28,7 +28,6 @@ from pmxcfs.node.callers import (
 )
 from pmxcfs.node.committer import Batch, Committer
 from pmxcfs.node.fsync import Fsyncs
-from pmxcfs.process.counts import Durations
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.events import (
     Answer,
@@ -165,6 +164,7 @@ class Driver:
         fsync_wait_s: how long ``fsync`` waits for a majority of the nodes; 0 if it never does.
 
     Attributes:
+        committer: stores the changes, and knows whether the database takes them.
         conf_gate: checks each new corosync.conf of a local caller.
         fsyncs: lets callers wait until acknowledged changes are on disk.
         caller_count: how many local callers wait for the group.
@@ -187,7 +187,7 @@ class Driver:
         self.wiring = Wiring()
         self.fsyncs = Fsyncs(self, sync_disk, fsync_wait_s)
         self._steady_clock = steady_clock
-        self._committer = Committer(replica, storage, lambda: int(clock()))
+        self.committer = Committer(replica, storage, lambda: int(clock()))
         self._clock = clock
         self._now_s = -1
         self._last_ticket = Ticket(0)
@@ -208,22 +208,12 @@ class Driver:
     @property
     def waiting(self) -> Batch | None:
         """The batch that waits for the database. All later events wait behind it."""
-        return self._committer.waiting
-
-    @property
-    def storage_refusal(self) -> StorageError | None:
-        """Why the database refuses changes, for a while or for good; None if it accepts them."""
-        return self._committer.refusal
+        return self.committer.waiting
 
     @property
     def queued(self) -> int:
         """The number of events and requests that wait for the database."""
         return len(self._inbox)
-
-    @property
-    def commits(self) -> Durations:
-        """The number and the durations of successful commits."""
-        return self._committer.durations
 
     @property
     def needs_time(self) -> bool:
@@ -322,7 +312,7 @@ class Driver:
         Called from within an effect, or while the database takes nothing, it only queues them.
         """
         self._inbox.extend(events)
-        if self._committer.waiting is not None:
+        if self.committer.waiting is not None:
             self._queued_bytes += sum(map(_size_bytes, events))
             if self._queued_bytes > WAITING_BYTES_MAX:
                 log.warning(
@@ -333,30 +323,15 @@ class Driver:
 
     def retry(self) -> None:
         """Continue after an attempt to write to the database."""
-        self._pump(self._committer.retry)
+        self._pump(self.committer.retry)
 
     def stop_waiting(self) -> None:
         """Refuse the waiting batch, and all changes until ``retry`` succeeds."""
-        self._pump(self._committer.stop_waiting)
-
-    def start_refusing(self, error: TemporaryStorageError) -> None:
-        """Refuse all changes until ``retry`` succeeds. Only call this before joining the group."""
-        self._committer.refuse(error)
+        self._pump(self.committer.stop_waiting)
 
     def on_storage_failed(self, error: StorageError) -> None:
         """Refuse all changes until a restart, because the database is broken."""
-        self._pump(lambda: self._committer.fail(error))
-
-    async def wait_for_failure(self) -> None:
-        """Return once the database has failed for good."""
-        await self._committer.failed.wait()
-
-    async def wait_until_writable(self) -> None:
-        """Return once changes are not refused because of the database.
-
-        A group must not be joined before that.
-        """
-        await self._committer.over.wait()
+        self._pump(lambda: self.committer.fail(error))
 
     @property
     def is_settled(self) -> bool:
@@ -378,7 +353,7 @@ class Driver:
         Not to be called while in a group, nor while a batch waits for the database.
         """
         self._pump(
-            lambda: self._committer.commit(
+            lambda: self.committer.commit(
                 self.replica.reset_for_join(corosync_conf, int(self._clock()))
             )
         )
@@ -392,7 +367,7 @@ class Driver:
         if self._is_pumping:
             return
         self._is_pumping = True
-        committer = self._committer
+        committer = self.committer
         has_events = begin is not None  # a request alone changes nothing before it comes back
         try:
             if begin is not None:

@@ -118,7 +118,7 @@ async def run_storage(
     """Write to the open database, sync the journal, and keep the tree if the database is lost."""
     storage = stored.storage
     if isinstance(storage.trouble, FullDiskError):  # unlike a lock, that is not worth waiting for
-        driver.start_refusing(storage.trouble)
+        driver.committer.refuse(storage.trouble)
     async with trio.open_nursery() as nursery:
         await nursery.start(_watch, stored)
         nursery.start_soon(syncs.run)
@@ -167,7 +167,7 @@ async def _is_lost(stored: OpenStorage, driver: Driver) -> bool:
 
 async def _keep_tree_on_failure(stored: OpenStorage, driver: Driver) -> None:
     """Save the tree as a file once the database has failed, because a restart would lose it."""
-    await driver.wait_for_failure()
+    await driver.committer.failed.wait()
     while stored.kept_trees.rescued is None:
         await _keep(stored, driver)
         await trio.sleep(RETRY_PERIOD_S)  # no room, perhaps

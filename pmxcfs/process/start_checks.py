@@ -12,7 +12,7 @@ import shlex
 import socket
 import stat
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from errno import ECONNABORTED, ENOTCONN
 from pathlib import Path
 
@@ -102,11 +102,7 @@ def check_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
 
 def check_address(name: str) -> Iterator[Advice]:
     """Yield a problem if the host's name has no usable address. Takes some seconds at most."""
-    found: list[str | None] = []
-    lookup = threading.Thread(target=lambda: found.append(resolve(name)), daemon=True)
-    lookup.start()
-    lookup.join(ANSWER_S_MAX)
-    if not found or found[0] is None:
+    if _in_time(lambda: resolve(name)) is None:
         yield _no_address(name)
 
 
@@ -273,15 +269,21 @@ def _check_files_below(mountpoint: Path) -> Iterator[Advice]:
 
 def _is_dead(mountpoint: Path) -> bool:
     """Whether the server of a mount is gone; one that hangs is not dead."""
-    errors: list[int | None] = []
 
-    def look() -> None:
+    def look() -> bool:
         try:
             os.statvfs(mountpoint)  # stat might be answered from the kernel's cache
         except OSError as error:
-            errors.append(error.errno)
+            return error.errno in _DEAD
+        return False
 
-    looking = threading.Thread(target=look, daemon=True, name="looks at the mount")
-    looking.start()
-    looking.join(ANSWER_S_MAX)
-    return any(errno in _DEAD for errno in errors)
+    return bool(_in_time(look))
+
+
+def _in_time(call: Callable[[], object]) -> object:
+    """Return the result of a call that may hang; None if it takes longer than ``ANSWER_S_MAX``."""
+    results: list[object] = []
+    thread = threading.Thread(target=lambda: results.append(call()), daemon=True)
+    thread.start()
+    thread.join(ANSWER_S_MAX)
+    return results[0] if results else None

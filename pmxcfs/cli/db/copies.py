@@ -19,7 +19,6 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from typing import Self
 from urllib.parse import quote
 
 import apsw
@@ -222,53 +221,21 @@ def files_of(database: Path) -> list[Path]:
     return [path for path in paths if path.exists()]
 
 
-class PrivateConnection:
-    """A connection to a private copy, which may be changed by reading it.
-
-    Every method raises StorageError where SQLite can't do it, in SQLite's words.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self._connection = _open(path, apsw.SQLITE_OPEN_READWRITE)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._connection.close(True)
-
-    def schema_faults(self) -> list[str]:
-        """Return the problems of the schema; see ``opening.schema_faults``."""
+@contextmanager
+def private_connection(copy: Path) -> Iterator[apsw.Connection]:
+    """Open a private copy, with its log merged into it; SQLite's errors become StorageError."""
+    connection = _open(copy, apsw.SQLITE_OPEN_READWRITE)
+    try:
         with _storage_errors():
-            return opening.schema_faults(self._connection)
+            _merge_log(connection)
+            yield connection
+    finally:
+        connection.close(True)
 
-    def page_faults(self, at_most: int) -> list[str]:
-        """Return the problems of the pages; see ``opening.page_faults``."""
-        with _storage_errors():
-            return opening.page_faults(self._connection, at_most)
 
-    def page_count(self) -> int:
-        """Return the length of the database, in pages."""
-        return int(next(self.select("PRAGMA page_count"))[0])
-
-    def select(self, statement: str) -> Iterator[opening.Row]:
-        """Yield rows one by one; those before a damaged page come before the error."""
-        with _storage_errors():
-            yield from self._connection.execute(statement)
-
-    def empty_log(self) -> None:
-        """Merge the write-ahead log into the file."""
-        with _storage_errors():
-            # Only a connection that has read something knows that there is a log.
-            self._connection.pragma("schema_version")
-            self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
-
-    def remove_mark(self) -> None:
-        """Remove the mark that connects a database with its journal."""
-        with _storage_errors():
-            if self._connection.pragma("user_version"):
-                self._connection.pragma("user_version", 0)
-                self._connection.pragma("application_id", 0)
+def _merge_log(connection: apsw.Connection) -> None:
+    connection.pragma("schema_version")  # only a connection that has read knows of the log
+    connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
 
 
 def _copy_through_sqlite(original: Path, copy: Path) -> bool:
@@ -311,9 +278,11 @@ def _copy_bytes(original: Path, copy: Path, *, without_log: bool) -> bool:
 def _copy_as_one_file(original: Path, copy: Path) -> None:
     copy_database(original, copy)
     try:
-        with PrivateConnection(copy) as connection:
-            connection.remove_mark()
-            connection.empty_log()
+        with private_connection(copy) as connection:
+            if connection.pragma("user_version"):  # the mark that connects it with a journal
+                connection.pragma("user_version", 0)
+                connection.pragma("application_id", 0)
+                _merge_log(connection)
     except StorageError as error:
         raise StorageError(f"{original} is damaged: {error}; see pmxcfs-db check") from error
     if any(path != copy and path.stat().st_size for path in files_of(copy)):

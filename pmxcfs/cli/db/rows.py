@@ -12,7 +12,7 @@ from typing import TypeAlias
 
 from pmxcfs.cli.db import carving
 from pmxcfs.cli.db.carving import AT_ENCODING, MAGIC, UTF8, Cell, Image, Value
-from pmxcfs.cli.db.copies import PrivateConnection
+from pmxcfs.cli.db.copies import private_connection
 from pmxcfs.cli.output import printable
 from pmxcfs.errors import StorageError
 from pmxcfs.storage import opening
@@ -165,12 +165,15 @@ def read_contents(copy: Path) -> Contents:
     problems = _problems_of(image, copy.stat().st_size)
     rows: list[Row] = []
     try:
-        with PrivateConnection(copy) as connection:
-            connection.empty_log()
-            problems += _problems_for_sqlite(connection)
-            if connection.page_count() and not _is_suspect(problems):
-                rows = [Row(*values) for values in connection.select(opening.SELECT)]
-                problems += _problems_without_rows(rows, connection.page_count(), image.page_size)
+        with private_connection(copy) as connection:
+            if faults := opening.schema_faults(connection):
+                problems += [refusal(Kind.SCHEMA, fault) for fault in faults]
+            else:
+                faults = opening.page_faults(connection, PAGE_FAULTS_MAX)
+                problems += [refusal(Kind.CORRUPT, fault) for fault in faults]
+            if not _is_suspect(problems) and (page_count := connection.pragma("page_count")):
+                rows = [Row(*values) for values in connection.execute(opening.SELECT)]
+                problems += _problems_without_rows(rows, page_count, image.page_size)
     except StorageError as error:
         if not _is_suspect(problems):
             problems.append(refusal(Kind.CORRUPT, f"SQLite cannot read it: {error}"))
@@ -237,16 +240,10 @@ def _problems_of(image: Image, size: int) -> list[DatabaseProblem]:
     return problems
 
 
-def _problems_for_sqlite(connection: PrivateConnection) -> list[DatabaseProblem]:
-    if faults := connection.schema_faults():
-        return [refusal(Kind.SCHEMA, fault) for fault in faults]
-    return [refusal(Kind.CORRUPT, fault) for fault in connection.page_faults(PAGE_FAULTS_MAX)]
-
-
 def _problems_without_rows(
     rows: list[Row], page_count: int, page_bytes: int
 ) -> list[DatabaseProblem]:
-    if rows or page_count == 0:
+    if rows:
         return []
     if page_count > opening.pages_without_rows(page_bytes):
         return [refusal(Kind.NO_ROWS, "its table is empty, but had rows")]

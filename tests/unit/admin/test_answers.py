@@ -182,8 +182,12 @@ async def test_values_are_listed_by_node_and_key_without_their_content(node):
     assert reply == {"values": {"node1": {"key": {"version": 0, "size": 12}}}}
 
 
-async def test_metrics_are_handed_on_as_they_are(node):
-    assert await node.ask("metrics", is_root=False) == {"metrics": "pmxcfs_up 1\n"}
+async def test_metrics_are_collected_once_a_second_at_most(node, monkeypatch, autojump_clock):
+    texts = iter([b"pmxcfs_up 1\n", b"pmxcfs_up 2\n"])
+    monkeypatch.setattr("pmxcfs.admin.metrics.generator", lambda parts: texts.__next__)
+    assert await node.ask("metrics") == await node.ask("metrics") == {"metrics": "pmxcfs_up 1\n"}
+    await trio.sleep(1)
+    assert await node.ask("metrics") == {"metrics": "pmxcfs_up 2\n"}
 
 
 async def test_debug_lines_are_switched_by_root_only(node):

@@ -13,8 +13,9 @@ from pmxcfs.admin.control import (
     CLIENTS_MAX,
     REQUEST_BYTES_MAX,
     Answerer,
-    ControlSocket,
+    ControlClients,
     RefusedError,
+    serve_socket,
 )
 
 NOBODY = 65534
@@ -56,7 +57,7 @@ WORDS = {
 @pytest.fixture
 async def path(tmp_path, nursery):
     path = tmp_path / "control.sock"
-    await nursery.start(ControlSocket(path, os.getgid(), WORDS).run)
+    await nursery.start(serve_socket, path, os.getgid(), ControlClients(WORDS).serve)
     return path
 
 

@@ -1,10 +1,11 @@
 """The status socket: one line for whoever connects."""
 
 import os
+from functools import partial
 
 import trio
 
-from pmxcfs.admin.control import StatusSocket
+from pmxcfs.admin.control import send_line, serve_socket
 from pmxcfs.node.timer import IDLE_PERIOD_S
 from tests.logs import capture_logs
 
@@ -18,7 +19,7 @@ async def test_a_leftover_socket_is_replaced_and_ours_is_removed(tmp_path):
     path = tmp_path / "status.sock"
     path.touch()
     async with trio.open_nursery() as nursery:
-        await nursery.start(StatusSocket(path, os.getgid(), lambda: b"x\n").run)
+        await nursery.start(serve_socket, path, os.getgid(), partial(send_line, lambda: b"x\n"))
         assert await read_all(path) == b"x\n"
         nursery.cancel_scope.cancel()
     assert not path.exists()
@@ -27,7 +28,9 @@ async def test_a_leftover_socket_is_replaced_and_ours_is_removed(tmp_path):
 async def test_without_room_for_it_the_socket_is_tried_again(tmp_path, nursery, autojump_clock):
     place = tmp_path / "run"
     with capture_logs() as logs:
-        await nursery.start(StatusSocket(place / "status.sock", 0, lambda: b"line").run)
+        await nursery.start(
+            serve_socket, place / "status.sock", 0, partial(send_line, lambda: b"line")
+        )
         place.mkdir()
         await trio.sleep(IDLE_PERIOD_S + 1)
         assert (place / "status.sock").is_socket()
@@ -36,8 +39,9 @@ async def test_without_room_for_it_the_socket_is_tried_again(tmp_path, nursery, 
 
 async def test_a_client_that_does_not_read_is_let_go(tmp_path, nursery, autojump_clock):
     path = tmp_path / "status.sock"
-    socket = StatusSocket(path, os.getgid(), lambda: b"x" * 10_000_000)
-    await nursery.start(socket.run)
+    await nursery.start(
+        serve_socket, path, os.getgid(), partial(send_line, lambda: b"x" * 10_000_000)
+    )
     async with await trio.open_unix_socket(str(path)) as stream:
         await stream.receive_some(1)
         await trio.sleep(6)

@@ -126,10 +126,10 @@ def test_a_final_failure_ends_the_refusal_that_was_to_be_temporary(scene):
     scene.disk.refusal = {"commit": LOCKED, "probe": LOCKED}
     scene.committer.commit(scene.effects())
     scene.committer.stop_waiting()
-    assert not scene.committer.over.is_set()
+    assert not scene.committer.may_join.is_set()
     scene.disk.refusal["probe"] = BROKEN
     scene.committer.retry()
-    assert scene.committer.over.is_set()
+    assert scene.committer.may_join.is_set()
     assert scene.replica.disk is DiskState.FAILED
 
 

@@ -116,7 +116,7 @@ async def test_if_the_database_takes_nothing_callers_get_an_error_until_it_does(
                 await driver.submit(Create(b"a"))
             assert refusal.value.errno == errno.EIO
             assert driver.replica.disk is DiskState.REFUSING
-        await driver.wait_until_writable()
+        await driver.committer.may_join.wait()
         await driver.submit(Create(b"b"))
     assert scene.saved() == {"b"}
 
