@@ -123,12 +123,12 @@ class NodeCollector(Collector):
         yield counter(
             "pmxcfs_applied_operations",
             "Changes applied to the tree, from all nodes.",
-            replica.applied,
+            replica.application.applied,
         )
         yield counter(
             "pmxcfs_applied_bytes",
             "Bytes that programs on all nodes have written to files.",
-            replica.applied_bytes,
+            replica.application.applied_bytes,
         )
 
     def _requests(self) -> Families:

@@ -102,7 +102,7 @@ def status_report(
             "callers_max": CALLERS_MAX,
             "held_back": replica.held,
             "behind_database": driver.queued,
-            "for_quorum": replica.delayed,
+            "for_quorum": replica.monitor.delayed,
         },
         "kept_trees": files.kept_trees,
         "left_out_journals": files.left_out_journals,
@@ -132,7 +132,7 @@ def _sync(replica: Replica, status: StatusDriver) -> SyncReport:
     return {
         "mode": sync_word(replica.mode),
         "since_s": replica.sync_moment.since_s,
-        "stuck": replica.is_stuck,
+        "stuck": replica.monitor.is_stuck,
         "leader": replica.source,
         "status_group": None if replica.is_standalone else sync_word(status.node.mode),
     }
@@ -180,7 +180,7 @@ def _member(
         "addresses": () if host is None else host.addresses,
         "is_invited": host is not None and host.is_invited,
         "votes": node.votes,
-        "in_ring": node.node_id in replica.ring,
+        "in_ring": node.node_id in replica.monitor.ring,
         "in_group": bool(pids),
         "pid": pids[0] if pids else None,
         "in_status_group": membership.is_online(node.node_id),
@@ -258,7 +258,7 @@ def node_name(node_id: int | None, replica: Replica, membership: ClusterMembers)
 
 def _waits(parts: Parts, now_s: int) -> Iterable[WaitReport]:
     driver, status = parts.driver, parts.status
-    groups = (("tree", driver.replica.waiting), ("status", status.node.waiting))
+    groups = (("tree", driver.replica.monitor.waiting), ("status", status.node.waiting))
     for who, waiting in () if driver.replica.is_standalone else groups:
         if waiting is not None:
             yield {

@@ -89,11 +89,11 @@ class Committer:
         try:
             self._write(effects, changes)
         except TemporaryStorageError as error:
-            self._replica.revert(changes, self._clock())
+            self._replica.memdb.revert(changes, self._clock())
             self.waiting = Batch(effects, changes, error, self._clock())
             return []
         except StorageError as error:
-            self._replica.revert(changes, self._clock())
+            self._replica.memdb.revert(changes, self._clock())
             return self._failed(effects, error)
         return effects
 
@@ -177,7 +177,7 @@ class Committer:
         assert batch is not None
         if batch.failures:
             log.info("the waiting changes are in the database now")
-        self._replica.redo(batch.changes, self._clock())
+        self._replica.memdb.redo(batch.changes, self._clock())
         return batch.effects
 
     def _recovered(self) -> list[Effect]:

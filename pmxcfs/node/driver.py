@@ -268,7 +268,7 @@ class Driver:
         answer: Future[int | None] = Future()
         ticket = self.begin(operation, answer.set)
         if not answer.is_done:
-            self._awaited.append((monotonic() + self.replica.own_message_s_max, answer))
+            self._awaited.append((monotonic() + self.replica.monitor.own_message_s_max, answer))
             self.caller_count += 1
             self._callers_bytes += size_bytes
             try:
@@ -455,7 +455,7 @@ class Driver:
         return was_queued or self.replica.withdraw(ticket)
 
     def _log_and_give_up(self, ticket: Ticket, operation: Operation) -> int:
-        culprits = self.replica.culprits if self.waiting is None else ["our database"]
+        culprits = self.replica.monitor.culprits if self.waiting is None else ["our database"]
         result = self.give_up(ticket, operation)
         log.warning(
             "gave up waiting: the change may have been made"
@@ -463,7 +463,7 @@ class Driver:
             else "gave up waiting: the change was not made",
             operation=type(operation).__name__,
             waits_for=culprits,
-            waited_s=round(self.replica.own_message_s_max),
+            waited_s=round(self.replica.monitor.own_message_s_max),
             waiting=self.caller_count,
         )
         return result

@@ -23,9 +23,9 @@ class Absences:
 
     Attributes:
         together: the nodes that are in sync.
-        left: for each other node, the version that it has certainly, and the one at which it left.
+        left: for each other node, the version that it certainly has, and the one at which it left.
             A node that has come back stays here until it has certainly received our tree.
-        confirmed: the version that the nodes in sync have certainly.
+        confirmed: the version that the nodes in sync certainly have.
     """
 
     def __init__(self, left: Mapping[NodeId, Fork], version: int) -> None:
@@ -62,7 +62,7 @@ class Absences:
         self.together = nodes
 
     def note_copy(self, version: int) -> None:
-        """Record that the tree is a copy now, for whose changes other nodes answer."""
+        """Record that the tree is now a copy, whose changes other nodes are responsible for."""
         self.confirmed = version
         self.left = {node: Fork(version, fork.possible) for node, fork in self.left.items()}
 
@@ -72,7 +72,7 @@ class Absences:
         return max((fork.certain for fork in forks if fork.certain <= fork.possible), default=0)
 
     def fork_with(self, nodes: AbstractSet[NodeId], version: int) -> Fork:
-        """Return where nodes that have one tree have probably parted from ours, at this version.
+        """Return the likely version at which these nodes, which share one tree, parted from ours.
 
         They may have got more than they had when they left, from any node that left later.
         """

@@ -1,4 +1,4 @@
-"""Keeps a daemon that arrives read-only until it has met the daemons of all hosts in the ring.
+"""Keeps a daemon read-only after it gains quorum, until it has met all daemons in the ring.
 
 corosync's quorum counts hosts, not daemons. While the daemons of all hosts are restarted, each is
 alone in a quorate ring for a moment. If they accepted changes then, all but one would lose them
@@ -24,9 +24,9 @@ class Arrival:
     """Decides when a daemon that has quorum may accept changes.
 
     Attributes:
-        is_complete: whether it may.
+        is_complete: whether it may accept changes now.
         awaited: the nodes whose daemons it still waits for; none if it waits for quorum.
-        waited_s: for how long it has waited for them.
+        waited_s: how long it has waited for them.
     """
 
     def __init__(self, *, is_complete: bool) -> None:
@@ -35,17 +35,12 @@ class Arrival:
         self.waited_s = 0.0
 
     def pass_time(self, passed_s: float) -> None:
-        """Process the passing of time; ``follow`` draws the conclusion."""
+        """Process the passing of time. The next call of ``follow`` acts on it."""
         if self.awaited:
             self.waited_s += passed_s
 
     def follow(self, missing: AbstractSet[NodeId], *, is_quorate: bool) -> None:
-        """Process the current state of the cluster.
-
-        Args:
-            missing: the nodes in corosync's ring with whose daemons this one is not in sync.
-            is_quorate: what corosync says.
-        """
+        """Process corosync's quorum, and the nodes of its ring that are not in sync with us."""
         if not is_quorate:
             self.is_complete, self.awaited, self.waited_s = False, frozenset(), 0.0
         elif self.is_complete:

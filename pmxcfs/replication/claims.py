@@ -36,8 +36,8 @@ class _Claim:
     """A claim that was applied.
 
     Attributes:
-        entry: what it has made at its path.
-        moment: an ECHO from then on decides it; None until one is sent.
+        entry: the entry that it has created.
+        moment: an ECHO sent at or after this moment decides it; None until one is sent.
         is_contested: whether the members have changed since, so that the entry may be gone.
         is_lost: whether its ECHO may never come.
     """
@@ -65,11 +65,7 @@ def claimed_path(operation: Operation, changes: Sequence[Change]) -> bytes | Non
 
 
 class Claims:
-    """The claims of local callers that were applied, and are not answered yet.
-
-    Attributes:
-        pending: these claims, by the tickets of their callers.
-    """
+    """The claims of local callers that were applied, and are ``pending`` until an ECHO comes."""
 
     def __init__(self) -> None:
         self.pending: dict[Ticket, _Claim] = {}
@@ -129,7 +125,7 @@ class Claims:
 
 
 def _failure(ticket: Ticket, claim: _Claim) -> list[Effect]:
-    """Return the answer that the outcome is unknown; the kernel forgets what it assumed."""
+    """Return an answer that the outcome is unknown, and make the kernel drop what it assumed."""
     log.warning(
         "refused a lock or a guest's number: the other nodes may not have received the claim",
         path=claim.path.decode(errors="replace"),

@@ -85,11 +85,9 @@ class MessageChain:
         return Point(self._hashed, self._digests[-1])
 
     def begin(self, agreement: bytes, *, is_replaced: bool) -> None:
-        """Begin an era.
+        """Begin an era. ``is_replaced`` says whether another member's tree has replaced ours.
 
-        Args:
-            agreement: identifies it: the same bytes on all members that agree, and on no others.
-            is_replaced: whether another member's tree has replaced ours.
+        ``agreement`` has to be the same on all members that agree, and on no others.
         """
         self.era += 1
         self.replacements += is_replaced
@@ -104,7 +102,7 @@ class MessageChain:
         self.is_open = False
 
     def note(self, sender: Member, count: int) -> None:
-        """Record that message ``count`` of ``sender`` was applied. Part of each change: fast."""
+        """Record that message ``count`` of ``sender`` was applied. This runs for every change."""
         if not self.is_wanted:
             return
         self._pending.append((sender, count))
@@ -223,14 +221,10 @@ class GroupMembers:
         return {member: known.state for member, known in self.table.items() if known.state}
 
     def add_state(self, sender: Member, state: bytes) -> None:
-        """Store a member's state.
-
-        Raises:
-            ProtocolError: the sender is no member, or has sent its state before.
-        """
+        """Store a member's state; raise ProtocolError for a stranger, or for a second state."""
         known = self.table.get(sender)
         if known is None:
-            raise ProtocolError(f"state from {sender}, who is no member")
+            raise ProtocolError(f"state from {sender}, which is not a member")
         if known.state:
             raise ProtocolError(f"second state from {sender}")
         known.state = state
@@ -260,7 +254,7 @@ class Outgoing:
     also across rejoins.
 
     Attributes:
-        message_count: of the last application message.
+        message_count: the number of the last application message.
         repeated: the counts of messages that were sent once more and have not come back since.
     """
 
@@ -319,10 +313,7 @@ class PendingCallers:
     ) -> list[Answer]:
         """Answer the caller of message ``count``, and all who have waited for an earlier one.
 
-        Args:
-            count: the message that came back.
-            result: what became of it.
-            repeated: the messages that were sent again and are still to come.
+        Callers of ``repeated`` messages keep waiting, because those are still to come.
         """
         settled: list[Answer] = []
         for awaited in list(self.ticket_of):

@@ -107,7 +107,7 @@ class LeaveGroup(Effect):
 
 @value(slots=True, unsafe_hash=True)
 class Send(Effect):
-    """A request of an application to send a message without waiting for its result.
+    """An application's request to send a message without waiting for its result.
 
     It never leaves the machine: a numbered Multicast takes its place.
     """
@@ -177,7 +177,7 @@ class RemoveLock(Effect):
 
 @value(frozen=True, slots=True)
 class ChangesDropped(Effect):
-    """Let the next ``fsync`` fail: a synchronisation has dropped changes, if only of a draft."""
+    """Make the next ``fsync`` fail: a synchronisation has dropped changes, perhaps of a draft."""
 
 
 @value(frozen=True, slots=True)
@@ -270,7 +270,7 @@ class Comparison:
 
 
 class Application(Protocol):
-    """State that is equal on all members.
+    """The state that a group replicates, as the protocol machine sees it.
 
     Where a ProtocolError is named, it makes us leave the group and come back by a full
     synchronisation. A StorageError from any of the methods makes us leave it for good.
@@ -294,11 +294,9 @@ class Application(Protocol):
         """Apply a message; all members apply the same messages in the same order.
 
         Args:
-            sender: the member that sent it, perhaps ourselves.
             subtype: the application's own number for the kind of message.
             payload: what follows the 24 bytes of header.
             time_s: the sender's clock when it sent the message.
-            now_s: our clock.
             ticket: the local caller who waits for this message, if there is one.
 
         Raises:
@@ -311,27 +309,19 @@ class Application(Protocol):
         ...
 
     def state(self) -> bytes:
-        """Return a summary or a copy of the state, for the other members.
-
-        Raises:
-            ProtocolError: there is none.
-        """
+        """Return a summary or a copy of the state for the other members; ProtocolError if none."""
         ...
 
     def compare_states(self, states: Mapping[Member, bytes]) -> Comparison:
         """Decide which members are up to date; ``states`` has one per member, in their order.
 
         Raises:
-            ProtocolError: a state makes no sense.
+            ProtocolError: a state is malformed.
         """
         ...
 
     def collect_update(self, payload: bytes) -> None:
-        """Store an update until the commit.
-
-        Raises:
-            ProtocolError: the update makes no sense.
-        """
+        """Store an update until the commit; raise ProtocolError if it is malformed."""
         ...
 
     def commit(self, now_s: int) -> Sequence[Effect]:

@@ -26,7 +26,7 @@ from pmxcfs.tree.entry import ROOT_INODE, Change, Entry
 from pmxcfs.tree.tree import Tree
 
 FINGERPRINTS_MAX: Final = 513
-"""For how many states of an era they are kept: 512 changes of a node can be under way."""
+"""How many fingerprints an era keeps. A node can have 512 changes under way."""
 
 ERAS_MAX: Final = 1000
 RECENT_ERAS: Final = 8
@@ -44,9 +44,9 @@ class Era:
     """The changes that led from version ``began_at`` to version ``ended_at``.
 
     Attributes:
-        saw_end: whether the node has applied all that corosync delivered in this era. If it
-            stopped or died before that, it has merely missed the rest.
-        fingerprints: of the last states; the last one is that at ``ended_at``.
+        saw_end: whether the node has applied all that corosync delivered in this era. If it stopped
+            or died before that, it has merely missed the rest.
+        fingerprints: those of the last states, ending with the state at ``ended_at``.
     """
 
     name: bytes
@@ -73,8 +73,8 @@ class Lineage:
 
     Attributes:
         eras: those that have ended, the oldest first. Eras without a change are left out.
-        version: of the tree.
-        fingerprint: of the tree: a sum over its entries, which each change updates cheaply.
+        version: the version of the tree.
+        fingerprint: a sum over the tree's entries, which each change updates cheaply.
         current: the name of the era that has not ended yet, from its first change on.
     """
 
@@ -117,7 +117,7 @@ class Lineage:
         return [*self.eras, Era(self.current, self._began_at, self.version, saw_end, fingerprints)]
 
     def take(self, eras: Iterable[Era]) -> None:
-        """Add what is known elsewhere of the eras that have led to this tree."""
+        """Add another node's knowledge of the eras that have led to this tree."""
         by_name = {era.name: era for era in self.eras}
         for era in eras:
             if era.name not in by_name or _detail_of(era) > _detail_of(by_name[era.name]):
@@ -208,11 +208,7 @@ def encode_lineage(lineage: Lineage) -> bytes:
 
 
 def decode_lineage(data: bytes) -> tuple[tuple[int, int], list[Era]]:
-    """Return version and fingerprint of a tree, and its eras.
-
-    Raises:
-        ProtocolError: these bytes are not a lineage.
-    """
+    """Return the version, fingerprint and eras of a tree; raise ProtocolError if malformed."""
     eras: list[Era] = []
     try:
         (version, fingerprint), place = _HEAD.unpack_from(data), _HEAD.size

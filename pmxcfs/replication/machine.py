@@ -1,4 +1,4 @@
-"""The replication protocol of one group, as a value: events in, effects out.
+"""The replication protocol of one group, as a state machine: events in, effects out.
 
 It orders messages, and brings all members up to date. It does not know what it replicates (see
 ``Application``), nor corosync, nor the time.
@@ -26,7 +26,7 @@ from pmxcfs.replication.events import (
     SendFailed,
 )
 from pmxcfs.replication.sync import Deliveries, HeldMessage, Synchronisation, Verification
-from pmxcfs.replication.wire import Epoch, MessageType, StateHeader
+from pmxcfs.replication.wire import MessageType, StateHeader
 
 
 class Action(Enum):
@@ -41,7 +41,7 @@ class Action(Enum):
     COLLECT_UPDATE = auto()
     COMMIT = auto()
     RELEASE = auto()
-    """All members agree now: deliver what was held of the others."""
+    """All members agree now: deliver the messages that were held back."""
     TAKE_CHECKSUM = auto()
     COMPARE_CHECKSUM = auto()
     IGNORE = auto()
@@ -89,7 +89,7 @@ _OTHERWISE: Final[dict[Mode, Action]] = {
 
 
 def action_for(mode: Mode, message_type: int) -> Action:
-    """Return what to do with a message of any type; ``mode`` is no error mode."""
+    """Return what to do with a message of any type. ``mode`` must not be an error mode."""
     step = _TABLE[mode].get(message_type)
     return _OTHERWISE[mode] if step is None else step
 
@@ -121,7 +121,7 @@ class Wait:
 
 
 def wait_of(core: Core) -> Wait | None:
-    """Return what this member waits for; None if for nothing, or if it has left for good."""
+    """Return what this member waits for; None if it is not waiting, or has left for good."""
     match core.mode:
         case Mode.START:
             return Wait(WaitKind.MEMBERSHIP, steps=core.steps)
@@ -131,7 +131,7 @@ def wait_of(core: Core) -> Wait | None:
         case Mode.START_SYNC:
             return _wait_for_states(core)
         case Mode.UPDATE:
-            return Wait(WaitKind.UPDATES, _known(core.source), core.steps)
+            return Wait(WaitKind.UPDATES, (core.source,) if core.source else (), core.steps)
         case Mode.SYNCED:
             oldest = core.callers.oldest
             return None if oldest is None else Wait(WaitKind.OWN_MESSAGE, steps=oldest)
@@ -145,10 +145,6 @@ def _wait_for_states(core: Core) -> Wait:
     lowest = core.members.coordinator_id
     starters = [member for member in core.members.all if member.node_id == lowest]
     return Wait(WaitKind.START, tuple(sorted(starters)), core.steps)
-
-
-def _known(member: Member | None) -> tuple[Member, ...]:
-    return () if member is None else (member,)
 
 
 VERSIONS_AHEAD_MAX: Final = 8
@@ -215,16 +211,6 @@ class Machine:
         return self._core.members.all
 
     @property
-    def epoch(self) -> Epoch | None:
-        """The current or the last synchronisation."""
-        return self._core.outgoing.epoch
-
-    @property
-    def chain(self) -> MessageChain:
-        """The messages applied since the group last agreed."""
-        return self._core.chain
-
-    @property
     def awaiting(self) -> frozenset[Member]:
         """The members whose state is missing in the current synchronisation."""
         is_waiting = self.mode is Mode.START_SYNC
@@ -232,7 +218,7 @@ class Machine:
 
     @property
     def waits_for(self) -> Wait | None:
-        """What normal work or a local caller waits for; None if for nothing."""
+        """What blocks normal work or a local caller; None if nothing does."""
         return wait_of(self._core)
 
     def may_apply(self, event: GroupEvent) -> bool:
@@ -328,7 +314,7 @@ class Machine:
         return self._take_effects()
 
     def request_verify(self, now_s: int) -> list[Effect]:
-        """Have all members compare their checksums, if this node starts that; call this hourly."""
+        """Make all members compare their checksums, if this node is the coordinator."""
         if self.mode is Mode.SYNCED and self._core.is_coordinator:
             self._verification.request(now_s)
         return self._take_effects()
@@ -367,7 +353,7 @@ class Machine:
     def _receive_other_version(self, sender: Member, version: int) -> None:
         core = self._core
         if version > core.protocol_version + VERSIONS_AHEAD_MAX:
-            raise ProtocolError(f"{sender} sent no version of the protocol: {version}")
+            raise ProtocolError(f"{sender} sent an invalid protocol version: {version}")
         if version > core.protocol_version:
             core.abandon(Mode.VERSION_ERROR, f"{sender} speaks a newer protocol")
         else:
@@ -375,7 +361,7 @@ class Machine:
 
     def _receive_state(self, sender: Member, data: bytes, now_s: int) -> None:
         header, payload = wire.decode_state(data)
-        if header.type != MessageType.SYNC_START and header.epoch != self.epoch:
+        if header.type != MessageType.SYNC_START and header.epoch != self._core.outgoing.epoch:
             self._core.log.debug("dropped a message of another epoch", type=header.type)
             return
         step = action_for(self.mode, header.type)
@@ -400,7 +386,7 @@ class Machine:
         raise ProtocolError(f"{sender} sent type {header.type} in mode {self.mode.name}")
 
     def _send_failed(self, data: bytes) -> None:
-        if self._ignores_failures():
+        if self.me is None or self.mode.is_error:
             return
         if wire.decode_base(data).type == MessageType.NORMAL:
             self._normal_failed(data)
@@ -417,15 +403,12 @@ class Machine:
     def _state_failed(self, data: bytes) -> None:
         header, _ = wire.decode_state(data)
         self._core.log.warning("a message could not be sent", type=header.type)
-        if header.epoch != self.epoch and header.type != MessageType.LINEAGE:
+        if header.epoch != self._core.outgoing.epoch and header.type != MessageType.LINEAGE:
             return  # an ECHO, or a newer configuration change has begun all anew
         if header.type == MessageType.VERIFY_REQUEST:
             self._verification.cancel()
         elif header.type != MessageType.UPDATE:
             raise ProtocolError(f"our message of type {header.type} could not be sent")
-
-    def _ignores_failures(self) -> bool:
-        return self.me is None or self.mode.is_error
 
     def _reset(self, me: Member | None) -> None:
         self._core.reset()

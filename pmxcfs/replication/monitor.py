@@ -46,7 +46,7 @@ RING_SLACK_S = 15.0
 """How long a new ring may take until it delivers messages."""
 
 REPEAT_S_MIN, REPEAT_S_MAX = 60.0, 3600.0
-"""When a warning is repeated: each time after twice as long, within these bounds."""
+"""The bounds of the pause before a warning is repeated. It doubles each time."""
 
 
 @value(frozen=True, slots=True)
@@ -60,10 +60,9 @@ class CurrentWait:
 
 @dataclass(slots=True)
 class Stalls:
-    """Measures the duration of a wait.
+    """Measures how long a group has been waiting, and warns if that is too long.
 
     Attributes:
-        domain: whose log lines these are.
         consequence: what a long wait means for users, for the log.
         is_stuck: whether any wait was too long since we were last in sync.
         own_message_s_max: how long a message of ours may be under way.
@@ -82,13 +81,7 @@ class Stalls:
     def observe(
         self, wait: Wait | None, passed_s: float, name_of: Callable[[NodeId], str | None]
     ) -> bool:
-        """Process the passing of time; return whether the wait has just become too long.
-
-        Args:
-            wait: what we wait for now; None if for nothing.
-            passed_s: since the last call.
-            name_of: tells a node's name.
-        """
+        """Process the time since the last call; return whether the wait just became too long."""
         if wait != self._wait:
             self._wait, self._is_late = wait, False
             self._waited_s = self._warn_at_s = 0.0
@@ -128,7 +121,7 @@ def _is_in_sync(wait: Wait | None) -> bool:
 
 
 def culprits(wait: Wait, name_of: Callable[[NodeId], str | None]) -> list[str]:
-    """Return the names of those who cause a wait; corosync if it is no member."""
+    """Return the names of the members that cause a wait, or "corosync" if no member does."""
     if wait.kind is WaitKind.RETURN:
         return ["ourselves"]
     return [_called(member, name_of) for member in wait.members] or ["corosync"]
@@ -146,9 +139,6 @@ new member's node is there."""
 
 class StaleMembers:
     """Detects members that are silent, and whose nodes are not in the ring.
-
-    Args:
-        domain: whose log lines these are.
 
     Attributes:
         ring: the nodes in the ring; none while the quorum service is away.
@@ -197,9 +187,7 @@ class StaleMembers:
     def pass_time(self, passed_s: float, me: Member | None) -> frozenset[Member]:
         """Process the passing of time; return the members that have just become stale.
 
-        Args:
-            passed_s: since the last call.
-            me: this member. If its own node is missing too, the report cannot be used.
+        If our own node is missing from the ring too, that report cannot be used.
         """
         if me is None or me.node_id not in self.ring:
             return frozenset()
@@ -221,12 +209,7 @@ class StaleMembers:
 
 
 class Moment:
-    """Remembers when a value last changed.
-
-    Attributes:
-        value: the last value.
-        since_s: when it became this value; None before the first one.
-    """
+    """Remembers a ``value``, and the time ``since_s`` when it last changed, if it was ever set."""
 
     def __init__(self) -> None:
         self.since_s: int | None = None
@@ -261,12 +244,7 @@ class QuorumDelay:
         return len(self.events)
 
     def take(self, event: GroupEvent, needs_quorum: Callable[[GroupEvent], bool]) -> bool:
-        """Delay an event; return true if it is due now.
-
-        Args:
-            event: the next one of the group.
-            needs_quorum: whether an event would now lead to a change that is refused.
-        """
+        """Delay an event that ``needs_quorum``; return true if it is due now."""
         if isinstance(event, Connected | Disconnected):
             self.events.clear()  # the connection to which they belong is gone
             self._waited_s, self._is_over, self._has_parted = 0.0, False, False
@@ -307,7 +285,7 @@ class QuorumDelay:
 
 
 UNHEARD_S_MAX = 20.0
-"""A member that is silent for so long hangs, or does not know that we have joined."""
+"""A member that is silent for this long either hangs, or does not know that we have joined."""
 
 _SILENCES = (WaitKind.START, WaitKind.STATES)
 _GROUP_EVENTS = (Connected, Disconnected, ConfigurationChange, Delivered, SendFailed)
@@ -332,7 +310,7 @@ class RingSeen:
 
 @value(frozen=True, slots=True)
 class NodesNamed:
-    """The configured names of the nodes, and how long corosync needs for a ring without one."""
+    """The configured names of the nodes, and how long corosync needs to drop a dead node."""
 
     names: Mapping[NodeId, str]
     ring_s: float = 0.0
@@ -347,9 +325,7 @@ class Monitor:
     It needs ``TimePassed`` regularly, or else no event is delayed, and no wait is too long.
 
     Args:
-        machine: the machine of the group.
         handle: processes an event when it is due.
-        domain: whose log lines these are.
         consequence: what a long wait means for users, for the log.
     """
 
@@ -424,13 +400,7 @@ class Monitor:
         return self._stale.ring
 
     def step(self, event: GroupEvent | WatchEvent, now_s: int, *, is_quorate: bool) -> list[Effect]:
-        """Process an event, unless it is delayed, and all delayed events that are due.
-
-        Args:
-            event: the next one.
-            now_s: our clock.
-            is_quorate: whether we are quorate.
-        """
+        """Process an event, unless it is delayed, and all delayed events that are due."""
 
         def needs_quorum(candidate: GroupEvent) -> bool:
             return not is_quorate and self._machine.may_apply(candidate)
@@ -502,5 +472,5 @@ class Monitor:
 
 
 def _with_outcome_unknown(effect: Effect) -> Effect:
-    """Return an answer with EIO, since others may have applied the change; other effects as is."""
+    """Turn an answer into EIO, since others may have applied the change. Keep other effects."""
     return Answer(effect.ticket, -EIO) if isinstance(effect, Answer) else effect

@@ -27,7 +27,6 @@ from pmxcfs.replication.events import (
 )
 from pmxcfs.replication.machine import Machine
 from pmxcfs.replication.monitor import (
-    CurrentWait,
     Moment,
     Monitor,
     NodesNamed,
@@ -36,7 +35,7 @@ from pmxcfs.replication.monitor import (
 )
 from pmxcfs.replication.past import Past
 from pmxcfs.replication.tree_group import TREE_PROTOCOL_VERSION, DiskState, TreeApplication
-from pmxcfs.tree.entry import Change, is_lock_path
+from pmxcfs.tree.entry import is_lock_path
 from pmxcfs.tree.index import entry_checksum
 from pmxcfs.tree.limits import ROOMY_BYTES, check_room
 from pmxcfs.tree.newcomer import COROSYNC_CONF, is_newcomers
@@ -79,11 +78,12 @@ class Replica:
     ``past_record`` and ``unshared_since`` are what earlier processes have stored, see ``Past``.
 
     Attributes:
-        memdb: the tree and what is derived from it.
+        application: applies messages to the tree, and counts them.
+        monitor: knows what the group waits for.
         is_newcomer: whether this node has never been in sync with its cluster. Then it refuses
             changes as if it had no quorum.
-        arrival: whether this daemon has looked around since it has quorum. Until then it refuses
-            changes in the same way.
+        arrival: whether this daemon has met the others since it gained quorum. Until then it
+            refuses changes in the same way.
         quorum_moment: when quorum was won or lost.
         sync_moment: when the mode last changed.
         disk_moment: when the disk last failed or recovered.
@@ -108,19 +108,19 @@ class Replica:
         chain = MessageChain()
         is_in_cluster = not standalone or memdb.tree.find(COROSYNC_CONF) is not None
         past = Past(memdb.tree, past_record, unshared_since) if is_in_cluster else None
-        self._application = TreeApplication(memdb, chain, past)
-        self._claims = self._application.claims
-        self._application.is_quorate = standalone
-        self._application.is_standalone = standalone
+        self.application = TreeApplication(memdb, chain, past)
+        self._claims = self.application.claims
+        self.application.is_quorate = standalone
+        self.application.is_standalone = standalone
         self.is_newcomer = not standalone and is_newcomers(memdb.tree)
         self._machine = Machine(
-            self._application,
+            self.application,
             protocol_version=TREE_PROTOCOL_VERSION,
             domain="dcdb",
             chain=chain,
         )
         self._core = self._machine.core
-        self._monitor = Monitor(
+        self.monitor = Monitor(
             self._machine, self._react, domain="dcdb", consequence="changes are refused"
         )
         self._held: deque[tuple[Ticket, Operation]] = deque()
@@ -135,7 +135,7 @@ class Replica:
     @property
     def disk(self) -> DiskState:
         """What the database does with changes."""
-        return self._application.disk
+        return self.application.disk
 
     @property
     def has_failed(self) -> bool:
@@ -150,7 +150,7 @@ class Replica:
     @property
     def chain(self) -> MessageChain:
         """The changes applied since the group last agreed."""
-        return self._machine.chain
+        return self._core.chain
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -168,89 +168,49 @@ class Replica:
         return len(self._held)
 
     @property
-    def applied(self) -> int:
-        """The number of applied operations of all nodes."""
-        return self._application.applied
-
-    @property
-    def applied_bytes(self) -> int:
-        """The bytes written by the applied operations."""
-        return self._application.applied_bytes
-
-    @property
     def needs_time(self) -> bool:
         """Whether the group is waiting, so that ``TimePassed`` has to come often."""
-        return self._monitor.needs_time or bool(self.arrival.awaited or self._claims.pending)
+        return self.monitor.needs_time or bool(self.arrival.awaited or self._claims.pending)
 
     @property
     def node_id(self) -> NodeId | None:
         """The id of this node; None until corosync has reported it."""
-        me = self._application.me
+        me = self.application.me
         return None if me is None or self.is_standalone else me.node_id
 
     @property
-    def delayed(self) -> int:
-        """The number of events that wait for quorum."""
-        return self._monitor.delayed
-
-    @property
-    def culprits(self) -> list[str]:
-        """The names of those whom the group, or a local caller, waits for."""
-        return self._monitor.culprits
-
-    @property
-    def waiting(self) -> CurrentWait | None:
-        """The group's current wait."""
-        return self._monitor.waiting
-
-    @property
-    def own_message_s_max(self) -> float:
-        """How long a message of ours may be under way, before its caller is answered."""
-        return self._monitor.own_message_s_max
-
-    @property
-    def is_stuck(self) -> bool:
-        """Whether changes are refused because the group has made no progress for too long."""
-        return self._monitor.is_stuck
-
-    @property
-    def ring(self) -> frozenset[NodeId]:
-        """The nodes in the ring; none while the quorum service is unavailable."""
-        return self._monitor.ring
-
-    @property
     def refusal(self) -> int | None:
-        """Return the errno that every change gets at the moment, or None."""
-        application, mode = self._application, self._core.mode
+        """The errno that every change gets at the moment; None if changes are accepted."""
+        application, mode = self.application, self._core.mode
         if application.disk is not DiskState.WRITABLE or mode is Mode.ERROR:
             return EIO
         if not self.is_quorate:
             return WITHOUT_QUORUM
-        if mode is not Mode.SYNCED and (mode is Mode.VERSION_ERROR or self._monitor.is_stuck):
+        if mode is not Mode.SYNCED and (mode is Mode.VERSION_ERROR or self.monitor.is_stuck):
             return EBUSY
         return None
 
     @property
     def source(self) -> NodeId | None:
         """The node whose tree all members copied in the last synchronisation."""
-        source = self._application.source
+        source = self.application.source
         return None if source is None or not self.members else source.node_id
 
     @property
     def unshared_since(self) -> int | None:
         """The version of the first change that no other node may have; None if there is none."""
-        past = self._application.past
+        past = self.application.past
         return None if past is None else past.unshared_since
 
     @property
     def past_record(self) -> bytes:
         """The record of the past that a ``StorePast`` would have now."""
-        past = self._application.past
+        past = self.application.past
         return b"" if past is None else past.record().record
 
     def has_met(self, node_id: NodeId) -> bool:
         """Whether a node was in sync with this one since the database was created or restored."""
-        past = self._application.past
+        past = self.application.past
         return node_id == self.node_id or (past is not None and past.has_met(node_id))
 
     def submit(self, ticket: Ticket, operation: Operation, now_s: int) -> list[Effect]:
@@ -270,7 +230,7 @@ class Replica:
 
     def step(self, event: Event, now_s: int) -> list[Effect]:
         """Process an event and return the effects."""
-        application, monitor = self._application, self._monitor
+        application, monitor = self.application, self.monitor
         if isinstance(event, Delivered) and application.is_quorate and monitor.is_calm:
             effects = self._machine.on_message(event.sender, event.data, now_s)
             is_settled = self._core.mode is Mode.SYNCED and self.sync_moment.value is Mode.SYNCED
@@ -295,22 +255,14 @@ class Replica:
                 effects.append(application.echo(now_s))
         return self._finish(effects, now_s)
 
-    def revert(self, changes: Sequence[Change], now_s: int) -> None:
-        """Revert changes that the database has refused."""
-        self.memdb.revert(changes, now_s)
-
-    def redo(self, changes: Sequence[Change], now_s: int) -> None:
-        """Repeat reverted changes, because the database has stored them after all."""
-        self.memdb.redo(changes, now_s)
-
     def revert_past(self, record: bytes) -> None:
-        """Go back to the last record of the past that was stored, as changes stay reverted."""
-        if self._application.past is not None:
-            self._application.restore_past(record)
+        """Go back to the last stored record of the past, as the later changes stay reverted."""
+        if self.application.past is not None:
+            self.application.restore_past(record)
 
     def on_disk_failed(self, now_s: int) -> list[Effect]:
         """Refuse all changes until a restart, and leave the group for good."""
-        self._application.disk = DiskState.FAILED
+        self.application.disk = DiskState.FAILED
         return self._finish([*self._machine.fail(), InvalidateAll()], now_s)
 
     def on_disk_refusing(self, now_s: int) -> list[Effect]:
@@ -319,7 +271,7 @@ class Replica:
         The other members go on without us, so we leave the group, and synchronise when we are back.
         Callers that wait for a message of ours get EIO, since its outcome is unknown.
         """
-        self._application.disk = DiskState.REFUSING
+        self.application.disk = DiskState.REFUSING
         effects = [] if self.is_standalone else self._machine.leave()
         unknown = [
             Answer(effect.ticket, -EIO) if isinstance(effect, Answer) else effect
@@ -329,7 +281,7 @@ class Replica:
 
     def on_disk_writable(self, now_s: int) -> list[Effect]:
         """Accept changes again."""
-        self._application.disk = DiskState.WRITABLE
+        self.application.disk = DiskState.WRITABLE
         return self._finish([], now_s)
 
     def on_stopping(self) -> None:
@@ -341,17 +293,17 @@ class Replica:
 
         Call this only while this node is not in the group.
         """
-        effects = self._application.reset_for_join(corosync_conf, now_s)
+        effects = self.application.reset_for_join(corosync_conf, now_s)
         self.is_newcomer = True
         return self._finish(effects, now_s)
 
     @property
     def may_bootstrap(self) -> bool:
-        """Whether ``found`` has an effect: this is a newcomer with quorum, in sync with others."""
-        return self.is_newcomer and self._application.is_quorate and self._core.mode is Mode.SYNCED
+        """Whether this is a newcomer with quorum and in sync, so that ``bootstrap`` works."""
+        return self.is_newcomer and self.application.is_quorate and self._core.mode is Mode.SYNCED
 
     def bootstrap(self, now_s: int) -> list[Effect]:
-        """Found a cluster in which all members are newcomers, by making its first change.
+        """Bootstrap a cluster in which all members are newcomers, by making its first change.
 
         Call this on one node, once no absent node can have a tree that should win.
         """
@@ -361,21 +313,21 @@ class Replica:
 
     def publication(self) -> list[Effect]:
         """Return the effect that writes the tree's corosync.conf to the host at the start."""
-        return self._application.publication(notify=True)
+        return self.application.publication(notify=True)
 
     def _react(self, event: HandledEvent, now_s: int) -> list[Effect]:
         """Process an event, perhaps some time after it came."""
         if isinstance(event, QuorumChanged):
-            self._application.is_quorate = event.quorate
+            self.application.is_quorate = event.quorate
             return []
         if isinstance(event, VerifyDue):
             return self._machine.request_verify(now_s)
         before: Sequence[Effect] = ()
         if isinstance(event, Connected):
-            self._application.me = event.me
+            self.application.me = event.me
             if self.disk is DiskState.REFUSING and not self.is_standalone:
                 # A synchronisation shows whether it still does.
-                self._application.disk = DiskState.WRITABLE
+                self.application.disk = DiskState.WRITABLE
         elif isinstance(event, (ConfigurationChange, Disconnected)):
             before = self._end_era(event)
         elif isinstance(event, SendFailed):  # it may be an ECHO
@@ -384,7 +336,7 @@ class Replica:
 
     def _end_era(self, event: ConfigurationChange | Disconnected) -> list[Effect]:
         """Note who is still with us, before anything that was held back is applied."""
-        past, me = self._application.past, self._core.me
+        past, me = self.application.past, self._core.me
         if past is None:
             return []
         if isinstance(event, Disconnected) or me not in event.members or self.mode.is_error:
@@ -393,11 +345,13 @@ class Replica:
         return past.end_era(others, saw_end=True)
 
     def _finish(self, effects: list[Effect], now_s: int) -> list[Effect]:
-        """Draw the conclusions from the state after an event, and send what was held back."""
+        """Update what depends on the state after an event, and send what was held back."""
         if self.is_newcomer and not is_newcomers(self.memdb.tree):
             self.is_newcomer = False
         met = [member.node_id for member in self.members] if self.mode is Mode.SYNCED else []
-        self.arrival.follow(self.ring.difference(met), is_quorate=self._application.is_quorate)
+        self.arrival.follow(
+            self.monitor.ring.difference(met), is_quorate=self.application.is_quorate
+        )
         if self.is_quorate != self._was_quorate:  # the modes of all files change
             self._was_quorate = self.is_quorate
             effects = [*effects, InvalidateAll()]
@@ -416,7 +370,7 @@ class Replica:
         effects += claims.fail(is_cut_off=is_cut_off)
         now = (self._core.chain.era, self.memdb.tree.root.version)
         if mode is Mode.SYNCED and claims.begin_waiting(now):
-            effects.append(self._application.echo(now_s))
+            effects.append(self.application.echo(now_s))
         return effects
 
     def _send_held(self, effects: list[Effect], now_s: int) -> list[Effect]:
@@ -430,7 +384,7 @@ class Replica:
         return effects
 
     def _admit(self, ticket: Ticket, operation: Operation, now_s: int) -> list[Effect] | None:
-        """Send a change or refuse it, here and nowhere else; None if it has to wait.
+        """Send a change or refuse it; None if it has to wait. Only this method decides that.
 
         Every member applies what is sent, if its own rules allow it.
         """
@@ -439,7 +393,7 @@ class Replica:
             return [Answer(ticket, -refusal)]
         if not self._machine.may_send:
             return None
-        reverted = self._application.reverted
+        reverted = self.application.reverted
         if (reverted.files or reverted.rewrites) and self._relies_on_reverted(operation, now_s):
             return [Answer(ticket, -EIO)]
         tree = self.memdb.tree
@@ -458,11 +412,11 @@ class Replica:
         core = self._core
         if not self.is_standalone or core.me is None:
             return [core.message(subtype, payload, now_s, ticket)]
-        result, effects = self._application.deliver(core.me, subtype, payload, now_s, now_s, ticket)
+        result, effects = self.application.deliver(core.me, subtype, payload, now_s, now_s, ticket)
         return [*effects, Answer(ticket, result)] if ticket is not None else list(effects)
 
     def _relies_on_reverted(self, operation: Operation, now_s: int) -> bool:
-        if not self._application.relies_on_reverted(operation, now_s):
+        if not self.application.relies_on_reverted(operation, now_s):
             return False
         log.warning(
             "refused a change: a synchronisation has reverted the content of its file",

@@ -90,19 +90,11 @@ class StatusApplication:
         )
 
     def collect_update(self, payload: bytes) -> None:
-        """Refuse the update: in this group all members are in sync after comparing their states.
-
-        Raises:
-            ProtocolError: always.
-        """
+        """Refuse the update: in this group all members are in sync after comparing their states."""
         raise ProtocolError("there are no updates in the status group")
 
     def commit(self, now_s: int) -> Sequence[Effect]:
-        """Refuse the commit, for the same reason.
-
-        Raises:
-            ProtocolError: always.
-        """
+        """Refuse the commit, because this group has no updates."""
         raise ProtocolError("there are no updates in the status group")
 
     def drop_sync(self) -> None:
@@ -143,7 +135,7 @@ class StatusApplication:
 StatusEvent = GroupEvent | WatchEvent
 
 UNSENT_ENTRIES_MAX = 256
-"""How many log entries are kept for the others; each synchronisation tells the older ones too."""
+"""How many unsent log entries are kept. Each synchronisation carries the older ones too."""
 
 START_TAG = b"cluster"
 START_IDENT = b"root"
@@ -206,7 +198,7 @@ class StatusNode:
         """Set a value of this node; an empty one removes it.
 
         Raises:
-            OperationError: EFBIG, it is too long; ENOMEM, it is not what its key demands.
+            OperationError: EFBIG if the value is too long, ENOMEM if it does not fit its key.
         """
         update = self.status.publish(key, value, now_s)
         self._unsent_updates.pop(update.key, None)
@@ -220,16 +212,7 @@ class StatusNode:
     def log(
         self, *, priority: int, ident: bytes, tag: bytes, text: bytes, pid: int, now_s: int
     ) -> list[Effect]:
-        """Add an entry of this node to the cluster log.
-
-        Args:
-            priority: 0 to 7, as in syslog.
-            ident: name of the user whom it is about.
-            tag: what kind of program logs it.
-            text: what happened, as the client wrote it.
-            pid: process id of the client.
-            now_s: our clock.
-        """
+        """Add an entry of this node to the cluster log. ``LogEntry`` describes the fields."""
         entry = self.status.log.add(
             priority=priority, ident=ident, tag=tag, text=text, pid=pid, now_s=now_s
         )

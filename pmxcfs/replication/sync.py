@@ -110,11 +110,7 @@ class Deliveries:
     def apply(
         self, sender: Member, count: int, subtype: int, time_s: int, data: bytes, now_s: int
     ) -> None:
-        """Apply a message, and answer the local caller who sent it.
-
-        Raises:
-            ProtocolError: the application refuses the message.
-        """
+        """Apply a message and answer its local caller; raise ProtocolError if it is refused."""
         core = self._core
         is_own = sender == core.me
         payload = data[wire.NORMAL_BYTES :]
@@ -144,19 +140,15 @@ class Deliveries:
         """Hold back a message until its sender is in sync with us.
 
         Raises:
-            ProtocolError: the sender is no member, or too much is held already.
+            ProtocolError: the sender is not a member, or too much is held already.
         """
         if message.sender not in self._core.members:
-            raise ProtocolError(f"message from {message.sender}, who is no member")
+            raise ProtocolError(f"message from {message.sender}, which is not a member")
         self._make_room(message)
         self._held.insert(message)
 
     def hold_or_follow(self, message: HeldMessage) -> None:
-        """Hold back a message while the source updates us.
-
-        Raises:
-            ProtocolError: the sender is no member, or too much is held already.
-        """
+        """Hold back a message while the source updates us; raise the same error as ``hold``."""
         if self._core.members.is_synced(message.sender):
             self._make_room(message)
             self._following.append(message)
@@ -184,11 +176,7 @@ class Deliveries:
         self._size_bytes = sum(map(_size_bytes, (*kept, *self._following)))
 
     def deliver_following(self, now_s: int) -> None:
-        """Apply the messages that follow the updates.
-
-        Raises:
-            ProtocolError: the application refuses a message.
-        """
+        """Apply the messages that follow the updates; raise ProtocolError if one is refused."""
         while self._following:
             self.apply_held(self._following.popleft(), now_s)
 
@@ -198,7 +186,7 @@ class Deliveries:
         self._following.clear()
 
     def mark_own_uncertain(self) -> None:
-        """Note that members have left that may have applied the messages of ours that we hold.
+        """Note that members have left, which may have applied our held messages already.
 
         After a split, the synchronisation may have finished on their side.
         """
@@ -361,7 +349,7 @@ def _digest_of(source: Member | None, states: Mapping[Member, bytes]) -> bytes:
 
 
 class Verification:
-    """The ids of requests, and the checksum taken at the last one.
+    """The hourly comparison of checksums: the ids of its requests, and our last checksum.
 
     Requests are numbered for the life of the process, also across rejoins.
     """
@@ -410,13 +398,13 @@ class Verification:
         """Compare our checksum with that of the requesting member.
 
         Raises:
-            ProtocolError: ours is another, or the message is malformed.
+            ProtocolError: the checksums differ, or the message is malformed.
         """
         request_id, checksum = wire.decode_verify(payload)
         if (request_id, header.epoch) != (self._last_id, self._epoch):
             self._core.log.info("skipped an outdated verification", request_id=request_id)
         elif checksum != self._checksum:
-            raise ProtocolError(f"our checksum is not that of {sender}")
+            raise ProtocolError(f"our checksum differs from that of {sender}")
         else:
             self._core.log.info("verified: the trees are equal", request_id=request_id)
 
@@ -429,16 +417,10 @@ _BY_NUMBER = cmp_to_key(_by_number)
 
 
 def choose_source(index_of: Mapping[Member, Index]) -> Member:
-    """Return the member whose tree all others will copy.
+    """Return the member whose tree all others will copy, given the index that each has sent.
 
     The highest version wins, then the latest mtime of the root, then the lowest member. All members
     have the same indexes, so all choose the same source.
-
-    Args:
-        index_of: the index that each member sent.
-
-    Raises:
-        ValueError: there is no index.
 
     Source: docs/protocol/replication.md, "Synchronisation".
     """

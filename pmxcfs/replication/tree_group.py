@@ -68,7 +68,7 @@ class TreeApplication:
     Attributes:
         is_standalone: whether there is no group, so that no synchronisation ever comes.
         past: what is known of the tree's past; None on a host that is in no cluster.
-        claims: those of local callers that wait for an ECHO.
+        claims: the claims of local callers that wait for an ECHO.
         applied: the number of applied operations of all nodes.
         applied_bytes: the bytes that they wrote.
     """
@@ -192,7 +192,7 @@ class TreeApplication:
         return is_due and self._echoed != (self._chain.era, version)
 
     def hear_remark(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
-        """Process a remark; one that makes no sense is ignored, as other daemons ignore all."""
+        """Process a remark. A malformed one is ignored, since other daemons ignore all remarks."""
         past, chain = self.past, self._chain
         if past is None:
             return ()
@@ -294,7 +294,7 @@ class TreeApplication:
         return [kept, Commit(changes, is_copy=True), InvalidateAll(), *forgotten]
 
     def restore_past(self, record: bytes) -> Past:
-        """Begin again with a record of the past, as a new process would with the present tree."""
+        """Restart from a record of the past, as a new process would with the present tree."""
         past = Past(self.memdb.tree, record)
         past.cluster_size = 0 if self.past is None else self.past.cluster_size
         self.past = past

@@ -5,7 +5,8 @@ version u32, time u32 (UNIX seconds at the sender), reserved u32. A NORMAL messa
 sender's message count (u64), every other one with an epoch (16 bytes); then comes the payload.
 
 A *remark* is a message that only this daemon knows. Its epoch is all zeros, which no
-synchronisation has. So the C daemon and earlier releases drop it without a word.
+synchronisation has. So the C daemon and earlier releases drop it without a word. Decoders raise
+ProtocolError if a header is cut short, or a payload has the wrong size.
 
 Source: docs/protocol/replication.md, "Group messages".
 """
@@ -133,11 +134,7 @@ def encode_echo(era: int, version: int) -> bytes:
 
 
 def decode_echo(payload: bytes) -> tuple[int, int]:
-    """Return the era and the version in an ECHO.
-
-    Raises:
-        ProtocolError: the payload is not 16 bytes long.
-    """
+    """Return the era and the version in an ECHO (16 bytes)."""
     _require(len(payload) == _ECHO.size, payload, "echo")
     era, version = _ECHO.unpack(payload)
     return era, version
@@ -147,9 +144,6 @@ def header_of(data: bytes) -> tuple[int, int, int, int, int]:
     """Return type, subtype, protocol version, time and, for an application message, its count.
 
     The count of one that is too short to have any is -1.
-
-    Raises:
-        ProtocolError: the message is shorter than the base header.
     """
     if len(data) >= NORMAL_BYTES:
         return _NORMAL.unpack_from(data)
@@ -158,32 +152,20 @@ def header_of(data: bytes) -> tuple[int, int, int, int, int]:
 
 
 def decode_base(data: bytes) -> BaseHeader:
-    """Decode the first 16 bytes of any message.
-
-    Raises:
-        ProtocolError: the message is shorter than that.
-    """
+    """Decode the first 16 bytes of any message."""
     _require(len(data) >= _BASE_BYTES, data, "base header")
     return BaseHeader(*_BASE.unpack_from(data))
 
 
 def decode_normal(data: bytes) -> tuple[NormalHeader, bytes]:
-    """Decode a NORMAL message; return its header and payload.
-
-    Raises:
-        ProtocolError: the message is shorter than 24 bytes.
-    """
+    """Decode a NORMAL message; return its header (24 bytes) and its payload."""
     _require(len(data) >= NORMAL_BYTES, data, "header of a normal message")
     _, subtype, version, time_s, count = _NORMAL.unpack_from(data)
     return NormalHeader(subtype, version, time_s, count), data[NORMAL_BYTES:]
 
 
 def decode_state(data: bytes) -> tuple[StateHeader, bytes]:
-    """Decode a message that is not NORMAL; return its header and payload.
-
-    Raises:
-        ProtocolError: the message is shorter than 32 bytes.
-    """
+    """Decode a message that is not NORMAL; return its header (32 bytes) and its payload."""
     _require(len(data) >= _STATE.size, data, "header of a state message")
     kind, _, version, time_s, counter, epoch_time_s, node_id, pid = _STATE.unpack_from(data)
     epoch = Epoch(counter, epoch_time_s, Member(node_id, pid))
@@ -196,11 +178,7 @@ def encode_verify_request(request_id: int) -> bytes:
 
 
 def decode_verify_request(payload: bytes) -> int:
-    """Return the id in a VERIFY_REQUEST.
-
-    Raises:
-        ProtocolError: the payload is not 8 bytes long.
-    """
+    """Return the id in a VERIFY_REQUEST (8 bytes)."""
     _require(len(payload) == _VERIFY_REQUEST.size, payload, "verify request")
     (request_id,) = _VERIFY_REQUEST.unpack(payload)
     assert isinstance(request_id, int)
@@ -213,11 +191,7 @@ def encode_verify(request_id: int, checksum: bytes) -> bytes:
 
 
 def decode_verify(payload: bytes) -> tuple[int, bytes]:
-    """Return the request id and the checksum in a VERIFY.
-
-    Raises:
-        ProtocolError: the payload is not 40 bytes long.
-    """
+    """Return the request id and the checksum in a VERIFY (40 bytes)."""
     _require(len(payload) == _VERIFY.size, payload, "verification")
     request_id, checksum = _VERIFY.unpack(payload)
     return request_id, checksum
@@ -225,4 +199,4 @@ def decode_verify(payload: bytes) -> tuple[int, bytes]:
 
 def _require(holds: bool, data: bytes, what: str) -> None:
     if not holds:
-        raise ProtocolError(f"{len(data)} bytes are no {what}")
+        raise ProtocolError(f"{len(data)} bytes are not a {what}")

@@ -45,7 +45,7 @@ BUSY_TIMEOUT_MS = 1000
 """How long one transaction waits for other processes, in a thread."""
 
 PAGE_BYTES = 1024
-"""For new databases; existing ones keep theirs. See docs/design.md."""
+"""The page size of new databases; existing ones keep theirs. See docs/design.md."""
 
 CACHE_KIB = 4096
 """Twice SQLite's default, with which the tree of a cluster of many small files takes a third more
@@ -62,7 +62,7 @@ class Database:
     a write, and opened properly by the first transaction that finds room.
 
     Attributes:
-        mark: the number of the journal's half that follows what it has; 0 if none does.
+        mark: the number of the journal's half whose changes come next; 0 if there is none.
         was_new: whether it had only an unchanged root when it was opened.
 
     Source: docs/protocol/filesystem.md, "Database".
@@ -91,7 +91,6 @@ class Database:
         """Open the database, and create it if it is missing.
 
         Args:
-            path: of the file.
             now_s: the time since 1970, for the root of a new database.
             has_cluster: whether other nodes may have the tree, for advice about a damaged database.
 
@@ -357,8 +356,7 @@ def _refusal(path: Path, reason: Exception, *, has_cluster: bool) -> DamagedData
 def write_database(path: Path, entries: Iterable[Entry]) -> None:
     """Write all entries of a valid tree to a new database, as a single synced file.
 
-    Raises:
-        StorageError: it cannot be written; an incomplete file may remain.
+    After a StorageError an incomplete file may remain.
     """
     database = Database.open(path, now_s=0)
     try:

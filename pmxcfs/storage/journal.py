@@ -39,7 +39,7 @@ _AHEAD_MAX = 2**20
 """How many transactions the database can be ahead while the journal is out of use."""
 
 _HALF: Final = struct.Struct("<8sIIQ24x")
-"""Magic, number, checksum of the half before, and whether the database has all before this one."""
+"""The header of a half: magic, number, checksum of the half before, and ``is_first``."""
 
 _RECORD: Final = struct.Struct("<IQ5I")
 """The size of the payload, then the other fields of ``AppliedMessage`` in order."""
@@ -52,7 +52,7 @@ _MODE = 0o600
 
 @value(frozen=True, slots=True)
 class Half:
-    """One half as it was found.
+    """One half of the journal, as it was read from the file.
 
     Attributes:
         is_first: whether the database had everything before this half on the disk.
@@ -149,7 +149,7 @@ class Journal:
     """The file, which need not exist. It accepts no changes until the first call of ``release``.
 
     Attributes:
-        size_bytes: of all records that the database may lack.
+        size_bytes: the size of all records that the database may lack.
         written_bytes: the total written so far.
         was_in_place: whether the file was there at the last ``prepare``, so that a start finds it.
         is_open: whether it accepts changes; otherwise they wait for the database.

@@ -1,4 +1,4 @@
-"""What a daemon that did not end cleanly has left beside the database: does it belong to it?
+"""Decides whether the logs that a crashed daemon has left belong to the database beside them.
 
 SQLite applies any write-ahead log that it finds beside a database. If a backup was copied over the
 crashed ``config.db``, the result would be a mixture of both. So the logs are first compared with
@@ -39,7 +39,7 @@ PATHS_LOGGED_MAX = 20
 
 
 def read_log(database: Path, suffix: str = SUFFIX) -> bytes:
-    """Return a log beside a database, by default the journal; nothing if there is none."""
+    """Return a log beside a database, by default the journal; empty if there is none."""
     try:
         return Path(f"{database}{suffix}").read_bytes()
     except FileNotFoundError:
@@ -144,7 +144,7 @@ def _facts_of(left_out: Sequence[AppliedMessage]) -> dict[str, object]:
 
 @dataclass(slots=True)
 class Replay:
-    """What the database lacks, and how many messages made it.
+    """The changes that the database lacks, and the number of messages that made them.
 
     Those left out do not fit the database, because another program has changed it.
     """

@@ -54,7 +54,6 @@ WHERE inode = ?
 """
 UPDATE_DATA = "UPDATE tree SET data = ? WHERE inode = ?"
 DELETE = "DELETE FROM tree WHERE inode = ?"
-PROBE = "UPDATE tree SET version = version WHERE inode = ?"
 
 _U32 = 2**32 - 1
 _U64 = 2**64 - 1
@@ -65,7 +64,7 @@ def entry_of(row: Row) -> Entry:
     """Return the entry of a row, with numbers truncated to their width, or raise StorageError."""
     *numbers, name, content = row
     if not all(isinstance(number, int) for number in numbers):
-        raise StorageError(f"the row of inode {row[0]} has a value that is no number: {row}")
+        raise StorageError(f"the row of inode {row[0]} has a value that is not a number: {row}")
     inode, parent, version, writer, mtime, type_number = numbers
     try:
         entry_type = EntryType(type_number & _U8)
@@ -116,11 +115,9 @@ def _check_version_row(name: bytes | None, data: bytes) -> None:
 def error_of(error: apsw.Error, system_errno: int) -> StorageError:
     """Return our error for one of SQLite's.
 
-    It is temporary after a lock, a full disk, or a lack of descriptors or memory.
-
-    Args:
-        error: from SQLite, which sometimes reports a full disk as an I/O error.
-        system_errno: the connection's; 0 if it could not be opened.
+    It is temporary after a lock, a full disk, or a lack of descriptors or memory. SQLite sometimes
+    reports a full disk as an I/O error, so this needs the connection's errno, or 0 if it could not
+    be opened.
     """
     sentence = f"{type(error).__name__}: {error}"
     is_io = isinstance(error, apsw.IOError)
@@ -133,7 +130,7 @@ def error_of(error: apsw.Error, system_errno: int) -> StorageError:
 
 
 def kind_of(error: Exception, system_errno: int = 0) -> type[StorageError]:
-    """Return which of our errors tells whether trying again helps; see ``error_of``."""
+    """Return the class of our error for an exception, which says whether retrying helps."""
     if isinstance(error, apsw.Error):
         error = error_of(error, system_errno)
     if isinstance(error, OSError) and error.errno in (ENOSPC, EDQUOT):
@@ -274,14 +271,10 @@ def connect_without_writing(path: Path) -> apsw.Connection:
 
 
 def examine(connection: apsw.Connection, connect: Callable[[], apsw.Connection]) -> Tree | None:
-    """Check the schema, then read and check the whole file.
+    """Check the whole file, and return its tree; None if the rows do not form a valid one.
 
-    Args:
-        connection: reads the rows.
-        connect: opens another connection, which checks the pages meanwhile.
-
-    Returns:
-        The tree; None if the rows do not form a valid one. Loading them again gives the reason.
+    ``connect`` opens a second connection, which checks the pages while the rows are read. Loading
+    invalid rows again gives the reason.
 
     Raises:
         StorageError: the file is damaged, or is another kind of database.

@@ -1,4 +1,4 @@
-"""Asks a disk whether it has room, where SQLite cannot be left to find that out.
+"""Checks that a disk has room, in the cases where SQLite cannot safely find that out.
 
 SQLite maps the index of a write-ahead log (``-shm``) into memory, and even a reader writes to it.
 SQLite allocates one block for each page of it. That is not enough where blocks are smaller, nor on
@@ -26,13 +26,10 @@ _libc = ctypes.CDLL(None)
 
 
 def check_room(directory: Path, size_bytes: int = 0) -> None:
-    """Check that a disk can take some bytes, and ``FREE_BYTES_MIN`` more.
+    """Raise FullDiskError unless a disk can take some bytes, and ``FREE_BYTES_MIN`` more.
 
     It allocates them for a moment, because the free space that a file system reports says nothing
     about quotas, inodes, or the room for its own metadata.
-
-    Raises:
-        FullDiskError: it cannot.
     """
     try:
         with tempfile.TemporaryFile(dir=directory) as file:
@@ -44,11 +41,7 @@ def check_room(directory: Path, size_bytes: int = 0) -> None:
 
 
 def guard_mapping(directory: Path, size_bytes: int = 0) -> None:
-    """Check that SQLite can use a database, and write some bytes, without being killed.
-
-    Raises:
-        FullDiskError: it must not be used now.
-    """
+    """Raise FullDiskError if using a database, or writing some bytes, could kill the process."""
     found = (ctypes.c_ulong * _STATFS_WORDS_MAX)()
     _libc.statfs(os.fsencode(directory), found)
     if found[0] == _BTRFS or found[1] < _PAGE_BYTES:

@@ -26,8 +26,9 @@ from pmxcfs.tree.state import AppliedMessage
 log = get_logger("database")
 
 QUIET_S = 8.0
-"""How long after the last change the database gets all of them. Each transaction writes several
-pages and syncs the disk several times, so it should have many changes."""
+"""How long after the last change the database is updated. Each transaction writes several pages and
+syncs the disk several times, so it should have many changes.
+"""
 
 BEHIND_S_MAX = 60.0
 """The longest time that the database lacks a change if changes never pause."""
@@ -51,7 +52,7 @@ class Writer:
     """The storage of a node. Only ``run`` waits for the disk, in a thread.
 
     Attributes:
-        durations: of the attempts to write to the database.
+        durations: how long each attempt to write to the database took.
         trouble: why the last one failed; None if it succeeded.
     """
 
@@ -77,7 +78,7 @@ class Writer:
 
         Args:
             changes: in the order in which they were made.
-            messages: that made them; None is for changes without a message.
+            messages: the messages that made them; None stands for changes without one.
 
         Raises:
             TemporaryStorageError: they wait for the database. Call this again after an attempt.
@@ -170,7 +171,7 @@ class Writer:
                     on_attempt()
 
     def write_all(self) -> None:
-        """Write everything now, while ``run`` does not; raise StorageError if that fails."""
+        """Write everything now, while ``run`` is not running; raise StorageError if that fails."""
         while True:
             transaction = self._begin()
             self._write(transaction)
@@ -255,7 +256,7 @@ class Writer:
         self.journal.prepare()
 
     def _settle(self, transaction: _Transaction) -> None:
-        """Let changes go on that have waited for this transaction."""
+        """Release the changes that have waited for this transaction."""
         stored = transaction.waiting
         if stored is None or not transaction.is_done:
             return

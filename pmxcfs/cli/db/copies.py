@@ -301,7 +301,7 @@ def _add_changes(journal: bytes, copy: Path) -> None:
     with closing(database):
         try:
             memdb = Memdb(database.load(), now_s=0)
-        except StorageError:  # the rows are no valid tree
+        except StorageError:  # the rows are not a valid tree
             return
         database.commit(apply_journal(journal, memdb, database.mark, now_s=0).changes, mark=0)
 

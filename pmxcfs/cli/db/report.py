@@ -63,7 +63,7 @@ def compare(first: Tree, second: Tree) -> Iterator[Difference]:
 
 
 def text_difference(difference: Difference) -> list[str] | None:
-    """Return the lines of a unified diff without line ends; None if a side is no text."""
+    """Return the lines of a unified diff without line ends; None if a side is not text."""
     sides = [side.data if side else b"" for side in (difference.before, difference.after)]
     try:
         texts = [side.decode() for side in sides]

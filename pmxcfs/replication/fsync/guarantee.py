@@ -26,12 +26,7 @@ seconds."""
 
 @value(frozen=True, slots=True)
 class Votes:
-    """The configured nodes with their votes.
-
-    Attributes:
-        of: the votes of each node.
-        others: votes that belong to no node, as those of a quorum device.
-    """
+    """The votes ``of`` each configured node, and ``others``, such as those of a quorum device."""
 
     of: Mapping[NodeId, int] = field(default_factory=dict)
     others: int = 0
@@ -61,14 +56,13 @@ class Guarantee(Enum):
     MAJORITY = "majority"
     THIS_NODE = "this node"
     NOTHING = "nothing"
-    """It does not return yet: quorum, other nodes or the list of nodes are missing."""
+    """``fsync`` does not return yet, because quorum, other nodes or the node list are missing."""
 
 
 class Guarantees:
     """Determines what ``fsync`` can guarantee.
 
     Attributes:
-        votes: of the cluster's nodes.
         present: the nodes that take part in the durability group, ourselves among them.
         is_quorate: whether this partition is quorate, as corosync reports it.
     """

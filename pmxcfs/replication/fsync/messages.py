@@ -61,14 +61,14 @@ def decode(data: bytes) -> Message:
         ProtocolError: these bytes are not a message, or were changed on their way.
     """
     if len(data) < _HEAD.size:
-        raise ProtocolError(f"{len(data)} bytes are no message of the durability group")
+        raise ProtocolError(f"{len(data)} bytes are not a message of the durability group")
     magic, version, kind = _HEAD.unpack_from(data)
     if magic != MAGIC:
         raise ProtocolError(f"a message of the durability group does not begin with {magic!r}")
     if version > DURABILITY_PROTOCOL_VERSION:
         raise NewerProtocolError(f"a message in version {version} of the durability protocol")
     if version != DURABILITY_PROTOCOL_VERSION or len(data) != MESSAGE_BYTES:
-        raise ProtocolError(f"{len(data)} bytes are no message in version {version}")
+        raise ProtocolError(f"{len(data)} bytes are not a message in version {version}")
     if _CHECKSUM.pack(crc32(data[: _MESSAGE.size])) != data[_MESSAGE.size :]:
         raise ProtocolError("a message of the durability group has a wrong checksum")
     if kind not in FsyncMessageType.__members__.values():

@@ -1,4 +1,4 @@
-"""The durability protocol of one member, as a value: events in, effects out.
+"""The fsync protocol of one member, as a state machine: events in, effects out.
 
 A member that wants its changes to be durable asks the group for a point in the chain. Every
 member that has reached this point syncs its disk, and reports up to which point it has everything.
@@ -46,8 +46,7 @@ class PendingFsync:
     """A pending ``fsync``.
 
     Attributes:
-        position: of the last message whose changes have to be on disk; None until the chain is
-            open.
+        position: the last message whose changes have to be on disk; None until the chain is open.
         is_here: whether this node's own disk has everything up to there.
     """
 
@@ -132,7 +131,7 @@ class FsyncProtocol:
     """What this node knows of all nodes' disks, and its pending calls of ``fsync``.
 
     Args:
-        chain: of the tree's group; the same object for good.
+        chain: the messages of the tree's group; always the same object.
         is_settled: returns whether the database has all messages of the chain.
         tree_nodes: returns the nodes in the tree's group. A node whose disk fails leaves that, but
             stays in this group. ``fsync`` does not wait for it.
@@ -219,11 +218,9 @@ class FsyncProtocol:
     def note_synced(
         self, sync_point: SyncPoint | None, ticket: Ticket | None = None
     ) -> list[Effect]:
-        """Note that a sync of our disk has succeeded.
+        """Note that a sync of our disk has succeeded, which began at ``sync_point``.
 
-        Args:
-            sync_point: taken when it began.
-            ticket: of the caller who asked for it, if one did.
+        ``ticket`` names the caller who asked for it, if one did.
         """
         waiter = None if ticket is None else self._waiters.get(ticket)
         if waiter is not None:

@@ -10,6 +10,7 @@ from pmxcfs.replication.events import (
 )
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import TreeApplication
+from pmxcfs.tree.state import Memdb
 from tests.sim.checkers.agreement import ReadsNeverGoBack
 from tests.sim.checkers.durability import CommitBeforeAnswer, DatabaseEqualsTree
 from tests.sim.checkers.host_files import HostFileFollows
@@ -70,12 +71,12 @@ def go_on_after_a_failed_commit(patch):
         return effects
 
     patch.setattr(Committer, "_failed", ignore)
-    patch.setattr(Replica, "revert", lambda self, changes, now_s: None)
+    patch.setattr(Memdb, "revert", lambda self, changes, now_s: None)
 
 
 def show_what_the_disk_refused(patch):
-    patch.setattr(Replica, "revert", lambda self, changes, now_s: None)
-    patch.setattr(Replica, "redo", lambda self, changes, now_s: None)
+    patch.setattr(Memdb, "revert", lambda self, changes, now_s: None)
+    patch.setattr(Memdb, "redo", lambda self, changes, now_s: None)
 
 
 def replace_a_newer_configuration(patch):

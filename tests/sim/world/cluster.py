@@ -280,7 +280,7 @@ class World:
         while node.process and node.has_unread():
             self.deliver(node_id)
             is_busy = True
-        if node.process and node.process.replica.delayed:
+        if node.process and node.process.replica.monitor.delayed:
             self.tick(math.ceil(QUORUM_WAIT_S_MAX))
             is_busy = True
         return is_busy

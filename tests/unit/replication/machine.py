@@ -104,7 +104,7 @@ class MachinePlayer:
             data = stage.normal(int(words[0]), " ".join(words[1:]).encode(), version=version)
         else:
             number = int(kind) if kind.isdigit() else MessageType[kind]
-            current = self.scene.machine.epoch
+            current = self.scene.machine.core.outgoing.epoch
             epoch = stage.EPOCH if number == MessageType.SYNC_START or current is None else current
             if change == "other epoch":
                 epoch = stage.OTHER_EPOCH

@@ -25,10 +25,10 @@ def test_a_point_is_the_digest_of_the_agreement_and_of_each_message_after_it():
     for member, text in ((LOW, b"wins"), (ME, b"wins"), (HIGH, b"another")):
         stage.hears(member, protocol(MessageType.STATE, text))
     digest = blake2b(EPOCH.encode() + sha256(b"wins").digest(), digest_size=16).digest()
-    assert stage.machine.chain.point == Point(0, digest)
+    assert stage.machine.core.chain.point == Point(0, digest)
     stage.hears(HIGH, normal(2**40))
     digest = blake2b(digest + pack("<IIQ", 3, 33, 2**40), digest_size=16).digest()
-    assert stage.machine.chain.point == Point(1, digest)
+    assert stage.machine.core.chain.point == Point(1, digest)
 
 
 def test_as_many_other_messages_lead_to_another_point():
@@ -70,7 +70,7 @@ def test_only_for_who_copied_a_tree_a_new_era_replaces_what_was_there():
     for mode in (Mode.SYNCED, Mode.UPDATE):
         stage = stage_in(mode)
         stage.hears(LOW, protocol(MessageType.UPDATE_COMPLETE))
-        replacements.append(stage.machine.chain.replacements)
+        replacements.append(stage.machine.core.chain.replacements)
     assert replacements == [0, 1]
 
 

@@ -75,15 +75,23 @@ def test_it_is_known_since_when_quorum_sync_and_disk_are_as_they_are():
 def test_it_is_known_who_is_waited_for_whose_tree_all_copied_and_what_was_applied():
     player = after("with 2", "create f", "write f text", "ring 1", "quorum off", "2: create g")
     replica = player.replica
-    assert (replica.refusal, replica.delayed) == (WITHOUT_QUORUM, 1)
-    assert (replica.source, replica.waiting, replica.culprits) == (1, None, [])
-    assert (replica.applied, replica.applied_bytes, replica.chain.position) == (2, 4, 2)
+    assert (replica.refusal, replica.monitor.delayed) == (WITHOUT_QUORUM, 1)
+    assert (replica.source, replica.monitor.waiting, replica.monitor.culprits) == (1, None, [])
+    assert (
+        replica.application.applied,
+        replica.application.applied_bytes,
+        replica.chain.position,
+    ) == (2, 4, 2)
     list(player.play("quorum on"))
     list(player.play("members 1 2 3"))
-    assert replica.waiting.waits_for == tuple(replica.culprits) == ("node1 (id 1, pid 101)",)
-    assert (len(replica.members), replica.ring, len(replica.awaiting)) == (3, {1}, 3)
+    assert (
+        replica.monitor.waiting.waits_for
+        == tuple(replica.monitor.culprits)
+        == ("node1 (id 1, pid 101)",)
+    )
+    assert (len(replica.members), replica.monitor.ring, len(replica.awaiting)) == (3, {1}, 3)
     list(player.play("disconnect"))
-    assert (replica.source, replica.culprits) == (None, ["corosync"])
+    assert (replica.source, replica.monitor.culprits) == (None, ["corosync"])
     assert after("2 with 1", "members 2").replica.source == 2
 
 

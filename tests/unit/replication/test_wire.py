@@ -26,5 +26,5 @@ def test_times_are_cut_to_32_bits():
 )
 def test_short_messages_are_refused(decode, size):
     decode(bytes(size))
-    with pytest.raises(ProtocolError, match=f"^{size - 1} bytes are no "):
+    with pytest.raises(ProtocolError, match=f"^{size - 1} bytes are not a "):
         decode(bytes(size - 1))
