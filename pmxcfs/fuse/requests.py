@@ -60,7 +60,6 @@ class RequestRunner:
     """Runs requests, and keeps track of those that wait.
 
     Args:
-        operations: what answers them.
         spawn: runs a coroutine function in a task.
 
     Attributes:

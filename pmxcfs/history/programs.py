@@ -160,7 +160,7 @@ def program_of(line: bytes, name: str) -> tuple[str, str | None]:
 
     Args:
         line: its command line, with a NUL after each word.
-        name: of the program, as the kernel has it.
+        name: the program's name, as the kernel has it.
     """
     words = [word.decode(errors="replace") for word in line.rstrip(b"\0").split(b"\0")]
     task = _TASK.match(words[0])

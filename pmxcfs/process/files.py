@@ -40,6 +40,21 @@ def write_whole(path: Path, data: bytes, mode: int = 0o600, *, is_synced: bool =
         raise
 
 
+def save_in_mount(path: Path, data: bytes, draft_name: str) -> None:
+    """Replace a file in the mount by way of a draft beside it, which is removed on failure.
+
+    Unlike ``write_whole`` it sets no mode, because the path decides that, and does not sync.
+    """
+    draft = path.with_name(draft_name)
+    try:
+        draft.write_bytes(data)
+        draft.rename(path)
+    except BaseException:
+        with suppress(OSError):
+            draft.unlink()
+        raise
+
+
 def put_in_place(finished: Path, path: Path) -> None:
     """Sync a finished file, rename it over the target, and sync the directory."""
     sync(finished)

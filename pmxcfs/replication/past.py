@@ -58,8 +58,7 @@ class Past:
     """The lineage of this node's tree, the absences of other nodes, and the last changes.
 
     Args:
-        tree: as it was loaded.
-        record: the last one of ``StorePast``; empty if there is none.
+        record: the last record of ``StorePast``; empty if there is none.
         unshared_since: the version of the first change that other nodes may lack, if an earlier
             release has noted one.
 

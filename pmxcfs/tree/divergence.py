@@ -172,10 +172,7 @@ class RevertedFiles:
     def begin(self, tree: Tree, changes: Iterable[Change], now_s: int) -> None:
         """Find the files that a synchronisation has reverted; messages in flight arrive after this.
 
-        Args:
-            tree: the new tree.
-            changes: the differences from the old one.
-            now_s: a monotonic clock.
+        ``changes`` lead from the old tree to the new one. ``now_s`` is a monotonic clock.
         """
         earlier = set(self._earlier)
         self.files = {

@@ -55,14 +55,14 @@ Read = Callable[[Path], Iterable[Entry]]
 
 @value(frozen=True, slots=True)
 class Note:
-    """About a kept tree.
+    """The note beside a kept tree, which says why it was kept.
 
     Attributes:
-        checksum: of the tree; other nodes that kept the same one have the same checksum.
+        checksum: the tree's checksum, which is the same on all nodes that kept that tree.
         began_s: when it was changed first after the common tree; None if that is unknown.
         ended_s: when it was changed last.
         winner_ids: the nodes that had the winning tree.
-        winner_version: of that tree.
+        winner_version: the version of the winning tree.
         is_merged: whether somebody has merged it.
         is_rescued: whether it was kept because the database failed, so that it is to be restored.
     """
@@ -92,22 +92,14 @@ def is_unmerged(kept: Path) -> bool:
 
 
 def note_lost(kept: Path, entries: Iterable[Entry], loss: Loss) -> None:
-    """Record that a tree has lost a synchronisation, and is to be merged.
-
-    Raises:
-        OSError: it cannot be written.
-    """
+    """Record that a tree has lost a synchronisation, and is to be merged."""
     tree, winners = Tree.from_entries(entries), tuple(sorted(loss.winners))
     checksum = tree_checksum(tree).hex()
     _write_note(kept, Note(checksum, None, tree.root.mtime, winners, loss.winner_version))
 
 
 def note_rescued(kept: Path, ended_s: int) -> None:
-    """Record that a tree was kept because the database failed.
-
-    Raises:
-        OSError: it cannot be written.
-    """
+    """Record that a tree was kept because the database failed."""
     _write_note(kept, Note("", None, ended_s, (), 0, is_rescued=True))
 
 
@@ -126,11 +118,7 @@ def has_older_base(kept: Path) -> bool:
 
 
 def note_merged(kept: Path, note: Note | None) -> None:
-    """Record that a kept tree was merged, or is not needed any more.
-
-    Raises:
-        OSError: it cannot be written.
-    """
+    """Record that a kept tree was merged, or is not needed any more."""
     _write_note(kept, replace(note or Note("", None, 0, (), 0), is_merged=True))
 
 
@@ -138,7 +126,6 @@ class CommonTreeFiles:
     """The common trees beside one database. All methods wait for the disk, and raise nothing.
 
     Args:
-        database: path of the database in use.
         write: writes the entries of a tree to a new database; raises StorageError.
         read: returns the entries in a database, and raises StorageError; None if nobody needs it.
     """

@@ -40,10 +40,9 @@ _SUFFIXES_OF_A_DATABASE = ("", "-wal", "-shm", "-journal", BASE, CERTAIN, FORK, 
 
 
 class KeptTrees:
-    """The files beside one database.
+    """The kept trees beside one database.
 
     Args:
-        database: path of the database in use.
         write: writes the entries of a tree to a new database; raises StorageError.
         read: returns the entries in a database; without it, stored trees serve as no base.
 

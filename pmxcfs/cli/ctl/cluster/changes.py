@@ -20,7 +20,7 @@ from pmxcfs.conf.editing import encode, parse
 from pmxcfs.conf.text import version_of
 from pmxcfs.errors import CommandError
 from pmxcfs.options import MOUNTPOINT, host_name
-from pmxcfs.process.files import write_whole
+from pmxcfs.process.files import save_in_mount, write_whole
 
 LOCK = MOUNTPOINT / "priv/lock/file-corosync_conf"
 """The cluster lock that pvecm also holds while it changes the file."""
@@ -103,13 +103,9 @@ def put(text: str) -> None:
     lacks = this_host.lack_of_host(encode(text), CONF.parent, used)
     if found := editing.flaws(text, used.decode(errors="surrogateescape")) or [*map(str, lacks)]:
         raise CommandError(f"corosync could not work with this corosync.conf: {'; '.join(found)}")
-    draft = TREE_CONF.with_name("corosync.conf.new")
     try:
-        draft.write_bytes(encode(text))
-        draft.rename(TREE_CONF)
+        save_in_mount(TREE_CONF, encode(text), "corosync.conf.new")
     except OSError as error:
-        with suppress(OSError):
-            draft.unlink()
         raise _refusal(error) from None
 
 

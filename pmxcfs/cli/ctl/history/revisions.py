@@ -23,7 +23,7 @@ from pmxcfs.history.access_log import REQUEST_S_MAX, web_user
 from pmxcfs.history.database import NOT_KEPT, READ_ERRORS, UNKNOWN, History, Revision
 from pmxcfs.history.programs import Author
 from pmxcfs.history.timeline import DIRECTORY, State, Timeline, Transition, is_replaced_by
-from pmxcfs.options import HISTORY_NAME, MOUNTPOINT, STATE_DIR
+from pmxcfs.options import HISTORY_NAME, MOUNTPOINT, STATE_DIR, host_name
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, for programs.")]
 StateDir = Annotated[
@@ -82,10 +82,10 @@ def history(
     if as_json:
         return
     notes.print(
-        f"These are the revisions of {_host()}." if rows else "No changes are recorded here."
+        f"These are the revisions of {host_name()}." if rows else "No changes are recorded here."
     )
     unnamed = {row.node for row in rows if row.node and row.author.program is None}
-    if others := sorted(printable(node.encode()) for node in unnamed - {_host()}):
+    if others := sorted(printable(node.encode()) for node in unnamed - {host_name()}):
         notes.print(
             f"Where no program is named, only {join_words(others)} can know it: this node was "
             "away, or that one runs the C daemon or an earlier release."
@@ -216,7 +216,7 @@ def change_of(timeline: Timeline, path: bytes, number: int | None) -> Transition
         if number in (None, change.revision.number):
             return change
     raise HistoryError(
-        f"{printable(path)} has no revision {number} on {_host()}; the first is "
+        f"{printable(path)} has no revision {number} on {host_name()}; the first is "
         f"{changes[0].revision.number}, the last {changes[-1].revision.number}"
     )
 
@@ -315,9 +315,5 @@ def _is_known(found: History, path: bytes) -> bool:
 
 def _followed(names: tuple[str, ...]) -> bytes:
     if names and names[0] in _LINKS:
-        names = ("nodes", _host(), *(names[1:] if names[0] == "local" else names))
+        names = ("nodes", host_name(), *(names[1:] if names[0] == "local" else names))
     return os.fsencode("/".join(names))
-
-
-def _host() -> str:
-    return os.uname().nodename.partition(".")[0]

@@ -28,7 +28,7 @@ from pmxcfs.history.database import Revision
 from pmxcfs.history.programs import UNDO_NAME
 from pmxcfs.history.timeline import DIRECTORY, EMPTY, Goal, State, Timeline, is_same
 from pmxcfs.options import MOUNTPOINT, STATE_DIR
-from pmxcfs.process.files import mount_on
+from pmxcfs.process.files import mount_on, save_in_mount
 
 if TYPE_CHECKING:
     from pmxcfs.history.plan import UndoStep
@@ -316,11 +316,4 @@ def _take(step: "UndoStep", mountpoint: Path) -> None:
     elif wanted is not None:
         if not place.parent.is_dir():
             place.parent.mkdir(parents=True)
-        draft = place.with_name(f"{place.name[:50]}.undo.{os.getpid()}")
-        try:
-            draft.write_bytes(step.content)
-            draft.rename(place)
-        except BaseException:
-            with suppress(OSError):
-                draft.unlink()
-            raise
+        save_in_mount(place, step.content, f"{place.name[:50]}.undo.{os.getpid()}")

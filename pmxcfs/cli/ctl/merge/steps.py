@@ -12,7 +12,7 @@ from typing import Final
 from pmxcfs.merge.files import File
 from pmxcfs.merge.paths import MERGED_TREES
 from pmxcfs.merge.plan import Conflict, MergeChange, MergePlan
-from pmxcfs.process.files import write_whole
+from pmxcfs.process.files import save_in_mount, write_whole
 
 REMEMBERED_MAX: Final = 100
 VMID_MIN: Final = 100
@@ -90,12 +90,7 @@ def _make(before: File | None, after: File | None, mountpoint: Path) -> None:
 
 
 def _replace(place: Path, content: bytes) -> None:
-    draft = place.with_name(f"{place.name[:60]}.merge.{os.getpid()}")
-    try:
-        draft.write_bytes(content)
-        draft.rename(place)
-    finally:
-        draft.unlink(missing_ok=True)
+    save_in_mount(place, content, f"{place.name[:60]}.merge.{os.getpid()}")
 
 
 def _content_at(place: Path) -> bytes | None:
@@ -106,11 +101,7 @@ def _content_at(place: Path) -> bytes | None:
 
 
 def lay_out(conflicts: Iterable[Conflict], summary: str, directory: Path) -> None:
-    """Write each version of the files in conflict below a directory of its side, and a summary.
-
-    Raises:
-        OSError: it cannot be written.
-    """
+    """Write each version of the files in conflict below a directory of its side, and a summary."""
     directory.mkdir(mode=0o700, exist_ok=True)  # nobody else gets further, whatever is below
     for side in SIDES:
         (directory / side).mkdir(exist_ok=True)
