@@ -74,7 +74,7 @@ compile: setup ## compile pmxcfs with mypyc, in an environment of its own: build
 lock: ## pin all Python packages with hashes, as pyproject.toml demands; UPGRADE=1 takes the newest versions
 	@ci/lock.sh
 
-check: setup ## ruff, mypy --strict and the import layers, under a minute
+check: setup ## ruff, mypy --strict and the import layers, in about a minute
 	@ci/check.sh
 
 format: setup ## format the code

@@ -16,6 +16,7 @@ look() {
 look 'ruff check' "$bin/ruff" check .
 look 'ruff format' "$bin/ruff" format --check .
 look 'mypy --strict' "$bin/mypy" --strict
+look 'mypy for Debian 13' "$bin/mypy" --strict --python-version 3.13  # its package is compiled with these types
 look 'import layers' "$bin/lint-imports" --no-logo
 
 if [ ${#failed[@]} -gt 0 ]; then

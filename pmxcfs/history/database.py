@@ -102,6 +102,7 @@ class History:
 
     def revisions(self, path: bytes = b"", count: int = -1) -> list[Revision]:
         """Return the last revisions of a path and all below it, and the gaps; the oldest first."""
+        values: dict[str, bytes | int]
         values = {"path": path, "from": path + b"/", "to": path + b"0", "count": count}
         rows = self._execute(_SELECT.format(condition=_NEAR if path else "1"), values)
         return [Revision._make((*row[:-4], _author(*row[-4:]))) for row in rows][::-1]

@@ -236,7 +236,7 @@ class HistoryStore:
             raise OSError(f"the disk has less than {FREE_BYTES_MIN // 2**20} MiB left")
 
     @contextmanager
-    def _transaction(self, **state: object) -> Iterator[None]:
+    def _transaction(self, **state: "apsw.SQLiteValue") -> Iterator[None]:
         self._check_room()
         with self._connection:
             yield
@@ -247,7 +247,7 @@ class HistoryStore:
         value: int | None = self._execute("SELECT value FROM state WHERE key = ?", (key,)).get
         return value
 
-    def _note(self, **state: object) -> None:
+    def _note(self, **state: "apsw.SQLiteValue") -> None:
         self._many("REPLACE INTO state VALUES (?, ?)", list(state.items()))
 
     def _add(self, steps: Sequence[Step], authors: Sequence[Author | None] | None) -> int:
