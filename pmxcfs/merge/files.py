@@ -126,7 +126,7 @@ class ThreeTrees:
         if early is not None:
             return earliest if early == now else None
         may_be_between = now and earliest.tree.root.version < now.inode <= latest.tree.root.version
-        return None if late or may_be_between else latest
+        return None if late or may_be_between or not self.has_base else latest
 
     def _renamed(self) -> dict[int | bytes, int | bytes]:
         """Return the new keys of files that the kept tree has renamed to an unused name.

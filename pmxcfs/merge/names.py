@@ -49,7 +49,10 @@ _NAMED_IN: Final = {
         GUEST: _setting(b"vmid|exclude"),
         **{kind: _setting(kind.encode()) for kind in ("pool", "storage", "realm")},
     },
-    b"vzdump.cron": {GUEST: rb"\bvzdump (.*)"},
+    b"vzdump.cron": {
+        GUEST: rb"\bvzdump (.*)",
+        **{kind: rb"--%b[ =]'?([\w./-]+)" % kind.encode() for kind in ("pool", "storage")},
+    },
     b"user.cfg": {GUEST: rb"(?:/vms/|^pool:[^:\n]*:[^:\n]*:)([\d, ]+)"},
     b"sdn/vnets.cfg": {"zone": _setting(b"zone")},
     b"sdn/subnets.cfg": {"vnet": _setting(b"vnet")},
@@ -57,6 +60,7 @@ _NAMED_IN: Final = {
 _NAMED_BY_PATH: Final = {GUEST: rb"^firewall/(\d+)\.fw$", "storage": rb"^priv/storage/(.+)\.\w+$"}
 _NAMED_BY_GUESTS: Final = {
     "storage": rb"^" + DISK + rb" *(?:file=|volume=)?([\w.-]+):",
+    GUEST: rb"^" + DISK + rb"[^,\n]*\bbase(?:vol)?-(\d+)-",  # the template of a linked clone
     "PCI mapping": rb"^hostpci\d+:.*\bmapping=([\w.-]+)",
     "USB mapping": rb"^usb\d+:.*\bmapping=([\w.-]+)",
     "directory mapping": rb"^virtiofs\d+: *(?:.*\bdirid=)?([\w.-]+)",

@@ -190,7 +190,8 @@ def plan_merge(
     changes, conflicts = [], []
     for plan in plans:
         before, after = plan.versions.current, plan.result()
-        labels = tuple(each.label for each in plan.differences if each.is_taken and each.label)
+        taken = [each for each in plan.differences if each.is_taken and each.label]
+        labels = tuple(each.label if each.kept else b"removes " + each.label for each in taken)
         if after != before:
             changes.append(MergeChange(before, after, labels))
         for each in plan.differences:

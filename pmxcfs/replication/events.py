@@ -191,6 +191,7 @@ class Loss:
         undos: what takes back the last changes of the losing tree.
         eras: the names of the eras that have led to it.
         paths: what it has written since the fork, and the winners have otherwise.
+        branch: the name of the era of its first change after the fork; empty if that is unknown.
     """
 
     winners: frozenset[NodeId]
@@ -199,6 +200,7 @@ class Loss:
     undos: tuple[Undo, ...] = ()
     eras: frozenset[bytes] = frozenset()
     paths: tuple[bytes, ...] = ()
+    branch: bytes = b""
 
 
 @value(frozen=True, slots=True)

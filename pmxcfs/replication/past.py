@@ -204,7 +204,9 @@ class Past:
             )
             eras = frozenset(era.name for era in self.lineage.eras)
             undos = undos_of(self._steps)
-            loss = Loss(winners, theirs.root.version, fork, undos, eras, tuple(lost))
+            parted_at = (fork or doubt).certain
+            branch = next((era.name for era in self.lineage.eras if era.ended_at > parted_at), b"")
+            loss = Loss(winners, theirs.root.version, fork, undos, eras, tuple(lost), branch)
             effects.append(KeepTree(tuple(ours.entries()), now_s, loss))
         lineage.take(until(self.lineage.eras, told.certain))
         self.lineage = lineage

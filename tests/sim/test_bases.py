@@ -17,7 +17,7 @@ from pmxcfs.merge.plan import Removals, plan_merge
 from pmxcfs.node.merge_storage import do_job
 from pmxcfs.replication.events import KeepTree
 from pmxcfs.replication.past import Past
-from pmxcfs.storage.kept.common_trees import PER_NODE_MAX, bases_of
+from pmxcfs.storage.kept.common_trees import PER_NODE_MAX, bases_of, branch_of
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.tree import Tree
 from tests.sim.checkers.checker import Checker
@@ -57,6 +57,7 @@ class TrueBases(Checker):
         self._contents = defaultdict(dict)  # the first tree is empty
         self.counts = {"exact": 0, "around": 0, "none": 0}
         self.plans = []
+        self.branches = {}
 
     def on_rest(self, node):
         self._remember(node, node.state)
@@ -75,6 +76,7 @@ class TrueBases(Checker):
         tree, *trees = (Tree.from_entries(read(path)) for path in (kept, *bases_of(kept)))
         bases = [state_of(each) for each in trees]
         self.counts[("none", "exact", "around")[len(bases)]] += 1
+        self.branches[node_id] = branch_of(kept)
         self.plans.append(plan_merge(trees, tree, winner, Removals.TOO))
         if common is None:
             return
@@ -237,6 +239,15 @@ def test_the_base_outlives_restarts_and_many_changes(tmp_path):
     split = f"partition 1|2; deliver 1 9; deliver 2 9; {many}; {more}"
     world = after(tmp_path, 2, f"write 1 /a 1; settle; {split}; kill 1; restart 1; heal; settle")
     assert world.bases.counts == {"exact": 1, "around": 0, "none": 0}
+
+
+def test_the_trees_of_one_side_have_one_branch_and_those_of_a_third_side_another(tmp_path):
+    deliver = ";".join(f"deliver {node} 99" for node in (1, 2, 3, 4) * 4)
+    story = ["partition 1|2,3|4", "write 2 /a 1; write 4 /b 1", "stop 3", "write 2 /a 2"]
+    story += [*(f"write 1 /c {number}" for number in range(9)), "heal; settle; restart 3; settle"]
+    branches = after(tmp_path, 4, f";{deliver};".join(story)).bases.branches
+    assert branches[2] == branches[3] != branches[4]
+    assert None not in branches.values()
 
 
 def test_an_absence_costs_each_node_one_tree_and_none_without_a_change(tmp_path):

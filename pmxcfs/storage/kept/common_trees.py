@@ -8,8 +8,8 @@ A file stays until its nodes have shown that they have a later tree.
 When this node's tree loses a synchronisation, the tree at the version where both have parted
 becomes ``config.db.lost-DATE-base``. If only a range of versions is known, ``-certain`` is the tree
 at its beginning. If no file reaches that version, there is no base, and nothing is merged
-automatically. ``-fork`` has both versions, and ``-note`` names the winner. Earlier releases take a
-note with an unknown key for missing, so it must not get more.
+automatically. ``-fork`` has both versions and the branch, and ``-note`` names the winner. Earlier
+releases take a note with an unknown key for missing, so it must not get more.
 """
 
 import json
@@ -112,6 +112,13 @@ def bases_of(kept: Path) -> list[Path]:
     return list(takewhile(Path.exists, paths))
 
 
+def branch_of(kept: Path) -> str | None:
+    """Return a word that all kept trees of one side of a split have in common, if it is known."""
+    with suppress(OSError, IndexError):
+        return f"branch={_beside(kept, FORK).read_text(errors='replace').split()[2]}"
+    return None
+
+
 def has_older_base(kept: Path) -> bool:
     """Whether a release has chosen the base that could take one from before the split."""
     return _beside(kept, BASE).exists() and not _beside(kept, FORK).exists()
@@ -173,7 +180,8 @@ class CommonTreeFiles:
             return
         try:
             if source := self._source(fork, entries, loss):
-                write_whole(_beside(kept, FORK), b"%d %d\n" % (fork.certain, fork.possible))
+                facts = f"{fork.certain} {fork.possible} {loss.branch.hex()}\n"
+                write_whole(_beside(kept, FORK), facts.encode())
                 bases = [rewound(*source, each) for each in sorted({fork.certain, fork.possible})]
             elif not (bases := self._inherited(fork, loss)):
                 return

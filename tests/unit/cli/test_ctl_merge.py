@@ -46,7 +46,7 @@ class Scene:
             trees.store(StoreCommonTree(OTHER, tuple(common.tree.entries()), (), ERA))
         entries, version = tuple(lost.tree.entries()), common.tree.root.version
         fork = Fork(version, version)
-        loss = Loss(OTHER, cluster.tree.root.version, fork, (), frozenset([ERA]), paths)
+        loss = Loss(OTHER, cluster.tree.root.version, fork, (), frozenset([ERA]), paths, ERA)
         kept = KeepTree(entries, 1_700_000_000, loss)
         KeptTrees(self.state / "config.db", write_database).keep(kept)
         trees.complete(self.kept, entries, loss)
@@ -131,7 +131,7 @@ def test_a_number_given_away_twice_is_named_with_a_command_that_works(scene):
     (copy,) = (line for line in output.splitlines() if line.startswith("    cp "))
     assert os.system(copy) == 0
     assert scene.text("nodes/one/qemu-server/103.conf") == "name: x\n"
-    assert scene.text("priv/merged-trees").endswith(" 103\n")
+    assert scene.text("priv/merged-trees").endswith(f" branch={ERA.hex()} 103\n")
 
 
 @pytest.mark.parametrize(("options", "stays"), [((), True), (("--removals",), False)])
@@ -205,6 +205,14 @@ def test_a_tree_that_another_node_has_merged_is_not_offered(scene):
     assert note is not None
     (scene.mount / "priv/merged-trees").write_text(f"{note.checksum}\n")
     assert scene.merge() == (0, "There is nothing to merge on this node.\n")
+
+
+def test_a_second_tree_of_one_side_is_laid_out_since_the_first_may_have_taken_a_change_back(scene):
+    scene.split([write("new", "1")], [])
+    (scene.mount / "priv/merged-trees").write_text(f"of-a-later-tree branch={ERA.hex()}\n")
+    status, output = scene.merge("--yes")
+    assert (status, "was merged already" in output) == (1, True)
+    assert not (scene.mount / "new").exists()
 
 
 def test_without_a_common_tree_both_sides_are_listed_and_nothing_is_merged(scene):

@@ -159,6 +159,8 @@ ALIASES = "[ALIASES]\n\nfoo 10.0.0.2\nbar 10.0.0.3\n\n[group web]\n\nIN DROP\n\n
             write("sdn/vnets.cfg", "vnet: b\n\ttag 2\n"),
         ),
         (write("replication.cfg", "local: 100-0\n\ttarget two\n"), move(VM, MOVED)),
+        (write(f"{GUESTS}/7.conf", "scsi0: a:100/base-100-disk-0/7/vm-7-disk-0\n"), remove(VM)),
+        (write("vzdump.cron", "0 2 * * * root vzdump --storage local\n"), write("storage.cfg", "")),
     ],
 )
 def test_changes_that_proxmox_would_not_accept_together_are_not_merged(one, other, step):
@@ -166,9 +168,9 @@ def test_changes_that_proxmox_would_not_accept_together_are_not_merged(one, othe
         *(write(VM, guest()), write(FW, ALIASES + RULES), write("ha/resources.cfg", "vm: 100\n")),
         *(write("mapping/pci.cfg", "gpu\n\tmap a\n"), write("domains.cfg", "ldap: corp\n\ta b\n")),
     ]
-    plan = merged(*[[one], [other]][::step], before)
+    plan = merged(*[[one], [other]][::step], before, Removals.TOO)
     assert (plan.changes, len(plan.conflicts)) == ((), 1)
-    assert changes(merged([(one, other)[step < 0]], [], before))
+    assert merged([(one, other)[step < 0]], [], before, Removals.TOO).changes
 
 
 def test_firewalls_of_two_guests_may_use_one_group_and_have_sets_of_one_name():

@@ -46,7 +46,7 @@ def merge(
     Files that this node had removed stay, unless you add --removals, now or afterwards. Never
     merged are corosync.conf, locks, and the states of the HA manager.
 
-    The exit status is 1 if something is left for you to decide.
+    The exit status is 1 if something is left for you to decide, or with --dry-run, to merge.
 
     \b
     Examples:

@@ -55,7 +55,7 @@ def show_plan(plan: MergePlan, path: Path, note: Note | None) -> None:
     elif not plan.has_base:
         out.print(
             f"This node does not have the tree that {path} and the cluster's tree began with, so "
-            "nothing of it is merged automatically. Another node that has lost may have that tree."
+            "nothing of it is merged automatically."
         )
     else:
         out.print(f"The cluster does not have all changes that this node made{_when(note)}.")

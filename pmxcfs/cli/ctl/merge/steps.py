@@ -117,7 +117,7 @@ def lay_out(conflicts: Iterable[Conflict], summary: str, directory: Path) -> Non
 
 
 def merged_trees(mountpoint: Path) -> dict[str, list[str]]:
-    """Return the checksums of the trees that some node has merged, with the numbers it proposed."""
+    """Return the checksums of the trees that some node has merged, with branch and free numbers."""
     lines = (_content_at(_place(MERGED_TREES, mountpoint)) or b"").decode(errors="replace")
     return {words[0]: words[1:] for line in lines.splitlines() if (words := line.split())}
 
@@ -128,14 +128,14 @@ def free_numbers(guests: set[int], mountpoint: Path) -> Iterator[int]:
     return (each for each in count(VMID_MIN) if each not in guests and str(each) not in proposed)
 
 
-def remember(checksum: str, numbers: Iterable[int], mountpoint: Path) -> None:
-    """Tell all nodes that a tree was merged, and which free numbers were proposed for its guests.
+def remember(checksum: str, branch: str | None, numbers: Iterable[int], mountpoint: Path) -> None:
+    """Tell all nodes that a tree was merged, and which numbers were proposed for its guests.
 
     Raises:
         OSError: the node is read-only.
     """
     place = _place(MERGED_TREES, mountpoint)
-    known = {**merged_trees(mountpoint), checksum: list(map(str, numbers))}
+    known = {**merged_trees(mountpoint), checksum: [*filter(None, [branch]), *map(str, numbers)]}
     lines = [" ".join([each, *proposed]) + "\n" for each, proposed in known.items()]
     place.parent.mkdir(exist_ok=True)
     _replace(place, "".join(lines[-REMEMBERED_MAX:]).encode())

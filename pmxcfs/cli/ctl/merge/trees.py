@@ -13,7 +13,7 @@ from pmxcfs.cli.output import notes, out, plural, printable
 from pmxcfs.errors import StorageError
 from pmxcfs.merge.plan import MergePlan, Reason, Removals, plan_merge
 from pmxcfs.storage.database import write_database
-from pmxcfs.storage.kept.common_trees import bases_of, note_merged, note_of
+from pmxcfs.storage.kept.common_trees import bases_of, branch_of, note_merged, note_of
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
@@ -94,8 +94,15 @@ class Merger:
             notes.print(f"{error}. To do without it: pmxcfs-ctl merge --dismiss")
             self._tally.left += 1
             return False
-        with suppress(StorageError):
-            bases = [_tree_of(base) for base in bases_of(path)]
+        merged = steps.merged_trees(self.mountpoint).values()
+        if removals is not Removals.ONLY and any(branch_of(path) in words for words in merged):
+            # The cluster has changes of this side by now, so it no longer began with the base.
+            out.print(
+                "An earlier or later tree of this node's side of the split was merged already."
+            )
+        else:
+            with suppress(StorageError):
+                bases = [_tree_of(base) for base in bases_of(path)]
         current = _tree_of(self.database)
         plan = plan_merge(bases, kept, current, removals)
         report.show_plan(plan, path, note_of(path))
@@ -137,7 +144,7 @@ class Merger:
         if is_first and any(each.is_removal for each in plan.conflicts):
             (directory / _OFFER).touch(0o600)
         if is_first and note is not None:
-            steps.remember(note.checksum, offered.values(), self.mountpoint)
+            steps.remember(note.checksum, branch_of(path), offered.values(), self.mountpoint)
         note_merged(path, note)
         self._tally.add(len(plan.changes) + len(plan.directories), len(plan.conflicts), directory)
         self._tally.has_finished_any = True
