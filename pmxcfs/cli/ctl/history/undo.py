@@ -65,7 +65,7 @@ def undo(
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
 ) -> None:
-    """Go back to the state before the last action, or to that of a moment.
+    """Undo the last action, or go back to an earlier moment.
 
     An action is one task of Proxmox VE, or all that one login session did without a pause of 2
     seconds. For any other state, use --since, or --to with a revision from pmxcfs-ctl history.
