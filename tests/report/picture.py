@@ -1,13 +1,10 @@
-"""Draw docs/report.png from a run: python -m tests.report.picture [FOLDER [FILE]]."""
+"""Draw docs/report.png from a real run: python -m tests.report.picture FOLDER [FILE]."""
 
 import sys
-import tempfile
 from pathlib import Path
 
 from PIL import Image
 from pmxcfs_lab.runs.report import write_report
-
-from tests.unit.lab.runs.made_up import write_run
 
 from .browser import browser
 
@@ -18,11 +15,11 @@ COLOURS = 192
 
 
 def main():
-    """Draw the run that is named, or a made-up one."""
-    with tempfile.TemporaryDirectory() as made_up, browser() as page:
-        if not sys.argv[1:]:
-            write_run(Path(made_up))
-        report = write_report(Path(sys.argv[1] if sys.argv[1:] else made_up).resolve())
+    """Draw the run that is named."""
+    if not sys.argv[1:]:
+        sys.exit(__doc__)
+    with browser() as page:
+        report = write_report(Path(sys.argv[1]).resolve())
         page.open(report)
         to = Path(sys.argv[2]) if sys.argv[2:] else TO
         page.picture(to, HEIGHT_PX)
