@@ -133,7 +133,7 @@ class Lab(Nodes):
         `local` it works alone. For a single service, `program` may name another executable, and
         `environment` what it gets beyond the usual.
         """
-        plan = self.plan
+        plan, services = self.plan, _checked(services)
         ask = partial(self.ask, node, "start", program=program, environment=environment)
         if Service.COROSYNC in services and not plan.local:
             ask(service=Service.COROSYNC)
@@ -185,16 +185,16 @@ class Lab(Nodes):
     def stop(self, node: str, services: Sequence[Service] = ALL) -> None:
         """Stop services of a node cleanly, pmxcfs first."""
         for service in reversed(Service):
-            if service in services:
+            if service in _checked(services):
                 self._end(node, [service], "SIGTERM")
 
     def kill(self, node: str, services: Sequence[Service] = ALL) -> None:
         """Kill services of a node at once, as kill -9 does, all before waiting for any."""
-        self._end(node, services, "SIGKILL")
+        self._end(node, _checked(services), "SIGKILL")
 
     def signal(self, node: str, services: Sequence[Service], signal: str) -> None:
         """Send a signal, for example "SIGSTOP", to those of a node's services that run."""
-        self.ask(node, "signal", services=services, signal=signal)
+        self.ask(node, "signal", services=_checked(services), signal=signal)
 
     def partition(self, *groups: str) -> Groups:
         """Cut the network, for example into ("1,2", "3"); nodes not named stay together."""
@@ -305,3 +305,11 @@ class Lab(Nodes):
         for root in (self._layout.state_root, self._layout.run_root):
             with suppress(OSError):  # other labs are there
                 root.rmdir()
+
+
+def _checked(services: Sequence[Service]) -> list[Service]:
+    """Return the services for a list or a single name; LabError for a name that is not one."""
+    try:
+        return [Service(name) for name in ([services] if isinstance(services, str) else services)]
+    except ValueError as error:
+        raise LabError(f'{error}: a node has "corosync" and "pmxcfs".') from None

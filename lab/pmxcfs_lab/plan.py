@@ -194,6 +194,8 @@ def parse_binaries(texts: Sequence[str], node_count: int, folder: Path = Path())
 
 def parse_groups(texts: Sequence[str], names: Sequence[str]) -> Groups:
     """Return the groups for texts like "1,2" and "3"; the remaining nodes are one more."""
+    if not all(isinstance(text, str) for text in texts):
+        raise LabError('Write each group as a text, as in partition("1,2", "3").')
     groups = [tuple(node_name(item) for item in text.split(",")) for text in texts]
     named = [name for group in groups for name in group]
     if not named:

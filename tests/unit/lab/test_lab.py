@@ -131,3 +131,19 @@ def test_a_lab_that_cannot_be_resized_says_so_and_stays(lab):
     with pytest.raises(LabError, match="cannot join or leave"):
         lab.remove("node2")
     assert lab.asked == []
+
+
+@pytest.mark.parametrize(
+    ("mistake", "words"),
+    [
+        (lambda lab: lab.stop("node1", ["pve-cluster"]), "not a valid Service"),
+        (lambda lab: lab.kill("node1", "pve-cluster"), "not a valid Service"),
+        (lambda lab: lab.wait("node1"), "as a list"),
+        (lambda lab: lab.wait(["node3"]), "has no node3"),
+        (lambda lab: lab.partition(["node1"], ["node2"]), "each group as a text"),
+    ],
+)
+def test_a_mistake_in_a_test_is_named_at_once(lab, mistake, words):
+    lab.up(PLAN)
+    with pytest.raises(LabError, match=words):
+        mistake(lab)
