@@ -41,7 +41,7 @@ class Settings:
 
 def read_settings(given: Mapping[str, Any]) -> Settings:
     """Return the settings for the keywords of the marker; LabError if one of them is wrong."""
-    own = {"nodes": 3, "local": False, "binaries": {}, "databases": {}}
+    own = {"nodes": 3, "fresh": False, "local": False, "binaries": {}, "databases": {}}
     known = [*own, *(field.name for field in fields(Options))]
     if unknown := sorted(given.keys() - set(known)):
         raise LabError(f'A cluster has no setting "{unknown[0]}".', f"Known: {', '.join(known)}.")

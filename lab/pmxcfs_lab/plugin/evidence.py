@@ -43,7 +43,8 @@ def _status(lab: Lab) -> str:
     quorum = {True: "quorate", False: "not quorate", None: "quorum unknown"}
     lines = [
         f"{row.name}: corosync {row.corosync}, pmxcfs {row.pmxcfs}, {quorum[row.quorate]}, "
-        f"sync {row.sync or 'unknown'}, members: {' '.join(row.members) or 'none'}"
+        + (f"sync {row.sync}, " if row.sync else "")  # the C daemon does not tell
+        + f"members: {' '.join(row.members) or 'none'}"
         for row in lab.glances()
     ]
     if len(groups := lab.groups()) > 1:

@@ -37,7 +37,7 @@ def test_the_marker_takes_options_as_keywords_and_nodes_by_name_or_number():
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"node": 5}, 'no setting "node"'),
+        ({"node": 5}, '(?s)no setting "node".*Known: nodes, fresh'),
         ({"nodes": "five"}, "not valid.*nodes"),
         ({"qdevice": "yes"}, "not valid.*qdevice"),
         ({"daemon": object()}, "not valid"),
