@@ -86,7 +86,7 @@ def pmxcfs_clusters(
     clusters = Clusters(
         pytestconfig.getoption("--pmxcfs-provider"),
         _binaries(pytestconfig),
-        visible=(pytestconfig.rootpath, tmp_path_factory.getbasetemp()),
+        visible=lambda: (pytestconfig.rootpath, tmp_path_factory.getbasetemp()),
     )
     pytestconfig.stash[CLUSTERS] = clusters
     yield clusters

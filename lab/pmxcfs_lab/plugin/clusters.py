@@ -5,7 +5,7 @@ import secrets
 import shlex
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, fields
 from pathlib import Path
@@ -83,17 +83,20 @@ class Clusters:
     Args:
         provider: what creates the nodes; None for the default.
         binaries: other daemons by node name, for all clusters that have such a node.
-        visible: folders that the nodes must see, which matters for containers.
+        visible: returns the folders that the nodes must see, which matters for containers.
     """
 
     _kept: ClassVar[set[str]] = set()
 
     def __init__(
-        self, provider: str | None, binaries: Mapping[str, str], visible: Sequence[Path]
+        self,
+        provider: str | None,
+        binaries: Mapping[str, str],
+        visible: Callable[[], Sequence[Path]],
     ) -> None:
         self._provider = provider or DEFAULT
         self._binaries = binaries
-        self._visible = [str(path) for path in visible if path != path.parent]
+        self._visible = visible
         self._guards: dict[Lab, subprocess.Popen[bytes]] = {}
         self._broken: list[Lab] = []  # did not start, and stay until the failure is reported
         self._shared: _Shared | None = None
@@ -163,6 +166,7 @@ class Clusters:
             lab.name, settings.nodes, binaries, local=settings.local, options=settings.options
         )
         lab.check(plan)
+        visible = [str(path) for path in self._visible() if path != path.parent]
         down = [sys.executable, "-m", "pmxcfs_lab", "--lab", lab.name, "--provider", lab.provider]
         self._guards[lab] = subprocess.Popen(
             [*AFTER_END_OF_INPUT, *down, "down"],
@@ -173,7 +177,7 @@ class Clusters:
         )
         self._broken.append(lab)
         with pytest.MonkeyPatch.context() as patch:
-            patch.setenv(MOUNTS, ":".join([*self._visible, os.environ.get(MOUNTS, "")]))
+            patch.setenv(MOUNTS, ":".join([*visible, os.environ.get(MOUNTS, "")]))
             databases = {node: Path(path) for node, path in settings.databases.items()}
             lab.up(plan, databases, is_owned=True)
         return self._broken.pop()
