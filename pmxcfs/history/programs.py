@@ -136,7 +136,7 @@ _WORD = re.compile(r"[a-z][a-z-]*|[0-9]+")
 _PATH = re.compile(r"/[\w/.-]*")
 
 _INTERPRETERS = {
-    "perl": re.compile(r"-[tTuUwWX]+"),
+    "perl": re.compile(r"-[tTuUwWX]+|-I.+"),
     "python": re.compile(r"-[bBdEiIOPqRsSuvx]+"),
     "sh": re.compile(r"-[aefhklmnuvx]+"),
     "dash": re.compile(r"-[aefhklmnuvx]+"),

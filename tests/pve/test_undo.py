@@ -92,6 +92,7 @@ def test_undo_gives_the_state_before_a_command(shell, command):
     plan = shell.run(f"{CTL} undo {paths[0]}")[1]
     assert all(f"/etc/pve/{other}" in plan for other in paths[1:]), plan
     assert ("disks do not come back" in plan) == ("destroy" in command), plan
+    assert "--to" not in plan or "destroy" not in command, "that revision is a lock"
     assert re.search(r"by node1 bin (as root@pam )?\(", plan), plan
     others = re.findall(r"(?<= )/etc/pve/\S+", "".join(re.findall("The same action.*", plan)))
     status, said = shell.run(f"{CTL} undo --yes --exact {shlex.join([paths[0], *others])}")

@@ -17,6 +17,7 @@ UPID = "task UPID:pve1:000A1B2C:00D4E5F6:66A7B8C9"
         ("/usr/bin/perl -T /usr/sbin/qm set 100 --cipassword pw", "qm set 100"),
         ("/usr/bin/perl -T /usr/sbin/pvesm add cifs --password pw", "pvesm add cifs"),
         ("/usr/bin/perl /usr/bin/pvesh set /nodes/pve1/config", "pvesh set /nodes/pve1/config"),
+        ("/usr/bin/perl -I/opt/perl /opt/qm unlock 100", "qm unlock 100"),
         ("sh -c pw", "sh"),
         ("/bin/bash -ec pw", "bash"),
         ("perl -e pw", "perl"),

@@ -225,7 +225,7 @@ def _show(steps: Sequence["UndoStep"], goals: Sequence[Goal]) -> None:
         for warning in step.warnings:
             _say(f"warning: {printable(warning.encode())}")
         between = [each for each in undone[:-1] if each.after not in (None, EMPTY, DIRECTORY)]
-        if between and len(steps) == 1:
+        if between and len(steps) == 1 and not step.warnings:
             _say(
                 f"This passes over {plural(len(between), 'revision')}; "
                 f"--to {between[-1].revision.number} restores the latest of them."
