@@ -58,7 +58,7 @@ def undo_guests(count: int, loop: list[Path]) -> dict[str, float]:
     time.sleep(WRITTEN_S)
     shutil.rmtree(place)
     time.sleep(WRITTEN_S)
-    undo = [Path(sys.executable).with_name("pmxcfs-ctl"), "undo", "--yes", place]
+    undo = [str(Path(sys.executable).with_name("pmxcfs-ctl")), "undo", "--yes", str(place)]
     began_s, before_us = time.monotonic(), spent_us(loop)
     subprocess.run(undo, check=True, stdout=subprocess.DEVNULL)
     figures = {

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from pmxcfs.history.database import NOT_KEPT, UNKNOWN, Revision
 from pmxcfs.history.guests import lock_of, misfit
-from pmxcfs.history.timeline import DIRECTORY, Goal, State, Timeline, Transition
+from pmxcfs.history.timeline import DIRECTORY, Goal, State, Timeline
 from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.paths import is_credential, is_program_state
 
@@ -105,7 +105,8 @@ class Planner:
                     self._check_move(step, origin, steps.get(origin))
                 if not (is_exact or step.obstacle or wanted.get(origin or b"") == step.present):
                     step.obstacle, step.is_new = "it is new; --exact removes it", True
-                    if any(each.before for each in self._earlier(step.goal)):
+                    changes, first = self.timeline.paths[path], step.goal.undone[0].revision
+                    if any(each.before for each in changes if each.revision.number < first.number):
                         step.obstacle = "it was made anew; history lists its earlier revisions"
             above = steps.get(path.rpartition(b"/")[0])
             is_emptied = above and above.present == DIRECTORY and not above.obstacle
@@ -177,10 +178,6 @@ class Planner:
         if back.obstacle if back else self._look_at(origin)[0] is None:
             name = origin.decode(errors="replace")
             step.obstacle = f"it was moved here from {name}; undo both paths together"
-
-    def _earlier(self, goal: Goal) -> list[Transition]:
-        first = goal.undone[0].revision.number
-        return [each for each in self.timeline.paths[goal.path] if each.revision.number < first]
 
     def _origin(self, goal: Goal) -> bytes | None:
         """Return the path from which a file was moved to a new one."""

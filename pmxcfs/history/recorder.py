@@ -64,8 +64,8 @@ class HistoryRecorder:
         self._former: list[Entry] | None = list(self._steps.entries.values())
         """During a gap, the entries from before it; else None."""
         self._followed_s = time.time()
-        self._authors: dict[Key, Author] = {}
         self._revisions: dict[Key, tuple[int, list[Key]]] = {}
+        self._late: list[tuple[int, list[Key]]] = []
         self._queue: list[Timed] = []
         self._queued_bytes = 0
         self._flushes: list[Callable[[], object]] = []
@@ -116,6 +116,9 @@ class HistoryRecorder:
                 self._gather()
                 commits, flushes, is_last = self._queue, self._flushes, self._is_stopping
                 self._queue, self._flushes, self._queued_bytes = [], [], 0
+                if commits and not flushes:  # their authors are announced a moment later
+                    self._work.wait_for(self._is_urgent, 4 * PAUSE_S)
+            self._take_notes()
             self._follow(commits)
             self._write(is_forced=is_last or bool(flushes))
             for on_written in flushes:
@@ -130,6 +133,15 @@ class HistoryRecorder:
         for _ in range(4):
             if self._queue and time.time() - self._queue[-1][1] < 3 * PAUSE_S:
                 self._work.wait_for(self._is_urgent, 3 * PAUSE_S)
+
+    def _take_notes(self) -> None:
+        for remembered in (self._steps.authors, self._revisions):
+            for key in list(islice(remembered, max(0, len(remembered) - REMEMBERED_MAX))):
+                del remembered[key]
+        while self.notes:
+            author, keys = self.notes.popleft()
+            self._steps.authors.update(dict.fromkeys(keys, author))
+            self._late += [self._revisions[key] for key in keys if key in self._revisions]
 
     def _follow(self, commits: list[Timed]) -> None:
         for is_copy, some in groupby(commits, lambda timed: timed[0].is_copy):
@@ -150,15 +162,12 @@ class HistoryRecorder:
         try:
             store = self._store = self._store or self._open_store()
             store.expire(time.time())
-            notes = [self.notes.popleft() for _ in range(len(self.notes))]
-            for author, keys in notes:
-                self._authors.update(dict.fromkeys(keys, author))
             if self._former is not None:
                 found = self._steps.compare(store.manifest(), self._former)
                 store.end_gap(found, version, self._followed_s)
                 self.missed += len(steps)
-            elif steps or notes or is_forced:
-                self._append(store, steps, notes, version)
+            elif steps or self._late or is_forced:
+                self._append(store, steps, version)
             self._former, steps = None, []
             store.keep_within_limits()
         except WRITE_ERRORS as error:
@@ -166,7 +175,7 @@ class HistoryRecorder:
             if self._store is not None:
                 with suppress(*WRITE_ERRORS):
                     self._store.close()
-            self._store, self._revisions = None, {}
+            self._store, self._revisions, self._late = None, {}, []
             if self._former is None:
                 lost = (step.before for step in steps if step.before is not None)
                 self._former = [*self._steps.entries.values(), *lost]
@@ -182,30 +191,21 @@ class HistoryRecorder:
                 log.info("the history of changes can be written again", missed=self.missed)
             self.trouble = ""
 
-    def _append(
-        self, store: HistoryStore, steps: list[Step], notes: list[Note], version: int
-    ) -> None:
+    def _append(self, store: HistoryStore, steps: list[Step], version: int) -> None:
         """Store steps with their authors, and the authors of those that were stored before."""
-        late = [self._revisions[key] for _, keys in notes for key in keys if key in self._revisions]
         authors = [self._author_of(step.keys) for step in steps]
-        named = {number: self._author_of(keys) for number, keys in late}
+        named = {number: self._author_of(keys) for number, keys in self._late}
+        self._late = []
         first = store.append(steps, authors, named, version, self._steps.time_s)
         for number, (step, author) in enumerate(zip(steps, authors, strict=True), first):
             if author is None or author.is_web:
                 self._revisions[step.keys[-1]] = (number, step.keys)
         self.written += len(steps)
-        for remembered in (self._authors, self._revisions):
-            for key in list(islice(remembered, max(0, len(remembered) - REMEMBERED_MAX))):
-                del remembered[key]
 
     def _author_of(self, keys: list[Key]) -> Author | None:
         """Return who has made all of these changes; None if that is unknown, or several have."""
-        last = self._authors.get(keys[-1])
-        for key in keys[:-1]:
-            other = self._authors.get(key)
-            if last is None or other is None or other.session != last.session:
-                return None
-        return last
+        is_one = len(set(map(self._steps.session_of, keys))) == 1
+        return self._steps.authors.get(keys[-1]) if is_one else None
 
 
 @contextmanager

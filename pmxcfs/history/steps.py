@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from struct import Struct
 from typing import Final
 
+from pmxcfs.history.programs import Author
 from pmxcfs.replication.events import Commit
 from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, Inode
 from pmxcfs.tree.paths import is_draft, is_program_state, is_recorded
@@ -52,11 +53,13 @@ class Steps:
 
     Attributes:
         entries: the tree.
+        authors: who has made which change, as far as that was announced.
         time_s: the time of the last change that was not part of a gap.
     """
 
     def __init__(self, entries: Iterable[Entry]) -> None:
         self.entries = {entry.inode: entry for entry in entries}
+        self.authors: dict[Key, Author] = {}
         self.time_s = 0.0
         self._steps: dict[Step, None] = {}
         self._unfinished: dict[Inode, Step] = {}
@@ -75,7 +78,7 @@ class Steps:
             changes = [change for change in commit.changes if change.inode != ROOT_INODE]
             if changes:
                 replaced = changes[0].before if len(changes) > 1 else None
-                for step in self._steps_of(changes[-1], replaced, key[0], time_s):
+                for step in self._steps_of(changes[-1], replaced, key, time_s):
                     step.keys.append(key)
                     step.since_s, step.time_s = step.since_s or since_s, time_s
                     self._steps[step] = None
@@ -97,7 +100,9 @@ class Steps:
             manifest: the stamp of each path that the history knows.
             former: earlier entries, among which the lost contents are looked for.
         """
-        present = {self._path_of(entry): entry for entry in self.entries.values() if entry.inode}
+        present = {
+            path_of(one, self.entries.get): one for one in self.entries.values() if one.inode
+        }
         lost = {(entry.name, stamp_of(entry)): entry for entry in former}
         steps = []
         for path in sorted(manifest.keys() | present.keys()):
@@ -116,14 +121,20 @@ class Steps:
                 steps.append(Step(action_of(Change(None, after)), path, None, after))
         return steps
 
+    def session_of(self, key: Key) -> tuple[int, str | None]:
+        """Return the node and the session of a change; those of two are never one step."""
+        author = self.authors.get(key)
+        return key[0], None if author is None else author.session
+
     def _steps_of(
-        self, change: Change, replaced: Entry | None, writer: int, time_s: float
+        self, change: Change, replaced: Entry | None, key: Key, time_s: float
     ) -> list[Step]:
         before, after = change.before, change.after
         old, new = self._recorded_path(before), self._recorded_path(after)
         earlier = self._unfinished.pop(change.inode, None)
         if earlier is not None and (
-            earlier.keys[0][0] != writer or not 0 <= time_s - earlier.time_s <= PAUSE_S
+            self.session_of(earlier.keys[-1]) != self.session_of(key)
+            or not 0 <= time_s - earlier.time_s <= PAUSE_S
         ):
             earlier = None
         if before is not None and after is None and not old:
@@ -155,16 +166,13 @@ class Steps:
         return [moved] if replaced is None else [Step("delete", new, replaced, None), moved]
 
     def _recorded_path(self, entry: Entry | None) -> bytes:
-        path = b"" if entry is None else self._path_of(entry)
+        path = b"" if entry is None else path_of(entry, self.entries.get)
         return path if is_recorded(path) else b""
 
     def _removed_state(self, entry: Entry) -> bytes:
         """Return the path of a removed state of HA, which comes back with its directory."""
-        path = self._path_of(entry)
+        path = path_of(entry, self.entries.get)
         return path if path.endswith(b"_status") and is_program_state(path) else b""
-
-    def _path_of(self, entry: Entry) -> bytes:
-        return path_of(entry, self.entries.get)
 
 
 def key_of(commit: Commit) -> Key:

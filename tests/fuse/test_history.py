@@ -112,8 +112,9 @@ def test_a_path_starts_at_the_working_directory_or_at_the_root(told):
 def test_the_mount_itself_can_be_named_after_all_in_it_was_removed(told):
     shell(told, "mkdir -p all/a; echo 1 >all/a/f; echo 2 >all/g")
     before = contents(told.mount / "all")
+    shell(told, "echo 3 >all/.g.swp")
     shell(told, "rm -r all")
-    told.run("undo", "--yes", str(told.mount))
+    assert "skip     all/.g.swp" in told.run("undo", "--yes", str(told.mount)).stdout
     assert contents(told.mount / "all") == before
 
 

@@ -47,7 +47,15 @@ def test_the_writes_of_two_people_are_never_shown_as_those_of_one(node):
     node.do(Create(b"f"), Write(b"f", 0, b"a"))
     node.author = BOB
     node.do(Write(b"f", 1, b"b"))
-    assert [row.author.account for row in node.revisions()] in ([None], ["ann", "bob"])
+    assert [row.author.account for row in node.revisions()] == ["ann", "bob"]
+
+
+def test_one_revision_is_not_given_to_either_of_two_people_who_are_announced_late(node):
+    commits = [node.apply(operation) for operation in (Create(b"f"), Write(b"f", 0, b"b"))]
+    node.recorder.put([(commit, node.now_s) for commit in commits])
+    node.flush()
+    node.recorder.notes.extend([(ANN, [key_of(commits[0])]), (BOB, [key_of(commits[1])])])
+    assert [row.author.account for row in node.revisions()] == [None]
 
 
 def test_an_author_who_is_announced_late_is_added_to_that_change_alone(node):

@@ -87,8 +87,8 @@ def history(
     unnamed = {row.node for row in rows if row.node and row.author.program is None}
     if others := sorted(printable(node.encode()) for node in unnamed - {host_name()}):
         notes.print(
-            f"Where no program is named, only {join_words(others)} can know it: this node was "
-            "away, or that one runs the C daemon or an earlier release."
+            f"Where no program is named, {join_words(others)} may know it. A node is not told "
+            "while it is away, nor by the C daemon or an earlier release."
         )
 
 

@@ -201,7 +201,9 @@ def _last_actions(timeline: Timeline, scopes: Sequence[bytes], mountpoint: Path)
     if others:
         more = f" and {len(others) - SHOWN_MAX} more" if len(others) > SHOWN_MAX else ""
         _say(f"The same action also changed, and this leaves: {' '.join(others[:SHOWN_MAX])}{more}")
-    return [goal for path, goal in goals.items() if path in scopes or not is_swap_file(path)]
+    for path in [path for path in goals if is_swap_file(path) and path not in scopes]:
+        _say(f"skip     {printable(goals.pop(path).path)}: it is a swap file; undo it by its name")
+    return list(goals.values())
 
 
 # The plan
