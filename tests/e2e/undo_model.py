@@ -55,6 +55,9 @@ OTHERS = (
     *("mv {guest} {place}/", "rm -r {directory}", "mkdir -p {directory}", "mkdir -p {place}"),
     *("rm -r {plain}; mkdir {plain}", "rmdir {plain}", "mkdir {top}/e; mv -T {top}/e {top}/f"),
 )
+NO_CONTENT = {"directory", "d41d8cd98f00b204e9800998ecf8427e"}
+"""States that unrelated paths share: a directory, and the MD5 of an empty file."""
+
 COPY = (
     "find . -mindepth 1 -type d -printf 'directory %p\\n'; "
     "find . -type f ! -regex '\\./\\.[a-z]*' -exec md5sum {} +"
@@ -210,7 +213,7 @@ class Model:
             unseen = {path for path in silent if path not in after and path not in before}
             self.tally["paths that came and went in a gap"] += len(unseen)
             silent -= unseen
-        lost = set(before.values()) & set(wanted.values()) - set(after.values()) - {"directory"}
+        lost = set(before.values()) & set(wanted.values()) - set(after.values()) - NO_CONTENT
         self.require(status in (0, 1) and "Traceback" not in said, "undo failed")
         self.require(not silent, f"these differ silently: {sorted(silent)}")
         self.require(status == 1 or not differing, "the exit status is 0")
