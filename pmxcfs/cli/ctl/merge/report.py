@@ -54,7 +54,7 @@ def show_plan(plan: MergePlan, path: Path, note: Note | None) -> None:
         out.print(f"The cluster has all changes that this node made{_when(note)}.")
     elif not plan.has_base:
         out.print(
-            f"This node does not have the tree that {path} and the cluster's tree began with, so "
+            f"It is not known which tree {path} and the cluster's tree began with, so "
             "nothing of it is merged automatically."
         )
     else:
