@@ -22,13 +22,13 @@ def answer_before_commit(patch):
 
     def make_hasty(self, *arguments, **options):
         make(self, *arguments, **options)
-        commit = self._committer.commit
+        commit = self.committer.commit
 
         def answer_first(effects):
             self._perform([effect for effect in effects if isinstance(effect, Answer)])
             return commit([effect for effect in effects if not isinstance(effect, Answer)])
 
-        self._committer.commit = answer_first
+        self.committer.commit = answer_first
 
     patch.setattr(Driver, "__init__", make_hasty)
 
