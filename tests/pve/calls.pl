@@ -91,7 +91,10 @@ my %calls = (
     'ha-daemon' => sub {
         my $class = "PVE::HA::$_[0]";
         eval "require $class" or die $@;
-        my $daemon = $class->new(ha());
+        my $env = ha();
+        no warnings qw(once redefine);
+        local *PVE::HA::Env::PVE2::log = sub { print time(), " $class: $_[2]\n" }; # not to syslog
+        my $daemon = $class->new($env);
         1 while $daemon->do_one_iteration();
     },
 );

@@ -30,7 +30,7 @@ import socketserver, time
 class Client(socketserver.BaseRequestHandler):
     def handle(self):
         with open(f"/run/fed/{time.monotonic()}", "w", buffering=1) as times:
-            while self.request.recv(1):
+            while self.request.recv(1) == b"\\0":
                 print(time.monotonic(), file=times)
 socketserver.ThreadingUnixStreamServer("/run/watchdog-mux.sock", Client).serve_forever()
 """
@@ -49,6 +49,8 @@ def lab():
             for program in ((sys.executable, "-c", WATCHDOG), (*perl, "CRM"), (*perl, "LRM")):
                 lab.run(node, "sh", "-c", 'setsid "$@" >>/run/ha.log 2>&1 &', "-", *program)
         yield lab
+        for node in NODES:  # pytest shows it after a failure
+            print(node, lab.run(node, "cat", "/run/ha.log").decode())
     finally:
         lab.down()
 
@@ -86,7 +88,5 @@ def test_no_node_is_fenced_by_a_restart_of_its_daemon(lab):
     lab.start("node3")
     wait_until_all_have_fed(lab)
 
-    pauses_s = [[b - a for a, b in pairwise(times)] for times in feedings(lab)]
-    print("longest pauses:", [round(max(each)) for each in pauses_s])
-    assert len(pauses_s) == len(NODES) + 1, "the manager is still the first one"
-    assert max(map(max, pauses_s)) < FENCE_S
+    # A manager that misses its lock disarms its watchdog, and opens a new one later.
+    assert max(b - a for times in feedings(lab) for a, b in pairwise(times)) < FENCE_S
