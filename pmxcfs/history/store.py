@@ -191,7 +191,8 @@ class HistoryStore:
 
     def expire(self, now_s: float) -> None:
         """Delete the private contents whose time is up."""
-        if self._execute("SELECT min(until_s) <= ? FROM private_contents", (now_s,)).get:
+        is_due = "SELECT min(until_s) <= ? FROM private_contents"
+        if self._has_room() and self._execute(is_due, (now_s,)).get:  # even a read can cause SIGBUS
             with self._transaction():
                 self._execute("DELETE FROM private_contents WHERE until_s <= ?", (now_s,))
             self._tidy()
