@@ -38,7 +38,7 @@ def told_by(program, *command):
     found = set()
     for line in ended.stdout.splitlines():
         # Both parsers and rich's frames: options stand first on their line.
-        if match := re.match(r"[\s│*]*((?:--?[a-z][\w-]*,?\s*)+)", line):
+        if match := re.match(r"[\s│*]*((?:--?[a-z][\w-]*(?:,| /)?\s*)+)", line):
             found.update(OPTION.findall(match[1]))
     return found
 
