@@ -5,6 +5,8 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from pmxcfs.history.identities import Identity, identity_of, read_proc
+
 UNDO_NAME = "pmxcfs-undo"
 """The name that ``pmxcfs-ctl undo`` gives its process, so that it is an action of its own."""
 
@@ -12,9 +14,6 @@ NO_LOGIN = 2**32 - 1
 """The login user and the audit session of daemons."""
 
 ANCESTORS_MAX = 16
-
-Identity = tuple[str, ...]
-"""The name, the session and the start of a process; empty if it is gone or hidden."""
 
 
 class Author(NamedTuple):
@@ -56,13 +55,6 @@ class Author(NamedTuple):
         return f"{account} as root@pam" if is_by_sudo else self.user or account
 
 
-def identity_of(processes: str, number: int) -> Identity:
-    """Return what tells a process from a later one with its number; never blocks."""
-    name, _, rest = _read(f"{processes}/{number}/stat").decode(errors="replace").rpartition(")")
-    fields = rest.split()  # see proc(5)
-    return (name.partition("(")[2], fields[3], fields[19]) if fields else ()
-
-
 def identify(processes: str, number: int, identity: Identity) -> Iterator[Author]:
     """Yield more and more of what is known about a process; only the first step never blocks."""
     if not identity:
@@ -84,7 +76,7 @@ def identify(processes: str, number: int, identity: Identity) -> Iterator[Author
         )
 
     yield author_of(b"")
-    line = _read(f"{processes}/{number}/cmdline")
+    line = read_proc(f"{processes}/{number}/cmdline")
     author = author_of(line if identity_of(processes, number) in (identity, ()) else b"")
     yield author
     if author.login is not None:
@@ -103,7 +95,7 @@ def _login_of(processes: str, number: int) -> int | None:
     """Return the user id of the login; without auditing, the ancestors of a process tell it."""
     login = _number(f"{processes}/{number}/loginuid")
     for _ in range(ANCESTORS_MAX if login is None else 0):
-        found = _STATUS.match(_read(f"{processes}/{number}/status"))  # stat may wait for an exec
+        found = _STATUS.match(read_proc(f"{processes}/{number}/status"))  # stat may wait for exec
         if found is None:
             break
         if int(found["owner"]) or found["name"].startswith(b"sshd"):
@@ -114,16 +106,8 @@ def _login_of(processes: str, number: int) -> int | None:
 
 def _number(path: str) -> int | None:
     """Return a number that a login has set for good; sudo and su do not change it."""
-    number = int(_read(path) or NO_LOGIN)
+    number = int(read_proc(path) or NO_LOGIN)
     return None if number == NO_LOGIN else number
-
-
-def _read(path: str) -> bytes:
-    try:
-        with open(path, "rb", buffering=0) as file:  # noqa: PTH123  # a Path costs as much again
-            return file.read(4096)
-    except OSError:
-        return b""
 
 
 _STATUS = re.compile(

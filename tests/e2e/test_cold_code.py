@@ -54,7 +54,7 @@ def test_no_cold_code_runs_while_a_program_waits(make_lab, tmp_path):
     compiled = {str(REPOSITORY / module) for module in modules}
     began_s, ended_s = float(times[0].split()[0]), float(times[-1].split()[1])
     seen = {name for at_s, _, name in calls if began_s < at_s < ended_s}
-    assert "ChangeFeed._record" in seen, "it runs soon after each change"
+    assert "HistoryRecorder.put" in seen, "it runs soon after each change"
     cold = []
     for began_s, ended_s in (map(float, line.split()) for line in times):
         during = [(file, name) for at_s, file, name in calls if began_s < at_s < ended_s]
