@@ -15,14 +15,14 @@ step is only automatic if it is certain, and everything else is *laid out* for a
 3. Parts name each other: a right names a user and a guest. A step is laid out if something that it
    names would not be in the result what it is in the kept tree. A removal is laid out if the
    cluster still names what is removed. So is a step that claims what a change of the cluster
-   claims too, such as a VLAN.
+   claims too, such as a VLAN or a disk.
 
 **Where to read on.**
 
 - ``plan.py``: the steps, and which of them are laid out
 - ``files.py``: the files of three trees side by side, also if the base is not known exactly
 - ``parts.py``: what a part is; sections, and lists of passwords
-- ``names.py``: what the parts of each file define, name and claim
+- ``names.py``: what the parts of each file define, name, claim and hold
 - ``users.py``, ``guests.py``, ``text.py``: ``user.cfg``, guests, and texts that are merged by lines
 - ``paths.py``: what is never merged
 

@@ -13,10 +13,12 @@ _IDENTITIES: Final = tuple(
         rb"^smbios1:.*\buuid=([\w-]+)",
         rb"^meta:.*\bctime=(\d+)",
         rb"^net\d+:.*=((?:\w\w:){5}\w\w)",
-        rb"^(?:name|hostname): *(.*)",
     )
 )
-"""What tells a guest from an earlier one with the same number, the most reliable first."""
+"""What tells a guest from an earlier one with the same number, the most reliable first.
+
+A name does not: people make a guest anew under the same one.
+"""
 
 DISK: Final = rb"(?:rootfs|(?:ide|sata|scsi|virtio|efidisk|tpmstate|unused|mp)\d+):"
 _OF_THE_HOST: Final = re.compile(DISK + rb"|(hostpci|usb|dev)\d+:|\[")

@@ -1,8 +1,9 @@
-"""Says what the entries of Proxmox VE's files define, name and claim.
+"""Says what the entries of Proxmox VE's files define, name, claim and hold.
 
 An entry *names* what must exist for it: a right names its user. It *claims* what no entry of the
-other side may have to do with: a VLAN can only belong to one vnet. Patterns find these in any lines
-of a file, so they also work where a parser gives up.
+other side may have to do with: a VLAN can only belong to one vnet. A guest *holds* its disks, and
+claims those that it gains or loses. Patterns find these in any lines of a file, so they also work
+where a parser gives up.
 """
 
 import re
@@ -66,6 +67,9 @@ _NAMED_BY_GUESTS: Final = {
     "directory mapping": rb"^virtiofs\d+: *(?:.*\bdirid=)?([\w.-]+)",
     "vnet": rb"^net\d+:.*\bbridge=([\w.-]+)",
 }
+_HELD_BY_GUESTS: Final = {
+    "disk": rb"^" + DISK + rb"(?!.*\bmedia=cdrom) *(?:file=|volume=)?((?:[\w.-]+:|/dev/)[^,\s]+)"
+}
 _CLAIMED_IN: Final = {
     b"ha/rules.cfg": {_RULES: _setting(b"resources")},
     b"replication.cfg": {_PLACE: rb"^\w+: *(\d+)-"},
@@ -96,16 +100,26 @@ def names_and_claims(file: File, base: File | None) -> tuple[frozenset[Thing], f
         return names, frozenset([(_PLACE, b"%d" % file.guest.vmid)] * is_moved)
     if not file.path.endswith(b".fw"):
         return names, claims_in(file.path, file.content)
-    # Aliases, IP sets and groups are those of the same file, or else those of the cluster.
-    own = b"" if file.path == b"firewall/cluster.fw" else b" in " + file.path
     gained = [line for line in changed_lines(old, file.content) if line.startswith(b"+")]
     used = _FIREWALL_NAMES.findall(b"\n".join(gained))
-    before, after = (
-        set(_FIREWALL_DEFINES.findall(b"\n".join(changed_lines(b"", text))))
-        for text in (old, file.content)
-    )
-    names |= {(_FIREWALL, name.lower() + scope) for name in used for scope in (b"", own)}
-    return names, frozenset((_FIREWALL, name.lower() + own) for name in before ^ after)
+    scopes = (b"", _scope_of(file))
+    names |= {(_FIREWALL, name.lower() + scope) for name in used for scope in scopes}
+    return names, frozenset()
+
+
+def held_by(file: File) -> frozenset[Thing]:
+    """Return the disks of a guest, or the aliases, IP sets and groups of a firewall."""
+    if file.guest is not None:
+        return _found(_HELD_BY_GUESTS, file.content)
+    if not file.path.endswith(b".fw"):
+        return frozenset()
+    defined = _FIREWALL_DEFINES.findall(b"\n".join(changed_lines(b"", file.content)))
+    return frozenset((_FIREWALL, name.lower() + _scope_of(file)) for name in defined)
+
+
+def _scope_of(firewall: File) -> bytes:
+    """A firewall uses the aliases, IP sets and groups of its own file, or else the cluster's."""
+    return b"" if firewall.path == b"firewall/cluster.fw" else b" in " + firewall.path
 
 
 def _found(patterns: Mapping[str, bytes], text: bytes) -> frozenset[Thing]:

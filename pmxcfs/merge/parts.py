@@ -22,6 +22,7 @@ class Part:
         defines: what exists because of it.
         names: what it refers to.
         claims: what only one side may make use of, or change.
+        holds: what belongs to it. A side that adds or removes one of these claims it.
     """
 
     label: bytes
@@ -30,6 +31,7 @@ class Part:
     defines: Thing | None = None
     names: frozenset[Thing] = frozenset()
     claims: frozenset[Thing] = frozenset()
+    holds: frozenset[Thing] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from typing import Final
 
 from pmxcfs.merge.files import File, ThreeTrees, Versions
 from pmxcfs.merge.guests import fits_any_node, is_locked, is_same_guest
-from pmxcfs.merge.names import GUEST, Thing, names_and_claims
+from pmxcfs.merge.names import GUEST, Thing, held_by, names_and_claims
 from pmxcfs.merge.parts import SECRETS, SECTIONS, Format, Part, adds_nothing, has_sections
 from pmxcfs.merge.paths import MERGED_TREES, is_merged, pair_of
 from pmxcfs.merge.text import merged_text
@@ -18,6 +18,7 @@ from pmxcfs.tree.newcomer import COROSYNC_CONF
 from pmxcfs.tree.tree import Tree
 
 _FORMATS: Final = {b"user.cfg": USERS, b"priv/shadow.cfg": SECRETS, b"priv/token.cfg": SECRETS}
+_NO_PART: Final = Part(b"", b"", ())
 
 
 class Removals(Enum):
@@ -140,6 +141,11 @@ class _Difference:
     @property
     def label(self) -> bytes:
         return next(part.label for part in (self.kept, self.current, self.base) if part)
+
+    def claims_of(self, side: Part | None) -> frozenset[Thing]:
+        """Return what one side claims by making this part of the base, or by removing it."""
+        before, after = self.base or _NO_PART, side or _NO_PART
+        return after.claims | (before.holds ^ after.holds)
 
 
 @dataclass(frozen=True, slots=True)
@@ -307,9 +313,8 @@ def _as_part(file: File | None, base: File | None) -> Part | None:
     if file is None:
         return None
     defines = None if file.guest is None else (GUEST, b"%d" % file.guest.vmid)
-    return Part(
-        b"", file.content, (file.path, file.content), defines, *names_and_claims(file, base)
-    )
+    names, claims = names_and_claims(file, base)
+    return Part(b"", file.content, (file.path, file.content), defines, names, claims, held_by(file))
 
 
 def _has_place(versions: Versions, trees: ThreeTrees) -> bool:
@@ -356,14 +361,14 @@ def _decide(differences: Sequence[_Difference], removals: Removals) -> None:
         for each in differences
         if each.reason is not None or each.versions.current != each.versions.base
     }
-    theirs = [each.current for each in differences if not adds_nothing(each.current, each.base)]
-    claimed = {claim for part in theirs if part for claim in part.claims}
-    named = {name for part in theirs if part for name in part.names}
+    theirs = [each for each in differences if not adds_nothing(each.current, each.base)]
+    claimed = {claim for each in theirs for claim in each.claims_of(each.current)}
+    named = {name for each in theirs if each.current for name in each.current.names}
     for step in (step for step in steps if step.is_taken):
-        own = step.kept or Part(b"", b"", ())
+        claims, names = step.claims_of(step.kept), (step.kept or _NO_PART).names
         if pair_of(step.versions.path) in renewed - {None}:
             step.reason = Reason.PAIR
-        elif both := ((own.claims | own.names) & claimed) | (own.claims & named):
+        elif both := ((claims | names) & claimed) | (claims & named):
             step.reason, step.thing = Reason.CLAIMED, min(both)
     _spread(differences, Reason.NAMES, Reason.NAMED)
     if removals is Removals.TOO:
@@ -387,13 +392,14 @@ def _spread(differences: Sequence[_Difference], naming: Reason, removing: Reason
         for each in differences:
             if not each.is_taken and _is_disputed(each):
                 disputed |= {part.defines for part in (each.kept, each.current) if part}
-            if each.reason is not None and each.kept is not None:
-                disputed |= each.kept.claims
+            if each.reason is not None:
+                disputed |= each.claims_of(each.kept)
             if not each.is_taken and each.current is not None:
                 in_use |= each.current.names
         is_stable = True
         for step in (each for each in differences if each.is_taken):
             names = {name for part in (step.kept, step.current) if part for name in part.names}
+            names |= step.claims_of(step.kept)
             if names & disputed:
                 step.reason, step.thing = naming, min(names & disputed)
             elif step.current and step.current.defines in in_use and _is_replaced(step):

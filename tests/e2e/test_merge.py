@@ -12,7 +12,7 @@ BEFORE = f"""\
 mkdir -p {GUESTS} /etc/pve/nodes/node2/qemu-server && cd /etc/pve
 printf 'keyboard: de\\nconsole: html5\\nlanguage: de\\n' >datacenter.cfg
 printf 'dir: local\\n\\tpath /var/lib/vz\\n' >storage.cfg
-for id in 100 101 102 103; do echo "name: guest $id" >{GUESTS}/$id.conf; done
+for id in 100 101 102 103; do echo "meta: ctime=$id" >{GUESTS}/$id.conf; done
 """
 ON_ONE = f"""\
 cd /etc/pve

@@ -11,6 +11,7 @@ from typing import NamedTuple
 GUESTS, NODES = ("100", "101", "102", "103"), ("a", "b", "c")
 USERS, GROUPS, POOLS = ("ann@pve", "bob@pve", "eve@pve"), ("ops", "dev"), ("web", "db")
 STORAGES, JOBS, ROLES = ("nas", "ssd", "old"), ("daily", "weekly"), ("PVEAuditor", "PVEVMUser")
+DISKS = ("san:one", "san:two", "/dev/sdx")
 CONTENTS = ("images", "iso", "backup", "rootdir")
 FILES = {
     "storage": "storage.cfg",
@@ -27,6 +28,7 @@ class Guest(NamedTuple):
     memory: str
     snapshots: tuple[str, ...] = ()  # the memory in each
     is_locked: bool = False
+    disks: frozenset[str] = frozenset()
 
 
 def names(key, value):
@@ -62,6 +64,7 @@ def command(facts, chance):
             (("guest", vmid), guest._replace(snapshots=(*guest.snapshots, guest.memory))),
             (("guest", vmid), guest._replace(is_locked=chance.random() < 0.2)),
             (("guest", vmid), Guest(guest.node, word, guest.memory)),
+            (("guest", vmid), guest._replace(disks=guest.disks ^ {pick(DISKS)})),
             (("firewall", vmid), word),
             (("ha", vmid), pick(("", "started", "stopped"))),
             (("job", pick(JOBS)), frozenset(chance.sample(GUESTS, pick((1, 2))))),
@@ -79,7 +82,14 @@ def command(facts, chance):
     if is_removal or (key[0] == "guest" and value.uuid != guest.uuid):
         _purge(facts, key)
     if not is_removal and names(key, value) <= facts.keys():
+        for other, owner in facts.items():
+            if key[0] == other[0] == "guest":  # a disk is moved, and never shared
+                facts[other] = owner._replace(disks=owner.disks - value.disks)
         facts[key] = value
+
+
+def disks_in(facts):
+    return [disk for key, value in facts.items() if key[0] == "guest" for disk in value.disks]
 
 
 def _purge(facts, key):
@@ -109,6 +119,9 @@ def files_of(facts, chance):
         if kind == "guest":
             lines = "cores: 2\nmemory: {}\nname: vm\nostype: l26\nsmbios1: uuid=" + value.uuid
             files[path] = "lock: backup\n" * value.is_locked + lines.format(value.memory) + "\n"
+            files[path] += "ide2: iso:iso/all.iso,media=cdrom\n"
+            for disk in sorted(value.disks):
+                files[path] += f"scsi{DISKS.index(disk)}: {disk},size=8G\n"
             for number, memory in enumerate(value.snapshots):
                 files[path] += f"\n[s{number}]\n{lines.format(memory)}\n"
         elif kind == "firewall":
@@ -154,7 +167,9 @@ def _facts_of(path, text):
     if guest := re.fullmatch(r"nodes/(.)/qemu-server/(\d+).conf", path):
         memory, *snapshots = re.findall(r"memory: (\d+)", text)
         (uuid,) = set(re.findall(r"uuid=(\d+)", text))
-        yield ("guest", guest[2]), Guest(guest[1], uuid, memory, tuple(snapshots), "lock:" in text)
+        disks = frozenset(disk for disk in DISKS if disk in text)
+        settings = (uuid, memory, tuple(snapshots), "lock:" in text, disks)
+        yield ("guest", guest[2]), Guest(guest[1], *settings)
     elif path.startswith("firewall/"):
         yield ("firewall", path[9:12]), text.split()[-1]
     elif path == "priv/shadow.cfg":

@@ -132,6 +132,13 @@ class Split:
     def changed(self, facts):
         return {key for key in {*facts, *self.base} if facts.get(key) != self.base.get(key)}
 
+    def moved_disks(self, facts):
+        before, after = (
+            {(key, disk) for key in side for disk in model.disks_in({key: side[key]})}
+            for side in (self.base, facts)
+        )
+        return {disk for _, disk in before ^ after}
+
     def named_by(self, keys, facts):
         versions = [(key, side[key]) for key in keys for side in (self.base, facts) if key in side]
         return {name for version in versions for name in model.names(*version)}
@@ -144,7 +151,8 @@ def moved_and_set(base, *sides):
     return [
         other._replace(node=one.node)
         for one, other in (sides, sides[::-1])
-        if one._replace(node=base.node) == base and other.node in (base.node, one.node)
+        if one._replace(node=base.node) in (base, other._replace(node=base.node))
+        if other.node in (base.node, one.node)
     ]
 
 
@@ -166,6 +174,9 @@ def test_each_fact_ends_as_one_side_has_meant_it_or_is_laid_out(removals):
                 assert paths & laid_out, (seed, key)
             if key[0] == "guest" and now not in (None, theirs):
                 assert not now.is_locked, (seed, key)
+        disks = model.disks_in(result)
+        assert len(set(disks)) == len(disks), seed
+        assert set(model.disks_in(split.ours)) & set(model.disks_in(split.theirs)) <= {*disks}, seed
         for key, value in result.items():
             sides = [side for side in (split.ours, split.theirs) if side.get(key) == value]
             for name in model.names(key, value):
@@ -193,6 +204,8 @@ def test_commands_that_have_nothing_to_do_with_each_other_are_all_merged():
             if key not in side or (key[0] == "guest" and side[key].uuid != was.uuid)
         }
         if ours & theirs or gone & ((ours & their_names) | (theirs & our_names)):
+            continue
+        if split.moved_disks(split.ours) & split.moved_disks(split.theirs):
             continue
         plan, result = split.merge(Removals.TOO)
         expected = split.theirs | {key: split.ours.get(key) for key in ours}

@@ -84,14 +84,16 @@ def test_a_corosync_conf_that_only_this_node_had_is_named(scene):
 
 def test_after_one_question_the_cluster_has_what_only_this_node_had(scene):
     old, new = "nodes/one/qemu-server/101.conf", "nodes/two/qemu-server/101.conf"
-    scene.split([write(GUEST, "name: x\n"), move(old, new)], [write(old, "name: b\na: 1")])
+    scene.split(
+        [write(GUEST, "name: x\n"), move(old, new)], [write(old, "meta: ctime=1\nname: b\na: 1")]
+    )
     status, output = scene.merge(answer="y\n")
     assert status == 0
     assert f"{GUEST}: new" in output
     assert f"{old}: moved to {new}" in output
     assert output.count("?") == 1
     assert output.endswith("\n2 changes merged, nothing left for you.\n")
-    assert (scene.text(GUEST), scene.text(new)) == ("name: x\n", "name: b\na: 1")
+    assert (scene.text(GUEST), scene.text(new)) == ("name: x\n", "meta: ctime=1\nname: b\na: 1")
     assert not (scene.mount / old).exists()
     assert scene.merge() == (0, "There is nothing to merge on this node.\n")
 
@@ -108,7 +110,7 @@ def test_without_a_yes_nothing_happens_and_it_is_offered_again(scene, options, a
 
 def test_a_conflict_is_laid_out_with_what_this_node_had_changed_and_counted(scene):
     path = "nodes/one/qemu-server/101.conf"
-    there, here = "name: b\nmemory: 8\n", "name: b\ncores: 2\n"
+    there, here = "meta: ctime=1\nname: b\nmemory: 8\n", "meta: ctime=1\nname: b\ncores: 2\n"
     secrets = [write("priv/key", text) for text in ("secret", "other")]
     scene.split([write(path, there), write("new", ""), secrets[0]], [write(path, here), secrets[1]])
     status, output = scene.merge("--yes")
@@ -119,7 +121,7 @@ def test_a_conflict_is_laid_out_with_what_this_node_had_changed_and_counted(scen
         assert "secret" not in text
     assert output.endswith(f"\n1 change merged, 2 left for you: see {laid_out}\n")
     texts = [(laid_out / side / path).read_text() for side in ("before", "this-node", "cluster")]
-    assert (scene.text(path), texts) == (here, ["name: b\n", there, here])
+    assert (scene.text(path), texts) == (here, ["meta: ctime=1\nname: b\n", there, here])
     assert laid_out.stat().st_mode & 0o777 == 0o700
 
 
@@ -175,6 +177,7 @@ def test_a_damaged_tree_is_not_merged_and_can_be_dismissed(scene, suffix):
     scene.kept.with_name(scene.kept.name + suffix).write_text("garbage" * 1000)
     status, output = scene.merge("--yes")
     assert (status, "merge --dismiss" in output) == (1, True)
+    assert f"pmxcfs-db check {scene.kept}{suffix}" in output
     assert (
         scene.merge("--dismiss", "--dry-run")[0] == scene.merge("--dismiss", answer="n\n")[0] == 1
     )

@@ -53,7 +53,7 @@ def base():
         "nodes/two/notes": b"of two\n",
         "priv/token.cfg": b"",
         f"{GUESTS}/100.conf": b"cores: 1\nmemory: 512\nname: a\nnet0: x\n",
-        f"{GUESTS}/101.conf": b"name: b\n",
+        f"{GUESTS}/101.conf": b"meta: ctime=1\nname: b\n",
     }.items():
         write(path, content)(memdb)
     return memdb

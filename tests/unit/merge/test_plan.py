@@ -134,6 +134,25 @@ def test_no_guest_gets_a_disk_on_a_storage_that_the_other_side_has_removed(step,
     assert (plan.changes, list(reasons(plan).values())) == ((), [reason])
 
 
+@pytest.mark.parametrize("changed", [100, 101])
+def test_a_disk_that_went_to_another_guest_is_never_merged_by_half(changed):
+    paths = {number: f"{GUESTS}/{number}.conf" for number in (100, 101)}
+    disk = "scsi1: san:vm-100-disk-1,size=8G\n"
+    before = [write(paths[100], guest(more=disk)), write(paths[101], guest())]
+    moved = [write(paths[100], guest()), write(paths[101], guest(more=disk))]
+    assert len(changes(merged(moved, [], before))) == 2
+    plan = merged(moved, [write(paths[changed], guest(1, more=disk * (changed == 100)))], before)
+    assert (plan.changes, len(plan.conflicts)) == ((), 2)
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_a_name_does_not_show_that_a_container_is_still_the_same(step):
+    path, text = "nodes/one/lxc/200.conf", "hostname: web\nrootfs: a:subvol-200-disk-0,size={}G\n"
+    sides = [[write("ha/resources.cfg", "ct: 200\n")], [remove(path), write(path, text.format(2))]]
+    plan = merged(*sides[::step], [write(path, text.format(1))])
+    assert (plan.changes, len(plan.conflicts)) == ((), 1)
+
+
 FW, RULES = "firewall/cluster.fw", "[RULES]\n\nIN ACCEPT -p tcp\nIN ACCEPT -p udp\n"
 ALIASES = "[ALIASES]\n\nfoo 10.0.0.2\nbar 10.0.0.3\n\n[group web]\n\nIN DROP\n\n"
 

@@ -1,7 +1,6 @@
 """Finds the trees that this node has lost, and merges or dismisses them."""
 
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -101,8 +100,10 @@ class Merger:
                 "An earlier or later tree of this node's side of the split was merged already."
             )
         else:
-            with suppress(StorageError):
+            try:
                 bases = [_tree_of(base) for base in bases_of(path)]
+            except StorageError as error:
+                notes.print(f"The tree that both sides began with cannot be read: {error}")
         current = _tree_of(self.database)
         plan = plan_merge(bases, kept, current, removals)
         report.show_plan(plan, path, note_of(path))
