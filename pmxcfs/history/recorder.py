@@ -31,7 +31,7 @@ QUEUE_BYTES_MAX = 96 * 2**20
 REMEMBERED_MAX = 20_000
 """How many changes wait for their authors, and how many authors for their changes."""
 
-_CHANGE_BYTES = 1000
+_CHANGE_BYTES = 400
 
 Note = tuple[Author, list[Key]]
 """An author, and exactly the changes that they have made."""
@@ -106,7 +106,7 @@ class HistoryRecorder:
                 self._work.notify()
 
     def _is_urgent(self) -> bool:
-        return self._is_stopping or bool(self._flushes) or self._queued_bytes > QUEUE_BYTES_MAX / 8
+        return self._is_stopping or bool(self._flushes) or self._queued_bytes > QUEUE_BYTES_MAX / 4
 
     def _run(self) -> None:
         self._write()
@@ -127,7 +127,7 @@ class HistoryRecorder:
             self._store.close()
 
     def _gather(self) -> None:
-        """Wait for work, gather more of it, and let a save that is under way come to its end."""
+        """Wait for work, gather more, and let a burst end: beside it, both threads are slower."""
         self._work.wait_for(lambda: self._is_urgent() or self._queue, IDLE_S)
         self._work.wait_for(self._is_urgent, GATHER_S)
         for _ in range(4):
