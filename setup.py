@@ -35,7 +35,7 @@ COMPILED = (
 COLD = {
     # Start, upkeep, and what runs in a thread: compiled code would not let the event loop run.
     *("database", "former", "leftovers", "loading", "opening", "storage_care"),
-    *("common_trees", "lost_trees", "past_file"),
+    *("common_trees", "trees", "past_file"),
     *("config_file", "mount", "through_pyfuse3", "mountpoint", "installation"),
     *("instance", "logging", "start_checks", "systemd"),
     "proxy",  # runs as a program
