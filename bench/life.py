@@ -3,7 +3,7 @@
 - how long it takes from the command to a usable mount, and to join with an empty database;
 - how much memory it keeps, as the source of a synchronisation, after joining, and at its peak;
 - what it writes and computes while nobody asks for anything;
-- how long twenty nodes take that start at once and share this machine's processors.
+- how long ten nodes take that start at once and share this machine's processors.
 
     PMXCFS_REFERENCE=/path/to/its/pmxcfs make bench-life
 
@@ -38,7 +38,7 @@ SOURCE, BYSTANDER, JOINER = "node1", "node2", "node3"
 EMPTY = Content("an empty tree", 0, 0)
 SHARED = (Content("5 000 files", 5000, 4096), Content("128 MiB", 127, 2**20))
 CONTENTS = (EMPTY, *SHARED, Content("100 000 files", 100_000, 1024))
-CROWD = 20
+CROWD = 10
 
 Row = dict[str, float]
 
