@@ -436,9 +436,9 @@ def _item_called(name: str, items: list["Item"]) -> "Item":
             if item.need in (Need.NEEDED, Need.FOREIGN):
                 raise StorageError(f"{name} is {item.need}, so nothing was removed. {item.purpose}")
             return item
-    raise StorageError(
-        f"{name} is not the first name on a line of pmxcfs-db files, so nothing was removed"
-    )
+        if any(Path(name) in (path, Path(path.name)) for path in item.paths):
+            raise StorageError(f"{name} belongs to {item.paths[0].name}, so nothing was removed")
+    raise StorageError(f"pmxcfs-db files does not list {name}, so nothing was removed")
 
 
 def _item_value(item: "Item", *, is_removed: bool) -> dict[str, object]:
