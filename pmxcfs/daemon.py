@@ -32,7 +32,7 @@ from pmxcfs.errors import (
 from pmxcfs.fuse.mount import Mount, MountError, open_mount
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.history.feed import ChangeFeed
-from pmxcfs.history.recorder import history_recorded
+from pmxcfs.history.recorder import record_history
 from pmxcfs.ids import LOCAL_NODE_ID, Member, Pid, value
 from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.ipc.server import IpcService
@@ -166,7 +166,7 @@ async def _live(process: _Process) -> None:
         ):
             with (
                 _run_rrd_writer(rrd),
-                history_recorded(
+                record_history(
                     options.history,
                     options.history_mib * 2**20,
                     replica.memdb.tree.entries(),
@@ -220,6 +220,8 @@ def _connect(parts: Parts, store_for_merge: Callable[[MergeEffect], None]) -> No
         on_commit=parts.feed.put,
         publisher=None if cluster is None else cluster.publisher,
         store_for_merge=store_for_merge,
+        fsync_group=None if cluster is None else cluster.groups.get("durable"),
+        on_fsync_wait=None if cluster is None else cluster.timer.speed_up,
     )
     parts.status.wiring = Wiring(
         group=None if cluster is None else cluster.groups["status"],

@@ -211,7 +211,7 @@ class Answers:
         if is_private(path) and not request.is_root:
             raise RefusedError("forbidden", "only root may watch private paths")
         hides = (lambda path: False) if request.is_root else is_private
-        with self._parts.feed.watched(path, hides) as watcher:
+        with self._parts.feed.watch(path, hides) as watcher:
             yield {"watching": request.text("path")}
             while True:
                 changes, missed = await watcher.take()

@@ -121,7 +121,7 @@ class ChangeFeed:
         return len(self._watchers)
 
     @contextmanager
-    def watched(self, path: bytes, hides: Callable[[bytes], bool]) -> Iterator[Watcher]:
+    def watch(self, path: bytes, hides: Callable[[bytes], bool]) -> Iterator[Watcher]:
         """Watch for the duration of the block."""
         watcher = Watcher(path, hides)
         self._watchers.append(watcher)

@@ -209,7 +209,7 @@ class HistoryRecorder:
 
 
 @contextmanager
-def history_recorded(
+def record_history(
     path: Path,
     budget_bytes: int,
     entries: Iterable[Entry],

@@ -46,6 +46,7 @@ class ClusterConnection:
     Attributes:
         groups: the process groups that metrics count, by their names there.
         publisher: writes corosync.conf to the host after each change.
+        timer: tells the drivers how much time has passed.
     """
 
     def __init__(
@@ -55,12 +56,12 @@ class ClusterConnection:
         self._status = status
         self._corosync_conf = corosync_conf
         self._fsyncs = fsyncs = driver.fsyncs.majority
-        self._timer = Ticker(driver, status, *([] if fsyncs is None else [fsyncs]))
+        self.timer = Ticker(driver, status, *([] if fsyncs is None else [fsyncs]))
         self._quorum = QuorumWatch(self._learn_quorum, on_ring=self._learn_ring)
         self._nodes = ClusterMapWatch(self._learn_nodes)
         self._admission = Admission(driver, corosync_conf)
         self.publisher = Publisher(HostFile(corosync_conf).publish)
-        new_group = partial(CpgGroup, on_change=self._timer.speed_up)
+        new_group = partial(CpgGroup, on_change=self.timer.speed_up)
         self.groups = {
             "tree": new_group(
                 DCDB_GROUP, driver.feed, quorum=self._quorum, admission=self._admission.wait
@@ -69,7 +70,6 @@ class ClusterConnection:
         }
         if fsyncs is not None:
             self.groups["durable"] = new_group(DURABLE_GROUP, fsyncs.feed)
-            fsyncs.attach(self.groups["durable"], self._timer.speed_up)
         self._all_groups = [*self.groups.values()]
         if announcer is not None:
             self._all_groups.append(CpgGroup(AUTHORS_GROUP, announcer.hear))
@@ -94,7 +94,7 @@ class ClusterConnection:
             # systemd starts corosync right after pmxcfs, and only if the file exists.
             with trio.move_on_after(FIRST_CONFIG_S_MAX):
                 await self.publisher.settled()
-            for part in (self._quorum, self._nodes, self._admission, self._fsyncs, self._timer):
+            for part in (self._quorum, self._nodes, self._admission, self._fsyncs, self.timer):
                 if part is not None:
                     nursery.start_soon(part.run)
             for group in self._all_groups:
@@ -109,12 +109,12 @@ class ClusterConnection:
         self._driver.feed([QuorumChanged(is_quorate)])
         if self._fsyncs is not None:
             self._fsyncs.learn_quorum(is_quorate)
-        self._timer.speed_up()
+        self.timer.speed_up()
 
     def _learn_ring(self, node_ids: frozenset[NodeId]) -> None:
         self._driver.feed([RingSeen(node_ids)])
         self._status.feed([RingSeen(node_ids)])
-        self._timer.speed_up()
+        self.timer.speed_up()
 
     def _learn_nodes(self, info: ClusterInfo) -> None:
         names = NodesNamed({node.node_id: node.name for node in info.nodes}, info.ring_s)
@@ -123,7 +123,7 @@ class ClusterConnection:
         self._status.learn_nodes(info)
         if self._fsyncs is not None:
             self._fsyncs.learn_nodes(info)
-        self._timer.speed_up()
+        self.timer.speed_up()
 
 
 async def _join_after(is_served: trio.Event, join: Callable[[], Awaitable[None]]) -> None:

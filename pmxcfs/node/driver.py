@@ -106,6 +106,8 @@ class Wiring:
         on_commit: receives the effects of each batch that has changed the tree.
         publisher: writes each new corosync.conf to the host.
         store_for_merge: stores what a later merge needs.
+        fsync_group: carries the messages of ``fsync``.
+        on_fsync_wait: called before a caller waits there, so that its time is measured.
     """
 
     group: Group | None = None
@@ -114,6 +116,8 @@ class Wiring:
     on_commit: Callable[[Sequence[Effect]], None] | None = None
     publisher: ConfPublisher | None = None
     store_for_merge: Callable[[MergeEffect], None] | None = None
+    fsync_group: Group | None = None
+    on_fsync_wait: Callable[[], None] | None = None
 
 
 class LoopbackGroup:

@@ -30,7 +30,7 @@ from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.status.state import ClusterInfo
 
 if TYPE_CHECKING:  # the driver makes its Fsyncs
-    from pmxcfs.node.driver import Driver, Group
+    from pmxcfs.node.driver import Driver
 
 log = get_logger("dcdb")
 
@@ -127,6 +127,7 @@ class FsyncDriver:
     Args:
         sync_here: returns when all that was committed before survives a loss of power on this node;
             raises OperationError if it may not.
+        multicast: sends to the group. Its events go to ``feed``, but never from within this call.
         wait_s_max: how long a caller waits for others.
 
     Attributes:
@@ -138,6 +139,7 @@ class FsyncDriver:
         self,
         node: FsyncProtocol,
         sync_here: Callable[[], Awaitable[None]],
+        multicast: Callable[[bytes], None],
         wait_s_max: float = FSYNC_WAIT_S,
     ) -> None:
         self.waits = Durations()
@@ -145,8 +147,7 @@ class FsyncDriver:
         self._node = node
         self._sync_here = sync_here
         self._wait_s_max = wait_s_max
-        self._group: Group | None = None
-        self._speed_up_timer: Callable[[], None] = lambda: None
+        self._multicast = multicast
         self._tickets = itertools.count(1)
         self._callers: dict[Ticket, _Caller] = {}
         self._sync_wanted = trio.Event()
@@ -178,13 +179,6 @@ class FsyncDriver:
         ticket, caller = next(iter(self._callers.items()))
         whom = self._node.missing_nodes(ticket) if caller.is_here else ["our disk"]
         return FsyncWait(len(self._callers), tuple(whom), trio.current_time() - caller.began_s)
-
-    def attach(self, group: "Group", speed_up_timer: Callable[[], None] = lambda: None) -> None:
-        """Set the group, whose events go to ``feed``, but never from within ``multicast``.
-
-        ``speed_up_timer`` is called when a caller begins to wait.
-        """
-        self._group, self._speed_up_timer = group, speed_up_timer
 
     def feed(self, events: Iterable[GroupEvent | TimePassed]) -> None:
         """Process events, in order, with everything that follows from them."""
@@ -228,7 +222,6 @@ class FsyncDriver:
 
     async def _wait_as(self, ticket: Ticket, caller: "_Caller") -> None:
         self._perform(self._node.ask(ticket))
-        self._speed_up_timer()
         sync_point = self._node.sync_point()
         try:
             await self._sync_here()
@@ -295,8 +288,7 @@ class FsyncDriver:
         for effect in effects:
             match effect:
                 case Multicast(data):
-                    assert self._group is not None, "events only come from an attached group"
-                    self._group.multicast(data)
+                    self._multicast(data)
                 case Answer(ticket, result):
                     self._callers[ticket].wake(result)
                 case SyncDisk():
@@ -358,7 +350,7 @@ class Fsyncs:
                 lambda: driver.is_settled,
                 lambda: {member.node_id for member in replica.members},
             )
-            self.majority = FsyncDriver(node, self._wait_here, wait_s_max)
+            self.majority = FsyncDriver(node, self._wait_here, self._multicast, wait_s_max)
 
     @property
     def guarantee(self) -> Guarantee:
@@ -381,7 +373,14 @@ class Fsyncs:
         if self.majority is None:
             await self._wait_here()
         else:
+            if self._driver.wiring.on_fsync_wait is not None:
+                self._driver.wiring.on_fsync_wait()
             await self.majority.wait()
+
+    def _multicast(self, data: bytes) -> None:
+        group = self._driver.wiring.fsync_group
+        assert group is not None, "the protocol only sends after it has heard of its group"
+        group.multicast(data)
 
     async def _wait_here(self) -> None:
         """Return once this node's disk has all changes; raise OperationError if it has failed."""

@@ -48,7 +48,7 @@ async def told(watcher):
 
 
 async def test_each_operation_has_its_word_and_its_path(node):
-    with node.feed.watched(b"", sees_all) as watcher:
+    with node.feed.watch(b"", sees_all) as watcher:
         node.do(Mkdir(b"d"), Create(b"d/f"), Write(b"d/f", 0, b"four"))
         node.do(SetMtime(b"d/f", 7), Rename(b"d/f", b"g"), Delete(b"g"), Delete(b"d"))
         assert await told(watcher) == [
@@ -63,7 +63,7 @@ async def test_each_operation_has_its_word_and_its_path(node):
 
 
 async def test_a_change_names_writer_version_size_and_our_time(node):
-    with node.feed.watched(b"", sees_all) as watcher:
+    with node.feed.watch(b"", sees_all) as watcher:
         node.do(Create(b"f"), Write(b"f", 0, b"four"), writer=3)
         [_, seen], _ = await watcher.take()
     assert seen == PathChange(*("write", b"f", None, 4, 3, 3, NOW_S), is_sync=False)
@@ -71,14 +71,14 @@ async def test_a_change_names_writer_version_size_and_our_time(node):
 
 async def test_what_is_deleted_with_its_directory_in_one_batch_keeps_its_path(node):
     node.do(Mkdir(b"a"), Mkdir(b"a/b"), Create(b"a/b/c"))
-    with node.feed.watched(b"", sees_all) as watcher:
+    with node.feed.watch(b"", sees_all) as watcher:
         node.do(Delete(b"a/b/c"), Delete(b"a/b"), Delete(b"a"))
         assert [path for _, path, _ in await told(watcher)] == [b"a/b/c", b"a/b", b"a"]
 
 
 async def test_a_watcher_is_told_of_its_part_of_the_tree_only(node):
     node.do(Mkdir(b"a"), Mkdir(b"ab"))
-    with node.feed.watched(b"a", sees_all) as watcher:
+    with node.feed.watch(b"a", sees_all) as watcher:
         node.do(Create(b"ab/no"), Create(b"a/yes"), Rename(b"a/yes", b"ab/gone"), Delete(b"a"))
         assert await told(watcher) == [
             ("create", b"a/yes", None),
@@ -89,7 +89,7 @@ async def test_a_watcher_is_told_of_its_part_of_the_tree_only(node):
 
 async def test_hidden_paths_are_never_named_and_moves_show_their_visible_side(node):
     node.do(Mkdir(b"priv"))
-    with node.feed.watched(b"", hides_private) as watcher:
+    with node.feed.watch(b"", hides_private) as watcher:
         node.do(Create(b"priv/key"), Rename(b"priv/key", b"public"), Rename(b"public", b"priv/key"))
         node.do(Delete(b"priv/key"), Create(b"end"))
         assert await told(watcher) == [
@@ -100,7 +100,7 @@ async def test_hidden_paths_are_never_named_and_moves_show_their_visible_side(no
 
 
 async def test_a_slow_watcher_is_told_how_much_it_missed_and_nobody_waits(node):
-    with node.feed.watched(b"", sees_all) as watcher:
+    with node.feed.watch(b"", sees_all) as watcher:
         for number in range(QUEUE_MAX + 10):
             node.do(Create(b"f%d" % number))
         changes, missed = await watcher.take()
@@ -112,14 +112,14 @@ async def test_a_slow_watcher_is_told_how_much_it_missed_and_nobody_waits(node):
 async def test_a_synchronisation_is_marked_and_its_deletions_have_no_writer(node):
     node.do(Create(b"old"))
     changes = node.memdb.apply(Delete(b"old"), 2, NOW_S, NOW_S).changes
-    with node.feed.watched(b"", sees_all) as watcher:
+    with node.feed.watch(b"", sees_all) as watcher:
         node.feed.put([Commit(changes, is_copy=True)])
         [seen], _ = await watcher.take()
     assert (seen.is_sync, seen.writer, seen.path) == (True, None, b"old")
 
 
 def test_who_stopped_watching_is_forgotten(node):
-    with node.feed.watched(b"", sees_all):
+    with node.feed.watch(b"", sees_all):
         assert len(node.feed) == 1
     assert len(node.feed) == 0
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.history.recorder import history_recorded
+from pmxcfs.history.recorder import record_history
 from pmxcfs.tree.operations import Delete
 from tests.unit.history.node import MIB, Node
 
@@ -87,7 +87,7 @@ def test_a_history_that_is_turned_off_forgets_what_is_private(node):
     node.save(b"priv/key", b"password")
     node.do(Delete(b"priv/key"))
     node.stop()
-    with history_recorded(node.path, 0, ()):
+    with record_history(node.path, 0, ()):
         until_s = time.monotonic() + 20
         while node.path.with_name("history.db-wal").exists() or (
             sha256(b"password").digest() in node.path.read_bytes()

@@ -8,7 +8,6 @@ import trio.testing
 
 from pmxcfs.errors import OperationError
 from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.node.driver import Group
 from pmxcfs.node.fsync import ROLL_WAIT_S_MAX, FsyncDriver, FsyncWait
 from pmxcfs.replication.core import MessageChain
 from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered
@@ -41,24 +40,21 @@ class Disk:
             raise self.error
 
 
-class Scene(Group):
+class Scene:
     """A driver in a group of three; the test speaks for the others."""
 
     def __init__(self, members=(ME, TWO, THREE)):
         self.sent = []
         self.disk, self.chain = Disk(), MessageChain()
         self.chain.begin(b"era", is_replaced=False)
-        self.driver = FsyncDriver(FsyncProtocol(self.chain, lambda: True), self.disk.sync)
-        self.driver.attach(self)
+        protocol = FsyncProtocol(self.chain, lambda: True)
+        self.driver = FsyncDriver(protocol, self.disk.sync, self.multicast)
         self.driver.learn_nodes(CLUSTER)
         self.driver.learn_quorum(is_quorate=True)
         self.driver.feed([Connected(ME), ConfigurationChange(tuple(members))])
 
     def multicast(self, data):
         self.sent.append(decode(data))
-
-    def leave(self, *, for_good):
-        pytest.fail("nothing makes us leave the durability group")
 
     def hear(self, sender, kind):
         self.hear_point(sender, kind, self.chain.point)
@@ -97,7 +93,6 @@ async def test_who_is_not_answered_gets_eio_at_the_bound(autojump_clock, scene):
 
 async def test_the_bound_is_that_of_the_options(autojump_clock):
     driver = drivers.clustered(disks.Disk(), drivers.Outbox(), fsync_wait_s=3)
-    driver.fsyncs.majority.attach(drivers.Outbox())
     with pytest.raises(OperationError):
         await driver.fsyncs.wait()
     assert trio.current_time() == pytest.approx(3, abs=0.1)

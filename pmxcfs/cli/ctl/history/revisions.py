@@ -69,7 +69,7 @@ def history(
       pmxcfs-ctl history -n 200 nodes/pve1
       pmxcfs-ctl history --json user.cfg | jq -r .action
     """
-    with opened(state_dir) as (found, _):
+    with open_history(state_dir) as (found, _):
         inner = inner_path(path, mountpoint, found)
         rows = found.revisions(inner, -1 if inner else 2 * count)
     hidden = {one.number for one, later in pairwise(rows) if is_replaced_by(one, later)}
@@ -108,7 +108,7 @@ def show(
     Example:
       pmxcfs-ctl show nodes/pve1/qemu-server/100.conf 4711
     """
-    with opened(state_dir) as (found, _):
+    with open_history(state_dir) as (found, _):
         inner = inner_path(path, mountpoint, found)
         change = change_of(Timeline(found.revisions(inner)), inner, revision)
         if change.after is None:
@@ -137,7 +137,7 @@ def diff(
       pmxcfs-ctl diff storage.cfg
       pmxcfs-ctl diff storage.cfg 120 188
     """
-    with opened(state_dir) as (found, _):
+    with open_history(state_dir) as (found, _):
         inner = inner_path(path, mountpoint, found)
         timeline = Timeline(found.revisions(inner))
         before = after = change_of(timeline, inner, new).after
@@ -175,7 +175,7 @@ def inner_path(path: str, mountpoint: Path, found: History | None = None) -> byt
 
 
 @contextmanager
-def opened(state_dir: Path) -> Iterator[tuple[History, bool]]:
+def open_history(state_dir: Path) -> Iterator[tuple[History, bool]]:
     """Open the history; yield it, and whether it has the latest changes. If not, say why.
 
     Raises:

@@ -20,7 +20,7 @@ from pmxcfs.cli.ctl.history.revisions import (
     author_of,
     change_of,
     inner_path,
-    opened,
+    open_history,
     print_diff,
 )
 from pmxcfs.cli.output import moment, notes, plural, printable, shell_word
@@ -101,7 +101,7 @@ def undo(
             "pmxcfs-ctl status says whether pmxcfs runs"
         )
     look_at = partial(_look_at, mountpoint)
-    with opened(state_dir) as (found, is_current):
+    with open_history(state_dir) as (found, is_current):
         scopes = [inner_path(path, mountpoint, found) for path in paths or [""]]
         planner = Planner(found.revisions(), cache(found.content), look_at)
         timeline, doubts = planner.timeline, list[str]()
