@@ -4,6 +4,10 @@ An entry *names* what must exist for it: a right names its user. It *claims* wha
 other side may have to do with: a VLAN can only belong to one vnet. A guest *holds* its disks, and
 claims those that it gains or loses. Patterns find these in any lines of a file, so they also work
 where a parser gives up.
+
+No list of the settings that refer to a storage, a mapping or a zone would stay complete. So every
+*word* in a value counts as the name of such a section. That may lay out a step without need, but
+only while a section of that name is removed or in dispute.
 """
 
 import re
@@ -22,6 +26,7 @@ _RESOURCE: Final = "HA resource"
 _RULES: Final = "the HA rules of guest"
 _PLACE: Final = "the node and replication of guest"
 _FIREWALL: Final = "the firewall's"
+_WORD: Final = "word"
 _NUMBERED: Final = (GUEST, _RESOURCE, _RULES, _PLACE)
 
 DEFINED_IN: Final = {
@@ -34,6 +39,10 @@ DEFINED_IN: Final = {
     b"mapping/directory.cfg": "directory mapping",
     b"sdn/zones.cfg": "zone",
     b"sdn/vnets.cfg": "vnet",
+    b"sdn/controllers.cfg": "controller",
+    b"sdn/ipams.cfg": "IPAM",
+    b"sdn/dns.cfg": "DNS server",
+    b"virtual-guest/cpu-models.conf": "CPU model",
 }
 """What the sections of a file are."""
 
@@ -43,30 +52,32 @@ def _setting(key: bytes) -> bytes:
 
 
 _NAMED_IN: Final = {
-    b"ha/resources.cfg": {GUEST: rb"^\w+: *(\d+)", "HA group": _setting(b"group")},
+    b"ha/resources.cfg": {GUEST: rb"^\w+: *(\d+)"},
     b"ha/rules.cfg": dict.fromkeys((GUEST, _RESOURCE), _setting(b"resources")),
     b"replication.cfg": {GUEST: rb"^\w+: *(\d+)-"},
-    b"jobs.cfg": {
-        GUEST: _setting(b"vmid|exclude"),
-        **{kind: _setting(kind.encode()) for kind in ("pool", "storage", "realm")},
-    },
+    b"jobs.cfg": {GUEST: _setting(b"vmid|exclude"), "pool": _setting(b"pool")},
     b"vzdump.cron": {
         GUEST: rb"\bvzdump (.*)",
-        **{kind: rb"--%b[ =]'?([\w./-]+)" % kind.encode() for kind in ("pool", "storage")},
+        "pool": rb"--pool[ =]'?([\w./-]+)",
+        _WORD: rb"\bvzdump (.*)",
     },
     b"user.cfg": {GUEST: rb"(?:/vms/|^pool:[^:\n]*:[^:\n]*:)([\d, ]+)"},
-    b"sdn/vnets.cfg": {"zone": _setting(b"zone")},
-    b"sdn/subnets.cfg": {"vnet": _setting(b"vnet")},
 }
-_NAMED_BY_PATH: Final = {GUEST: rb"^firewall/(\d+)\.fw$", "storage": rb"^priv/storage/(.+)\.\w+$"}
+_NAMED_BY_PATH: Final = {
+    GUEST: rb"^firewall/(\d+)\.fw$",
+    "storage": rb"^priv/(?:storage|ceph)/(.+)\.\w+$",
+    "realm": rb"^priv/(?:realm|ldap)/(.+)\.pw$",
+}
+_NAMED_BY_SECTIONS: Final = {_WORD: _setting(rb"(?!content\b|comment\b)\S+")}
 _NAMED_BY_GUESTS: Final = {
-    "storage": rb"^" + DISK + rb" *(?:file=|volume=)?([\w.-]+):",
+    _WORD: rb"^(?!name:|hostname:|tags:|lock:)[\w.]+:(.*)",
     GUEST: rb"^" + DISK + rb"[^,\n]*\bbase(?:vol)?-(\d+)-",  # the template of a linked clone
-    "PCI mapping": rb"^hostpci\d+:.*\bmapping=([\w.-]+)",
-    "USB mapping": rb"^usb\d+:.*\bmapping=([\w.-]+)",
-    "directory mapping": rb"^virtiofs\d+: *(?:.*\bdirid=)?([\w.-]+)",
-    "vnet": rb"^net\d+:.*\bbridge=([\w.-]+)",
 }
+_PIECES: Final = {
+    **dict.fromkeys(_NUMBERED, rb"\d+"),
+    _WORD: rb"(?<![\w./-])\w[\w.-]*(?![\w./=-])",  # neither a key, nor a part of a path
+}
+"""How to find several names in what a pattern has found."""
 _HELD_BY_GUESTS: Final = {
     "disk": rb"^" + DISK + rb"(?!.*\bmedia=cdrom) *(?:file=|volume=)?((?:[\w.-]+:|/dev/)[^,\s]+)"
 }
@@ -74,6 +85,7 @@ _CLAIMED_IN: Final = {
     b"ha/rules.cfg": {_RULES: _setting(b"resources")},
     b"replication.cfg": {_PLACE: rb"^\w+: *(\d+)-"},
     b"sdn/vnets.cfg": {"tag": _setting(b"tag")},
+    b"domains.cfg": {"the realm that is the": rb"^[ \t]+(default)[ \t]+1"},
 }
 _FIREWALL_DEFINES: Final = re.compile(rb"\[(?:aliases\] |ipset |group )([\w-]+)", re.IGNORECASE)
 _FIREWALL_NAMES: Final = re.compile(
@@ -83,7 +95,18 @@ _FIREWALL_NAMES: Final = re.compile(
 
 def names_in(path: bytes, text: bytes) -> frozenset[Thing]:
     """Return what some lines of a file name."""
-    return _found(_NAMED_IN.get(path, {}), text) | _found(_NAMED_BY_PATH, path)
+    of_sections = _NAMED_BY_SECTIONS if path.endswith((b".cfg", b".conf")) else {}
+    return _found(_NAMED_IN.get(path, {}) | of_sections, text) | _found(_NAMED_BY_PATH, path)
+
+
+def spellings(thing: Thing | None) -> set[Thing]:
+    """Return the names that may refer to something."""
+    if thing is None:
+        return set()
+    kind, name = thing
+    if kind in _NUMBERED or kind not in DEFINED_IN.values():
+        return {thing}
+    return {thing, (_WORD, b"custom-" + name if kind == "CPU model" else name)}
 
 
 def claims_in(path: bytes, text: bytes) -> frozenset[Thing]:
@@ -127,5 +150,5 @@ def _found(patterns: Mapping[str, bytes], text: bytes) -> frozenset[Thing]:
         (kind, name)
         for kind, pattern in patterns.items()
         for found in re.findall(pattern, text, re.MULTILINE)
-        for name in (re.findall(rb"\d+", found) if kind in _NUMBERED else [found])
+        for name in (re.findall(_PIECES[kind], found) if kind in _PIECES else [found])
     )

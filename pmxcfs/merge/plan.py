@@ -8,7 +8,7 @@ from typing import Final
 
 from pmxcfs.merge.files import File, ThreeTrees, Versions
 from pmxcfs.merge.guests import fits_any_node, is_locked, is_same_guest
-from pmxcfs.merge.names import GUEST, Thing, held_by, names_and_claims
+from pmxcfs.merge.names import GUEST, Thing, held_by, names_and_claims, spellings
 from pmxcfs.merge.parts import SECRETS, SECTIONS, Format, Part, adds_nothing, has_sections
 from pmxcfs.merge.paths import MERGED_TREES, is_merged, pair_of
 from pmxcfs.merge.text import merged_text
@@ -387,22 +387,23 @@ def _decide(differences: Sequence[_Difference], removals: Removals) -> None:
 def _spread(differences: Sequence[_Difference], naming: Reason, removing: Reason) -> None:
     """Hold back steps that name what is in dispute, or remove what stays named, until none does."""
     while True:
-        disputed: set[Thing | None] = set()
-        in_use: set[Thing | None] = set()
+        disputed: dict[Thing, Thing | None] = {}
+        in_use: set[Thing] = set()
         for each in differences:
             if not each.is_taken and _is_disputed(each):
-                disputed |= {part.defines for part in (each.kept, each.current) if part}
+                for part in filter(None, (each.kept, each.current)):
+                    disputed |= dict.fromkeys(spellings(part.defines), part.defines)
             if each.reason is not None:
-                disputed |= each.claims_of(each.kept)
+                disputed |= {claim: claim for claim in each.claims_of(each.kept)}
             if not each.is_taken and each.current is not None:
                 in_use |= each.current.names
         is_stable = True
         for step in (each for each in differences if each.is_taken):
             names = {name for part in (step.kept, step.current) if part for name in part.names}
             names |= step.claims_of(step.kept)
-            if names & disputed:
-                step.reason, step.thing = naming, min(names & disputed)
-            elif step.current and step.current.defines in in_use and _is_replaced(step):
+            if doubtful := [name for name in names if name in disputed]:
+                step.reason, step.thing = naming, disputed[min(doubtful)]
+            elif step.current and spellings(step.current.defines) & in_use and _is_replaced(step):
                 step.reason, step.thing = removing, step.current.defines
             is_stable &= step.is_taken
         if is_stable:

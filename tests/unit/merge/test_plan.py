@@ -153,6 +153,7 @@ def test_a_name_does_not_show_that_a_container_is_still_the_same(step):
     assert (plan.changes, len(plan.conflicts)) == ((), 1)
 
 
+MODELS = "virtual-guest/cpu-models.conf"
 FW, RULES = "firewall/cluster.fw", "[RULES]\n\nIN ACCEPT -p tcp\nIN ACCEPT -p udp\n"
 ALIASES = "[ALIASES]\n\nfoo 10.0.0.2\nbar 10.0.0.3\n\n[group web]\n\nIN DROP\n\n"
 
@@ -180,16 +181,43 @@ ALIASES = "[ALIASES]\n\nfoo 10.0.0.2\nbar 10.0.0.3\n\n[group web]\n\nIN DROP\n\n
         (write("replication.cfg", "local: 100-0\n\ttarget two\n"), move(VM, MOVED)),
         (write(f"{GUESTS}/7.conf", "scsi0: a:100/base-100-disk-0/7/vm-7-disk-0\n"), remove(VM)),
         (write("vzdump.cron", "0 2 * * * root vzdump --storage local\n"), write("storage.cfg", "")),
+        (write(VM, guest(more="hookscript: local:snippets/h.pl\n")), write("storage.cfg", "")),
+        (write(VM, guest(more="vmstatestorage: local\n")), write("storage.cfg", "")),
+        (write(VM, guest(more="cicustom: user=local:snippets/u\n")), write("storage.cfg", "")),
+        (write("jobs.cfg", "vzdump: a\n\tfleecing 1,storage=local\n"), write("storage.cfg", "")),
+        (write(VM, guest(more="cpu: custom-m1\n")), write(MODELS, "")),
+        (write("priv/realm/corp.pw", "secret"), write("domains.cfg", "")),
     ],
 )
 def test_changes_that_proxmox_would_not_accept_together_are_not_merged(one, other, step):
     before = [
         *(write(VM, guest()), write(FW, ALIASES + RULES), write("ha/resources.cfg", "vm: 100\n")),
         *(write("mapping/pci.cfg", "gpu\n\tmap a\n"), write("domains.cfg", "ldap: corp\n\ta b\n")),
+        write(MODELS, "cpu-model: m1\n\tflags +aes\n"),
     ]
     plan = merged(*[[one], [other]][::step], before, Removals.TOO)
     assert (plan.changes, len(plan.conflicts)) == ((), 1)
     assert merged([(one, other)[step < 0]], [], before, Removals.TOO).changes
+
+
+def test_the_password_of_a_realm_stays_with_it():
+    before = [write("domains.cfg", "ldap: corp\n\ta b\n"), write("priv/realm/corp.pw", "secret")]
+    removal = [write("domains.cfg", ""), remove("priv/realm/corp.pw")]
+    user = write("user.cfg", "user:eve@corp:1:0::::::\n")
+    assert merged(removal, [user], before, Removals.TOO).changes == ()
+    assert merged(before, [write("domains.cfg", "ldap: corp\n\ta c\n")]).changes == ()
+
+
+def test_two_realms_do_not_both_become_the_default():
+    sides = ([write("domains.cfg", f"ldap: {name}\n\tdefault 1\n")] for name in "ab")
+    assert merged(*sides).changes == ()
+
+
+def test_the_name_of_a_removed_storage_means_nothing_as_a_content_a_key_or_in_a_path():
+    old, new = "dir: backup\n\tpath /a\n\n", "dir: new\n\tpath /mnt/backup\n\tcontent backup\n\n"
+    ours = [write("storage.cfg", old + new), write(VM, guest(more="scsi0: a:backup/b,backup=0\n"))]
+    before = [write("storage.cfg", old), write(VM, guest())]
+    assert len(changes(merged(ours, [write("storage.cfg", "")], before))) == 2
 
 
 def test_firewalls_of_two_guests_may_use_one_group_and_have_sets_of_one_name():
