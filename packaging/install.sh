@@ -103,6 +103,7 @@ install_all() {
         fail "the Debian package pmxcfs is installed here: remove it first, or use it"
     [ -n "${WHEELS:-}" ] || packaging/wheels.sh "$wheels"
     make_environment "$wheels"
+    "$TARGET/bin/python" -IB -c 'import pmxcfs.daemon' || fail "the daemon cannot be loaded: run make clean, and build it again"
     : >"$LIST"
     add_commands
     add_manual

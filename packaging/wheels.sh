@@ -26,7 +26,7 @@ fi
 export PMXCFS_MYPYC=${PMXCFS_MYPYC-1}
 [ -z "$PMXCFS_MYPYC" ] || say "compiling pmxcfs with mypyc, which takes about three minutes"
 rm -f "$INTO"/pmxcfs-*.whl
-# Keep extensions whose C code has not changed, but no modules that were removed.
-find build/lib.* -name '*.py' -delete 2>/dev/null || true
+# Keep the large library if its C code has not changed, but no module that was removed or is no longer compiled.
+find build/lib.* -type f ! -name '*__mypyc*' -delete 2>/dev/null || true
 "$PIP" wheel -q --no-deps --no-build-isolation . -w "$INTO"
 say "done"
