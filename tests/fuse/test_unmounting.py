@@ -29,8 +29,9 @@ async def test_requests_under_way_are_answered_before_the_mount_ends(node):
     assert node.driver.replica.memdb.tree.find(b"d") is not None
 
 
-async def test_a_request_that_is_never_answered_does_not_keep_the_mount(node, monkeypatch):
-    monkeypatch.setattr(session, "ANSWERING_S_MAX", 0.01)
+@pytest.mark.parametrize("wait_s", [0, 0.01])
+async def test_a_request_that_is_never_answered_does_not_keep_the_mount(node, monkeypatch, wait_s):
+    monkeypatch.setattr(session, "ANSWERING_S_MAX", wait_s)
     too_late, is_under_way = Future[None](), trio.Event()
 
     async def never(operation):
