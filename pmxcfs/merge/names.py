@@ -119,7 +119,8 @@ def names_and_claims(file: File, base: File | None) -> tuple[frozenset[Thing], f
     names, old = names_in(file.path, file.content), b"" if base is None else base.content
     if file.guest is not None:
         is_moved = base is not None and base.path != file.path
-        names = _found(_NAMED_BY_GUESTS, file.content) - _found(_NAMED_BY_GUESTS, old)
+        new_lines = set(file.content.split(b"\n")) - set(old.split(b"\n"))
+        names = _found(_NAMED_BY_GUESTS, b"\n".join(new_lines))
         return names, frozenset([(_PLACE, b"%d" % file.guest.vmid)] * is_moved)
     if not file.path.endswith(b".fw"):
         return names, claims_in(file.path, file.content)

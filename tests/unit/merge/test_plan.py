@@ -200,6 +200,12 @@ def test_changes_that_proxmox_would_not_accept_together_are_not_merged(one, othe
     assert merged([(one, other)[step < 0]], [], before, Removals.TOO).changes
 
 
+def test_a_word_that_a_guest_had_in_another_sense_still_names_a_storage():
+    net = "net0: bridge=local\n"
+    ours = [write(VM, guest(more=f"{net}scsi0: local:100/a.raw\n"))]
+    assert merged(ours, [write("storage.cfg", "")], [write(VM, guest(more=net))]).changes == ()
+
+
 def test_the_password_of_a_realm_stays_with_it():
     before = [write("domains.cfg", "ldap: corp\n\ta b\n"), write("priv/realm/corp.pw", "secret")]
     removal = [write("domains.cfg", ""), remove("priv/realm/corp.pw")]
