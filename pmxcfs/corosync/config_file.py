@@ -14,7 +14,7 @@ Source: docs/protocol/interfaces.md, "The host's corosync.conf".
 
 import subprocess
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from enum import Enum
 from functools import partial
@@ -30,85 +30,10 @@ from pmxcfs.log import get_logger
 from pmxcfs.loop.coroutines import Future
 from pmxcfs.process.files import write_whole
 
-Publish = Callable[
-    [bytes, bool, Callable[[bool], None], Callable[[float], Awaitable[bool]]], Awaitable[object]
-]
+log = get_logger("dcdb")
 
 CALLER_S_MAX = 10.0
 """How long a program waits for the reload. Meanwhile the kernel locks the top directory."""
-
-
-class Publisher:
-    """Publishes the newest text with ``HostFile.publish``, one at a time."""
-
-    def __init__(self, publish: Publish) -> None:
-        self._publish = publish
-        self._text: bytes | None = None
-        self._notify = False
-        self._news = trio.Event()
-        self._is_written = trio.Event()
-        self._is_written.set()
-        self._is_in_effect = trio.Event()
-        self._is_in_effect.set()
-        self._callers: list[Future[None]] = []
-        self._has_callers = trio.Event()
-
-    def put(self, text: bytes, *, notify: bool) -> None:
-        """Publish this text next. A reload that was due for an older one remains due."""
-        self._text = text
-        self._notify |= notify
-        if self._is_written.is_set():
-            self._is_written = trio.Event()
-        if self._is_in_effect.is_set():
-            self._is_in_effect = trio.Event()
-        self._news.set()
-
-    def in_effect(self) -> Future[None]:
-        """Return a future that is done when the pending reload is, or after ``CALLER_S_MAX``."""
-        caller: Future[None] = Future()
-        self._callers.append(caller)
-        self._has_callers.set()
-        return caller
-
-    async def settled(self) -> None:
-        """Return once the last text was written or refused."""
-        await self._is_written.wait()
-
-    async def run(self) -> None:
-        """Publish whatever is put here. Runs until cancelled."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._answer_callers)
-            while True:
-                await self._news.wait()
-                self._news = trio.Event()
-                text, notify = self._text, self._notify
-                self._text, self._notify = None, False
-                if text is not None:
-                    await self._publish(text, notify, self._note_written, self._is_outdated_within)
-                    self._note_written(is_reload_due=False)
-
-    async def _answer_callers(self) -> None:
-        while True:
-            await self._has_callers.wait()
-            with trio.move_on_after(CALLER_S_MAX):
-                await self._is_in_effect.wait()
-            callers, self._callers, self._has_callers = self._callers, [], trio.Event()
-            for caller in callers:
-                caller.set(None)
-
-    async def _is_outdated_within(self, seconds: float) -> bool:
-        with trio.move_on_after(seconds):
-            await self._news.wait()
-        return self._text is not None
-
-    def _note_written(self, is_reload_due: bool) -> None:
-        if self._text is None:
-            self._is_written.set()
-            if not is_reload_due:
-                self._is_in_effect.set()
-
-
-log = get_logger("dcdb")
 
 RELOAD_COMMAND = ("corosync-cfgtool", "-R")
 RELOAD_DELAY_S = 1.0
@@ -129,7 +54,7 @@ PIECES_S_MAX = 0.5
 
 
 class PublishResult(Enum):
-    """The result of publishing a text."""
+    """Whether a text was written to the host, or why not."""
 
     EMPTY = "the tree has no such file"
     BROKEN = "corosync could not work with the text"
@@ -138,11 +63,7 @@ class PublishResult(Enum):
     OLDER = "the host has a higher config_version"
     LACKING = "corosync would not find what it needs for the text on this host"
     REMOVED = "the text does not list this host, which keeps its own"
-    WRITTEN = "written, and corosync was not asked to reload"
-    RELOAD_OWED = "written, and a newer text waits: the reload comes with that"
-    RELOADED = "written, and corosync has reloaded"
-    NOT_RELOADED = "written, but corosync could not be made to reload"
-    NOT_WRITTEN = "the host's file could not be read or written"
+    WRITTEN = "the host has the text now"
 
 
 def judge(text: bytes, host_text: bytes | None) -> PublishResult:
@@ -168,73 +89,111 @@ def judge(text: bytes, host_text: bytes | None) -> PublishResult:
     return PublishResult.WRITTEN
 
 
-class HostFile:
-    """The host's corosync.conf, which follows the tree's.
+class Publisher:
+    """Makes the host's corosync.conf, which is at ``path``, follow the tree's."""
 
-    Args:
-        reload_command: makes all corosyncs read their files.
-        reload_delay_s: how long other nodes have to write theirs before that.
-    """
-
-    def __init__(
-        self,
-        path: Path,
-        *,
-        reload_command: Sequence[str] = RELOAD_COMMAND,
-        reload_delay_s: float = RELOAD_DELAY_S,
-    ) -> None:
+    def __init__(self, path: Path) -> None:
         self._path = path
-        self._reload_command = reload_command
-        self._reload_delay_s = reload_delay_s
         self._known: bytes | None = None  # the last text from the tree; others are hand-made
+        self._text = b""
+        self._notify = False
+        self._has_text = trio.Event()
         self._is_reload_due = False
+        self._is_written = trio.Event()
+        self._is_written.set()
+        self._is_in_effect = trio.Event()
+        self._is_in_effect.set()
+        self._callers: list[Future[None]] = []
+        self._has_callers = trio.Event()
 
-    async def publish(
-        self,
-        text: bytes,
-        notify: bool,
-        on_written: Callable[[bool], None],
-        is_outdated_within: Callable[[float], Awaitable[bool]],
-    ) -> PublishResult:
-        """Write the host's file if the tree's is not older; then make all corosyncs reload.
-
-        It can take seconds, so it runs in a task of its own, one at a time.
+    def put(self, text: bytes, *, notify: bool) -> None:
+        """Publish this text next. A reload that was due for an older one remains due.
 
         Args:
             text: the tree's file, empty if there is none.
-            notify: whether corosync is to reload; only the node that made the change asks for it,
-                and only if there was a configuration before. The reload is finished even if this
-                task is cancelled, because the next start would see equal files and skip it.
-            on_written: called once the host's file was written, or the text refused, with whether a
-                reload follows.
-            is_outdated_within: waits for some seconds, and returns whether a newer text has come.
-                Then that one causes the reload, since a program may write the file in pieces.
+            notify: whether corosync is to reload, if the host had a file before. Only the node that
+                made the change asks for that.
         """
-        async with _finish_despite_cancel(FINISH_S_MAX if notify else 0.0):
-            try:
-                verdict, old_text, reason = await in_worker(
-                    with_notice, partial(self._write_if_newer, text), WRITE_S_MAX, self._warn_late
-                )
-            except OSError as error:
-                log.warning(
-                    "cannot write corosync's configuration", path=str(self._path), error=str(error)
-                )
-                return PublishResult.NOT_WRITTEN
-            is_due = (
-                verdict in (PublishResult.WRITTEN, PublishResult.REMOVED)
-                and notify
-                and bool(old_text)
+        self._text = text
+        self._notify |= notify
+        if self._is_written.is_set():
+            self._is_written = trio.Event()
+        if self._is_in_effect.is_set():
+            self._is_in_effect = trio.Event()
+        self._has_text.set()
+
+    def in_effect(self) -> Future[None]:
+        """Return a future that is done once the last text is refused, or written and reloaded.
+
+        It is done after ``CALLER_S_MAX`` in any case.
+        """
+        caller: Future[None] = Future()
+        self._callers.append(caller)
+        self._has_callers.set()
+        return caller
+
+    async def settled(self) -> None:
+        """Return once the last text was written or refused."""
+        await self._is_written.wait()
+
+    async def run(self) -> None:
+        """Publish whatever is put here, until cancelled.
+
+        A reload is finished even then, because the next start would see equal files and skip it.
+        """
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._answer_callers)
+            while True:
+                await self._has_text.wait()
+                notify, self._notify, self._has_text = self._notify, False, trio.Event()
+                async with _finish_despite_cancel(FINISH_S_MAX if notify else 0.0):
+                    await self._publish(self._text, notify=notify)
+                self._note_written(is_reload_due=False)
+
+    async def _answer_callers(self) -> None:
+        while True:
+            await self._has_callers.wait()
+            with trio.move_on_after(CALLER_S_MAX):
+                await self._is_in_effect.wait()
+            callers, self._callers, self._has_callers = self._callers, [], trio.Event()
+            for caller in callers:
+                caller.set(None)
+
+    async def _publish(self, text: bytes, *, notify: bool) -> None:
+        """Write the host's file if the tree's is not older; then make all corosyncs reload.
+
+        A program may write the file in pieces. So if a newer text comes soon, it gets the reload.
+        """
+        try:
+            verdict, old_text, reason = await in_worker(
+                with_notice, partial(self._write_if_newer, text), WRITE_S_MAX, self._warn_late
             )
-            on_written(self._is_reload_due or is_due)
-            if verdict is PublishResult.BROKEN and await is_outdated_within(PIECES_S_MAX):
-                return verdict  # it was the beginning of a text that is written in pieces
-            _report(verdict, self._path, text, old_text, reason)
-            if not (self._is_reload_due or is_due):
-                return verdict
-            self._is_reload_due = await is_outdated_within(self._reload_delay_s)
-            if self._is_reload_due:
-                return PublishResult.RELOAD_OWED
-            return await in_worker(_reload, self._reload_command)
+        except OSError as error:
+            log.warning(
+                "cannot write corosync's configuration", path=str(self._path), error=str(error)
+            )
+            return
+        if notify and old_text and verdict in (PublishResult.WRITTEN, PublishResult.REMOVED):
+            self._is_reload_due = True
+        self._note_written(is_reload_due=self._is_reload_due)
+        if verdict is PublishResult.BROKEN and await self._is_outdated_within(PIECES_S_MAX):
+            return  # it was the beginning of a text that is written in pieces
+        _report(verdict, self._path, text, old_text, reason)
+        if self._is_reload_due and not await self._is_outdated_within(RELOAD_DELAY_S):
+            self._is_reload_due = False
+            await in_worker(_reload)
+
+    async def _is_outdated_within(self, seconds: float) -> bool:
+        """Wait for a newer text, and return whether one has come."""
+        with trio.move_on_after(seconds):
+            await self._has_text.wait()
+        return self._has_text.is_set()
+
+    def _note_written(self, *, is_reload_due: bool) -> None:
+        if not self._has_text.is_set():
+            self._is_written.set()
+            if not is_reload_due:
+                self._is_in_effect.set()
 
     def _warn_late(self) -> None:
         log.warning(
@@ -296,22 +255,21 @@ async def _finish_despite_cancel(within_s: float) -> AsyncIterator[None]:
         nursery.cancel_scope.cancel()
 
 
-def _reload(command: Sequence[str]) -> PublishResult:
+def _reload() -> None:
     """Make the corosyncs of all nodes read their files; a hanging command is killed."""
     try:
-        result = subprocess.run(command, check=False, capture_output=True, timeout=RELOAD_S_MAX)
+        ended = subprocess.run(
+            RELOAD_COMMAND, check=False, capture_output=True, timeout=RELOAD_S_MAX
+        )
     except subprocess.TimeoutExpired:
         log.warning("corosync did not reload in time", waited_s=RELOAD_S_MAX)
-        return PublishResult.NOT_RELOADED
     except OSError as error:
-        log.warning("cannot make corosync reload", command=command[0], error=str(error))
-        return PublishResult.NOT_RELOADED
-    # The tool of corosync 3.1.9 ends with 0 after a refusal too, but does not print this word.
-    if result.returncode == 0 and b"Done" in result.stdout:
-        return PublishResult.RELOADED
-    output = (result.stdout + result.stderr).decode(errors="replace").strip()
-    log.warning("corosync did not reload", status=result.returncode, output=output)
-    return PublishResult.NOT_RELOADED
+        log.warning("cannot make corosync reload", command=RELOAD_COMMAND[0], error=str(error))
+    else:
+        # The tool of corosync 3.1.9 ends with 0 after a refusal too, but does not print this word.
+        if ended.returncode or b"Done" not in ended.stdout:
+            output = (ended.stdout + ended.stderr).decode(errors="replace").strip()
+            log.warning("corosync did not reload", status=ended.returncode, output=output)
 
 
 def _report(

@@ -12,7 +12,7 @@ import trio
 
 from pmxcfs.conf.running import device_votes
 from pmxcfs.corosync.cmap import ClusterMapWatch
-from pmxcfs.corosync.config_file import HostFile, Publisher
+from pmxcfs.corosync.config_file import Publisher
 from pmxcfs.corosync.member import DCDB_GROUP, DURABLE_GROUP, KVSTORE_GROUP, CpgGroup
 from pmxcfs.corosync.quorum import QuorumWatch
 from pmxcfs.corosync.reconnecting import Trouble
@@ -60,7 +60,7 @@ class ClusterConnection:
         self._quorum = QuorumWatch(self._learn_quorum, on_ring=self._learn_ring)
         self._nodes = ClusterMapWatch(self._learn_nodes)
         self._admission = Admission(driver, corosync_conf)
-        self.publisher = Publisher(HostFile(corosync_conf).publish)
+        self.publisher = Publisher(corosync_conf)
         new_group = partial(CpgGroup, on_change=self.timer.speed_up)
         self.groups = {
             "tree": new_group(

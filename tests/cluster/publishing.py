@@ -1,27 +1,38 @@
 """Publishes the corosync.conf on stdin to the node's own, for tests; prints the verdict."""
 
-import logging
 import sys
 from pathlib import Path
 
 import trio
+from trio.testing import wait_all_tasks_blocked
 
-from pmxcfs.corosync.config_file import HostFile
+from pmxcfs.corosync import config_file
+from tests.logs import capture_logs
 
 HOST_PATH = Path("/etc/corosync/corosync.conf")
 
 
-async def is_outdated_within(seconds):
-    """There is only one text."""
-    await trio.lowlevel.checkpoint()
-    return False
+async def publish(text, notify):
+    publisher = config_file.Publisher(HOST_PATH)
+    publisher.put(text, notify=notify)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(publisher.run)
+        await publisher.in_effect()
+        await wait_all_tasks_blocked(cushion=0.01)
+        nursery.cancel_scope.cancel()
+
+
+def verdict(last_logged, notify):
+    """A reload is only logged if it fails."""
+    if last_logged == "wrote corosync's configuration":
+        return "RELOADED" if notify else "WRITTEN"
+    return "BROKEN" if last_logged.startswith("corosync could not work") else last_logged
 
 
 if __name__ == "__main__":
-    logging.basicConfig(level=logging.DEBUG)
-    text = sys.stdin.buffer.read()
-    file = HostFile(HOST_PATH, reload_delay_s=0)
-    verdict = trio.run(
-        file.publish, text, "--notify" in sys.argv, lambda _: None, is_outdated_within
-    )
-    print(verdict.name)
+    config_file.RELOAD_DELAY_S = config_file.PIECES_S_MAX = 0
+    config_file.CALLER_S_MAX = 2 * config_file.RELOAD_S_MAX
+    notify = "--notify" in sys.argv
+    with capture_logs() as lines:
+        trio.run(publish, sys.stdin.buffer.read(), notify)
+    print(verdict(lines[-1]["event"] if lines else "SAME", notify))

@@ -2,14 +2,17 @@
 
 import os
 import stat
+import threading
 from pathlib import Path
 
 import pytest
 import trio
+from trio.testing import wait_all_tasks_blocked
 
 from pmxcfs.conf.text import version_of
 from pmxcfs.corosync import config_file as host_config
-from pmxcfs.corosync.config_file import HostFile, PublishResult, judge
+from pmxcfs.corosync.config_file import Publisher, PublishResult, judge
+from pmxcfs.process.files import write_whole
 from tests.logs import capture_logs
 
 HOST = os.uname().nodename
@@ -78,89 +81,22 @@ def kept_beside(path):
     return [*path.parent.glob("corosync.conf.replaced-*")]
 
 
-class Host:
-    """A host's file, and whether a newer text is there when it matters."""
-
-    def __init__(self, path, reload=None):
-        self.is_outdated = False
-        command = reload or ["/bin/echo", "Done"]
-        self._file = HostFile(path, reload_command=command, reload_delay_s=0)
-
-    async def publish(self, text, *, notify=True):
-        async def is_outdated_within(seconds):
-            return self.is_outdated
-
-        return await self._file.publish(text, notify, lambda _: None, is_outdated_within)
-
-
-@pytest.mark.parametrize(
-    ("host_text", "text", "notify", "verdict", "words"),
-    [
-        (conf(1), conf(2), True, PublishResult.RELOADED, ""),
-        (conf(1), conf(2), False, PublishResult.WRITTEN, ""),  # another node made the change
-        (None, conf(2), True, PublishResult.WRITTEN, ""),  # corosync does not run yet
-        (conf(3), conf(2), True, PublishResult.OLDER, "'host_version': 3"),
-        (conf(1), conf(2, "logging {"), True, PublishResult.BROKEN, "`logging` has no end"),
-        (conf(1), conf(2, host="other"), True, PublishResult.RELOADED, "does not list this host"),
-    ],
-)
-async def test_corosync_reloads_once_and_only_for_a_new_text_of_ours(
-    host_path, reload, host_text, text, notify, verdict, words
-):
-    if host_text is not None:
-        host_path.write_bytes(host_text)
-    with capture_logs() as lines:
-        assert await Host(host_path, reload).publish(text, notify=notify) is verdict
-    is_written = (
-        verdict in (PublishResult.RELOADED, PublishResult.WRITTEN) and HOST.encode() in text
-    )
-    assert host_path.read_bytes() == (text if is_written else host_text)
-    assert reloads(host_path) == (verdict is PublishResult.RELOADED)
-    assert words in str(lines)
-
-
-async def test_a_newer_text_that_waits_takes_the_reload_along(host_path, reload):
-    for last in (conf(3), conf(3, "nonsense")):  # whatever becomes of it
-        host_path.write_bytes(conf(1))
-        host = Host(host_path, reload)
-        host.is_outdated = True
-        before = reloads(host_path)
-        assert await host.publish(conf(2)) is PublishResult.RELOAD_OWED
-        assert reloads(host_path) == before
-        host.is_outdated = False
-        assert await host.publish(last, notify=False) is PublishResult.RELOADED
-        assert reloads(host_path) == before + 1
-
-
-async def test_a_text_that_is_written_in_pieces_is_no_broken_one(host_path):
-    host = Host(host_path)
-    host.is_outdated = True
-    with capture_logs() as lines:
-        assert await host.publish(conf(2)[:50]) is PublishResult.BROKEN
-    assert lines == []
-
-
-async def test_what_somebody_has_written_on_the_host_is_kept_beside_it(host_path):
-    by_hand = conf(1, "# by hand")
-    host_path.write_bytes(by_hand)
-    host = Host(host_path)
-    with capture_logs() as lines:
-        await host.publish(conf(1))
-        await host.publish(conf(2))  # replaces what came from the tree: nothing to keep
-    [kept] = kept_beside(host_path)
-    assert kept.read_bytes() == by_hand
-    assert [line["kept"] for line in lines if line["log_level"] == "warning"] == [str(kept)]
-
-
 @pytest.fixture
 def host_path(tmp_path):
     return tmp_path / "corosync.conf"
 
 
-@pytest.fixture
-def reload(tmp_path):
-    """A command that notes that it ran."""
-    return ["/bin/sh", "-c", f"echo reload >> {tmp_path}/reloads; echo Done."]
+@pytest.fixture(autouse=True)
+def reload_with(monkeypatch, tmp_path):
+    """Return a function that sets the command for a reload. At first it only notes that it ran."""
+
+    def use(*command):
+        monkeypatch.setattr(host_config, "RELOAD_COMMAND", command)
+
+    monkeypatch.setattr(host_config, "RELOAD_DELAY_S", 0)
+    monkeypatch.setattr(host_config, "PIECES_S_MAX", 0)
+    use("/bin/sh", "-c", f"echo reload >> {tmp_path}/reloads; echo Done.")
+    return use
 
 
 def reloads(host_path):
@@ -168,29 +104,182 @@ def reloads(host_path):
     return len(noted.read_text().splitlines()) if noted.exists() else 0
 
 
-def test_corosync_reloads_though_the_daemon_is_stopped_in_that_moment(host_path, reload):
-    """The next start would find the same text on the host, and nothing to do."""
+@pytest.fixture
+async def publisher(nursery, host_path):
+    publisher = Publisher(host_path)
+    nursery.start_soon(publisher.run)
+    return publisher
 
+
+async def publish(publisher, text, *, notify=True):
+    """Publish a text, and return what was logged until the publisher was idle again."""
+    with capture_logs() as lines:
+        publisher.put(text, notify=notify)
+        await publisher.in_effect()
+        await wait_all_tasks_blocked(cushion=0.01)
+    return lines
+
+
+class SlowDisk:
+    """Holds up each write of the host's file until the test lets it go on."""
+
+    def __init__(self):
+        self.texts = []
+        self.may_go_on = threading.Semaphore(0)
+        self._has_begun = trio.Semaphore(0)
+        self._token = trio.lowlevel.current_trio_token()
+
+    def write(self, path, text, mode):
+        if path.name == "corosync.conf":
+            self.texts.append(text)
+            self._token.run_sync_soon(self._has_begun.release)
+            assert self.may_go_on.acquire(timeout=20)
+        write_whole(path, text, mode)
+
+    async def begun(self):
+        await self._has_begun.acquire()
+
+
+@pytest.fixture
+async def disk(monkeypatch):
+    disk = SlowDisk()
+    monkeypatch.setattr(host_config, "write_whole", disk.write)
+    return disk
+
+
+@pytest.mark.parametrize(
+    ("host_text", "text", "notify", "is_written", "reload_count", "words"),
+    [
+        (conf(1), conf(2), True, True, 1, "wrote"),
+        (conf(1), conf(2), False, True, 0, "wrote"),  # another node made the change
+        (None, conf(2), True, True, 0, "wrote"),  # corosync does not run yet
+        (conf(3), conf(2), True, False, 0, "'host_version': 3"),
+        (conf(1), conf(2, "logging {"), True, False, 0, "`logging` has no end"),
+        (conf(1), conf(2, host="other"), True, False, 1, "does not list this host"),
+    ],
+)
+async def test_corosync_reloads_once_and_only_for_a_new_text_of_ours(
+    publisher, host_path, host_text, text, notify, is_written, reload_count, words
+):
+    if host_text is not None:
+        host_path.write_bytes(host_text)
+    lines = await publish(publisher, text, notify=notify)
+    assert host_path.read_bytes() == (text if is_written else host_text)
+    assert reloads(host_path) == reload_count
+    assert words in str(lines)
+    assert "reload" not in str([line["event"] for line in lines])
+
+
+async def test_a_start_waits_until_the_text_is_written_but_not_for_the_reload(
+    nursery, host_path, disk, monkeypatch
+):
+    monkeypatch.setattr(host_config, "RELOAD_DELAY_S", 1000)
+    monkeypatch.setattr(host_config, "FINISH_S_MAX", 0)
     host_path.write_bytes(conf(1))
+    publisher = Publisher(host_path)
+    publisher.put(conf(2), notify=True)
+    nursery.start_soon(publisher.run)
+    await disk.begun()
+    with trio.move_on_after(0.01) as scope:
+        await publisher.settled()
+    assert scope.cancelled_caught
+    disk.may_go_on.release()
+    with trio.fail_after(20):
+        await publisher.settled()
+    assert (host_path.read_bytes(), reloads(host_path)) == (conf(2), 0)
 
-    async def never(seconds):
-        await trio.sleep(seconds)
-        return False
 
-    async def stop_while_others_get_time():
-        file = HostFile(host_path, reload_command=reload, reload_delay_s=0.3)
-        with trio.CancelScope() as daemon:
-            await file.publish(conf(2), True, lambda _: daemon.cancel(), never)
+async def test_while_one_is_written_the_newest_takes_the_place_of_those_that_wait(
+    publisher, host_path, disk
+):
+    publisher.put(conf(1), notify=False)
+    await disk.begun()
+    for version, notify in ((2, True), (3, False), (4, False)):
+        publisher.put(conf(version), notify=notify)
+    disk.may_go_on.release(2)
+    await publisher.in_effect()
+    assert disk.texts == [conf(1), conf(4)]
+    assert reloads(host_path) == 1
 
-    trio.run(stop_while_others_get_time)
+
+@pytest.mark.parametrize("last", [conf(3), conf(3, "nonsense")])
+async def test_a_newer_text_that_waits_takes_the_reload_along(publisher, host_path, disk, last):
+    host_path.write_bytes(conf(1))
+    publisher.put(conf(2), notify=True)
+    await disk.begun()
+    publisher.put(last, notify=False)
+    disk.may_go_on.release()
+    if last == conf(3):
+        await disk.begun()
+        assert reloads(host_path) == 0
+        disk.may_go_on.release()
+    await publisher.in_effect()
+    assert reloads(host_path) == 1
+
+
+async def test_a_text_that_is_written_in_pieces_is_no_broken_one(publisher, monkeypatch):
+    monkeypatch.setattr(host_config, "PIECES_S_MAX", 1000)
+    monkeypatch.setattr(host_config, "CALLER_S_MAX", 1000)
+    with trio.fail_after(20):  # the program does not wait for its own next piece
+        assert await publish(publisher, conf(2)[:50]) == []
+        lines = await publish(publisher, conf(2))
+    assert [line["event"] for line in lines] == ["wrote corosync's configuration"]
+
+
+@pytest.mark.parametrize(
+    ("notify", "takes_s", "waited_s"), [(True, 3, 3), (False, 3, 0), (True, 999, 10)]
+)
+async def test_a_caller_waits_for_a_reload_only_and_not_for_ever(
+    autojump_clock, publisher, host_path, monkeypatch, notify, takes_s, waited_s
+):
+    async def without_thread(call, *arguments):  # during which the clock would jump
+        await trio.lowlevel.checkpoint()
+        return call(*arguments)
+
+    monkeypatch.setattr(host_config, "in_worker", without_thread)
+    monkeypatch.setattr(host_config, "RELOAD_DELAY_S", takes_s)
+    host_path.write_bytes(conf(1))
+    publisher.put(conf(2), notify=notify)
+    await publisher.in_effect()
+    assert trio.current_time() == waited_s
+
+
+async def test_what_somebody_has_written_on_the_host_is_kept_beside_it(publisher, host_path):
+    by_hand = conf(1, "# by hand")
+    host_path.write_bytes(by_hand)
+    lines = await publish(publisher, conf(1))
+    lines += await publish(publisher, conf(2))  # replaces what came from the tree: nothing to keep
+    [kept] = kept_beside(host_path)
+    assert kept.read_bytes() == by_hand
+    assert [line["kept"] for line in lines if line["log_level"] == "warning"] == [str(kept)]
+
+
+async def stop_while_writing(host_path, disk):
+    """Cancel a publisher while it replaces version 1 by version 2, and wait for its end."""
+    host_path.write_bytes(conf(1))
+    publisher = Publisher(host_path)
+    publisher.put(conf(2), notify=True)
+    async with trio.open_nursery() as daemon:
+        daemon.start_soon(publisher.run)
+        await disk.begun()
+        daemon.cancel_scope.cancel()
+        disk.may_go_on.release()
+
+
+async def test_corosync_reloads_though_the_daemon_is_stopped_in_that_moment(
+    host_path, disk, monkeypatch
+):
+    """The next start would find the same text on the host, and nothing to do."""
+    monkeypatch.setattr(host_config, "RELOAD_DELAY_S", 0.3)
+    await stop_while_writing(host_path, disk)
     assert reloads(host_path) == 1
 
 
 @pytest.mark.needs("root")
-async def test_the_file_is_roots_and_everybody_may_read_it(host_path):
+async def test_the_file_is_roots_and_everybody_may_read_it(publisher, host_path):
     old_mask = os.umask(0o027)
     try:
-        await Host(host_path).publish(conf(1), notify=False)
+        await publish(publisher, conf(1), notify=False)
     finally:
         os.umask(old_mask)
     found = host_path.stat()
@@ -198,7 +287,7 @@ async def test_the_file_is_roots_and_everybody_may_read_it(host_path):
 
 
 async def test_file_and_folder_are_synced_in_the_order_that_survives_a_power_cut(
-    host_path, monkeypatch
+    publisher, monkeypatch
 ):
     steps = []
     real_sync, real_rename = os.fsync, Path.rename
@@ -214,87 +303,79 @@ async def test_file_and_folder_are_synced_in_the_order_that_survives_a_power_cut
 
     monkeypatch.setattr(os, "fsync", sync)
     monkeypatch.setattr(Path, "rename", rename)
-    await Host(host_path).publish(conf(1), notify=False)
+    await publish(publisher, conf(1), notify=False)
     assert steps == ["sync file", "rename", "sync folder"]
 
 
-async def test_a_write_that_fails_leaves_the_old_file_and_nothing_else(host_path, monkeypatch):
+async def test_a_write_that_fails_leaves_the_old_file_and_nothing_else(
+    publisher, host_path, monkeypatch
+):
     host_path.write_bytes(conf(1))
 
     def full(descriptor):
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
-    assert await Host(host_path).publish(conf(2)) is PublishResult.NOT_WRITTEN
+    [line] = await publish(publisher, conf(2))
+    assert line["event"] == "cannot write corosync's configuration"
     assert host_path.read_bytes() == conf(1)
     assert list(host_path.parent.iterdir()) == [host_path]
 
 
-@pytest.mark.parametrize("command", [["/bin/false"], ["/bin/true"], ["/nonexistent/cfgtool"]])
-async def test_a_reload_that_fails_is_a_verdict(host_path, command):
+@pytest.mark.parametrize("command", ["/bin/false", "/bin/true", "/nonexistent/cfgtool"])
+async def test_a_reload_that_fails_is_logged(publisher, host_path, reload_with, command):
     host_path.write_bytes(conf(1))
-    verdict = await Host(host_path, command).publish(conf(2))
-    assert verdict is PublishResult.NOT_RELOADED
+    reload_with(command)
+    last = (await publish(publisher, conf(2)))[-1]
+    assert last["event"] in ("corosync did not reload", "cannot make corosync reload")
     assert host_path.read_bytes() == conf(2)
 
 
-async def test_a_reload_that_hangs_is_ended(host_path, monkeypatch):
+async def test_a_reload_that_hangs_is_ended(publisher, host_path, reload_with, monkeypatch):
     host_path.write_bytes(conf(1))
     monkeypatch.setattr(host_config, "RELOAD_S_MAX", 0.1)
-    command = ["/bin/sleep", "1000"]
-    verdict = await Host(host_path, command).publish(conf(2))
-    assert verdict is PublishResult.NOT_RELOADED
+    reload_with("/bin/sleep", "1000")
+    last = (await publish(publisher, conf(2)))[-1]
+    assert last["event"] == "corosync did not reload in time"
 
 
-def test_a_reload_that_hangs_does_not_hold_up_the_end(host_path, tmp_path, monkeypatch):
+async def test_a_reload_that_hangs_does_not_hold_up_the_end(
+    host_path, disk, reload_with, tmp_path, monkeypatch
+):
     lasts = tmp_path / "lasts"
     lasts.touch()
-
-    async def never(seconds):
-        await trio.lowlevel.checkpoint()
-        return False
-
-    async def stop_once_it_is_written():
-        written = trio.Event()
-        command = ["/bin/sh", "-c", f"while test -e {lasts}; do sleep 0.05; done"]
-        file = HostFile(host_path, reload_command=command, reload_delay_s=0)
-        with trio.fail_after(20):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(file.publish, conf(2), True, lambda _: written.set(), never)
-                await written.wait()
-                nursery.cancel_scope.cancel()
-
-    monkeypatch.setattr(host_config, "FINISH_S_MAX", 0.05)
-    host_path.write_bytes(conf(1))
-    trio.run(stop_once_it_is_written)
-    lasts.unlink()  # or its thread would complain during some other test
+    reload_with("/bin/sh", "-c", f"while test -e {lasts}; do sleep 0.05; done; echo Done.")
+    monkeypatch.setattr(host_config, "FINISH_S_MAX", 1.0)
+    began_s = trio.current_time()
+    await stop_while_writing(host_path, disk)
+    lasts.unlink()
+    assert trio.current_time() - began_s < 20
     assert host_path.read_bytes() == conf(2)
 
 
-async def test_a_byte_order_mark_is_dropped_on_the_way_to_the_host(host_path):
-    host, text = Host(host_path), b"\xef\xbb\xbf" + conf(3)
-    assert await host.publish(text, notify=False) is PublishResult.WRITTEN
+async def test_a_byte_order_mark_is_dropped_on_the_way_to_the_host(publisher, host_path):
+    text = b"\xef\xbb\xbf" + conf(3)
+    await publish(publisher, text, notify=False)
     assert host_path.read_bytes() == conf(3)
-    assert await host.publish(text, notify=False) is PublishResult.SAME
+    assert await publish(publisher, text, notify=False) == [], "it is not written again"
 
 
-async def test_a_text_in_another_encoding_is_refused_with_that_reason(host_path):
-    with capture_logs() as logs:
-        text = conf(3).decode().encode("utf-16")
-        assert await Host(host_path).publish(text) is PublishResult.BROKEN
-    assert "UTF-16" in logs[0]["reason"]
+async def test_a_text_in_another_encoding_is_refused_with_that_reason(publisher, host_path):
+    [line] = await publish(publisher, conf(3).decode().encode("utf-16"))
+    assert "UTF-16" in line["reason"]
+    assert not host_path.exists()
 
 
-async def test_what_this_host_lacks_keeps_a_text_away_from_it(tmp_path):
-    host, path = Host(tmp_path / "corosync.conf"), tmp_path / "corosync.conf"
-    path.write_bytes(conf(1))
-    key = tmp_path / "authkey"
-    for text in (
-        conf(2, f"logging {{\n  logfile: {tmp_path}/nowhere/log\n}}"),
-        conf(2, f"logging {{\n  logfile: {tmp_path}\n}}"),
-        conf(2, "totem {\n  secauth: on\n}"),
+async def test_what_this_host_lacks_keeps_a_text_away_from_it(publisher, host_path, tmp_path):
+    host_path.write_bytes(conf(1))
+    for text, lack in (
+        (conf(2, f"logging {{\n  logfile: {tmp_path}/nowhere/log\n}}"), "cannot write its log"),
+        (conf(2, f"logging {{\n  logfile: {tmp_path}\n}}"), "cannot write its log"),
+        (conf(2, "totem {\n  secauth: on\n}"), "has no key"),
     ):
-        assert await host.publish(text) is PublishResult.LACKING
-        assert path.read_bytes() == conf(1)
-    key.write_bytes(bytes(128))
-    assert await host.publish(text) is PublishResult.RELOADED
+        [line] = await publish(publisher, text)
+        assert lack in line["reason"]
+        assert host_path.read_bytes() == conf(1)
+    (tmp_path / "authkey").write_bytes(bytes(128))
+    await publish(publisher, text)
+    assert (host_path.read_bytes(), reloads(host_path)) == (text, 1)
