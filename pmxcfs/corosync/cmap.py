@@ -10,7 +10,7 @@ import trio
 
 from pmxcfs._corosync import ffi, lib
 from pmxcfs.corosync.handle import Code, Handle, ask_in_time, callback_failed, callbacks, check
-from pmxcfs.corosync.reconnecting import Timing, Watch
+from pmxcfs.corosync.reconnecting import ServiceClient, Timing
 from pmxcfs.ids import NodeId
 from pmxcfs.status.state import ClusterInfo, ClusterNode
 
@@ -170,7 +170,7 @@ def _nodes(values: Mapping[str, Value]) -> Iterator[ClusterNode]:
             yield ClusterNode(NodeId(node_id), name, votes if isinstance(votes, int) else 1)
 
 
-class ClusterMapWatch(Watch[CmapHandle]):
+class ClusterMapWatch(ServiceClient):
     """Passes the cluster's description to ``sink`` when connected, and whenever it has changed.
 
     What was reported last stays valid while corosync is away.
@@ -181,19 +181,21 @@ class ClusterMapWatch(Watch[CmapHandle]):
         self._sink = sink
         self._reported: ClusterInfo | None = None
 
-    def _make_handle(self) -> CmapHandle:
-        return CmapHandle()
+    async def run(self) -> None:
+        """Listen whenever possible, until cancelled."""
+        while True:
+            await self.turn()
+            await self.attempt(CmapHandle(), self._listen)
 
     async def _listen(self, handle: CmapHandle) -> None:
+        self.note_success()
         while True:
-            self._report(cluster_info(await self._read(handle)))
+            values = await ask_in_time(handle, handle.read, within_s=self._timing.answer_s_max)
+            self._report(cluster_info(values))
             while True:
                 await trio.lowlevel.wait_readable(handle.fd)
                 if handle.dispatch():
                     break
-
-    async def _read(self, handle: CmapHandle) -> dict[str, Value]:
-        return await ask_in_time(handle, handle.read, within_s=self._timing.answer_s_max)
 
     def _report(self, info: ClusterInfo | None) -> None:
         if info is None:

@@ -13,9 +13,8 @@ import trio
 from pmxcfs.corosync.cpg import CpgHandle
 from pmxcfs.corosync.handle import CorosyncError, ask_in_time
 from pmxcfs.corosync.quorum import QuorumWatch
-from pmxcfs.corosync.reconnecting import Restarts, Timing, Trouble
+from pmxcfs.corosync.reconnecting import ServiceClient, Timing
 from pmxcfs.corosync.sender import Sender
-from pmxcfs.log import get_logger
 from pmxcfs.loop.event_loop import PlainCalls, plain_calls, serve_readable
 from pmxcfs.process.counts import MessageCounts
 from pmxcfs.replication.events import (
@@ -37,7 +36,7 @@ DURABLE_GROUP = b"pmxcfs_durable_v1\0"
 """The group in which nodes ask each other which changes are on disk."""
 
 
-class CpgGroup:
+class CpgGroup(ServiceClient):
     """A group as the driver uses it: it sends messages and receives events.
 
     ``Connected`` comes just before each attempt to join, ``Disconnected`` when it has failed, when
@@ -68,13 +67,11 @@ class CpgGroup:
         admission: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
+        super().__init__(log_domain, timing)
         self._name = name
         self._sink = sink
-        self._timing = timing or Timing()
         self._admission = admission
         self._on_change = on_change
-        self._log = get_logger(log_domain)
-        self._restarts = Restarts(self._log, self._timing)
         self._sender = Sender(self._report_failures, self._log, self._timing)
         self._quorum = quorum
         self._delivered = 0
@@ -86,11 +83,6 @@ class CpgGroup:
     def traffic(self) -> MessageCounts:
         """Counts of the messages so far."""
         return self._sender.traffic(self._delivered)
-
-    @property
-    def trouble(self) -> Trouble | None:
-        """Why we are not a member; None if we are."""
-        return self._restarts.trouble
 
     def multicast(self, data: bytes) -> None:
         """Send to all members, including this one; never blocks. Failures arrive as events."""
@@ -105,7 +97,7 @@ class CpgGroup:
         self._is_gone_for_good |= for_good
         costs_others = not (for_good or self._is_alone)
         if costs_others and not self._leave_asked.is_set():
-            self._restarts.note_left()
+            self.note_left()
         self._sender.close()
         self._leave_asked.set()
 
@@ -114,33 +106,17 @@ class CpgGroup:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._sender.report_refusals)
             while not self._is_gone_for_good:
-                await self._restarts.turn()
+                await self.turn()
                 await self._admission()
                 if not self._is_gone_for_good:  # that may have come while we waited
-                    await self._attempt()
+                    await self.attempt(CpgHandle(), self._be_member)
 
-    async def _attempt(self) -> None:
+    async def _be_member(self, handle: CpgHandle) -> None:
         """Join once, and stay until we leave or lose corosync.
 
         Each attempt needs a new connection. After leaving a group, corosync (3.1.7 to 3.1.10,
         notify_lib_joinlist) answers every other join on the same connection with EXIST.
         """
-        handle = CpgHandle()
-        try:
-            await self._restarts.connect(handle)
-            await self._be_member(handle)
-        except CorosyncError as error:
-            self._restarts.note_failure(error)
-        except BaseExceptionGroup as failures:  # of the nursery's tasks: one cause, and the end
-            ours, others = failures.split(CorosyncError)
-            if ours is not None:
-                self._restarts.note_failure(_first(ours))
-            if others is not None:
-                raise others from None
-        finally:
-            await self._restarts.close(handle)
-
-    async def _be_member(self, handle: CpgHandle) -> None:
         self._leave_asked = trio.Event()
         self._sink([Connected(handle.me)])
         self._on_change()
@@ -195,7 +171,7 @@ class CpgGroup:
         return True
 
     def _note_member(self) -> None:
-        self._restarts.note_success()
+        self.note_success()
         self._log.info("joined the group", group=self._name.rstrip(b"\0").decode(), pid=os.getpid())
         if not self._leave_asked.is_set():
             self._sender.open()
@@ -232,12 +208,3 @@ class CpgGroup:
 
     def _report_failures(self, messages: Sequence[bytes]) -> None:
         self._sink([SendFailed(data) for data in messages])
-
-
-def _first(failures: BaseExceptionGroup[CorosyncError]) -> CorosyncError:
-    """Return the first error of a group; all have the same cause."""
-    found: BaseException = failures
-    while isinstance(found, BaseExceptionGroup):
-        found = found.exceptions[0]
-    assert isinstance(found, CorosyncError)
-    return found

@@ -12,7 +12,7 @@ import trio
 
 from pmxcfs._corosync import ffi, lib
 from pmxcfs.corosync.handle import Code, CorosyncError, Handle, callback_failed, callbacks, check
-from pmxcfs.corosync.reconnecting import Timing, Watch
+from pmxcfs.corosync.reconnecting import ServiceClient, Timing
 from pmxcfs.ids import NodeId, value
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class QuorumHandle(Handle[Notice]):
         check(lib.quorum_trackstart(handle_id, lib.CS_TRACK_CHANGES), "quorum_trackstart")
 
 
-class QuorumWatch(Watch[QuorumHandle]):
+class QuorumWatch(ServiceClient):
     """Reports every change of quorum. We are not quorate until corosync says so.
 
     Args:
@@ -77,10 +77,14 @@ class QuorumWatch(Watch[QuorumHandle]):
             with suppress(CorosyncError):  # our own task meets it as well, and knows what to do
                 self._hear(self._handle)
 
-    def _make_handle(self) -> QuorumHandle:
-        return QuorumHandle()
+    async def run(self) -> None:
+        """Listen whenever possible, until cancelled."""
+        while True:
+            await self.turn()
+            await self.attempt(QuorumHandle(), self._listen)
 
     async def _listen(self, handle: QuorumHandle) -> None:
+        self.note_success()
         descriptor = handle.fd
         self._handle = handle
         self._news.register(descriptor, select.POLLIN)
@@ -97,7 +101,9 @@ class QuorumWatch(Watch[QuorumHandle]):
             self._on_ring(notice.ring)
             self._report(notice.is_quorate)
 
-    def _on_lost(self) -> None:
+    def note_failure(self, error: CorosyncError) -> None:
+        """Note that corosync is lost, and with it the ring and the quorum."""
+        super().note_failure(error)
         self._on_ring(frozenset())
         self._report(is_quorate=False)
 

@@ -1,8 +1,8 @@
 """Reconnects to a lost service of corosync, and decides how soon and what is logged."""
 
 import time
-from abc import ABC, abstractmethod
-from typing import Any, Generic, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
 
 import trio
 
@@ -15,7 +15,7 @@ from pmxcfs.corosync.handle import (
     with_notice,
 )
 from pmxcfs.ids import value
-from pmxcfs.log import Logger, get_logger
+from pmxcfs.log import get_logger
 
 
 @value(frozen=True, slots=True)
@@ -60,8 +60,13 @@ class Trouble:
     since_s: int
 
 
-class Restarts:
-    """Decides when to connect to a service again, and warns once about a series of failures.
+AnyHandle = TypeVar("AnyHandle", bound=Handle[Any])
+
+
+class ServiceClient:
+    """The base of all that stay connected to a service: they call ``turn`` and ``attempt``.
+
+    It decides when to connect again, and warns once about a series of failures.
 
     Attributes:
         trouble: why the service does not work; None if it does.
@@ -69,9 +74,9 @@ class Restarts:
     Source: docs/protocol/replication.md, "corosync".
     """
 
-    def __init__(self, log: Logger, timing: Timing) -> None:
-        self._log = log
-        self._timing = timing
+    def __init__(self, log_domain: str, timing: Timing | None = None) -> None:
+        self._log = get_logger(log_domain)
+        self._timing = timing or Timing()
         self._last_attempt_s: float | None = None
         self._failing_since_s: float | None = None
         self._has_warned = False
@@ -96,19 +101,27 @@ class Restarts:
         self._last_attempt_s = trio.current_time()
         self._has_connected = False
 
-    async def connect(self, handle: Handle[Any]) -> None:
-        """Open a connection, and warn if that takes long.
+    async def attempt(self, handle: AnyHandle, use: Callable[[AnyHandle], Awaitable[None]]) -> None:
+        """Open a connection, use it until it fails, and close it, even if this task is cancelled.
 
-        This wait has no bound: there is nothing to cut yet, and trying again would only wait again.
-        It ends when corosync answers or dies.
+        The wait for the connection has no bound: there is nothing to cut yet, and trying again
+        would only wait again. It ends when corosync answers or dies.
         """
-        await in_worker(with_notice, handle.open, self._timing.answer_s_max, self.note_silence)
-        self._has_connected = True
-
-    async def close(self, handle: Handle[Any]) -> None:
-        """Close a connection, even if this task is cancelled."""
-        if not await close_in_time(handle, self._timing.close_s_max):
-            self._log.warning("corosync does not answer, cutting the connection")
+        try:
+            await in_worker(with_notice, handle.open, self._timing.answer_s_max, self.note_silence)
+            self._has_connected = True
+            await use(handle)
+        except CorosyncError as error:
+            self.note_failure(error)
+        except BaseExceptionGroup as failures:  # of several tasks, which all have the same cause
+            ours, others = failures.split(CorosyncError)
+            if ours is not None:
+                self.note_failure(_first(ours))
+            if others is not None:
+                raise others from None
+        finally:
+            if not await close_in_time(handle, self._timing.close_s_max):
+                self._log.warning("corosync does not answer, cutting the connection")
 
     def note_left(self) -> None:
         """Note that this node leaves. The pause before it rejoins grows with each repetition."""
@@ -159,44 +172,7 @@ class Restarts:
         self.trouble = Trouble(sentence, since_s)
 
 
-AnyHandle = TypeVar("AnyHandle", bound=Handle[Any])
-
-
-class Watch(ABC, Generic[AnyHandle]):
-    """Connects to a service, listens, and reconnects when the connection is lost."""
-
-    def __init__(self, log_domain: str, timing: Timing | None) -> None:
-        self._timing = timing or Timing()
-        self._log = get_logger(log_domain)
-        self._restarts = Restarts(self._log, self._timing)
-
-    @property
-    def trouble(self) -> Trouble | None:
-        """Why we are not listening; None if we are."""
-        return self._restarts.trouble
-
-    async def run(self) -> None:
-        """Listen whenever possible, until cancelled."""
-        while True:
-            await self._restarts.turn()
-            handle = self._make_handle()
-            try:
-                await self._restarts.connect(handle)
-                self._restarts.note_success()
-                await self._listen(handle)
-            except CorosyncError as error:
-                self._restarts.note_failure(error)
-                self._on_lost()
-            finally:
-                await self._restarts.close(handle)
-
-    @abstractmethod
-    def _make_handle(self) -> AnyHandle:
-        """Return a handle that is not open yet."""
-
-    @abstractmethod
-    async def _listen(self, handle: AnyHandle) -> None:
-        """Process notices until the connection is lost, which raises CorosyncError."""
-
-    def _on_lost(self) -> None:
-        """Called when the connection is lost."""
+def _first(failures: BaseExceptionGroup[CorosyncError]) -> CorosyncError:
+    """Return the first error of a group."""
+    first = failures.exceptions[0]
+    return first if isinstance(first, CorosyncError) else _first(first)

@@ -7,15 +7,33 @@ import pytest
 import trio
 
 from pmxcfs.corosync.handle import Code, CorosyncError
-from pmxcfs.corosync.reconnecting import CALM_S, Restarts, Timing, Trouble
-from pmxcfs.log import get_logger
+from pmxcfs.corosync.reconnecting import CALM_S, ServiceClient, Timing, Trouble
 from tests.logs import capture_logs
 
-CONNECTS = SimpleNamespace(open=lambda: None)
+
+async def connect(client):
+    """Make an attempt that reaches corosync, and ends at once."""
+
+    async def use(handle):
+        await trio.lowlevel.checkpoint()
+
+    handle = SimpleNamespace(open=lambda: None, close=lambda: None)
+    await client.attempt(handle, use)
+
+
+@pytest.fixture(autouse=True)
+def _without_threads(monkeypatch):
+    """The clock of a test would jump while a thread works."""
+
+    async def call_here(call, *arguments):
+        await trio.lowlevel.checkpoint()
+        return call(*arguments)
+
+    monkeypatch.setattr("pmxcfs.corosync.handle.in_worker", call_here)
 
 
 def make():
-    return Restarts(get_logger("test"), Timing())
+    return ServiceClient("test")
 
 
 async def test_the_first_attempt_comes_at_once(autojump_clock):
@@ -28,46 +46,46 @@ async def test_the_first_attempt_comes_at_once(autojump_clock):
 async def test_a_failing_service_is_tried_every_six_seconds_and_an_absent_one_at_once(
     autojump_clock, is_there, gap_s
 ):
-    restarts = make()
+    client = make()
     attempts_s = []
     for _ in range(3):
-        await restarts.turn()
+        await client.turn()
         attempts_s.append(trio.current_time())
         if is_there:
-            await restarts.connect(CONNECTS)
+            await connect(client)
     gaps_s = [later - earlier for earlier, later in pairwise(attempts_s)]
     assert gaps_s == [gap_s, gap_s]
 
 
 async def test_a_service_that_had_been_up_is_tried_after_a_second(autojump_clock):
-    restarts = make()
-    await restarts.turn()
-    await restarts.connect(CONNECTS)
+    client = make()
+    await client.turn()
+    await connect(client)
     await trio.sleep(3600)
     ended_s = trio.current_time()
-    await restarts.turn()
+    await client.turn()
     assert trio.current_time() == ended_s + 1.0
 
 
 async def test_only_the_first_failure_of_a_series_is_logged():
-    restarts = make()
+    client = make()
     with capture_logs() as lines:
         for _ in range(3):
-            restarts.note_failure(CorosyncError(Code.TIMEOUT, "cpg_initialize"))
-        restarts.note_success()
-        restarts.note_success()
-        restarts.note_failure(CorosyncError(Code.TIMEOUT, "cpg_dispatch"))
+            client.note_failure(CorosyncError(Code.TIMEOUT, "cpg_initialize"))
+        client.note_success()
+        client.note_success()
+        client.note_failure(CorosyncError(Code.TIMEOUT, "cpg_dispatch"))
     assert [line["log_level"] for line in lines] == ["warning", "info", "warning"]
 
 
 @pytest.mark.parametrize(("absent_s", "levels"), [(5, []), (60, ["warning", "info"])])
 async def test_a_corosync_that_starts_soon_is_worth_no_warning(autojump_clock, absent_s, levels):
-    restarts = make()
+    client = make()
     with capture_logs() as lines:
         for _ in range(absent_s):
-            restarts.note_failure(CorosyncError(Code.LIBRARY, "cpg_initialize"))
+            client.note_failure(CorosyncError(Code.LIBRARY, "cpg_initialize"))
             await trio.sleep(1)
-        restarts.note_success()
+        client.note_success()
     assert [line["log_level"] for line in lines] == levels
 
 
@@ -92,16 +110,16 @@ async def test_a_long_stay_ends_the_series(autojump_clock):
 
 
 async def test_the_trouble_is_known_from_its_first_failure_until_it_is_over(monkeypatch):
-    restarts, clock = make(), [100.5]
+    client, clock = make(), [100.5]
     monkeypatch.setattr("time.time", lambda: clock[0])
-    restarts.note_failure(CorosyncError(2, "cpg_initialize"))
-    restarts.note_failure(CorosyncError(6, "cpg_join"))
-    told = [restarts.trouble]
-    restarts.note_success()
-    told.append(restarts.trouble)
+    client.note_failure(CorosyncError(2, "cpg_initialize"))
+    client.note_failure(CorosyncError(6, "cpg_join"))
+    told = [client.trouble]
+    client.note_success()
+    told.append(client.trouble)
     clock[0] = 200.5
-    restarts.note_failure(CorosyncError(2, "cpg_dispatch"))
-    told.append(restarts.trouble)
+    client.note_failure(CorosyncError(2, "cpg_dispatch"))
+    told.append(client.trouble)
     assert told == [
         Trouble(str(CorosyncError(6, "cpg_join")), 100),
         None,
@@ -110,36 +128,36 @@ async def test_the_trouble_is_known_from_its_first_failure_until_it_is_over(monk
 
 
 def test_a_corosync_that_lets_nobody_connect_is_named_with_how_long_it_took():
-    restarts = make()
+    client = make()
     with capture_logs() as lines:
-        restarts.note_silence()
+        client.note_silence()
     (line,) = lines
     assert (line["log_level"], line["waited_s"]) == ("warning", Timing().answer_s_max)
     assert "corosync does not answer" in line["event"]
-    assert "corosync does not answer" in restarts.trouble.sentence
+    assert "corosync does not answer" in client.trouble.sentence
 
 
 async def _pauses_after_leaving(times, stays_s):
-    restarts, pauses_s = make(), []
-    await restarts.turn()
+    client, pauses_s = make(), []
+    await client.turn()
     for _ in range(times):
-        await restarts.connect(CONNECTS)
+        await connect(client)
         await trio.sleep(stays_s)
         left_s = trio.current_time()
-        restarts.note_left()
-        await restarts.turn()
+        client.note_left()
+        await client.turn()
         pauses_s.append(trio.current_time() - left_s)
     return pauses_s
 
 
 async def test_a_pause_counts_from_the_leave_that_earned_it(autojump_clock):
-    restarts = make()
+    client = make()
     for _ in range(5):
-        await restarts.turn()
-        await restarts.connect(CONNECTS)
-        restarts.note_left()
-    await restarts.turn()
+        await client.turn()
+        await connect(client)
+        client.note_left()
+    await client.turn()
     await trio.sleep(30 * 24 * 3600)
     began_s = trio.current_time()
-    await restarts.turn()  # we are back from a leave that cost nobody anything
+    await client.turn()  # we are back from a leave that cost nobody anything
     assert trio.current_time() - began_s <= Timing().gap_s
