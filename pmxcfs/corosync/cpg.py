@@ -76,9 +76,8 @@ class CpgHandle(Handle[CpgEvent]):
         if len(data) > self._unfragmented_bytes_max or not self._requests.acquire(blocking=False):
             return False
         try:
-            if self._id is None:
-                raise CorosyncError(Code.BAD_HANDLE, "cpg_mcast_joined")
-            code = lib.pmxcfs_cpg_multicast_at_once(self._id, self.fd, _AGREED, data, len(data))
+            handle_id = self._open_id("mcast_joined")
+            code = lib.pmxcfs_cpg_multicast_at_once(handle_id, self.fd, _AGREED, data, len(data))
         finally:
             self._requests.release()
         if code == Code.OK:

@@ -121,11 +121,6 @@ class Handle(ABC, Generic[Received]):
         self._line: socket.socket | None = None
         self.fd = -1
 
-    @property
-    def is_open(self) -> bool:
-        """Whether the connection is open."""
-        return self._id is not None
-
     def open(self) -> None:
         """Connect; blocks. After a CorosyncError the handle is closed again."""
         with self._requests:
@@ -136,7 +131,7 @@ class Handle(ABC, Generic[Received]):
                 self._line = socket.socket(fileno=os.dup(self.fd))
                 self._set_up(self._id)
             except CorosyncError:
-                self._finalize()
+                self._finalize(self._id)
                 raise
 
     def close(self) -> None:
@@ -147,7 +142,7 @@ class Handle(ABC, Generic[Received]):
         with self._requests:
             if self._id is not None:
                 self._say_goodbye(self._id)
-                self._finalize()
+                self._finalize(self._id)
 
     def cut(self) -> None:
         """Break the connection, as if corosync had died. Never blocks; does nothing if closed.
@@ -167,12 +162,11 @@ class Handle(ABC, Generic[Received]):
         Raises:
             CorosyncError: the connection is lost, and everything received before was returned.
         """
-        if self._id is None:
-            raise CorosyncError(Code.BAD_HANDLE, f"{self._service}_dispatch")
+        handle_id = self._open_id("dispatch")
         received: list[Received] = []
         if self._fault is None:
             callbacks.received, callbacks.failure = received, None
-            code = lib.pmxcfs_dispatch(self._dispatch, self._id, PIECE)
+            code = lib.pmxcfs_dispatch(self._dispatch, handle_id, PIECE)
             if callbacks.failure is not None:
                 raise callbacks.failure
             if code and code not in _TEMPORARY:
@@ -203,12 +197,11 @@ class Handle(ABC, Generic[Received]):
         check(getattr(lib, call)(handle_id, fd), call)
         return int(fd[0])
 
-    def _finalize(self) -> None:
+    def _finalize(self, handle_id: int) -> None:
         """Close the handle. The result does not matter, as the library forgets it in any case."""
-        handle_id, self._id = self._id, None
-        if handle_id is not None:
-            with self._table_lock:
-                getattr(lib, f"{self._service}_finalize")(handle_id)
+        self._id = None
+        with self._table_lock:
+            getattr(lib, f"{self._service}_finalize")(handle_id)
         if self._line is not None:
             self._line.close()
 

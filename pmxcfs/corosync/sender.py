@@ -34,29 +34,10 @@ class Outbox:
         sizes_under_way: the sizes of the messages that were sent and not delivered yet.
     """
 
-    def __init__(
-        self,
-        messages_max: int = MESSAGES_UNDER_WAY_MAX,
-        bytes_max: int = BYTES_UNDER_WAY_MAX,
-    ) -> None:
-        self._messages_max = messages_max
-        self._bytes_max = bytes_max
+    def __init__(self) -> None:
         self.waiting: deque[bytes | Iterator[bytes]] = deque()
         self.sizes_under_way: deque[int] = deque()
         self._bytes_under_way = 0
-
-    def __len__(self) -> int:
-        """Count the waiting messages; a series that is not generated yet counts as one."""
-        return len(self.waiting)
-
-    @property
-    def under_way(self) -> int:
-        """The number of messages that were sent and not delivered yet."""
-        return len(self.sizes_under_way)
-
-    def put(self, data: bytes) -> None:
-        """Append a message."""
-        self.waiting.append(data)
 
     def put_all(self, messages: Iterator[bytes]) -> None:
         """Append messages that are generated one by one when it is their turn."""
@@ -68,20 +49,25 @@ class Outbox:
         """Whether the limits allow sending the first waiting message."""
         if not self.waiting or not self.sizes_under_way:  # one of any size can always go
             return True
-        if len(self.sizes_under_way) >= self._messages_max:
+        if len(self.sizes_under_way) >= MESSAGES_UNDER_WAY_MAX:
             return False
         first = self.waiting[0]
         assert isinstance(first, bytes), "the first is always made"
-        return self._bytes_under_way + len(first) <= self._bytes_max
+        return self._bytes_under_way + len(first) <= BYTES_UNDER_WAY_MAX
 
     def start(self) -> bytes:
         """Return the first waiting message, and count it as sent."""
+        data = self.pop()
+        self.sizes_under_way.append(len(data))
+        self._bytes_under_way += len(data)
+        return data
+
+    def pop(self) -> bytes:
+        """Remove and return the first waiting message."""
         data = self.waiting.popleft()
         assert isinstance(data, bytes), "the first is always made"
         if self.waiting:
             self._make_first()
-        self.sizes_under_way.append(len(data))
-        self._bytes_under_way += len(data)
         return data
 
     def start_some(self) -> list[bytes]:
@@ -97,14 +83,6 @@ class Outbox:
         """Put the last started message back at the front, because it was not sent."""
         self._bytes_under_way -= self.sizes_under_way.pop()
         self.waiting.appendleft(data)
-
-    def drop_next(self) -> bytes:
-        """Remove and return the first waiting message."""
-        first = self.waiting.popleft()
-        assert isinstance(first, bytes), "the first is always made"
-        if self.waiting:
-            self._make_first()
-        return first
 
     def note_delivered(self) -> None:
         """Note that one of our messages was delivered."""
@@ -223,8 +201,8 @@ class Sender:
             delivered=delivered,
             retries=self._retries,
             given_back=self._given_back,
-            waiting=len(self._outbox),
-            under_way=self._outbox.under_way,
+            waiting=len(self._outbox.waiting),
+            under_way=len(self._outbox.sizes_under_way),
         )
 
     def take_refused(self) -> list[bytes]:
@@ -298,8 +276,7 @@ class Sender:
                 if handle.needs_pieces(data):
                     return Obstacle.NEEDS_PIECES
                 return Obstacle.COROSYNC_DOES_NOT_READ
-            self._sent += 1
-            self._sent_bytes += len(data)
+            self._note_sent(data)
         return Obstacle.NOTHING_WAITS
 
     def _send_some(self, handle: CpgHandle) -> bool:
@@ -341,7 +318,7 @@ class Sender:
     async def _give_up_in_time(self) -> None:
         while True:
             await trio.sleep(self._timing.stall_s_max)
-            if self._outbox:
+            if self._outbox.waiting:
                 self._give_up()
 
     async def _wait_out(self, obstacle: Obstacle, handle: CpgHandle) -> None:
@@ -381,7 +358,7 @@ class Sender:
         """Give the first message back, or all of them if the connection is lost."""
         is_lost = error.code in (Code.LIBRARY, Code.BAD_HANDLE)
         self._is_open &= not is_lost
-        failed = self._outbox.take_back() if is_lost else [self._outbox.drop_next()]
+        failed = self._outbox.take_back() if is_lost else [self._outbox.pop()]
         self._log.warning("could not send", messages=len(failed), error=str(error))
         self._refuse(failed)
 

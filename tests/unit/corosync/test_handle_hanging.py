@@ -110,5 +110,5 @@ async def test_who_waits_long_for_a_connection_is_told(handle):
 
 async def test_who_is_connected_at_once_is_told_nothing(handle):
     await in_worker(with_notice, handle.open, 60, pytest.fail)
-    assert handle.is_open
+    assert handle.fd == handle.ours.fileno()
     handle.close()

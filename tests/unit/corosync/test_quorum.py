@@ -80,7 +80,8 @@ async def test_our_end_is_no_loss_of_quorum(handle, told):
             nursery.cancel_scope.cancel()
     assert told.left() == 0
     assert [entry["event"] for entry in logs] == ["node has quorum"]
-    assert not handle.is_open
+    with pytest.raises(CorosyncError, match="closed"):
+        QuorumHandle.dispatch(handle)
 
 
 async def test_the_loss_of_corosync_is_a_loss_of_quorum(handle, told):

@@ -1,10 +1,12 @@
 """The outbox keeps the order and the limits."""
 
 from itertools import count
+from unittest.mock import patch
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from pmxcfs.corosync import sender
 from pmxcfs.corosync.sender import TOGETHER_BYTES_MAX, Outbox
 
 MESSAGES_MAX, BYTES_MAX = 3, 10
@@ -28,15 +30,15 @@ class Model:
         return self.under_way[-1]
 
 
+@patch.multiple(sender, MESSAGES_UNDER_WAY_MAX=MESSAGES_MAX, BYTES_UNDER_WAY_MAX=BYTES_MAX)
 @settings(max_examples=500)
 @given(st.lists(st.tuples(st.sampled_from(STEPS), st.lists(st.integers(1, 12), max_size=4))))
 def test_after_any_history_the_next_message_goes_out_as_soon_as_it_may(history):
-    outbox, model, numbers = Outbox(MESSAGES_MAX, BYTES_MAX), Model(), count()
+    outbox, model, numbers = Outbox(), Model(), count()
     for step, sizes in history:
         messages = [bytes([next(numbers) % 256]) * size for size in sizes]
         if step == "put":
-            for data in messages:
-                outbox.put(data)
+            outbox.waiting += messages
             model.waiting += messages
         elif step == "put all":
             outbox.put_all(iter(messages))
@@ -57,22 +59,22 @@ def test_after_any_history_the_next_message_goes_out_as_soon_as_it_may(history):
         elif step == "take back":
             assert set(outbox.take_back()) <= set(model.waiting)
             model.waiting.clear()
-        assert bool(len(outbox) and outbox.has_room) == model.may_start()
+        assert bool(outbox.waiting and outbox.has_room) == model.may_start()
 
 
 def test_only_so_many_bytes_go_together():
     outbox = Outbox()
     large = b"x" * (TOGETHER_BYTES_MAX // 2)
-    for data in (large, large, b"3"):
-        outbox.put(data)
+    outbox.waiting += (large, large, b"3")
     assert outbox.start_some() == [large, large]
 
 
+@patch.object(sender, "MESSAGES_UNDER_WAY_MAX", 1)
 def test_messages_are_made_when_it_is_their_turn_and_only_those_are_given_back():
-    outbox = Outbox(messages_max=1)
+    outbox = Outbox()
     messages = iter([b"1", b"2", b"3"])
     outbox.put_all(messages)
-    outbox.put(b"4")
+    outbox.waiting.append(b"4")
     assert outbox.start_some() == [b"1"]
     assert outbox.take_back() == [b"2", b"4"]
     assert list(messages) == [b"3"]
