@@ -16,11 +16,12 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from errno import EACCES, EAGAIN, EINVAL, EMFILE
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING
 
 from pmxcfs._corosync import ffi, lib
-from pmxcfs.ipc.protocol import Client
+from pmxcfs.ipc.protocol import Client, may_connect
 
 if TYPE_CHECKING:
     from pmxcfs._corosync import CData
@@ -42,7 +43,6 @@ REQUEST_HEADER_BYTES = 16
 ACCEPT_PAUSE_S = 0.1
 """How long new clients wait if there are no descriptors."""
 
-Admits = Callable[[int, int], bool]
 Receives = Callable[[int, Client, bytes], None]
 
 
@@ -75,15 +75,17 @@ class _Watch:
 class LibqbServer:
     """The server of one service name.
 
+    libqb's poll handlers have no context argument, so there can be one server per process.
+
     Args:
-        admits: returns whether a process with this uid and gid may connect.
+        gid: the group of the management tools, which may connect besides root.
         receives: called with number, client and bytes of every request. Reply with ``answer``.
     """
 
-    def __init__(self, name: str, admits: Admits, receives: Receives) -> None:
+    def __init__(self, name: str, gid: int, receives: Receives) -> None:
         self.poll = select.epoll()
         self._name = name.encode()
-        self._admits = admits
+        self._gid = gid
         self._receives = receives
         self._watches: dict[int, _Watch] = {}
         self._connections: dict[int, _Connection] = {}
@@ -100,8 +102,13 @@ class LibqbServer:
 
     def open(self) -> None:
         """Start to accept clients; raise OSError if the name is in use, or the kernel refuses."""
-        global _server
-        _server = self
+        callback = partial(ffi.def_extern, onerror=self._fail)
+        callback(name="pmxcfs_ipc_job_add", error=-EINVAL)(self._call_later)
+        callback(name="pmxcfs_ipc_dispatch_set", error=-EINVAL)(self._watch)
+        callback(name="pmxcfs_ipc_dispatch_del", error=-EINVAL)(self._unwatch)
+        callback(name="pmxcfs_ipc_connection_accept", error=-EACCES)(self._admit)
+        callback(name="pmxcfs_ipc_msg_process", error=0)(self._receive)
+        callback(name="pmxcfs_ipc_connection_destroyed")(self._forget)
         service = lib.qb_ipcs_create(self._name, SERVICE_ID, lib.QB_IPC_SHM, _SERVICE_HANDLERS)
         lib.qb_ipcs_poll_handlers_set(service, _POLL_HANDLERS)
         code = lib.qb_ipcs_run(service)
@@ -189,11 +196,15 @@ class LibqbServer:
     def _call(self, fd: int, watch: _Watch, events: int) -> None:
         code = watch.function(fd, events, watch.context)
         if code < 0 and self._watches.get(fd) is watch:
-            self.unwatch(fd)
+            self._unwatch(fd)
         if self._failure is not None:
             raise self._failure
 
-    def watch(self, fd: int, events: int, context: "CData", function: "CData") -> int:
+    # The callbacks of libqb.
+
+    def _watch(
+        self, priority: int, fd: int, events: int, context: "CData", function: "CData"
+    ) -> int:
         """Watch a descriptor for libqb; negative if there are too many."""
         connection = self._by_pointer.get(context)
         watch = _Watch(events & ~select.POLLNVAL, context, function, connection)
@@ -215,20 +226,22 @@ class LibqbServer:
         self.poll.register(fd, watch.events)
         return 0
 
-    def unwatch(self, fd: int) -> None:
+    def _unwatch(self, fd: int) -> int:
         """Stop watching a descriptor."""
         self._newcomers.pop(fd, None)
         if self._watches.pop(fd, None) is not None:
             with suppress(OSError):
                 self.poll.unregister(fd)
+        return 0
 
-    def later(self, context: "CData", function: "CData") -> None:
+    def _call_later(self, priority: int, context: "CData", function: "CData") -> int:
         """Call a function of libqb after its current call has returned."""
         self._jobs.append((function, context))
+        return 0
 
-    def admit(self, pointer: "CData", uid: int, gid: int) -> int:
+    def _admit(self, pointer: "CData", uid: int, gid: int) -> int:
         """Return 0 if a client may connect, or the negative errno that it gets."""
-        if not self._admits(uid, gid):
+        if not may_connect(uid, gid, self._gid):
             return -EACCES
         room = CONNECTIONS_MAX - (0 if uid == 0 else RESERVED_CONNECTIONS)
         if len(self._connections) >= room:
@@ -246,7 +259,7 @@ class LibqbServer:
         self._by_pointer[pointer] = connection
         return 0
 
-    def receive(self, pointer: "CData", request: "CData", size_bytes: int) -> None:
+    def _receive(self, pointer: "CData", request: "CData", size_bytes: int) -> int:
         """Pass on a request. Its size was written by the client, and cannot be trusted."""
         connection = self._by_pointer[pointer]
         if not REQUEST_HEADER_BYTES <= size_bytes <= connection.client.buffer_bytes:
@@ -254,15 +267,18 @@ class LibqbServer:
         data = ffi.buffer(request, size_bytes)[:]
         connection.is_busy = True
         self._receives(connection.number, connection.client, data)
+        return 0
 
-    def goodbye(self, pointer: "CData") -> None:
+    def _forget(self, pointer: "CData") -> None:
         """Forget a connection; libqb frees it."""
         connection = self._by_pointer.pop(pointer, None)
         if connection is not None:
             del self._connections[connection.number]
             self._unsent.pop(connection.number, None)
 
-    def fail(self, failure: BaseException) -> None:
+    def _fail(
+        self, kind: type[BaseException], failure: BaseException, trace: TracebackType
+    ) -> None:
         """Store an exception of a callback until libqb has returned; it must not pass through C."""
         self._failure = failure
 
@@ -278,47 +294,6 @@ def _keep_urgent_bytes_in_line(fd: int) -> None:
         line.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, 1)
     finally:
         line.detach()  # libqb still owns it
-
-
-_server: LibqbServer
-"""libqb's poll handlers have no context argument, so there can be one server per process."""
-
-
-def _failed(kind: type[BaseException], failure: BaseException, trace: TracebackType) -> None:
-    _server.fail(failure)
-
-
-@ffi.def_extern(name="pmxcfs_ipc_job_add", error=-EINVAL, onerror=_failed)
-def _job_add(priority: int, context: "CData", function: "CData") -> int:
-    _server.later(context, function)
-    return 0
-
-
-@ffi.def_extern(name="pmxcfs_ipc_dispatch_set", error=-EINVAL, onerror=_failed)
-def _dispatch_set(priority: int, fd: int, events: int, context: "CData", function: "CData") -> int:
-    return _server.watch(fd, events, context, function)
-
-
-@ffi.def_extern(name="pmxcfs_ipc_dispatch_del", error=-EINVAL, onerror=_failed)
-def _dispatch_del(fd: int) -> int:
-    _server.unwatch(fd)
-    return 0
-
-
-@ffi.def_extern(name="pmxcfs_ipc_connection_accept", error=-EACCES, onerror=_failed)
-def _connection_accept(pointer: "CData", uid: int, gid: int) -> int:
-    return _server.admit(pointer, uid, gid)
-
-
-@ffi.def_extern(name="pmxcfs_ipc_msg_process", error=0, onerror=_failed)
-def _msg_process(pointer: "CData", request: "CData", size_bytes: int) -> int:
-    _server.receive(pointer, request, size_bytes)
-    return 0
-
-
-@ffi.def_extern(name="pmxcfs_ipc_connection_destroyed", onerror=_failed)
-def _connection_destroyed(pointer: "CData") -> None:
-    _server.goodbye(pointer)
 
 
 _SERVICE_HANDLERS = ffi.new(

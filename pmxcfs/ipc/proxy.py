@@ -23,7 +23,6 @@ import sys
 from collections.abc import Callable
 from typing import NoReturn
 
-from pmxcfs.ipc import protocol
 from pmxcfs.ipc.libqb import CONNECTIONS_MAX, NEWCOMERS_MAX, LibqbServer
 from pmxcfs.ipc.line import NO_CONNECTION, PONG, REQUEST, RESPONSE, Answers, Line, SharedPage
 from pmxcfs.ipc.protocol import Client
@@ -56,8 +55,7 @@ class IpcProxy:
     def __init__(self, line: socket.socket, answers: Answers, name: str, gid: int) -> None:
         self._line = Line(line, RESPONSE)
         self._answers = answers
-        self._gid = gid
-        self._server = LibqbServer(name, self._may_connect, self._take)
+        self._server = LibqbServer(name, gid, self._take)
         self._is_writing = False
         self._ready: list[tuple[int, bytes]] = []
 
@@ -106,9 +104,6 @@ class IpcProxy:
                 self._answers.keep(number, response)
                 self._server.answer(number, response)
         return responses is not None
-
-    def _may_connect(self, uid: int, gid: int) -> bool:
-        return protocol.may_connect(uid, gid, self._gid)
 
     def _take(self, number: int, client: Client, request: bytes) -> None:
         """Answer a request after libqb has returned, or forward it to the daemon."""
@@ -159,10 +154,9 @@ def _check(call: Callable[..., int], *arguments: object) -> None:
 
 def main(arguments: list[str]) -> NoReturn:
     """Serve, and exit with 0, or with the errno if the service cannot start."""
+    # Only the daemon reacts to signals, and then closes the connection.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(
-            number, signal.SIG_IGN
-        )  # only the daemon reacts to signals, and then closes the connection
+        signal.signal(number, signal.SIG_IGN)
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(DESCRIPTORS, hard), hard))
     line, page, name, gid = arguments
