@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from time import perf_counter
 
 from pmxcfs.node import virtual_files
-from pmxcfs.tree.entry import Entry, Inode
+from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.guests import DIRECTORY_OF_KIND, NODES_DIRECTORY, Guest, GuestList
 from pmxcfs.tree.tree import Tree
 
@@ -42,41 +42,11 @@ class _Read:
         self.text = text
 
 
-class _Question:
-    """A list of property names, with what was ``read`` for it by VM id, and from where."""
-
-    def __init__(self, names: Sequence[bytes]) -> None:
-        self.names = names
-        self.read: dict[int, _Read] = {}
-        self.directories: dict[bytes, Inode] = {}
-
-    def directory_of(self, guest: Guest, tree: Tree) -> Inode | None:
-        """Return where a guest's configuration is."""
-        path = _directory_of(guest)
-        inode = self.directories.get(path)
-        if inode is None:
-            found = tree.find(path)
-            if found is not None:
-                self.directories[path] = inode = found.inode
-        return inode
-
-    def forget_outdated(self, tree: Tree, guests: GuestList) -> None:
-        """Forget guests that are gone, and everything if a directory has moved."""
-        for path, inode in self.directories.items():
-            found = tree.find(path)
-            if found is None or found.inode != inode:
-                self.read, self.directories = {}, {}
-                return
-        if len(self.read) > len(guests):
-            for vmid in [vmid for vmid in self.read if guests.get(vmid) is None]:
-                del self.read[vmid]
-
-
 class AllProperties:
     """Answers for all guests at once."""
 
     def __init__(self) -> None:
-        self._questions: dict[tuple[bytes, ...], _Question] = {}
+        self._questions: dict[tuple[bytes, ...], dict[int, _Read]] = {}
 
     def text(self, tree: Tree, guests: GuestList, names: Sequence[bytes]) -> bytes:
         """Return the named properties of all guests as JSON.
@@ -85,28 +55,30 @@ class AllProperties:
             UnfinishedError: there are too many new configurations to read at once.
         """
         key = tuple(names)
-        question = self._questions.pop(key, None) or _Question(key)
-        self._questions[key] = question  # the last one now
+        known = self._questions.pop(key, {})
+        self._questions[key] = known  # the last one now
         if len(self._questions) > QUESTIONS_MAX:
             del self._questions[next(iter(self._questions))]
-        question.forget_outdated(tree, guests)
-        return _whole(_texts(tree, guests, question))
+        if len(known) > len(guests):
+            for vmid in [vmid for vmid in known if guests.get(vmid) is None]:
+                del known[vmid]
+        return _whole(_texts(tree, guests, key, known))
 
 
-def _texts(tree: Tree, guests: GuestList, question: _Question) -> list[str]:
-    """Return each guest's part of the answer, and cache it."""
+def _texts(
+    tree: Tree, guests: GuestList, names: Sequence[bytes], known: dict[int, _Read]
+) -> list[str]:
+    """Return each guest's part of the answer, and cache it in ``known`` by its VM id."""
     texts, count, began_s, until_s = list[str](), 0, perf_counter(), 0.0
-    known = question.read
     for guest in guests:
         read = known.get(guest.vmid)
         if read is None or read.guest is not guest or tree.get(read.inode) is not read.config:
-            directory = question.directory_of(guest, tree)
-            config = None if directory is None else tree.child(directory, b"%d.conf" % guest.vmid)
+            config = tree.find(path_of(guest))
             if config is None:
                 continue
             if count == 0:  # as long again as it took to come here, or that would be most of it
                 until_s = 2 * perf_counter() - began_s + PIECE_S
-            text = entry_text(guest.vmid, properties_of(config.data, question.names))
+            text = entry_text(guest.vmid, properties_of(config.data, names))
             known[guest.vmid] = read = _Read(guest, config, text)
             count += 1
             if count % LOOK_AT_CLOCK_EVERY == 0 and perf_counter() > until_s:
@@ -116,13 +88,10 @@ def _texts(tree: Tree, guests: GuestList, question: _Question) -> list[str]:
     return texts
 
 
-def _directory_of(guest: Guest) -> bytes:
-    return b"/".join((NODES_DIRECTORY, guest.node.encode(), DIRECTORY_OF_KIND[guest.kind]))
-
-
 def path_of(guest: Guest) -> bytes:
     """Return the path of a guest's configuration."""
-    return b"%s/%d.conf" % (_directory_of(guest), guest.vmid)
+    directory = DIRECTORY_OF_KIND[guest.kind]
+    return b"%s/%s/%s/%d.conf" % (NODES_DIRECTORY, guest.node.encode(), directory, guest.vmid)
 
 
 def properties_of(config: bytes, names: Sequence[bytes]) -> Found:
