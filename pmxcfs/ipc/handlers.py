@@ -27,6 +27,7 @@ from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.process.counts import RequestCounts
 from pmxcfs.replication.replica import Replica
 from pmxcfs.tree.entry import is_private
+from pmxcfs.tree.guests import Guest
 
 log = get_logger("ipcs")
 
@@ -85,7 +86,7 @@ class Handlers:
         None means that it takes longer than the mount should wait: ask again soon.
         """
         number = protocol.request_number(request)
-        began_ns, errno = perf_counter_ns(), 0
+        began_ns, answer, errno = perf_counter_ns(), b"", 0
         try:
             answer = self._answer(client, number, protocol.decode_request(request))
         except OperationError as refusal:
@@ -96,10 +97,8 @@ class Handlers:
             # A failed request must not stop the file system.
             log.exception("an IPC request failed unexpectedly", request=number)
             errno = EIO
-        self.requests.note(_name_of(number), perf_counter_ns() - began_ns, errno)
-        if errno:
-            return protocol.encode_refusal(number, errno)
-        return protocol.encode_response(number, answer)
+        self.requests.note(_NAMES.get(number, "unknown"), perf_counter_ns() - began_ns, errno)
+        return protocol.encode_response(number, answer, errno)
 
     def _answer(self, client: Client, number: int, payload: bytes) -> bytes:
         if number not in self._handlers:
@@ -174,16 +173,13 @@ class Handlers:
 
     def _get_guest_property(self, client: Client, payload: bytes) -> bytes:
         vmid, rest = protocol.decode_vmid(payload)
-        self._check_guest(vmid)
-        name = protocol.decode_text(rest)
-        return self._properties(vmid, [name])
+        return self._properties(self._guest(vmid), [protocol.decode_text(rest)])
 
     def _get_guest_properties(self, client: Client, payload: bytes) -> bytes:
         vmid, rest = protocol.decode_vmid(payload)
-        self._check_guest(vmid)
-        return self._properties(vmid, protocol.decode_names(rest))
+        return self._properties(self._guest(vmid), protocol.decode_names(rest))
 
-    def _properties(self, vmid: int, names: Sequence[bytes]) -> bytes:
+    def _properties(self, guest: Guest | None, names: Sequence[bytes]) -> bytes:
         """Return the properties of one guest, or of all guests that have a configuration.
 
         Raises:
@@ -191,20 +187,21 @@ class Handlers:
             UnfinishedError: there are too many guests to do this at once.
         """
         memdb = self._replica.memdb
-        guest = memdb.guests.get(vmid)
         if guest is None:
             return self._all_properties.text(memdb.tree, memdb.guests, names)
         config = self._content(path_of(guest))
         if not config:
             raise OperationError(EIO)
-        return properties_text(vmid, properties_of(config, names))
+        return properties_text(guest.vmid, properties_of(config, names))
 
-    def _check_guest(self, vmid: int) -> None:
-        """Accept 0 and existing guests. Fail with EINVAL for an invalid id, or ENOENT."""
+    def _guest(self, vmid: int) -> Guest | None:
+        """Return a guest, or None for 0, which means all. Fail with EINVAL or ENOENT otherwise."""
         if 0 < vmid < VMID_MIN:
             raise OperationError(EINVAL)
-        if vmid and self._replica.memdb.guests.get(vmid) is None:
+        guest = self._replica.memdb.guests.get(vmid)
+        if vmid and guest is None:
             raise OperationError(ENOENT)
+        return guest
 
     def _check_may_write(self, client: Client) -> None:
         if protocol.is_read_only(client, self._group_gid):
@@ -216,8 +213,3 @@ class Handlers:
         if entry is None or entry.is_directory:
             return None
         return entry.data or bytes(entry.size)
-
-
-def _name_of(number: int) -> str:
-    """Return the name of a request; all unknown ones have the same."""
-    return _NAMES.get(number, "unknown")

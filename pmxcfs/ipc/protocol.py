@@ -86,14 +86,9 @@ def request_number(request: bytes) -> int:
     return int.from_bytes(request[:4], "little", signed=True) if len(request) >= 4 else 0
 
 
-def encode_response(number: int, payload: bytes = b"") -> bytes:
-    """Return the response to a successful request."""
-    return _RESPONSE_HEADER.pack(number, _RESPONSE_HEADER.size + len(payload), 0) + payload
-
-
-def encode_refusal(number: int, errno: int) -> bytes:
-    """Return the response to a failed request; ``errno`` is positive."""
-    return _RESPONSE_HEADER.pack(number, _RESPONSE_HEADER.size, -errno)
+def encode_response(number: int, payload: bytes = b"", errno: int = 0) -> bytes:
+    """Return the response to a request. One that has failed has a positive ``errno``."""
+    return _RESPONSE_HEADER.pack(number, _RESPONSE_HEADER.size + len(payload), -errno) + payload
 
 
 def check_empty(payload: bytes) -> None:

@@ -9,8 +9,6 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import asynccontextmanager
 from errno import EADDRINUSE
 from pathlib import Path
 from select import PIPE_BUF
@@ -75,8 +73,9 @@ class IpcService:
         The file system is more important than this service, and continues without it.
         """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._tell_started, task_status)
-            await self._serve_on()
+            nursery.start_soon(self._serve_on)
+            await self._is_settled.wait()
+            task_status.started()
 
     async def _serve_on(self) -> NoReturn:
         while True:
@@ -93,33 +92,20 @@ class IpcService:
             self._is_settled.set()
             await trio.sleep(RESTART_PAUSE_S)
 
-    async def _tell_started(self, task_status: trio.TaskStatus[None]) -> None:
-        await self._is_settled.wait()
-        task_status.started()
-
     async def _serve_once(self) -> _Process:
-        """Run one proxy until it ends."""
-        async with self._proxy() as (process, line), trio.open_nursery() as watching:
-            watching.start_soon(self._watch, process, line)
-            watching.start_soon(line.send_on)
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(line.serve)
-                nursery.start_soon(_tell_complaints, process)
-            watching.cancel_scope.cancel()
-        return process
-
-    @asynccontextmanager
-    async def _proxy(self) -> AsyncIterator[tuple[_Process, Answering]]:
-        """Start a proxy; closing the connection ends it."""
+        """Run one proxy until it ends; closing the connection ends it."""
         ours, theirs = socket.socketpair()
         with theirs:
-            descriptors = theirs.fileno(), self.page.fd
-            arguments = *map(str, descriptors), self._name, str(self._gid)
-            command = [sys.executable, *_ISOLATED, "-m", "pmxcfs.ipc.proxy", *arguments]
-            process = await in_thread(_start, command, descriptors)
+            process = await in_thread(self._start, theirs)
         line = Answering(ours, self._answer, self._note_heartbeat)
         try:
-            yield process, line
+            async with trio.open_nursery() as watching:
+                watching.start_soon(self._watch, process, line)
+                watching.start_soon(line.send_on)
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(line.serve)
+                    nursery.start_soon(_tell_complaints, process)
+                watching.cancel_scope.cancel()
         finally:
             with trio.CancelScope(shield=True):
                 line.close()
@@ -128,6 +114,20 @@ class IpcService:
                     process.kill()
                     await _wait_for_end(process)
             _clean_up_after(process.pid)
+        return process
+
+    def _start(self, its_end: socket.socket) -> _Process:
+        descriptors = its_end.fileno(), self.page.fd
+        arguments = *map(str, descriptors), self._name, str(self._gid)
+        return subprocess.Popen(
+            [sys.executable, *_ISOLATED, "-m", "pmxcfs.ipc.proxy", *arguments],
+            env={name: text for name, text in os.environ.items() if name.startswith(_KNOWN)},
+            pass_fds=descriptors,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            start_new_session=True,
+        )
 
     async def _watch(self, process: _Process, line: Answering) -> None:
         """Kill a proxy that does not answer."""
@@ -199,18 +199,6 @@ async def _wait_for_end(process: _Process) -> None:
     with trio.move_on_after(END_WAIT_S_MAX):
         while process.poll() is None:  # noqa: ASYNC110 - it is another process that is waited for
             await trio.sleep(END_POLL_S)
-
-
-def _start(command: Sequence[str], descriptors: Collection[int]) -> _Process:
-    return subprocess.Popen(
-        command,
-        env={name: text for name, text in os.environ.items() if name.startswith(_KNOWN)},
-        pass_fds=descriptors,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.PIPE,
-        start_new_session=True,
-    )
 
 
 def _clean_up_after(pid: int) -> None:
