@@ -135,12 +135,7 @@ class Answers:
         return Files()
 
     async def _values(self, request: Request) -> AsyncGenerator[Reply, None]:
-        status = self._parts.status.node.status
-        tables = {status.node_name: status.values.own}
-        for node in status.membership.nodes:
-            table = status.values.of(node.node_id)
-            if table is not None and node.name != status.node_name:
-                tables[node.name] = table
+        tables = self._parts.status.node.status.tables()
         await trio.lowlevel.checkpoint()
         yield {"values": {name: _keys(table) for name, table in tables.items()}}
 

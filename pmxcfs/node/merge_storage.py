@@ -104,7 +104,7 @@ def nodes_with_unmerged_trees(replica: Replica, status: StatusDriver) -> list[st
     pid_of = {member.node_id: str(member.pid) for member in replica.members}
     names = []
     for node in known.membership.nodes:
-        table = known.values.of(node.node_id)
+        table = known.values.get(node.node_id)
         value = None if table is None else table.values.get(UNMERGED_KEY)
         if value is None or node.node_id == replica.node_id:
             continue

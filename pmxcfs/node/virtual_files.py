@@ -83,7 +83,7 @@ def version_text(replica: Replica, status: ClusterStatus, process: Process) -> b
         f'"vmlist": {replica.memdb.guests.version},',
         *(f'"{path.decode()}": {count},' for path, count in replica.memdb.counters.items()),
         '"kvstore": {',
-        ",\n".join(_value_versions(status)) + "}",
+        ",\n".join([_table(name, table) for name, table in status.tables().items()]) + "}",
         "}",
     )
 
@@ -183,17 +183,6 @@ def log_line(entry: LogEntry) -> str:
 def sync_word(mode: Mode) -> str:
     """Return the name of a mode in JSON."""
     return mode.name.lower().replace("_", "-")
-
-
-def _value_versions(status: ClusterStatus) -> list[str]:
-    """Return the versions of each node's published values, starting with this node."""
-    values = status.values
-    pieces = [_table(status.node_name, values.own)]
-    for node in status.membership.nodes:
-        table = values.of(node.node_id)
-        if table is not None and node.name != status.node_name:
-            pieces.append(_table(node.name, table))
-    return pieces
 
 
 def _table(node_name: str, table: Table) -> str:

@@ -16,13 +16,11 @@ from pmxcfs.status.values import (
     KEY_FIELD_BYTES,
     METRICS_PREFIX,
     VALUE_BYTES_MAX,
-    KeyValues,
     Metrics,
     Table,
     TooMuchError,
     Update,
     decode_ip,
-    encode_ip,
 )
 
 log = get_logger("status")
@@ -72,6 +70,8 @@ class ClusterStatus:
         ip: our address as text; None if we have none to publish.
 
     Attributes:
+        own_values: the values that this node has published.
+        values: the values of each other node that has published any since this process started.
         measured_s: when the last metrics of each node came, by its name.
         clock_ahead_s: how far the clock of each other node was ahead of ours at its last message.
     """
@@ -79,7 +79,8 @@ class ClusterStatus:
     def __init__(self, node_name: str, *, ip: str | None = None, first_uid: int = 1) -> None:
         self.node_name = node_name
         self.membership = ClusterMembers()
-        self.values = KeyValues()
+        self.own_values = Table("this node")
+        self.values: dict[NodeId, Table] = {}
         self.metrics = Metrics()
         self.log = ClusterLog(node_name.encode(), first_uid)
         self.measured_s: dict[str, int] = {}
@@ -87,20 +88,28 @@ class ClusterStatus:
         self._own_ip = ip.encode() if ip is not None else None
         self._early: dict[NodeId, dict[bytes, Update]] = {}
         if self._own_ip is not None:
-            self.membership.begin_with(node_name, self._own_ip)
+            self.membership.learn_ip(node_name, self._own_ip)
 
     def values_of(self, node_name: str) -> Table | None:
         """Return the values of a node (empty: this one); None if there is no such node."""
         if node_name in ("", self.node_name):
-            return self.values.own
-        nodes = self.membership.info.nodes if self.membership.info is not None else ()
-        found = next((node for node in nodes if node.name == node_name), None)
-        return self.values.of(found.node_id) if found is not None else None
+            return self.own_values
+        found = next((node for node in self.membership.nodes if node.name == node_name), None)
+        return self.values.get(found.node_id) if found is not None else None
+
+    def tables(self) -> dict[str, Table]:
+        """Return the values of all nodes by their names, starting with this node."""
+        tables = {self.node_name: self.own_values}
+        for node in self.membership.nodes:
+            if node.node_id in self.values and node.name != self.node_name:
+                tables[node.name] = self.values[node.node_id]
+        return tables
 
     def learn_nodes(self, info: ClusterInfo) -> None:
         """Process a new node list; nodes that were removed lose their values."""
         self.membership.learn_nodes(info)
-        self.values.keep_only({node.node_id for node in info.nodes})
+        node_ids = {node.node_id for node in info.nodes}
+        self.values = {key: table for key, table in self.values.items() if key in node_ids}
         names = {node.name for node in info.nodes} | {self.node_name}
         self.measured_s = {name: at_s for name, at_s in self.measured_s.items() if name in names}
         for node in info.nodes:
@@ -158,21 +167,22 @@ class ClusterStatus:
 
     def own_updates(self) -> list[Update]:
         """Return all values of this node, except for metrics, for members that may lack them."""
-        return [Update(key, value.data) for key, value in self.values.own.values.items()]
+        return [Update(key, value.data) for key, value in self.own_values.values.items()]
 
     def is_sent_at_sync(self, update: Update) -> bool:
         """Whether the next synchronisation will send this value anyway."""
-        return update.key == IP_KEY or update.key in self.values.own.values
+        return update.key == IP_KEY or update.key in self.own_values.values
 
     def own_address(self) -> Update | None:
         """Return the message with our address; None if there is none."""
-        return None if self._own_ip is None else Update(IP_KEY, encode_ip(self._own_ip))
+        return None if self._own_ip is None else Update(IP_KEY, self._own_ip + b"\0")
 
     def _receive(self, node_id: NodeId, name: str, update: Update) -> None:
         if update.key == IP_KEY:
             self.membership.learn_ip(name, decode_ip(update.value))
         else:
-            self.values.receive(node_id, update.key, update.value)
+            table = self.values.setdefault(node_id, Table(f"node {node_id}"))
+            table.set(update.key, update.value)
 
     def _set_own(self, update: Update, now_s: int) -> None:
         if update.key == IP_KEY:
@@ -181,7 +191,7 @@ class ClusterStatus:
         elif is_metrics(update):
             self._receive_metrics(self.node_name, update, now_s)
         else:
-            self.values.set(update.key, update.value)
+            self.own_values.set(update.key, update.value)
 
     def _receive_metrics(self, name: str, update: Update, now_s: int) -> None:
         self.metrics.receive(update.key.removeprefix(METRICS_PREFIX), update.value, now_s)
@@ -214,11 +224,6 @@ class ClusterMembers:
         self._online = frozenset(node_ids)
         if self.info is not None:
             self.version += 1
-
-    def begin_with(self, name: str, ip: bytes) -> None:
-        """Set our own address; without a cluster there is none."""
-        self._ips[name] = ip
-        self.version += 1
 
     def learn_ip(self, name: str, ip: bytes) -> None:
         """Process the published address of a node, as text."""

@@ -5,11 +5,10 @@ The history of metrics goes into files, see ``pmxcfs.rrd``.
 Source: docs/protocol/status.md, "Key-value group" and "Status texts".
 """
 
-from collections.abc import Collection, Mapping
 from enum import IntEnum
 
 from pmxcfs.errors import ProtocolError
-from pmxcfs.ids import NodeId, value
+from pmxcfs.ids import value
 from pmxcfs.status.log_entry import LogEntry
 
 VALUE_BYTES_MAX = 32_768
@@ -48,66 +47,30 @@ class Value:
 
 
 class Table:
-    """The values of one node by key."""
+    """The ``values`` of one node by key. Errors call the node ``owner``."""
 
-    def __init__(self) -> None:
-        self._values: dict[bytes, Value] = {}
+    def __init__(self, owner: str) -> None:
+        self.values: dict[bytes, Value] = {}
+        self._owner = owner
         self._size_bytes = 0
 
-    @property
-    def values(self) -> Mapping[bytes, Value]:
-        """The values by key."""
-        return self._values
-
     def set(self, key: bytes, data: bytes) -> None:
-        """Publish a value; an empty one removes the key. Publishing an equal value counts too."""
-        before = self._values.get(key)
-        self._size_bytes += _size_bytes(key, data) - (
-            _size_bytes(key, before.data) if before is not None else 0
-        )
+        """Publish a value; an empty one removes the key. Publishing an equal value counts too.
+
+        Raises:
+            TooMuchError: the values would exceed a limit with this one.
+        """
+        before = self.values.get(key)
+        size_bytes = self._size_bytes + (len(key) + len(data) if data else 0)
+        if before is not None:
+            size_bytes -= len(key) + len(before.data)
         if not data:
-            self._values.pop(key, None)
-        elif before is not None:
-            self._values[key] = Value(data, (before.version + 1) % 2**32)
+            self.values.pop(key, None)
+        elif size_bytes > TABLE_BYTES_MAX or (before is None and len(self.values) >= KEYS_MAX):
+            raise TooMuchError(f"{self._owner} publishes too much, {len(self.values)} keys")
         else:
-            self._values[key] = Value(data, 0)
-
-    def has_room_for(self, key: bytes, data: bytes) -> bool:
-        """Whether the values stay within the limits with this one."""
-        before = self._values.get(key)
-        if before is None:
-            return (
-                len(self._values) < KEYS_MAX
-                and self._size_bytes + _size_bytes(key, data) <= TABLE_BYTES_MAX
-            )
-        growth_bytes = len(data) - len(before.data)
-        return growth_bytes <= 0 or self._size_bytes + growth_bytes <= TABLE_BYTES_MAX
-
-
-class KeyValues:
-    """The values of all nodes in the cluster, since this process started."""
-
-    def __init__(self) -> None:
-        self.own = Table()
-        self._others: dict[NodeId, Table] = {}
-
-    def of(self, node_id: NodeId) -> Table | None:
-        """Return the values of another node; None if it has never published any."""
-        return self._others.get(node_id)
-
-    def set(self, key: bytes, data: bytes) -> None:
-        """Set a value of this node; raise ProtocolError if that would exceed a limit."""
-        _put(self.own, key, data, "this node")
-
-    def receive(self, node_id: NodeId, key: bytes, data: bytes) -> None:
-        """Set a value of another node; raise ProtocolError if that would exceed a limit."""
-        _put(self._others.setdefault(node_id, Table()), key, data, f"node {node_id}")
-
-    def keep_only(self, node_ids: Collection[NodeId]) -> None:
-        """Delete the values of all nodes that are no longer in the cluster."""
-        self._others = {
-            node_id: table for node_id, table in self._others.items() if node_id in node_ids
-        }
+            self.values[key] = Value(data, 0 if before is None else (before.version + 1) % 2**32)
+        self._size_bytes = size_bytes
 
 
 @value(frozen=True, slots=True)
@@ -194,11 +157,6 @@ def encode_log(entry: LogEntry) -> tuple[int, bytes]:
     return StatusSubtype.LOG, entry.encode()
 
 
-def encode_ip(ip: bytes) -> bytes:
-    """Encode an address, given as text, as a value."""
-    return ip + b"\0"
-
-
 def decode_ip(value: bytes) -> bytes:
     """Decode a published address as text; raise ProtocolError if it is not a valid C string."""
     if not value.endswith(b"\0") or len(value) > IP_BYTES_MAX:
@@ -216,14 +174,3 @@ def decode_update(payload: bytes) -> Update:
     if len(payload) < KEY_FIELD_BYTES or not end:
         raise ProtocolError(f"invalid status value of {len(payload)} bytes")
     return Update(key, payload[KEY_FIELD_BYTES:])
-
-
-def _put(table: Table, key: bytes, data: bytes, whose: str) -> None:
-    if data and not table.has_room_for(key, data):
-        raise TooMuchError(f"{whose} publishes too much, {len(table.values)} keys")
-    table.set(key, data)
-
-
-def _size_bytes(key: bytes, data: bytes) -> int:
-    """Return the size that counts towards the limit; 0 for a missing value."""
-    return len(key) + len(data) if data else 0

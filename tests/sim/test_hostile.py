@@ -89,5 +89,5 @@ def test_nonsense_in_the_status_group_keeps_nobody_out(seed):
     world.settle()
     for process in world.processes.values():
         for node_id in set(world.node_ids) - {process.me.node_id}:
-            table = process.node.status.values.of(node_id)
+            table = process.node.status.values.get(node_id)
             assert table.values[b"kv/last"].data == b"known"

@@ -78,6 +78,6 @@ CLAIMS = (
 
 
 def _shown(process, node_id):
-    values = process.node.status.values
-    table = values.own if node_id == process.me.node_id else values.of(node_id)
+    status = process.node.status
+    table = status.own_values if node_id == process.me.node_id else status.values.get(node_id)
     return {key: value.data for key, value in table.values.items()} if table else {}

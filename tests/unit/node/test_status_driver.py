@@ -24,7 +24,7 @@ def test_without_a_group_everything_works_here():
     for number in range(1000):
         driver.log(priority=6, ident=b"root", tag=b"t", text=b"%d" % number, pid=1)
     status = driver.node.status
-    assert status.values.own.values[b"kv/x"].data == b"1"
+    assert status.own_values.values[b"kv/x"].data == b"1"
     assert status.metrics.dump(NOW_S).text == b"k:1\n"
     assert next(status.log.entries()).message == b"999"
 

@@ -35,7 +35,7 @@ def world():
 
 
 def values(process, node_id):
-    table = process.node.status.values.of(node_id)
+    table = process.node.status.values.get(node_id)
     return {key: value.data for key, value in table.values.items()} if table else {}
 
 
@@ -60,7 +60,7 @@ def test_own_messages_are_not_applied_again(world):
     world.log(ONE, b"once")
     world.read(ONE, 9)
     status = world.processes[ONE].node.status
-    assert status.values.own.values[b"kv/x"].version == 0
+    assert status.own_values.values[b"kv/x"].version == 0
     assert values(world.processes[ONE], ONE) == {}
     assert log(world.processes[ONE]).count(b"once") == 1
 

@@ -37,41 +37,41 @@ def test_a_value_has_a_version_that_counts_what_came_after_it(status):
     for data in (b"a", b"b", b"b"):
         status.publish(b"kv/x", data, NOW_S)
         status.receive(TWO, Update(b"kv/x", data), NOW_S)
-    table = status.values.of(TWO)
-    assert table.values == status.values.own.values == {b"kv/x": Value(b"b", 2)}
+    table = status.values.get(TWO)
+    assert table.values == status.own_values.values == {b"kv/x": Value(b"b", 2)}
 
 
 def test_an_empty_value_removes_and_the_next_one_is_new(status):
     for data in (b"a", b"b", b"", b"c"):
         status.publish(b"kv/x", data, NOW_S)
-    assert status.values.own.values == {b"kv/x": Value(b"c", 0)}
+    assert status.own_values.values == {b"kv/x": Value(b"c", 0)}
 
 
 def test_a_node_that_leaves_the_cluster_loses_its_values(status):
     status.receive(TWO, Update(b"kv/x", b"a"), NOW_S)
     status.learn_online({ONE})
     status.learn_nodes(cluster(ONE, TWO, THREE))
-    assert status.values.of(TWO) is not None, "it is only offline"
+    assert status.values.get(TWO) is not None, "it is only offline"
     status.learn_nodes(cluster(ONE, THREE))
     status.learn_nodes(cluster(ONE, TWO, THREE))
-    assert status.values.of(TWO) is None
+    assert status.values.get(TWO) is None
 
 
 def test_what_a_node_tells_before_the_configuration_names_it_is_not_lost(status):
     status.learn_online({ONE, THREE})
     status.receive(THREE, Update(b"nodeip", b"10.0.0.3\0"), NOW_S)
     status.receive(THREE, Update(b"kv/x", b"a"), NOW_S)
-    assert status.values.of(THREE) is None
+    assert status.values.get(THREE) is None
     status.learn_nodes(cluster(ONE, TWO, THREE))
     assert status.membership.ip_of("node3") == b"10.0.0.3"
-    assert status.values.of(THREE) is not None
+    assert status.values.get(THREE) is not None
 
 
 def test_what_an_unknown_node_told_is_forgotten_when_it_goes(status):
     status.receive(THREE, Update(b"kv/x", b"a"), NOW_S)
     status.learn_online({ONE})
     status.learn_nodes(cluster(ONE, TWO, THREE))
-    assert status.values.of(THREE) is None
+    assert status.values.get(THREE) is None
 
 
 def test_a_value_above_the_limit_is_refused(status):
@@ -81,7 +81,7 @@ def test_a_value_above_the_limit_is_refused(status):
     assert refusal.value.errno == EFBIG
     with pytest.raises(ProtocolError):
         status.receive(TWO, Update(b"kv/y", bytes(VALUE_BYTES_MAX + 1)), NOW_S)
-    assert list(status.values.own.values) == [b"kv/x"]
+    assert list(status.own_values.values) == [b"kv/x"]
 
 
 def test_a_long_key_is_cut(status):
@@ -175,7 +175,7 @@ def test_a_node_can_make_others_keep_only_so_many_keys(status):
     status.receive(TWO, Update(b"kv/0", b"bb"), NOW_S)
     status.receive(TWO, Update(b"kv/1", b""), NOW_S)
     status.receive(TWO, Update(b"kv/more", b"a"), NOW_S)
-    table = status.values.of(TWO)
+    table = status.values.get(TWO)
     assert (len(table.values), table.values[b"kv/0"].data) == (KEYS_MAX, b"bb")
 
 
@@ -190,7 +190,7 @@ def test_a_node_can_make_others_keep_only_so_many_bytes(status):
         status.receive(TWO, Update(b"more", whole), NOW_S)
     status.receive(TWO, Update(b"0000", b"a"), NOW_S)
     status.receive(TWO, Update(b"more", whole), NOW_S)
-    table = status.values.of(TWO)
+    table = status.values.get(TWO)
     kept_bytes = sum(len(key) + len(value.data) for key, value in table.values.items())
     assert TABLE_BYTES_MAX - VALUE_BYTES_MAX < kept_bytes <= TABLE_BYTES_MAX
 
