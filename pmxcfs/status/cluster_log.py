@@ -109,7 +109,8 @@ class ClusterLog:
         if (entry.time_s, entry.uid) > self._newest.get(entry.node_digest, (-1, -1)):
             self._insert(entry)
         else:
-            log.debug("ignoring a log entry that is not new", node=_name(entry), uid=entry.uid)
+            node = entry.node.decode(errors="replace")
+            log.debug("ignoring a log entry that is not new", node=node, uid=entry.uid)
 
     def state(self) -> bytes:
         """Sort the log and return its ring, as it is sent to other members (131 072 bytes)."""
@@ -137,7 +138,7 @@ class ClusterLog:
         wanted = digest(ident)
         return (
             entry
-            for entry in self._ring.walk_for_display()
+            for entry in self._ring.walk(stops_early=True)
             if not ident or entry.ident_digest == wanted
         )
 
@@ -191,17 +192,13 @@ def _newest_of(logs: Sequence[list[LogEntry]], latest_s: Mapping[int, int]) -> l
             ]
             for entries in logs
         ]
-        for entry in heapq.merge(*rest, key=_time_of, reverse=True):
+        for entry in heapq.merge(*rest, key=lambda entry: entry.time_s, reverse=True):
             if size >= MERGED_BYTES_MAX or entry.time_s == 0:
                 break
             if entry.key not in merged:
                 merged[entry.key] = entry
                 size += rounded_size(entry)
     return list(merged.values())
-
-
-def _time_of(entry: LogEntry) -> int:
-    return entry.time_s
 
 
 def _sorted(entries: Iterable[LogEntry]) -> list[LogEntry]:
@@ -215,10 +212,6 @@ def _compare(one: LogEntry, other: LogEntry) -> int:
         if difference:
             return -1 if difference >= _I32 else 1
     return 0
-
-
-def _name(entry: LogEntry) -> str:
-    return entry.node.decode(errors="replace")
 
 
 class Ring:
@@ -244,16 +237,12 @@ class Ring:
         self._data[place : place + size] = data.ljust(size, b"\0")
         _HEAD.pack_into(self._data, 0, RING_BYTES, place)
 
-    def walk(self) -> Iterator[LogEntry]:
-        """Yield the entries, newest first."""
-        return _walk(bytes(self._data), stops_early=False)
+    def walk(self, *, stops_early: bool = False) -> Iterator[LogEntry]:
+        """Yield the entries, newest first.
 
-    def walk_for_display(self) -> Iterator[LogEntry]:
-        """Yield the entries, newest first, except for the last one before a stale link.
-
-        That is what the C daemon prints.
+        ``stops_early`` leaves out the last one before a stale link, as the C daemon prints them.
         """
-        return _walk(bytes(self._data), stops_early=True)
+        return _walk(bytes(self._data), stops_early=stops_early)
 
 
 def rounded_size(entry: LogEntry) -> int:

@@ -6,8 +6,7 @@ Source: docs/protocol/status.md, "Cluster log".
 """
 
 import struct
-from collections.abc import Iterable, Iterator
-from dataclasses import replace
+from collections.abc import Iterable
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import value
@@ -103,9 +102,9 @@ def new_entry(
     text: bytes,
 ) -> LogEntry:
     """Create an entry for a client on this node; long texts are truncated."""
-    names = [_cut(name.partition(b"\0")[0]) for name in (node, ident, tag)]
+    names = [name.partition(b"\0")[0][: _NAME_BYTES_MAX - 1] for name in (node, ident, tag)]
     place_of_message = _HEADER.size + sum(len(name) + 1 for name in names)
-    entry = LogEntry(
+    return LogEntry(
         uid=uid,
         time_s=time_s,
         node_digest=digest(node),
@@ -115,10 +114,8 @@ def new_entry(
         node=names[0],
         ident=names[1],
         tag=names[2],
-        message=b"",
+        message=escape_message(text, ENTRY_BYTES_MAX - place_of_message - _RESERVED_BYTES),
     )
-    limit = ENTRY_BYTES_MAX - place_of_message - _RESERVED_BYTES
-    return replace(entry, message=escape_message(text, limit))
 
 
 def decode_entry(data: bytes) -> LogEntry:
@@ -149,10 +146,6 @@ def digest(name: bytes) -> int:
     return value
 
 
-def _cut(name: bytes) -> bytes:
-    return name[: _NAME_BYTES_MAX - 1]
-
-
 def _strings(data: bytes, lengths: Iterable[int]) -> tuple[bytes, bytes, bytes, bytes]:
     strings: list[bytes] = []
     place = _HEADER.size
@@ -179,22 +172,18 @@ def escape_message(text: bytes, limit: int) -> bytes:
     """
     text = text.partition(b"\0")[0]
     try:
-        pieces = map(_of_character, text.decode())
+        characters = text.decode()
     except UnicodeDecodeError:
-        pieces = map(_of_byte, text)
-    return "".join(_fitting(pieces, limit)).encode("ascii")
+        characters = "".join(chr(code) if code < _DELETE else "?" for code in text)
+    message = ""
+    for piece in map(_escape, characters):
+        if len(message) >= limit or len(message) + len(piece) > limit + OVERHANG_MAX:
+            break
+        message += piece
+    return message.encode("ascii")
 
 
-def _fitting(pieces: Iterable[str], limit: int) -> Iterator[str]:
-    length = 0
-    for piece in pieces:
-        if length >= limit or length + len(piece) > limit + OVERHANG_MAX:
-            return
-        length += len(piece)
-        yield piece
-
-
-def _of_character(character: str) -> str:
+def _escape(character: str) -> str:
     code = ord(character)
     if code == _QUOTE:
         return '\\"'
@@ -203,11 +192,3 @@ def _of_character(character: str) -> str:
     if code < _DELETE:
         return character
     return f"\\u{code:04x}" if code < _BEYOND_BMP else ""
-
-
-def _of_byte(code: int) -> str:
-    if code == _QUOTE:
-        return '\\"'
-    if code < _FIRST_PRINTABLE:
-        return f"#0{code:02}"
-    return chr(code) if code < _DELETE else "?"

@@ -35,7 +35,7 @@ def test_the_oldest_entry_is_not_shown_if_its_link_is_stale():
     """Its link leads to where the newest one is now; the reference stops before it."""
     round_length = (RING_BYTES - 8) // rounded_size(entry(1))
     ring = Ring(entry(uid) for uid in range(2 * round_length))
-    walked, shown = list(ring.walk()), list(ring.walk_for_display())
+    walked, shown = list(ring.walk()), list(ring.walk(stops_early=True))
     assert len(walked) == round_length
     assert shown == walked[:-1]
 
