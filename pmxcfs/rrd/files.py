@@ -20,7 +20,7 @@ import os
 import re
 import struct
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from pmxcfs.errors import ProtocolError
@@ -202,63 +202,21 @@ def archive_update(key: bytes, text: bytes, now_s: int) -> ArchiveUpdate:
     return ArchiveUpdate(f"{form.schema.folder}/{names}", form.schema, fields)
 
 
-class Room:
-    """Limits the number of RRD files, and leaves free space on their disk.
-
-    Attributes:
-        is_full: whether the last new file was refused.
-    """
-
-    def __init__(
-        self,
-        directory: Path,
-        *,
-        files_max: int = FILES_MAX,
-        free_bytes_min: int = FREE_BYTES_MIN,
-    ) -> None:
-        self.is_full = False
-        self._directory = directory
-        self._files_max = files_max
-        self._free_bytes_min = free_bytes_min
-        self._count: int | None = None
-        self._counted_s = 0.0
-
-    def take(self) -> None:
-        """Count a file that is about to be created; raise NoRoomError if there is no room."""
-        self.is_full = True
-        if self._files() >= self._files_max:
-            raise NoRoomError(f"there are already {self._count} RRD files")
-        free_bytes = os.statvfs(self._directory)
-        if free_bytes.f_bavail * free_bytes.f_frsize < self._free_bytes_min:
-            raise NoRoomError(f"less than {self._free_bytes_min >> 20} MiB of the disk are free")
-        self.is_full = False
-        self._count = self._files() + 1
-
-    def _files(self) -> int:
-        """Return the number of files: counted once, and again while there are too many."""
-        now_s = time.monotonic()
-        is_old = now_s - self._counted_s >= COUNT_PERIOD_S
-        if self._count is None or (self._count >= self._files_max and is_old):
-            self._counted_s = now_s
-            self._count = sum(len(files) for _, _, files in os.walk(self._directory))
-        return self._count
-
-
 class RrdFiles:
     """RRD files below an existing directory; nothing outside it is accessed.
 
     All methods wait for the disk. The directory itself may be reached through links.
     """
 
-    def __init__(self, directory: Path, room: Room, clock: Callable[[], float]) -> None:
+    def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._room = room
-        self._clock = clock
+        self._count: int | None = None
+        self._counted_s = 0.0
         self._checked: dict[str, tuple[Path, _Identity]] = {}
         # Else the library would talk to a daemon by itself, and wait for it for ever.
         os.environ.pop("RRDCACHED_ADDRESS", None)
 
-    def prepare(self, update: ArchiveUpdate) -> Path:
+    def prepare(self, update: ArchiveUpdate, now_s: int) -> Path:
         """Return the file for an update, and create it if it is missing.
 
         A file is checked once, and again if another one has taken its place.
@@ -275,12 +233,12 @@ class RrdFiles:
             identity = None
         path, known = self._checked.get(update.file, (None, None))
         if path is None or identity is None or identity != known:
-            path = self._check(update)
+            path = self._check(update, now_s)
             if identity is not None:
                 self._checked[update.file] = path, identity
         return path
 
-    def _check(self, update: ArchiveUpdate) -> Path:
+    def _check(self, update: ArchiveUpdate, now_s: int) -> Path:
         """Check all that ``prepare`` promises, and create the file if it is missing."""
         if not self._directory.is_dir():
             raise DirectoryMissingError(str(self._directory))
@@ -290,9 +248,9 @@ class RrdFiles:
             raise FileRefusedError(f"a link leads out of {base}")
         try:
             if not path.exists():
-                self._room.take()
+                self._take_room()
                 _make_directories(base, path.parent)
-                _create(path, update, self._clock())
+                _create(path, update, now_s)
             elif not path.is_file():
                 raise FileRefusedError("it is not a regular file")
             else:
@@ -301,14 +259,22 @@ class RrdFiles:
             raise FileRefusedError(str(error)) from error
         return path
 
-    def update(self, path: Path, text: str) -> None:
-        """Write a value to an existing file.
+    def _take_room(self) -> None:
+        """Count a file that is about to be created; raise NoRoomError if there is no room.
 
-        Raises:
-            TooOldError: the file has a value that is as new or newer.
-            FileRefusedError: the file is damaged, or takes other values.
+        The files on the disk are counted once, and again while there are too many.
         """
-        _call("update", str(path), text)
+        now_s = time.monotonic()
+        is_old = now_s - self._counted_s >= COUNT_PERIOD_S
+        if self._count is None or (self._count >= FILES_MAX and is_old):
+            self._counted_s = now_s
+            self._count = sum(len(files) for _, _, files in os.walk(self._directory))
+        if self._count >= FILES_MAX:
+            raise NoRoomError(f"there are already {self._count} RRD files")
+        disk = os.statvfs(self._directory)
+        if disk.f_bavail * disk.f_frsize < FREE_BYTES_MIN:
+            raise NoRoomError(f"less than {FREE_BYTES_MIN >> 20} MiB of the disk are free")
+        self._count += 1
 
 
 def refusal(sentence: str) -> FileRefusedError:
@@ -407,10 +373,11 @@ def _create(path: Path, update: ArchiveUpdate, now_s: float) -> None:
     now = time.localtime(now_s)
     start_s = int(time.mktime((*now[:3], 0, 0, 0, *now[6:])))
     options = ["--no-overwrite", "--start", str(start_s), "--step", str(STEP_S)]
-    _call("create", str(path), *options, *update.schema.definition())
+    call_librrd("create", str(path), *options, *update.schema.definition())
 
 
-def _call(function: str, *arguments: str) -> None:
+def call_librrd(function: str, *arguments: str) -> None:
+    """Create or update a file; raise FileRefusedError, such as TooOldError, if that fails."""
     try:
         import rrdtool
     except ImportError as error:

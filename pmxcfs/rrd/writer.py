@@ -23,15 +23,16 @@ from pmxcfs.rrd.files import (
     DirectoryMissingError,
     FileRefusedError,
     NoRoomError,
-    Room,
     RrdFiles,
     TooOldError,
     archive_update,
+    call_librrd,
     refusal,
 )
 
 _BATCH, _END_OF_BATCH = b"BATCH\n", b".\n"
 
+ANSWER_S_MAX = 2.0
 ANSWER_BYTES_MAX = 4096
 """A line of an answer is far shorter."""
 
@@ -47,16 +48,15 @@ class SilentError(Exception):
 class Rrdcached:
     """A connection to the unix socket of rrdcached, which is opened on demand and kept.
 
-    Sending one value may take ``answer_s_max`` in total.
+    Sending one value may take ``ANSWER_S_MAX`` in total.
 
     Attributes:
         answered_s: when it answered last, by the monotonic clock.
     """
 
-    def __init__(self, path: Path, answer_s_max: float) -> None:
+    def __init__(self, path: Path) -> None:
         self.answered_s = -math.inf
         self._path = path
-        self._answer_s_max = answer_s_max
         self._socket: socket.socket | None = None
         self._deadline_s = 0.0
         self._rest = b""
@@ -72,27 +72,27 @@ class Rrdcached:
         """
         self._command("UPDATE", str(path), text)
 
-    def update_all(self, values: Sequence[tuple[Path, str]]) -> list[FileRefusedError | None]:
-        """Send values as a batch, and return the error of each, or None for one that was accepted.
+    def update_all(self, values: Sequence[tuple[Path, str]]) -> set[int]:
+        """Send values as a batch, and return the indexes of those that were accepted.
 
         The result is empty if rrdcached did not answer. The values may still be written then.
         """
         if self._socket is None:
-            return []
+            return set()
         requests = [_request("UPDATE", str(path), text) for path, text in values]
-        self._deadline_s = time.monotonic() + self._answer_s_max
+        self._deadline_s = time.monotonic() + ANSWER_S_MAX
         try:
             self._within_time().sendall(b"".join((_BATCH, *requests, _END_OF_BATCH)))
             if self._answer(self._line()) is not None:  # it answers to each, the end included
-                return [self._answer(self._line()) for _ in (*requests, _END_OF_BATCH)][:-1]
+                refusals = [self._answer(self._line()) for _ in (*requests, _END_OF_BATCH)]
+                return {index for index in range(len(requests)) if refusals[index] is None}
             count = int(self._line().partition(" ")[0])
-            refusals = (self._line().partition(" ") for _ in range(count))
-            refused = {int(number): refusal(sentence) for number, _, sentence in refusals}
+            refused = {int(self._line().partition(" ")[0]) - 1 for _ in range(count)}
         except (OSError, EOFError, ValueError):
             self.close()
-            return []
+            return set()
         self.answered_s = time.monotonic()
-        return [refused.get(number) for number in range(1, len(requests) + 1)]
+        return set(range(len(requests))) - refused
 
     def flush(self, path: Path) -> None:
         """Make rrdcached write all cached values of a file; raise the same errors as ``update``."""
@@ -100,7 +100,7 @@ class Rrdcached:
             self._command("FLUSH", str(path))
 
     def _command(self, *words: str) -> None:
-        self._deadline_s = time.monotonic() + self._answer_s_max
+        self._deadline_s = time.monotonic() + ANSWER_S_MAX
         try:
             answer = self._answer(self._ask(_request(*words)))
         except (OSError, ValueError) as error:
@@ -184,7 +184,6 @@ log = get_logger("status")
 QUEUE_MAX = 4096
 """How many values may wait; a large cluster publishes that many in some ten seconds."""
 
-ANSWER_S_MAX = 2.0
 RETRY_S = 5.0
 """How long a silent rrdcached is left alone before it is tried with the next value."""
 
@@ -205,8 +204,6 @@ TOGETHER_MAX = 64
 class RrdWriter:
     """Writes metrics in a thread, from a bounded queue.
 
-    The limits default to the constants of this module, which explain them.
-
     Attributes:
         written: how many values are in their files, or with rrdcached.
         refused: how many were invalid, or older than the newest value of their file.
@@ -214,29 +211,14 @@ class RrdWriter:
     """
 
     def __init__(
-        self,
-        directory: Path,
-        rrdcached: Path,
-        *,
-        clock: Callable[[], float] = time.time,
-        answer_s_max: float = ANSWER_S_MAX,
-        retry_s: float = RETRY_S,
-        restart_s_max: float = RESTART_S_MAX,
-        queue_max: int = QUEUE_MAX,
-        collect_s: float = COLLECT_S,
-        room: Room | None = None,
+        self, directory: Path, rrdcached: Path, *, clock: Callable[[], float] = time.time
     ) -> None:
         self.written = 0
         self.refused = 0
         self.dropped = 0
         self._clock = clock
-        self._retry_s = retry_s
-        self._restart_s_max = restart_s_max
-        self._queue_max = queue_max
-        self._collect_s = collect_s
-        self._room = room or Room(directory)
-        self._files = RrdFiles(directory, self._room, clock)
-        self._rrdcached = Rrdcached(rrdcached, answer_s_max)
+        self._files = RrdFiles(directory)
+        self._rrdcached = Rrdcached(rrdcached)
         self._retry_at_s = 0.0
         self._queue: deque[tuple[bytes, bytes, int]] = deque()
         self._lock = threading.Lock()
@@ -261,7 +243,7 @@ class RrdWriter:
 
     def put(self, key: bytes, text: bytes) -> None:
         """Queue metrics without blocking. The key has no ``rrd/``, and the text has no NUL."""
-        if len(self._queue) >= self._queue_max:
+        if len(self._queue) >= QUEUE_MAX:
             self._drop("RRD files are being written too slowly", waiting=len(self._queue))
             return
         self._queue.append((key, text, int(self._clock())))
@@ -270,7 +252,7 @@ class RrdWriter:
     def _run(self) -> None:
         while self._queue or not self._is_stopping.is_set():
             self._has_values.wait()
-            self._is_stopping.wait(self._collect_s)
+            self._is_stopping.wait(COLLECT_S)
             self._has_values.clear()
             while self._queue:
                 count = min(len(self._queue), TOGETHER_MAX)
@@ -282,13 +264,12 @@ class RrdWriter:
         for key, text, came_s in values:
             with self._count_failures(key):
                 update = archive_update(key, text, came_s)
-                updates.append((key, self._files.prepare(update), update.text))
+                updates.append((key, self._files.prepare(update, came_s), update.text))
         is_left_alone = time.monotonic() < self._retry_at_s
         together = [] if is_left_alone else [(path, fields) for _, path, fields in updates]
-        answers: list[Exception | None] = [*self._rrdcached.update_all(together)]
-        answers += [SilentError()] * (len(updates) - len(answers))
-        for (key, path, fields), answer in zip(updates, answers, strict=True):
-            if answer is None:
+        accepted = self._rrdcached.update_all(together)
+        for index, (key, path, fields) in enumerate(updates):
+            if index in accepted:
                 self.written += 1
             elif time.monotonic() < self._retry_at_s:
                 self._count_dropped()
@@ -326,7 +307,7 @@ class RrdWriter:
                 key=name,
             )
         except SilentError as error:
-            self._retry_at_s = time.monotonic() + self._retry_s
+            self._retry_at_s = time.monotonic() + RETRY_S
             self._drop("rrdcached does not answer", reason=str(error))
         except Exception:
             log.exception("metrics could not be written, which should not happen", key=name)
@@ -334,18 +315,15 @@ class RrdWriter:
 
     def _hand_over(self, path: Path, text: str) -> None:
         """Write one value, by rrdcached if possible."""
-        is_taken = False
         try:
             self._update_cached(path, text)
-            is_taken = True
         except TooOldError:
             raise
         except FileRefusedError:  # it may not see the file, or not write there
             self._rrdcached.flush(path)
+            call_librrd("update", str(path), text)
         except NotRunningError:
-            pass
-        if not is_taken:
-            self._files.update(path, text)
+            call_librrd("update", str(path), text)
 
     def _update_cached(self, path: Path, text: str) -> None:
         """Send a value to rrdcached; if that has just ended, wait for its return."""
@@ -353,7 +331,7 @@ class RrdWriter:
             try:
                 return self._rrdcached.update(path, text)
             except NotRunningError:
-                if time.monotonic() >= self._rrdcached.answered_s + self._restart_s_max:
+                if time.monotonic() >= self._rrdcached.answered_s + RESTART_S_MAX:
                     raise
             if self._is_stopping.wait(RESTART_POLL_S):
                 raise SilentError("it has stopped, and this daemon is stopping too")

@@ -12,7 +12,6 @@ import pytest
 import rrdtool
 from pmxcfs_lab.eventually import eventually
 
-from pmxcfs.rrd.files import Room
 from pmxcfs.rrd.writer import RrdWriter
 from tests.logs import capture_logs
 
@@ -66,7 +65,8 @@ class Rrdcached:
 class Scene:
     """A directory for RRD files, and a writer that is started when asked for."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, monkeypatch):
+        self.monkeypatch = monkeypatch
         self.base = directory / "db"
         self.base.mkdir()
         self.socket = directory / "rrdcached.sock"
@@ -75,16 +75,16 @@ class Scene:
 
     def make(self, answer_s_max=0.2, retry_s=0.0, restart_s_max=0.0, queue_max=100):
         self.puts = 0
-        self.writer = RrdWriter(
-            self.base,
-            self.socket,
-            clock=lambda: NOW_S,
-            answer_s_max=answer_s_max,
-            retry_s=retry_s,
-            restart_s_max=restart_s_max,
-            queue_max=queue_max,
-            collect_s=0.0,
-        )
+        limits = {
+            "ANSWER_S_MAX": answer_s_max,
+            "RETRY_S": retry_s,
+            "RESTART_S_MAX": restart_s_max,
+            "QUEUE_MAX": queue_max,
+            "COLLECT_S": 0.0,
+        }
+        for name, limit in limits.items():
+            self.monkeypatch.setattr(f"pmxcfs.rrd.writer.{name}", limit)
+        self.writer = RrdWriter(self.base, self.socket, clock=lambda: NOW_S)
         return self.writer
 
     def put(self, age_s=0, key=STORAGE, text=None):
@@ -115,8 +115,8 @@ class Scene:
 
 
 @pytest.fixture
-def scene(tmp_path):
-    scene = Scene(tmp_path)
+def scene(tmp_path, monkeypatch):
+    scene = Scene(tmp_path, monkeypatch)
     yield scene
     with suppress(RuntimeError):  # never started
         assert scene.writer.stop(WITHIN_S)
@@ -480,10 +480,10 @@ def test_an_answer_that_makes_no_sense_is_silence(scene, logs, answer, hangs_up)
     assert sentences(logs)[0] == SILENT
 
 
-def test_a_path_with_blanks_reaches_rrdcached_whole(tmp_path):
+def test_a_path_with_blanks_reaches_rrdcached_whole(tmp_path, monkeypatch):
     parent = tmp_path / "a \\b c"
     parent.mkdir()
-    scene = Scene(parent)
+    scene = Scene(parent, monkeypatch)
     impostor = Impostor(scene.socket, b"0 errors, enqueued 1 value(s).\n", hangs_up=False)
     try:
         scene.writer.start()
@@ -495,12 +495,8 @@ def test_a_path_with_blanks_reaches_rrdcached_whole(tmp_path):
 
 
 def crowded(scene, **limits):
-    scene.writer = RrdWriter(
-        scene.base,
-        scene.socket,
-        clock=lambda: NOW_S,
-        room=Room(scene.base, **limits),
-    )
+    for name, limit in limits.items():
+        scene.monkeypatch.setattr(f"pmxcfs.rrd.files.{name.upper()}", limit)
     scene.writer.start()
 
 
