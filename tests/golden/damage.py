@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from pmxcfs.cli.db.rows import Kind, Severity
+from pmxcfs.cli.db.findings import Kind, Severity
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.opening import CREATE_TABLE
 from pmxcfs.tree.operations import Create, Mkdir, Write

@@ -10,8 +10,8 @@ import pytest
 
 from pmxcfs.cli.db import copies
 from pmxcfs.cli.db.check import examine
-from pmxcfs.cli.db.repair import perform_repair, plan_repair
-from pmxcfs.cli.db.rows import Kind, Severity
+from pmxcfs.cli.db.findings import Kind, Severity
+from pmxcfs.cli.db.repair import perform_repair, repaired_tree
 from pmxcfs.errors import StorageError
 from pmxcfs.storage.database import Database
 from pmxcfs.tree.index import index_of
@@ -75,9 +75,8 @@ def files_below(directory):
 
 def test_a_sound_database_has_nothing_wrong_and_repair_makes_the_same(path):
     examination = examine(path)
-    repair = plan_repair(examination)
-    perform_repair(repair, path.with_name("new.db"))
-    assert (examination.problems, repair.misfits, repair.amendments) == ((), (), ())
+    perform_repair(examination, path.with_name("new.db"))
+    assert (examination.problems, examination.misfits, examination.amendments) == ([], [], [])
     assert index_of(load(path.with_name("new.db"))) == index_of(load(path))
 
 
@@ -93,7 +92,7 @@ def test_check_finds_the_damage(path, damage):
 def test_looking_changes_no_byte(path, damage):
     damage.inflict(path)
     before = files_below(path.parent)
-    plan_repair(examine(path))
+    repaired_tree(examine(path))
     assert files_below(path.parent) == before
 
 
@@ -128,17 +127,17 @@ def test_what_the_reference_loads_the_daemon_loads(path, damage):
 def test_repair_makes_a_database_that_check_and_the_daemon_accept(path, damage):
     damage.inflict(path)
     new = path.with_name("new.db")
-    repair = plan_repair(examine(path))
-    perform_repair(repair, new)
-    assert examine(new).problems == ()
-    assert index_of(load(new)) == index_of(repair.tree)
+    examination = examine(path)
+    perform_repair(examination, new)
+    assert examine(new).problems == []
+    assert index_of(load(new)) == index_of(repaired_tree(examination))
 
 
 @pytest.mark.parametrize("damage", ROW_DAMAGES, ids=str)
 def test_repair_keeps_the_content_of_every_row(path, damage):
     damage.inflict(path)
     new = path.with_name("new.db")
-    side = perform_repair(plan_repair(examine(path)), new)
+    side = perform_repair(examine(path), new)
     saved = list(files_below(side).values()) if side else []
     kept = Counter([*contents_in(new), *saved])
     assert not Counter(contents_in(path)) - kept
@@ -155,13 +154,12 @@ def contents_in(path):
 def test_repair_lists_every_entry_that_it_does_not_keep(path, damage):
     damage.inflict(path)
     examination = examine(path)
-    repair = plan_repair(examination)
-    side = perform_repair(repair, path.with_name("new.db"))
+    side = perform_repair(examination, path.with_name("new.db"))
     lines = (side / "report.json").read_text().splitlines() if side else []
     reported = [json.loads(line) for line in lines]
     numbers = {line["inode"] for line in reported if "inode" in line}
-    numbers |= {entry.inode for entry in repair.tree.entries()}
-    stored = {row.inode % 2**64 for row in examination.contents.rows if isinstance(row.inode, int)}
+    numbers |= {entry.inode for entry in examination.tree.entries()}
+    stored = {row.inode % 2**64 for row in examination.rows if isinstance(row.inode, int)}
     assert stored <= numbers
     for line in reported:
         assert line["saved"] is None or (side and (side / line["saved"]).exists())
@@ -178,20 +176,20 @@ def test_repair_lists_every_entry_that_it_does_not_keep(path, damage):
 def test_repair_recovers_what_undamaged_pages_hold(path, name, files_left):
     (damage,) = (damage for damage in DAMAGES if damage.name == name)
     damage.inflict(path)
-    repair = plan_repair(examine(path))
+    tree = repaired_tree(examine(path))
     intact = [
         name
         for name, content in FILES.items()
-        if (entry := repair.tree.find(name)) is not None and entry.data == content
+        if (entry := tree.find(name)) is not None and entry.data == content
     ]
     assert len(intact) >= files_left
-    assert repair.tree.root.mtime == 0
+    assert tree.root.mtime == 0
 
 
 def test_what_is_put_aside_is_for_the_owner_only(path):
     (damage,) = (damage for damage in DAMAGES if damage.name == "missing parent")
     damage.inflict(path)
-    side = perform_repair(plan_repair(examine(path)), path.with_name("new.db"))
+    side = perform_repair(examine(path), path.with_name("new.db"))
     assert side is not None
     modes = {found.stat().st_mode & 0o777 for found in (side, *side.rglob("*"))}
     assert modes == {0o700, 0o600}

@@ -9,7 +9,7 @@ import pytest
 from pmxcfs.cli.db import copies
 from pmxcfs.cli.db.carving import Image, carve
 from pmxcfs.cli.db.check import examine
-from pmxcfs.cli.db.repair import perform_repair, plan_repair
+from pmxcfs.cli.db.repair import perform_repair
 from tests.golden.damage import (
     FILES,
     PAGE,
@@ -68,10 +68,10 @@ def test_a_value_of_any_size_is_put_together(path, size):
 )
 def test_what_other_tables_hold_is_not_taken_for_lost_rows(path, damage):
     damage.inflict(path)
-    repair = plan_repair(examine(path))
-    assert repair.misfits == ()
-    assert repair.lost_pages == ()
-    assert {name for name in FILES if repair.tree.find(name)} == set(FILES)
+    examination = examine(path)
+    assert examination.misfits == []
+    assert examination.lost_pages == []
+    assert {name for name in FILES if examination.tree.find(name)} == set(FILES)
 
 
 def test_deleted_entries_do_not_come_back(path):
@@ -82,7 +82,7 @@ def test_deleted_entries_do_not_come_back(path):
     assert isinstance(free_pages, int)
     assert free_pages > 0
     patch(path, PAGE, b"\xa5" * PAGE)
-    names = {entry.name for entry in plan_repair(examine(path)).tree.entries()}
+    names = {entry.name for entry in examine(path).tree.entries()}
     assert not [name for name in names if name.startswith(b"file-")]
 
 
@@ -107,10 +107,10 @@ def test_an_overflow_chain_that_runs_in_a_circle_ends(path):
 def test_a_file_that_is_not_whole_is_kept_aside_and_not_in_the_tree(path):
     content = path.read_bytes()
     path.write_bytes(content[: len(content) // PAGE // 2 * PAGE])
-    repair = plan_repair(examine(path))
-    side = perform_repair(repair, path.with_name("new.db"))
+    examination = examine(path)
+    side = perform_repair(examination, path.with_name("new.db"))
     assert side is not None
-    assert repair.tree.find(b"priv/large") is None
+    assert examination.tree.find(b"priv/large") is None
     (saved,) = side.glob("*-large")
     assert FILES[b"priv/large"].startswith(saved.read_bytes())
     assert saved.stat().st_size > 10_000

@@ -11,7 +11,7 @@ from pmxcfs.cli.db import copies
 from pmxcfs.cli.db.check import examine
 from pmxcfs.cli.db.copies import build
 from pmxcfs.cli.db.directories import read_directory
-from pmxcfs.cli.db.repair import perform_repair, plan_repair
+from pmxcfs.cli.db.repair import perform_repair
 from tests.golden.damage import DAMAGES, make_sound
 
 pytestmark = pytest.mark.needs("root", "fuse", "reference")
@@ -50,9 +50,9 @@ def test_the_reference_opens_a_repaired_database(tmp_path, name, on_the_referenc
     (damage,) = (damage for damage in DAMAGES if damage.name == name)
     make_sound(tmp_path / "config.db")
     damage.inflict(tmp_path / "config.db")
-    repair = plan_repair(examine(tmp_path / "config.db"))
-    perform_repair(repair, tmp_path / "new.db")
-    guests = sum(1 for entry in repair.tree.entries() if entry.name in (b"100.conf", b"101.conf"))
+    found = examine(tmp_path / "config.db")
+    perform_repair(found, tmp_path / "new.db")
+    guests = sum(1 for entry in found.tree.entries() if entry.name in (b"100.conf", b"101.conf"))
     shown = on_the_reference(
         tmp_path / "new.db", "cat /etc/pve/storage.cfg /etc/pve/.vmlist; echo x > /etc/pve/new"
     )

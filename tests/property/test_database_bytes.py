@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from pmxcfs.cli.db import copies
 from pmxcfs.cli.db.check import examine
-from pmxcfs.cli.db.repair import plan_repair
-from pmxcfs.cli.db.rows import Kind, Severity
+from pmxcfs.cli.db.findings import Kind, Severity
+from pmxcfs.cli.db.repair import repaired_tree
 from pmxcfs.errors import StorageError
 from pmxcfs.storage.database import Database
 from pmxcfs.tree.entry import ROOT_INODE, Change
@@ -109,14 +109,14 @@ def check_agrees_with_the_daemon(path):
     """Look at a database in both ways, and see that they say the same of it."""
     examination = examine(path)
     if examination.is_readable:
-        plan_repair(examination)  # which sees to it that the tree is sound
+        repaired_tree(examination)  # which sees to it that the tree is sound
     tree = load(path)
     kinds = {problem.kind for problem in examination.problems}
     is_refused = any(problem.severity is Severity.REFUSED for problem in examination.problems)
     assert (tree is None) == is_refused
     assert Kind.DAEMON not in kinds
     if tree is not None and not examination.problems:
-        entries = list(examination.placement.tree.entries())
+        entries = list(examination.tree.entries())
         assert entries[1:] == list(tree.entries())[1:]
     return examination
 
@@ -214,8 +214,8 @@ def test_any_rows_are_refused_or_load_and_repair_keeps_their_content(rows):
         connection.close()
         examination = check_agrees_with_the_daemon(path)
     if examination.is_readable:
-        repair = plan_repair(examination)
-        entries = [entry for misfit in repair.misfits for entry in (misfit.entry, *misfit.below)]
-        kept = Counter(entry.data for entry in [*entries, *repair.tree.entries()])
+        misfits, tree = examination.misfits, repaired_tree(examination)
+        entries = [entry for misfit in misfits for entry in (misfit.entry, *misfit.below)]
+        kept = Counter(entry.data for entry in [*entries, *tree.entries()])
         stored = Counter(row[7] for row in rows if isinstance(row[7], bytes) and row[7])
         assert not stored - kept

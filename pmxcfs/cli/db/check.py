@@ -1,36 +1,31 @@
-"""Checks a database as a whole. The checks of single rows are in ``rows``."""
+"""Reads a database, even a damaged one, and checks it as a file. ``placement`` checks its rows.
+
+SQLite reads a sound file. As soon as SQLite or the declarations are suspect, the pages are read
+directly, since a query might end early, run for ever, or return something made up.
+"""
 
 import shlex
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
 from pmxcfs.advice import Advice
-from pmxcfs.cli.db.copies import private_copy
-from pmxcfs.cli.db.repair import Examination, Placement, guest_faults, place
-from pmxcfs.cli.db.rows import (
-    NOWHERE,
-    Claims,
-    DatabaseProblem,
-    Kind,
-    Severity,
-    claims_of,
-    entry_label,
-    read_contents,
-    refusal,
-)
+from pmxcfs.cli.db.carving import AT_ENCODING, MAGIC, UTF8, Image, Value, carve
+from pmxcfs.cli.db.copies import private_connection, private_copy
+from pmxcfs.cli.db.findings import Examination, Kind, Row, Severity
+from pmxcfs.cli.db.placement import place
 from pmxcfs.cli.output import moment, plural
 from pmxcfs.errors import StorageError
 from pmxcfs.process.start_checks import repair_advice
+from pmxcfs.storage import opening
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.leftovers import has_foreign_log, mark_in
-from pmxcfs.tree.entry import ROOT_INODE, Entry, Inode
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 
+PAGE_FAULTS_MAX = 100
 PROBLEMS_SHOWN_MAX = 3
 
 _AT_LOG_MODE = 18
@@ -46,22 +41,33 @@ def examine(database: Path, *, is_complete: bool = False) -> Examination:
     Raises:
         StorageError: the file can't be read at all.
     """
+    found = Examination()
     with private_copy(database) as copy:
-        contents = read_contents(copy)
-        claims = claims_of(contents.rows)
-        placement = place(claims)
-        problems = list(contents.problems)
-        if contents.rows:
-            problems += sorted(_problems_of_rows(claims, placement), key=_inode_of)
-        of_origin = list(_missing_journal_problems(copy, placement.tree))
-        if not any(problem.severity is Severity.REFUSED for problem in problems):
-            problems += _what_the_daemon_says(copy)
-        if len(placement.tree) > 1 and all(each.severity is Severity.WARNING for each in problems):
-            problems += of_origin
-        problems += _foreign_log_problems(database)
-        if not (is_complete or problems or database.with_name(f"{database.name}-wal").exists()):
-            problems += _missing_log_problems(placement.tree)
-    return Examination(contents, placement, tuple(problems))
+        _read_rows(found, copy)
+        if found.rows:
+            place(found)
+        _check_limits(found)
+        found.problems.sort(key=lambda problem: -1 if problem.inode is None else problem.inode)
+        origin = _doubtful_origin(copy)  # before the daemon's code changes the copy
+        if not found.is_refused:
+            _load_like_the_daemon(found, copy)
+    if origin and len(found.tree) > 1 and found.is_sound:
+        sentence = (
+            f"{origin} may lack the changes of the last minute before that, even synced ones. Its "
+            f"last change is from {moment(found.tree.root.mtime)}. pmxcfs-db snapshot makes "
+            "complete copies"
+        )
+        found.note(Kind.NO_JOURNAL, sentence, Severity.WARNING)
+    _check_log(found, database, is_complete=is_complete)
+    return found
+
+
+def sound_tree_of(database: Path) -> Tree:
+    """Return the tree of a database that a daemon has written; raise StorageError if damaged."""
+    examination = examine(database, is_complete=True)
+    if not examination.is_sound:
+        raise StorageError(f"{database} is damaged: see pmxcfs-db check {database}")
+    return examination.tree
 
 
 def damage_of(database: Path, *, other: str | None) -> Iterator[Advice]:
@@ -96,142 +102,119 @@ def damage_of(database: Path, *, other: str | None) -> Iterator[Advice]:
     )
 
 
-def _problems_of_rows(claims: Claims, placement: Placement) -> Iterator[DatabaseProblem]:
-    if claims.root is None:
-        sentence = "the version row (inode 0) is missing"
-        yield DatabaseProblem(Kind.NO_VERSION_ROW, Severity.REFUSED, sentence, ROOT_INODE)
-    yield from claims.problems
-    yield from _structure_problems([claim.entry for claim in claims.others])
-    yield from (fault.problem for fault in guest_faults(placement.tree))
-    yield from _limit_problems(placement.tree)
-
-
-def _structure_problems(entries: list[Entry]) -> Iterator[DatabaseProblem]:
-    by_inode: dict[Inode, Entry] = {}
-    by_place: dict[tuple[Inode, bytes], Entry] = {}
-    for entry in entries:
-        if entry.inode in by_inode:
-            sentence = (
-                f"{entry_label(entry)} has the inode number of {entry_label(by_inode[entry.inode])}"
-            )
-            yield refusal(Kind.DUPLICATE_INODE, sentence, entry)
-            continue
-        by_inode[entry.inode] = entry
-        twin = by_place.setdefault((entry.parent, entry.name), entry)
-        if twin is not entry:
-            sentence = (
-                f"{entry_label(entry)} has the same directory and name as {entry_label(twin)}"
-            )
-            yield refusal(Kind.DUPLICATE_NAME, sentence, entry)
-    yield from _parent_problems(by_inode)
-    yield from _cycle_problems(by_inode)
-
-
-def _parent_problems(by_inode: Mapping[Inode, Entry]) -> Iterator[DatabaseProblem]:
-    orphans: dict[Inode, list[Entry]] = defaultdict(list)
-    for entry in by_inode.values():
-        parent = by_inode.get(entry.parent)
-        if entry.parent == ROOT_INODE:
-            continue
-        if entry.parent == NOWHERE:
-            yield refusal(
-                Kind.MISSING_PARENT, f"{entry_label(entry)} has no parent directory", entry
-            )
-        elif parent is None:
-            orphans[entry.parent].append(entry)
-        elif not parent.is_directory:
-            sentence = f"{entry_label(entry)} has a file as its parent: {entry_label(parent)}"
-            yield refusal(Kind.FILE_AS_PARENT, sentence, entry)
-
-    for inode, entries in orphans.items():
-        more = f" and {len(entries) - 1} more" if len(entries) > 1 else ""
-        sentence = f"inode {inode} is missing, the directory of {entry_label(entries[0])}{more}"
-        yield DatabaseProblem(Kind.MISSING_PARENT, Severity.REFUSED, sentence, inode)
-
-
-def _cycle_problems(by_inode: Mapping[Inode, Entry]) -> Iterator[DatabaseProblem]:
-    """Yield each cycle of directories once, at its lowest inode."""
-    settled: set[Inode] = set()
-    for start in by_inode:
-        trail: dict[Inode, None] = {}
-        inode = start
-        while inode in by_inode and inode not in settled and inode not in trail:
-            trail[inode] = None
-            inode = by_inode[inode].parent
-        if inode in trail:
-            numbers = list(trail)
-            ring = numbers[numbers.index(inode) :]
-            first = by_inode[min(ring)]
-            others = ", ".join(str(number) for number in sorted(ring) if number != first.inode)
-            through = f" through inode {others}" if others else ""
-            sentence = f"{entry_label(first)} is its own ancestor{through}"
-            yield refusal(Kind.CYCLE, sentence, first)
-        settled.update(trail)
-
-
-def _foreign_log_problems(database: Path) -> Iterator[DatabaseProblem]:
+def _read_rows(found: Examination, copy: Path) -> None:
+    """Read the rows of a private copy, and check its pages. Its log may be merged into it."""
+    image = Image.of(copy)
+    _check_header(found, image, copy.stat().st_size)
     try:
-        is_foreign = has_foreign_log(database)
-    except OSError:
-        return  # whoever copies it says why
-    if is_foreign:
+        with private_connection(copy) as connection:
+            kind, faults = Kind.SCHEMA, opening.schema_faults(connection)
+            if not faults:
+                kind, faults = Kind.CORRUPT, opening.page_faults(connection, PAGE_FAULTS_MAX)
+            for fault in faults:
+                found.note(kind, fault)
+            if not found.is_refused and (page_count := connection.pragma("page_count")):
+                found.rows = [Row(*values) for values in connection.execute(opening.SELECT)]
+                if not found.rows and page_count > opening.pages_without_rows(image.page_size):
+                    found.note(Kind.NO_ROWS, "its table is empty, but had rows")
+                elif not found.rows:
+                    sentence = "its table is empty; the daemon treats it as a new database"
+                    found.note(Kind.NO_ROWS, sentence, Severity.WRONG)
+    except StorageError as error:
+        if not found.is_refused:
+            found.note(Kind.CORRUPT, f"SQLite cannot read it: {error}")
+    if found.is_refused:
+        _carve_rows(found, image)
+
+
+def _check_header(found: Examination, image: Image, size: int) -> None:
+    first = image.page(1)
+    if size == 0:
+        sentence = "it is empty; the daemon would make a new database of it"
+        found.note(Kind.NO_ROWS, sentence, Severity.WRONG)
+    elif not first.startswith(MAGIC):
+        found.note(Kind.NOT_A_DATABASE, "it does not begin like an SQLite database")
+    elif len(first) < image.page_size:
+        found.note(Kind.TRUNCATED, f"it is truncated: it has only {size} bytes")
+    elif image.number(first, AT_ENCODING) & 3 not in UTF8:
+        found.note(Kind.SCHEMA, "it stores text in another encoding than UTF-8")
+    if first.startswith(MAGIC) and (missing := image.missing_pages):
+        sentence = f"it is truncated: {missing} pages of {image.page_count + missing} are missing"
+        found.note(Kind.TRUNCATED, sentence)
+    if image.log.fault:
+        found.note(Kind.LOG, image.log.fault, Severity.WARNING)
+    if image.log.ignored_frames:
         sentence = (
-            f"{database.name}-wal belongs to another database, which this one has replaced: "
-            "the next start renames it"
+            f"{image.log.ignored_frames} pages at the end of the write-ahead log are not used: "
+            "they belong to a change that was interrupted, or the log is damaged"
         )
-        yield DatabaseProblem(Kind.FOREIGN_LOG, Severity.WARNING, sentence)
+        found.note(Kind.LOG, sentence, Severity.WARNING)
 
 
-def _missing_journal_problems(copy: Path, tree: Tree) -> Iterator[DatabaseProblem]:
-    """Detect a copy that another program has made of a running daemon's database.
+def _carve_rows(found: Examination, image: Image) -> None:
+    """Recover the rows from the pages."""
+    carved = carve(image)
+    found.lost_pages = [(number, image.page(number)) for number in carved.damaged_pages]
+    found.rows = []
+    for cells, is_adrift in ((carved.rows, False), (carved.adrift, True)):
+        for cell in cells:
+            match cell.record:
+                case (_, parent, version, writer, mtime, type_, name, data, *_):
+                    numbers = (cell.rowid, parent, version, writer, mtime, type_)
+                    row = Row(*numbers, _bytes(name), _bytes(data), is_adrift, cell.missing_bytes)
+                    found.rows.append(row)
+
+
+def _bytes(value: Value) -> bytes | None:
+    """Return content as SQLite converts it to a blob."""
+    return value if value is None or isinstance(value, bytes) else str(value).encode()
+
+
+def _check_limits(found: Examination) -> None:
+    tree = found.tree
+    if tree.content_size_bytes > CONTENT_BYTES_MAX:
+        sentence = f"all files have {tree.content_size_bytes} bytes, more than {CONTENT_BYTES_MAX}"
+        found.note(Kind.TOO_MUCH, sentence, Severity.WARNING)
+    if len(tree) > ENTRIES_MAX:
+        sentence = f"there are {len(tree)} entries, more than {ENTRIES_MAX}"
+        found.note(Kind.TOO_MUCH, sentence, Severity.WARNING)
+
+
+def _doubtful_origin(copy: Path) -> str | None:
+    """Return how another program may have copied a running daemon's database, if it seems so.
 
     A private copy loses its mark when it gets the changes of the journal. A dump has no mark at
     all, but a database that is made from one has no write-ahead log, unlike any of a daemon.
     """
-    with copy.open("rb") as file:
-        header = file.read(_AT_LOG_MODE + 1)
     if mark_in(copy):
-        origin = "it was copied from a running or crashed daemon without its journal, so it"
-    elif header[_AT_LOG_MODE:] == _WITHOUT_LOG:
-        origin = "it was made from a dump; if that is of a running daemon, it"
-    else:
-        return
-    sentence = (
-        f"{origin} may lack the changes of the last minute before that, even synced ones. Its last "
-        f"change is from {moment(tree.root.mtime)}. pmxcfs-db snapshot makes complete copies"
-    )
-    yield DatabaseProblem(Kind.NO_JOURNAL, Severity.WARNING, sentence)
+        return "it was copied from a running or crashed daemon without its journal, so it"
+    with copy.open("rb") as file:
+        is_dump = file.read(_AT_LOG_MODE + 1)[_AT_LOG_MODE:] == _WITHOUT_LOG
+    return "it was made from a dump; if that is of a running daemon, it" if is_dump else None
 
 
-def _missing_log_problems(tree: Tree) -> Iterator[DatabaseProblem]:
-    """Detect a file that was copied without its log, where a young node has all its data."""
-    if len(tree) <= 1:
-        sentence = (
-            "the tree is empty: was config.db copied without its config.db-wal? "
-            "Copy both, or use pmxcfs-db snapshot"
-        )
-        yield DatabaseProblem(Kind.NO_LOG, Severity.WRONG, sentence)
-
-
-def _limit_problems(tree: Tree) -> Iterator[DatabaseProblem]:
-    if tree.content_size_bytes > CONTENT_BYTES_MAX:
-        sentence = f"all files have {tree.content_size_bytes} bytes, more than {CONTENT_BYTES_MAX}"
-        yield DatabaseProblem(Kind.TOO_MUCH, Severity.WARNING, sentence)
-    if len(tree) > ENTRIES_MAX:
-        sentence = f"there are {len(tree)} entries, more than {ENTRIES_MAX}"
-        yield DatabaseProblem(Kind.TOO_MUCH, Severity.WARNING, sentence)
-
-
-def _what_the_daemon_says(copy: Path) -> Iterable[DatabaseProblem]:
-    """Load the database like the daemon; whatever it refuses must be among the problems."""
+def _load_like_the_daemon(found: Examination, copy: Path) -> None:
+    """Make sure that whatever the daemon refuses is among the problems."""
     try:
         with closing(Database.open(copy, now_s=0)) as database:
             Memdb(database.load(), now_s=0)
     except StorageError as error:
-        sentence = str(error).replace(str(copy), "it").partition(". List all")[0]
-        return [refusal(Kind.DAEMON, sentence)]
-    return []
+        found.note(Kind.DAEMON, str(error).replace(str(copy), "it").partition(". List all")[0])
 
 
-def _inode_of(problem: DatabaseProblem) -> int:
-    return -1 if problem.inode is None else problem.inode
+def _check_log(found: Examination, database: Path, *, is_complete: bool) -> None:
+    """Detect another database's log, and a missing one: a young node has all its data there."""
+    log = database.with_name(f"{database.name}-wal")
+    with suppress(OSError):  # the daemon may just have removed a file
+        if has_foreign_log(database):
+            sentence = (
+                f"{log.name} belongs to another database, which this one has replaced: "
+                "the next start renames it"
+            )
+            found.note(Kind.FOREIGN_LOG, sentence, Severity.WARNING)
+    if len(found.tree) <= 1 and not (is_complete or found.problems or log.exists()):
+        sentence = (
+            "the tree is empty: was config.db copied without its config.db-wal? "
+            "Copy both, or use pmxcfs-db snapshot"
+        )
+        found.note(Kind.NO_LOG, sentence, Severity.WRONG)

@@ -31,7 +31,7 @@ from pmxcfs.options import DATABASE_NAME, STATE_DIR, behind_links
 
 if TYPE_CHECKING:
     from pmxcfs.cli.db.files import Item
-    from pmxcfs.cli.db.repair import Examination
+    from pmxcfs.cli.db.findings import Examination
     from pmxcfs.tree.tree import Tree
 
 EXIT_DIFFERENT = 1
@@ -323,21 +323,20 @@ def repair(
     from pmxcfs.cli.db import report
     from pmxcfs.cli.db.check import examine
     from pmxcfs.cli.db.copies import refuse_existing
-    from pmxcfs.cli.db.repair import perform_repair, plan_repair, side_directory_of
+    from pmxcfs.cli.db.repair import perform_repair, side_directory_of
 
     refuse_existing(target)
     examination = examine(database)
     report.show_findings(database, examination)
     if not examination.is_readable:
         raise StorageError(f"nothing in {database} is readable")
-    plan = plan_repair(examination)
-    report.show_plan(plan, side_directory_of(target))
+    report.show_plan(examination, side_directory_of(target))
     if is_dry_run:
         return
     if not is_confirmed and not (sys.stdin.isatty() and typer.confirm(f"Write {target}?")):
         notes.print("Nothing was written. Confirm, or use --yes.")
         raise typer.Exit(EXIT_DIFFERENT)
-    side = perform_repair(plan, target)
+    side = perform_repair(examination, target)
     out.print(f"{target} is written" + (f", and the rest to {side}" if side else ""))
     _check_written(target)
 
@@ -471,16 +470,16 @@ def _examine_readable(database: Path) -> "Examination":
 
 def _tree_of(database: Path) -> "Tree":
     """Return the tree of a database. If it is damaged, say so, and return the repaired tree."""
-    from pmxcfs.cli.db.repair import plan_repair
+    from pmxcfs.cli.db.repair import repaired_tree
 
     examination = _examine_readable(database)
     if examination.is_sound:
-        return examination.placement.tree
+        return examination.tree
     notes.print(
         f"{database} has {plural(len(examination.problems), 'problem')}, see pmxcfs-db check; "
         "this is what repair would make of it"
     )
-    return plan_repair(examination).tree
+    return repaired_tree(examination)
 
 
 def _check_written(database: Path) -> None:

@@ -13,7 +13,7 @@ from enum import StrEnum
 from functools import cached_property
 from pathlib import Path
 
-from pmxcfs.cli.db.check import examine
+from pmxcfs.cli.db.check import sound_tree_of
 from pmxcfs.cli.db.report import Manner, compare
 from pmxcfs.cli.output import plural, printable
 from pmxcfs.errors import StorageError
@@ -189,10 +189,9 @@ def _judge_journal(path: Path) -> _Verdict:
 def _tree_in(database: Path) -> Tree | None:
     """Return the tree of a database; None unless it is sound."""
     try:
-        examination = examine(database, is_complete=True)
+        return sound_tree_of(database)
     except StorageError:
         return None
-    return examination.placement.tree if examination.is_sound else None
 
 
 def _named(paths: list[bytes]) -> str:

@@ -10,8 +10,7 @@ from pathlib import Path
 
 from rich.table import Table
 
-from pmxcfs.cli.db.repair import Examination, Misfit, Repair
-from pmxcfs.cli.db.rows import Severity
+from pmxcfs.cli.db.findings import Examination, Misfit, Severity
 from pmxcfs.cli.output import moment, out, printable
 from pmxcfs.conf.text import settings_of, visible
 from pmxcfs.tree.entry import Entry
@@ -88,15 +87,15 @@ def show_findings(database: Path, examination: Examination) -> None:
 
 def findings_json(database: Path, examination: Examination) -> str:
     """Return the output of ``check --json``."""
-    root = examination.placement.tree.root
+    root = examination.tree.root
     value = {
         "database": str(database),
         "readable": examination.is_readable,
         "sound": examination.is_sound,
         "version": root.version,
-        "entries": len(examination.placement.tree),
-        "bytes": examination.placement.tree.content_size_bytes,
-        "checksum": tree_checksum(examination.placement.tree).hex(),
+        "entries": len(examination.tree),
+        "bytes": examination.tree.content_size_bytes,
+        "checksum": tree_checksum(examination.tree).hex(),
         "problems": [
             {
                 "kind": problem.kind,
@@ -163,20 +162,20 @@ def differences_json(differences: Sequence[Difference]) -> str:
     )
 
 
-def show_plan(repair: Repair, side: Path) -> None:
+def show_plan(examination: Examination, side: Path) -> None:
     """Print the plan of a repair."""
-    for sentence in repair.amendments:
+    for sentence in examination.amendments:
         out.print(f"change   {sentence}")
-    for misfit in repair.misfits:
+    for misfit in examination.misfits:
         out.print(f"aside    {_describe(misfit)}")
-    for number, content in repair.lost_pages:
+    for number, content in examination.lost_pages:
         if content:
             out.print(f"aside    page {number}, which is not fully readable")
         else:
             out.print(f"lost     page {number}, which is not in the file")
-    tree = repair.tree
+    tree = examination.tree
     out.print(f"keep     {len(tree)} entries, {tree.content_size_bytes} bytes")
-    if repair.has_losses:
+    if examination.has_losses:
         out.print(
             f"Everything set aside is written to {side}. The damaged database is not changed."
         )
@@ -206,7 +205,7 @@ def _difference(path: bytes, before: Entry | None, after: Entry | None) -> Diffe
 
 
 def _verdict(examination: Examination) -> str:
-    tree = examination.placement.tree
+    tree = examination.tree
     held = f"version {tree.root.version}, {len(tree)} entries, {tree.content_size_bytes} bytes"
     if not examination.is_readable:
         return "nothing in it is readable"

@@ -5,8 +5,8 @@ import pytest
 
 from pmxcfs.cli.db import check
 from pmxcfs.cli.db.check import examine
-from pmxcfs.cli.db.repair import guest_faults, place
-from pmxcfs.cli.db.rows import Kind, Row, Severity, claims_of
+from pmxcfs.cli.db.findings import Examination, Kind, Row, Severity
+from pmxcfs.cli.db.placement import place
 from pmxcfs.cli.output import printable
 from pmxcfs.errors import StorageError
 from pmxcfs.storage.database import Database
@@ -37,7 +37,7 @@ def test_a_number_that_is_cut_gives_a_warning_and_stays_what_the_daemon_reads(da
     examination = examine(database)
     assert findings(database) == [(Kind.OUT_OF_RANGE, Severity.WARNING)] * 2
     assert examination.is_sound
-    assert examination.placement.tree.find(b"storage.cfg") == load(database).find(b"storage.cfg")
+    assert examination.tree.find(b"storage.cfg") == load(database).find(b"storage.cfg")
 
 
 def test_a_log_whose_end_is_not_used_gives_a_warning(database, tmp_path):
@@ -99,8 +99,14 @@ def test_what_only_the_daemon_finds_is_among_the_problems(database, monkeypatch)
 # rivals
 
 
+def placed(rows):
+    found = Examination(rows)
+    place(found)
+    return found
+
+
 def kept(rows):
-    tree = place(claims_of([ROOT, *rows])).tree
+    tree = placed([ROOT, *rows]).tree
     return {entry.name: entry.data for entry in tree.entries() if entry.inode}
 
 
@@ -125,8 +131,7 @@ def test_of_two_guests_with_one_id_the_newer_stays():
         Row(6, 4, 8, 1, 1, 8, b"100.conf", b"new"),
         Row(7, 5, 7, 1, 1, 8, b"100.conf", b"old"),
     ]
-    faults = guest_faults(place(claims_of([ROOT, *rows])).tree)
-    assert [fault.entry.data for fault in faults] == [b"old"]
+    assert [misfit.entry.data for misfit in placed([ROOT, *rows]).misfits] == [b"old"]
 
 
 def test_a_directory_that_loses_its_place_takes_its_entries_along():
@@ -136,15 +141,25 @@ def test_a_directory_that_loses_its_place_takes_its_entries_along():
         Row(4, 2, 4, 1, 1, 8, b"in-2", b"x"),
         Row(5, 3, 5, 1, 1, 8, b"in-3", b"y"),
     ]
-    placement = place(claims_of([ROOT, *rows]))
+    placement = placed([ROOT, *rows])
     assert {entry.name for entry in placement.tree.entries()} == {b"", b"d", b"in-3"}
     (misfit,) = placement.misfits
     assert (misfit.entry.inode, [entry.name for entry in misfit.below]) == (2, [b"in-2"])
 
 
+def test_faults_below_a_directory_that_is_set_aside_are_named_and_lose_nothing():
+    rows = [
+        Row(2, 7, 2, 1, 1, 4, b"d", b"odd"),
+        Row(3, 2, 3, 1, 1, 8, b"f", b"half", missing_bytes=5),
+    ]
+    reasons = {misfit.entry.data: misfit.reason for misfit in placed([ROOT, *rows]).misfits}
+    assert reasons[b"odd"] == "is a directory and had this as its content"
+    assert reasons[b"half"] == "lacks the last 5 bytes of its content"
+
+
 def test_the_version_of_a_tree_without_one_is_the_highest_of_any_row():
     rows = [Row(5, 77, 30, 1, 1, 8, b"lost", b""), Row(6, 0, 20, 1, 1, 8, b"f", b"")]
-    assert place(claims_of(rows)).tree.root.version == 30
+    assert placed(rows).tree.root.version == 30
 
 
 def test_an_impossible_number_does_not_use_up_the_versions():
@@ -153,7 +168,7 @@ def test_an_impossible_number_does_not_use_up_the_versions():
         Row(2**62 + 1, 0, 5, 1, 1, 8, b"f", b"x"),
         Row(3, 0, 2**63 - 1, 1, 1, 8, b"g", b""),
     ]
-    placement = place(claims_of(rows))
+    placement = placed(rows)
     assert placement.tree.root.version == 9
     assert {misfit.entry.name for misfit in placement.misfits} == {b"f", b"g"}
 

@@ -93,8 +93,8 @@ def path(tmp_path):
 
 def names_in(path):
     examination = examine(path)
-    assert examination.problems == ()
-    return {entry.name for entry in examination.placement.tree.entries() if entry.inode}
+    assert examination.problems == []
+    return {entry.name for entry in examination.tree.entries() if entry.inode}
 
 
 def state_of(path):

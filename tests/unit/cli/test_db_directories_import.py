@@ -81,7 +81,7 @@ def test_more_than_a_tree_can_hold_is_refused(source, monkeypatch):
 def test_the_command_makes_a_sound_database(run, source, tmp_path, load, tree):
     result = run("import", source, tmp_path / "new.db")
     assert result.status == 0, result.err
-    assert examine(tmp_path / "new.db").problems == ()
+    assert examine(tmp_path / "new.db").problems == []
     assert paths_and_contents(load(tmp_path / "new.db")) == paths_and_contents(tree)
     assert (tmp_path / "new.db").stat().st_mode & 0o777 == 0o600
 

@@ -4,17 +4,15 @@ import json
 
 import pytest
 
-from pmxcfs.cli.db.repair import Misfit, save
+from pmxcfs.cli.db.findings import Examination, Misfit, Row
+from pmxcfs.cli.db.placement import place
+from pmxcfs.cli.db.repair import save
 from pmxcfs.errors import StorageError
 from pmxcfs.tree.entry import Entry, EntryType, Inode
 
 
 def file(inode, parent, name, data):
     return Entry(Inode(inode), Inode(parent), 3, 1, 9, EntryType.FILE, name, len(data), data)
-
-
-def directory(inode, parent, name):
-    return Entry(Inode(inode), Inode(parent), 3, 1, 9, EntryType.DIRECTORY, name)
 
 
 def files_in(side):
@@ -26,22 +24,20 @@ def files_in(side):
 
 
 def test_equal_and_impossible_names_all_get_a_file(tmp_path):
-    below = (
-        file(5, 4, b"same", b"5"),
-        file(6, 4, b"same", b"6"),
-        file(7, 4, b"../x", b"7"),
-        file(8, 4, b"", b"8"),
-        file(9, 4, b"n" * 300, b"9"),
-        file(10, 4, b"plain.cfg", b"10"),
-    )
-    save([Misfit(directory(4, 1, b"d"), "is lost", below)], [], tmp_path / "side")
+    names = [b"same", b"same", b"../x", b"", b"n" * 300, b"plain.cfg", "\u20ac".encode() * 99]
+    found = Examination([Row(4, 1, 3, 1, 9, 4, b"d", None)])
+    for inode, name in enumerate(names, 5):
+        found.rows.append(Row(inode, 4, 3, 1, 9, 8, name, b"%d" % inode))
+    place(found)
+    save(found.misfits, [], tmp_path / "side")
     assert files_in(tmp_path / "side") == {
-        "4-d/5-same": b"5",
-        "4-d/6-same": b"6",
-        "4-d/7-..\\x2fx": b"7",
-        "4-d/8-": b"8",
-        f"4-d/9-{'n' * 100}": b"9",
-        "4-d/plain.cfg": b"10",
+        "5-same": b"5",
+        "1-missing-directory/d/same": b"6",
+        "7-..\\x2fx": b"7",
+        "8-": b"8",
+        f"1-missing-directory/d/9-{'n' * 100}": b"9",
+        "1-missing-directory/d/plain.cfg": b"10",
+        "1-missing-directory/d/11-" + "\u20ac" * 33: b"11",
     }
     assert [path.name for path in tmp_path.iterdir()] == ["side"]
 

@@ -111,7 +111,7 @@ def test_a_copy_of_the_whole_directory_has_all(path, recipe):
 
 def test_check_and_snapshot_see_what_a_start_will_serve(path, tmp_path):
     crash_after(path, Create(b"a"))
-    assert examine(path).problems == ()
+    assert examine(path).problems == []
     night = take_snapshot(path, tmp_path / "night.db")
     crash_after(path, Create(b"b"))
     shutil.copy(night, path)

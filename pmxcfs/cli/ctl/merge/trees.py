@@ -7,7 +7,7 @@ from pathlib import Path
 import typer
 
 from pmxcfs.cli.ctl.merge import report, steps
-from pmxcfs.cli.db.check import examine
+from pmxcfs.cli.db.check import sound_tree_of
 from pmxcfs.cli.output import notes, out, plural, printable
 from pmxcfs.errors import StorageError
 from pmxcfs.merge.plan import MergePlan, Reason, Removals, plan_merge
@@ -88,7 +88,7 @@ class Merger:
         """Show what the cluster lacks of a tree, ask, and merge; return whether all is done."""
         bases: list[Tree] = []
         try:
-            kept = _tree_of(path)
+            kept = sound_tree_of(path)
         except StorageError as error:
             notes.print(f"{error}. To do without it: pmxcfs-ctl merge --dismiss")
             self._tally.left += 1
@@ -101,10 +101,10 @@ class Merger:
             )
         else:
             try:
-                bases = [_tree_of(base) for base in bases_of(path)]
+                bases = [sound_tree_of(base) for base in bases_of(path)]
             except StorageError as error:
                 notes.print(f"The tree that both sides began with cannot be read: {error}")
-        current = _tree_of(self.database)
+        current = sound_tree_of(self.database)
         plan = plan_merge(bases, kept, current, removals)
         report.show_plan(plan, path, note_of(path))
         if not plan.has_base:
@@ -118,7 +118,7 @@ class Merger:
             if not self._is_confirmed(question if count else "Leave these files in the cluster?"):
                 self._tally.add(0, count + len(plan.conflicts))
                 return False
-            current = _tree_of(self.database)
+            current = sound_tree_of(self.database)
             if plan_merge(bases, kept, current, removals) != plan:
                 out.print("\nThe cluster has changed these files in the meantime.")
                 return self._merge(path, removals)
@@ -172,10 +172,3 @@ class Merger:
 def _directory_of(kept: Path) -> Path:
     """Return the directory for what is left of a kept tree."""
     return kept.with_name(".merge-".join(kept.name.rsplit(".lost-", 1)))
-
-
-def _tree_of(database: Path) -> Tree:
-    examination = examine(database, is_complete=True)
-    if not examination.is_sound:
-        raise StorageError(f"{database} is damaged: see pmxcfs-db check {database}")
-    return examination.placement.tree

@@ -1,0 +1,153 @@
+"""What an examination finds in a database: rows, problems, and the tree that can be saved."""
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import TypeAlias
+
+from pmxcfs.cli.output import printable
+from pmxcfs.tree.entry import Entry
+from pmxcfs.tree.tree import Tree
+
+Stored: TypeAlias = int | float | str | bytes | None
+
+
+class Severity(StrEnum):
+    """The severity of a problem."""
+
+    REFUSED = "refused"
+    """The daemon does not start with it."""
+    WRONG = "wrong"
+    """The daemon starts, but this should not be there."""
+    WARNING = "warning"
+    """Allowed, and worth a look."""
+
+
+class Kind(StrEnum):
+    """The classes of problems, with the names in ``check --json``."""
+
+    NOT_A_DATABASE = "not-a-database"
+    TRUNCATED = "truncated"
+    CORRUPT = "corrupt"
+    LOG = "log"
+    NO_LOG = "no-log"
+    FOREIGN_LOG = "foreign-log"
+    NO_JOURNAL = "no-journal"
+    SCHEMA = "schema"
+    NO_ROWS = "no-rows"
+    CUT_OFF = "cut-off"
+    NO_VERSION_ROW = "no-version-row"
+    VERSION_ROW = "version-row"
+    WRONG_TYPE = "wrong-type"
+    OUT_OF_RANGE = "out-of-range"
+    UNKNOWN_TYPE = "unknown-type"
+    DUPLICATE_INODE = "duplicate-inode"
+    INODE_ABOVE_VERSION = "inode-above-version"
+    VERSION_ABOVE_VERSION = "version-above-version"
+    BAD_NAME = "bad-name"
+    DIRECTORY_WITH_CONTENT = "directory-with-content"
+    OVERSIZED = "oversized"
+    MISSING_PARENT = "missing-parent"
+    FILE_AS_PARENT = "file-as-parent"
+    CYCLE = "cycle"
+    DUPLICATE_NAME = "duplicate-name"
+    DUPLICATE_VMID = "duplicate-vmid"
+    FILE_AS_GUEST_DIRECTORY = "file-as-guest-directory"
+    TOO_MUCH = "too-much"
+    DAEMON = "daemon"
+
+
+@dataclass(frozen=True, slots=True)
+class DatabaseProblem:
+    """A problem; ``inode`` is the affected row, None for the whole file."""
+
+    kind: Kind
+    severity: Severity
+    sentence: str
+    inode: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A row exactly as it is stored.
+
+    It is adrift if no page refers to it. Of its content, ``missing_bytes`` could not be read.
+    """
+
+    inode: Stored
+    parent: Stored
+    version: Stored
+    writer: Stored
+    mtime: Stored
+    type: Stored
+    name: bytes | None
+    data: bytes | None
+    is_adrift: bool = False
+    missing_bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Misfit:
+    """An entry that does not fit into the tree, with everything below it, and the reason.
+
+    ``reason`` ends a sentence that begins with the entry. The entries in ``below`` have no fault of
+    their own, so their names are valid and unique.
+    """
+
+    entry: Entry
+    reason: str
+    below: tuple[Entry, ...] = ()
+
+
+@dataclass(slots=True)
+class Examination:
+    """All problems of a database, and what a repair would make of it. Each check adds to it.
+
+    Attributes:
+        problems: those of the file first, then those of the rows, by inode.
+        lost_pages: the bytes of damaged pages, by number; empty for a page that is not in the file.
+        tree: the sound tree that is closest to the rows. Of a sound database it is the whole tree.
+        misfits: the entries that are left out of that tree.
+        amendments: all other differences between the rows and that tree, as sentences.
+    """
+
+    rows: list[Row] = field(default_factory=list)
+    problems: list[DatabaseProblem] = field(default_factory=list)
+    lost_pages: list[tuple[int, bytes]] = field(default_factory=list)
+    tree: Tree = field(default_factory=Tree.new)
+    misfits: list[Misfit] = field(default_factory=list)
+    amendments: list[str] = field(default_factory=list)
+
+    def note(
+        self,
+        kind: Kind,
+        sentence: str,
+        severity: Severity = Severity.REFUSED,
+        inode: int | None = None,
+    ) -> None:
+        """Add a problem; by default one of the whole file, with which the daemon does not start."""
+        self.problems.append(DatabaseProblem(kind, severity, sentence, inode))
+
+    @property
+    def is_readable(self) -> bool:
+        """Whether anything in the database is readable."""
+        return bool(self.rows)
+
+    @property
+    def is_sound(self) -> bool:
+        """Whether there are no problems but warnings."""
+        return all(problem.severity is Severity.WARNING for problem in self.problems)
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether the daemon refuses to start with it."""
+        return any(problem.severity is Severity.REFUSED for problem in self.problems)
+
+    @property
+    def has_losses(self) -> bool:
+        """Whether the tree may lack something that the database had."""
+        return bool(self.misfits or self.lost_pages)
+
+
+def entry_label(entry: Entry) -> str:
+    """Return the description of an entry for messages."""
+    return f"inode {entry.inode} ('{printable(entry.name)}')"

@@ -1,0 +1,311 @@
+"""Checks the rows of a database, and builds the sound tree that is closest to them.
+
+Each rule both reports its problem and decides what a repair does about it: it corrects a value, or
+sets the entry aside with everything below it. So ``check`` and ``repair`` cannot disagree.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from pmxcfs.cli.db.findings import Examination, Kind, Misfit, Row, Severity, Stored, entry_label
+from pmxcfs.cli.output import printable
+from pmxcfs.storage.opening import ROOT_NAME
+from pmxcfs.tree.entry import ROOT_INODE, Entry, EntryType, Inode
+from pmxcfs.tree.guests import is_place_of_guests, parse_guest_path
+from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
+from pmxcfs.tree.tree import Tree
+
+NOWHERE = Inode(2**64 - 1)
+"""The parent of an entry whose row names none."""
+
+VERSION_MAX = 2**63 - 1
+"""SQLite's largest number; the version of a tree can't be larger."""
+
+INODE_MAX = 2**62
+"""Larger inode numbers count as damage, because they would use up the tree's versions."""
+
+_U64, _U32, _U8 = 2**64 - 1, 2**32 - 1, 2**8 - 1
+_LIMITS = {"writer": _U32, "mtime": _U32, "type": _U8}
+
+
+def place(found: Examination) -> None:
+    """Add the problems of the rows to an examination, and give it its tree and its misfits."""
+    placer = _Placer(found)
+    placer.check_names()
+    placer.check_parents()
+    placer.check_cycles()
+    placer.build_tree()
+    _check_guests(found)
+
+
+class _Placer:
+    """The entries of all rows, one for each inode number, and why some of them cannot stay."""
+
+    def __init__(self, found: Examination) -> None:
+        self._found = found
+        self._entries: dict[Inode, Entry] = {}  # of two rivals, the one that stays comes first
+        self._reasons: dict[Inode, str] = {}
+        self._missing: list[Entry] = []  # substitutes for directories without a row
+        parents = {row.parent for row in found.rows}
+        pairs = [(row, self._entry_of(row, is_parent=row.inode in parents)) for row in found.rows]
+        for row, entry in sorted(pairs, key=_rank, reverse=True):
+            winner = self._entries.setdefault(entry.inode, entry)
+            if winner is not entry:
+                reason = f"has the inode number of {entry_label(winner)}"
+                self._note(Kind.DUPLICATE_INODE, entry, reason)
+                found.misfits.append(Misfit(entry, reason))
+            elif entry.inode != ROOT_INODE:
+                self._check_entry(row, entry)
+        self._root = self._entries.pop(ROOT_INODE, None)
+
+    def _entry_of(self, row: Row, *, is_parent: bool) -> Entry:
+        """Return the entry of a row, with the likely values in place of invalid ones."""
+        type_number, data = _number(row.type, 0) & _U8, row.data or b""
+        is_known = type_number in tuple(EntryType)
+        likely_type = EntryType.DIRECTORY if is_parent else EntryType.FILE
+        entry = Entry(
+            Inode(_number(row.inode, 0) & _U64),
+            Inode(_number(row.parent, NOWHERE) & _U64),
+            _number(row.version, 0) & _U64,
+            _number(row.writer, 0) & _U32,
+            _number(row.mtime, 0) & _U32,
+            EntryType(type_number) if is_known else likely_type,
+            row.name or b"",
+            len(data),
+            data,
+        )
+        self._check_numbers(row, entry)
+        if not is_known:
+            reason = f"is neither a file (8) nor a directory (4), but {row.type!r}"
+            self._note(Kind.UNKNOWN_TYPE, entry, reason)
+        if not (is_known and isinstance(row.type, int)):
+            self._amend(entry, f"becomes a {entry.type.name.lower()}")
+        if entry.is_directory and data and entry.inode != ROOT_INODE:
+            reason = f"is a directory and has content, {entry.size} bytes"
+            self._note(Kind.DIRECTORY_WITH_CONTENT, entry, reason)
+            self._amend(entry, "is a directory, and loses its content")
+            self._set_content_aside(entry)
+            return replace(entry, size=0, data=b"")
+        return entry
+
+    def _check_numbers(self, row: Row, entry: Entry) -> None:
+        for column in ("parent", "version", "writer", "mtime", "type"):
+            value, limit = getattr(row, column), _LIMITS.get(column)
+            if not isinstance(value, int):
+                shown, taken = _shown(value), getattr(entry, column)
+                self._note(Kind.WRONG_TYPE, entry, f"has no number as its {column}, but {shown}")
+                if column not in ("parent", "type"):
+                    self._amend(entry, f"gets {taken} as its {column} instead of {shown}")
+            elif limit is not None and not 0 <= value <= limit:
+                reason = f"has {value} as its {column}, of which {limit:#x} is used"
+                self._note(Kind.OUT_OF_RANGE, entry, reason, Severity.WARNING)
+
+    def _check_entry(self, row: Row, entry: Entry) -> None:
+        """Check what an entry has by itself."""
+        if row.is_adrift:
+            self._note(Kind.CUT_OFF, entry, "is in an unused part of the file")
+        if row.missing_bytes:
+            reason = f"lacks the last {row.missing_bytes} bytes of its content"
+            self._set_aside(Kind.CUT_OFF, entry, reason)
+        if entry.name in (b".", b".."):
+            reason = "has the reserved name of a directory or its parent"
+            self._set_aside(Kind.BAD_NAME, entry, reason, Severity.WRONG)
+        elif not entry.name:
+            self._set_aside(Kind.BAD_NAME, entry, "has no name")
+        elif b"/" in entry.name:
+            self._set_aside(Kind.BAD_NAME, entry, "has a slash in its name")
+        elif b"\0" in entry.name:
+            self._set_aside(Kind.BAD_NAME, entry, "has a NUL in its name")
+        if max(entry.inode, entry.version) > INODE_MAX:
+            self._reasons.setdefault(entry.inode, "has an invalid inode number")
+        if entry.size > FILE_SIZE_BYTES_MAX:
+            reason = f"has {entry.size} bytes, more than the {FILE_SIZE_BYTES_MAX} of a file"
+            self._set_aside(Kind.OVERSIZED, entry, reason, Severity.WRONG)
+
+    def check_names(self) -> None:
+        """Give each path to one entry, and if possible to one without a fault of its own."""
+        taken: dict[tuple[Inode, bytes], Entry] = {}
+        for entry in sorted(self._entries.values(), key=lambda entry: entry.inode in self._reasons):
+            twin = taken.setdefault((entry.parent, entry.name), entry)
+            if twin is not entry:
+                reason = f"has the same directory and name as {entry_label(twin)}"
+                self._set_aside(Kind.DUPLICATE_NAME, entry, reason)
+
+    def check_parents(self) -> None:
+        """Set aside the entries whose parent is not a directory."""
+        orphans: dict[Inode, list[Entry]] = defaultdict(list)
+        for _, entry in sorted(self._entries.items()):
+            parent = self._entries.get(entry.parent)
+            if entry.parent == NOWHERE:
+                self._set_aside(Kind.MISSING_PARENT, entry, "has no parent directory")
+            elif parent is None and entry.parent != ROOT_INODE:
+                orphans[entry.parent].append(entry)
+            elif parent is not None and not parent.is_directory:
+                reason = f"has a file as its parent: {entry_label(parent)}"
+                self._set_aside(Kind.FILE_AS_PARENT, entry, reason)
+        for inode, (first, *others) in orphans.items():
+            more = f" and {len(others)} more" if others else ""
+            sentence = f"inode {inode} is missing, the directory of {entry_label(first)}{more}"
+            self._found.note(Kind.MISSING_PARENT, sentence, inode=inode)
+            top = Entry(inode, NOWHERE, 0, 0, 0, EntryType.DIRECTORY, b"missing-directory")
+            self._missing.append(top)
+
+    def check_cycles(self) -> None:
+        """Cut each cycle of directories at its lowest inode."""
+        settled: set[Inode] = set()
+        for start in self._entries:
+            trail: dict[Inode, None] = {}
+            inode = start
+            while inode in self._entries and inode not in settled and inode not in trail:
+                trail[inode] = None
+                inode = self._entries[inode].parent
+            if inode in trail:
+                numbers = list(trail)
+                first, *others = sorted(numbers[numbers.index(inode) :])
+                through = f" through inode {', '.join(map(str, others))}" if others else ""
+                self._set_aside(Kind.CYCLE, self._entries[first], f"is its own ancestor{through}")
+            settled.update(trail)
+
+    def build_tree(self) -> None:
+        """Put each entry below the root, or else below its closest ancestor that is set aside."""
+        children: dict[Inode, list[Entry]] = defaultdict(list)
+        for entry in self._entries.values():
+            if entry.inode not in self._reasons:
+                children[entry.parent].append(entry)
+        tops = [(top, "is missing") for top in self._missing]
+        tops += [(self._entries[inode], reason) for inode, reason in sorted(self._reasons.items())]
+        for top, reason in tops:
+            self._found.misfits.append(Misfit(top, reason, tuple(_below(top.inode, children))))
+        placed = list(_below(ROOT_INODE, children))
+        root = self._new_root(placed)
+        tree = self._found.tree = Tree(root)
+        for entry in placed:
+            tree.put(entry)
+            if entry.version > root.version:
+                self._amend(entry, f"gets the version {root.version}, it had {entry.version}")
+                tree.put(replace(entry, version=root.version))
+
+    def _new_root(self, placed: list[Entry]) -> Entry:
+        """Return the root. If its version does not fit, it gets the highest one of any row."""
+        found, row = self._found, self._root
+        stored = row.version if row else 0
+        version = stored if 0 < stored <= VERSION_MAX else 1
+        if version != stored or any(entry.inode > version for entry in placed):
+            numbers = [max(entry.inode, entry.version) for entry in self._entries.values()]
+            version = max([version, *(number for number in numbers if number <= INODE_MAX)])
+        root = replace(Tree.new().root, version=version)
+        if row is None:
+            sentence = "the version row (inode 0) is missing"
+            found.note(Kind.NO_VERSION_ROW, sentence, inode=ROOT_INODE)
+            found.amendments.append(f"{sentence}, and recreated with version {version}")
+            return root
+        self._check_version_row(row)
+        if version != stored:
+            found.amendments.append(
+                f"the version of the tree is changed from {stored} to {version}"
+            )
+        return root.stamped(version, row.writer, row.mtime)
+
+    def _check_version_row(self, row: Entry) -> None:
+        """Check the row of the root, and that no entry is ahead of its version."""
+        if row.name != ROOT_NAME:
+            self._note(Kind.VERSION_ROW, row, "is the version row, but has another name")
+            self._amend(row, f"gets the name {ROOT_NAME.decode()} again")
+        if row.data:
+            reason = f"is the version row and has content, {row.size} bytes"
+            self._note(Kind.VERSION_ROW, row, reason)
+            self._set_content_aside(row)
+        if not 0 < row.version <= VERSION_MAX:
+            self._note(Kind.VERSION_ROW, row, f"gives the tree an invalid version: {row.version}")
+            return
+        for entry in self._entries.values():
+            if entry.inode > row.version:
+                reason = f"has a number above the version of the tree, {row.version}"
+                self._note(Kind.INODE_ABOVE_VERSION, entry, reason)
+            if entry.version > row.version:
+                reason = f"has version {entry.version}, the tree only {row.version}"
+                self._note(Kind.VERSION_ABOVE_VERSION, entry, reason, Severity.WRONG)
+
+    def _note(
+        self, kind: Kind, entry: Entry, reason: str, severity: Severity = Severity.REFUSED
+    ) -> None:
+        """Report a problem; ``reason`` ends a sentence that begins with the entry."""
+        self._found.note(kind, f"{entry_label(entry)} {reason}", severity, entry.inode)
+
+    def _set_aside(
+        self, kind: Kind, entry: Entry, reason: str, severity: Severity = Severity.REFUSED
+    ) -> None:
+        """Report a problem that keeps an entry out of the tree."""
+        self._note(kind, entry, reason, severity)
+        self._reasons.setdefault(entry.inode, reason)
+
+    def _set_content_aside(self, directory: Entry) -> None:
+        content = replace(directory, type=EntryType.FILE)
+        self._found.misfits.append(Misfit(content, "is a directory and had this as its content"))
+
+    def _amend(self, entry: Entry, correction: str) -> None:
+        self._found.amendments.append(f"{entry_label(entry)} {correction}")
+
+
+def _rank(pair: tuple[Row, Entry]) -> tuple[bool, int, int]:
+    """Return the key that decides which of two entries with one number or path stays: the higher.
+
+    A whole row in a page that is in use wins against any other. Otherwise the higher version wins.
+    """
+    row, entry = pair
+    return not row.is_adrift and not row.missing_bytes, entry.version, entry.inode
+
+
+def _below(top: Inode, children: Mapping[Inode, list[Entry]]) -> Iterator[Entry]:
+    """Yield everything below a directory, each entry after its parent."""
+    waiting = [top]
+    while waiting:
+        for entry in children.get(waiting.pop(), ()):
+            yield entry
+            waiting.append(entry.inode)
+
+
+def _check_guests(found: Examination) -> None:
+    """Take the files out of the tree that break the rules for guests.
+
+    Of several configurations with one id the one with the highest version stays.
+
+    Source: docs/protocol/filesystem.md, "Guest list".
+    """
+    tree = found.tree
+
+    def set_aside(kind: Kind, entry: Entry, reason: str) -> None:
+        path = printable(tree.path_of(entry.inode))
+        found.note(kind, f"inode {entry.inode} ('{path}') {reason}", inode=entry.inode)
+        found.misfits.append(Misfit(tree.remove(entry.inode), reason))
+
+    first: dict[int, Entry] = {}
+    for entry in sorted(tree.entries(), key=lambda entry: (-entry.version, entry.inode)):
+        if entry.is_directory:
+            continue
+        path = tree.path_of(entry.inode)
+        if is_place_of_guests(path):
+            reason = "is a file, where only a directory can be"
+            set_aside(Kind.FILE_AS_GUEST_DIRECTORY, entry, reason)
+        elif guest := parse_guest_path(path):
+            winner = first.setdefault(guest.vmid, entry)
+            if winner is not entry:
+                other = printable(tree.path_of(winner.inode))
+                versions = f"version {winner.version} against {entry.version}"
+                reason = f"has the VM id of '{other}', which is newer ({versions})"
+                set_aside(Kind.DUPLICATE_VMID, entry, reason)
+
+
+def _number(stored: Stored, default: int) -> int:
+    """Return a stored number, even if it was stored as another type."""
+    try:
+        return default if stored is None else int(stored)
+    except (ValueError, OverflowError):
+        return default
+
+
+def _shown(stored: Stored) -> str:
+    if isinstance(stored, bytes):
+        return f"'{printable(stored[:40])}'"
+    return "nothing" if stored is None else f"'{printable(str(stored)[:40].encode())}'"
