@@ -4,7 +4,7 @@ import os
 import signal
 
 from pmxcfs.node.storage_care import open_journal
-from pmxcfs.storage.database import Database, write_database
+from pmxcfs.storage.database import Database
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import encode_operation
 from pmxcfs.tree.state import AppliedMessage, Memdb
@@ -36,7 +36,7 @@ def _run_until_killed(path, brought, operations):
     try:
         database = Database.open(path, NOW_S)
         memdb = Memdb(database.load(), NOW_S)
-        with open_journal(database, memdb, KeptTrees(path, write_database), path) as storage:
+        with open_journal(database, memdb, KeptTrees(path), path) as storage:
             put(storage, memdb, brought)
             storage.write_all()
             put(storage, memdb, operations)

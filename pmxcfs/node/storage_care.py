@@ -17,13 +17,12 @@ from pmxcfs.node.timer import now_s
 from pmxcfs.options import Options
 from pmxcfs.process.files import DirectoryWatch
 from pmxcfs.replication.tree_group import DiskState
-from pmxcfs.storage.database import Database, write_database
+from pmxcfs.storage.database import Database
 from pmxcfs.storage.former import BASE_SUFFIX
 from pmxcfs.storage.journal import SUFFIX, Journal
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.leftovers import last_number, replay
 from pmxcfs.storage.writer import Writer
-from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.state import Memdb
 
 log = get_logger("database")
@@ -56,7 +55,7 @@ def open_storage(options: Options) -> Iterator[OpenStorage]:
     had_file = path.exists() and path.stat().st_size > 0
     database = Database.open(path, now_s=now_s(), has_cluster=has_cluster)
     try:
-        kept_trees = KeptTrees(path, write_database, read_database)
+        kept_trees = KeptTrees(path)
         memdb = load(database, options)
         with open_journal(database, memdb, kept_trees, path) as storage:
             if database.was_new:
@@ -70,15 +69,6 @@ def open_storage(options: Options) -> Iterator[OpenStorage]:
             if database.was_new or not has_corosync_conf(memdb):
                 kept_trees.past.remove()  # it is about another database, or a cluster that was left
             yield OpenStorage(database, storage, memdb, kept_trees, path)
-    finally:
-        database.close()
-
-
-def read_database(path: Path) -> list[Entry]:
-    """Return the entries of a database that no daemon uses; raise StorageError if that fails."""
-    database = Database.open(path, now_s=0)
-    try:
-        return list(database.load().entries())
     finally:
         database.close()
 

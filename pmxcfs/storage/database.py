@@ -358,11 +358,14 @@ def write_database(path: Path, entries: Iterable[Entry]) -> None:
 
     After a StorageError an incomplete file may remain.
     """
-    database = Database.open(path, now_s=0)
-    try:
+    with closing(Database.open(path, now_s=0)) as database:
         database.fill(entries)
-    finally:
-        database.close()
+
+
+def read_database(path: Path) -> tuple[Entry, ...]:
+    """Return the entries of a database that no daemon uses; raise StorageError if that fails."""
+    with closing(Database.open(path, now_s=0)) as database:
+        return tuple(database.load().entries())
 
 
 def prepare(connection: apsw.Connection) -> None:

@@ -15,7 +15,7 @@ from pmxcfs.ids import NodeId
 from pmxcfs.merge.paths import is_merged
 from pmxcfs.merge.plan import Removals, plan_merge
 from pmxcfs.node.merge_storage import do_job
-from pmxcfs.replication.events import KeepTree
+from pmxcfs.replication.events import KeepTree, StoreCommonTree
 from pmxcfs.replication.past import Past
 from pmxcfs.storage.kept.common_trees import PER_NODE_MAX, bases_of, branch_of
 from pmxcfs.storage.kept.trees import KeptTrees
@@ -129,21 +129,21 @@ class StoringWorld(World):
         return self._directory / str(node_id) / "config.db"
 
     def _do(self, node_id, job):
-        def write_and_count(path, entries):
-            self.stores += 1
-            write(path, entries)
-
+        trees = KeptTrees(self._place(node_id))
         if isinstance(job, KeepTree):
-            trees = KeptTrees(self._place(node_id), write, read)
             before = trees.kept()
             trees.keep(job)
             self.bases.look_at(node_id, *set(trees.kept()) - set(before))
         else:
-            do_job(job, KeptTrees(self._place(node_id), write_and_count))
+            self.stores += isinstance(job, StoreCommonTree)
+            do_job(job, trees)
 
 
 @pytest.fixture(autouse=True)
-def _without_syncs(monkeypatch):
+def _without_syncs_and_sqlite(monkeypatch):
+    monkeypatch.setattr("pmxcfs.storage.kept.trees.write_database", write)
+    monkeypatch.setattr("pmxcfs.storage.kept.common_trees.write_database", write)
+    monkeypatch.setattr("pmxcfs.storage.kept.common_trees.read_database", read)
     monkeypatch.setattr("os.fsync", lambda descriptor: None)
 
 

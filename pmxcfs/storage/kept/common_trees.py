@@ -14,7 +14,7 @@ releases take a note with an unknown key for missing, so it must not get more.
 
 import json
 import re
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
 from itertools import takewhile
@@ -28,6 +28,7 @@ from pmxcfs.log import get_logger
 from pmxcfs.merge.plan import says_the_same
 from pmxcfs.process.files import write_whole
 from pmxcfs.replication.events import Loss, StoreCommonTree
+from pmxcfs.storage.database import read_database, write_database
 from pmxcfs.tree.divergence import Fork, Undo, rewound
 from pmxcfs.tree.entry import ROOT_INODE, Entry, Inode
 from pmxcfs.tree.index import tree_checksum
@@ -48,9 +49,6 @@ _ERA_BYTES: Final = 8
 
 PER_NODE_MAX: Final = 3
 """How many trees are stored for a node that comes and goes: the oldest, and the newest ones."""
-
-Write = Callable[[Path, Iterable[Entry]], None]
-Read = Callable[[Path], Iterable[Entry]]
 
 
 @value(frozen=True, slots=True)
@@ -75,6 +73,11 @@ class Note:
     is_merged: bool = False
     is_rescued: bool = False
 
+    @property
+    def is_unmerged(self) -> bool:
+        """Whether the tree may have changes that the cluster lacks."""
+        return not (self.is_merged or self.is_rescued)
+
 
 def note_of(kept: Path) -> Note | None:
     """Return the note of a kept tree; None if an earlier release kept it."""
@@ -83,12 +86,6 @@ def note_of(kept: Path) -> Note | None:
         return Note(**{**found, "winner_ids": tuple(found["winner_ids"])})
     except (OSError, ValueError, TypeError, KeyError):
         return None
-
-
-def is_unmerged(kept: Path) -> bool:
-    """Whether a kept tree may have changes that the cluster lacks."""
-    note = note_of(kept)
-    return note is not None and not note.is_merged and not note.is_rescued
 
 
 def note_lost(kept: Path, entries: Iterable[Entry], loss: Loss) -> None:
@@ -130,17 +127,10 @@ def note_merged(kept: Path, note: Note | None) -> None:
 
 
 class CommonTreeFiles:
-    """The common trees beside one database. All methods wait for the disk, and raise nothing.
+    """The common trees beside one database. All methods wait for the disk, and raise nothing."""
 
-    Args:
-        write: writes the entries of a tree to a new database; raises StorageError.
-        read: returns the entries in a database, and raises StorageError; None if nobody needs it.
-    """
-
-    def __init__(self, database: Path, write: Write, read: Read | None) -> None:
+    def __init__(self, database: Path) -> None:
         self._database = database
-        self._write = write
-        self._read = read
 
     def store(self, common: StoreCommonTree) -> None:
         """Store a tree beside those that are stored for the same nodes already."""
@@ -151,7 +141,7 @@ class CommonTreeFiles:
                 if stored >= version:  # it is of changes that this node no longer has
                     self._remove(stored, owners)
             draft = self._free_draft(_COMMON_DRAFT)
-            self._write(draft, common.entries)
+            write_database(draft, common.entries)
             write_whole(self._undo_path(version), _encode_undos(common.era, common.undos))
             draft.rename(self._path(version, names))
             for name in names:
@@ -187,7 +177,7 @@ class CommonTreeFiles:
                 return
             for base, suffix in zip(bases, (CERTAIN, BASE)[-len(bases) :], strict=True):
                 draft = self._free_draft(".lost-base-new")
-                self._write(draft, base)
+                write_database(draft, base)
                 draft.rename(_beside(kept, suffix))
             times = [entry.mtime for entry in entries if entry.version > fork.certain]
             is_idle = len(bases) == 1 and _are_unchanged(loss.paths, bases[0], entries)
@@ -204,8 +194,8 @@ class CommonTreeFiles:
         for version, owners in sorted(self._stored()):
             with suppress(FileNotFoundError, ProtocolError):
                 era, undos = _decode_undos(self._undo_path(version).read_bytes())
-                if era in loss.eras and self._read is not None and _reaches(fork, version, undos):
-                    return self._read(self._path(version, owners)), undos
+                if era in loss.eras and _reaches(fork, version, undos):
+                    return read_database(self._path(version, owners)), undos
         return None
 
     def _inherited(self, fork: Fork, loss: Loss) -> list[tuple[Entry, ...]]:
@@ -216,9 +206,9 @@ class CommonTreeFiles:
             for version, owners in self._stored()
             if owners & names and not self._undo_path(version).exists()
         }
-        if self._read is None or not paths or not min(paths) <= fork.certain <= max(paths):
+        if not paths or not min(paths) <= fork.certain <= max(paths):
             return []
-        return [tuple(self._read(paths[version])) for version in sorted({min(paths), max(paths)})]
+        return [read_database(paths[version]) for version in sorted({min(paths), max(paths)})]
 
     def _delete(self, names: set[str], versions: Collection[int]) -> None:
         """Remove nodes from the names of some files, and delete those that are left without any."""

@@ -18,6 +18,7 @@ from typing import Final
 from zlib import crc32
 
 from pmxcfs.log import get_logger
+from pmxcfs.process.files import sync
 
 log = get_logger("database")
 
@@ -79,9 +80,9 @@ class PastFile:
         """Let the record survive a power failure; may run in a thread."""
         while (number := self._number) != self._synced_number:
             try:
-                _sync(self._path)
+                sync(self._path)
                 if self._is_new:
-                    _sync(self._path.parent)
+                    sync(self._path.parent)
                     self._is_new = False
                     self._unshared.unlink(missing_ok=True)
             except FileNotFoundError:
@@ -132,11 +133,3 @@ def _record_in(slot: bytes) -> tuple[int, bytes]:
     record = slot[start : start + size_bytes]
     checksum = int.from_bytes(slot[_HEAD.size : start], "little")
     return (number, record) if checksum == crc32(slot[: _HEAD.size] + record) else (0, b"")
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -9,42 +9,37 @@ import shlex
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from errno import EDQUOT, ENOSPC
 from pathlib import Path
 
-from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
+from pmxcfs.errors import StorageError
 from pmxcfs.log import get_logger
 from pmxcfs.process.files import put_in_place
 from pmxcfs.replication.events import KeepTree, Loss
+from pmxcfs.storage.database import write_database
 from pmxcfs.storage.kept.common_trees import (
     BASE,
     CERTAIN,
     FORK,
     NOTE,
     CommonTreeFiles,
-    Read,
-    Write,
-    is_unmerged,
     note_lost,
     note_of,
     note_rescued,
 )
 from pmxcfs.storage.kept.past_file import PastFile
+from pmxcfs.storage.opening import kind_of
 from pmxcfs.tree.entry import Entry
 
 log = get_logger("database")
 
 KEPT_MAX = 10
 _DATE = "%Y%m%dT%H%M%S"
+_ANY_DATE = "[0-9]" * 8 + "T" + "[0-9]" * 6
 _SUFFIXES_OF_A_DATABASE = ("", "-wal", "-shm", "-journal", BASE, CERTAIN, FORK, NOTE)
 
 
 class KeptTrees:
     """The kept trees beside one database.
-
-    Args:
-        write: writes the entries of a tree to a new database; raises StorageError.
-        read: returns the entries in a database; without it, stored trees serve as no base.
 
     Attributes:
         rescued: the kept tree from memory, after the database has failed.
@@ -53,15 +48,14 @@ class KeptTrees:
         past: the file that says what other nodes have of the tree in the database.
     """
 
-    def __init__(self, database: Path, write: Write, read: Read | None = None) -> None:
+    def __init__(self, database: Path) -> None:
         self.rescued: Path | None = None
         self.was_new_beside_kept = False
         self._database = database
         self._prefix = f"{database.name}.lost-"
         self._directory = database.parent
-        self._write = write
         self._last: KeepTree | None = None
-        self.common = CommonTreeFiles(database, write, read)
+        self.common = CommonTreeFiles(database)
         self.past = PastFile(database)
 
     def keep(self, losing: KeepTree) -> None:
@@ -79,8 +73,7 @@ class KeptTrees:
 
     def unmerged(self) -> list[str]:
         """Return the checksums of the kept trees that may have changes which the cluster lacks."""
-        notes = (note_of(path) for path in self.kept() if is_unmerged(path))
-        return [note.checksum for note in notes if note is not None]
+        return [note.checksum for note in map(note_of, self.kept()) if note and note.is_unmerged]
 
     def rescue(self, entries: Sequence[Entry], now_s: int) -> None:
         """Keep a tree that only exists in memory, and log what to do next; may run in a thread."""
@@ -119,7 +112,7 @@ class KeptTrees:
         try:
             self._directory.mkdir(0o750, exist_ok=True)  # it may have been removed as well
             self._remove(draft)
-            self._write(draft, entries)
+            write_database(draft, entries)
             if loss is not None:  # first, since a tree without a note raises no alarm
                 note_lost(path, entries, loss)
                 self.common.complete(path, entries, loss)
@@ -128,13 +121,12 @@ class KeptTrees:
         except (OSError, StorageError) as error:
             with suppress(OSError):
                 self._remove(draft)
-            raise _as_storage_error(path, error) from error
+            raise kind_of(error)(f"cannot save the tree as {path}: {error}") from error
         return path
 
     def kept(self) -> list[Path]:
         """Return the kept databases, the oldest first."""
-        names = [path for path in self._directory.glob(f"{self._prefix}*") if _is_whole(path)]
-        return sorted(names)
+        return sorted(self._directory.glob(self._prefix + _ANY_DATE))
 
     def _free_path(self, now_s: int) -> Path:
         while True:
@@ -148,27 +140,11 @@ class KeptTrees:
 
         ``newest`` is never removed, since the clock may be wrong.
         """
-        others = [path for path in self.kept() if path != newest and not is_unmerged(path)]
+        notes = {path: note_of(path) for path in self.kept() if path != newest}
+        others = [path for path, note in notes.items() if not (note and note.is_unmerged)]
         for path in others[: 1 - KEPT_MAX]:
             self._remove(path)
 
     def _remove(self, path: Path) -> None:
         for suffix in _SUFFIXES_OF_A_DATABASE:
             path.with_name(path.name + suffix).unlink(missing_ok=True)
-
-
-def _is_whole(path: Path) -> bool:
-    try:
-        time.strptime(path.name.rpartition(".lost-")[2], _DATE)
-    except ValueError:
-        return False
-    return True
-
-
-def _as_storage_error(path: Path, error: OSError | StorageError) -> StorageError:
-    sentence = f"cannot save the tree as {path}: {error}"
-    is_full = isinstance(error, OSError) and error.errno in (ENOSPC, EDQUOT)
-    if is_full or isinstance(error, FullDiskError):
-        return FullDiskError(sentence)
-    is_passing = isinstance(error, TemporaryStorageError)
-    return TemporaryStorageError(sentence) if is_passing else StorageError(sentence)

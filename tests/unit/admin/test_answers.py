@@ -73,7 +73,7 @@ class Node:
             driver=self.driver,
             status=self.status,
             storage=self.disk,
-            kept_trees=KeptTrees(options.database, lambda *_: None),
+            kept_trees=KeptTrees(options.database),
             feed=self.feed,
             ipc=SimpleNamespace(trouble=None),
             **dict.fromkeys(("cluster", "syncs", "rrd", "history", "operations", "handlers")),

@@ -10,7 +10,6 @@ from pmxcfs.cli.ctl.merge import command_line as command
 from pmxcfs.cli.ctl.merge import steps
 from pmxcfs.cli.db.directories import extract
 from pmxcfs.ids import NodeId
-from pmxcfs.node.storage_care import read_database
 from pmxcfs.replication.events import KeepTree, Loss, StoreCommonTree
 from pmxcfs.storage.database import write_database
 from pmxcfs.storage.kept.common_trees import CommonTreeFiles, note_of
@@ -32,7 +31,7 @@ class Scene:
 
     @property
     def kept(self):
-        (kept,) = KeptTrees(self.state / "config.db", write_database).kept()
+        (kept,) = KeptTrees(self.state / "config.db").kept()
         return kept
 
     def split(self, there, here, *, has_base=True, paths=()):
@@ -41,14 +40,14 @@ class Scene:
         for side, edits in ((lost, there), (cluster, here)):
             for edit in edits:
                 edit(side)
-        trees = CommonTreeFiles(self.state / "config.db", write_database, read_database)
+        trees = CommonTreeFiles(self.state / "config.db")
         if has_base:
             trees.store(StoreCommonTree(OTHER, tuple(common.tree.entries()), (), ERA))
         entries, version = tuple(lost.tree.entries()), common.tree.root.version
         fork = Fork(version, version)
         loss = Loss(OTHER, cluster.tree.root.version, fork, (), frozenset([ERA]), paths, ERA)
         kept = KeepTree(entries, 1_700_000_000, loss)
-        KeptTrees(self.state / "config.db", write_database).keep(kept)
+        KeptTrees(self.state / "config.db").keep(kept)
         trees.complete(self.kept, entries, loss)
         self.show(cluster)
 

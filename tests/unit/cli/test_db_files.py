@@ -9,7 +9,7 @@ import pytest
 from pmxcfs.cli.db.copies import build, restore
 from pmxcfs.process.instance import claim_database
 from pmxcfs.replication.events import KeepTree, Loss
-from pmxcfs.storage.database import Database, write_database
+from pmxcfs.storage.database import Database
 from pmxcfs.storage.kept.common_trees import note_merged, note_of
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create
@@ -18,7 +18,7 @@ from tests.crashes import crash_after
 
 def keep(database, tree, now_s):
     """Keep a tree as a synchronisation does; return its path."""
-    entries, trees = tuple(tree.entries()), KeptTrees(database, write_database)
+    entries, trees = tuple(tree.entries()), KeptTrees(database)
     trees.keep(KeepTree(entries, now_s, Loss(frozenset({2}), 99, None)))
     return trees.kept()[-1]
 

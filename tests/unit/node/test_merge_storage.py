@@ -10,7 +10,6 @@ from pmxcfs.node import merge_storage
 from pmxcfs.node.merge_storage import run_merge_storage
 from pmxcfs.replication.events import KeepTree, Loss, StoreCommonTree
 from pmxcfs.replication.replica import Replica
-from pmxcfs.storage.database import write_database
 from pmxcfs.storage.kept.common_trees import note_merged, note_of
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.divergence import Fork
@@ -41,7 +40,7 @@ class Parts:
 
 @pytest.fixture
 def trees(tmp_path):
-    return KeptTrees(tmp_path / "config.db", write_database)
+    return KeptTrees(tmp_path / "config.db")
 
 
 async def test_all_is_stored_before_the_end_and_the_cluster_log_tells_of_it(tmp_path, trees):

@@ -33,7 +33,7 @@ class Scene:
 
     def __init__(self, path):
         self.path = path
-        self.kept_trees = KeptTrees(path, write_database)
+        self.kept_trees = KeptTrees(path)
 
     @contextlib.asynccontextmanager
     async def running(self):
@@ -155,7 +155,7 @@ async def test_a_lost_tree_is_kept_as_soon_as_there_is_room(scene, monkeypatch):
             raise OSError(errno.ENOSPC, "No space left on device")
         write_database(path, entries)
 
-    scene.kept_trees = KeptTrees(scene.path, write)
+    monkeypatch.setattr("pmxcfs.storage.kept.trees.write_database", write)
     async with scene.running() as driver:
         await driver.submit(Create(b"a"))
         scene.path.unlink()
@@ -175,7 +175,7 @@ async def test_a_sound_database_leaves_nothing_behind_and_no_warning(scene):
 
 def test_who_starts_with_a_new_database_is_told_of_the_trees_kept_beside_it(tmp_path):
     options = Options("n", state_dir=tmp_path, corosync_conf=tmp_path / "none")
-    KeptTrees(options.database, write_database).keep(KeepTree(tuple(Tree.new().entries()), 0))
+    KeptTrees(options.database).keep(KeepTree(tuple(Tree.new().entries()), 0))
     with capture_logs() as logs, open_storage(options):
         pass
     assert "trees of an earlier one are kept beside it" in logs[0]["event"]

@@ -12,7 +12,7 @@ import pytest
 from pmxcfs.cli.db.check import examine
 from pmxcfs.cli.db.copies import take_snapshot
 from pmxcfs.node.storage_care import open_journal
-from pmxcfs.storage.database import Database, write_database
+from pmxcfs.storage.database import Database
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create, Delete, Rename, Write
 from pmxcfs.tree.state import Memdb
@@ -27,7 +27,7 @@ def files_in(path):
     database = Database.open(path, 2)
     memdb = Memdb(database.load(), 2)
     try:
-        with open_journal(database, memdb, KeptTrees(path, write_database), path):
+        with open_journal(database, memdb, KeptTrees(path), path):
             return {entry.name.decode() for entry in memdb.tree.entries() if entry.inode}
     finally:
         database.close()
@@ -68,7 +68,7 @@ def test_a_backup_does_not_get_the_log_that_a_reader_has_kept_over_a_stop(path, 
     night = take_snapshot(path, tmp_path / "night.db")
     with closing(Database.open(path, 2)) as database, closing(apsw.Connection(str(path))) as reader:
         memdb = Memdb(database.load(), 2)
-        with open_journal(database, memdb, KeptTrees(path, write_database), path) as storage:
+        with open_journal(database, memdb, KeptTrees(path), path) as storage:
             reader.execute("BEGIN; SELECT count(*) FROM tree").fetchall()
             put(storage, memdb, [Delete(b"a"), Create(b"b")])
         elsewhere = shutil.copytree(path.parent, tmp_path / "after the power failure")

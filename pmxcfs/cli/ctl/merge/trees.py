@@ -11,7 +11,6 @@ from pmxcfs.cli.db.check import sound_tree_of
 from pmxcfs.cli.output import notes, out, plural, printable
 from pmxcfs.errors import StorageError
 from pmxcfs.merge.plan import MergePlan, Reason, Removals, plan_merge
-from pmxcfs.storage.database import write_database
 from pmxcfs.storage.kept.common_trees import bases_of, branch_of, note_merged, note_of
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.state import Memdb
@@ -45,7 +44,8 @@ class Merger:
         offers = sorted(self.database.parent.glob(f"{self.database.name}.merge-*/{_OFFER}"))
         paths, removals = list(self._unmerged()), Removals.TOO if with_removals else Removals.LEAVE
         if with_removals and not paths:
-            paths = [path for path in self._kept() if _directory_of(path) / _OFFER in offers]
+            kept = KeptTrees(self.database).kept()
+            paths = [path for path in kept if _directory_of(path) / _OFFER in offers]
             removals = Removals.ONLY
         if not paths:
             out.print("There is nothing to merge on this node.")
@@ -72,16 +72,13 @@ class Merger:
         out.print(f"{plural(len(paths), 'tree')} dismissed. The files stay: see pmxcfs-db files.")
         return True
 
-    def _kept(self) -> list[Path]:
-        return KeptTrees(self.database, write_database).kept()
-
     def _unmerged(self) -> Iterator[Path]:
         merged = steps.merged_trees(self.mountpoint)
-        for path in self._kept():
+        for path in KeptTrees(self.database).kept():
             note = note_of(path)
-            if note is None or not (note.is_merged or note.is_rescued or note.checksum in merged):
+            if note is None or (note.is_unmerged and note.checksum not in merged):
                 yield path
-            elif not (note.is_merged or note.is_rescued or self.is_dry_run):
+            elif note.is_unmerged and not self.is_dry_run:
                 note_merged(path, note)  # on another node, which had kept the same tree
 
     def _merge(self, path: Path, removals: Removals) -> bool:

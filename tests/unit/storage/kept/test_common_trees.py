@@ -3,9 +3,8 @@
 import pytest
 
 from pmxcfs.ids import NodeId
-from pmxcfs.node.storage_care import read_database
 from pmxcfs.replication.events import Loss, StoreCommonTree
-from pmxcfs.storage.database import write_database
+from pmxcfs.storage.database import read_database, write_database
 from pmxcfs.storage.kept.common_trees import (
     PER_NODE_MAX,
     CommonTreeFiles,
@@ -36,7 +35,7 @@ def tree_at(version, undoable=0):
 
 @pytest.fixture
 def common(tmp_path):
-    return CommonTreeFiles(tmp_path / "config.db", write_database, read_database)
+    return CommonTreeFiles(tmp_path / "config.db")
 
 
 def store(common, nodes, version, undoable=0, era=ERA):
@@ -124,6 +123,6 @@ def test_only_root_can_read_the_files(common, tmp_path):
 
 
 def test_a_disk_that_fails_is_reported_in_the_log(tmp_path, caplog):
-    missing = CommonTreeFiles(tmp_path / "missing" / "config.db", write_database, read_database)
+    missing = CommonTreeFiles(tmp_path / "missing" / "config.db")
     store(missing, {TWO}, 5)
     assert "cannot store the tree that other nodes have too" in caplog.text

@@ -7,8 +7,8 @@ import pytest
 
 from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.replication.events import KeepTree, Loss
-from pmxcfs.storage.database import Database, write_database
-from pmxcfs.storage.kept.common_trees import is_unmerged, note_merged, note_of
+from pmxcfs.storage.database import Database
+from pmxcfs.storage.kept.common_trees import note_merged, note_of
 from pmxcfs.storage.kept.trees import KEPT_MAX, KeptTrees
 from pmxcfs.tree.index import tree_checksum
 from pmxcfs.tree.operations import Create, Mkdir, Write
@@ -29,7 +29,7 @@ def a_tree():
 
 @pytest.fixture
 def trees(tmp_path):
-    return KeptTrees(tmp_path / "config.db", write_database)
+    return KeptTrees(tmp_path / "config.db")
 
 
 def names(directory):
@@ -93,15 +93,15 @@ def test_of_a_rescued_tree_is_said_how_to_put_it_in_place(trees, tmp_path):
     with capture_logs() as lines:
         trees.rescue(tuple(a_tree().entries()), NOW_S)
     assert trees.rescued == tmp_path / NAME
-    assert not is_unmerged(tmp_path / NAME), "it is to be restored"
+    assert not note_of(tmp_path / NAME).is_unmerged, "it is to be restored"
     assert lines[-1]["command"] == f"pmxcfs-db restore {tmp_path / NAME} {tmp_path / 'config.db'}"
 
 
-def test_what_cannot_be_rescued_is_to_be_copied_from_the_mount(tmp_path):
+def test_what_cannot_be_rescued_is_to_be_copied_from_the_mount(trees, monkeypatch):
     def write(path, entries):
         raise StorageError("broken")
 
-    trees = KeptTrees(tmp_path / "config.db", write)
+    monkeypatch.setattr("pmxcfs.storage.kept.trees.write_database", write)
     with capture_logs() as lines:
         trees.rescue(tuple(a_tree().entries()), NOW_S)
     assert trees.rescued is None
@@ -128,13 +128,13 @@ def test_a_new_database_beside_kept_trees_is_spoken_of(trees, tmp_path):
     ],
 )
 def test_what_cannot_be_kept_stops_the_synchronisation_and_leaves_nothing(
-    error, is_temporary, tmp_path
+    error, is_temporary, trees, tmp_path, monkeypatch
 ):
     def write(path, entries):
         path.write_text("half")
         raise error
 
-    trees = KeptTrees(tmp_path / "config.db", write)
+    monkeypatch.setattr("pmxcfs.storage.kept.trees.write_database", write)
     with pytest.raises(StorageError) as caught:
         trees.keep(KeepTree(tuple(a_tree().entries()), NOW_S))
     assert isinstance(caught.value, TemporaryStorageError) is is_temporary
