@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from pmxcfs.conf.identity import cluster_of
-from pmxcfs.errors import StorageError
 from pmxcfs.ids import LOCAL_NODE_ID
 from pmxcfs.log import get_logger
 from pmxcfs.node.timer import now_s
@@ -28,11 +27,7 @@ def load(database: Database, options: Options) -> Memdb:
         StorageError: the rows do not form a valid tree.
         StartError: the host's corosync.conf cannot be taken over.
     """
-    tree = database.load()
-    try:
-        memdb = Memdb(tree, now_s=now_s())
-    except StorageError as error:
-        raise database.refusal(error) from error
+    memdb = database.load_memdb(now_s())
     is_to_join = database.was_new and not options.is_local and options.corosync_conf.is_file()
     if is_to_join and (changes := _import(options.corosync_conf, memdb)):
         database.commit(changes)

@@ -26,16 +26,10 @@ from pmxcfs.errors import (
 from pmxcfs.process.start_checks import repair_advice
 from pmxcfs.storage import opening
 from pmxcfs.storage.leftovers import set_aside_foreign_logs
-from pmxcfs.storage.opening import (
-    ROOT_NAME,
-    Row,
-    columns_of,
-    examine,
-    signed,
-    tree_of,
-)
+from pmxcfs.storage.opening import ROOT_NAME, Row, columns_of, examine, kind_of, signed, tree_of
 from pmxcfs.storage.room import check_room, guard_mapping
 from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, EntryType
+from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 
 ROW_BYTES = 512
@@ -102,7 +96,7 @@ class Database:
             set_aside_foreign_logs(path, now_s)
             is_new = not path.stat().st_size
         except OSError as error:
-            raise opening.kind_of(error)(f"cannot open {path}: {error}") from error
+            raise kind_of(error)(f"cannot open {path}: {error}") from error
         try:
             try:
                 return cls._open(path, now_s, has_cluster, is_writable=True)
@@ -140,14 +134,18 @@ class Database:
         try:
             tree = tree_of(self._connection)
         except StorageError as error:
-            raise self.refusal(error) from error
+            raise _refusal(self._path, error, has_cluster=self._has_cluster) from error
         if self._is_pristine:
             tree.put(tree.root.touched(0))  # as the C daemon does until the first change
         return tree
 
-    def refusal(self, reason: StorageError) -> DamagedDatabaseError:
-        """Return the error that refuses this database for a reason, with advice."""
-        return _refusal(self._path, reason, has_cluster=self._has_cluster)
+    def load_memdb(self, now_s: int) -> Memdb:
+        """Return the tree with its guests and locks, or raise DamagedDatabaseError."""
+        tree = self.load()
+        try:
+            return Memdb(tree, now_s)
+        except StorageError as error:
+            raise _refusal(self._path, error, has_cluster=self._has_cluster) from error
 
     def commit(self, changes: Iterable[Change], mark: int | None = None) -> None:
         """Write all changes in one transaction, or none if it fails.
@@ -180,7 +178,7 @@ class Database:
                     self.checkpoint()
             if isinstance(error, TemporaryStorageError):
                 raise
-            raise self.refusal(error) from error
+            raise _refusal(self._path, error, has_cluster=self._has_cluster) from error
         self._is_pristine = False
         self.mark = self.mark if mark is None else mark
 
@@ -304,7 +302,8 @@ class Database:
             raise self._error_of(error) from error
 
     def _error_of(self, error: apsw.Error) -> StorageError:
-        return opening.error_of(error, self._connection.system_errno)
+        kind = kind_of(error, self._connection.system_errno)
+        return kind(f"{type(error).__name__}: {error}")
 
 
 def _make_private(path: Path) -> None:
@@ -338,7 +337,7 @@ def _connection_to(
         if isinstance(error, (*_SIGNS_OF_DAMAGE, DamagedDatabaseError)):
             raise DamagedDatabaseError(str(error)) from error
         check_room(path.parent)  # SQLite has many names for a file that it could not create
-        raise opening.kind_of(error, system_errno)(str(error)) from error
+        raise kind_of(error, system_errno)(str(error)) from error
 
 
 def _size_bytes(change: Change) -> int:

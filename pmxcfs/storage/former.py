@@ -10,7 +10,6 @@ from array import array
 from pathlib import Path
 from zlib import crc32
 
-from pmxcfs.ids import value
 from pmxcfs.storage.journal import records_in
 from pmxcfs.tree.state import AppliedMessage
 
@@ -18,6 +17,18 @@ BASE_SUFFIX = "-base"
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _BOOT_ID_BYTES = 16
+
+_BASE_MAGIC = b"pmxbase1"
+_BASE_HEADER_BYTES = 40
+"""The header has the magic and the log's salt. The sectors' checksums follow, then the file's."""
+
+_SECTOR_BYTES = 512
+_EMPTY_SECTOR = crc32(bytes(_SECTOR_BYTES))
+
+_SALT = slice(16, 24)
+_LOG_HEADER_BYTES = 32
+_FRAME = struct.Struct(">II8s8x")
+"""Source: SQLite's file format, "WAL File Format"."""
 
 
 def is_of_this_boot(content: bytes) -> bool:
@@ -46,47 +57,15 @@ def has_foreign_log(path: Path) -> bool:
     log, since a crash can interrupt a checkpoint. So copies of the whole directory are accepted, on
     any host. Without a ``-base`` file the log is accepted too.
     """
-    base, log = _Base.of(path), Path(f"{path}-wal")
-    if base is None or not log.exists():
+    try:
+        base, log = Path(f"{path}{BASE_SUFFIX}").read_bytes(), Path(f"{path}-wal").read_bytes()
+    except FileNotFoundError:
         return False
-    written = log.read_bytes()
-    if written[_SALT] != base.salt:
+    content, checksum = base[:-4], base[-4:]
+    is_valid = crc32(content).to_bytes(4, "little") == checksum
+    if not is_valid or content[:16] != _BASE_MAGIC + log[_SALT]:
         return False
-    return not _explains(written, base.sums, _sums_of(path.read_bytes()))
-
-
-_SECTOR_BYTES = 512
-_EMPTY_SECTOR = crc32(bytes(_SECTOR_BYTES))
-
-_BASE = struct.Struct("<8s8s24x")
-_BASE_MAGIC = b"pmxbase1"
-
-_SALT = slice(16, 24)
-"""Source: SQLite's file format, "WAL Header"."""
-
-_LOG_HEADER_BYTES = 32
-_FRAME = struct.Struct(">II8s8x")
-
-
-@value(frozen=True, slots=True)
-class _Base:
-    """The state of a database when its write-ahead log began, with a checksum of each sector."""
-
-    salt: bytes
-    sums: "array[int]"
-
-    @classmethod
-    def of(cls, path: Path) -> "_Base | None":
-        """Read the state from beside a database; None if it is missing or damaged."""
-        try:
-            text = Path(f"{path}{BASE_SUFFIX}").read_bytes()
-        except FileNotFoundError:
-            return None
-        content, checksum = text[:-4], text[-4:]
-        if crc32(content).to_bytes(4, "little") != checksum or content[:8] != _BASE_MAGIC:
-            return None
-        _, salt = _BASE.unpack_from(content)
-        return cls(salt, array("I", content[_BASE.size :]))
+    return not _explains(log, array("I", content[_BASE_HEADER_BYTES:]), _sums_of(path.read_bytes()))
 
 
 def _explains(log: bytes, before: "array[int]", now: "array[int]") -> bool:

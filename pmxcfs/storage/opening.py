@@ -17,12 +17,7 @@ from urllib.parse import quote_from_bytes
 
 import apsw
 
-from pmxcfs.errors import (
-    DamagedDatabaseError,
-    FullDiskError,
-    StorageError,
-    TemporaryStorageError,
-)
+from pmxcfs.errors import DamagedDatabaseError, FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.tree.entry import ROOT_INODE, Entry, EntryType, Inode
 from pmxcfs.tree.tree import Tree
 
@@ -112,31 +107,24 @@ def _check_version_row(name: bytes | None, data: bytes) -> None:
         raise StorageError(f"the row {ROOT_NAME!r} has content")
 
 
-def error_of(error: apsw.Error, system_errno: int) -> StorageError:
-    """Return our error for one of SQLite's.
-
-    It is temporary after a lock, a full disk, or a lack of descriptors or memory. SQLite sometimes
-    reports a full disk as an I/O error, so this needs the connection's errno, or 0 if it could not
-    be opened.
-    """
-    sentence = f"{type(error).__name__}: {error}"
-    is_io = isinstance(error, apsw.IOError)
-    if isinstance(error, apsw.FullError) or (is_io and system_errno in (ENOSPC, EDQUOT)):
-        return FullDiskError(sentence)
-    is_passing = isinstance(error, apsw.BusyError | apsw.LockedError | apsw.NoMemError)
-    if isinstance(error, apsw.CantOpenError):
-        is_passing = system_errno in (0, EMFILE, ENFILE, ENOMEM)
-    return TemporaryStorageError(sentence) if is_passing else StorageError(sentence)
-
-
 def kind_of(error: Exception, system_errno: int = 0) -> type[StorageError]:
-    """Return the class of our error for an exception, which says whether retrying helps."""
-    if isinstance(error, apsw.Error):
-        error = error_of(error, system_errno)
-    if isinstance(error, OSError) and error.errno in (ENOSPC, EDQUOT):
-        return FullDiskError
-    kinds = (FullDiskError, TemporaryStorageError)
-    return next((kind for kind in kinds if isinstance(error, kind)), StorageError)
+    """Return the class of our error for an exception, which says whether retrying helps.
+
+    It helps after a lock, a full disk, or a lack of descriptors or memory. SQLite sometimes reports
+    a full disk as an I/O error, so this needs the connection's errno, or 0 if it was not opened.
+    """
+    match error:
+        case FullDiskError() | apsw.FullError():
+            return FullDiskError
+        case OSError() if error.errno in (ENOSPC, EDQUOT):
+            return FullDiskError
+        case apsw.IOError() if system_errno in (ENOSPC, EDQUOT):
+            return FullDiskError
+        case TemporaryStorageError() | apsw.BusyError() | apsw.LockedError() | apsw.NoMemError():
+            return TemporaryStorageError
+        case apsw.CantOpenError() if system_errno in (0, EMFILE, ENFILE, ENOMEM):
+            return TemporaryStorageError
+    return StorageError
 
 
 TABLE = "tree"

@@ -15,7 +15,6 @@ from pmxcfs.cli.db.repair import perform_repair, repaired_tree
 from pmxcfs.errors import StorageError
 from pmxcfs.storage.database import Database
 from pmxcfs.tree.index import index_of
-from pmxcfs.tree.state import Memdb
 from tests.golden.command_line import CommandLine
 from tests.golden.damage import (
     DAMAGES,
@@ -55,14 +54,9 @@ def path(sound, tmp_path):
 def load(path):
     database = Database.open(path, now_s=0)
     try:
-        tree = database.load()
-        try:
-            Memdb(tree, now_s=0)
-        except StorageError as error:
-            raise database.refusal(error) from error
+        return database.load_memdb(now_s=0).tree
     finally:
         database.close()
-    return tree
 
 
 def files_below(directory):

@@ -22,7 +22,6 @@ from pmxcfs.storage import opening
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.leftovers import has_foreign_log, mark_in
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
-from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 
 PAGE_FAULTS_MAX = 100
@@ -197,7 +196,7 @@ def _load_like_the_daemon(found: Examination, copy: Path) -> None:
     """Make sure that whatever the daemon refuses is among the problems."""
     try:
         with closing(Database.open(copy, now_s=0)) as database:
-            Memdb(database.load(), now_s=0)
+            database.load_memdb(now_s=0)
     except StorageError as error:
         found.note(Kind.DAEMON, str(error).replace(str(copy), "it").partition(". List all")[0])
 

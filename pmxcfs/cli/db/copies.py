@@ -32,7 +32,6 @@ from pmxcfs.storage.database import Database, write_database
 from pmxcfs.storage.former import BASE_SUFFIX
 from pmxcfs.storage.journal import SUFFIX
 from pmxcfs.storage.leftovers import apply_journal, has_foreign_log, read_log
-from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 
 BUSY_TIMEOUT_MS = 10_000
@@ -150,7 +149,7 @@ def settle(database: Path) -> int:
         if not left.exists():
             return 0
         with closing(Database.open(database, now_s=int(time.time()))) as opened:
-            replayed = apply_journal(journal, Memdb(opened.load(), now_s=0), opened.mark, now_s=0)
+            replayed = apply_journal(journal, opened.load_memdb(now_s=0), opened.mark, now_s=0)
             if replayed.left_out:
                 raise StorageError(
                     f"{database} was changed after the crash, by another program: {left} has "
@@ -294,14 +293,11 @@ def _add_changes(journal: bytes, copy: Path) -> None:
     """Apply the changes of a journal to a copy, unless the copy is damaged."""
     if not (journal and copy.stat().st_size):
         return
-    try:
-        database = Database.open(copy, now_s=0)
-    except DamagedDatabaseError:
-        return
-    with closing(database):
+    with ExitStack() as stack:
         try:
-            memdb = Memdb(database.load(), now_s=0)
-        except StorageError:  # the rows are not a valid tree
+            database = stack.enter_context(closing(Database.open(copy, now_s=0)))
+            memdb = database.load_memdb(now_s=0)
+        except DamagedDatabaseError:
             return
         database.commit(apply_journal(journal, memdb, database.mark, now_s=0).changes, mark=0)
 
