@@ -34,7 +34,7 @@ COMPILED = (
 
 COLD = {
     # Start, upkeep, and what runs in a thread: compiled code would not let the event loop run.
-    *("database", "former", "leftovers", "loading", "opening", "storage_care"),
+    *("database", "former", "leftovers", "opening", "storage_care"),
     *("common_trees", "trees", "past_file"),
     *("config_file", "mount", "through_pyfuse3", "mountpoint", "installation"),
     *("instance", "logging", "start_checks", "systemd"),

@@ -42,7 +42,6 @@ from pmxcfs.loop.threads import in_thread
 from pmxcfs.node import virtual_files
 from pmxcfs.node.driver import Driver, LoopbackGroup, MergeEffect, Wiring
 from pmxcfs.node.fsync import SharedSync
-from pmxcfs.node.loading import has_corosync_conf
 from pmxcfs.node.merge_storage import run_merge_storage
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.storage_care import OpenStorage, open_storage, run_storage
@@ -58,6 +57,7 @@ from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.rrd.writer import RrdWriter
 from pmxcfs.status.state import ClusterStatus
 from pmxcfs.tree import tree
+from pmxcfs.tree.newcomer import has_corosync_conf
 
 if TYPE_CHECKING:
     from pmxcfs.node.cluster import ClusterConnection
@@ -255,7 +255,7 @@ def _run_rrd_writer(writer: RrdWriter) -> Iterator[None]:
 
 def _replica(options: Options, stored: OpenStorage) -> Replica:
     """Return the replica of the tree: a member of the cluster's group, or standalone."""
-    is_cluster = has_corosync_conf(stored.memdb)
+    is_cluster = has_corosync_conf(stored.memdb.tree)
     if options.is_local and is_cluster:
         log.warning("forced local mode: other nodes will not get changes made here")
     elif not options.is_local and not is_cluster and options.corosync_conf.exists():

@@ -15,11 +15,11 @@ import trio
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.merge.paths import MERGED_TREES
 from pmxcfs.node.driver import Driver, MergeEffect
-from pmxcfs.node.loading import has_corosync_conf
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.replication.events import DropCommonTrees, KeepTree, StoreCommonTree, StorePast
 from pmxcfs.replication.replica import Replica
 from pmxcfs.storage.kept.trees import KeptTrees
+from pmxcfs.tree.newcomer import has_corosync_conf
 
 NEWS = b"this node has changes that the cluster does not have: run pmxcfs-ctl merge on it"
 
@@ -40,7 +40,7 @@ async def run_merge_storage(
     """Yield a function that stores what a merge needs; publish which kept trees are unmerged."""
     put, take = trio.open_memory_channel[MergeEffect](math.inf)
     replica = driver.replica
-    if replica.is_standalone and not has_corosync_conf(replica.memdb):
+    if replica.is_standalone and not has_corosync_conf(replica.memdb.tree):
         put.send_nowait(DropCommonTrees(frozenset(), are_all=True))  # of a cluster that was left
 
     async def publish(published: list[str]) -> list[str]:

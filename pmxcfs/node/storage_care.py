@@ -1,21 +1,23 @@
-"""Opens and watches the database. If that is lost, the tree in memory is saved as a file."""
+"""Opens, loads and watches the database. If that is lost, the tree in memory is saved as a file."""
 
-from collections.abc import AsyncIterator, Iterator
+import os
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 import trio
 
+from pmxcfs.conf.identity import cluster_of
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
-from pmxcfs.ids import value
+from pmxcfs.ids import LOCAL_NODE_ID, value
 from pmxcfs.log import get_logger
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import SharedSync
-from pmxcfs.node.loading import has_corosync_conf, load
 from pmxcfs.node.timer import now_s
 from pmxcfs.options import Options
 from pmxcfs.process.files import DirectoryWatch
+from pmxcfs.process.instance import StartError
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.former import BASE_SUFFIX
@@ -23,6 +25,10 @@ from pmxcfs.storage.journal import SUFFIX, Journal
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.leftovers import last_number, replay
 from pmxcfs.storage.writer import Writer
+from pmxcfs.tree.entry import Change
+from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
+from pmxcfs.tree.newcomer import COROSYNC_CONF, has_corosync_conf, reset_for_join
+from pmxcfs.tree.operations import Create, Write
 from pmxcfs.tree.state import Memdb
 
 log = get_logger("database")
@@ -66,11 +72,50 @@ def open_storage(options: Options) -> Iterator[OpenStorage]:
                         path=str(path),
                     )
                 kept_trees.remind()
-            if database.was_new or not has_corosync_conf(memdb):
+            if database.was_new or not has_corosync_conf(memdb.tree):
                 kept_trees.past.remove()  # it is about another database, or a cluster that was left
             yield OpenStorage(database, storage, memdb, kept_trees, path)
     finally:
         database.close()
+
+
+def load(database: Database, options: Options) -> Memdb:
+    """Load the tree. A new one imports the host's corosync.conf, unless ``--local`` is given.
+
+    Raises:
+        StorageError: the rows do not form a valid tree.
+        StartError: the host's corosync.conf cannot be taken over.
+    """
+    memdb = database.load_memdb(now_s())
+    is_to_join = database.was_new and not options.is_local and options.corosync_conf.is_file()
+    if is_to_join and (changes := _import(options.corosync_conf, memdb)):
+        database.commit(changes)
+        log.info("imported corosync.conf into the new database", source=options.corosync_conf)
+    return memdb
+
+
+def _import(corosync_conf: Path, memdb: Memdb) -> Sequence[Change]:
+    """Import the host's corosync.conf, and return the changes; raise StartError if that fails."""
+    # With a leading slash, as in the C daemon: so the change counters do not move.
+    path, time_s = b"/" + COROSYNC_CONF, now_s()
+    try:
+        text = corosync_conf.read_bytes()
+    except OSError as error:
+        raise StartError(f"cannot read {corosync_conf}: {error.strerror}") from error
+    cluster = cluster_of(text)
+    if cluster is not None and cluster.is_sample:
+        return ()  # of a package, and no cluster
+    if cluster is not None and len(text) <= FILE_SIZE_BYTES_MAX:
+        tree, begun = reset_for_join(memdb.tree, text)
+        memdb.replace(tree, time_s)
+        return begun
+    changes: list[Change] = []
+    for operation in (Create(path), Write(path, 0, text)):
+        outcome = memdb.apply(operation, LOCAL_NODE_ID, time_s, time_s)
+        if outcome.result < 0:
+            raise StartError(f"cannot import {corosync_conf}: {os.strerror(-outcome.result)}")
+        changes += outcome.changes
+    return changes
 
 
 @contextmanager
@@ -116,7 +161,10 @@ async def run_storage(
         nursery.start_soon(_keep_tree_on_failure, stored, driver)
         yield
         nursery.cancel_scope.cancel()
-    if await _is_lost(stored, driver):
+    if (error := await _failure_of(stored)) and driver.replica.disk is not DiskState.FAILED:
+        log.critical("the database is lost", error=str(error))
+        driver.on_storage_failed(error)
+    if driver.replica.disk is DiskState.FAILED:
         await _keep(stored, driver)
 
 
@@ -142,17 +190,13 @@ async def _watch(
         watch.close()
 
 
-async def _is_lost(stored: OpenStorage, driver: Driver) -> bool:
-    """Check the files one last time, and return whether the database has failed."""
+async def _failure_of(stored: OpenStorage) -> StorageError | None:
+    """Check the database's file; return the error if it was removed or replaced."""
     try:
         await in_thread(stored.database.check)
-    except TemporaryStorageError:
-        pass
     except StorageError as error:
-        if driver.replica.disk is not DiskState.FAILED:
-            log.critical("the database is lost", error=str(error))
-            driver.on_storage_failed(error)
-    return driver.replica.disk is DiskState.FAILED
+        return None if isinstance(error, TemporaryStorageError) else error
+    return None
 
 
 async def _keep_tree_on_failure(stored: OpenStorage, driver: Driver) -> None:
@@ -168,10 +212,5 @@ async def _keep(stored: OpenStorage, driver: Driver) -> None:
     if stored.kept_trees.rescued is None:
         entries = tuple(driver.replica.memdb.tree.entries())
         await in_thread(stored.kept_trees.rescue, entries, now_s())
-    try:
-        await in_thread(stored.database.check)
-    except TemporaryStorageError:
-        pass
-    except StorageError:
-        if stored.kept_trees.rescued is not None:
-            stored.storage.give_up_file()
+    if await _failure_of(stored) and stored.kept_trees.rescued is not None:
+        stored.storage.give_up_file()

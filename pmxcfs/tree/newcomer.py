@@ -19,6 +19,12 @@ _VERSION: Final = 2
 """The version after creating the first file; writing to it leads to the next one."""
 
 
+def has_corosync_conf(tree: Tree) -> bool:
+    """Whether a tree belongs to a cluster."""
+    entry = tree.find(COROSYNC_CONF)
+    return entry is not None and not entry.is_directory
+
+
 def is_newcomers(tree: Tree) -> bool:
     """Whether a tree has never been in a cluster, nor been changed."""
     root = tree.root

@@ -13,7 +13,7 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from pmxcfs.errors import TemporaryStorageError
-from pmxcfs.node import loading, storage_care
+from pmxcfs.node import storage_care
 from pmxcfs.node.committer import Committer
 from pmxcfs.node.storage_care import open_storage
 from pmxcfs.options import Options
@@ -128,7 +128,6 @@ class Daemon:
                 (writer, "in_thread", self._in_thread),
                 (writer, "monotonic", trio.current_time),
                 (storage_care, "now_s", lambda: self._time_s),
-                (loading, "now_s", lambda: self._time_s),
                 (Journal, "turn", self._marking(Journal.turn, "updating")),
                 (Journal, "release", self._marking(Journal.release, "updated")),
             ):

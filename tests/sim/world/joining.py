@@ -13,7 +13,7 @@ from pmxcfs.conf.identity import (
     tree_cluster,
 )
 from pmxcfs.ids import NodeId
-from pmxcfs.node.loading import load
+from pmxcfs.node.storage_care import load
 from pmxcfs.tree.newcomer import COROSYNC_CONF
 from pmxcfs.tree.operations import Create, Write
 from pmxcfs.tree.state import Memdb

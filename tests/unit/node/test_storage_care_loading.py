@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 
 from pmxcfs.errors import StorageError
-from pmxcfs.node import loading
-from pmxcfs.node.loading import has_corosync_conf, load
+from pmxcfs.node.storage_care import load
 from pmxcfs.options import Options
 from pmxcfs.process.instance import StartError
 from pmxcfs.storage.database import Database
 from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
+from pmxcfs.tree.newcomer import has_corosync_conf
 from pmxcfs.tree.operations import Create, Mkdir
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
@@ -54,7 +54,7 @@ def test_a_tree_that_is_unsound_as_a_whole_is_refused_with_what_to_do(options, m
     def refuse(tree, now_s):
         raise StorageError("VM 100 has two configurations")
 
-    monkeypatch.setattr(loading, "Memdb", refuse)
+    monkeypatch.setattr("pmxcfs.storage.database.Memdb", refuse)
     with pytest.raises(StorageError, match=r"config\.db.*VM 100 has two.*pmxcfs-db"):
         start(options)
 
@@ -119,4 +119,4 @@ def test_a_file_in_the_root_makes_a_cluster(operation, is_cluster):
     memdb = Memdb(Tree.new(), 0)
     if operation is not None:
         memdb.apply(operation, 0, 1, 1)
-    assert has_corosync_conf(memdb) is is_cluster
+    assert has_corosync_conf(memdb.tree) is is_cluster
