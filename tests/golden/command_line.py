@@ -1,5 +1,6 @@
 """``pmxcfs-db`` and ``pmxcfs-ctl`` called as from a shell, but in this process."""
 
+import signal
 import sys
 from dataclasses import dataclass
 
@@ -32,7 +33,12 @@ class CommandLine:
 
     def __call__(self, *arguments):
         self._monkeypatch.setattr(sys, "argv", ["program", *map(str, arguments)])
-        with pytest.raises(SystemExit) as end:
-            self._main()
+        handlers = {each: signal.getsignal(each) for each in (signal.SIGTERM, signal.SIGHUP)}
+        try:
+            with pytest.raises(SystemExit) as end:
+                self._main()
+        finally:
+            for number, handler in handlers.items():
+                signal.signal(number, handler)
         printed = self._capsys.readouterr()
         return Result(int(end.value.code or 0), printed.out, printed.err)

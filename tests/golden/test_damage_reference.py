@@ -64,7 +64,7 @@ def test_the_reference_opens_an_imported_database(tmp_path, on_the_reference):
     source = tmp_path / "source"
     (source / "nodes" / "n1" / "lxc").mkdir(parents=True)
     (source / "nodes/n1/lxc/104.conf").write_text("memory: 1\n")
-    build(read_directory(source, 1_700_000_000).tree, tmp_path / "new.db")
+    build(read_directory(source, 1_700_000_000)[0], tmp_path / "new.db")
     shown = on_the_reference(
         tmp_path / "new.db", "cat /etc/pve/nodes/n1/lxc/104.conf /etc/pve/.vmlist"
     )

@@ -9,8 +9,6 @@ import shlex
 import signal
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -30,7 +28,6 @@ from pmxcfs.errors import StorageError
 from pmxcfs.options import DATABASE_NAME, STATE_DIR, behind_links
 
 if TYPE_CHECKING:
-    from pmxcfs.cli.db.files import Item
     from pmxcfs.cli.db.findings import Examination
     from pmxcfs.tree.tree import Tree
 
@@ -364,11 +361,11 @@ def import_directory(
     from pmxcfs.cli.db.directories import read_directory
 
     refuse_existing(database)
-    imported = read_directory(directory, now_s=int(time.time()))
-    for path in imported.left_out:
+    tree, left_out = read_directory(directory, now_s=int(time.time()))
+    for path in left_out:
         notes.print(f"left out, the daemon provides it: {printable(path)}")
-    build(imported.tree, database)
-    out.print(f"{database} has {len(imported.tree)} entries")
+    build(tree, database)
+    out.print(f"{database} has {len(tree)} entries")
 
 
 @app.command()
@@ -403,17 +400,28 @@ def files(
       pmxcfs-db files --clean
       pmxcfs-db files --remove config.db.merge-20260105T020000
     """
-    from pmxcfs.cli.db.files import Need, items_beside, remove
+    from pmxcfs.cli.db.files import Need, item_called, items_beside, remove
 
     items = items_beside(database) if database.parent.is_dir() else []
     if not any(item.kind in ("database", "lock") for item in items):
         raise StorageError(f"there is no database {database}; name a config.db")
-    chosen = [_item_called(name, items) for name in names or ()]
+    chosen = [item_called(name, items) for name in names or ()]
     gone = [item for item in items if item in chosen or (is_cleaning and item.need is Need.SPARE)]
     for item in gone:
         remove(item)
     if as_json:
-        out.print(json.dumps([_item_value(item, is_removed=item in gone) for item in items]))
+        values = [
+            {
+                "paths": [str(path) for path in item.paths],
+                "bytes": item.size_bytes,
+                "kind": item.kind,
+                "need": item.need,
+                "purpose": item.purpose,
+                "removed": item in gone,
+            }
+            for item in items
+        ]
+        out.print(json.dumps(values))
         return
     for item in items:
         shown = ", ".join(printable(os.fsencode(path.name)) for path in item.paths)
@@ -424,31 +432,6 @@ def files(
         notes.print("Nothing is spare, so nothing was removed.")
     elif any(item.need is Need.SPARE and item not in gone for item in items):
         notes.print("To remove what is spare, add --clean.")
-
-
-def _item_called(name: str, items: list["Item"]) -> "Item":
-    """Return the item that somebody wants to remove, or raise StorageError."""
-    from pmxcfs.cli.db.files import Need
-
-    for item in items:
-        if Path(name) in (item.paths[0], Path(item.paths[0].name)):
-            if item.need in (Need.NEEDED, Need.FOREIGN):
-                raise StorageError(f"{name} is {item.need}, so nothing was removed. {item.purpose}")
-            return item
-        if any(Path(name) in (path, Path(path.name)) for path in item.paths):
-            raise StorageError(f"{name} belongs to {item.paths[0].name}, so nothing was removed")
-    raise StorageError(f"pmxcfs-db files does not list {name}, so nothing was removed")
-
-
-def _item_value(item: "Item", *, is_removed: bool) -> dict[str, object]:
-    return {
-        "paths": [str(path) for path in item.paths],
-        "bytes": item.size_bytes,
-        "kind": item.kind,
-        "need": item.need,
-        "purpose": item.purpose,
-        "removed": is_removed,
-    }
 
 
 def _typed(database: Path) -> str:
@@ -492,27 +475,13 @@ def _check_written(database: Path) -> None:
         raise typer.Exit(EXIT_DIFFERENT)
 
 
-@contextmanager
-def _private_copies_removed_on_signals() -> Iterator[None]:
-    """Exit normally on a signal, so that no temporary copy of private keys is left behind."""
-
-    def end(number: int, frame: object) -> None:
-        sys.exit(EXIT_SIGNAL + number)
-
-    numbers = (signal.SIGTERM, signal.SIGHUP)
-    before = [signal.signal(number, end) for number in numbers]
-    try:
-        yield
-    finally:
-        for number, handler in zip(numbers, before, strict=True):
-            signal.signal(number, handler)
-
-
 def main() -> None:
     """Run the command line and exit with its status."""
+    # Exit normally on a signal, so that no temporary copy of private keys is left behind.
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda number, _frame: sys.exit(EXIT_SIGNAL + number))
     try:
-        with _private_copies_removed_on_signals():
-            app()
+        app()
     except SystemExit as end:
         # Only a wrong command line ends typer with 2; what fails here raises something else.
         sys.exit(EXIT_USAGE if end.code == EXIT_FAILURE else end.code)

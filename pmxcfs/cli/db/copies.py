@@ -34,8 +34,6 @@ from pmxcfs.storage.journal import SUFFIX
 from pmxcfs.storage.leftovers import apply_journal, has_foreign_log, read_log
 from pmxcfs.tree.tree import Tree
 
-BUSY_TIMEOUT_MS = 10_000
-
 LOGS = ("-wal", "-journal")
 """The suffixes of SQLite's logs, which hold changes that are not in the file yet."""
 
@@ -206,12 +204,11 @@ def refuse_existing(target: Path) -> None:
 @contextmanager
 def no_daemon(database: Path) -> Iterator[None]:
     """Hold the locks that a daemon needs to start; raise StorageError if one is running."""
-    with ExitStack() as locks:
-        try:
-            locks.enter_context(claim_database(database))
-        except StartError as error:
-            raise StorageError(str(error)) from error
-        yield
+    try:
+        with claim_database(database):
+            yield
+    except StartError as error:
+        raise StorageError(str(error)) from error
 
 
 def files_of(database: Path) -> list[Path]:
@@ -223,13 +220,9 @@ def files_of(database: Path) -> list[Path]:
 @contextmanager
 def private_connection(copy: Path) -> Iterator[apsw.Connection]:
     """Open a private copy, with its log merged into it; SQLite's errors become StorageError."""
-    connection = _open(copy, apsw.SQLITE_OPEN_READWRITE)
-    try:
-        with _storage_errors():
-            _merge_log(connection)
-            yield connection
-    finally:
-        connection.close(True)
+    with _connection(copy, apsw.SQLITE_OPEN_READWRITE) as connection:
+        _merge_log(connection)
+        yield connection
 
 
 def _merge_log(connection: apsw.Connection) -> None:
@@ -248,9 +241,8 @@ def _copy_through_sqlite(original: Path, copy: Path) -> bool:
     uri = f"file:{quote(os.fspath(original.absolute()))}?mode=ro&readonly_shm=1"
     try:
         with (
-            _storage_errors(),
-            closing(_open(uri, apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI)) as source,
-            closing(_open(copy, apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE)) as target,
+            _connection(uri, apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI) as source,
+            _connection(copy, apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE) as target,
             target.backup("main", source, "main") as backup,
         ):
             while not backup.done:
@@ -325,23 +317,17 @@ def _keep(database: Path) -> Path | None:
     return kept if present else None
 
 
-def _open(path: Path | str, flags: int) -> apsw.Connection:
-    with _storage_errors():
-        connection = apsw.Connection(str(path), flags)
-        connection.set_busy_timeout(BUSY_TIMEOUT_MS)
-        try:
-            opening.harden(connection)
-        except apsw.Error:
-            connection.close(True)
-            raise
-        return connection
-
-
 @contextmanager
-def _storage_errors() -> Iterator[None]:
-    """Raise StorageError with SQLite's message if SQLite fails."""
+def _connection(path: Path | str, flags: int) -> Iterator[apsw.Connection]:
+    """Yield a hardened connection; raise StorageError with SQLite's message if SQLite fails."""
     try:
-        yield
+        connection = apsw.Connection(str(path), flags)
+        try:
+            connection.set_busy_timeout(opening.BUSY_TIMEOUT_MS)
+            opening.harden(connection)
+            yield connection
+        finally:
+            connection.close(True)
     except apsw.Error as error:
         raise StorageError(f"{type(error).__name__}: {error}") from error
 

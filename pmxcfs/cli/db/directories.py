@@ -6,8 +6,7 @@ Extracted files get mode 0600 and directories 0700, since there are private keys
 import errno
 import os
 import stat
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator
 from pathlib import Path
 
 from pmxcfs.cli.output import printable
@@ -25,19 +24,11 @@ VIRTUAL_FILES = frozenset(
 VIRTUAL_LINKS = frozenset({b"local", b"lxc", b"openvz", b"qemu-server"})
 
 
-@dataclass(frozen=True, slots=True)
-class Import:
-    """An imported tree, and the names that were left out because the daemon provides them."""
-
-    tree: Tree
-    left_out: tuple[bytes, ...]
-
-
-def read_directory(source: Path, now_s: int) -> Import:
-    """Build a tree from a directory.
+def read_directory(source: Path, now_s: int) -> tuple[Tree, list[bytes]]:
+    """Build a tree from a directory; return it, and the names that the daemon provides itself.
 
     Everything gets the same time and writer 0. Names are taken in their order, so that equal
-    directories give equal trees. Virtual files in the top directory are left out.
+    directories give equal trees. The daemon's files in the top directory are left out.
 
     Raises:
         StorageError: some files cannot be in a tree; the message lists all of them.
@@ -49,15 +40,18 @@ def read_directory(source: Path, now_s: int) -> Import:
     faults: list[str] = []
     for place in _walk(source, faults):
         path = os.fsencode(place.relative_to(source))
-        if _is_virtual(path, place):
+        if path in (VIRTUAL_LINKS if place.is_symlink() else VIRTUAL_FILES):
             left_out.append(path)
-        else:
-            faults += _import(memdb, place, path, now_s)
+            continue
+        try:
+            _import(memdb, place, path, now_s)
+        except OSError as error:
+            faults.append(f"'{printable(path)}': {error.strerror}")
     if memdb.tree.content_size_bytes > CONTENT_BYTES_MAX:
         faults.append(f"all files together have more than {CONTENT_BYTES_MAX} bytes")
     if faults:
         raise StorageError(f"cannot import {source}:\n  " + "\n  ".join(faults))
-    return Import(memdb.tree, tuple(left_out))
+    return memdb.tree, left_out
 
 
 def _walk(directory: Path, faults: list[str]) -> Iterator[Path]:
@@ -73,35 +67,22 @@ def _walk(directory: Path, faults: list[str]) -> Iterator[Path]:
             yield from _walk(place, faults)
 
 
-def _is_virtual(path: bytes, place: Path) -> bool:
-    return path in (VIRTUAL_LINKS if place.is_symlink() else VIRTUAL_FILES)
-
-
-def _import(memdb: Memdb, place: Path, path: bytes, now_s: int) -> Iterator[str]:
-    """Import a file or directory, or yield why that is impossible."""
-    try:
-        operations = _operations_for(place, path)
-    except OSError as error:
-        yield f"'{printable(path)}': {error.strerror}"
-        return
-    for operation in operations:
-        outcome = memdb.apply(operation, LOCAL_NODE_ID, now_s, now_s)
-        if outcome.result < 0:
-            yield f"'{printable(path)}': {os.strerror(-outcome.result)}"
-            return
-
-
-def _operations_for(place: Path, path: bytes) -> Sequence[Operation]:
-    """Return the operations that create a file or directory; raise OSError for anything else."""
+def _import(memdb: Memdb, place: Path, path: bytes, now_s: int) -> None:
+    """Import a file or directory; raise OSError if that is impossible."""
     status = place.lstat()
+    operations: list[Operation]
     if stat.S_ISDIR(status.st_mode):
-        return [Mkdir(path)]
-    if not stat.S_ISREG(status.st_mode):
+        operations = [Mkdir(path)]
+    elif not stat.S_ISREG(status.st_mode):
         raise OSError(errno.EINVAL, "is neither a file nor a directory")
-    if status.st_size > FILE_SIZE_BYTES_MAX:
+    elif status.st_size > FILE_SIZE_BYTES_MAX:
         raise OSError(errno.EFBIG, f"has more than {FILE_SIZE_BYTES_MAX} bytes")
-    content = place.read_bytes()
-    return [Create(path), *([Write(path, 0, content)] if content else [])]
+    else:
+        content = place.read_bytes()
+        operations = [Create(path), Write(path, 0, content)] if content else [Create(path)]
+    for operation in operations:
+        if (result := memdb.apply(operation, LOCAL_NODE_ID, now_s, now_s).result) < 0:
+            raise OSError(-result, os.strerror(-result))
 
 
 DIRECTORY_MODE = 0o700

@@ -69,6 +69,18 @@ def items_beside(database: Path) -> list[Item]:
     return [judge.item_of(tuple(paths)) for paths in groups.values()]
 
 
+def item_called(name: str, items: list[Item]) -> Item:
+    """Return the item that somebody wants to remove, or raise StorageError."""
+    for item in items:
+        if Path(name) in (item.paths[0], Path(item.paths[0].name)):
+            if item.need in (Need.NEEDED, Need.FOREIGN):
+                raise StorageError(f"{name} is {item.need}, so nothing was removed. {item.purpose}")
+            return item
+        if any(Path(name) in (path, Path(path.name)) for path in item.paths):
+            raise StorageError(f"{name} belongs to {item.paths[0].name}, so nothing was removed")
+    raise StorageError(f"pmxcfs-db files does not list {name}, so nothing was removed")
+
+
 def remove(item: Item) -> None:
     """Remove an item. Its main file goes first, as it would be misread without the others."""
     for path in item.paths:

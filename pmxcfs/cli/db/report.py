@@ -38,9 +38,16 @@ class Difference:
     """A path that differs between two trees; a side is None if it lacks the path."""
 
     path: bytes
-    manner: Manner
     before: Entry | None
     after: Entry | None
+
+    @property
+    def manner(self) -> Manner:
+        """Return how the two sides differ."""
+        if self.before is None or self.after is None:
+            return Manner.ADDED if self.before is None else Manner.REMOVED
+        is_same = (self.before.type, self.before.data) == (self.after.type, self.after.data)
+        return Manner.METADATA if is_same else Manner.CHANGED
 
     @property
     def fields(self) -> tuple[str, ...]:
@@ -54,10 +61,10 @@ class Difference:
 
 def compare(first: Tree, second: Tree) -> Iterator[Difference]:
     """Yield the differences, ordered by path; the root's path is empty."""
-    before, after = _entries_by_path(first), _entries_by_path(second)
+    before, after = dict(_by_path(first)), dict(_by_path(second))
     for path in sorted(before.keys() | after.keys()):
-        difference = _difference(path, before.get(path), after.get(path))
-        if difference is not None:
+        difference = Difference(path, before.get(path), after.get(path))
+        if difference.fields or difference.manner is not Manner.METADATA:
             yield difference
 
 
@@ -189,19 +196,10 @@ def _lines(text: str) -> list[str]:
     return lines[:-1]
 
 
-def _entries_by_path(tree: Tree) -> dict[bytes, Entry]:
-    return {tree.path_of(entry.inode): entry for entry in tree.entries()}
-
-
-def _difference(path: bytes, before: Entry | None, after: Entry | None) -> Difference | None:
-    if before is None:
-        return Difference(path, Manner.ADDED, before, after)
-    if after is None:
-        return Difference(path, Manner.REMOVED, before, after)
-    difference = Difference(path, Manner.CHANGED, before, after)
-    if (before.type, before.data) != (after.type, after.data):
-        return difference
-    return Difference(path, Manner.METADATA, before, after) if difference.fields else None
+def _by_path(tree: Tree) -> list[tuple[bytes, Entry]]:
+    """Return all paths with their entries, each directory before its content."""
+    pairs = ((tree.path_of(entry.inode), entry) for entry in tree.entries())
+    return sorted(pairs, key=lambda pair: pair[0].split(b"/"))
 
 
 def _verdict(examination: Examination) -> str:
@@ -249,10 +247,6 @@ def _describe(misfit: Misfit) -> str:
     count = len(misfit.below)
     below = f", with {count} {'entry' if count == 1 else 'entries'} below it," if count else ""
     return f"inode {entry.inode} ('{printable(entry.name)}', {what}){below} {misfit.reason}"
-
-
-def _by_path(tree: Tree) -> list[tuple[bytes, Entry]]:
-    return sorted(_entries_by_path(tree).items(), key=lambda item: item[0].split(b"/"))
 
 
 def _names_of_nodes(tree: Tree) -> dict[int, str]:

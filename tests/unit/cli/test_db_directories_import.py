@@ -23,14 +23,14 @@ def paths_and_contents(tree):
 
 
 def test_everything_has_one_time_and_no_writer(source):
-    entries = list(read_directory(source, NOW_S).tree.entries())
+    entries = list(read_directory(source, NOW_S)[0].entries())
     assert {(entry.mtime, entry.writer) for entry in entries} == {(NOW_S, 0)}
 
 
 def test_versions_are_those_of_the_operations_in_the_order_of_the_names(tmp_path):
     for name in ("b", "a"):
         (tmp_path / name).write_text(name)
-    tree = read_directory(tmp_path, NOW_S).tree
+    tree = read_directory(tmp_path, NOW_S)[0]
     assert [(entry.name, entry.inode, entry.version) for entry in tree.entries()] == [
         (b"", 0, 5),
         (b"a", 2, 3),
@@ -44,10 +44,10 @@ def test_what_the_daemon_provides_is_left_out(source):
     (source / "local").symlink_to("nodes/n1")
     (source / "qemu-server").symlink_to("local/qemu-server")
     (source / "nodes" / ".version").write_text("an ordinary file down here")
-    imported = read_directory(source, NOW_S)
-    assert imported.left_out == (b".members", b".version", b"local", b"qemu-server")
-    assert imported.tree.find(b"nodes/.version")
-    assert imported.tree.find(b"lxc")
+    tree, left_out = read_directory(source, NOW_S)
+    assert left_out == [b".members", b".version", b"local", b"qemu-server"]
+    assert tree.find(b"nodes/.version")
+    assert tree.find(b"lxc")
 
 
 def test_all_that_cannot_be_imported_is_listed(source):
@@ -69,7 +69,7 @@ def test_all_that_cannot_be_imported_is_listed(source):
 
 def test_a_file_of_1_mib_fits(tmp_path):
     (tmp_path / "large").write_bytes(bytes(1024 * 1024))
-    assert len(read_directory(tmp_path, NOW_S).tree) == 2
+    assert len(read_directory(tmp_path, NOW_S)[0]) == 2
 
 
 def test_more_than_a_tree_can_hold_is_refused(source, monkeypatch):
