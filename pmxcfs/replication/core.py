@@ -8,8 +8,7 @@ Source: docs/protocol/replication.md, "Modes" and "Durability group".
 """
 
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from enum import IntEnum
 from errno import EBUSY
 from hashlib import blake2b
@@ -169,120 +168,39 @@ class Mode(IntEnum):
         return self > Mode.LEAVE
 
 
-def may_follow(current: Mode, new: Mode) -> bool:
-    """Return whether ``new`` replaces ``current``: a lesser error never replaces a greater one."""
-    if new == current:
-        return False
-    return not new.is_error or not current.is_error or new > current
-
-
-@dataclass(slots=True)
-class _Knowledge:
-    state: bytes = b""
-    is_synced: bool = False
-
-
 class GroupMembers:
-    """The members of a configuration, ordered by node id and process id.
+    """The members of a configuration, and what the synchronisation has found out about them.
 
     Attributes:
-        table: what is known of each member.
+        states: the states that they have sent. An empty one counts as missing.
+        synced: those that have the source's state.
         has_begun: whether somebody has started the synchronisation, so that states are due.
     """
 
     def __init__(self, members: Iterable[Member]) -> None:
-        self.table = {member: _Knowledge() for member in sorted(members)}
+        self.all = frozenset(members)
+        self.states: dict[Member, bytes] = {}
+        self.synced: frozenset[Member] = frozenset()
         self.has_begun = False
-
-    def __contains__(self, member: Member) -> bool:
-        return member in self.table
-
-    def __len__(self) -> int:
-        return len(self.table)
-
-    @property
-    def all(self) -> frozenset[Member]:
-        """All members of the group."""
-        return frozenset(self.table)
 
     @property
     def coordinator_id(self) -> NodeId | None:
         """The node that starts synchronisations and verifications; None in an empty group."""
-        return min((member.node_id for member in self.table), default=None)
+        return min((member.node_id for member in self.all), default=None)
 
     @property
     def awaiting(self) -> frozenset[Member]:
-        """The members whose state is missing. An empty state counts as missing."""
-        return frozenset(member for member, known in self.table.items() if not known.state)
-
-    @property
-    def states(self) -> Mapping[Member, bytes]:
-        """The received states, in the order of members."""
-        return {member: known.state for member, known in self.table.items() if known.state}
+        """The members whose state is missing."""
+        return self.all.difference(self.states)
 
     def add_state(self, sender: Member, state: bytes) -> None:
         """Store a member's state; raise ProtocolError for a stranger, or for a second state."""
-        known = self.table.get(sender)
-        if known is None:
+        if sender not in self.all:
             raise ProtocolError(f"state from {sender}, which is not a member")
-        if known.state:
+        if sender in self.states:
             raise ProtocolError(f"second state from {sender}")
-        known.state = state
-
-    def drop_states(self) -> None:
-        """Delete all states, because a synchronisation begins."""
-        self.has_begun = True
-        for known in self.table.values():
-            known.state = b""
-
-    def is_synced(self, member: Member) -> bool:
-        """Whether this member has the source's state."""
-        known = self.table.get(member)
-        return known is not None and known.is_synced
-
-    def mark_synced(self, synced: Iterable[Member]) -> None:
-        """Set which members have the source's state; all others do not."""
-        agreeing = frozenset(synced)
-        for member, known in self.table.items():
-            known.is_synced = member in agreeing
-
-
-class Outgoing:
-    """Adds the headers to outgoing messages.
-
-    Application messages and our own epochs are each counted from 1 for the life of the process,
-    also across rejoins.
-
-    Attributes:
-        message_count: the number of the last application message.
-        repeated: the counts of messages that were sent once more and have not come back since.
-    """
-
-    def __init__(self, protocol_version: int) -> None:
-        self._protocol_version = protocol_version
-        self.message_count = 0
-        self._epoch_count = 0
-        self.repeated: set[int] = set()
-        self.epoch: Epoch | None = None
-
-    def open_epoch(self, me: Member, now_s: int) -> None:
-        """Start an epoch of our own, as every configuration change does."""
-        self._epoch_count += 1
-        self.epoch = Epoch(self._epoch_count, now_s & 0xFFFFFFFF, me)
-
-    def reset(self) -> None:
-        """Clear what belongs to the connection; the counts go on."""
-        self.epoch = None
-        self.repeated.clear()
-
-    def state_message(self, kind: MessageType, payload: bytes, now_s: int) -> bytes:
-        """Return a state message of the current epoch."""
-        assert self.epoch is not None, "a configuration change came first"
-        return StateHeader(kind, self._protocol_version, now_s, self.epoch).encode() + payload
-
-    def repeat(self, count: int) -> None:
-        """Note that message ``count``, which was delivered before, is sent again."""
-        self.repeated.add(count)
+        if state:
+            self.states[sender] = state
 
 
 class PendingCallers:
@@ -304,13 +222,7 @@ class PendingCallers:
         """The count of the first message that a caller waits for; None if there is none."""
         return next(iter(self.ticket_of), None)
 
-    def add(self, count: int, ticket: Ticket) -> None:
-        """Let ``ticket`` wait for message ``count``, which is higher than all before."""
-        self.ticket_of[count] = ticket
-
-    def settle(
-        self, count: int, result: int, repeated: Collection[int] = frozenset()
-    ) -> list[Answer]:
+    def settle(self, count: int, result: int, repeated: Collection[int]) -> list[Answer]:
         """Answer the caller of message ``count``, and all who have waited for an earlier one.
 
         Callers of ``repeated`` messages keep waiting, because those are still to come.
@@ -330,20 +242,25 @@ class PendingCallers:
         ticket = self.ticket_of.pop(count, None)
         return [] if ticket is None else [Answer(ticket, -EBUSY)]
 
-    def fail_all(self) -> list[Answer]:
+    def fail_all(self, errno: int) -> list[Answer]:
         """Answer all callers, since their messages are lost."""
         lost, self.ticket_of = self.ticket_of, {}
-        return [Answer(ticket, -EBUSY) for ticket in lost.values()]
+        return [Answer(ticket, -errno) for ticket in lost.values()]
 
 
 class Core:
     """The state of this member, which all parts of the machine share.
+
+    Our own messages and epochs are each counted from 1 for the life of the process, also across
+    rejoins.
 
     Attributes:
         members: empty before the first configuration change.
         source: the member whose state all others copied in the last synchronisation.
         agreement: identifies that synchronisation and state.
         steps: how many events of the protocol were processed.
+        epoch: the current one; None before the first configuration change.
+        repeated: the counts of our messages that were sent again and have not come back since.
         effects: what the current step has to return.
     """
 
@@ -360,24 +277,32 @@ class Core:
         self.agreement = b""
         self.steps = 0
         self.chain = chain
-        self.outgoing = Outgoing(protocol_version)
+        self.epoch: Epoch | None = None
+        self.repeated: set[int] = set()
         self.callers = PendingCallers()
         self.effects: list[Effect] = []
+        self._message_count = 0
+        self._epoch_count = 0
 
     @property
     def is_coordinator(self) -> bool:
         """Whether this node starts synchronisations and verifications."""
         return self.me is not None and self.me.node_id == self.members.coordinator_id
 
-    def abandon(self, mode: Mode, reason: str) -> None:
+    def open_epoch(self, me: Member, now_s: int) -> None:
+        """Start an epoch of our own, as every configuration change does."""
+        self._epoch_count += 1
+        self.epoch = Epoch(self._epoch_count, now_s & 0xFFFFFFFF, me)
+
+    def abandon(self, mode: Mode, reason: str, errno: int = EBUSY) -> None:
         """Enter an error mode, unless in a worse one: answer all callers, and leave the group."""
-        if not may_follow(self.mode, mode):
+        if mode <= self.mode:
             return
         self.log.warning("leaving the group", mode=mode.name, reason=reason)
         self.mode = mode
         self.chain.end()
         self.application.drop_sync()
-        self.effects += self.callers.fail_all()
+        self.effects += self.callers.fail_all(errno)
         self.effects.append(LeaveGroup(for_good=mode.is_final))
 
     def become_synced(self, effects: Sequence[Effect], now_s: int) -> None:
@@ -386,7 +311,7 @@ class Core:
         self.mode = Mode.SYNCED
         self.perform(effects, now_s)
         if not was_synced:
-            self.log.info("in sync with the group", members=len(self.members))
+            self.log.info("in sync with the group", members=len(self.members.all))
             self.perform(self.application.on_synced(now_s), now_s)
 
     def perform(self, effects: Iterable[Effect], now_s: int) -> None:
@@ -407,7 +332,7 @@ class Core:
         Call it only if ``Machine.may_send``, or members could apply it in different orders. Whoever
         waits with ``ticket`` is answered when the message has come back, or is lost.
         """
-        self.outgoing.message_count = count = self.outgoing.message_count + 1
+        self._message_count = count = self._message_count + 1
         if ticket is not None:
             self.callers.ticket_of[count] = ticket
         header = encode_normal(subtype, self.protocol_version, now_s, count)
@@ -415,20 +340,16 @@ class Core:
 
     def multicast(self, kind: MessageType, payload: bytes, now_s: int) -> None:
         """Multicast a state message."""
-        self.effects.append(Multicast(self.outgoing.state_message(kind, payload, now_s)))
+        self.effects.append(Multicast(self._state_header(kind, now_s) + payload))
 
     def multicast_all(self, kind: MessageType, payloads: Iterable[bytes], now_s: int) -> None:
         """Multicast state messages that are created when they are sent, all in this epoch."""
-        header = self.outgoing.state_message(kind, b"", now_s)
+        header = self._state_header(kind, now_s)
         self.effects.append(MulticastAll(_with_header(header, payloads)))
 
-    def reset(self) -> None:
-        """Clear all that belongs to the connection, and answer all callers."""
-        self.effects += self.callers.fail_all()
-        self.members = GroupMembers(())
-        self.chain.end()
-        self.outgoing.reset()
-        self.application.drop_sync()
+    def _state_header(self, kind: MessageType, now_s: int) -> bytes:
+        assert self.epoch is not None, "a configuration change came first"
+        return StateHeader(kind, self.protocol_version, now_s, self.epoch).encode()
 
 
 def _with_header(header: bytes, payloads: Iterable[bytes]) -> Iterator[bytes]:

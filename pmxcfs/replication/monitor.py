@@ -23,7 +23,6 @@ from pmxcfs.ids import Member, NodeId, value
 from pmxcfs.log import get_logger
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.events import (
-    Answer,
     ConfigurationChange,
     Connected,
     Delivered,
@@ -433,18 +432,17 @@ class Monitor:
 
     def _look(self, passed_s: float) -> None:
         machine = self._machine
-        self._stale.pass_time(passed_s, machine.me)
+        self._stale.pass_time(passed_s, machine.core.me)
         wait = machine.waits_for
         is_late = self._stalls.observe(wait, passed_s, self._names.get)
         if is_late and wait is not None and wait.kind is WaitKind.OWN_MESSAGE:
-            effects = machine.leave("a message of ours does not come back")
-            self._effects += [_with_outcome_unknown(effect) for effect in effects]
+            self._effects += machine.leave("a message of ours does not come back", EIO)
         if wait is not None and wait.kind in _SILENCES:
             self._rejoin_once(wait)
         elif machine.mode is Mode.SYNCED:
             self._has_rejoined = False
         is_waiting = machine.mode is Mode.START_SYNC  # afterwards all have sent their state
-        if is_waiting and any(member in self._stale for member in machine.members):
+        if is_waiting and any(member in self._stale for member in machine.core.members.all):
             self._effects += machine.leave("a member of the group does not exist")
 
     def _rejoin_once(self, wait: Wait) -> None:
@@ -455,8 +453,8 @@ class Monitor:
         if self._has_rejoined or self._stalls.waited_s(wait) < UNHEARD_S_MAX:
             return
         self._has_rejoined = True
-        effects = self._machine.leave("members are silent, and may not know that we are here")
-        self._effects += [_with_outcome_unknown(effect) for effect in effects]
+        reason = "members are silent, and may not know that we are here"
+        self._effects += self._machine.leave(reason, EIO)
 
     def _without_stale(self, event: GroupEvent) -> GroupEvent:
         """Return an event without stale members."""
@@ -469,8 +467,3 @@ class Monitor:
             members = self._stale.live_members(event.members)
             return ConfigurationChange(members, event.left, event.joined)
         return event
-
-
-def _with_outcome_unknown(effect: Effect) -> Effect:
-    """Turn an answer into EIO, since others may have applied the change. Keep other effects."""
-    return Answer(effect.ticket, -EIO) if isinstance(effect, Answer) else effect

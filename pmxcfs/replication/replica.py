@@ -155,12 +155,12 @@ class Replica:
     @property
     def members(self) -> tuple[Member, ...]:
         """The current members of the group, in order."""
-        return tuple(sorted(self._machine.members))
+        return tuple(sorted(self._core.members.all))
 
     @property
     def awaiting(self) -> frozenset[Member]:
         """The members whose state is missing in the current synchronisation."""
-        return self._machine.awaiting
+        return self._core.members.awaiting if self.mode is Mode.START_SYNC else frozenset()
 
     @property
     def held(self) -> int:
@@ -272,12 +272,8 @@ class Replica:
         Callers that wait for a message of ours get EIO, since its outcome is unknown.
         """
         self.application.disk = DiskState.REFUSING
-        effects = [] if self.is_standalone else self._machine.leave()
-        unknown = [
-            Answer(effect.ticket, -EIO) if isinstance(effect, Answer) else effect
-            for effect in effects
-        ]
-        return self._finish(unknown, now_s)
+        effects = [] if self.is_standalone else self._machine.leave("asked to leave", EIO)
+        return self._finish(effects, now_s)
 
     def on_disk_writable(self, now_s: int) -> list[Effect]:
         """Accept changes again."""

@@ -13,7 +13,7 @@ Source: docs/protocol/replication.md, "Modes" and "Synchronisation".
 
 from bisect import insort_right
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from errno import EPERM
 from functools import cmp_to_key
 from hashlib import sha256
@@ -23,7 +23,7 @@ from pmxcfs.ids import Member, value
 from pmxcfs.replication import wire
 from pmxcfs.replication.core import Core, Mode
 from pmxcfs.replication.events import Comparison, ConfigurationChange, Multicast
-from pmxcfs.replication.wire import Epoch, MessageType, StateHeader
+from pmxcfs.replication.wire import Epoch, MessageType
 from pmxcfs.tree.index import Index
 
 
@@ -38,36 +38,6 @@ class HeldMessage:
     data: bytes
 
 
-class CountQueue:
-    """Messages ordered by count alone, regardless of the sender; equal counts in order of arrival.
-
-    Counts are compared by the sign of their difference in 32 bits. That is the C daemon's order,
-    and all members must use the same.
-    """
-
-    def __init__(self) -> None:
-        self._messages: list[HeldMessage] = []
-
-    def __len__(self) -> int:
-        return len(self._messages)
-
-    def __iter__(self) -> Iterator[HeldMessage]:
-        return iter(self._messages)
-
-    def insert(self, message: HeldMessage) -> None:
-        """Insert a message."""
-        insort_right(self._messages, message, key=_BY_COUNT)
-
-    def take_all(self) -> list[HeldMessage]:
-        """Remove and return all messages, in order."""
-        messages, self._messages = self._messages, []
-        return messages
-
-    def put_back(self, messages: Iterable[HeldMessage]) -> None:
-        """Put unused messages back; ``messages`` are still in order."""
-        self._messages = list(messages)
-
-
 def _difference(one: int, other: int) -> int:
     """Return the difference in 32 bits, by whose sign the C daemon compares."""
     difference = (one - other) & 0xFFFFFFFF
@@ -75,6 +45,7 @@ def _difference(one: int, other: int) -> int:
 
 
 def _by_count(one: HeldMessage, other: HeldMessage) -> int:
+    """Order messages by count alone, regardless of the sender, as the C daemon does."""
     return _difference(one.count, other.count)
 
 
@@ -92,12 +63,13 @@ class Deliveries:
 
     While we are updated, members in sync go on and apply each other's messages. We apply these
     right after the updates, in the order in which they came. All other messages are held until
-    their sender and we have the same state.
+    their sender and we have the same state. All members must apply those in the same order: by
+    their counts, and with equal counts in the order of arrival.
     """
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._held = CountQueue()
+        self._held: list[HeldMessage] = []
         self._following: deque[HeldMessage] = deque()
         self._size_bytes = 0
         self._uncertain: set[int] = set()
@@ -121,14 +93,13 @@ class Deliveries:
             )
         except ProtocolError:
             if is_own:
-                core.effects += core.callers.settle(count, -EPERM, core.outgoing.repeated)
+                core.effects += core.callers.settle(count, -EPERM, core.repeated)
             raise
-        if core.chain.is_wanted:
-            core.chain.note(sender, count)
+        core.chain.note(sender, count)
         if effects:
             core.perform(effects, now_s)
         if is_own:
-            core.effects += core.callers.settle(count, result, core.outgoing.repeated)
+            core.effects += core.callers.settle(count, result, core.repeated)
 
     def apply_held(self, message: HeldMessage, now_s: int) -> None:
         """Apply a message that was held back."""
@@ -137,23 +108,21 @@ class Deliveries:
         )
 
     def hold(self, message: HeldMessage) -> None:
-        """Hold back a message until its sender is in sync with us.
+        """Hold back a message until its sender and we have the same state.
 
         Raises:
             ProtocolError: the sender is not a member, or too much is held already.
         """
-        if message.sender not in self._core.members:
+        members = self._core.members
+        if message.sender not in members.all:
             raise ProtocolError(f"message from {message.sender}, which is not a member")
-        self._make_room(message)
-        self._held.insert(message)
-
-    def hold_or_follow(self, message: HeldMessage) -> None:
-        """Hold back a message while the source updates us; raise the same error as ``hold``."""
-        if self._core.members.is_synced(message.sender):
-            self._make_room(message)
+        self._size_bytes += _size_bytes(message)
+        if self._size_bytes > HELD_BYTES_MAX:
+            raise ProtocolError(f"a synchronisation holds back {self._size_bytes} bytes")
+        if self._core.mode is Mode.UPDATE and message.sender in members.synced:
             self._following.append(message)
         else:
-            self.hold(message)
+            insort_right(self._held, message, key=_BY_COUNT)
 
     def deliver_held(self, now_s: int) -> None:
         """Apply the messages of synced members, or move them behind the updates; keep the rest.
@@ -163,16 +132,16 @@ class Deliveries:
         """
         members = self._core.members
         kept = []
-        for message in self._held.take_all():
-            if message.sender not in members:
+        for message in self._take_held():
+            if message.sender not in members.all:
                 self._core.log.info("dropped a message of a former member", sender=message.sender)
-            elif not members.is_synced(message.sender):
+            elif message.sender not in members.synced:
                 kept.append(message)
             elif self._core.mode is Mode.SYNCED:
                 self.apply_held(message, now_s)
             else:
                 self._following.append(message)
-        self._held.put_back(kept)
+        self._held = kept
         self._size_bytes = sum(map(_size_bytes, (*kept, *self._following)))
 
     def deliver_following(self, now_s: int) -> None:
@@ -199,7 +168,7 @@ class Deliveries:
         Uncertain ones are not sent again, and count as lost: a new member's tree may have them
         already, and no change may be applied twice.
         """
-        for message in self._held.take_all():
+        for message in self._take_held():
             self._size_bytes -= _size_bytes(message)
             if message.sender == self._core.me:
                 self._send_again(message)
@@ -207,7 +176,7 @@ class Deliveries:
 
     def clear(self) -> None:
         """Drop all messages."""
-        self._held.take_all()
+        self._held.clear()
         self._following.clear()
         self._uncertain.clear()
         self._size_bytes = 0
@@ -218,13 +187,12 @@ class Deliveries:
             core.log.warning("not sending a message again: a former member may have applied it")
             core.effects += core.callers.fail(message.count)
         else:
-            core.outgoing.repeat(message.count)
+            core.repeated.add(message.count)
             core.effects.append(Multicast(message.data))
 
-    def _make_room(self, message: HeldMessage) -> None:
-        self._size_bytes += _size_bytes(message)
-        if self._size_bytes > HELD_BYTES_MAX:
-            raise ProtocolError(f"a synchronisation holds back {self._size_bytes} bytes")
+    def _take_held(self) -> list[HeldMessage]:
+        held, self._held = self._held, []
+        return held
 
 
 def _size_bytes(message: HeldMessage) -> int:
@@ -245,86 +213,69 @@ class Synchronisation:
     def begin(self, change: ConfigurationChange, now_s: int) -> None:
         """Start a synchronisation with the members of a new configuration."""
         core = self._core
-        if len(core.members) > 1:
-            self._begin_with_others(change, now_s)
+        if len(core.members.all) > 1:
+            if change.joined:
+                self._deliveries.send_own_again()
+            core.mode = Mode.START_SYNC
+            core.log.info("synchronising", members=sorted(core.members.all))
+            if core.is_coordinator:
+                core.multicast(MessageType.SYNC_START, b"", now_s)
         else:
             core.chain.begin(_name_of_epoch(core), is_replaced=False)
             core.become_synced((), now_s)
-            core.members.mark_synced(core.members.all)
+            core.members.synced = core.members.all
             self._deliveries.deliver_held(now_s)
 
-    def answer_sync_start(
-        self, sender: Member, header: StateHeader, payload: bytes, now_s: int
-    ) -> None:
+    def answer_sync_start(self, sender: Member, epoch: Epoch, now_s: int) -> None:
         """Adopt the epoch of a SYNC_START, and send our state in it."""
         core = self._core
         if sender.node_id != core.members.coordinator_id:
             core.log.warning(
                 "a synchronisation was not started by the node with the lowest id", sender=sender
             )
-        core.outgoing.epoch = header.epoch
-        core.members.drop_states()
+        core.epoch = epoch
+        core.members.has_begun = True
+        core.members.states.clear()
         state = core.application.state()
         if not state:
             raise ProtocolError("we have no state to send")
         core.multicast(MessageType.STATE, state, now_s)
 
-    def gather_state(self, sender: Member, header: StateHeader, payload: bytes, now_s: int) -> None:
-        """Store a member's state; after the last one, compare them."""
-        core = self._core
-        core.members.add_state(sender, payload)
-        if core.members.awaiting:
+    def gather_state(self, sender: Member, state: bytes, now_s: int) -> None:
+        """Store a member's state; after the last one, compare them, and send any updates."""
+        core, members = self._core, self._core.members
+        members.add_state(sender, state)
+        if members.awaiting:
             return
-        comparison = core.application.compare_states(core.members.states)
-        core.members.mark_synced(comparison.synced)
-        core.source = comparison.source
-        core.agreement = _name_of_epoch(core) + _digest_of(comparison.source, core.members.states)
-        self._log_comparison(comparison)
-        self._send_updates(comparison, now_s)
+        comparison = core.application.compare_states(dict(sorted(members.states.items())))
+        members.synced, core.source = comparison.synced, comparison.source
+        core.agreement = _name_of_epoch(core)
+        if comparison.source is not None:
+            core.agreement += sha256(members.states[comparison.source]).digest()
+        behind = sorted(members.all - members.synced)
+        core.log.debug("received all states", leader=comparison.source, behind=behind)
+        if comparison.updates is not None:
+            core.multicast_all(MessageType.UPDATE, comparison.updates, now_s)
+            core.multicast(MessageType.UPDATE_COMPLETE, b"", now_s)
         self._follow_comparison(comparison, now_s)
 
-    def collect_update(
-        self, sender: Member, header: StateHeader, payload: bytes, now_s: int
-    ) -> None:
-        """Store an update."""
-        self._core.application.collect_update(payload)
-
-    def commit(self, sender: Member, header: StateHeader, payload: bytes, now_s: int) -> None:
+    def commit(self, now_s: int) -> None:
         """Adopt the source's state, then apply the messages sent meanwhile."""
         core = self._core
         effects = core.application.commit(now_s)
-        core.members.mark_synced(core.members.all)
+        core.members.synced = core.members.all
         core.chain.begin(core.agreement, is_replaced=True)
         core.become_synced([*effects, *core.application.on_agreed(now_s)], now_s)
         self._deliveries.deliver_following(now_s)
         self._deliveries.deliver_held(now_s)
         core.application.drop_sync()
 
-    def release(self, sender: Member, header: StateHeader, payload: bytes, now_s: int) -> None:
+    def release(self, now_s: int) -> None:
         """Apply the messages of members that are in sync from now on."""
         core = self._core
-        core.members.mark_synced(core.members.all)
+        core.members.synced = core.members.all
         core.perform(core.application.on_agreed(now_s), now_s)
         self._deliveries.deliver_held(now_s)
-
-    def _begin_with_others(self, change: ConfigurationChange, now_s: int) -> None:
-        core = self._core
-        if change.joined:
-            self._deliveries.send_own_again()
-        core.mode = Mode.START_SYNC
-        core.log.info("synchronising", members=sorted(core.members.all))
-        if core.is_coordinator:
-            core.multicast(MessageType.SYNC_START, b"", now_s)
-
-    def _log_comparison(self, comparison: Comparison) -> None:
-        behind = sorted(self._core.members.all - comparison.synced)
-        self._core.log.debug("received all states", leader=comparison.source, behind=behind)
-
-    def _send_updates(self, comparison: Comparison, now_s: int) -> None:
-        if comparison.updates is None:
-            return
-        self._core.multicast_all(MessageType.UPDATE, comparison.updates, now_s)
-        self._core.multicast(MessageType.UPDATE_COMPLETE, b"", now_s)
 
     def _follow_comparison(self, comparison: Comparison, now_s: int) -> None:
         core = self._core
@@ -339,13 +290,8 @@ class Synchronisation:
 
 
 def _name_of_epoch(core: Core) -> bytes:
-    assert core.outgoing.epoch is not None, "a configuration change came first"
-    return core.outgoing.epoch.encode()
-
-
-def _digest_of(source: Member | None, states: Mapping[Member, bytes]) -> bytes:
-    """Return the digest of the agreed state; empty if there is no source."""
-    return b"" if source is None else sha256(states[source]).digest()
+    assert core.epoch is not None, "a configuration change came first"
+    return core.epoch.encode()
 
 
 class Verification:
@@ -375,9 +321,7 @@ class Verification:
         self._last_id = self._request_count
         self._epoch = None
 
-    def take_checksum(
-        self, sender: Member, header: StateHeader, payload: bytes, now_s: int
-    ) -> None:
+    def take_checksum(self, sender: Member, epoch: Epoch, payload: bytes, now_s: int) -> None:
         """Compute our checksum for a request, and send it if the request is ours.
 
         Raises:
@@ -387,21 +331,19 @@ class Verification:
         checksum = self._core.application.checksum()
         if checksum is None:
             return
-        self._last_id, self._epoch, self._checksum = request_id, header.epoch, checksum
+        self._last_id, self._epoch, self._checksum = request_id, epoch, checksum
         if sender == self._core.me:
             answer = wire.encode_verify(request_id, checksum)
             self._core.multicast(MessageType.VERIFY, answer, now_s)
 
-    def compare_checksum(
-        self, sender: Member, header: StateHeader, payload: bytes, now_s: int
-    ) -> None:
+    def compare_checksum(self, sender: Member, epoch: Epoch, payload: bytes) -> None:
         """Compare our checksum with that of the requesting member.
 
         Raises:
             ProtocolError: the checksums differ, or the message is malformed.
         """
         request_id, checksum = wire.decode_verify(payload)
-        if (request_id, header.epoch) != (self._last_id, self._epoch):
+        if (request_id, epoch) != (self._last_id, self._epoch):
             self._core.log.info("skipped an outdated verification", request_id=request_id)
         elif checksum != self._checksum:
             raise ProtocolError(f"our checksum differs from that of {sender}")

@@ -68,30 +68,6 @@ class Epoch:
 
 
 @value(frozen=True, slots=True)
-class BaseHeader:
-    """The fields that all headers have. ``type`` may be unknown."""
-
-    type: int
-    subtype: int
-    protocol_version: int
-    time_s: int
-
-
-@value(frozen=True, slots=True)
-class NormalHeader:
-    """The header of an application message; ``count`` numbers its sender's messages from 1."""
-
-    subtype: int
-    protocol_version: int
-    time_s: int
-    count: int
-
-    def encode(self) -> bytes:
-        """Return the encoded header (24 bytes)."""
-        return encode_normal(self.subtype, self.protocol_version, self.time_s, self.count)
-
-
-@value(frozen=True, slots=True)
 class StateHeader:
     """The header of a state message. ``type`` may be unknown."""
 
@@ -114,7 +90,7 @@ def is_normal(data: bytes) -> bool:
 
 
 def encode_normal(subtype: int, protocol_version: int, time_s: int, count: int) -> bytes:
-    """Encode the header of an application message; see ``NormalHeader``."""
+    """Encode the header of an application message; ``count`` numbers its sender's messages."""
     return _NORMAL.pack(0, subtype, protocol_version, time_s & _U32_MAX, count)
 
 
@@ -149,19 +125,6 @@ def header_of(data: bytes) -> tuple[int, int, int, int, int]:
         return _NORMAL.unpack_from(data)
     _require(len(data) >= _BASE_BYTES, data, "base header")
     return *_BASE.unpack_from(data), -1
-
-
-def decode_base(data: bytes) -> BaseHeader:
-    """Decode the first 16 bytes of any message."""
-    _require(len(data) >= _BASE_BYTES, data, "base header")
-    return BaseHeader(*_BASE.unpack_from(data))
-
-
-def decode_normal(data: bytes) -> tuple[NormalHeader, bytes]:
-    """Decode a NORMAL message; return its header (24 bytes) and its payload."""
-    _require(len(data) >= NORMAL_BYTES, data, "header of a normal message")
-    _, subtype, version, time_s, count = _NORMAL.unpack_from(data)
-    return NormalHeader(subtype, version, time_s, count), data[NORMAL_BYTES:]
 
 
 def decode_state(data: bytes) -> tuple[StateHeader, bytes]:

@@ -25,7 +25,7 @@ from pmxcfs.replication.events import (
     Ticket,
 )
 from pmxcfs.replication.replica import QuorumChanged, Replica, VerifyDue
-from pmxcfs.replication.wire import MessageType, decode_base, decode_normal, decode_state
+from pmxcfs.replication.wire import MessageType, decode_state
 from pmxcfs.tree.index import Index
 from pmxcfs.tree.operations import (
     Create,
@@ -35,6 +35,7 @@ from pmxcfs.tree.operations import (
     decode_operation,
 )
 from pmxcfs.tree.state import Memdb
+from tests.headers import decode_base, decode_normal
 
 RecordedEvent = dict[str, Any]
 

@@ -16,7 +16,7 @@ from pmxcfs.replication.core import Mode
 from pmxcfs.replication.events import Connected, Delivered, Disconnected, Multicast
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.status_group import RecordMetrics, StatusNode
-from pmxcfs.replication.wire import MessageType, decode_base, decode_normal, decode_state
+from pmxcfs.replication.wire import MessageType, decode_state
 from pmxcfs.status.cluster_log import decode_ring
 from pmxcfs.status.log_entry import decode_entry
 from pmxcfs.status.state import IP_KEY, ClusterStatus
@@ -24,6 +24,7 @@ from pmxcfs.status.values import KEY_FIELD_BYTES, StatusSubtype, decode_update
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.golden.reliving import SENT_WELL, RecordedEvent, configuration_change
+from tests.headers import decode_base, decode_normal
 
 
 @dataclass(frozen=True)

@@ -17,12 +17,13 @@ from pmxcfs.ipc.protocol import Client, RequestId
 from pmxcfs.node import virtual_files
 from pmxcfs.node.driver import Wiring
 from pmxcfs.node.status_driver import StatusDriver
-from pmxcfs.replication.wire import MessageType, decode_base, decode_normal
+from pmxcfs.replication.wire import MessageType
 from pmxcfs.status.log_entry import decode_entry
 from pmxcfs.status.values import StatusSubtype
 from tests.golden import status_lives, tree_lives
 from tests.golden.reliving import Process
 from tests.golden.reliving_status import StatusProcess
+from tests.headers import decode_base, decode_normal
 
 VECTORS = Path(__file__).parent / "vectors"
 

@@ -15,8 +15,16 @@ from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication import wire
 from pmxcfs.replication.core import Mode
-from pmxcfs.replication.events import Answer, LeaveGroup, Multicast
-from pmxcfs.replication.wire import Epoch, NormalHeader, StateHeader
+from pmxcfs.replication.events import (
+    Answer,
+    Connected,
+    Disconnected,
+    LeaveGroup,
+    Multicast,
+    SendFailed,
+)
+from pmxcfs.replication.wire import Epoch, StateHeader
+from tests.headers import NormalHeader, decode_base, decode_normal
 from tests.unit.replication.stage import (
     EPOCH,
     HIGH,
@@ -85,7 +93,7 @@ def test_whatever_is_heard_ends_in_a_defined_mode(mode, heard):
 def test_whatever_could_not_be_sent_ends_in_a_defined_mode(mode, data):
     stage = stage_in(mode)
 
-    stage.machine.on_send_failed(data)
+    stage.step(SendFailed(data))
 
     assert stage.mode in (mode, Mode.LEAVE)
 
@@ -93,8 +101,7 @@ def test_whatever_could_not_be_sent_ends_in_a_defined_mode(mode, data):
 @given(st.binary(max_size=80))
 def test_junk_raises_protocol_error_and_nothing_else(data):
     decoders = (
-        wire.decode_base,
-        wire.decode_normal,
+        wire.header_of,
         wire.decode_state,
         wire.decode_verify,
         wire.decode_verify_request,
@@ -108,7 +115,7 @@ def test_junk_raises_protocol_error_and_nothing_else(data):
 
 @given(st.builds(NormalHeader, u16, u32, u32, u64), payloads)
 def test_normal_headers_round_trip(header, payload):
-    assert wire.decode_normal(header.encode() + payload) == (header, payload)
+    assert decode_normal(header.encode() + payload) == (header, payload)
 
 
 @given(st.builds(StateHeader, u16, u32, u32, epochs), payloads)
@@ -130,7 +137,7 @@ class Callers(RuleBasedStateMachine):
         """Note the answers; what we multicast of our own protocol is as good as lost."""
         self.answered += [effect.ticket for effect in effects if isinstance(effect, Answer)]
         for effect in effects:
-            if isinstance(effect, Multicast) and wire.decode_base(effect.data).type == 0:
+            if isinstance(effect, Multicast) and decode_base(effect.data).type == 0:
                 self.under_way.append(effect.data)
 
     @initialize()
@@ -155,7 +162,7 @@ class Callers(RuleBasedStateMachine):
     @precondition(lambda self: self.under_way)
     @rule()
     def fail_to_send(self):
-        self.take(self.stage.machine.on_send_failed(self.under_way.pop()))
+        self.take(self.stage.step(SendFailed(self.under_way.pop())))
 
     @rule(sender=senders, data=normal_messages | protocol_messages)
     def hear(self, sender, data):
@@ -177,13 +184,14 @@ class Callers(RuleBasedStateMachine):
         for member in (LOW, ME, HIGH):
             self.take(self.stage.hears(member, protocol(wire.MessageType.STATE, b"s")))
 
-    @rule(end=st.sampled_from(["leave", "disconnect"]))
-    def go(self, end):
-        self.take(getattr(self.stage.machine, end)())
+    @rule(is_asked=st.booleans())
+    def go(self, is_asked):
+        stage = self.stage
+        self.take(stage.machine.leave("asked to leave") if is_asked else stage.step(Disconnected()))
 
     @rule()
     def come_again(self):
-        self.take(self.stage.machine.connect(ME))
+        self.take(self.stage.step(Connected(ME)))
 
     @rule()
     def verify(self):
@@ -195,11 +203,11 @@ class Callers(RuleBasedStateMachine):
 
     @invariant()
     def nobody_waits_once_we_are_gone(self):
-        if self.stage.mode.is_error or self.stage.machine.me is None:
+        if self.stage.mode.is_error or self.stage.machine.core.me is None:
             assert len(self.answered) == self.next_ticket - 1
 
     def teardown(self):
-        self.take(self.stage.machine.disconnect())
+        self.take(self.stage.step(Disconnected()))
         assert sorted(self.answered) == list(range(1, self.next_ticket))
 
 

@@ -7,7 +7,7 @@ from pmxcfs.replication.core import GroupMembers, Mode, PendingCallers
 from pmxcfs.replication.events import Answer, Multicast
 from pmxcfs.replication.machine import Machine
 from pmxcfs.replication.replica import Replica
-from pmxcfs.replication.sync import CountQueue, Deliveries, Synchronisation
+from pmxcfs.replication.sync import Deliveries, Synchronisation
 from pmxcfs.replication.tree_group import TreeApplication
 from pmxcfs.tree.index import Index
 from tests.sim.checkers.agreement import EqualAfterSettling
@@ -71,7 +71,7 @@ def send_before_in_sync(patch):
 
     def admit(self, ticket, operation, now_s):
         refusal = self.refusal
-        if refusal is not None or self._machine.me is None:
+        if refusal is not None or self._core.me is None:
             return [Answer(ticket, -(refusal or 16))]
         return self._send(operation, now_s, ticket)
 
@@ -80,9 +80,7 @@ def send_before_in_sync(patch):
 
 def keep_what_was_sent_again(patch):
     def send_and_keep(self):
-        messages = self._held.take_all()
-        self._held.put_back(messages)
-        for message in messages:
+        for message in self._held:
             if message.sender == self._core.me:
                 self._core.effects.append(Multicast(message.data))
 
@@ -90,7 +88,7 @@ def keep_what_was_sent_again(patch):
 
 
 def forget_callers_when_disconnected(patch):
-    patch.setattr(PendingCallers, "fail_all", lambda self: [])
+    patch.setattr(PendingCallers, "fail_all", lambda self, errno: [])
 
 
 def never_finish_a_synchronisation(patch):
@@ -121,8 +119,8 @@ def ignore_a_member(patch):
         return replace(comparison, synced=comparison.synced | {max(states.keys() | self._members)})
 
     def awaiting(self):
-        missing = frozenset(member for member, known in self.table.items() if not known.state)
-        return missing - {max(self.table)} if len(self.table) > 2 else missing
+        missing = self.all.difference(self.states)
+        return missing - {max(self.all)} if len(self.all) > 2 else missing
 
     patch.setattr(GroupMembers, "awaiting", property(awaiting))
     patch.setattr(TreeApplication, "compare_states", compare_the_others)
@@ -130,8 +128,8 @@ def ignore_a_member(patch):
 
 def send_again_out_of_order(patch):
     """And hold in the order in which it comes, which would hide it otherwise."""
-    take_all = CountQueue.take_all
-    patch.setattr(CountQueue, "take_all", lambda self: take_all(self)[::-1])
+    take_held = Deliveries._take_held
+    patch.setattr(Deliveries, "_take_held", lambda self: take_held(self)[::-1])
 
 
 def wait_without_a_bound(patch):

@@ -66,7 +66,7 @@ def wait_for_a_state_that_nobody_sends(patch):
 
     def awaiting_always(self):
         missing = self.all - self.states.keys()
-        return missing | {max(self.all)} if len(self) > 2 else missing
+        return missing | {max(self.all)} if len(self.all) > 2 else missing
 
     patch.setattr(GroupMembers, "awaiting", property(awaiting_always))
 

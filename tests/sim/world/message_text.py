@@ -4,13 +4,7 @@ from dataclasses import fields
 from errno import errorcode
 
 from pmxcfs.replication import events
-from pmxcfs.replication.wire import (
-    MessageType,
-    decode_base,
-    decode_normal,
-    decode_state,
-    decode_verify_request,
-)
+from pmxcfs.replication.wire import MessageType, decode_state, decode_verify_request
 from pmxcfs.tree.index import Index
 from pmxcfs.tree.operations import (
     SetMtime,
@@ -18,6 +12,7 @@ from pmxcfs.tree.operations import (
     decode_operation,
     decode_update,
 )
+from tests.headers import decode_base, decode_normal
 
 
 def text_of_operation(operation):

@@ -17,12 +17,13 @@ from pmxcfs.replication.events import (
 from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX, NodesNamed, RingSeen, TimePassed
 from pmxcfs.replication.replica import Event, QuorumChanged, Replica, VerifyDue
 from pmxcfs.replication.tree_group import DiskState
-from pmxcfs.replication.wire import MessageType, decode_base
+from pmxcfs.replication.wire import MessageType
 from pmxcfs.tree.entry import LOCK_DIRECTORY
 from pmxcfs.tree.index import entry_checksum
 from pmxcfs.tree.operations import Operation, UnlockRequest
 from pmxcfs.tree.state import Memdb
 from tests.disks import database_in_memory
+from tests.headers import decode_base
 from tests.sim.checkers.lineage import state_of
 
 CRASH_POINTS = [

@@ -18,8 +18,9 @@ has changed. The epoch is 1/11/7 (the 7th of node 1 with pid 11) if none is name
 from pmxcfs.errors import ProtocolError, StorageError
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication.core import Mode
-from pmxcfs.replication.events import Answer, LeaveGroup, Send
-from pmxcfs.replication.wire import MessageType, decode_base, decode_normal, decode_state
+from pmxcfs.replication.events import Answer, Connected, Disconnected, LeaveGroup, Send, SendFailed
+from pmxcfs.replication.wire import MessageType, decode_state
+from tests.headers import decode_base, decode_normal
 from tests.logs import capture_logs
 from tests.sim.world.message_text import text_of_result
 from tests.unit.replication import stage
@@ -81,15 +82,19 @@ class MachinePlayer:
                 data = self.scene.sends(text.encode(), ticket)
                 self._own[decode_normal(data)[0].count] = data
             case "unsent":
-                return machine.on_send_failed(self._data(line.partition(" ")[2]))
+                return self.scene.step(SendFailed(self._data(line.partition(" ")[2])))
             case "application":
                 self._direct(*words)
             case "verify":
                 return machine.request_verify(stage.NOW_S)
             case "connect":
-                return machine.connect(member("2"))
-            case "leave" | "fail" | "disconnect":
-                return getattr(machine, verb)()
+                return self.scene.step(Connected(member("2")))
+            case "disconnect":
+                return self.scene.step(Disconnected())
+            case "leave":
+                return machine.leave("asked to leave")
+            case "fail":
+                return machine.fail()
             case _:
                 raise ValueError(line)
         return []
@@ -104,7 +109,7 @@ class MachinePlayer:
             data = stage.normal(int(words[0]), " ".join(words[1:]).encode(), version=version)
         else:
             number = int(kind) if kind.isdigit() else MessageType[kind]
-            current = self.scene.machine.core.outgoing.epoch
+            current = self.scene.machine.core.epoch
             epoch = stage.EPOCH if number == MessageType.SYNC_START or current is None else current
             if change == "other epoch":
                 epoch = stage.OTHER_EPOCH

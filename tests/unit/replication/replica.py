@@ -43,6 +43,7 @@ from pmxcfs.tree import operations
 from pmxcfs.tree.index import differing_inodes, index_of
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
+from tests.headers import NormalHeader, decode_base, decode_normal
 from tests.logs import capture_logs
 from tests.sim.world.message_text import texts_of
 
@@ -193,9 +194,7 @@ class ReplicaPlayer:
         before, self._members = self._members, tuple(member(number) for number in sorted(numbers))
         joined = tuple(one for one in self._members if one not in before)
         left = tuple(one for one in before if one not in self._members)
-        self.sent = [
-            data for data in self.sent if wire.decode_base(data).type == MessageType.NORMAL
-        ]
+        self.sent = [data for data in self.sent if decode_base(data).type == MessageType.NORMAL]
         return self._step(ConfigurationChange(self._members, left, joined))
 
     def _come_back(self):
@@ -203,14 +202,14 @@ class ReplicaPlayer:
         effects = []
         while self.sent:
             data = self.sent.pop(0)
-            if MessageType.NORMAL < wire.decode_base(data).type <= MessageType.VERIFY:
+            if MessageType.NORMAL < decode_base(data).type <= MessageType.VERIFY:
                 self._epoch = wire.decode_state(data)[0].epoch
             effects += self._deliver(self.me, data)
         return effects
 
     def _deliver(self, sender, data):
         """Deliver a message to us, and a change to all others too."""
-        if wire.decode_base(data).type == MessageType.NORMAL and len(self._members) > 1:
+        if decode_base(data).type == MessageType.NORMAL and len(self._members) > 1:
             self._held.append((sender, data))
             if self.replica.mode is Mode.SYNCED:
                 self._apply_there()
@@ -219,7 +218,7 @@ class ReplicaPlayer:
     def _apply_there(self):
         """Let the others apply what was delivered, which they hold until all agree."""
         for sender, data in self._held:
-            header, payload = wire.decode_normal(data)
+            header, payload = decode_normal(data)
             operation = operations.decode_operation(header.subtype, payload)
             self.others.apply(operation, sender.node_id, header.time_s, self.now_s)
         self._held.clear()
@@ -229,7 +228,7 @@ class ReplicaPlayer:
         if first.isupper():
             return self._say(member(int(who)), MessageType[first], " ".join(rest).encode())
         if text == "newer protocol":
-            return self._step(Delivered(member(int(who)), wire.NormalHeader(1, 2, 0, 1).encode()))
+            return self._step(Delivered(member(int(who)), NormalHeader(1, 2, 0, 1).encode()))
         effects = []
         for operation in map(operation_of, text.split(", ")):
             if who == "apart":
@@ -237,7 +236,7 @@ class ReplicaPlayer:
                 continue
             self._counts[int(who)] += 1
             subtype, payload = operations.encode_operation(operation)
-            header = wire.NormalHeader(subtype, 1, self.now_s, self._counts[int(who)])
+            header = NormalHeader(subtype, 1, self.now_s, self._counts[int(who)])
             effects += self._deliver(member(int(who)), header.encode() + payload)
         return effects
 

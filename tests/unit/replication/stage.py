@@ -6,13 +6,15 @@ from pmxcfs.replication.core import Mode
 from pmxcfs.replication.events import (
     Comparison,
     ConfigurationChange,
+    Connected,
     Effect,
     Multicast,
     MulticastAll,
     Ticket,
 )
 from pmxcfs.replication.machine import Machine
-from pmxcfs.replication.wire import Epoch, MessageType, NormalHeader, StateHeader
+from pmxcfs.replication.wire import Epoch, MessageType, StateHeader
+from tests.headers import NormalHeader
 
 VERSION = 1
 NOW_S = 1001
@@ -106,18 +108,20 @@ class Stage:
     def __init__(self):
         self.script = Script()
         self.machine = Machine(self.script, protocol_version=VERSION, domain="dcdb")
-        self.machine.connect(ME)
+        self.step(Connected(ME))
         self.script.calls.clear()
 
     @property
     def mode(self):
         return self.machine.mode
 
+    def step(self, event):
+        """Have the machine process an event."""
+        return self.machine.step(event, NOW_S)
+
     def members(self, *members, joined=()):
         """Have the group change to ``members``."""
-        return self.machine.on_configuration(
-            ConfigurationChange(members, joined=tuple(joined)), NOW_S
-        )
+        return self.step(ConfigurationChange(members, joined=tuple(joined)))
 
     def hears(self, sender, data):
         """Have a message delivered."""

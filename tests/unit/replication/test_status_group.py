@@ -15,8 +15,8 @@ from pmxcfs.replication.events import (
 )
 from pmxcfs.replication.monitor import SILENCE_S_MAX, RingSeen, TimePassed
 from pmxcfs.replication.status_group import RecordMetrics, StatusNode
-from pmxcfs.replication.wire import NormalHeader
 from pmxcfs.status.state import ClusterStatus
+from tests.headers import NormalHeader
 from tests.sim.world.status_cluster import StatusWorld
 from tests.unit.replication.replica import member
 

@@ -4,20 +4,19 @@ import pytest
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.replication import wire
-from pmxcfs.replication.wire import NormalHeader, StateHeader
+from pmxcfs.replication.wire import StateHeader
+from tests.headers import NormalHeader, decode_base
 from tests.unit.replication.stage import EPOCH
 
 
 def test_times_are_cut_to_32_bits():
     for header in (NormalHeader(5, 1, 0x1_0000_0007, 7), StateHeader(3, 1, 0x1_0000_0007, EPOCH)):
-        assert wire.decode_base(header.encode()).time_s == 7
+        assert decode_base(header.encode()).time_s == 7
 
 
 @pytest.mark.parametrize(
     ("decode", "size"),
     [
-        (wire.decode_base, 16),
-        (wire.decode_normal, 24),
         (wire.header_of, 16),
         (wire.decode_state, 32),
         (wire.decode_verify_request, 8),
