@@ -5,8 +5,9 @@ and the replicated state.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Final, NewType, Protocol
+from typing import Final, NewType
 
+from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import Member, NodeId, value
 from pmxcfs.tree.divergence import Fork, Undo
 from pmxcfs.tree.entry import Change, Entry
@@ -271,12 +272,14 @@ class Comparison:
     effects: tuple[Effect, ...] = ()
 
 
-class Application(Protocol):
+class Application:
     """The state that a group replicates, as the protocol machine sees it.
 
     Where a ProtocolError is named, it makes us leave the group and come back by a full
     synchronisation. A StorageError from any of the methods makes us leave it for good.
     Effects may contain Send, which the machine turns into a numbered Multicast.
+
+    The defaults suit a group without a source: it has no updates, checksums or remarks.
 
     Attributes:
         is_idempotent: whether it does no harm to apply a message twice.
@@ -304,15 +307,15 @@ class Application(Protocol):
         Raises:
             ProtocolError: the message is refused; a local caller gets -EPERM.
         """
-        ...
+        raise NotImplementedError
 
     def hear_remark(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
         """Process a remark (see ``wire.py``) in any mode, or ignore it if it makes no sense."""
-        ...
+        return ()
 
     def state(self) -> bytes:
         """Return a summary or a copy of the state for the other members; ProtocolError if none."""
-        ...
+        raise NotImplementedError
 
     def compare_states(self, states: Mapping[Member, bytes]) -> Comparison:
         """Decide which members are up to date; ``states`` has one per member, in their order.
@@ -320,11 +323,11 @@ class Application(Protocol):
         Raises:
             ProtocolError: a state is malformed.
         """
-        ...
+        raise NotImplementedError
 
     def collect_update(self, payload: bytes) -> None:
         """Store an update until the commit; raise ProtocolError if it is malformed."""
-        ...
+        raise ProtocolError("there are no updates in this group")
 
     def commit(self, now_s: int) -> Sequence[Effect]:
         """Adopt the source's state, with the stored updates.
@@ -333,24 +336,23 @@ class Application(Protocol):
             ProtocolError: the outcome is not the source's state.
             StorageError: the outcome cannot be kept.
         """
-        ...
+        raise ProtocolError("there are no updates in this group")
 
     def drop_sync(self) -> None:
         """Delete the stored updates, and everything else of one synchronisation."""
-        ...
 
     def checksum(self) -> bytes | None:
         """Return the checksum that must be equal on all members (32 bytes); None if unsupported."""
-        ...
+        return None
 
     def on_members(self, members: frozenset[Member], now_s: int) -> Sequence[Effect]:
         """Process the members of the group, which include us."""
-        ...
+        raise NotImplementedError
 
     def on_agreed(self, now_s: int) -> Sequence[Effect]:
         """Note that all members have our state, or are about to commit it."""
-        ...
+        return ()
 
     def on_synced(self, now_s: int) -> Sequence[Effect]:
         """Note that normal work begins or continues."""
-        ...
+        raise NotImplementedError

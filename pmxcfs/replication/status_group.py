@@ -15,6 +15,7 @@ from pmxcfs.ids import Member, Pid, value
 from pmxcfs.log import get_logger
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.events import (
+    Application,
     Comparison,
     Connected,
     Delivery,
@@ -41,7 +42,7 @@ class RecordMetrics(Effect):
     update: Update
 
 
-class StatusApplication:
+class StatusApplication(Application):
     """Applies the other members' values and log entries, and sends ours to new members."""
 
     is_idempotent = True
@@ -72,10 +73,6 @@ class StatusApplication:
             log.warning("ignored a status message", sender=sender, reason=str(error))
         return 0, ()
 
-    def hear_remark(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
-        """Do nothing: this group has no remarks."""
-        return ()
-
     def state(self) -> bytes:
         """Return the whole cluster log."""
         return self.status.log.state()
@@ -89,29 +86,10 @@ class StatusApplication:
             effects=tuple(Send(*encode_update(update)) for update in updates),
         )
 
-    def collect_update(self, payload: bytes) -> None:
-        """Refuse the update: in this group all members are in sync after comparing their states."""
-        raise ProtocolError("there are no updates in the status group")
-
-    def commit(self, now_s: int) -> Sequence[Effect]:
-        """Refuse the commit, because this group has no updates."""
-        raise ProtocolError("there are no updates in the status group")
-
-    def drop_sync(self) -> None:
-        """Do nothing."""
-
-    def checksum(self) -> bytes | None:
-        """Return None: the members' states may differ."""
-        return None
-
     def on_members(self, members: frozenset[Member], now_s: int) -> Sequence[Effect]:
         """Process who is online; a comparison of states follows."""
         self.status.log.note_time(now_s)
         self.status.learn_online({member.node_id for member in members})
-        return ()
-
-    def on_agreed(self, now_s: int) -> Sequence[Effect]:
-        """Do nothing: each node has its own status."""
         return ()
 
     def on_synced(self, now_s: int) -> Sequence[Effect]:

@@ -15,6 +15,7 @@ from pmxcfs.replication import wire
 from pmxcfs.replication.claims import Claims
 from pmxcfs.replication.core import MessageChain
 from pmxcfs.replication.events import (
+    Application,
     Commit,
     Comparison,
     Delivery,
@@ -62,7 +63,7 @@ class DiskState(Enum):
     """It will take nothing until a restart."""
 
 
-class TreeApplication:
+class TreeApplication(Application):
     """Applies the group's messages to the tree, and synchronises trees when members join.
 
     Attributes:
