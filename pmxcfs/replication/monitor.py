@@ -16,7 +16,7 @@ the ring that the quorum service reports.
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from errno import EIO
 
 from pmxcfs.ids import Member, NodeId, value
@@ -65,36 +65,37 @@ class Stalls:
         consequence: what a long wait means for users, for the log.
         is_stuck: whether any wait was too long since we were last in sync.
         own_message_s_max: how long a message of ours may be under way.
+        names: the configured names of the nodes.
     """
 
     domain: str
     consequence: str
     is_stuck: bool = False
     own_message_s_max: float = OWN_MESSAGE_S_MAX
+    names: Mapping[NodeId, str] = field(default_factory=dict)
     _wait: Wait | None = None
     _is_late: bool = False
     _waited_s: float = 0.0
     _stuck_s: float = 0.0
     _warn_at_s: float = 0.0
 
-    def observe(
-        self, wait: Wait | None, passed_s: float, name_of: Callable[[NodeId], str | None]
-    ) -> bool:
+    def observe(self, wait: Wait | None, passed_s: float) -> bool:
         """Process the time since the last call; return whether the wait just became too long."""
         if wait != self._wait:
             self._wait, self._is_late = wait, False
             self._waited_s = self._warn_at_s = 0.0
         self._waited_s += passed_s
         self._stuck_s += passed_s
-        if self.is_stuck and not self._is_late and _is_in_sync(wait):
+        is_in_sync = wait is None or wait.kind is WaitKind.OWN_MESSAGE
+        if self.is_stuck and not self._is_late and is_in_sync:
             get_logger(self.domain).info("the group continues", waited_s=round(self._stuck_s))
             self.is_stuck = False
-        if wait is None or self._waited_s < self._bound_s(wait):
+        if wait is None or self._waited_s < (self.own_message_s_max if is_in_sync else STALL_S_MAX):
             return False
         if not self.is_stuck:
             self.is_stuck, self._stuck_s = True, self._waited_s
         if self._waited_s >= self._warn_at_s:
-            self._warn(wait, name_of)
+            self._warn(wait)
         was_late, self._is_late = self._is_late, True
         return not was_late
 
@@ -102,33 +103,23 @@ class Stalls:
         """Return the duration of the current wait."""
         return self._waited_s if wait == self._wait else 0.0
 
-    def _bound_s(self, wait: Wait) -> float:
-        return self.own_message_s_max if wait.kind is WaitKind.OWN_MESSAGE else STALL_S_MAX
+    def culprits(self, wait: Wait) -> list[str]:
+        """Return the names of the members that cause a wait, or "corosync" if no member does."""
+        if wait.kind is WaitKind.RETURN:
+            return ["ourselves"]
+        return [
+            f"{self.names.get(node_id) or 'a node without name'} (id {node_id}, pid {pid})"
+            for node_id, pid in wait.members
+        ] or ["corosync"]
 
-    def _warn(self, wait: Wait, name_of: Callable[[NodeId], str | None]) -> None:
+    def _warn(self, wait: Wait) -> None:
         self._warn_at_s = self._waited_s + min(max(self._waited_s, REPEAT_S_MIN), REPEAT_S_MAX)
         get_logger(self.domain).warning(
             wait.kind.value,
             meanwhile=self.consequence,
-            waits_for=culprits(wait, name_of),
+            waits_for=self.culprits(wait),
             waited_s=round(self._waited_s),
         )
-
-
-def _is_in_sync(wait: Wait | None) -> bool:
-    return wait is None or wait.kind is WaitKind.OWN_MESSAGE
-
-
-def culprits(wait: Wait, name_of: Callable[[NodeId], str | None]) -> list[str]:
-    """Return the names of the members that cause a wait, or "corosync" if no member does."""
-    if wait.kind is WaitKind.RETURN:
-        return ["ourselves"]
-    return [_called(member, name_of) for member in wait.members] or ["corosync"]
-
-
-def _called(member: Member, name_of: Callable[[NodeId], str | None]) -> str:
-    name = name_of(member.node_id)
-    return f"{name or 'a node without name'} (id {member.node_id}, pid {member.pid})"
 
 
 SILENCE_S_MAX = 15.0
@@ -142,61 +133,54 @@ class StaleMembers:
     Attributes:
         ring: the nodes in the ring; none while the quorum service is away.
         silent_s: members that have sent nothing yet, and how long their nodes have been missing.
+        found: those of them that count as stale.
     """
 
     def __init__(self, domain: str) -> None:
         self._log = get_logger(domain)
         self.ring: frozenset[NodeId] = frozenset()
         self.silent_s: dict[Member, float] = {}
-        self._stale: frozenset[Member] = frozenset()
-
-    def __contains__(self, member: Member) -> bool:
-        """Whether a member is stale."""
-        return member in self._stale
+        self.found: frozenset[Member] = frozenset()
 
     @property
     def are_suspected(self) -> bool:
         """Whether a member is silent, and its node not in the ring."""
         return any(member.node_id not in self.ring for member in self.silent_s)
 
-    def learn_ring(self, node_ids: Iterable[NodeId]) -> None:
-        """Process the nodes in the ring; none while the quorum service is unavailable."""
-        self.ring = frozenset(node_ids)
-
     def hear(self, member: Member) -> bool:
         """Note a message of a member; return whether that was considered stale."""
         if member not in self.silent_s:
             return False  # all stale ones are among them
         del self.silent_s[member]
-        was_stale = member in self._stale
-        self._stale -= {member}
+        was_stale = member in self.found
+        self.found -= {member}
         return was_stale
 
     def live_members(self, members: Iterable[Member]) -> tuple[Member, ...]:
         """Return the members of a new configuration that are not stale."""
         listed = frozenset(members)
-        self._stale &= listed
+        self.found &= listed
         self.silent_s = {
             member: waited_s for member, waited_s in self.silent_s.items() if member in listed
         }
-        for member in (listed - self._stale).difference(self.silent_s):
+        for member in (listed - self.found).difference(self.silent_s):
             self.silent_s[member] = 0.0
-        return tuple(sorted(listed - self._stale))
+        return tuple(sorted(listed - self.found))
 
-    def pass_time(self, passed_s: float, me: Member | None) -> frozenset[Member]:
-        """Process the passing of time; return the members that have just become stale.
+    def pass_time(self, passed_s: float, me: Member | None) -> None:
+        """Process the passing of time, and warn of members that have just become stale.
 
         If our own node is missing from the ring too, that report cannot be used.
         """
         if me is None or me.node_id not in self.ring:
-            return frozenset()
+            return
         for member, waited_s in self.silent_s.items():
             is_absent = member.node_id not in self.ring
             self.silent_s[member] = waited_s + passed_s if is_absent else 0.0
         found = frozenset(
             member for member, waited_s in self.silent_s.items() if waited_s >= SILENCE_S_MAX
         )
-        new, self._stale = found - self._stale, self._stale | found
+        new, self.found = found - self.found, self.found | found
         if new:
             self._log.warning(
                 "ignoring stale members of the group, whose nodes are not in the ring: "
@@ -204,7 +188,6 @@ class StaleMembers:
                 members=[f"node {member.node_id}, pid {member.pid}" for member in sorted(new)],
                 ring=sorted(self.ring),
             )
-        return new
 
 
 class Moment:
@@ -238,11 +221,7 @@ class QuorumDelay:
         self._is_over = False
         self._has_parted = False
 
-    def __len__(self) -> int:
-        """Return the number of delayed events."""
-        return len(self.events)
-
-    def take(self, event: GroupEvent, needs_quorum: Callable[[GroupEvent], bool]) -> bool:
+    def take(self, event: GroupEvent, *, needs_quorum: bool) -> bool:
         """Delay an event that ``needs_quorum``; return true if it is due now."""
         if isinstance(event, Connected | Disconnected):
             self.events.clear()  # the connection to which they belong is gone
@@ -252,7 +231,7 @@ class QuorumDelay:
             self._note_members(event)
         if (self._is_over and not self.events) or not self._has_clock:
             return True
-        if not self.events and (self._has_parted or not needs_quorum(event)):
+        if not self.events and (self._has_parted or not needs_quorum):
             return True
         self.events.append(event)
         return False
@@ -273,14 +252,12 @@ class QuorumDelay:
             self._waited_s += passed_s
             self._is_over |= self._waited_s >= QUORUM_WAIT_S_MAX
 
-    def due(self, *, is_quorate: bool) -> Iterator[ConfigurationChange | Delivered | SendFailed]:
+    def due(self, *, is_quorate: bool) -> Iterator[GroupEvent]:
         """Yield the delayed events, once there is quorum or the limit has passed."""
         if is_quorate:
             self._waited_s, self._is_over = 0.0, False
         while self.events and (is_quorate or self._is_over):
-            event = self.events.popleft()
-            assert not isinstance(event, Connected | Disconnected), "they are never put off"
-            yield event
+            yield self.events.popleft()
 
 
 UNHEARD_S_MAX = 20.0
@@ -342,7 +319,6 @@ class Monitor:
         self._stale = StaleMembers(domain)
         self._stalls = Stalls(domain, consequence)
         self._has_rejoined = False
-        self._names: Mapping[NodeId, str] = {}
         self._effects: list[Effect] = []
 
     @property
@@ -366,19 +342,19 @@ class Monitor:
             or self._machine.mode is not Mode.SYNCED
             or self._stalls.is_stuck
             or self._stale.are_suspected
-            or len(self._delay) > 0
+            or bool(self._delay.events)
         )
 
     @property
     def delayed(self) -> int:
         """The number of events that wait for quorum."""
-        return len(self._delay)
+        return len(self._delay.events)
 
     @property
     def culprits(self) -> list[str]:
         """The names of those who cause the current wait."""
         wait = self._machine.waits_for
-        return [] if wait is None else culprits(wait, self._names.get)
+        return [] if wait is None else self._stalls.culprits(wait)
 
     @property
     def waiting(self) -> CurrentWait | None:
@@ -400,14 +376,11 @@ class Monitor:
 
     def step(self, event: GroupEvent | WatchEvent, now_s: int, *, is_quorate: bool) -> list[Effect]:
         """Process an event, unless it is delayed, and all delayed events that are due."""
-
-        def needs_quorum(candidate: GroupEvent) -> bool:
-            return not is_quorate and self._machine.may_apply(candidate)
-
+        machine = self._machine
         effects: list[Effect] = []
         if not isinstance(event, _GROUP_EVENTS):
             self._learn(event)
-        elif self._delay.take(event, needs_quorum):
+        elif self._delay.take(event, needs_quorum=not is_quorate and machine.may_apply(event)):
             effects = self._handle(self._without_stale(event), now_s)
         return effects + self.catch_up(now_s, is_quorate=is_quorate)
 
@@ -425,16 +398,16 @@ class Monitor:
                 self._delay.pass_time(passed_s)
                 self._look(passed_s)
             case RingSeen(node_ids):
-                self._stale.learn_ring(node_ids)
+                self._stale.ring = node_ids
             case NodesNamed(names, ring_s):
-                self._names = names
+                self._stalls.names = names
                 self._stalls.own_message_s_max = max(OWN_MESSAGE_S_MAX, ring_s + RING_SLACK_S)
 
     def _look(self, passed_s: float) -> None:
         machine = self._machine
         self._stale.pass_time(passed_s, machine.core.me)
         wait = machine.waits_for
-        is_late = self._stalls.observe(wait, passed_s, self._names.get)
+        is_late = self._stalls.observe(wait, passed_s)
         if is_late and wait is not None and wait.kind is WaitKind.OWN_MESSAGE:
             self._effects += machine.leave("a message of ours does not come back", EIO)
         if wait is not None and wait.kind in _SILENCES:
@@ -442,7 +415,7 @@ class Monitor:
         elif machine.mode is Mode.SYNCED:
             self._has_rejoined = False
         is_waiting = machine.mode is Mode.START_SYNC  # afterwards all have sent their state
-        if is_waiting and any(member in self._stale for member in machine.core.members.all):
+        if is_waiting and self._stale.found & machine.core.members.all:
             self._effects += machine.leave("a member of the group does not exist")
 
     def _rejoin_once(self, wait: Wait) -> None:
