@@ -8,7 +8,7 @@ within one era, as a synchronisation could revert the changes.
 Source: docs/protocol/replication.md, "Durability group".
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from errno import EIO
@@ -46,67 +46,15 @@ class PendingFsync:
     """A pending ``fsync``.
 
     Attributes:
+        replacements: how often the tree had been replaced when it was called.
         position: the last message whose changes have to be on disk; None until the chain is open.
         is_here: whether this node's own disk has everything up to there.
     """
 
-    ticket: Ticket
     replacements: int
     era: int = 0
     position: int | None = None
     is_here: bool = False
-
-
-class PendingFsyncs:
-    """The pending calls of ``fsync``, in their order."""
-
-    def __init__(self) -> None:
-        self.by_ticket: dict[Ticket, PendingFsync] = {}
-
-    def __bool__(self) -> bool:
-        return bool(self.by_ticket)
-
-    def __iter__(self) -> Iterator[PendingFsync]:
-        return iter(tuple(self.by_ticket.values()))
-
-    @property
-    def positions(self) -> list[int]:
-        """The positions that callers wait for, if known."""
-        return [waiter.position for waiter in self if waiter.position is not None]
-
-    @property
-    def synced_before(self) -> list[int]:
-        """Return the points of callers whose changes are on this node's disk, in any era."""
-        return [
-            waiter.position for waiter in self if waiter.is_here and waiter.position is not None
-        ]
-
-    def add(self, ticket: Ticket, chain: MessageChain) -> None:
-        """Add a caller, who waits for all present changes of this node."""
-        self.by_ticket[ticket] = PendingFsync(ticket, chain.replacements)
-
-    def get(self, ticket: Ticket) -> PendingFsync | None:
-        """Return the caller with this ticket, if it is still waiting."""
-        return self.by_ticket.get(ticket)
-
-    def remove(self, ticket: Ticket) -> None:
-        """Remove a caller, if it is still there."""
-        self.by_ticket.pop(ticket, None)
-
-    def assign_positions(self, chain: MessageChain) -> list[Ticket]:
-        """Assign points to all callers in an open chain; return those that can never have one.
-
-        A new era has at its beginning all that this node had before, unless another tree took the
-        place of this node's: nobody knows then whether what is waited for is in it.
-        """
-        lost = []
-        for waiter in self:
-            if waiter.replacements != chain.replacements:
-                lost.append(waiter.ticket)
-                self.remove(waiter.ticket)
-            elif waiter.era != chain.era:
-                waiter.era, waiter.position = chain.era, chain.position
-        return lost
 
 
 ASK_PERIOD_S = 0.9
@@ -151,7 +99,7 @@ class FsyncProtocol:
         self._is_settled = is_settled
         self._tree_nodes = tree_nodes
         self._guarantees = Guarantees()
-        self._waiters = PendingFsyncs()
+        self._waiters: dict[Ticket, PendingFsync] = {}
         self._me: Member | None = None
         self._members: frozenset[Member] = frozenset()
         self._names: Mapping[NodeId, str] = {}
@@ -178,7 +126,7 @@ class FsyncProtocol:
     @property
     def is_idle(self) -> bool:
         """Whether nobody, on any node, waits for this node."""
-        return not (self._waiters.by_ticket or self._asks)
+        return not (self._waiters or self._asks)
 
     def missing_nodes(self, ticket: Ticket) -> list[str]:
         """Return the nodes that a caller waits for, by name."""
@@ -197,7 +145,7 @@ class FsyncProtocol:
 
     def ask(self, ticket: Ticket) -> list[Effect]:
         """Begin an ``fsync``: answer the ticket when a majority has this node's present changes."""
-        self._waiters.add(ticket, self._chain)
+        self._waiters[ticket] = PendingFsync(self._chain.replacements)
         return self.advance()
 
     def call_roll(self) -> list[Effect]:
@@ -207,7 +155,7 @@ class FsyncProtocol:
 
     def withdraw(self, ticket: Ticket) -> None:
         """Remove a caller that no longer waits."""
-        self._waiters.remove(ticket)
+        self._waiters.pop(ticket, None)
 
     def sync_point(self) -> SyncPoint | None:
         """Return how far a sync that begins now will reach; None if that is unknown."""
@@ -271,15 +219,8 @@ class FsyncProtocol:
         if not self._is_here():
             return self._answer_local()
         self._begin_era()
-        lost = self._waiters.assign_positions(self._chain)
-        if lost:
-            log.warning(
-                "a synchronisation replaced the tree during an fsync: the synced changes "
-                "may be missing",
-                callers=len(lost),
-            )
+        effects = self._assign_positions()
         self._accept_reports()
-        effects: list[Effect] = [Answer(ticket, -EIO) for ticket in lost]
         effects += self._answer_agreed()
         effects += self._answer_local()
         effects += self._report()
@@ -295,6 +236,26 @@ class FsyncProtocol:
             self._era = self._chain.era
             self._position_of.clear()
             self._own = self._asked = -1
+
+    def _assign_positions(self) -> list[Effect]:
+        """Give all callers a position in the open chain, and fail those that can never have one.
+
+        A new era has at its beginning all that this node had before, unless another tree took the
+        place of this node's: nobody knows then whether what is waited for is in it.
+        """
+        chain, lost = self._chain, []
+        for ticket, waiter in self._waiters.items():
+            if waiter.replacements != chain.replacements:
+                lost.append(ticket)
+            elif waiter.era != chain.era:
+                waiter.era, waiter.position = chain.era, chain.position
+        if lost:
+            log.warning(
+                "a synchronisation replaced the tree during an fsync: the synced changes "
+                "may be missing",
+                callers=len(lost),
+            )
+        return self._answer(lost, -EIO)
 
     def _take_members(self, members: tuple[Member, ...]) -> None:
         self._members = frozenset(members) if self._me in members else frozenset()
@@ -349,22 +310,22 @@ class FsyncProtocol:
     def _answer_agreed(self) -> list[Effect]:
         agreed = self._guarantees.votes.majority_position(self._position_of)
         done = [
-            waiter.ticket
-            for waiter in self._waiters
+            ticket
+            for ticket, waiter in self._waiters.items()
             if waiter.position is not None and waiter.position <= agreed
         ]
-        return self._answer(done)
+        return self._answer(done, 0)
 
     def _answer_local(self) -> list[Effect]:
         """Answer callers for whom this node's disk is enough."""
         if self.guarantee is not Guarantee.THIS_NODE:
             return []
-        return self._answer([waiter.ticket for waiter in self._waiters if waiter.is_here])
+        return self._answer([ticket for ticket, each in self._waiters.items() if each.is_here], 0)
 
-    def _answer(self, tickets: list[Ticket]) -> list[Effect]:
+    def _answer(self, tickets: list[Ticket], result: int) -> list[Effect]:
         for ticket in tickets:
-            self._waiters.remove(ticket)
-        return [Answer(ticket, 0) for ticket in tickets]
+            del self._waiters[ticket]
+        return [Answer(ticket, result) for ticket in tickets]
 
     def _report(self) -> list[Effect]:
         """Report to members that have asked. If our disk lacks what they need, sync it first.
@@ -372,7 +333,10 @@ class FsyncProtocol:
         After a new era has begun, local callers need this sync too.
         """
         due = {member: point for member, point in self._asks.items() if self._chain.holds(point)}
-        wanted = [point.position for point in due.values()] + self._waiters.synced_before
+        wanted = [point.position for point in due.values()]
+        for waiter in self._waiters.values():
+            if waiter.is_here and waiter.position is not None:
+                wanted.append(waiter.position)
         effects: list[Effect] = []
         if any(position > self._own for position in wanted):
             effects.append(SyncDisk())
@@ -389,7 +353,7 @@ class FsyncProtocol:
 
         If each question asked for a newer point, a slow member could never answer any.
         """
-        positions = self._waiters.positions
+        positions = [each.position for each in self._waiters.values() if each.position is not None]
         if not positions or self._me not in self._members:
             return []
         is_open = min(positions) <= self._asked
