@@ -33,14 +33,14 @@ from pmxcfs.fuse.mount import Mount, MountError, open_mount
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.history.feed import ChangeFeed
 from pmxcfs.history.recorder import record_history
-from pmxcfs.ids import LOCAL_NODE_ID, Member, Pid, value
+from pmxcfs.ids import Pid, value
 from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.ipc.server import IpcService
 from pmxcfs.log import get_logger
 from pmxcfs.loop import event_loop
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.node import virtual_files
-from pmxcfs.node.driver import Driver, LoopbackGroup, MergeEffect, Wiring
+from pmxcfs.node.driver import Driver, MergeEffect, Wiring
 from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.merge_storage import run_merge_storage
 from pmxcfs.node.status_driver import StatusDriver
@@ -212,9 +212,8 @@ async def _live(process: _Process) -> None:
 def _connect(parts: Parts, store_for_merge: Callable[[MergeEffect], None]) -> None:
     """Tell the drivers of the tree and of the status where their effects go."""
     driver, cluster = parts.driver, parts.cluster
-    alone = LoopbackGroup(Member(LOCAL_NODE_ID, parts.process.pid), driver.feed)
     driver.wiring = Wiring(
-        group=alone if cluster is None else cluster.groups["tree"],
+        group=None if cluster is None else cluster.groups["tree"],
         on_change=parts.ipc.page.advance,
         cache=parts.operations.inodes,
         on_commit=parts.feed.put,
@@ -229,7 +228,7 @@ def _connect(parts: Parts, store_for_merge: Callable[[MergeEffect], None]) -> No
     )
     parts.operations.authors = parts.feed.authors
     if cluster is None:
-        alone.start()
+        driver.start_standalone(parts.process.pid)
 
 
 def _cluster(

@@ -13,12 +13,11 @@ so a lock that somebody has taken or refreshed meanwhile is safe.
 from collections.abc import Callable
 from typing import Final
 
-from pmxcfs.log import get_logger
+from pmxcfs.ids import LOCAL_NODE_ID
+from pmxcfs.replication.replica import Replica
 from pmxcfs.tree.entry import Entry, is_lock_path
 from pmxcfs.tree.index import entry_checksum
 from pmxcfs.tree.operations import Delete, Mkdir, Operation, Unlock
-
-log = get_logger("dcdb")
 
 CALLERS_MAX: Final = 512
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -33,18 +32,14 @@ class OwnerlessLocks:
 
     Args:
         begin: starts a change, as ``Driver.begin`` does.
-        own_id: returns our node's id, which is the writer of our changes.
 
     Attributes:
         kept: the locks whose removal was refused, by their paths.
     """
 
-    def __init__(
-        self, begin: Begin, find: Callable[[bytes], Entry | None], own_id: Callable[[], int]
-    ) -> None:
+    def __init__(self, replica: Replica, begin: Begin) -> None:
+        self._replica = replica
         self._begin = begin
-        self._find = find
-        self._own_id = own_id
         self.kept: dict[bytes, Entry] = {}
 
     def on_result_for_nobody(self, operation: Operation) -> Callable[[int], None] | None:
@@ -57,8 +52,9 @@ class OwnerlessLocks:
         path = operation.path
 
         def remove(result: int) -> None:
-            lock = self._find(path) if result >= 0 else None
-            if lock is not None and lock.writer == self._own_id():  # no other has it by now
+            lock = self._replica.memdb.tree.find(path) if result >= 0 else None
+            own_id = self._replica.node_id or LOCAL_NODE_ID
+            if lock is not None and lock.writer == own_id:  # no other has it by now
                 self._release(path, lock)
 
         return remove
@@ -66,7 +62,7 @@ class OwnerlessLocks:
     def note_not_removed(self, operation: Operation) -> None:
         """Remember a lock whose removal was refused, because the group did not accept changes."""
         if isinstance(operation, Delete) and is_lock_path(operation.path):
-            entry = self._find(operation.path)
+            entry = self._replica.memdb.tree.find(operation.path)
             if entry is not None and entry.is_directory:
                 self.kept[operation.path] = entry
 

@@ -18,14 +18,10 @@ import trio
 
 from pmxcfs.conf.gate import ConfGate
 from pmxcfs.errors import OperationError, StorageError
-from pmxcfs.ids import LOCAL_NODE_ID, Member, value
+from pmxcfs.ids import LOCAL_NODE_ID, Member, Pid, value
 from pmxcfs.log import get_logger
 from pmxcfs.loop.coroutines import Future
-from pmxcfs.node.callers import (
-    CALLERS_MAX,
-    WAITING_BYTES_MAX,
-    OwnerlessLocks,
-)
+from pmxcfs.node.callers import CALLERS_MAX, WAITING_BYTES_MAX, OwnerlessLocks
 from pmxcfs.node.committer import Batch, Committer
 from pmxcfs.node.fsync import Fsyncs
 from pmxcfs.replication.core import Mode
@@ -38,7 +34,6 @@ from pmxcfs.replication.events import (
     Delivered,
     DropCommonTrees,
     Effect,
-    GroupEvent,
     InvalidateAll,
     KeepTree,
     LeaveGroup,
@@ -68,8 +63,6 @@ class Group(Protocol):
 
     def multicast_all(self, messages: Iterator[bytes]) -> None:
         """Send messages that are created when it is their turn; failures are not reported."""
-        for data in messages:
-            self.multicast(data)
 
     def leave(self, *, for_good: bool) -> None:
         """Leave, and rejoin unless ``for_good``; never blocks."""
@@ -100,7 +93,8 @@ class Wiring:
     """Where the effects of a driver go. ``daemon.py`` builds it. None of these may block.
 
     Attributes:
-        group: carries the messages, and passes its events to the driver's ``feed``.
+        group: carries the messages, and passes its events to the driver's ``feed``. A standalone
+            node has none: it applies its changes at once.
         on_change: called when something may have changed, before anybody is answered.
         cache: the kernel's cache, which is invalidated after each change.
         on_commit: receives the effects of each batch that has changed the tree.
@@ -118,36 +112,6 @@ class Wiring:
     store_for_merge: Callable[[MergeEffect], None] | None = None
     fsync_group: Group | None = None
     on_fsync_wait: Callable[[], None] | None = None
-
-
-class LoopbackGroup:
-    """Delivers every message to its sender, so that standalone mode uses the same code.
-
-    ``me`` is the only member. Its node id is the writer of every change.
-    """
-
-    def __init__(self, me: Member, sink: Callable[[Sequence[GroupEvent]], None]) -> None:
-        self._me = me
-        self._sink = sink
-
-    def start(self) -> None:
-        """Report that we have joined the group."""
-        members = (self._me,)
-        self._sink((Connected(self._me), ConfigurationChange(members, joined=members)))
-
-    def multicast(self, data: bytes) -> None:
-        """Deliver the message."""
-        self._sink((Delivered(self._me, data),))
-
-    def multicast_all(self, messages: Iterator[bytes]) -> None:
-        """Deliver the messages."""
-        for data in messages:
-            self.multicast(data)
-
-    def leave(self, *, for_good: bool) -> None:
-        """Rejoin at once; after a failure of the database, deliver nothing any more."""
-        if not for_good:
-            self.start()
 
 
 log = get_logger("dcdb")
@@ -198,11 +162,7 @@ class Driver:
         self.caller_count = 0
         self._callers_bytes = 0
         self._callers: dict[Ticket, Callable[[int], None]] = {}
-        self._ownerless = OwnerlessLocks(
-            self.begin,
-            lambda path: replica.memdb.tree.find(path),
-            lambda: replica.node_id or LOCAL_NODE_ID,
-        )
+        self._ownerless = OwnerlessLocks(replica, self.begin)
         self._awaited: deque[tuple[float, Future[int | None]]] = deque()
         self._inbox: list[Event | _Request] = []
         self._queued_bytes = 0
@@ -228,6 +188,11 @@ class Driver:
     def next_ticket(self) -> Ticket:
         """The ticket that the next change will get."""
         return Ticket(self._last_ticket + 1)
+
+    def start_standalone(self, pid: Pid) -> None:
+        """Let a standalone replica accept changes, as the only member of a group of its own."""
+        me = Member(LOCAL_NODE_ID, pid)
+        self.feed((Connected(me), ConfigurationChange((me,), joined=(me,))))
 
     def begin(self, operation: Operation, on_result: Callable[[int], None]) -> Ticket:
         """Start a change. ``on_result`` is called once, with a count or a negative errno."""
@@ -421,7 +386,7 @@ class Driver:
                 if on_result is not None:
                     on_result(effect.result)
             elif isinstance(effect, Multicast):
-                assert group is not None, "events only come from a group"
+                assert group is not None, "a standalone node sends nothing"
                 group.multicast(effect.data)
             else:
                 self._perform_seldom(effect)
@@ -435,11 +400,11 @@ class Driver:
                 if wiring.cache is not None:
                     wiring.cache.invalidate_all()
             case MulticastAll(messages):
-                assert wiring.group is not None, "events only come from a group"
+                assert wiring.group is not None, "a standalone node sends nothing"
                 wiring.group.multicast_all(messages)
             case LeaveGroup(for_good):
-                assert wiring.group is not None, "events only come from a group"
-                wiring.group.leave(for_good=for_good)
+                if wiring.group is not None:
+                    wiring.group.leave(for_good=for_good)
             case PublishCorosyncConf(text, notify):
                 if wiring.publisher is not None:
                     wiring.publisher.put(text, notify=notify)

@@ -8,9 +8,10 @@ import trio
 from pmxcfs.fuse.mount import open_mount
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.node.driver import Driver, LoopbackGroup, Wiring
+from pmxcfs.node.driver import Driver, Wiring
 from pmxcfs.node.virtual_files import debug_switch, node_links
 from pmxcfs.options import FuseBinding
+from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered
 from pmxcfs.replication.replica import QuorumChanged, Replica
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
@@ -18,6 +19,25 @@ from tests.disks import Disk
 
 WITHIN_S = 60
 ME = Member(NodeId(1), Pid(1))
+
+
+class LoopbackGroup:
+    """A group of one, which delivers every message at once."""
+
+    def __init__(self, me, sink):
+        self._me = me
+        self._sink = sink
+
+    def start(self):
+        members = (self._me,)
+        self._sink((Connected(self._me), ConfigurationChange(members, joined=members)))
+
+    def multicast(self, data):
+        self._sink((Delivered(self._me, data),))
+
+    def leave(self, *, for_good):
+        if not for_good:
+            self.start()
 
 
 class Node:

@@ -14,9 +14,9 @@ from pmxcfs.admin.control import RefusedError, Request
 from pmxcfs.admin.parts import Parts
 from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.history.feed import ChangeFeed
-from pmxcfs.ids import LOCAL_NODE_ID, Member, NodeId, Pid
+from pmxcfs.ids import NodeId, Pid
 from pmxcfs.node import virtual_files
-from pmxcfs.node.driver import Driver, LoopbackGroup, Wiring
+from pmxcfs.node.driver import Driver, Wiring
 from pmxcfs.node.fsync import FsyncWait
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.options import Options
@@ -58,9 +58,8 @@ class Node:
         replica = Replica(Memdb(Tree.new(), NOW_S), node_name="node1", standalone=True)
         self.driver = Driver(replica, self.disk, lambda: NOW_S, lambda: NOW_S)
         self.feed = ChangeFeed(lambda: replica.memdb.tree, lambda: NOW_S, None)
-        group = LoopbackGroup(Member(LOCAL_NODE_ID, Pid(42)), self.driver.feed)
-        self.driver.wiring = Wiring(group, on_commit=self.feed.put)
-        group.start()
+        self.driver.wiring = Wiring(on_commit=self.feed.put)
+        self.driver.start_standalone(Pid(42))
         self.driver.fsyncs.majority = self.majority = Majority()
         self.status = StatusDriver(StatusNode(ClusterStatus("node1")), lambda: NOW_S)
         options = Options("node1", state_dir=directory, run_dir=directory / "run")

@@ -9,7 +9,7 @@ from pmxcfs.errors import OperationError
 from pmxcfs.fuse.attributes import ROOT_ID
 from pmxcfs.fuse.operations import PmxcfsOperations, Wanted
 from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.node.driver import Driver, LoopbackGroup, Wiring
+from pmxcfs.node.driver import Driver, Wiring
 from pmxcfs.node.virtual_files import debug_switch, node_links, read_only
 from pmxcfs.replication.events import Delivered
 from pmxcfs.replication.replica import QuorumChanged, Replica
@@ -51,16 +51,14 @@ class Scene:
         self.is_debug = False
         replica = Replica(Memdb(Tree.new(), NOW_S), node_name="alone", standalone=True)
         self.driver = SpyDriver(replica)
-        group = LoopbackGroup(Member(NodeId(0), Pid(42)), self.driver.feed)
-        self.driver.wiring = Wiring(group)
-        group.start()
+        self.driver.start_standalone(Pid(42))
         virtual = [
             *node_links("alone"),
             read_only(b".version", lambda: self.version_text),
             debug_switch(lambda: self.is_debug, self._turn_debug),
         ]
         self.fs = PmxcfsOperations(self.driver, virtual, gid=GID)
-        self.driver.wiring = Wiring(group, cache=self.fs.inodes)
+        self.driver.wiring = Wiring(cache=self.fs.inodes)
 
     def _turn_debug(self, is_on):
         self.is_debug = is_on

@@ -2,7 +2,7 @@
 
 from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.node.driver import Driver, Group, LoopbackGroup, Wiring
+from pmxcfs.node.driver import Driver, Wiring
 from pmxcfs.replication.events import ConfigurationChange, Connected
 from pmxcfs.replication.replica import QuorumChanged, Replica
 from pmxcfs.tree.state import Memdb
@@ -14,7 +14,7 @@ ALONE = Member(NodeId(0), Pid(42))
 ME, OTHER = Member(NodeId(1), Pid(101)), Member(NodeId(2), Pid(202))
 
 
-class Outbox(Group):
+class Outbox:
     """A group whose messages go nowhere until the test delivers them."""
 
     def __init__(self):
@@ -24,6 +24,9 @@ class Outbox(Group):
     def multicast(self, data):
         self.sent.append(data)
 
+    def multicast_all(self, messages):
+        self.sent += messages
+
     def leave(self, *, for_good):
         self.left_for_good.append(for_good)
 
@@ -31,9 +34,7 @@ class Outbox(Group):
 def standalone(disk, clock=lambda: NOW_S, steady_clock=None):
     replica = Replica(Memdb(Tree.new(), NOW_S), node_name="alone", standalone=True)
     driver = Driver(replica, disk, clock, steady_clock or clock)
-    group = LoopbackGroup(ALONE, driver.feed)
-    driver.wiring = Wiring(group)
-    group.start()
+    driver.start_standalone(ALONE.pid)
     return driver
 
 

@@ -9,7 +9,7 @@ import trio
 
 from pmxcfs.errors import OperationError
 from pmxcfs.node import committer, storage_care
-from pmxcfs.node.driver import Driver, LoopbackGroup, Wiring
+from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.storage_care import OpenStorage, open_journal, open_storage, run_storage
 from pmxcfs.options import Options
@@ -48,9 +48,7 @@ class Scene:
             replica = Replica(memdb, node_name="a", standalone=True)
             syncs = SharedSync(storage.sync)
             driver = Driver(replica, storage, lambda: 0, lambda: 0, sync_disk=syncs.wait)
-            group = LoopbackGroup(ALONE, driver.feed)
-            driver.wiring = Wiring(group)
-            group.start()
+            driver.start_standalone(ALONE.pid)
             parts = OpenStorage(database, storage, memdb, self.kept_trees, self.path)
             self.storage = storage
             async with run_storage(parts, driver, syncs):
