@@ -412,7 +412,9 @@ class Replica:
         return [*effects, Answer(ticket, result)] if ticket is not None else list(effects)
 
     def _relies_on_reverted(self, operation: Operation, now_s: int) -> bool:
-        if not self.application.relies_on_reverted(operation, now_s):
+        """Whether a synchronisation has just reverted content that an operation relies on."""
+        steady_s = self.memdb.locks.steady_s(now_s)
+        if not self.application.reverted.refuses(self.memdb.tree, operation, steady_s):
             return False
         log.warning(
             "refused a change: a synchronisation has reverted the content of its file",

@@ -34,7 +34,7 @@ from pmxcfs.replication.sync import choose_source
 from pmxcfs.tree.divergence import RevertedFiles
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.index import Index, TreeUpdate, catch_up, differing_inodes, index_of, tree_checksum
-from pmxcfs.tree.limits import Gauge, Level
+from pmxcfs.tree.limits import Gauge
 from pmxcfs.tree.newcomer import COROSYNC_CONF, reset_for_join
 from pmxcfs.tree.operations import (
     Create,
@@ -96,7 +96,7 @@ class TreeApplication(Application):
         self._updates = TreeUpdate()
         self._gauge = Gauge()
         self.reverted = RevertedFiles()
-        _warn_of_limits(self._gauge.read(memdb.tree))
+        self._gauge.check(memdb.tree)
 
     def deliver(
         self,
@@ -143,7 +143,7 @@ class TreeApplication(Application):
                     effects += self._truncate_message(operation)
             is_as_full = tree.content_size_bytes == content_size_bytes
             if not (is_as_full and isinstance(operation, (Write, SetMtime))):
-                _warn_of_limits(self._gauge.read(tree))
+                self._gauge.check(tree)
             if is_own and not self.is_standalone:
                 is_broken, writes = self.reverted.note_own(operation, outcome.changes)
                 if writes:
@@ -271,7 +271,7 @@ class TreeApplication(Application):
                 error=str(error),
             )
             raise
-        _warn_of_limits(self._gauge.read(self.memdb.tree))
+        self._gauge.check(self.memdb.tree)
         self.reverted.begin(tree, changes, self.memdb.locks.steady_s(now_s))
         losing: Sequence[Effect] = ()
         if self.past is not None and self.me is not None:
@@ -300,11 +300,6 @@ class TreeApplication(Application):
         past.cluster_size = 0 if self.past is None else self.past.cluster_size
         self.past = past
         return past
-
-    def relies_on_reverted(self, operation: Operation, now_s: int) -> bool:
-        """Whether a synchronisation has just reverted content that an operation relies on."""
-        now_s = self.memdb.locks.steady_s(now_s)
-        return self.reverted.refuses(self.memdb.tree, operation, now_s)
 
     def drop_sync(self) -> None:
         """Delete the states and updates of a finished or interrupted synchronisation."""
@@ -346,17 +341,6 @@ class TreeApplication(Application):
 
     def _is_coordinator(self) -> bool:
         return self.me is not None and self.me.node_id == min(self._members).node_id
-
-
-def _warn_of_limits(levels: Iterable[Level]) -> None:
-    for level in levels:
-        log.warning(
-            "the tree is close to a limit, at which this node refuses more content",
-            of=level.of,
-            percent=level.percent,
-            used=level.used,
-            limit=level.limit,
-        )
 
 
 def _remark(kind: wire.MessageType, payload: bytes, now_s: int) -> Multicast:

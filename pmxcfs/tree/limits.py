@@ -8,10 +8,12 @@ from errno import ENOSPC
 from typing import Final
 
 from pmxcfs.errors import OperationError
-from pmxcfs.ids import value
+from pmxcfs.log import get_logger
 from pmxcfs.tree.entry import is_lock_path
 from pmxcfs.tree.operations import Create, Mkdir, Operation, Write
 from pmxcfs.tree.tree import Tree
+
+log = get_logger("dcdb")
 
 FILE_SIZE_BYTES_MAX: Final = 1024 * 1024
 CONTENT_BYTES_MAX: Final = 128 * 1024 * 1024
@@ -66,45 +68,36 @@ def _is_temporary(tree: Tree, operation: Create | Mkdir) -> bool:
     )
 
 
-@value(frozen=True, slots=True)
-class Level:
-    """A limit, and the percentage of it that is used."""
-
-    of: str
-    percent: int
-    used: int
-    limit: int
-
-
 class Gauge:
-    """Reports when the tree approaches a limit, once per level."""
+    """Warns when the tree approaches a limit, once per level."""
 
     def __init__(self) -> None:
+        self._percent_of: dict[str, int] = {}
         self._reported: dict[str, int] = {}
-        self._entries_percent = self._bytes_percent = -1
 
-    def read(self, tree: Tree) -> list[Level]:
-        """Return the levels that have been reached since the last call."""
-        entries_percent = 100 * len(tree) // ENTRIES_MAX
-        bytes_percent = 100 * tree.content_size_bytes // CONTENT_BYTES_MAX
-        if entries_percent == self._entries_percent and bytes_percent == self._bytes_percent:
-            return []
-        self._entries_percent, self._bytes_percent = entries_percent, bytes_percent
-        used_of = {
-            "entries": (len(tree), ENTRIES_MAX),
-            "bytes of content": (tree.content_size_bytes, CONTENT_BYTES_MAX),
-        }
-        return [level for of, state in used_of.items() if (level := self._news(of, *state))]
+    def check(self, tree: Tree) -> None:
+        """Warn of the levels that have been reached since the last call."""
+        self._check("entries", len(tree), ENTRIES_MAX)
+        self._check("bytes of content", tree.content_size_bytes, CONTENT_BYTES_MAX)
 
-    def _news(self, of: str, used: int, limit: int) -> Level | None:
+    def _check(self, of: str, used: int, limit: int) -> None:
         percent = 100 * used // limit
-        reported = self._reported.get(of, 0)
+        if percent == self._percent_of.get(of, 0):
+            return
+        self._percent_of[of] = percent
         reached = _highest_below(percent + 1)
-        still_reported = min(reported, _highest_below(percent + _SILENCE_PERCENT))
+        still_reported = min(self._reported.get(of, 0), _highest_below(percent + _SILENCE_PERCENT))
         self._reported[of] = max(reached, still_reported)
-        return Level(of, reached, used, limit) if reached > still_reported else None
+        if reached > still_reported:
+            log.warning(
+                "the tree is close to a limit, at which this node refuses more content",
+                of=of,
+                percent=reached,
+                used=used,
+                limit=limit,
+            )
 
 
 def _highest_below(percent: int) -> int:
-    """Return the highest level up to this percentage, or zero."""
+    """Return the highest level below this percentage, or zero."""
     return max((level for level in _LEVELS_PERCENT if level < percent), default=0)

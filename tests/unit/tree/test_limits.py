@@ -11,7 +11,7 @@ from pmxcfs.replication.core import MessageChain
 from pmxcfs.replication.tree_group import TreeApplication
 from pmxcfs.tree import limits
 from pmxcfs.tree.entry import Inode
-from pmxcfs.tree.limits import CONTENT_BYTES_MAX, Gauge, Level, check_room
+from pmxcfs.tree.limits import CONTENT_BYTES_MAX, Gauge, check_room
 from pmxcfs.tree.operations import (
     Create,
     Delete,
@@ -121,18 +121,25 @@ def small(monkeypatch):
     return Memdb(Tree.new(), 0).tree
 
 
+def levels(gauge, tree):
+    """Return the warnings of a check."""
+    with capture_logs() as lines:
+        gauge.check(tree)
+    return [(line["of"], line["percent"], line["used"], line["limit"]) for line in lines]
+
+
 def test_a_level_is_told_at_the_very_entry_that_reaches_it(small, monkeypatch):
     monkeypatch.setattr(limits, "ENTRIES_MAX", 1000)
     gauge = Gauge()
     told = {}
     for count in (799, 800, 999, 1000):
         monkeypatch.setattr(Tree, "__len__", lambda self, count=count: count)
-        told[count] = gauge.read(small)
+        told[count] = levels(gauge, small)
     assert told == {
         799: [],
-        800: [Level("entries", 80, 800, 1000)],
+        800: [("entries", 80, 800, 1000)],
         999: [],
-        1000: [Level("entries", 100, 1000, 1000)],
+        1000: [("entries", 100, 1000, 1000)],
     }
 
 
@@ -141,13 +148,13 @@ def test_a_level_is_told_at_the_very_byte_that_reaches_it(small):
     told = {}
     for size in (792, 799, 800, 999, 1000):
         small.content_size_bytes = size
-        told[size] = gauge.read(small)
+        told[size] = levels(gauge, small)
     assert told == {
         792: [],
         799: [],
-        800: [Level("bytes of content", 80, 800, 1000)],
+        800: [("bytes of content", 80, 800, 1000)],
         999: [],
-        1000: [Level("bytes of content", 100, 1000, 1000)],
+        1000: [("bytes of content", 100, 1000, 1000)],
     }
 
 
@@ -156,14 +163,14 @@ def test_each_level_is_told_once_until_it_was_left_for_good(small):
     told = []
     for content_bytes in (790, 800, 990, 999, 1000, 1001, 960, 1000, 950, 1000, 760, 800, 750, 800):
         small.content_size_bytes = content_bytes
-        told.append([level.percent for level in gauge.read(small)])
-    assert {level.of for level in Gauge().read(small)} == {"bytes of content"}
+        told.append([percent for _, percent, _, _ in levels(gauge, small)])
+    assert {of for of, *_ in levels(Gauge(), small)} == {"bytes of content"}
     assert told == [[], [80], [], [], [100], [], [], [], [], [100], [], [], [], [80]]
 
 
 def test_a_level_of_entries_is_told_by_its_name(monkeypatch):
     monkeypatch.setattr(limits, "ENTRIES_MAX", 2)
-    assert Gauge().read(a_memdb("f").tree) == [Level("entries", 100, 2, 2)]
+    assert levels(Gauge(), a_memdb("f").tree) == [("entries", 100, 2, 2)]
 
 
 def test_a_change_that_reaches_a_level_is_logged_whoever_made_it(
