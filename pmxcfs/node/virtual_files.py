@@ -81,7 +81,10 @@ def version_text(replica: Replica, status: ClusterStatus, process: Process) -> b
         f'"starttime": {process.started_at_s},',
         f'"clinfo": {status.membership.version},',
         f'"vmlist": {replica.memdb.guests.version},',
-        *(f'"{path.decode()}": {count},' for path, count in replica.memdb.counters.items()),
+        *(
+            f'"{path.decode()}": {count},'
+            for path, count in replica.memdb.counters.count_of.items()
+        ),
         '"kvstore": {',
         ",\n".join([_table(name, table) for name, table in status.tables().items()]) + "}",
         "}",

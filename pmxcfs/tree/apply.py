@@ -7,7 +7,7 @@ since the first one that fails determines the result.
 Source: docs/protocol/filesystem.md, "Operations" and "Locks".
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from errno import EACCES, EEXIST, EFBIG, EINVAL, ENOENT, ENOTDIR, ENOTEMPTY
 from typing import Any, Final
 
@@ -87,32 +87,22 @@ OBSERVED_PATHS = (
 """The observed files, in the order in which ``.version`` lists them."""
 
 
-def next_count(count: int) -> int:
-    """Return a change counter's next value: it is unsigned, with 32 bits."""
-    return (count + 1) % 2**32
-
-
 class ChangeCounters:
     """One unsigned 32-bit counter for each observed file; local to the process.
+
+    Attributes:
+        count_of: the counts by path, in the order of ``OBSERVED_PATHS``.
 
     Source: docs/protocol/filesystem.md, "Change counters".
     """
 
     def __init__(self) -> None:
-        self._count_of = dict.fromkeys(OBSERVED_PATHS, 0)
-
-    def __getitem__(self, path: bytes) -> int:
-        """Return the count of an observed file; KeyError for any other."""
-        return self._count_of[path]
-
-    def items(self) -> Iterable[tuple[bytes, int]]:
-        """Return (path, count) of every observed file, in the order of ``OBSERVED_PATHS``."""
-        return self._count_of.items()
+        self.count_of = dict.fromkeys(OBSERVED_PATHS, 0)
 
     def bump(self, path: bytes) -> None:
         """Increment the counter of exactly this path, if it is observed."""
-        if path in self._count_of:
-            self._count_of[path] = next_count(self._count_of[path])
+        if path in self.count_of:
+            self.count_of[path] = (self.count_of[path] + 1) % 2**32
 
     def bump_all(self) -> None:
         """Increment all counters, because the tree was loaded or replaced."""
@@ -164,13 +154,6 @@ class Workspace:
         if name in (b"", b".", b".."):
             raise OperationError(EACCES)
         return directory, parent.inode, name
-
-    def directory_at(self, path: bytes) -> Inode:
-        """Return the directory at a path; raise OperationError with ENOENT or ENOTDIR otherwise."""
-        entry = self.require_entry(path)
-        if not entry.is_directory:
-            raise OperationError(ENOTDIR)
-        return entry.inode
 
     def remove(self, entry: Entry) -> None:
         """Remove an entry."""
@@ -320,8 +303,11 @@ def rename(work: Workspace, operation: Rename) -> int:
     if work.tree.has_children(source.inode):
         raise OperationError(ENOTEMPTY)
     name = split(operation.target)[1]
-    moved = source.moved(parent, name)
-    work.finish(work.time, moved.stamped(work.version, work.writer, work.time))
+    version, size, data = work.version, source.size, source.data
+    moved = Entry(
+        source.inode, parent, version, work.writer, work.time, source.type, name, size, data
+    )
+    work.finish(work.time, moved)
     if not source.is_directory:
         _move_guest(work, operation)
     return 0
@@ -348,7 +334,10 @@ def _would_conflict(work: Workspace, operation: Rename) -> bool:
 def _check_target(work: Workspace, target: Entry | None, path: bytes) -> Inode:
     """Return the target's directory; refuse a target that cannot be replaced."""
     if target is None:
-        return work.directory_at(split(path)[0])
+        directory = work.require_entry(split(path)[0])
+        if not directory.is_directory:
+            raise OperationError(ENOTDIR)
+        return directory.inode
     if target.inode == ROOT_INODE:
         raise OperationError(EACCES)
     if work.tree.has_children(target.inode):

@@ -72,10 +72,11 @@ class Entry:
         """Whether the entry can have children."""
         return self.type is EntryType.DIRECTORY
 
-    # Used in every change. ``dataclasses.replace`` would be slower, as it is never compiled.
-
     def stamped(self, version: int, writer: int, mtime: int) -> "Entry":
-        """Return this entry with the version, writer and mtime of a change."""
+        """Return this entry with the version, writer and mtime of a change.
+
+        ``dataclasses.replace`` would be too slow for that, as it is never compiled.
+        """
         return Entry(
             self.inode,
             self.parent,
@@ -91,34 +92,6 @@ class Entry:
     def touched(self, mtime: int) -> "Entry":
         """Return this entry with another modification time."""
         return self.stamped(self.version, self.writer, mtime)
-
-    def rewritten(self, data: bytes, size: int, mtime: int) -> "Entry":
-        """Return this file with new content."""
-        return Entry(
-            self.inode,
-            self.parent,
-            self.version,
-            self.writer,
-            mtime,
-            self.type,
-            self.name,
-            size,
-            data,
-        )
-
-    def moved(self, parent: Inode, name: bytes) -> "Entry":
-        """Return this entry with another parent and name."""
-        return Entry(
-            self.inode,
-            parent,
-            self.version,
-            self.writer,
-            self.mtime,
-            self.type,
-            name,
-            self.size,
-            self.data,
-        )
 
 
 @value(slots=True, unsafe_hash=True)

@@ -6,7 +6,7 @@ from typing import Final
 
 from pmxcfs.errors import StorageError
 from pmxcfs.ids import value
-from pmxcfs.tree.entry import ROOT_INODE
+from pmxcfs.tree.entry import ROOT_INODE, Entry
 from pmxcfs.tree.tree import Tree
 
 NODES_DIRECTORY = b"nodes"
@@ -133,7 +133,7 @@ class GuestList:
             return
         self.version += 1
         twice = []
-        for path in _guest_paths(tree):
+        for path in _guest_paths(tree, nodes):
             if path.vmid in self._guests:
                 twice.append(path.vmid)
             else:
@@ -149,9 +149,7 @@ class GuestList:
         self._guests[path.vmid] = Guest(path.vmid, path.node, path.kind, self._registrations)
 
 
-def _guest_paths(tree: Tree) -> Iterable[GuestPath]:
-    nodes = tree.child(ROOT_INODE, NODES_DIRECTORY)
-    assert nodes is not None
+def _guest_paths(tree: Tree, nodes: Entry) -> Iterable[GuestPath]:
     for node in tree.children(nodes.inode):
         if not node.is_directory or not _NODE_NAME.fullmatch(node.name):
             continue

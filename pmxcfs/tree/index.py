@@ -3,7 +3,8 @@
 Source: docs/protocol/replication.md, "Synchronisation".
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from hashlib import sha256
 from struct import Struct
 from typing import TypeAlias
@@ -48,8 +49,8 @@ def tree_checksum(tree: Tree) -> bytes:
     """
     if tree.checksum is None:
         total = sha256()
-        for record in _records(tree):
-            total.update(record)
+        for entry in tree.entries():
+            total.update(_INODE.pack(entry.inode) + _record(entry))
         tree.checksum = total.digest()
     return tree.checksum
 
@@ -116,12 +117,6 @@ def _digests_of(tree: Tree) -> bytes:
         else:
             digests += _ENTRY.pack(entry.inode, index_digest(entry))
     return bytes(digests)
-
-
-def _records(tree: Tree) -> Iterator[bytes]:
-    """Yield the records one by one; from a generator expression mypyc would build a list."""
-    for entry in tree.entries():
-        yield _INODE.pack(entry.inode) + _record(entry)
 
 
 def _record(entry: Entry) -> bytes:
@@ -208,7 +203,7 @@ def _entries_of(tree: Tree, source: Index, updates: Sequence[Entry]) -> Iterable
 def _as_the_source_has_it(entry: Entry, digest: Digest | None) -> Entry:
     """Return the entry as the source has it: without zeros if it has a size but no content."""
     if entry.size and digest is not None and not any(entry.data):
-        hollow = entry.rewritten(b"", entry.size, entry.mtime)
+        hollow = replace(entry, data=b"")
         if index_digest(hollow) == digest:
             return hollow
     return entry

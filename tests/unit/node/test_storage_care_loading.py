@@ -40,7 +40,7 @@ def test_a_new_database_takes_over_the_hosts_corosync_conf(options):
     entry = memdb.tree.find(b"corosync.conf")
     assert (entry.data, entry.inode, entry.writer) == (TEXT, 2, 0)
     assert memdb.tree.root.version == 3
-    assert memdb.counters[b"corosync.conf"] == 1
+    assert memdb.counters.count_of[b"corosync.conf"] == 1
 
 
 def test_without_a_file_or_for_itself_alone_a_new_database_takes_over_nothing(options):

@@ -2,16 +2,17 @@
 
 import pytest
 
-from pmxcfs.tree.apply import next_count
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from tests.unit.tree.scene import a_memdb, do, refusal
 
 
 def counted(memdb, operation):
     """Return by how much an operation moves which counters."""
-    before = dict(memdb.counters.items())
+    before = dict(memdb.counters.count_of.items())
     memdb.apply(operation, 1, 1, 0)
-    return {path: n - before[path] for path, n in memdb.counters.items() if n != before[path]}
+    return {
+        path: n - before[path] for path, n in memdb.counters.count_of.items() if n != before[path]
+    }
 
 
 @pytest.mark.parametrize(
@@ -34,13 +35,17 @@ def test_refusing_to_rename_a_full_directory_counts_nevertheless():
 def test_taking_back_a_change_counts_so_that_nobody_keeps_what_was_undone():
     memdb = a_memdb("user.cfg")
     changes = do(memdb, Write(b"user.cfg", 0, b"x")).changes
-    before = memdb.counters[b"user.cfg"]
+    before = memdb.counters.count_of[b"user.cfg"]
     memdb.revert(changes, now_s=0)
-    assert memdb.counters[b"user.cfg"] == before + 1
+    assert memdb.counters.count_of[b"user.cfg"] == before + 1
 
 
 def test_a_counter_wraps_at_32_bits():
-    assert (next_count(2**32 - 2), next_count(2**32 - 1)) == (2**32 - 1, 0)
+    memdb = a_memdb("user.cfg")
+    memdb.counters.count_of[b"user.cfg"] = 2**32 - 2
+    for count in (2**32 - 1, 0):
+        do(memdb, Write(b"user.cfg", 0, b"x"))
+        assert memdb.counters.count_of[b"user.cfg"] == count
 
 
 @pytest.mark.parametrize(

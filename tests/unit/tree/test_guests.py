@@ -126,10 +126,14 @@ def test_a_tree_that_is_refused_changes_nothing():
     assert node is not None
     refused.put(Entry(Inode(9), node.inode, 9, 1, 1, EntryType.FILE, b"lxc"))
     memdb = a_memdb(*NODES, "nodes/a/lxc/100.conf")
-    tree, guests, count = memdb.tree, listed(memdb), memdb.counters[b"user.cfg"]
+    tree, guests, count = memdb.tree, listed(memdb), memdb.counters.count_of[b"user.cfg"]
     with pytest.raises(StorageError):
         memdb.replace(refused, now_s=0)
-    assert (memdb.tree, listed(memdb), memdb.counters[b"user.cfg"]) == (tree, guests, count)
+    assert (memdb.tree, listed(memdb), memdb.counters.count_of[b"user.cfg"]) == (
+        tree,
+        guests,
+        count,
+    )
 
 
 def test_a_loaded_tree_has_its_guests_and_numbers_them_on():

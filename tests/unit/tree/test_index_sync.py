@@ -193,7 +193,7 @@ def test_taking_over_a_tree_derives_guests_locks_and_counters_anew():
     memdb.replace(source.tree, now_s=50)
     assert [guest.vmid for guest in memdb.guests] == [7]
     assert b"priv/lock/x" in memdb.locks
-    assert memdb.counters[b"user.cfg"] == 2
+    assert memdb.counters.count_of[b"user.cfg"] == 2
     assert memdb.tree is source.tree
 
 
@@ -203,14 +203,14 @@ def test_undoing_and_redoing_derive_guests_locks_and_counters_anew():
         *do(memdb, Create(b"nodes/a/lxc/7.conf")).changes,
         *do(memdb, Mkdir(b"priv/lock/x")).changes,
     ]
-    after, count = list(memdb.tree.entries()), memdb.counters[b"user.cfg"]
+    after, count = list(memdb.tree.entries()), memdb.counters.count_of[b"user.cfg"]
     memdb.revert(changes, now_s=0)
     assert (len(memdb.guests), b"priv/lock/x" in memdb.locks) == (0, False)
     memdb.redo(changes, now_s=0)
     assert list(memdb.tree.entries()) == after
     assert [guest.vmid for guest in memdb.guests] == [7]
     assert b"priv/lock/x" in memdb.locks
-    assert memdb.counters[b"user.cfg"] == count + 2
+    assert memdb.counters.count_of[b"user.cfg"] == count + 2
 
 
 def an_update(inode):
