@@ -98,17 +98,6 @@ async def serve_readable(
 class PlainCalls:
     """Calls plain functions without a task. This implementation is for an ordinary run of trio."""
 
-    def __init__(self) -> None:
-        self._token = trio.lowlevel.current_trio_token()
-
-    def call_soon(self, call: Callable[[], object]) -> None:
-        """Call a function in the loop's thread. Other threads may use this.
-
-        Raises:
-            trio.RunFinishedError: the run has ended, and the function will not be called.
-        """
-        self._token.run_sync_soon(call)
-
     def call_later(self, delay_s: float, call: Callable[[], object]) -> None:
         """Call a function after this time; it must not raise."""
 
@@ -144,7 +133,7 @@ class _Loop(PlainCalls):
         calls: the functions of trio to call next, in order.
     """
 
-    def __init__(self) -> None:  # the other one's token exists only in the run
+    def __init__(self) -> None:
         self.calls: deque[Callable[[], object]] = deque()
         self._servers: dict[int, _Server] = {}
         self._first: set[int] = set()
@@ -154,8 +143,6 @@ class _Loop(PlainCalls):
         self._poll.register(self._news, select.EPOLLIN)
         self._later: list[tuple[float, Callable[[], object]]] = []
         self._next_s = 0.0
-        self._closing = threading.Lock()
-        self._is_closed = False
         self._outcome: _Outcome | None = None
 
     def call_from_thread(self, call: Callable[[], object]) -> None:
@@ -176,13 +163,6 @@ class _Loop(PlainCalls):
         self.calls.extend((call, release_thread))
         os.eventfd_write(self._news, 1)
         is_over.acquire()
-
-    def call_soon(self, call: Callable[[], object]) -> None:
-        """Call a function in the loop's thread, unless the loop has ended."""
-        with self._closing:
-            if not self._is_closed:
-                self.calls.append(call)
-                os.eventfd_write(self._news, 1)
 
     def call_later(self, delay_s: float, call: Callable[[], object]) -> None:
         """Call a function after this time; it must not raise."""
@@ -254,9 +234,7 @@ class _Loop(PlainCalls):
     def close(self) -> None:
         """Free the descriptors."""
         self._poll.close()
-        with self._closing:
-            self._is_closed = True
-            os.close(self._news)
+        os.close(self._news)
 
 
 _loop_of_run: trio.lowlevel.RunVar[_Loop | None] = trio.lowlevel.RunVar("event loop")
