@@ -37,7 +37,7 @@ LOOK_PERIOD_S = 0.5
 """How often to look for callers that have waited too long, or were interrupted."""
 
 Handler = Coroutine[Any, Any, Any]
-Reply = Callable[["CData", Any], None]
+Reply = Callable[["CData", Any], object]
 """Sends the result of a handler."""
 
 
@@ -49,11 +49,9 @@ class _Waiting:
         interrupted: the thread of its caller, and when a signal came for it.
     """
 
-    def __init__(
-        self, cancel: Callable[[], None], interrupted: tuple[int, float] | None = None
-    ) -> None:
+    def __init__(self, cancel: Callable[[], None]) -> None:
         self.cancel = cancel
-        self.interrupted = interrupted
+        self.interrupted: tuple[int, float] | None = None
 
 
 class RequestRunner:

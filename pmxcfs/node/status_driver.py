@@ -5,26 +5,20 @@ afterwards.
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import NoReturn, Protocol
+from typing import NoReturn
 
 import trio
 
 from pmxcfs.node.driver import Wiring
 from pmxcfs.replication.events import Effect, LeaveGroup, Multicast
 from pmxcfs.replication.status_group import RecordMetrics, StatusEvent, StatusNode
+from pmxcfs.rrd.writer import RrdWriter
 from pmxcfs.status.state import ClusterInfo
 from pmxcfs.status.values import METRICS_PREFIX
 
 TELL_S = 0.005
 """How long the other nodes may wait for what clients publish: tools publish many values at once,
 and corosync carries them together at the price of one."""
-
-
-class Recorder(Protocol):
-    """Stores the metrics that nodes publish."""
-
-    def put(self, key: bytes, text: bytes) -> None:
-        """Queue metrics without blocking. The key has no prefix, and the text has no NUL."""
 
 
 class StatusDriver:
@@ -36,7 +30,7 @@ class StatusDriver:
     """
 
     def __init__(
-        self, node: StatusNode, clock: Callable[[], int], recorder: Recorder | None = None
+        self, node: StatusNode, clock: Callable[[], int], recorder: RrdWriter | None = None
     ) -> None:
         self.node = node
         self.wiring = Wiring()
