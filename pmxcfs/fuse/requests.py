@@ -122,7 +122,7 @@ class RequestRunner:
             self._end(request)
         self.operations.requests.note(name, perf_counter_ns() - began_ns, errno)
 
-    # Those that wait
+    # Requests that wait
 
     async def all_answered(self) -> None:
         """Return once no request is waiting. To be called when no more are taken."""
@@ -140,7 +140,7 @@ class RequestRunner:
         self.waiting[request].interrupted = thread, trio.current_time()
 
     def _watch(self) -> None:
-        """Raise the priority, and look after those that wait soon."""
+        """Raise the priority, and schedule a check of the waiting requests."""
         self._loop.raise_priority()
         if not self._is_watching:
             self._is_watching = True

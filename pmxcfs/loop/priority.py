@@ -84,7 +84,7 @@ class Priority:
             pid = int(COROSYNC_PID_FILE.read_text())
             if not _is_ordinary(pid):
                 self._corosync = os.sched_getscheduler(pid), os.sched_getparam(pid)
-        except (OSError, ValueError):  # it does not run, or we may not
+        except (OSError, ValueError):  # corosync does not run, or we may not inspect it
             return
 
 

@@ -106,6 +106,6 @@ class Admission:
             await ask_in_time(handle, handle.open, within_s=ANSWER_S_MAX)
             return running_cluster(await ask_in_time(handle, handle.read, within_s=ANSWER_S_MAX))
         except CorosyncError:
-            return None  # nobody can join through it either
+            return None  # then the group cannot be joined either
         finally:
             await close_in_time(handle, ANSWER_S_MAX)

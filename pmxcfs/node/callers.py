@@ -54,7 +54,7 @@ class OwnerlessLocks:
         def remove(result: int) -> None:
             lock = self._replica.memdb.tree.find(path) if result >= 0 else None
             own_id = self._replica.node_id or LOCAL_NODE_ID
-            if lock is not None and lock.writer == own_id:  # no other has it by now
+            if lock is not None and lock.writer == own_id:  # no other node has taken it since
                 self._release(path, lock)
 
         return remove

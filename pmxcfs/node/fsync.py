@@ -281,7 +281,7 @@ class FsyncDriver:
                 await self._sync_here()
             except OperationError:
                 continue  # it was logged already, and the others ask again
-            self._sync_wanted = trio.Event()  # what was wanted meanwhile is wanted again, if it is
+            self._sync_wanted = trio.Event()  # the protocol asks again if this sync was too early
             self._perform(self._node.note_synced(sync_point))
 
     def _perform(self, effects: Sequence[Effect]) -> None:

@@ -2,7 +2,7 @@
 
 **What it is.** corosync delivers every message to all members of a group, in the same order. A
 change is a message, and each member applies it to its own tree. So members that begin with equal
-trees stay equal. This package sees to the beginning: whenever members come or go, they compare
+trees stay equal. This package makes them equal at first: whenever members come or go, they compare
 their trees, and all take over the newest one. It has no votes and no leader, as Raft has:
 corosync orders the messages, and says which side of a split is quorate. The C daemon speaks the
 same protocol.

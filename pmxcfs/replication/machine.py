@@ -229,7 +229,7 @@ class Machine:
         if core.me in core.members.all:
             self._synchronisation.begin(change, now_s)
             core.perform(core.application.on_members(core.members.all, now_s), now_s)
-        elif core.mode is not Mode.START:  # in START it is late news of having left before
+        elif core.mode is not Mode.START:  # in START, this is a late report that we have left
             raise ProtocolError("the group's configuration does not list us")
 
     def _receive_other_version(self, sender: Member, version: int) -> None:
@@ -299,7 +299,7 @@ class Machine:
         header, _ = wire.decode_state(data)
         self.core.log.warning("a message could not be sent", type=header.type)
         if header.epoch != self.core.epoch and header.type != MessageType.LINEAGE:
-            return  # an ECHO, or a newer configuration change has begun all anew
+            return  # it is an ECHO, or a newer configuration change has started over
         if header.type == MessageType.VERIFY_REQUEST:
             self._verification.cancel()
         elif header.type != MessageType.UPDATE:

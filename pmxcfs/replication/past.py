@@ -88,7 +88,7 @@ class Past:
 
     @property
     def _knows_all(self) -> bool:
-        """Whether each node was in sync with this one; OTHERS is counted in the place of this."""
+        """Whether every node has been in sync with this one. OTHERS stands in for this node."""
         return len(self.absences.together | self.absences.left.keys()) >= self.cluster_size > 0
 
     def has_met(self, node_id: NodeId) -> bool:

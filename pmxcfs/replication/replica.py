@@ -322,7 +322,7 @@ class Replica:
         if isinstance(event, Connected):
             self.application.me = event.me
             if self.disk is DiskState.REFUSING and not self.is_standalone:
-                # A synchronisation shows whether it still does.
+                # The next synchronisation shows whether the disk still refuses changes.
                 self.application.disk = DiskState.WRITABLE
         elif isinstance(event, (ConfigurationChange, Disconnected)):
             before = self._end_era(event)

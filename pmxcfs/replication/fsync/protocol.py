@@ -205,11 +205,11 @@ class FsyncProtocol:
                 self._take_members(())
             case ConfigurationChange(members, _, joined):
                 self._take_members(members)
-                self._is_ask_due |= bool(joined)  # who is new has not heard the question
+                self._is_ask_due |= bool(joined)  # new members have not heard the question
             case Delivered(sender, data):
                 self._receive(sender, data)
             case SendFailed():
-                pass  # it is asked again, and answered again
+                pass  # questions are repeated, and then so are the answers
         answers: list[Effect] = [Multicast(answer) for answer in self.roll.answers_owed()]
         return answers + self.advance()
 
