@@ -52,10 +52,10 @@ def _run(options: Options, tell_ready: Callable[[], None]) -> ExitStatus:
         logging.flush()  # whoever started it has standard error until now
         tell_ready()
 
-    switch = logging.configure(
+    logging.configure(
         debug=options.is_debug, is_foreground=options.is_foreground, is_json=options.is_log_json
     )
-    return daemon.run(options, switch, supervisor(), ready)
+    return daemon.run(options, supervisor(), ready)
 
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3

@@ -49,7 +49,6 @@ from pmxcfs.node.timer import count_repetitions, now_s, steady_s
 from pmxcfs.options import MOUNTPOINT, Options
 from pmxcfs.process import instance, start_checks
 from pmxcfs.process.instance import StartError
-from pmxcfs.process.logging import DebugSwitch
 from pmxcfs.process.systemd import ServiceManager
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.replica import Replica
@@ -76,7 +75,6 @@ class _Process:
     """The process: its options, and who is told that it is ready."""
 
     options: Options
-    switch: DebugSwitch
     supervisor: ServiceManager
     gid: int
     write_pid: Callable[[], None]
@@ -91,9 +89,7 @@ class _Process:
         self.supervisor.tell_ready(mode, self.options.mountpoint)
 
 
-def run(
-    options: Options, switch: DebugSwitch, supervisor: ServiceManager, ready: Callable[[], None]
-) -> ExitStatus:
+def run(options: Options, supervisor: ServiceManager, ready: Callable[[], None]) -> ExitStatus:
     """Run until stopped, and return the exit status. Call ``ready`` once the mount answers."""
     failures: list[BaseException] = []
     for reason in options.ignored:
@@ -109,7 +105,7 @@ def run(
         with instance.claim_directories(options), instance.pid_file(options.pid_file) as write_pid:
             instance.make_files_private(options.state_dir)
             start_checks.raise_first(start_checks.check_mount(options.mountpoint, options.pid_file))
-            event_loop.run(_live, _Process(options, switch, supervisor, gid, write_pid, ready))
+            event_loop.run(_live, _Process(options, supervisor, gid, write_pid, ready))
     except* (StartError, StorageError, MountError) as group:
         failures += _leaves(group)
         for failure in failures:
@@ -180,7 +176,7 @@ async def _live(process: _Process) -> None:
                 handlers = Handlers(replica, status, identity, process.gid, now_s)
                 ipc = IpcService(options.ipc_name, process.gid, handlers.answer)
                 virtual = virtual_files.status_files(
-                    replica, known, identity, process.switch, now_s, lambda: ipc.page.generation
+                    replica, known, identity, now_s, lambda: ipc.page.generation
                 )
                 operations = PmxcfsOperations(
                     driver, virtual, gid=process.gid, ignores_chmod=options.ignores_chmod
@@ -188,7 +184,6 @@ async def _live(process: _Process) -> None:
                 parts = Parts(
                     options=options,
                     process=identity,
-                    switch=process.switch,
                     driver=driver,
                     status=status,
                     cluster=_cluster(options, driver, status, feed),

@@ -28,6 +28,7 @@ from pmxcfs.node import virtual_files
 from pmxcfs.node.merge_storage import merged_checksums
 from pmxcfs.node.timer import now_s, steady_s
 from pmxcfs.options import Options
+from pmxcfs.process.logging import is_debug_on, turn_debug
 from pmxcfs.process.mountpoint import FOUND_PREFIX
 from pmxcfs.status.values import Table
 from pmxcfs.storage.kept.common_trees import note_of
@@ -144,8 +145,8 @@ class Answers:
         if request.arguments:
             if not request.is_root:
                 raise RefusedError("forbidden", "only root may turn debug logging on or off")
-            self._parts.switch.turn(request.flag("on"))
-        yield {"debug": self._parts.switch.is_on}
+            turn_debug(request.flag("on"))
+        yield {"debug": is_debug_on()}
 
     async def _bootstrap(self, request: Request) -> AsyncGenerator[Reply, None]:
         """Make a newcomer stop waiting for absent nodes, which may have the cluster's tree."""

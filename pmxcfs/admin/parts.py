@@ -13,7 +13,6 @@ from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.virtual_files import Process
 from pmxcfs.options import Options
-from pmxcfs.process.logging import DebugSwitch
 from pmxcfs.rrd.writer import RrdWriter
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.writer import Writer
@@ -31,7 +30,6 @@ class Parts:
 
     options: Options
     process: Process
-    switch: DebugSwitch
     driver: Driver
     status: StatusDriver
     cluster: "ClusterConnection | None"

@@ -31,6 +31,7 @@ from pmxcfs.node.fsync import fsync_wait_of
 from pmxcfs.node.merge_storage import nodes_with_unmerged_trees
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.virtual_files import sync_word
+from pmxcfs.process.logging import is_debug_on
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.status.state import ClusterMembers, ClusterNode
@@ -123,7 +124,7 @@ def status_report(
             }
             for name, trouble in troubles.items()
         ],
-        "debug": parts.switch.is_on,
+        "debug": is_debug_on(),
         "watchers": len(parts.feed),
     }
 

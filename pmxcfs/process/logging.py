@@ -51,6 +51,7 @@ FLUSH_S_MAX = 1.0
 JOURNAL_SOCKET = Path("/run/systemd/journal/socket")
 SYSLOG_SOCKET = Path("/dev/log")
 
+_PARENT = logging.getLogger(IDENTIFIER)
 _STDERR = 2
 _FACILITY_DAEMON = 3
 _UNCOUNTED = (logging.DEBUG, logging.CRITICAL)  # the first were asked for, the others are rare
@@ -60,28 +61,19 @@ _LOST = "log lines were lost, because the log did not accept them"
 Write = Callable[[logging.LogRecord], object]
 
 
-class DebugSwitch:
-    """Turns debug lines on and off, also at run time through the file ``.debug``."""
-
-    def __init__(self, *, is_on: bool) -> None:
-        self._set(is_on)
-
-    @property
-    def is_on(self) -> bool:
-        """Whether debug lines are logged."""
-        return logging.getLogger(IDENTIFIER).level == logging.DEBUG
-
-    def turn(self, is_on: bool) -> None:
-        """Turn debug lines on or off, and log it."""
-        self._set(is_on)
-        get_logger("main").info("debug logging was switched", on=is_on)
-
-    def _set(self, is_on: bool) -> None:
-        logging.getLogger(IDENTIFIER).setLevel(logging.DEBUG if is_on else logging.INFO)
+def is_debug_on() -> bool:
+    """Whether debug lines are logged."""
+    return _PARENT.level == logging.DEBUG
 
 
-def configure(*, debug: bool, is_foreground: bool = True, is_json: bool = False) -> DebugSwitch:
-    """Configure the log of this process; return the debug switch.
+def turn_debug(is_on: bool) -> None:
+    """Turn debug lines on or off while the daemon runs, and log it."""
+    _PARENT.setLevel(logging.DEBUG if is_on else logging.INFO)
+    get_logger("main").info("debug logging was switched", on=is_on)
+
+
+def configure(*, debug: bool, is_foreground: bool = True, is_json: bool = False) -> None:
+    """Configure the log of this process.
 
     Args:
         is_foreground: log to standard error only, or directly to the journal if standard error
@@ -90,24 +82,23 @@ def configure(*, debug: bool, is_foreground: bool = True, is_json: bool = False)
     """
     accepting = logging.getLogger("trio.serve_listeners")
     accepting.handlers, accepting.propagate = [_Accepting()], False
-    parent = logging.getLogger(IDENTIFIER)
-    for former in parent.handlers:
+    for former in _PARENT.handlers:
         former.close()
     places = _places(is_foreground=is_foreground, is_json=is_json)
-    parent.handlers, parent.propagate = [RepeatLimiter([Outlet(each) for each in places])], False
-    return DebugSwitch(is_on=debug)
+    _PARENT.handlers, _PARENT.propagate = [RepeatLimiter([Outlet(each) for each in places])], False
+    _PARENT.setLevel(logging.DEBUG if debug else logging.INFO)
 
 
 def tell_repetitions() -> None:
     """Log the number of repeated messages in past periods; call this from time to time."""
-    for handler in logging.getLogger(IDENTIFIER).handlers:
+    for handler in _PARENT.handlers:
         if isinstance(handler, RepeatLimiter):
             handler.tell()
 
 
 def flush() -> None:
     """Wait until all lines are written, up to a timeout."""
-    for handler in logging.getLogger(IDENTIFIER).handlers:
+    for handler in _PARENT.handlers:
         handler.flush()
 
 
@@ -262,7 +253,7 @@ class Outlet(logging.Handler):
 
 def _loss(count: int) -> logging.LogRecord:
     facts = {"facts": {"count": count}}
-    return logging.getLogger(IDENTIFIER).makeRecord(
+    return _PARENT.makeRecord(
         f"{IDENTIFIER}.main", logging.WARNING, "", 0, _LOST, (), None, extra=facts
     )
 

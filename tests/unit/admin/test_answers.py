@@ -20,7 +20,7 @@ from pmxcfs.node.driver import Driver, Wiring
 from pmxcfs.node.fsync import FsyncWait
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.options import Options
-from pmxcfs.process.logging import DebugSwitch
+from pmxcfs.process.logging import is_debug_on, turn_debug
 from pmxcfs.replication.fsync.guarantee import Guarantee
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.status_group import StatusNode
@@ -64,11 +64,10 @@ class Node:
         self.status = StatusDriver(StatusNode(ClusterStatus("node1")), lambda: NOW_S)
         options = Options("node1", state_dir=directory, run_dir=directory / "run")
         options.database.write_bytes(b"x" * 4096)
-        self.switch = DebugSwitch(is_on=False)
+        turn_debug(False)
         parts = Parts(
             options=options,
             process=virtual_files.Process(Pid(42), NOW_S),
-            switch=self.switch,
             driver=self.driver,
             status=self.status,
             storage=self.disk,
@@ -194,7 +193,7 @@ async def test_debug_lines_are_switched_by_root_only(node):
     assert await node.ask("debug", on=True) == {"debug": True}
     with pytest.raises(RefusedError):
         await node.ask("debug", is_root=False, on=False)
-    assert node.switch.is_on
+    assert is_debug_on()
 
 
 @pytest.mark.parametrize("path", ["priv", "/priv/", "priv/a", "nodes//x/priv", "./priv"])

@@ -6,7 +6,6 @@ import pytest
 
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.node import virtual_files
-from pmxcfs.process.logging import DebugSwitch
 from pmxcfs.replication.events import ConfigurationChange, Connected
 from pmxcfs.replication.replica import Replica
 from pmxcfs.status.state import ClusterInfo, ClusterNode, ClusterStatus
@@ -140,9 +139,7 @@ def test_the_status_line_says_where_the_node_stands(replica, status):
 
 def test_a_status_file_is_created_again_when_something_may_have_changed(replica, status):
     generation = 0
-    files = virtual_files.status_files(
-        replica, status, PROCESS, DebugSwitch(is_on=False), lambda: NOW_S, lambda: generation
-    )
+    files = virtual_files.status_files(replica, status, PROCESS, lambda: NOW_S, lambda: generation)
     (vmlist,) = [file for file in files if file.name == b".vmlist"]
     assert isinstance(vmlist, virtual_files.VirtualFile)
     before = vmlist.read()

@@ -297,9 +297,9 @@ def test_json_is_one_line_an_event_with_facts_of_their_own(written):
 
 
 def test_debug_lines_appear_only_while_the_switch_is_on(written):
-    switch = logs.configure(debug=False)
+    logs.configure(debug=False)
     log = get_logger("status")
     log.debug("first")
-    switch.turn(True)
+    logs.turn_debug(True)
     log.debug("second")
     assert written().endswith("(on=True)\n[status] debug: second\n")
