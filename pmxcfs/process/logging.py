@@ -82,8 +82,6 @@ def configure(*, debug: bool, is_foreground: bool = True, is_json: bool = False)
     """
     accepting = logging.getLogger("trio.serve_listeners")
     accepting.handlers, accepting.propagate = [_Accepting()], False
-    for former in _PARENT.handlers:
-        former.close()
     places = _places(is_foreground=is_foreground, is_json=is_json)
     _PARENT.handlers, _PARENT.propagate = [RepeatLimiter([Outlet(each) for each in places])], False
     _PARENT.setLevel(logging.DEBUG if debug else logging.INFO)
@@ -122,16 +120,16 @@ class _Period:
 
 
 class RepeatLimiter(logging.Handler):
-    """Passes a limited number of equal messages on to its handlers, and then a count of the rest.
+    """Passes a limited number of equal messages on to its outlets, and then a count of the rest.
 
     Only the message text is compared. Details vary, and some come from other nodes and clients.
     """
 
     def __init__(
-        self, handlers: Sequence[logging.Handler], clock: Callable[[], float] = time.monotonic
+        self, outlets: Sequence["Outlet"], clock: Callable[[], float] = time.monotonic
     ) -> None:
         super().__init__()
-        self._handlers = handlers
+        self._outlets = outlets
         self._clock = clock
         self._periods: dict[tuple[str, int, str], _Period] = {}  # oldest first
 
@@ -166,15 +164,15 @@ class RepeatLimiter(logging.Handler):
             self.release()
 
     def flush(self) -> None:
-        """Wait for all handlers."""
-        for handler in self._handlers:
-            handler.flush()
+        """Wait for all outlets."""
+        for outlet in self._outlets:
+            outlet.flush()
 
     def close(self) -> None:
-        """Log all counts, and close all handlers."""
+        """Log all counts, and nothing after them; ``logging`` calls this when the process ends."""
         self.tell(is_end=True)
-        for handler in self._handlers:
-            handler.close()
+        self.flush()
+        self._outlets = ()  # Python aborts if a thread writes to standard error while it exits
         super().close()
 
     def _end(self, key: tuple[str, int, str]) -> None:
@@ -188,23 +186,21 @@ class RepeatLimiter(logging.Handler):
             self._pass_on(record)
 
     def _pass_on(self, record: logging.LogRecord) -> None:
-        for handler in self._handlers:
-            handler.handle(record)
+        for outlet in self._outlets:
+            outlet.put(record)
 
 
-class Outlet(logging.Handler):
+class Outlet:
     """Calls ``write`` for each line in a thread, since it may block, and counts lost lines."""
 
     def __init__(self, write: Write) -> None:
-        super().__init__()
         self._write = write
         self._lost = 0
-        self._is_closing = False
+        self._counting = threading.Lock()
         self._queue = queue.Queue[logging.LogRecord | threading.Event](QUEUE_MAX)
-        self._thread = threading.Thread(target=self._run, name="log", daemon=True)
-        self._thread.start()
+        threading.Thread(target=self._run, name="log", daemon=True).start()
 
-    def emit(self, record: logging.LogRecord) -> None:
+    def put(self, record: logging.LogRecord) -> None:
         """Queue a line, or count it as lost; never blocks, never fails."""
         try:
             self._queue.put_nowait(record)
@@ -213,29 +209,16 @@ class Outlet(logging.Handler):
 
     def flush(self) -> None:
         """Wait until all lines are written, up to a timeout."""
-        if not self._is_closing:  # else nobody would answer: ``logging`` flushes again at the exit
-            self._await_lines()
-
-    def _await_lines(self) -> None:
         written = threading.Event()
         with suppress(queue.Full):
             self._queue.put(written, timeout=FLUSH_S_MAX)
             written.wait(FLUSH_S_MAX)
-
-    def close(self) -> None:
-        """Write all queued lines, up to a timeout."""
-        if not self._is_closing:
-            self._is_closing = True
-            self._await_lines()
-        super().close()
 
     def _run(self) -> None:
         while True:
             item = self._queue.get()
             if isinstance(item, threading.Event):
                 item.set()
-                if self._is_closing:
-                    return
                 continue
             try:
                 if lost := self._lost:
@@ -246,9 +229,8 @@ class Outlet(logging.Handler):
                 self._count(1)
 
     def _count(self, lost: int) -> None:
-        self.acquire()
-        self._lost += lost
-        self.release()
+        with self._counting:
+            self._lost += lost
 
 
 def _loss(count: int) -> logging.LogRecord:

@@ -95,9 +95,13 @@ class Limited:
     def __init__(self):
         self.now_s = 0.0
         self.lines = []
-        memory = logging.Handler()
-        memory.emit = lambda record: self.lines.append(line_of(record))
-        self.limiter = RepeatLimiter([memory], lambda: self.now_s)
+        self.limiter = RepeatLimiter([self], lambda: self.now_s)
+
+    def put(self, record):
+        self.lines.append(line_of(record))
+
+    def flush(self):
+        pass
 
     def log(self, count, sentence="it happened", level=logging.WARNING):
         for number in range(count):
@@ -148,15 +152,19 @@ def test_the_oldest_count_makes_room_for_other_sentences():
     assert sum("first ... repeated 1 times" in line for line in limited.lines) == 1
 
 
-def test_nobody_waits_for_an_outlet_that_is_closed(monkeypatch):
+def test_nobody_waits_for_a_log_that_is_closed(monkeypatch):
     """``logging`` flushes once more when the process ends."""
-    outlet = logs.Outlet(lambda record: None)
-    outlet.close()
+    lines = []
+    limiter = RepeatLimiter([Outlet(lines.append)])
+    limiter.handle(event("last"))
+    limiter.close()
+    limiter.handle(event("too late"))
     monkeypatch.setattr(logs, "FLUSH_S_MAX", 1000)
-    flushing = threading.Thread(target=outlet.flush, daemon=True)
+    flushing = threading.Thread(target=limiter.flush, daemon=True)
     flushing.start()
     flushing.join(10)
     assert not flushing.is_alive()
+    assert [line.msg for line in lines] == ["last"]
 
 
 def test_a_place_that_hangs_costs_lines_and_no_time():
@@ -169,11 +177,11 @@ def test_a_place_that_hangs_costs_lines_and_no_time():
 
     outlet = Outlet(write)
     for number in range(QUEUE_MAX + 100):
-        outlet.handle(event(number=number))
+        outlet.put(event(number=number))
     goes_on.set()
     outlet.flush()
-    outlet.handle(event("back"))
-    outlet.close()
+    outlet.put(event("back"))
+    outlet.flush()
     (lost,) = [line for line in lines if "log lines were lost" in line]
     assert len(lines) - 2 + int(lost.partition("count=")[2][:-1]) == QUEUE_MAX + 100
     assert lines[-1] == "[dcdb] warning: back"
@@ -240,16 +248,15 @@ def test_syslog_gets_one_datagram_a_line_with_priority_and_name(tmp_path, listen
 
 def test_a_log_that_was_away_gets_the_next_lines_and_a_count_of_those_it_missed(tmp_path, listen):
     outlet = Outlet(to_socket(tmp_path / "socket", journal_datagrams))
-    outlet.handle(event("nobody is there"))
+    outlet.put(event("nobody is there"))
     outlet.flush()
     listener = listen()
-    outlet.handle(event("after its restart"))
+    outlet.put(event("after its restart"))
     sentences = [fields_of(listener.recv(65_536))["PMXCFS_SENTENCE"] for _ in range(2)]
     assert sentences == [
         "log lines were lost, because the log did not accept them",
         "after its restart",
     ]
-    outlet.close()
 
 
 def test_standard_error_that_leads_to_the_journal_is_recognised(
