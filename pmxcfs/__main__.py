@@ -53,7 +53,9 @@ def _run(options: Options, tell_ready: Callable[[], None]) -> ExitStatus:
         tell_ready()
 
     logging.configure(
-        debug=options.is_debug, is_foreground=options.is_foreground, is_json=options.is_log_json
+        debug=options.is_debug,
+        is_foreground=options.is_foreground,
+        is_json=options.log_format == "json",
     )
     return daemon.run(options, supervisor(), ready)
 

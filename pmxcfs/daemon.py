@@ -94,7 +94,7 @@ def run(options: Options, supervisor: ServiceManager, ready: Callable[[], None])
     failures: list[BaseException] = []
     for reason in options.ignored:
         log.warning("ignored an option: correct /etc/default/pmxcfs", reason=reason)
-    if options.gathers_writes:
+    if options.gather_writes:
         log.warning("--gather-writes no longer has any effect: remove it from the options")
     try:
         start_checks.raise_first(start_checks.check_host(options))

@@ -9,7 +9,6 @@ import ipaddress
 import os
 import re
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
@@ -73,11 +72,11 @@ class Options:
     is_local: bool = False
     is_foreground: bool = False
     is_debug: bool = False
-    is_log_json: bool = False
+    log_format: str = "text"
     fsync_wait_s: float = FSYNC_WAIT_S
     history_mib: int = HISTORY_MIB
     fuse_binding: FuseBinding = FuseBinding.LOWLEVEL
-    gathers_writes: bool = False
+    gather_writes: bool = False
     ignores_chmod: bool = False
     ignored: tuple[str, ...] = ()
 
@@ -163,9 +162,6 @@ class _Parser(argparse.ArgumentParser):
 class _Version(argparse.Action):
     """Prints the version, which a checkout has to ask git for."""
 
-    def __init__(self, option_strings: Sequence[str], dest: str, help: str) -> None:  # noqa: A002
-        super().__init__(option_strings, dest, nargs=0, help=help)
-
     def __call__(self, parser: argparse.ArgumentParser, *_: object) -> NoReturn:
         print(version_line(parser.prog))
         sys.exit(ExitStatus.CLEAN)
@@ -177,14 +173,23 @@ def parse(arguments: list[str], *, is_service: bool = False) -> Options:
     A service runs without the options that this release does not know, or whose values it does not
     accept: after a change of the release, its node must not be left without the file system.
     """
-    parser = command_line()
     ignored: list[str] = []
     if is_service:
         found, rest = _parse_what_is_right(arguments, ignored)
         ignored += [f"there is no {word}" for word in rest]
-        rest = []
     else:
-        found, rest = parser.parse_known_args(arguments)
+        found = _parse_or_exit(arguments)
+    settings = vars(found)  # the parser names them like the fields of Options
+    del settings["keep_mounts"], settings["version"]
+    name = settings.pop("nodename")
+    return Options(
+        name or host_name(), has_given_name=name is not None, ignored=tuple(ignored), **settings
+    )
+
+
+def _parse_or_exit(arguments: list[str]) -> argparse.Namespace:
+    parser = command_line()
+    found, rest = parser.parse_known_args(arguments)
     unknown = [word for word in rest if word.startswith("-") and word != "-"]
     if unknown:
         parser.error(f"unknown option {unknown[0]}")
@@ -192,28 +197,7 @@ def parse(arguments: list[str], *, is_service: bool = False) -> Options:
         parser.print_usage(sys.stderr)
         print(f"{parser.prog}: unexpected argument {rest[0]!r}", file=sys.stderr)
         sys.exit(ExitStatus.FAILURE)  # as the C daemon does
-    return Options(
-        node_name=found.nodename or host_name(),
-        has_given_name=found.nodename is not None,
-        mountpoint=found.mountpoint,
-        state_dir=found.state_dir,
-        run_dir=found.run_dir,
-        corosync_conf=found.corosync_conf,
-        ipc_name=found.ipc_name,
-        rrd_dir=found.rrd_dir,
-        rrdcached_socket=found.rrdcached_socket,
-        metrics_listen=found.metrics_listen,
-        fuse_binding=found.fuse_binding,
-        gathers_writes=found.gather_writes,
-        ignores_chmod=found.ignore_chmod,
-        is_local=found.local,
-        is_foreground=found.foreground,
-        is_debug=found.debug,
-        is_log_json=found.log_format == "json",
-        fsync_wait_s=found.fsync_wait,
-        history_mib=found.history,
-        ignored=tuple(ignored),
-    )
+    return found
 
 
 def _parse_what_is_right(
@@ -249,7 +233,9 @@ def command_line() -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
     for short, long, text in _FLAGS:
-        parser.add_argument(short, long, action="store_true", help=text)
+        parser.add_argument(
+            short, long, dest=f"is_{long.lstrip('-')}", action="store_true", help=text
+        )
     for long, default, text in _PATHS:
         about = f"{text}; default: %(default)s"
         parser.add_argument(long, default=default, type=_absolute, metavar="PATH", help=about)
@@ -273,6 +259,7 @@ def command_line() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--fsync-wait",
+        dest="fsync_wait_s",
         type=_seconds,
         default=FSYNC_WAIT_S,
         metavar="SECONDS",
@@ -281,6 +268,7 @@ def command_line() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--history",
+        dest="history_mib",
         type=_mebibytes,
         default=HISTORY_MIB,
         metavar="MIB",
@@ -308,11 +296,14 @@ def command_line() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--ignore-chmod",
+        dest="ignores_chmod",
         action="store_true",
         help="let every chmod and chown succeed without effect, for tools that insist on them. "
         "By default those that would take permissions away fail",
     )
-    parser.add_argument("--version", action=_Version, help="print version and revision, and exit")
+    parser.add_argument(
+        "--version", action=_Version, nargs=0, help="print version and revision, and exit"
+    )
     return parser
 
 

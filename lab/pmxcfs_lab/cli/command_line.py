@@ -398,6 +398,6 @@ def _daemon_options(words: Sequence[str]) -> tuple[str, ...]:
     if strangers:
         advice = "`pmxcfs-lab up --help` and `pmxcfs --help` list the options."
         raise LabError(f"Neither `up` nor pmxcfs has the option {strangers[0]}.", advice)
-    if options.local:
+    if options.is_local:
         raise LabError("pmxcfs -l alone would leave corosync running.", "Use `up --local`.")
     return tuple(words)
