@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING
 import trio
 
 from pmxcfs.admin.answers import Answers
-from pmxcfs.admin.control import CONTROL_NAME, SOCKET_NAME, ControlClients, send_line, serve_socket
+from pmxcfs.admin.control import CONTROL_NAME, SOCKET_NAME, ControlClients, send_line
+from pmxcfs.admin.listening import serve_socket
 from pmxcfs.admin.metrics_listener import MetricsListener
 from pmxcfs.admin.parts import Parts
 from pmxcfs.admin.state import node_name

@@ -68,14 +68,14 @@ class Answers:
     def all(self) -> dict[str, Answerer]:
         """Return the handler of each request of the control socket."""
         return {
-            "status": Answerer(self._status),
-            "values": Answerer(self._values),
-            "debug": Answerer(self._debug),
-            "log": Answerer(self._log, streams=True),
-            "watch": Answerer(self._watch, streams=True),
-            "metrics": Answerer(self._metrics),
-            "found": Answerer(self._bootstrap),
-            "history": Answerer(self._history),
+            "status": self._status,
+            "values": self._values,
+            "debug": self._debug,
+            "log": self._log,
+            "watch": self._watch,
+            "metrics": self._metrics,
+            "found": self._bootstrap,
+            "history": self._history,
         }
 
     def line(self) -> bytes:
@@ -94,7 +94,7 @@ class Answers:
             self._metrics_text = self._generate_metrics()
         return self._metrics_text
 
-    async def _status(self, request: Request) -> AsyncGenerator[Reply, None]:
+    async def _status(self, request: Request) -> Reply:
         """Query the disk and the other members at the same time, and add what is in memory."""
         files, answers = Files(), dict[NodeId, bool]()
 
@@ -112,7 +112,7 @@ class Answers:
             if part["since_s"] is not None:
                 part["since_s"] = self._on_present_clock(part["since_s"], present_s)
         state["started_s"] = self._on_present_clock(state["started_s"], present_s)
-        yield {"status": state}
+        return {"status": state}
 
     def _on_present_clock(self, moment_s: int, present_s: int) -> int:
         """Correct a past time if the clock has been set since then.
@@ -135,41 +135,35 @@ class Answers:
             return await in_thread(look, abandon_on_cancel=True, limiter=self._disk_looks)
         return Files()
 
-    async def _values(self, request: Request) -> AsyncGenerator[Reply, None]:
+    async def _values(self, request: Request) -> Reply:
         tables = self._parts.status.node.status.tables()
-        await trio.lowlevel.checkpoint()
-        yield {"values": {name: _keys(table) for name, table in tables.items()}}
+        return {"values": {name: _keys(table) for name, table in tables.items()}}
 
-    async def _debug(self, request: Request) -> AsyncGenerator[Reply, None]:
-        await trio.lowlevel.checkpoint()
+    async def _debug(self, request: Request) -> Reply:
         if request.arguments:
             if not request.is_root:
                 raise RefusedError("forbidden", "only root may turn debug logging on or off")
             turn_debug(request.flag("on"))
-        yield {"debug": is_debug_on()}
+        return {"debug": is_debug_on()}
 
-    async def _bootstrap(self, request: Request) -> AsyncGenerator[Reply, None]:
+    async def _bootstrap(self, request: Request) -> Reply:
         """Make a newcomer stop waiting for absent nodes, which may have the cluster's tree."""
-        await trio.lowlevel.checkpoint()
         if not request.is_root:
             raise RefusedError("forbidden", "only root may bootstrap a cluster")
         may_bootstrap = self._parts.driver.replica.may_bootstrap
         self._parts.driver.bootstrap()
-        yield {"found": may_bootstrap}
+        return {"found": may_bootstrap}
 
-    async def _metrics(self, request: Request) -> AsyncGenerator[Reply, None]:
-        await trio.lowlevel.checkpoint()
-        yield {"metrics": self.metrics().decode()}
+    async def _metrics(self, request: Request) -> Reply:
+        return {"metrics": self.metrics().decode()}
 
-    async def _history(self, request: Request) -> AsyncGenerator[Reply, None]:
+    async def _history(self, request: Request) -> Reply:
         """Write all pending changes to the history, and report whether it is complete."""
         if not request.is_root:
             raise RefusedError("forbidden", "only root may use the history")
-        await trio.lowlevel.checkpoint()
         history, driver = self._parts.history, self._parts.driver
         if history is None:
-            yield {"history": None}
-            return
+            return {"history": None}
         token, written = trio.lowlevel.current_trio_token(), trio.Event()
 
         def tell() -> None:
@@ -184,7 +178,7 @@ class Answers:
         if not driver.is_settled or driver.replica.refusal is not None:
             doubt = doubt or "this node is read-only or not in sync, see pmxcfs-ctl explain"
         counts = {"written": history.written, "missed": history.missed}
-        yield {"history": {**counts, "doubt": doubt}}
+        return {"history": {**counts, "doubt": doubt}}
 
     async def _log(self, request: Request) -> AsyncGenerator[Reply, None]:
         count = request.number("count", virtual_files.LOG_FILE_ENTRIES, LOG_ENTRIES_MAX)

@@ -7,29 +7,21 @@ Source: docs/protocol/interfaces.md, "The control socket".
 """
 
 import json
-import os
 import socket
 import struct
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
-from contextlib import ExitStack, aclosing, contextmanager, suppress
+from contextlib import aclosing, contextmanager
 from dataclasses import field
-from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, cast
 
 import trio
 
+from pmxcfs.admin.listening import CLIENT_WAIT_S_MAX, read_until
 from pmxcfs.admin.node_report import CONTROL_VERSION
 from pmxcfs.ids import value
-from pmxcfs.log import get_logger
-from pmxcfs.node.timer import IDLE_PERIOD_S, sleep_until_tick
-
-log = get_logger("main")
 
 SOCKET_NAME = "status.sock"
 CONTROL_NAME = "control.sock"
-
-CLIENT_WAIT_S_MAX = 5
-"""A client that sends no request, or does not read, is disconnected after this time."""
 
 REST_WAIT_S = 0.05
 
@@ -38,7 +30,6 @@ CLIENTS_MAX = 16
 """How many connections root may have at a time. All other users share as many again."""
 
 _CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
-_GONE = (trio.BrokenResourceError, trio.ClosedResourceError)
 
 Reply = dict[str, Any]
 
@@ -81,18 +72,16 @@ class Request:
         return value
 
 
-@value(frozen=True, slots=True)
-class Answerer:
-    """Answers one kind of request. If it ``streams``, its replies have no time limit."""
-
-    replies: Callable[[Request], AsyncGenerator[Reply, None]]
-    streams: bool = False
+Answerer = Callable[[Request], Awaitable[Reply] | AsyncGenerator[Reply, None]]
+"""Answers one kind of request: with one reply, or with a stream that has no time limit."""
 
 
 def parse_request(line: bytes, *, is_root: bool) -> Request:
     """Parse a request; raise RefusedError if this version does not understand it."""
+    if len(line) > REQUEST_BYTES_MAX:
+        raise RefusedError("bad-request", f"a request has at most {REQUEST_BYTES_MAX} bytes")
     try:
-        value = json.loads(line)
+        value = json.loads(line.partition(b"\n")[0])
     except (ValueError, RecursionError):
         raise RefusedError("bad-request", "the request is not one line of JSON") from None
     if not isinstance(value, dict) or not isinstance(value.get("request"), str):
@@ -107,11 +96,7 @@ def parse_request(line: bytes, *, is_root: bool) -> Request:
 async def send_line(line: Callable[[], bytes], client: trio.SocketStream) -> None:
     """Serve a client of the status socket, which gets one line."""
     with trio.move_on_after(CLIENT_WAIT_S_MAX):
-        try:
-            await client.send_all(line())
-        except _GONE:
-            log.debug("a client of the status socket has disconnected")
-    await trio.aclose_forcefully(client)
+        await client.send_all(line())
 
 
 class ControlClients:
@@ -122,96 +107,59 @@ class ControlClients:
         self._clients = {True: 0, False: 0}
 
     async def serve(self, client: trio.SocketStream) -> None:
-        """Read a client's request, answer it, and close the connection."""
+        """Read a client's request, and answer or refuse it."""
         try:
-            with self._place(is_root=_is_root(client)) as is_root:
-                await self._answer(client, is_root=is_root)
-        except RefusedError as refusal:
-            error = {"code": refusal.code, "sentence": str(refusal)}
-            with trio.move_on_after(CLIENT_WAIT_S_MAX), suppress(*_GONE):
-                await _send(client, {"error": error})
-                await _read_rest(client)
-        except _GONE:
-            log.debug("a client of the control socket has disconnected")
-        await trio.aclose_forcefully(client)
+            await self._answer(client, is_root=_is_root(client))
+        except* RefusedError as group:
+            refusal = cast(RefusedError, group.exceptions[0])
+            with trio.move_on_after(CLIENT_WAIT_S_MAX):
+                await _send(client, {"error": {"code": refusal.code, "sentence": str(refusal)}})
+            with trio.move_on_after(REST_WAIT_S):  # closing with unread data resets the connection
+                await client.receive_some(REQUEST_BYTES_MAX)
+
+    async def _answer(self, client: trio.SocketStream, *, is_root: bool) -> None:
+        with self._place(is_root=is_root), trio.move_on_after(CLIENT_WAIT_S_MAX) as patience:
+            line = await read_until(client, b"\n", REQUEST_BYTES_MAX)
+            request = parse_request(line, is_root=is_root)
+            if request.word not in self._answerers:
+                known = ", ".join(sorted(self._answerers))
+                raise RefusedError("unknown", f"unknown request; known ones: {known}")
+            answer = self._answerers[request.word](request)
+            if isinstance(answer, AsyncGenerator):
+                patience.deadline = float("inf")
+                await _stream(client, answer)
+            else:
+                await _send(client, await answer)
 
     @contextmanager
-    def _place(self, *, is_root: bool) -> Iterator[bool]:
+    def _place(self, *, is_root: bool) -> Iterator[None]:
         """Count a connection, or refuse it if there are too many. Root has a limit of its own."""
         if self._clients[is_root] >= CLIENTS_MAX:
             raise RefusedError("busy", f"there are {CLIENTS_MAX} clients already; try again")
         self._clients[is_root] += 1
         try:
-            yield is_root
+            yield
         finally:
             self._clients[is_root] -= 1
 
-    async def _answer(self, client: trio.SocketStream, *, is_root: bool) -> None:
-        with trio.move_on_after(CLIENT_WAIT_S_MAX) as patience:
-            request = parse_request(await _read_line(client), is_root=is_root)
-            answerer = self._answerers.get(request.word)
-            if answerer is None:
-                known = ", ".join(sorted(self._answerers))
-                raise RefusedError("unknown", f"unknown request; known ones: {known}")
-            if answerer.streams:
-                patience.deadline = float("inf")
-                await _while_there(client, answerer, request)
-            else:
-                await _reply_all(client, answerer, request)
 
+async def _stream(client: trio.SocketStream, replies: AsyncGenerator[Reply, None]) -> None:
+    """Send replies until they end, or the client closes its side. A slow client delays nobody."""
 
-async def _while_there(client: trio.SocketStream, answerer: Answerer, request: Request) -> None:
-    """Answer until the client closes its side. A slow client delays nobody else."""
-    refusal: RefusedError | None = None
-    async with trio.open_nursery() as nursery:
-
-        async def answer() -> None:
-            nonlocal refusal
-            try:
-                await _reply_all(client, answerer, request)
-            except RefusedError as error:
-                refusal = error
-            except _GONE:
-                log.debug("a watching client has disconnected")
-            nursery.cancel_scope.cancel()
-
-        nursery.start_soon(answer)
-        try:
-            while await client.receive_some(REQUEST_BYTES_MAX):
-                pass
-        except _GONE:
-            log.debug("a watching client has closed its connection")
+    async def cancel_when_closed() -> None:
+        while await client.receive_some(REQUEST_BYTES_MAX):
+            pass
         nursery.cancel_scope.cancel()
-    if refusal is not None:
-        raise refusal
 
-
-async def _reply_all(client: trio.SocketStream, answerer: Answerer, request: Request) -> None:
-    async with aclosing(answerer.replies(request)) as replies:
+    async with aclosing(replies), trio.open_nursery() as nursery:
+        nursery.start_soon(cancel_when_closed)
         async for reply in replies:
             await _send(client, reply)
+        nursery.cancel_scope.cancel()
 
 
 async def _send(client: trio.SocketStream, reply: Reply) -> None:
     await client.send_all(json.dumps({"version": CONTROL_VERSION, **reply}).encode() + b"\n")
-
-
-async def _read_rest(client: trio.SocketStream) -> None:
-    """Read the client's remaining data, because closing before that would reset the connection."""
-    with trio.move_on_after(REST_WAIT_S):
-        await client.receive_some(REQUEST_BYTES_MAX)
-
-
-async def _read_line(client: trio.SocketStream) -> bytes:
-    line = b""
-    while b"\n" not in line:
-        piece = await client.receive_some(REQUEST_BYTES_MAX)
-        line += piece
-        if not piece:
-            break
-        if len(line) > REQUEST_BYTES_MAX:
-            raise RefusedError("bad-request", f"a request has at most {REQUEST_BYTES_MAX} bytes")
-    return line.partition(b"\n")[0]
 
 
 def _is_root(client: trio.SocketStream) -> bool:
@@ -220,51 +168,3 @@ def _is_root(client: trio.SocketStream) -> bool:
     assert isinstance(blob, bytes)
     _, uid, _ = _CREDENTIALS.unpack(blob)
     return bool(uid == 0)
-
-
-async def serve_socket(
-    path: Path,
-    gid: int,
-    serve: Callable[[trio.SocketStream], Awaitable[object]],
-    task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
-) -> NoReturn:
-    """Serve a unix socket until cancelled. If it cannot be created, count as started and retry."""
-    is_started = False
-    while True:
-        with ExitStack() as stack:
-            try:
-                listener = stack.enter_context(_listen(path, gid))
-            except OSError as error:
-                reason = error.strerror
-            else:
-                if is_started:
-                    log.info("listening on the socket now", path=str(path))
-                else:
-                    task_status.started()
-                await trio.serve_listeners(serve, [listener])
-        if not is_started:
-            log.warning("cannot listen on a socket, trying again", path=str(path), error=reason)
-            task_status.started()
-            is_started = True
-        await sleep_until_tick(IDLE_PERIOD_S)
-
-
-@contextmanager
-def _listen(path: Path, gid: int) -> Iterator[trio.SocketListener]:
-    """Listen at a path that only root and one group may connect to, replacing an old socket."""
-    path.unlink(missing_ok=True)
-    try:
-        server = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        umask = os.umask(0o117)
-        try:
-            server.bind(str(path))
-            os.chown(path, 0, gid, follow_symlinks=False)
-            server.listen(16)
-        except OSError:
-            server.close()
-            raise
-        finally:
-            os.umask(umask)
-        yield trio.SocketListener(trio.socket.from_stdlib_socket(server))
-    finally:
-        path.unlink(missing_ok=True)

@@ -10,20 +10,14 @@ from collections.abc import Callable
 
 import trio
 
+from pmxcfs.admin.listening import CLIENT_WAIT_S_MAX, accept_clients, read_until
 from pmxcfs.log import get_logger
 from pmxcfs.options import LocalAddress
 
 log = get_logger("main")
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-
-
 PATH = b"/metrics"
-CLIENT_WAIT_S_MAX = 5
-"""A client that does not ask, or does not read, is disconnected after this time."""
-
-RETRY_S = 10.0
-"""How often to try an address that another program uses."""
 
 CLIENTS_MAX = 8
 REQUEST_BYTES_MAX = 8192
@@ -37,43 +31,27 @@ class MetricsListener:
         self._address = address
         self._text = text
         self._clients = 0
-        self._has_complained = False
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled, as soon as the address is free. The daemon works meanwhile."""
-        listeners = await self._listen()
-        task_status.started()
-        while listeners is None:
-            await trio.sleep(RETRY_S)
-            listeners = await self._listen()
-        log.info("serving metrics", url=f"http://{self._address}{PATH.decode()}")
-        await trio.serve_listeners(self._serve, listeners)
+        await accept_clients(self._listen, self._serve, task_status, address=str(self._address))
 
-    async def _listen(self) -> list[trio.SocketListener] | None:
-        try:
-            return await trio.open_tcp_listeners(self._address.port, host=self._address.host)
-        except OSError as error:
-            if not self._has_complained:
-                log.warning(
-                    "cannot serve metrics, retrying until the address is free",
-                    address=str(self._address),
-                    reason=str(error),
-                )
-            self._has_complained = True
-            return None
+    async def _listen(self) -> list[trio.SocketListener]:
+        listeners = await trio.open_tcp_listeners(self._address.port, host=self._address.host)
+        log.info("serving metrics", url=f"http://{self._address}{PATH.decode()}")
+        return listeners
 
     async def _serve(self, client: trio.SocketStream) -> None:
+        if self._clients >= CLIENTS_MAX:
+            return
         self._clients += 1
         try:
             with trio.move_on_after(CLIENT_WAIT_S_MAX):
-                if self._clients <= CLIENTS_MAX:
-                    await client.send_all(self._answer(await _request_of(client)))
-                    await client.send_eof()
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
-            log.debug("a metrics client has disconnected")
+                request = await read_until(client, _END_OF_REQUEST, REQUEST_BYTES_MAX)
+                await client.send_all(self._answer(request))
+                await client.send_eof()
         finally:
             self._clients -= 1
-            await trio.aclose_forcefully(client)
 
     def _answer(self, request: bytes) -> bytes:
         method, _, rest = request.partition(b"\r\n")[0].partition(b" ")
@@ -84,23 +62,9 @@ class MetricsListener:
             return _response("405 Method Not Allowed", b"only GET\n", ("Allow: GET, HEAD",))
         if path.partition(b"?")[0] != PATH:
             return _response("404 Not Found", b"metrics are at " + PATH + b"\n")
-        response = _response("200 OK", self._text(), (f"Content-Type: {CONTENT_TYPE}",))
-        return (
-            response
-            if method == b"GET"
-            else response.partition(_END_OF_REQUEST)[0] + (_END_OF_REQUEST)
-        )
-
-
-async def _request_of(client: trio.SocketStream) -> bytes:
-    """Read a request up to its empty line, or until it reaches the size limit."""
-    request = b""
-    while _END_OF_REQUEST not in request and len(request) < REQUEST_BYTES_MAX:
-        piece = await client.receive_some()
-        if not piece:
-            break
-        request += piece
-    return request
+        text = self._text()
+        response = _response("200 OK", text, (f"Content-Type: {CONTENT_TYPE}",))
+        return response if method == b"GET" else response.removesuffix(text)
 
 
 def _response(status: str, body: bytes, headers: tuple[str, ...] = ()) -> bytes:

@@ -2,6 +2,7 @@
 
 import json
 from contextlib import aclosing
+from inspect import isawaitable
 from types import SimpleNamespace
 
 import pytest
@@ -80,11 +81,14 @@ class Node:
 
     async def ask(self, word, *, is_root=True, **arguments):
         request = Request(word, is_root, arguments)
-        async with aclosing(self.answerers[word].replies(request)) as replies:
-            async for reply in replies:
-                json.dumps(reply)
-                return reply
-        raise AssertionError("no answer")
+        answer = self.answerers[word](request)
+        if isawaitable(answer):
+            reply = await answer
+        else:
+            async with aclosing(answer):
+                reply = await anext(answer)
+        json.dumps(reply)
+        return reply
 
     def log(self, text):
         self.status.log(priority=6, ident=b"root", tag=b"test", text=text, pid=7)
@@ -164,7 +168,7 @@ async def test_the_log_is_told_from_the_oldest_and_followed(node, autojump_clock
         node.log(text)
     request = Request("log", is_root=False, arguments={"count": 2, "follow": True})
     told = []
-    async with aclosing(node.answerers["log"].replies(request)) as replies:
+    async with aclosing(node.answerers["log"](request)) as replies:
         async for reply in replies:
             told.append(reply["entry"]["msg"])
             if len(told) == 2:
@@ -207,7 +211,7 @@ async def test_private_paths_are_watched_by_root_only(node, path):
 async def test_changes_are_told_with_who_made_them(node):
     request = Request("watch", is_root=False, arguments={"path": ""})
     changes = []
-    async with aclosing(node.answerers["watch"].replies(request)) as replies:
+    async with aclosing(node.answerers["watch"](request)) as replies:
         async for reply in replies:
             if "watching" in reply:
                 await node.driver.submit(Mkdir(b"priv"))
@@ -224,7 +228,7 @@ async def test_changes_are_told_with_who_made_them(node):
 async def test_a_change_is_told_with_its_program(node):
     request = Request("watch", is_root=True, arguments={"path": ""})
     async with (
-        aclosing(node.answerers["watch"].replies(request)) as replies,
+        aclosing(node.answerers["watch"](request)) as replies,
         trio.open_nursery() as nursery,
     ):
         assert "watching" in await anext(replies)

@@ -12,18 +12,17 @@ from pmxcfs.admin import control
 from pmxcfs.admin.control import (
     CLIENTS_MAX,
     REQUEST_BYTES_MAX,
-    Answerer,
     ControlClients,
     RefusedError,
-    serve_socket,
 )
+from pmxcfs.admin.listening import serve_socket
 
 NOBODY = 65534
 
 
 async def echo(request):
     await trio.lowlevel.checkpoint()
-    yield {"is_root": request.is_root, "text": request.text("text")}
+    return {"is_root": request.is_root, "text": request.text("text")}
 
 
 async def for_ever(request):
@@ -37,20 +36,23 @@ async def for_ever(request):
 async def refuse(request):
     await trio.lowlevel.checkpoint()
     raise RefusedError("forbidden", "not you")
-    yield {}
+
+
+async def refuse_stream(request):
+    yield await refuse(request)
 
 
 async def flood(request):
     await trio.lowlevel.checkpoint()
-    yield {"flood": "x" * 10_000_000}
+    return {"flood": "x" * 10_000_000}
 
 
 WORDS = {
-    "echo": Answerer(echo),
-    "stream": Answerer(for_ever, streams=True),
-    "refuse": Answerer(refuse),
-    "refuse-stream": Answerer(refuse, streams=True),
-    "flood": Answerer(flood),
+    "echo": echo,
+    "stream": for_ever,
+    "refuse": refuse,
+    "refuse-stream": refuse_stream,
+    "flood": flood,
 }
 
 

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from pmxcfs.admin import metrics_listener
+from pmxcfs.admin import listening, metrics_listener
 from pmxcfs.admin.metrics_listener import CLIENTS_MAX, MetricsListener
 from pmxcfs.options import LocalAddress
 from tests.logs import capture_logs
@@ -93,7 +93,7 @@ async def test_slow_clients_keep_others_out_only_until_they_are_gone():
 async def test_an_address_that_is_taken_costs_the_metrics_until_it_is_free(
     monkeypatch,
 ):
-    monkeypatch.setattr(metrics_listener, "RETRY_S", 0.01)
+    monkeypatch.setattr(listening, "IDLE_PERIOD_S", 0.01)
     with socket.socket() as taken, capture_logs() as logs:
         taken.bind((HOST, 0))
         taken.listen()
@@ -107,6 +107,7 @@ async def test_an_address_that_is_taken_costs_the_metrics_until_it_is_free(
             assert (await ask(port, ASK)).endswith(TEXT)
             nursery.cancel_scope.cancel()
     assert [line["event"] for line in logs] == [
-        "cannot serve metrics, retrying until the address is free",
+        "cannot listen on a socket, trying again",
         "serving metrics",
+        "listening on the socket now",
     ]

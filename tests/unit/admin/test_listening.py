@@ -5,7 +5,8 @@ from functools import partial
 
 import trio
 
-from pmxcfs.admin.control import send_line, serve_socket
+from pmxcfs.admin.control import send_line
+from pmxcfs.admin.listening import serve_socket
 from pmxcfs.node.timer import IDLE_PERIOD_S
 from tests.logs import capture_logs
 

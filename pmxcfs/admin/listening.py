@@ -1,0 +1,97 @@
+"""Accepts clients on the daemon's unix sockets and on the address of its metrics.
+
+The daemon works without a socket that cannot be created, and keeps trying to create it.
+"""
+
+import os
+import socket
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import NoReturn
+
+import trio
+
+from pmxcfs.log import get_logger
+from pmxcfs.node.timer import IDLE_PERIOD_S, sleep_until_tick
+
+log = get_logger("main")
+
+CLIENT_WAIT_S_MAX = 5
+"""A client that sends no request, or does not read, is disconnected after this time."""
+
+Serve = Callable[[trio.SocketStream], Awaitable[None]]
+"""Serves one client, whose connection is closed afterwards."""
+
+
+async def accept_clients(
+    listen: Callable[[], Awaitable[list[trio.SocketListener]]],
+    serve: Serve,
+    task_status: trio.TaskStatus[None],
+    **place: object,
+) -> NoReturn:
+    """Serve clients until cancelled. The task counts as started after the first try to listen.
+
+    ``place`` names the socket in the log.
+    """
+    listeners = []
+    try:
+        listeners = await listen()
+    except OSError as error:
+        log.warning("cannot listen on a socket, trying again", **place, error=str(error))
+    task_status.started()
+    while not listeners:
+        await sleep_until_tick(IDLE_PERIOD_S)
+        with suppress(OSError):
+            listeners = await listen()
+            log.info("listening on the socket now", **place)
+    await trio.serve_listeners(partial(_serve_until_gone, serve), listeners)
+
+
+async def _serve_until_gone(serve: Serve, client: trio.SocketStream) -> None:
+    try:
+        await serve(client)
+    except* (trio.BrokenResourceError, trio.ClosedResourceError):
+        log.debug("a client has disconnected before it was served")
+
+
+async def serve_socket(
+    path: Path,
+    gid: int,
+    serve: Serve,
+    task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+) -> NoReturn:
+    """Serve a unix socket that only root and one group may connect to, until cancelled."""
+    try:
+        await accept_clients(partial(_listen, path, gid), serve, task_status, path=str(path))
+    finally:
+        with suppress(OSError):  # it may never have been created
+            path.unlink()  # noqa: ASYNC240  # the run directory is in memory
+
+
+async def _listen(path: Path, gid: int) -> list[trio.SocketListener]:
+    path.unlink(missing_ok=True)  # noqa: ASYNC240  # the run directory is in memory
+    server = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    umask = os.umask(0o117)
+    try:
+        server.bind(str(path))
+        os.chown(path, 0, gid, follow_symlinks=False)
+        server.listen(16)
+    except OSError:
+        server.close()
+        raise
+    finally:
+        os.umask(umask)
+    return [trio.SocketListener(trio.socket.from_stdlib_socket(server))]
+
+
+async def read_until(client: trio.SocketStream, end: bytes, bytes_max: int) -> bytes:
+    """Read until ``end`` or more than ``bytes_max`` have come, or the client sends no more."""
+    request = b""
+    while end not in request and len(request) <= bytes_max:
+        piece = await client.receive_some()
+        if not piece:
+            break
+        request += piece
+    return request
