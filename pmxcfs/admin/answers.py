@@ -7,7 +7,7 @@ Source: docs/protocol/interfaces.md, "The control socket".
 
 import json
 import os
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -61,7 +61,6 @@ class Answers:
         # A hanging disk blocks no more threads than this, however often it is queried.
         self._disk_looks = trio.CapacityLimiter(2)
         self._began = now_s(), int(steady_s())
-        self._generate_metrics: Callable[[], bytes] | None = None
         self._metrics_text = b""
         self._metrics_made_s = -METRICS_FRESH_S
 
@@ -89,9 +88,8 @@ class Answers:
         if trio.current_time() - self._metrics_made_s >= METRICS_FRESH_S:
             from pmxcfs.admin import metrics
 
-            self._generate_metrics = self._generate_metrics or metrics.generator(self._parts)
             self._metrics_made_s = trio.current_time()
-            self._metrics_text = self._generate_metrics()
+            self._metrics_text = metrics.metrics_text(self._parts)
         return self._metrics_text
 
     async def _status(self, request: Request) -> Reply:

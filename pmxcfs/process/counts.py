@@ -10,6 +10,9 @@ SHORTEST_NS: Final = 1 << 14
 BUCKETS: Final = 21
 """The number of bounded buckets. The last one ends at 17 s, and an extra one counts the rest."""
 
+BOUNDS_S: Final = [(SHORTEST_NS << number) / 1e9 for number in range(BUCKETS)]
+"""The upper bounds of these buckets."""
+
 _SHIFT: Final = SHORTEST_NS.bit_length() - 1
 
 
@@ -27,11 +30,6 @@ class Durations:
         bucket = (duration_ns >> _SHIFT).bit_length()
         self.counts[bucket if bucket < BUCKETS else BUCKETS] += 1
         self.total_ns += duration_ns
-
-    @staticmethod
-    def bounds_s() -> list[float]:
-        """Return the upper bounds of all buckets except the last, which has none."""
-        return [(SHORTEST_NS << number) / 1e9 for number in range(BUCKETS)]
 
 
 class RequestCounts:

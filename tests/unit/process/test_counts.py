@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from pmxcfs.process.counts import BUCKETS, SHORTEST_NS, Durations, RequestCounts
+from pmxcfs.process.counts import BOUNDS_S, BUCKETS, SHORTEST_NS, Durations, RequestCounts
 
 
 @pytest.mark.parametrize(
@@ -28,10 +28,9 @@ def test_a_duration_is_counted_below_its_bound(duration_ns, bucket):
 
 
 def test_the_bounds_are_in_seconds_and_double():
-    bounds_s = Durations.bounds_s()
-    assert len(bounds_s) == BUCKETS
-    assert bounds_s[0] == SHORTEST_NS / 1e9
-    assert all(later == 2 * earlier for earlier, later in itertools.pairwise(bounds_s))
+    assert len(BOUNDS_S) == BUCKETS
+    assert BOUNDS_S[0] == SHORTEST_NS / 1e9
+    assert all(later == 2 * earlier for earlier, later in itertools.pairwise(BOUNDS_S))
 
 
 def test_only_failures_are_errors():
