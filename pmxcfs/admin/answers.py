@@ -40,7 +40,8 @@ from pmxcfs.tree.newcomer import COROSYNC_CONF
 DISK_WAIT_S_MAX = 1.0
 """How long to wait for the sizes of files. After that the disk counts as not responding."""
 
-HISTORY_WAIT_S_MAX = 5.0
+HISTORY_WAIT_S_MAX = 4.0
+"""How long to wait for the history's disk. Both ends give up a whole request after 5 s."""
 
 START_S_MAX = 60
 """The longest time from a daemon's start until it can be queried."""

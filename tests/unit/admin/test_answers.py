@@ -12,6 +12,7 @@ import trio.testing
 from pmxcfs.admin import answers as answers_module
 from pmxcfs.admin.answers import Answers
 from pmxcfs.admin.control import RefusedError, Request
+from pmxcfs.admin.listening import CLIENT_WAIT_S_MAX
 from pmxcfs.admin.parts import Parts
 from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.history.feed import ChangeFeed
@@ -52,7 +53,7 @@ class Majority:
 class Node:
     """One node alone, with its answers."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, history=None):
         self.disk = Disk()
         self.disk.journal = SimpleNamespace(size_bytes=0)
         self.disk.lasting_trouble = None
@@ -75,7 +76,8 @@ class Node:
             kept_trees=KeptTrees(options.database),
             feed=self.feed,
             ipc=SimpleNamespace(trouble=None),
-            **dict.fromkeys(("cluster", "syncs", "rrd", "history", "operations", "handlers")),
+            history=history,
+            **dict.fromkeys(("cluster", "syncs", "rrd", "operations", "handlers")),
         )
         self.answerers = Answers(parts).all()
 
@@ -155,6 +157,13 @@ async def test_a_disk_that_does_not_answer_is_not_waited_for(node, monkeypatch):
     with trio.fail_after(20):
         state = (await node.ask("status"))["status"]
     assert (state["database"]["answers"], state["database"]["size_bytes"]) == (False, None)
+
+
+async def test_a_slow_history_is_reported_before_the_client_is_let_go(tmp_path, autojump_clock):
+    node = Node(tmp_path, SimpleNamespace(flush=lambda tell: None, written=0, missed=0))
+    with trio.fail_after(CLIENT_WAIT_S_MAX):
+        reply = await node.ask("history")
+    assert reply["history"]["doubt"] == "its disk is too slow"
 
 
 async def test_kept_trees_are_told(node, tmp_path):
