@@ -37,7 +37,6 @@ from pmxcfs.process.files import mount_on
 EXIT_DEGRADED = 1
 EXIT_UNREACHABLE = 2
 EXIT_USAGE = 255
-EXIT_INTERRUPTED = 130
 EXIT_NO_READER = 141
 
 ABOUT = """Show the state of the running pmxcfs, why it is read-only, and what changes.
@@ -375,6 +374,8 @@ def main() -> None:
     try:
         app()
     except SystemExit as end:
+        if isinstance(end.__context__, BrokenPipeError):  # typer and rich turn that into status 1
+            sys.exit(EXIT_NO_READER)
         # Only a wrong command line ends typer with 2; what fails here raises something else.
         sys.exit(EXIT_USAGE if end.code == EXIT_UNREACHABLE else end.code)
     except UnreachableError as error:
@@ -386,15 +387,10 @@ def main() -> None:
     except CommandError as error:
         notes.print(f"pmxcfs-ctl: {error}")
         sys.exit(EXIT_DEGRADED)
-    except BrokenPipeError:
-        sys.stdout = None
-        sys.exit(EXIT_NO_READER)
     except OSError as error:
         sys.stdout = None
         notes.print(f"pmxcfs-ctl: cannot write: {error.strerror}")
         sys.exit(EXIT_UNREACHABLE)
-    except KeyboardInterrupt:
-        sys.exit(EXIT_INTERRUPTED)
 
 
 if __name__ == "__main__":

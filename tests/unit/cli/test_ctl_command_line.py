@@ -273,6 +273,19 @@ def test_an_answer_that_cannot_be_written_is_no_news_of_the_node(tmp_path):
     assert b"cannot write" in result.stderr
 
 
+@pytest.mark.parametrize("arguments", [("members",), ("members", "--json")])
+def test_a_reader_that_has_gone_is_no_news_of_the_node(tmp_path, arguments):
+    command = [sys.executable, "-m", "pmxcfs.cli.ctl.command_line", *arguments]
+    environment = {**os.environ, "PMXCFS_RUN": str(tmp_path / "run")}
+    reader, writer = os.pipe()
+    os.close(reader)
+    with daemon(tmp_path, {"status": status()}), os.fdopen(writer, "w") as pipe:
+        result = subprocess.run(
+            command, stdout=pipe, stderr=subprocess.PIPE, env=environment, check=False, timeout=60
+        )
+    assert (result.returncode, result.stderr) == (141, b"")
+
+
 def test_metrics_leave_out_what_the_node_exporter_has_itself(run, tmp_path):
     ours = "# HELP pmxcfs_quorate Quorum.\n# TYPE pmxcfs_quorate gauge\npmxcfs_quorate 1.0\n"
     theirs = [
