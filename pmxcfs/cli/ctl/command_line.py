@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from enum import Enum
 from pathlib import Path
-from typing import Annotated, cast
+from typing import Annotated, NoReturn, cast
 
 import typer
 
@@ -86,18 +86,6 @@ FOREIGN_METRICS = ("process_", "python_")
 """The prefixes of metrics that the node exporter already exports for its own process."""
 
 
-class EndedError(Exception):
-    """The daemon has ended while its output was followed."""
-
-
-class NotStartingError(UnreachableError):
-    """No daemon is running; ``obstacles`` are the problems that would prevent a start."""
-
-    def __init__(self, advice: Advice, obstacles: tuple[Advice, ...]) -> None:
-        super().__init__(advice)
-        self.obstacles = obstacles
-
-
 class DebugSetting(Enum):
     """Whether debug logging should be on."""
 
@@ -150,9 +138,11 @@ def explain(
     try:
         state, _, found = _look(run_dir)
     except UnreachableError as error:
-        if error.advice.code == "not-running":
-            raise _not_starting(error.advice, run_dir, state_dir, mountpoint) from None
-        raise
+        if error.advice.code != "not-running":
+            raise
+        options = Options(host_name(), mountpoint=mountpoint, state_dir=state_dir, run_dir=run_dir)
+        _explain_start(error.advice, options, as_json=as_json)
+        raise typer.Exit(EXIT_UNREACHABLE) from None
     if as_json:
         _print_json({"writable": not found.causes, **asdict(found)})
     else:
@@ -207,7 +197,7 @@ def log(
         else:
             rendering.show_entry(answer["entry"])
     if is_followed:
-        raise EndedError
+        _report_end()
 
 
 @app.command()
@@ -245,7 +235,7 @@ def watch(
             notes.print(f"missed {answer['missed']} changes: they came faster than they were read")
         else:
             notes.print(f"watching {inner or 'the whole tree'}; stop with Ctrl-C")
-    raise EndedError
+    _report_end()
 
 
 @app.command()
@@ -331,15 +321,21 @@ def _has_own_mount(state: NodeReport) -> bool:
     return False
 
 
-def _not_starting(
-    advice: Advice, run_dir: Path, state_dir: Path, mountpoint: Path
-) -> NotStartingError:
-    """Add how the last daemon ended, and what would prevent a start."""
-    ended = last_end()
-    if ended is not None:
+def _explain_start(advice: Advice, options: Options, *, as_json: bool) -> None:
+    """Print that no daemon runs, how the last one ended, and what would prevent a start."""
+    if (ended := last_end()) is not None:
         advice = replace(advice, details=(*advice.details[:1], ended))
-    options = Options(host_name(), mountpoint=mountpoint, state_dir=state_dir, run_dir=run_dir)
-    return NotStartingError(advice, tuple(obstacles(options)))
+    found = list(obstacles(options))
+    if as_json:
+        _print_json({"error": asdict(advice), "causes": [asdict(each) for each in found]})
+    elif found:
+        for each in (replace(advice, commands=advice.commands[:1]), *found):
+            rendering.show_advice(each, rendering.BAD)
+        start = Advice("start", "then start it:", (), advice.commands[1:])
+        rendering.show_advice(start, rendering.DOUBTFUL)
+    else:
+        sentence = "the checks of a start find nothing that would prevent it"
+        rendering.show_advice(replace(advice, details=(*advice.details, sentence)), rendering.BAD)
 
 
 def _print_json(value: object) -> None:
@@ -348,25 +344,18 @@ def _print_json(value: object) -> None:
     sys.stdout.flush()
 
 
-def _report_unreachable(error: UnreachableError) -> None:
-    advice, found = error.advice, getattr(error, "obstacles", None)
+def _report_end() -> NoReturn:
+    notes.print("pmxcfs has ended or closed the connection; see pmxcfs-ctl status")
+    raise typer.Exit(EXIT_UNREACHABLE)
+
+
+def _report_unreachable(advice: Advice) -> None:
     if "--json" in sys.argv[1:]:
-        causes = {} if found is None else {"causes": [asdict(each) for each in found]}
-        _print_json({"error": asdict(advice), **causes})
-    elif found:
-        rendering.show_advice(replace(advice, commands=advice.commands[:1]), rendering.BAD)
-        for each in found:
-            rendering.show_advice(each, rendering.BAD)
-        rendering.show_advice(
-            Advice("start", "then start it:", (), advice.commands[1:]), rendering.DOUBTFUL
-        )
-    else:
-        if found is not None:
-            sentence = "the checks of a start find nothing that would prevent it"
-            advice = replace(advice, details=(*advice.details, sentence))
-        elif advice.code == "not-running":
-            advice = replace(advice, commands=("pmxcfs-ctl explain", *advice.commands))
-        rendering.show_advice(advice, rendering.BAD)
+        _print_json({"error": asdict(advice)})
+        return
+    if advice.code == "not-running":
+        advice = replace(advice, commands=("pmxcfs-ctl explain", *advice.commands))
+    rendering.show_advice(advice, rendering.BAD)
 
 
 def main() -> None:
@@ -376,13 +365,10 @@ def main() -> None:
     except SystemExit as end:
         if isinstance(end.__context__, BrokenPipeError):  # typer and rich turn that into status 1
             sys.exit(EXIT_NO_READER)
-        # Only a wrong command line ends typer with 2; what fails here raises something else.
-        sys.exit(EXIT_USAGE if end.code == EXIT_UNREACHABLE else end.code)
+        is_ours = isinstance(end.__context__, typer.Exit)  # else 2 means a wrong command line
+        sys.exit(EXIT_USAGE if end.code == EXIT_UNREACHABLE and not is_ours else end.code)
     except UnreachableError as error:
-        _report_unreachable(error)
-        sys.exit(EXIT_UNREACHABLE)
-    except EndedError:
-        notes.print("pmxcfs has ended or closed the connection; see pmxcfs-ctl status")
+        _report_unreachable(error.advice)
         sys.exit(EXIT_UNREACHABLE)
     except CommandError as error:
         notes.print(f"pmxcfs-ctl: {error}")
