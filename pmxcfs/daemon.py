@@ -9,7 +9,6 @@ from contextlib import (
     contextmanager,
     nullcontext,
 )
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -39,7 +38,6 @@ from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.ipc.server import IpcService
 from pmxcfs.log import get_logger
 from pmxcfs.loop import event_loop
-from pmxcfs.loop.threads import in_thread
 from pmxcfs.node import virtual_files
 from pmxcfs.node.driver import Driver, MergeEffect, Wiring
 from pmxcfs.node.fsync import SharedSync
@@ -270,30 +268,15 @@ def _replica(options: Options, stored: OpenStorage) -> Replica:
 
 async def _status_node(options: Options, replica: Replica) -> StatusNode:
     """Return an empty status, whose cluster log has an entry about this start."""
-    ip = None if replica.is_standalone else await _own_address(options, replica)
+    ip = None
+    if not replica.is_standalone:
+        listed = address_of(replica)
+        ip = await start_checks.own_address(options, listed, is_removed=is_removed(replica))
     # The microseconds, so that a daemon that restarts within a second uses other numbers.
     first_uid = time.time_ns() // 1000 % 1_000_000 + 1
     node = StatusNode(ClusterStatus(options.node_name, ip=ip, first_uid=first_uid))
     node.start_log(Pid(os.getpid()), now_s())
     return node
-
-
-async def _own_address(options: Options, replica: Replica) -> str | None:
-    """Return the address to publish: that of the host's name, or else the one in corosync.conf.
-
-    On a new Debian the host's name only has a loopback address.
-    """
-    listed = address_of(replica)
-    if is_removed(replica):  # only its operator still uses it
-        return await start_checks.own_address(replace(options, has_given_name=True))
-    if listed is None:
-        return await start_checks.own_address(options)
-    with trio.move_on_after(start_checks.LOOKUP_S_MAX):
-        named = await in_thread(start_checks.resolve, options.node_name, abandon_on_cancel=True)
-        if named is not None:
-            return named
-    log.info("publishing the address in corosync.conf: the host's name has none", address=listed)
-    return listed
 
 
 async def _serve(process: _Process, parts: Parts) -> None:

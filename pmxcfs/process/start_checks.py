@@ -138,12 +138,15 @@ def group_id() -> int:
     return grp.getgrnam(GROUP_NAME).gr_gid
 
 
-async def own_address(options: Options) -> str | None:
+async def own_address(
+    options: Options, listed: str | None = None, *, is_removed: bool = False
+) -> str | None:
     """Return the address to publish for this node.
 
-    It is the first address of the node's name that is not a loopback one. Without it the daemon
-    does not start, since other nodes could not reach this one. If the name was given on the command
-    line and does not resolve, the result is None.
+    It is the first address of the node's name that is not a loopback one. A new Debian has none,
+    so the one that is ``listed`` in corosync.conf comes next. Without either the daemon does not
+    start, since other nodes could not reach this one. But the result is None if the name was given
+    on the command line, or if the node ``is_removed`` from its cluster.
 
     Raises:
         StartError: the host's name has no such address.
@@ -155,11 +158,17 @@ async def own_address(options: Options) -> str | None:
     address = None
     with trio.move_on_after(LOOKUP_S_MAX):
         address = await in_thread(resolve, options.node_name, abandon_on_cancel=True)
-    if address is None and not options.has_given_name:
-        raise_first([_no_address(options.node_name)])
-    if address is None:
-        log.warning("cannot publish an address: the node's name does not resolve")
-    return address
+    if address is not None:
+        return address
+    if listed is not None and not is_removed:
+        log.info(
+            "publishing the address in corosync.conf: the host's name has none", address=listed
+        )
+        return listed
+    if not options.has_given_name and not is_removed:
+        raise StartError(str(_no_address(options.node_name)))
+    log.warning("cannot publish an address: the node's name does not resolve")
+    return None
 
 
 def resolve(name: str) -> str | None:

@@ -47,3 +47,9 @@ async def test_a_given_name_need_not_be_a_hosts(monkeypatch):
 async def test_the_address_of_the_hosts_name_is_told(monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", resolving("10.0.0.1"))
     assert await start_checks.own_address(Options("node1")) == "10.0.0.1"
+
+
+async def test_without_one_the_listed_address_is_told_unless_the_node_was_removed(monkeypatch):
+    monkeypatch.setattr(socket, "getaddrinfo", resolving("127.0.1.1"))
+    assert await start_checks.own_address(Options("node1"), "10.0.0.7") == "10.0.0.7"
+    assert await start_checks.own_address(Options("node1"), "10.0.0.7", is_removed=True) is None
