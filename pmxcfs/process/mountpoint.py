@@ -1,4 +1,4 @@
-"""Keeps the directory below the mount empty.
+"""Recognises a dead mount, and keeps the directory below the mount empty.
 
 While the daemon restarts, ``/etc/pve`` is an ordinary directory. What a program writes there then
 is on the host's disk, and the next mount would hide it. So each start moves such files
@@ -13,6 +13,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from errno import ECONNABORTED, ENOTCONN
 from pathlib import Path
 
 from pmxcfs.log import get_logger
@@ -24,6 +25,15 @@ FOUND_PREFIX = "found-below-mount-"
 
 _GET_FLAGS, _SET_FLAGS, _IMMUTABLE = 0x80086601, 0x40086602, 0x10
 """Source: ioctl_iflags(2)."""
+
+
+def is_dead(mountpoint: Path) -> bool:
+    """Whether the server of a mount is gone. Blocks as long as the mount hangs."""
+    try:
+        os.statvfs(mountpoint)  # stat might be answered from the kernel's cache
+    except OSError as error:
+        return error.errno in (ENOTCONN, ECONNABORTED)
+    return False
 
 
 @contextmanager

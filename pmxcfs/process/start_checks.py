@@ -13,7 +13,6 @@ import socket
 import stat
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from errno import ECONNABORTED, ENOTCONN
 from pathlib import Path
 
 from pmxcfs.advice import Advice
@@ -21,7 +20,7 @@ from pmxcfs.log import get_logger
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, Options
 from pmxcfs.process.files import mount_on
 from pmxcfs.process.instance import StartError, daemon_in, daemon_of
-from pmxcfs.process.mountpoint import some_of
+from pmxcfs.process.mountpoint import is_dead, some_of
 
 log = get_logger("main")
 
@@ -34,7 +33,6 @@ ANSWER_S_MAX = 5.0
 LOOKUP_S_MAX = 30
 """How long a start waits until the host's name resolves."""
 
-_DEAD = (ENOTCONN, ECONNABORTED)
 _WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
 
 
@@ -89,7 +87,7 @@ def check_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
     mount = mount_on(mountpoint)
     if mount is None:
         yield from _check_files_below(mountpoint)
-    elif _is_dead(mountpoint):
+    elif _in_time(lambda: is_dead(mountpoint)):  # one that hangs is not dead
         return  # the start removes the mount of a crashed daemon
     elif mount.kind.startswith("fuse"):
         sentence = f"{daemon_in(pid_file)} serves {mountpoint}: stop it first"
@@ -274,19 +272,6 @@ def _check_files_below(mountpoint: Path) -> Iterator[Advice]:
             "-exec mv -t /root/found-below-mount {} +",
         ),
     )
-
-
-def _is_dead(mountpoint: Path) -> bool:
-    """Whether the server of a mount is gone; one that hangs is not dead."""
-
-    def look() -> bool:
-        try:
-            os.statvfs(mountpoint)  # stat might be answered from the kernel's cache
-        except OSError as error:
-            return error.errno in _DEAD
-        return False
-
-    return bool(_in_time(look))
 
 
 def _in_time(call: Callable[[], object]) -> object:
