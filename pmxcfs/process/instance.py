@@ -15,7 +15,7 @@ import os
 import stat
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from pmxcfs.ids import value
@@ -82,22 +82,12 @@ def daemon_in(pid_file: Path) -> Daemon:
     return Daemon(None)
 
 
-@contextmanager
-def claim_database(database: Path, wait_s: float = 0, deed: str = "") -> Iterator[None]:
-    """Lock a database for a daemon, or for a tool that replaces the file.
+def claim_database(database: Path) -> AbstractContextManager[None]:
+    """Lock a database for a tool that replaces the file; raise StartError if it is in use.
 
-    Args:
-        database: the path, which may be a link. Its directory must exist.
-        wait_s: how long to wait until another process has ended.
-        deed: what the other process does, for the error message.
-
-    Raises:
-        StartError: it is in use, or its directory cannot be locked.
+    The path may be a link. Its directory must exist.
     """
-    with ExitStack() as locks:
-        for path in _locks_of(_directories_of(database)):
-            locks.enter_context(_hold_lock(path, wait_s, deed or f"uses {database}"))
-        yield
+    return _claim(_directories_of(database), 0, f"uses {database}")
 
 
 @contextmanager
@@ -107,11 +97,9 @@ def claim_directories(options: Options) -> Iterator[None]:
     is_served = mount is not None and mount.kind.startswith("fuse")
     deed = f"serves {options.mountpoint}" if is_served else f"uses {options.state_dir}"
     with (
-        claim_database(options.state_dir / DATABASE_NAME, PREDECESSOR_S_MAX, deed),
-        ExitStack() as locks,
+        _claim(_directories_of(options.state_dir / DATABASE_NAME), PREDECESSOR_S_MAX, deed),
+        _claim([options.run_dir], PREDECESSOR_S_MAX, f"uses {options.run_dir}"),
     ):
-        for path in _locks_of([options.run_dir]):
-            locks.enter_context(_hold_lock(path, PREDECESSOR_S_MAX, f"uses {options.run_dir}"))
         yield
 
 
@@ -125,7 +113,15 @@ def _locks_of(directories: Iterable[Path]) -> list[Path]:
 
 
 @contextmanager
-def _hold_lock(path: Path, wait_s: float, deed: str) -> Iterator[None]:
+def _claim(directories: Iterable[Path], wait_s: float, deed: str) -> Iterator[None]:
+    """Lock directories and their lock files. ``deed`` says in errors what another daemon does."""
+    with ExitStack() as locks:
+        for path in _locks_of(directories):
+            locks.enter_context(_wait_for_lock(path, wait_s, deed))
+        yield
+
+
+def _wait_for_lock(path: Path, wait_s: float, deed: str) -> ExitStack:
     """Lock a lock file or a directory; raise StartError if another daemon keeps it locked.
 
     A directory that another account has locked is left alone.
@@ -136,8 +132,7 @@ def _hold_lock(path: Path, wait_s: float, deed: str) -> Iterator[None]:
         with ExitStack() as opened:
             daemon = _lock(path, opened)
             if daemon is None:
-                yield
-                return
+                return opened.pop_all()
         if time.monotonic() >= give_up_s:
             raise StartError(f"{daemon} {deed}: stop it first")
         if not is_logged:
