@@ -22,7 +22,7 @@ from pmxcfs.log import get_logger
 from pmxcfs.loop.event_loop import serve_readable
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.node.timer import IDLE_PERIOD_S, sleep_until_tick
-from pmxcfs.process.installation import Installation
+from pmxcfs.process.installation import installation_id
 
 log = get_logger("ipcs")
 
@@ -65,7 +65,7 @@ class IpcService:
         self._is_heard = trio.Event()
         self._is_settled = trio.Event()
         self._has_complained = False
-        self._installation = Installation()
+        self._installation = installation_id()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled. Counts as started when clients can connect, or after a failure.
@@ -165,7 +165,7 @@ class IpcService:
                 )
             self._has_complained = True
             return
-        if self._installation.is_replaced:
+        if installation_id() != self._installation:
             self.trouble = "pmxcfs was upgraded, and this daemon is still the old one: restart it"
             if not self._has_complained:
                 log.error(

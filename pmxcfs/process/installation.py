@@ -25,21 +25,10 @@ def _is_unpacking(code: Path) -> bool:
     return any(name.endswith(_UNPACKED) for _, _, names in os.walk(code) for name in names)
 
 
-class Installation:
-    """The files that this process was started from. Each installation replaces the ``marker``."""
-
-    def __init__(self, marker: Path = _CODE / "__init__.py") -> None:
-        self._marker = marker
-        self._identity = self._look()
-
-    @property
-    def is_replaced(self) -> bool:
-        """Whether another installation has removed or replaced the files since the start."""
-        return self._look() != self._identity
-
-    def _look(self) -> tuple[int, int] | None:
-        try:
-            found = self._marker.stat()
-        except OSError:
-            return None
-        return found.st_dev, found.st_ino
+def installation_id(marker: Path = _CODE / "__init__.py") -> tuple[int, int] | None:
+    """Return a value that changes when a package replaces the program; None if it was removed."""
+    try:
+        found = marker.stat()
+    except OSError:
+        return None
+    return found.st_dev, found.st_ino

@@ -2,7 +2,7 @@
 
 import threading
 
-from pmxcfs.process.installation import Installation, wait_until_unpacked
+from pmxcfs.process.installation import installation_id, wait_until_unpacked
 
 
 def test_a_start_waits_until_all_files_are_in_place(tmp_path):
@@ -22,10 +22,10 @@ def test_files_that_a_crash_of_dpkg_has_left_keep_no_node_from_starting(tmp_path
 def test_a_daemon_notices_that_its_files_were_replaced_or_removed(tmp_path):
     marker = tmp_path / "__init__.py"
     marker.touch()
-    installation = Installation(marker)
-    assert not installation.is_replaced
+    first = installation_id(marker)
+    assert installation_id(marker) == first
     (tmp_path / "new").touch()
     (tmp_path / "new").rename(marker)
-    assert installation.is_replaced
+    assert installation_id(marker) != first
     marker.unlink()
-    assert installation.is_replaced
+    assert installation_id(marker) != first
