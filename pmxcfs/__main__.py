@@ -41,7 +41,6 @@ def _run(options: Options, tell_ready: Callable[[], None]) -> ExitStatus:
     # Imported after the fork, and after --help and wrong options were answered.
     from pmxcfs import daemon
     from pmxcfs.process import logging
-    from pmxcfs.process.systemd import supervisor
 
     # A hanging or broken daemon that is ended by a signal says where it was.
     faulthandler.enable()
@@ -57,7 +56,7 @@ def _run(options: Options, tell_ready: Callable[[], None]) -> ExitStatus:
         is_foreground=options.is_foreground,
         is_json=options.log_format == "json",
     )
-    return daemon.run(options, supervisor(), ready)
+    return daemon.run(options, ready)
 
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3

@@ -3,7 +3,7 @@
 import os
 import signal
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
     asynccontextmanager,
     contextmanager,
@@ -33,7 +33,7 @@ from pmxcfs.fuse.mount import Mount, MountError, open_mount
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.history.feed import ChangeFeed
 from pmxcfs.history.recorder import record_history
-from pmxcfs.ids import Pid, value
+from pmxcfs.ids import Pid
 from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.ipc.server import IpcService
 from pmxcfs.log import get_logger
@@ -46,7 +46,7 @@ from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.storage_care import OpenStorage, open_storage, run_storage
 from pmxcfs.node.timer import count_repetitions, now_s, steady_s
 from pmxcfs.options import MOUNTPOINT, Options
-from pmxcfs.process import instance, start_checks
+from pmxcfs.process import instance, start_checks, systemd
 from pmxcfs.process.instance import StartError
 from pmxcfs.process.systemd import ServiceManager
 from pmxcfs.replication.core import Mode
@@ -69,27 +69,9 @@ LAST_METRICS_S_MAX = 1.0
 """How long a stop waits for metrics that are not written yet."""
 
 
-@value(frozen=True, slots=True)
-class _Process:
-    """The process: its options, and who is told that it is ready."""
-
-    options: Options
-    supervisor: ServiceManager
-    gid: int
-    write_pid: Callable[[], None]
-    ready: Callable[[], None]
-
-    def tell_ready(self, mode: str) -> None:
-        """Report that the mount and all services are available."""
-        code = "interpreted" if str(tree.__file__).endswith(".py") else "compiled"
-        log.info("ready", mode=mode, mountpoint=self.options.mountpoint, code=code)
-        self.write_pid()
-        self.ready()
-        self.supervisor.tell_ready(mode, self.options.mountpoint)
-
-
-def run(options: Options, supervisor: ServiceManager, ready: Callable[[], None]) -> ExitStatus:
+def run(options: Options, ready: Callable[[], None]) -> ExitStatus:
     """Run until stopped, and return the exit status. Call ``ready`` once the mount answers."""
+    supervisor = systemd.supervisor()
     failures: list[BaseException] = []
     for reason in options.ignored:
         log.warning("ignored an option: correct /etc/default/pmxcfs", reason=reason)
@@ -104,7 +86,12 @@ def run(options: Options, supervisor: ServiceManager, ready: Callable[[], None])
         with instance.claim_directories(options), instance.pid_file(options.pid_file) as write_pid:
             instance.make_files_private(options.state_dir)
             start_checks.raise_first(start_checks.check_mount(options.mountpoint, options.pid_file))
-            event_loop.run(_live, _Process(options, supervisor, gid, write_pid, ready))
+
+            def on_ready() -> None:
+                write_pid()
+                ready()
+
+            event_loop.run(_live, options, gid, supervisor, on_ready)
     except* (StartError, StorageError, MountError) as group:
         failures += _leaves(group)
         for failure in failures:
@@ -115,17 +102,12 @@ def run(options: Options, supervisor: ServiceManager, ready: Callable[[], None])
             log.critical(NO_THREAD)
         else:
             log.critical("stopped by an error that should not happen", exc_info=group)
-    if failures:
-        supervisor.tell_failure(str(failures[0]))
-    else:
+    if not failures:
         log.info("ended cleanly")
-    return _status_after(failures)
-
-
-def _status_after(failures: Sequence[BaseException]) -> ExitStatus:
-    if any(isinstance(failure, DamagedDatabaseError) for failure in failures):
-        return ExitStatus.DAMAGED_DATABASE
-    return ExitStatus.FAILURE if failures else ExitStatus.CLEAN
+        return ExitStatus.CLEAN
+    supervisor.tell_failure(str(failures[0]))
+    is_damaged = any(isinstance(failure, DamagedDatabaseError) for failure in failures)
+    return ExitStatus.DAMAGED_DATABASE if is_damaged else ExitStatus.FAILURE
 
 
 def _leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
@@ -136,9 +118,10 @@ def _leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
     return leaves
 
 
-async def _live(process: _Process) -> None:
+async def _live(
+    options: Options, gid: int, supervisor: ServiceManager, on_ready: Callable[[], None]
+) -> None:
     """Open the database, build all parts on it, and serve."""
-    options = process.options
     with open_storage(options) as stored:
         replica = _replica(options, stored)
         syncs = SharedSync(stored.storage.sync)
@@ -172,13 +155,13 @@ async def _live(process: _Process) -> None:
                 feed = ChangeFeed(lambda: replica.memdb.tree, time.time, history)
                 started_s = instance.start_time(options.lock_file, now_s())
                 identity = virtual_files.Process(Pid(os.getpid()), started_s)
-                handlers = Handlers(replica, status, identity, process.gid, now_s)
-                ipc = IpcService(options.ipc_name, process.gid, handlers.answer)
+                handlers = Handlers(replica, status, identity, gid, now_s)
+                ipc = IpcService(options.ipc_name, gid, handlers.answer)
                 virtual = virtual_files.status_files(
                     replica, known, identity, now_s, lambda: ipc.page.generation
                 )
                 operations = PmxcfsOperations(
-                    driver, virtual, gid=process.gid, ignores_chmod=options.ignores_chmod
+                    driver, virtual, gid=gid, ignores_chmod=options.ignores_chmod
                 )
                 parts = Parts(
                     options=options,
@@ -198,7 +181,7 @@ async def _live(process: _Process) -> None:
                 )
                 _connect(parts, store_for_merge)
                 try:
-                    await _serve(process, parts)
+                    await _serve(parts, gid, supervisor, on_ready)
                 finally:
                     feed.catch_up()
 
@@ -279,9 +262,11 @@ async def _status_node(options: Options, replica: Replica) -> StatusNode:
     return node
 
 
-async def _serve(process: _Process, parts: Parts) -> None:
+async def _serve(
+    parts: Parts, gid: int, supervisor: ServiceManager, on_ready: Callable[[], None]
+) -> None:
     """Serve the mount and, beside it, the management tools; stop in reverse order."""
-    options, gid, replica = parts.options, process.gid, parts.driver.replica
+    options, replica = parts.options, parts.driver.replica
     answers, run_dir = Answers(parts), options.run_dir
     control = ControlClients(answers.all())
     is_served = trio.Event()
@@ -292,7 +277,7 @@ async def _serve(process: _Process, parts: Parts) -> None:
             options.fuse_binding,
             moves_files_to=options.state_dir if options.mountpoint == MOUNTPOINT else None,
         ) as mount,
-        _handle_signals(mount, process.supervisor),
+        _handle_signals(mount, supervisor),
         nullcontext() if parts.cluster is None else parts.cluster.take_part(is_served),
         trio.open_nursery() as services,
     ):
@@ -300,7 +285,7 @@ async def _serve(process: _Process, parts: Parts) -> None:
         services.start_soon(_answer, mount, ended)  # while the others start
         services.start_soon(count_repetitions)
         services.start_soon(parts.status.tell_others_soon)
-        services.start_soon(process.supervisor.tell_progress)
+        services.start_soon(supervisor.tell_progress)
         await services.start(parts.ipc.run)  # first, since clients of the next two may then use it
         await services.start(
             serve_socket, run_dir / SOCKET_NAME, gid, partial(send_line, answers.line)
@@ -311,9 +296,13 @@ async def _serve(process: _Process, parts: Parts) -> None:
         is_served.set()
         await _first_synchronisation(replica)
         with instance.restart_flag(options.restart_flag, gid):
-            process.tell_ready("standalone" if replica.is_standalone else "cluster")
+            mode = "standalone" if replica.is_standalone else "cluster"
+            code = "interpreted" if str(tree.__file__).endswith(".py") else "compiled"
+            log.info("ready", mode=mode, mountpoint=options.mountpoint, code=code)
+            on_ready()
+            supervisor.tell_ready(mode, options.mountpoint)
             await ended.wait()
-        process.supervisor.tell_ending()
+        supervisor.tell_ending()
         log.info("stopping")
         services.cancel_scope.cancel()
 
