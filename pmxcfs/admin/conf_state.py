@@ -3,8 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from pmxcfs.admin.node_report import ConfFlaw, ConfReport, RefusedConf
-from pmxcfs.conf.gate import Refusal
+from pmxcfs.admin.node_report import ConfReport, RefusedConf
 from pmxcfs.conf.likely_mistakes import ignored_lines, likely_mistakes
 from pmxcfs.conf.rules import problems
 from pmxcfs.conf.text import Configuration, ip_of, settings_of, version_of, without_bom
@@ -52,24 +51,10 @@ def look_at_host(path: Path, tree_text: bytes | None) -> HostConf:
     )
 
 
-def conf_state(
-    tree_text: bytes | None,
-    in_use: int,
-    host: HostConf,
-    refusal: Refusal | None,
-    *,
-    has_draft: bool = True,
-) -> ConfReport:
-    """Return the state of the tree's corosync.conf and of the host's.
-
-    Args:
-        tree_text: the tree's file; None if there is none.
-        in_use: the version of that file's entry in the tree.
-        has_draft: whether the file with the last refused text still exists.
-    """
+def conf_state(tree_text: bytes | None, host: HostConf, refused: RefusedConf | None) -> ConfReport:
+    """Return the state of the host's corosync.conf, and of the tree's unless it has none."""
     text, on_host = without_bom(tree_text or b""), settings_of(host.text or b"")
     used = b"" if on_host.is_sample else host.text or b""
-    is_current = refusal is not None and refusal.in_use == in_use
     return {
         "tree_config_version": None if tree_text is None else version_of(tree_text),
         "tree_flaw": None if tree_text is None else next(map(str, problems(text, used)), None),
@@ -84,21 +69,7 @@ def conf_state(
         "replaced": host.kept,
         "has_device": on_host.has_device,
         "is_sample": on_host.is_sample,
-        "refused": _refused(refusal, has_draft=has_draft) if refusal and is_current else None,
-    }
-
-
-def _refused(refusal: Refusal, *, has_draft: bool) -> RefusedConf:
-    found: list[ConfFlaw] = [
-        {"line": each.line, "sentence": each.sentence, "remedy": each.remedy}
-        for each in refusal.problems
-    ]
-    return {
-        "draft": refusal.path,
-        "has_draft": has_draft,
-        "time_s": refusal.time_s,
-        "problems": found,
-        "is_anothers": refusal.is_anothers,
+        "refused": refused,
     }
 
 

@@ -18,6 +18,7 @@ from pmxcfs.admin.node_report import (
     LostTreeReport,
     MemberReport,
     NodeReport,
+    RefusedConf,
     SyncReport,
     TreeReport,
     WaitReport,
@@ -154,11 +155,22 @@ def _cluster(membership: ClusterMembers, conf: ConfReport) -> ClusterReport | No
 
 
 def _corosync_conf(driver: Driver, files: Files) -> ConfReport:
-    entry = driver.replica.memdb.tree.find(COROSYNC_CONF)
+    tree, refusal = driver.replica.memdb.tree, driver.conf_gate.refusal
+    entry = tree.find(COROSYNC_CONF)
     text, in_use = (None, 0) if entry is None else (entry.data, entry.version)
-    refusal = driver.conf_gate.refusal
-    draft = None if refusal is None else driver.replica.memdb.tree.find(refusal.path.encode())
-    return conf_state(text, in_use, files.conf, refusal, has_draft=draft is not None)
+    refused: RefusedConf | None = None
+    if refusal is not None and refusal.in_use == in_use:  # no other text was accepted since
+        refused = {
+            "draft": refusal.path,
+            "has_draft": tree.find(refusal.path.encode()) is not None,
+            "time_s": refusal.time_s,
+            "problems": [
+                {"line": each.line, "sentence": each.sentence, "remedy": each.remedy}
+                for each in refusal.problems
+            ],
+            "is_anothers": refusal.is_anothers,
+        }
+    return conf_state(text, files.conf, refused)
 
 
 def _member(

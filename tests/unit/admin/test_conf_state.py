@@ -16,7 +16,7 @@ def test_what_differs_is_named_and_comments_do_not_count(tmp_path):
         (("debug: off", "token: 5"), ["logging.token: 5, not missing"]),
     ):
         conf.write_text(TEXT.replace(*replacement))
-        state = conf_state(TEXT.encode(), 1, look_at_host(conf, TEXT.encode()), None)
+        state = conf_state(TEXT.encode(), look_at_host(conf, TEXT.encode()), None)
         assert list(state["differences"])[: len(differences) or None] == differences
 
 
