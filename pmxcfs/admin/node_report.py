@@ -65,8 +65,8 @@ class RefusedConf(TypedDict):
     has_draft: NotRequired[bool]
 
 
-class ConfReport(TypedDict):
-    """The state of the tree's corosync.conf and of the host's.
+class ConfReport(TypedDict, total=False):
+    """The state of the tree's corosync.conf and of the host's. An older daemon reports less.
 
     Attributes:
         tree_flaw: why corosync cannot work with the tree's file.
@@ -86,7 +86,7 @@ class ConfReport(TypedDict):
     tree_config_version: int | None
     tree_flaw: str | None
     doubts: Sequence[str]
-    ignored: NotRequired[Sequence[str]]
+    ignored: Sequence[str]
     lack: str | None
     host_config_version: int | None
     host_flaw: str | None

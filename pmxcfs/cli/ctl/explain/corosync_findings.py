@@ -97,26 +97,9 @@ def _check_newcomer(status: NodeReport) -> Advice | None:
     )
 
 
-_NO_CONF: ConfReport = {
-    "tree_config_version": None,
-    "tree_flaw": None,
-    "doubts": (),
-    "lack": None,
-    "host_config_version": None,
-    "host_flaw": None,
-    "differences": (),
-    "absent_addresses": (),
-    "lists_this_host": True,
-    "replaced": (),
-    "has_device": False,
-    "is_sample": False,
-    "refused": None,
-}
-
-
 def _conf(status: NodeReport) -> ConfReport:
     """Return the report about corosync.conf; an empty one if an old daemon does not send it."""
-    return status.get("corosync_conf") or _NO_CONF
+    return status.get("corosync_conf", {})
 
 
 def _others(status: NodeReport) -> list[MemberReport]:
