@@ -4,12 +4,11 @@ import shlex
 import sys
 import textwrap
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Annotated, Any
 
 import typer
 from rich.console import Console
-from rich.segment import Segment, Segments
 from rich.table import Table
 from rich.text import Text
 
@@ -32,7 +31,9 @@ def print_table(table: Table) -> None:
     """Print a table without trailing blanks."""
     options = out.options.update(no_wrap=True, overflow="ignore")  # what print does
     for line in out.render_lines(table, options, pad=False):
-        out.print(Segments([*_without_end(line), Segment.line()]))
+        text = Text.assemble(*((part.text, part.style or "") for part in line))
+        text.rstrip()
+        out.print(text)
 
 
 def print_sentence(text: str, style: str = "", indent: str = "") -> None:
@@ -46,15 +47,6 @@ def print_sentence(text: str, style: str = "", indent: str = "") -> None:
         )
         text = f"\n{indent}".join(lines)
     out.print(Text(indent + text, style))
-
-
-def _without_end(line: Iterable[Segment]) -> list[Segment]:
-    kept = list(line)
-    while kept and not (text := kept[-1].text.rstrip()):
-        kept.pop()
-    if kept:
-        kept[-1] = Segment(text, kept[-1].style)
-    return kept
 
 
 def version_option(program: str) -> Any:  # noqa: ANN401  # typer does not say what its options are
