@@ -62,10 +62,6 @@ class UnreachableError(Exception):
         self.advice = advice
 
 
-class AnswerError(CommandError):
-    """The daemon refused the request; the text says why."""
-
-
 def ask(run_dir: Path, word: str, **arguments: object) -> Value:
     """Send a request and return its only answer; raise the same errors as ``follow``."""
     for answer in follow(run_dir, word, is_endless=False, **arguments):
@@ -86,7 +82,7 @@ def follow(
 
     Raises:
         UnreachableError: nobody answers.
-        AnswerError: the daemon refuses.
+        CommandError: the daemon refuses.
     """
     if _state_of(_pid_in(run_dir)) == "T":
         raise UnreachableError(_hanging(run_dir, "a stopped process cannot answer"))
@@ -112,9 +108,9 @@ def _answer_in(line: bytes) -> Value:
         answer: Value = json.loads(line)
         error = answer.get("error")
     except (ValueError, AttributeError):
-        raise AnswerError("the answer is not from pmxcfs, or was cut off") from None
+        raise CommandError("the answer is not from pmxcfs, or was cut off") from None
     if error is not None:
-        raise AnswerError(str(error.get("sentence")))
+        raise CommandError(str(error.get("sentence")))
     return answer
 
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from pmxcfs.admin.node_report import NodeReport
-from pmxcfs.cli.ctl.client import AnswerError, UnreachableError, status_of
+from pmxcfs.cli.ctl.client import UnreachableError, status_of
 from pmxcfs.cli.output import notes
 from pmxcfs.conf.running import run_tool
 from pmxcfs.conf.this_host import interface_addresses, resolve
@@ -111,7 +111,7 @@ def systemctl(verb: str, *units: str) -> None:
 
 def status() -> NodeReport | None:
     """Return what the daemon reports of itself; None if it does not answer."""
-    with suppress(UnreachableError, AnswerError):
+    with suppress(UnreachableError, CommandError):
         return status_of(RUN_DIR)
     return None
 

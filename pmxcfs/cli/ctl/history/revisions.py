@@ -16,7 +16,7 @@ from typing import Annotated, Any
 
 import typer
 
-from pmxcfs.cli.ctl.client import AnswerError, UnreachableError, ask
+from pmxcfs.cli.ctl.client import UnreachableError, ask
 from pmxcfs.cli.output import join_words, moment, notes, plural, printable
 from pmxcfs.errors import CommandError
 from pmxcfs.history.access_log import REQUEST_S_MAX, web_user
@@ -186,7 +186,7 @@ def open_history(state_dir: Path) -> Iterator[tuple[History, bool]]:
         path.open("rb").close()
         with closing(History(path)) as found:
             doubt = "the daemon does not answer"
-            with suppress(UnreachableError, AnswerError):
+            with suppress(UnreachableError, CommandError):
                 answer = ask(Path(found.state("run_dir") or state_dir), "history")["history"]
                 doubt = answer.get("doubt", "") if answer else "pmxcfs runs with --history 0"
             if doubt:
