@@ -10,6 +10,8 @@ from pmxcfs.cli.ctl.merge.trees import Merger
 from pmxcfs.cli.db.directories import extract
 from pmxcfs.node.storage_care import open_storage
 from pmxcfs.options import Options
+from pmxcfs.storage.database import write_database
+from pmxcfs.tree.tree import Tree
 from tests.golden.recordings import tree_in, unpack
 
 STATES = Path(__file__).parent / "vectors/state"
@@ -25,6 +27,16 @@ def test_what_a_daemon_had_answered_before_it_was_killed_is_there(tmp_path, stat
     for _ in range(2):
         with open_storage(options) as stored:
             assert contents_of(stored.memdb.tree) == texts
+
+
+def test_the_log_of_an_earlier_release_is_not_applied_to_a_database_put_in_its_place(tmp_path):
+    unpack(STATES / "001d7fa-crashed.tar.xz", tmp_path)
+    options = Options("node1", state_dir=tmp_path / "state", is_local=True)
+    write_database(tmp_path / "backup.db", Tree.new().entries())
+    (tmp_path / "backup.db").rename(options.database)
+    with open_storage(options) as stored:
+        assert contents_of(stored.memdb.tree) == {}
+    assert list(options.state_dir.glob("config.db-wal.*"))
 
 
 def contents_of(tree):
