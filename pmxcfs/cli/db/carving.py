@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeAlias
 
+from pmxcfs.storage.opening import signed
+
 Checksum: TypeAlias = tuple[int, int]
 
 _HEADER = struct.Struct(">8I")  # magic, format, page size, checkpoint, two salts, checksum
@@ -234,7 +236,7 @@ def read_cell(image: Image, page: bytes, start: int, used: set[int]) -> Cell:
         end += 4
     record = _record(payload, size - len(payload))
     end = max(end, start + _CELL_BYTES_MIN)
-    return Cell(_signed(rowid), record, start, end, tuple(pages), size - len(payload))
+    return Cell(signed(rowid), record, start, end, tuple(pages), size - len(payload))
 
 
 def _local_bytes(size: int, usable: int) -> int:
@@ -317,10 +319,6 @@ def _varint(content: bytes, at: int) -> tuple[int, int]:
     return number, at
 
 
-def _signed(number: int) -> int:
-    return number - (number >> 63 << 64)
-
-
 SCHEMA_ROOT = 1
 TREE_ROOT = 2
 """The root page of the table in every database that the C daemon or this one has made."""
@@ -346,12 +344,12 @@ class CarvedTable:
 
 def carve(image: Image) -> CarvedTable:
     """Return all rows of the table ``tree`` that can be found."""
-    carver = _Carver(image)
-    carver.follow(SCHEMA_ROOT)
-    root, others = _roots(image, [cell.record for cell in carver.rows])
+    schema = _Carver(image, seen=set())
+    schema.follow(SCHEMA_ROOT)
+    root, others = _roots(image, [cell.record for cell in schema.rows])
     for other in others:
-        carver.follow(other)
-    carver.drop_rows()
+        schema.follow(other)
+    carver = _Carver(image, schema.seen)
     carver.follow(root)
     carver.search()
     connected = {cell.rowid for cell in carver.rows}
@@ -372,27 +370,23 @@ def _roots(image: Image, schema: Sequence[Record]) -> tuple[int, list[int]]:
 
 
 class _Carver:
-    """A search through an image."""
+    """A search through an image. ``seen`` are the pages that are known to belong to something."""
 
-    def __init__(self, image: Image) -> None:
+    def __init__(self, image: Image, seen: set[int]) -> None:
         self.rows: list[Cell] = []
         self.adrift: list[Cell] = []
         self.damaged: set[int] = set()
         self._image = image
-        self._seen: set[int] = set()
-
-    def drop_rows(self) -> None:
-        """Drop the rows found so far, but not the pages that had them."""
-        self.rows, self.adrift, self.damaged = [], [], set()
+        self.seen = seen
 
     def follow(self, root: int) -> None:
         """Read the leaves below a page."""
         waiting = [root]
         while waiting:
             number = waiting.pop()
-            if number in self._seen:
+            if number in self.seen:
                 continue
-            self._seen.add(number)
+            self.seen.add(number)
             if self._kind(number) == _INTERIOR:
                 waiting += self._children(number)
             else:
@@ -400,7 +394,7 @@ class _Carver:
 
     def search(self) -> None:
         """Read the leaves that no page read so far refers to."""
-        skipped = self._seen | self._image.free_pages() | {SCHEMA_ROOT}
+        skipped = self.seen | self._image.free_pages() | {SCHEMA_ROOT}
         for number in range(1, self._image.page_count + 1):
             if number not in skipped and self._kind(number) == _LEAF:
                 self._read_leaf(number, self.adrift)
@@ -416,13 +410,13 @@ class _Carver:
         page = self._image.page(number)
         for at in places:
             try:
-                cell = read_cell(self._image, page, at, self._seen)
+                cell = read_cell(self._image, page, at, self.seen)
             except DamagedError:
                 self.damaged.add(number)
                 continue
             if cell.missing_bytes:
                 self.damaged.add(number)
-            self._seen.update(cell.overflow)
+            self.seen.update(cell.overflow)
             yield cell
 
     def _children(self, number: int) -> list[int]:

@@ -102,8 +102,7 @@ def take_snapshot(database: Path, target: Path) -> Path:
     if target.is_dir():
         target = target / f"{database.name}.{_now()}"
     refuse_existing(target)
-    with workshop(target) as directory:
-        draft = directory / "config.db"
+    with draft_for(target) as draft:
         _copy_as_one_file(database, draft)
         publish(draft, target)
     return target
@@ -115,10 +114,9 @@ def restore(snapshot: Path, database: Path) -> Path | None:
     The old one keeps its log, under its new name. A crash on the way leaves the old database,
     perhaps without its last changes, which are then in the one that is kept.
     """
-    with ExitStack() as stack:
-        stack.enter_context(no_daemon(database))  # whose lock is beside a link, if it is one
-        database = behind_links(database)
-        draft = stack.enter_context(workshop(database)) / "config.db"
+    # A daemon's lock is in its state directory, even if the database there is only a link.
+    link, database = database, behind_links(database)
+    with no_daemon(link), draft_for(database) as draft:
         _copy_as_one_file(snapshot, draft)
         try:
             kept = _keep(database)
@@ -163,8 +161,7 @@ def settle(database: Path) -> int:
 def build(tree: Tree, target: Path) -> None:
     """Write a tree to a new database, which the C daemon can open too."""
     refuse_existing(target)
-    with workshop(target) as directory:
-        draft = directory / "config.db"
+    with draft_for(target) as draft:
         write_database(draft, tree.entries())
         publish(draft, target)
 
@@ -182,16 +179,16 @@ def publish(finished: Path, target: Path) -> None:
 
 
 @contextmanager
-def workshop(target: Path) -> Iterator[Path]:
-    """Yield a temporary directory beside a target, on the same file system."""
+def draft_for(target: Path) -> Iterator[Path]:
+    """Yield a path for a draft, in a temporary directory on the target's file system."""
     try:
-        directory = Path(tempfile.mkdtemp(prefix=".pmxcfs-db-", dir=target.parent))
+        directory = tempfile.TemporaryDirectory(
+            prefix=".pmxcfs-db-", dir=target.parent, ignore_cleanup_errors=True
+        )
     except OSError as error:
         raise StorageError(f"cannot write beside {target}: {error.strerror}") from error
-    try:
-        yield directory
-    finally:
-        shutil.rmtree(directory, ignore_errors=True)
+    with directory:
+        yield Path(directory.name, "config.db")
 
 
 def refuse_existing(target: Path) -> None:

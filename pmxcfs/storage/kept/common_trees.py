@@ -126,6 +126,12 @@ def note_merged(kept: Path, note: Note | None) -> None:
     _write_note(kept, replace(note or Note("", None, 0, (), 0), is_merged=True))
 
 
+def remove_tree(path: Path) -> None:
+    """Remove a kept tree or a draft, with all files that belong to it."""
+    for suffix in ("", "-wal", "-shm", "-journal", BASE, CERTAIN, FORK, NOTE):
+        _beside(path, suffix).unlink(missing_ok=True)
+
+
 class CommonTreeFiles:
     """The common trees beside one database. All methods wait for the disk, and raise nothing."""
 
@@ -224,9 +230,9 @@ class CommonTreeFiles:
 
     def _free_draft(self, suffix: str) -> Path:
         """Return the path of a draft, without what a process that was killed has left of it."""
-        for ending in ("", "-wal", "-shm", "-journal"):
-            _beside(self._database, suffix + ending).unlink(missing_ok=True)
-        return _beside(self._database, suffix)
+        draft = _beside(self._database, suffix)
+        remove_tree(draft)
+        return draft
 
     def _undo_path(self, version: int) -> Path:
         return _beside(self._database, f".common-{version}.undo")

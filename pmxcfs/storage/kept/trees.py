@@ -17,14 +17,11 @@ from pmxcfs.process.files import put_in_place
 from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.storage.database import write_database
 from pmxcfs.storage.kept.common_trees import (
-    BASE,
-    CERTAIN,
-    FORK,
-    NOTE,
     CommonTreeFiles,
     note_lost,
     note_of,
     note_rescued,
+    remove_tree,
 )
 from pmxcfs.storage.kept.past_file import PastFile
 from pmxcfs.storage.opening import kind_of
@@ -35,7 +32,6 @@ log = get_logger("database")
 KEPT_MAX = 10
 _DATE = "%Y%m%dT%H%M%S"
 _ANY_DATE = "[0-9]" * 8 + "T" + "[0-9]" * 6
-_SUFFIXES_OF_A_DATABASE = ("", "-wal", "-shm", "-journal", BASE, CERTAIN, FORK, NOTE)
 
 
 class KeptTrees:
@@ -111,7 +107,7 @@ class KeptTrees:
         draft = self._directory / f"{self._prefix}new"  # a crash leaves one at most
         try:
             self._directory.mkdir(0o750, exist_ok=True)  # it may have been removed as well
-            self._remove(draft)
+            remove_tree(draft)
             write_database(draft, entries)
             if loss is not None:  # first, since a tree without a note raises no alarm
                 note_lost(path, entries, loss)
@@ -120,7 +116,7 @@ class KeptTrees:
             self._drop_old(path)
         except (OSError, StorageError) as error:
             with suppress(OSError):
-                self._remove(draft)
+                remove_tree(draft)
             raise kind_of(error)(f"cannot save the tree as {path}: {error}") from error
         return path
 
@@ -143,8 +139,4 @@ class KeptTrees:
         notes = {path: note_of(path) for path in self.kept() if path != newest}
         others = [path for path, note in notes.items() if not (note and note.is_unmerged)]
         for path in others[: 1 - KEPT_MAX]:
-            self._remove(path)
-
-    def _remove(self, path: Path) -> None:
-        for suffix in _SUFFIXES_OF_A_DATABASE:
-            path.with_name(path.name + suffix).unlink(missing_ok=True)
+            remove_tree(path)

@@ -9,6 +9,7 @@ from pmxcfs.cli.ctl.command_line import app
 from pmxcfs.cli.ctl.merge import command_line as command
 from pmxcfs.cli.ctl.merge import steps
 from pmxcfs.cli.db.directories import extract
+from pmxcfs.errors import CommandError
 from pmxcfs.ids import NodeId
 from pmxcfs.replication.events import KeepTree, Loss, StoreCommonTree
 from pmxcfs.storage.database import write_database
@@ -246,5 +247,5 @@ def test_what_prevents_a_merge_is_said_at_once(
     sentence,
 ):
     fault(monkeypatch)
-    with pytest.raises(command.MergeError, match=sentence):
+    with pytest.raises(CommandError, match=sentence):
         scene.merge()

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from pmxcfs.cli.db.copies import publish, workshop
+from pmxcfs.cli.db.copies import draft_for, publish
 from pmxcfs.errors import StorageError
 
 
@@ -33,17 +33,17 @@ def test_a_name_that_was_taken_meanwhile_stays(tmp_path, monkeypatch, has_links)
     assert (tmp_path / "target").read_text() == "mine"
 
 
-def test_a_workshop_is_private_and_leaves_nothing(tmp_path):
-    with workshop(tmp_path / "target") as directory:
-        (directory / "draft").touch()
-        assert directory.stat().st_mode & 0o777 == 0o700
-        assert directory.parent == tmp_path
+def test_a_draft_is_private_and_leaves_nothing(tmp_path):
+    with draft_for(tmp_path / "target") as draft:
+        draft.touch()
+        assert draft.parent.stat().st_mode & 0o777 == 0o700
+        assert draft.parent.parent == tmp_path
     assert list(tmp_path.iterdir()) == []
 
 
 def test_a_place_that_is_not_there_is_named(tmp_path):
     with (
         pytest.raises(StorageError, match=r"cannot write beside .*: No such file"),
-        workshop(tmp_path / "none" / "target"),
+        draft_for(tmp_path / "none" / "target"),
     ):
         pytest.fail("there is no such place")

@@ -13,10 +13,6 @@ from pmxcfs.process.files import mount_on
 EXIT_UNFINISHED = 1
 
 
-class MergeError(CommandError):
-    """Nothing can be merged; the text says why and what to do."""
-
-
 def merge(
     is_agreed: Annotated[
         bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")
@@ -57,9 +53,9 @@ def merge(
     if is_dismissal and with_removals:
         raise typer.BadParameter("--dismiss merges nothing, so it cannot be used with --removals")
     if os.geteuid() != 0:
-        raise MergeError("only root may read the kept trees")
+        raise CommandError("only root may read the kept trees")
     if mount_on(mountpoint) is None:
-        raise MergeError(
+        raise CommandError(
             f"nothing is mounted on {mountpoint}, where the files would be written; "
             "pmxcfs-ctl status says whether pmxcfs runs"
         )
@@ -70,6 +66,6 @@ def merge(
         is_done = merger.dismiss() if is_dismissal else merger.merge(with_removals=with_removals)
     except (OSError, StorageError) as error:
         sentence = f"{error}; if the node is read-only, pmxcfs-ctl explain says why"
-        raise MergeError(sentence) from error
+        raise CommandError(sentence) from error
     if not is_done:
         raise typer.Exit(EXIT_UNFINISHED)
