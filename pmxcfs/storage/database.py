@@ -264,7 +264,7 @@ class Database:
             guard_mapping(self._path.parent, size_bytes)
         if not self._is_writable:
             check_room(self._path.parent)
-            self._connection.close(True)  # first, or it would take the new one's locks along
+            self._connection.close(True)  # first, since closing drops all locks of this process
             with _connection_to(self._path, _connect) as connection:
                 opening.harden(connection)
                 prepare(connection)

@@ -69,7 +69,7 @@ def _read_frames(
         page = content[start + _FRAME.size : start + _FRAME.size + page_size]
         number, size_after, salt1, salt2, *expected = _FRAME.unpack(head)
         if (salt1, salt2) != salts or len(page) < page_size:
-            break  # left over from before the log began anew
+            break  # left over from an earlier use of the file
         ignored += 1
         if not is_sound:
             continue
@@ -199,15 +199,15 @@ _CELL_BYTES_MIN = 4
 
 
 class DamagedError(Exception):
-    """The bytes are damaged."""
+    """The bytes at some place are not a valid cell."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cell:
     """One row: its number, its values, and its place in the page.
 
-    ``overflow`` are the pages that it goes on in. The last value is cut short if ``missing_bytes``
-    of it could not be read.
+    ``overflow`` are the pages that hold the rest of a long row. The last value is cut short if
+    ``missing_bytes`` of it could not be read.
     """
 
     rowid: int

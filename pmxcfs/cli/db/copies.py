@@ -5,8 +5,8 @@ write-ahead log, and a C daemon in the background has lost the locks that would 
 is still there. So the original is copied byte by byte, together with its log, and the copy counts
 if nothing was written meanwhile. Only where another process holds SQLite's locks does SQLite copy.
 
-What gets a name is whole, or does not get it. The daemon of a database that is replaced must not
-run.
+A new file only gets its final name when it is complete. A database is only replaced or changed
+while its daemon does not run.
 """
 
 import errno
@@ -49,7 +49,7 @@ _FLOCK = struct.Struct("hh4xqqi4x")
 
 _SHM_LIVES = 128  # SQLite: a shared lock on this byte of the -shm says that somebody uses it
 
-# What file systems such as those of memory sticks answer.
+# The errors of file systems without hard links, such as those of memory sticks.
 _WITHOUT_LINKS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
 
 _MODE = 0o600
@@ -72,8 +72,8 @@ def private_copy(original: Path) -> Iterator[Path]:
 def copy_database(original: Path, copy: Path) -> None:
     """Copy a database with all acknowledged changes; the copy may have a write-ahead log.
 
-    What only the journal has is read first: what the database gets in the meantime is in both. Logs
-    of another database are left out, as a start sets them aside.
+    The journal is read first, so a change that the daemon moves to the database meanwhile is not
+    missed. Logs of another database are left out, because a start would set them aside too.
 
     Raises:
         StorageError: it cannot be read or written, or it keeps changing.

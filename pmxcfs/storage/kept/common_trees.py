@@ -117,7 +117,7 @@ def branch_of(kept: Path) -> str | None:
 
 
 def has_older_base(kept: Path) -> bool:
-    """Whether a release has chosen the base that could take one from before the split."""
+    """Whether the base comes from an earlier release, which could choose too old a tree."""
     return _beside(kept, BASE).exists() and not _beside(kept, FORK).exists()
 
 
@@ -194,7 +194,7 @@ class CommonTreeFiles:
     def _source(
         self, fork: Fork, entries: Sequence[Entry], loss: Loss
     ) -> tuple[Iterable[Entry], Sequence[Undo]] | None:
-        """Return a tree that has led to the kept one, and what takes it back to a fork."""
+        """Return the kept tree or an ancestor of it, with the undos that reach the fork."""
         if _reaches(fork, _root_of(entries).version, loss.undos):
             return entries, loss.undos
         for version, owners in sorted(self._stored()):
@@ -256,7 +256,7 @@ def _reaches(fork: Fork, version: int, undos: Sequence[Undo]) -> bool:
 
 
 def _are_unchanged(paths: Sequence[bytes], base: Iterable[Entry], kept: Iterable[Entry]) -> bool:
-    """Whether there are paths, and at each a kept tree has a file that says what its base says."""
+    """Whether a kept tree has only rewritten these paths; false if there are none."""
     before, after = Tree.from_entries(base), Tree.from_entries(kept)
     for path in paths:
         old, new = before.find(path), after.find(path)

@@ -51,7 +51,7 @@ class Merger:
             out.print("There is nothing to merge on this node.")
             return True
         results = [self._merge(path, removals) for path in paths]
-        if self._tally.has_finished_any:  # nobody is thinking of an older split any more
+        if self._tally.has_finished_any:  # only the removals of the latest merge stay on offer
             for offer in offers:
                 offer.unlink()
         report.show_tally(self._tally, is_dry_run=self.is_dry_run)
@@ -79,7 +79,7 @@ class Merger:
             if note is None or (note.is_unmerged and note.checksum not in merged):
                 yield path
             elif note.is_unmerged and not self.is_dry_run:
-                note_merged(path, note)  # on another node, which had kept the same tree
+                note_merged(path, note)  # another node with the same tree has merged it
 
     def _merge(self, path: Path, removals: Removals) -> bool:
         """Show what the cluster lacks of a tree, ask, and merge; return whether all is done."""
@@ -156,7 +156,7 @@ class Merger:
         steps.lay_out(plan.conflicts, report.text_of(plan.conflicts), directory)
         report.show_ways_out(directory, self.mountpoint, {})
         question = "Do you have all you need of it? It is not shown again."
-        if self.is_agreed or not self._is_confirmed(question):  # --yes has not looked at it
+        if self.is_agreed or not self._is_confirmed(question):  # with --yes nobody has read it
             out.print("When you have all you need of it: pmxcfs-ctl merge --dismiss")
             return False
         note_merged(path, note_of(path))
