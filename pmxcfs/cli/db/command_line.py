@@ -5,7 +5,6 @@ Each command imports what it needs, so that help and completions come at once.
 
 import json
 import os
-import shlex
 import signal
 import sys
 import time
@@ -23,6 +22,7 @@ from pmxcfs.cli.output import (
     plural,
     print_sentence,
     printable,
+    shell_word,
 )
 from pmxcfs.errors import StorageError
 from pmxcfs.options import DATABASE_NAME, STATE_DIR, behind_links
@@ -99,7 +99,8 @@ def check(database: DatabaseArgument, as_json: AsJson = False) -> None:
     else:
         report.show_findings(database, examination)
         if examination.is_refused and examination.is_readable:
-            notes.print(f"The daemon refuses it. Repair: pmxcfs-db repair {_typed(database)} NEW")
+            name = shell_word(bytes(database))
+            notes.print(f"The daemon refuses it. Repair: pmxcfs-db repair {name} NEW")
     if not examination.is_readable:
         raise StorageError(f"nothing in {database} is readable")
     if not examination.is_sound:
@@ -434,20 +435,14 @@ def files(
         notes.print("To remove what is spare, add --clean.")
 
 
-def _typed(database: Path) -> str:
-    """Return a path as it is typed on a command line."""
-    return shlex.quote(str(database))
-
-
 def _examine_readable(database: Path) -> "Examination":
     """Check a database; raise StorageError if nothing in it is readable."""
     from pmxcfs.cli.db.check import examine
 
     examination = examine(database)
     if not examination.is_readable:
-        raise StorageError(
-            f"nothing in {database} is readable; see pmxcfs-db check {_typed(database)}"
-        )
+        name = shell_word(bytes(database))
+        raise StorageError(f"nothing in {database} is readable; see pmxcfs-db check {name}")
     return examination
 
 
