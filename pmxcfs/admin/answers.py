@@ -125,12 +125,12 @@ class Answers:
         return moment_s + present_s - began_s - ran_s
 
     async def _files(self) -> Files:
-        """Return the state of the files on disk, or an empty value if the disk does not answer."""
+        """Return the state of the files on disk, or an empty value if the disk hangs or fails."""
         parts, replica = self._parts, self._parts.driver.replica
         entry = replica.memdb.tree.find(COROSYNC_CONF)
         text = None if entry is None else entry.data
         look = partial(_look, parts.options, parts.kept_trees, text, merged_checksums(replica))
-        with trio.move_on_after(DISK_WAIT_S_MAX):
+        with trio.move_on_after(DISK_WAIT_S_MAX), suppress(OSError):
             return await in_thread(look, abandon_on_cancel=True, limiter=self._disk_looks)
         return Files()
 

@@ -1,6 +1,7 @@
 """What the daemon answers people's tools: from memory, whatever the disk does, nothing private."""
 
 import json
+import shutil
 from contextlib import aclosing
 from inspect import isawaitable
 from types import SimpleNamespace
@@ -156,6 +157,12 @@ async def test_a_disk_that_does_not_answer_is_not_waited_for(node, monkeypatch):
     monkeypatch.setattr(answers_module, "in_thread", hang)
     with trio.fail_after(20):
         state = (await node.ask("status"))["status"]
+    assert (state["database"]["answers"], state["database"]["size_bytes"]) == (False, None)
+
+
+async def test_the_state_is_told_when_the_directory_of_the_database_is_gone(node, tmp_path):
+    shutil.rmtree(tmp_path)
+    state = (await node.ask("status"))["status"]
     assert (state["database"]["answers"], state["database"]["size_bytes"]) == (False, None)
 
 
