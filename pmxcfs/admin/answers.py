@@ -27,12 +27,10 @@ from pmxcfs.loop.threads import in_thread
 from pmxcfs.node import virtual_files
 from pmxcfs.node.merge_storage import merged_checksums
 from pmxcfs.node.timer import now_s, steady_s
-from pmxcfs.options import Options
 from pmxcfs.process.logging import is_debug_on, turn_debug
 from pmxcfs.process.mountpoint import FOUND_PREFIX
 from pmxcfs.status.values import Table
 from pmxcfs.storage.kept.common_trees import note_of
-from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.leftovers import left_out_journals
 from pmxcfs.tree.entry import is_private
 from pmxcfs.tree.newcomer import COROSYNC_CONF
@@ -129,7 +127,7 @@ class Answers:
         parts, replica = self._parts, self._parts.driver.replica
         entry = replica.memdb.tree.find(COROSYNC_CONF)
         text = None if entry is None else entry.data
-        look = partial(_look, parts.options, parts.kept_trees, text, merged_checksums(replica))
+        look = partial(_look, parts, text, merged_checksums(replica))
         with trio.move_on_after(DISK_WAIT_S_MAX), suppress(OSError):
             return await in_thread(look, abandon_on_cancel=True, limiter=self._disk_looks)
         return Files()
@@ -232,16 +230,11 @@ class Answers:
         }
 
 
-def _look(
-    options: Options,
-    kept_trees: KeptTrees,
-    tree_conf: bytes | None,
-    merged: frozenset[str],
-) -> Files:
+def _look(parts: Parts, tree_conf: bytes | None, merged: frozenset[str]) -> Files:
     """Look at the database's files without opening it; blocks as long as the disk does."""
-    database = options.database
+    options, database = parts.options, parts.options.database
     space = os.statvfs(database.parent)
-    kept = kept_trees.kept()
+    kept = parts.kept_trees.kept()
     return Files(
         answers=True,
         size_bytes=_size_of(database),
@@ -250,8 +243,6 @@ def _look(
         lost_trees=tuple(_lost(kept, merged)),
         left_out_journals=tuple(map(str, left_out_journals(database))),
         found_below_mount=tuple(map(str, sorted(options.state_dir.glob(f"{FOUND_PREFIX}*")))),
-        rescued=None if kept_trees.rescued is None else str(kept_trees.rescued),
-        was_new_beside_kept_trees=kept_trees.was_new_beside_kept,
         restart_flag=options.restart_flag.exists(),
         conf=look_at_host(options.corosync_conf, tree_conf),
     )

@@ -60,8 +60,6 @@ class Files:
     lost_trees: tuple[LostTreeReport, ...] = ()
     left_out_journals: tuple[str, ...] = ()
     found_below_mount: tuple[str, ...] = ()
-    rescued: str | None = None
-    was_new_beside_kept_trees: bool = False
     restart_flag: bool = False
     conf: HostConf = field(default_factory=HostConf)
 
@@ -240,8 +238,8 @@ def _database(parts: Parts, files: Files) -> DatabaseReport:
         "wal_bytes": storage.journal.size_bytes,
         "free_bytes": files.free_bytes,
         "free_bytes_needed": FREE_BYTES_MIN + 2 * storage.journal.size_bytes,
-        "rescued": files.rescued,
-        "was_new_beside_kept_trees": files.was_new_beside_kept_trees,
+        "rescued": None if parts.kept_trees.rescued is None else str(parts.kept_trees.rescued),
+        "was_new_beside_kept_trees": parts.kept_trees.was_new_beside_kept,
         "behind_because": storage.lasting_trouble,
     }
 
