@@ -18,7 +18,7 @@ from pmxcfs.admin.node_report import CONTROL_VERSION, NodeReport
 from pmxcfs.advice import Advice
 from pmxcfs.conf import running
 from pmxcfs.conf.consequences import awaits_restart
-from pmxcfs.conf.text import settings_of
+from pmxcfs.conf.text import ip_of, settings_of
 from pmxcfs.conf.this_host import another_node, text_in_use
 from pmxcfs.errors import CommandError, ExitStatus
 from pmxcfs.options import COROSYNC_CONF, Options
@@ -179,7 +179,9 @@ def obstacles(options: Options) -> Iterator[Advice]:
     others = list(start_checks.check_other_daemon(options))
     yield from others
     yield from damage_of(options.database, other=another_node(options.corosync_conf))
-    if options.corosync_conf.exists():
+    hosts = settings_of(text_in_use(options.corosync_conf)).hosts
+    own = next((host for host in hosts if host.name == options.node_name), None)
+    if own is not None and (own.is_loopback or ip_of(own.address) is None):
         yield from start_checks.check_address(options.node_name)
     if not others:  # whose mount it may be
         yield from start_checks.check_mount(options.mountpoint, options.pid_file)

@@ -24,6 +24,7 @@ def host(tmp_path, monkeypatch):
     monkeypatch.setattr(start_checks, "FUSE_DEVICE", tmp_path / "fuse")
     (tmp_path / "fuse").touch()
     monkeypatch.setattr(start_checks, "GROUP_NAME", "root")
+    monkeypatch.setattr(start_checks, "resolve", lambda name: None)
     found = Options(
         "node1",
         state_dir=tmp_path / "state",
@@ -54,6 +55,21 @@ def test_a_damaged_database_is_repaired_alone_and_replaced_in_a_cluster(host, da
     in_cluster = next(each for each in obstacles(host) if each.code == "database-damaged")
     moving = next(line for line in in_cluster.commands if "mv " in line)
     assert moving.startswith("ssh other pmxcfs-ctl status | grep 'state  *writable' && ")
+
+
+@pytest.mark.parametrize(
+    ("name", "address", "codes"),
+    [
+        ("node1", "198.51.100.7", []),
+        ("node1", "node1.example", ["no-address"]),
+        ("other", "other.example", []),
+    ],
+)
+def test_a_name_without_an_address_is_only_named_if_it_ends_a_start(host, name, address, codes):
+    host.corosync_conf.write_text(
+        CLUSTER.replace("198.51.100.7", address).replace("other\n", f"{name}\n")
+    )
+    assert [each.code for each in obstacles(host)] == codes
 
 
 def test_garbage_is_no_database_and_not_repaired(host):
