@@ -1,4 +1,4 @@
-"""What an operator reads about a problem, and can do."""
+"""Describes a problem to an operator, with the commands that solve it."""
 
 from pmxcfs.ids import value
 

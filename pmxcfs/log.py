@@ -3,7 +3,7 @@
     log = get_logger("dcdb")
     log.warning("leaving the group", reason="no state", node_id=3)
 
-Where lines go, and which are left out, is ``process/logging.py``'s.
+``process/logging.py`` decides where lines go, and which are left out.
 """
 
 import logging

@@ -1,7 +1,7 @@
 """The daemon's sockets for tools: they answer without quorum, and when the mount hangs.
 
-``status.sock``: who connects reads one line of JSON. ``control.sock``: who connects sends one line,
-a request, and reads one line of JSON for each answer.
+A client of ``status.sock`` reads one line of JSON. A client of ``control.sock`` sends a request on
+one line, and reads one line of JSON for each answer.
 
 Source: docs/protocol/interfaces.md, "The control socket".
 """
@@ -24,6 +24,7 @@ SOCKET_NAME = "status.sock"
 CONTROL_NAME = "control.sock"
 
 REST_WAIT_S = 0.05
+"""How long to wait for the rest of a refused request."""
 
 REQUEST_BYTES_MAX = 4096
 CLIENTS_MAX = 16
