@@ -5,26 +5,19 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from pmxcfs.history.timeline import Transition
+from pmxcfs.tree.guest_text import DISK, UUID
 
-_LOCK = re.compile(rb"^lock: *(?!suspended\b)(\S+)", re.MULTILINE)
-_UUID = re.compile(rb"^smbios1:.*\buuid=([\w-]+)", re.MULTILINE)
 _VOLUME = re.compile(
-    rb"^(?:rootfs|(?:ide|sata|scsi|virtio|efidisk|tpmstate|unused|mp)\d+): *(?!.*media=cdrom)"
+    rb"^" + DISK + rb" *(?!.*media=cdrom)"
     rb"(?:.*\b(?:file|volume)=)?([^,\n]+)|^(\[(?!PENDING|pve:|special:).*\])",
     re.MULTILINE,
 )
 """A disk, or the heading of a snapshot."""
 
 
-def lock_of(text: bytes) -> str | None:
-    """Return the lock that a task holds on a guest with this text."""
-    found = _LOCK.search(text.partition(b"\n[")[0])
-    return None if found is None else found[1].decode(errors="replace")
-
-
 def misfit(old: bytes, latest: bytes, changes: Sequence[Transition]) -> str | None:
     """Return why an old text may harm a guest, given its latest text and the changes between."""
-    uuids = _UUID.findall(old)[:1], _UUID.findall(latest)[:1]
+    uuids = UUID.findall(old)[:1], UUID.findall(latest)[:1]
     if uuids[0] != uuids[1] if all(uuids) else _was_made_anew(changes):
         return "is another guest with the same number"
     if set(_VOLUME.findall(old)) != set(_VOLUME.findall(latest)):

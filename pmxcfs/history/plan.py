@@ -9,8 +9,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from pmxcfs.history.database import NOT_KEPT, UNKNOWN, Revision
-from pmxcfs.history.guests import lock_of, misfit
+from pmxcfs.history.guests import misfit
 from pmxcfs.history.timeline import DIRECTORY, Goal, State, Timeline
+from pmxcfs.tree.guest_text import lock_of
 from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.paths import is_credential, is_program_state
 
@@ -70,7 +71,7 @@ class Planner:
     ) -> None:
         self._content_of = content_of
         self._look_at = look_at
-        self.timeline = Timeline(revisions, self._is_locked)
+        self.timeline = Timeline(revisions, content_of)
         self._places: dict[int, list[bytes]] = defaultdict(list)
         for path in self.timeline.paths:
             if guest := parse_guest_path(path):
@@ -170,7 +171,7 @@ class Planner:
             yield "has been on another node since"
         if reason := misfit(step.content, self._latest_text(step), undone):
             yield reason
-        if any(lock_of(self._text_of(change.after)) == "destroyed" for change in undone):
+        if any(lock_of(self.timeline.text_of(change.after)) == "destroyed" for change in undone):
             step.warnings.append(f"guest {vmid} was destroyed, and its disks do not come back")
 
     def _check_move(self, step: UndoStep, origin: bytes, back: UndoStep | None) -> None:
@@ -189,14 +190,8 @@ class Planner:
     def _latest_text(self, step: UndoStep) -> bytes:
         """Return the present text, or the last one that a removed file had outside of a task."""
         states = (change.before for change in reversed(step.goal.undone))
-        texts = (self._text_of(state) for state in states)
+        texts = (self.timeline.text_of(state) for state in states)
         return step.text or next((text for text in texts if text and not lock_of(text)), b"")
-
-    def _is_locked(self, path: bytes, state: State) -> bool:
-        return parse_guest_path(path) is not None and lock_of(self._text_of(state)) is not None
-
-    def _text_of(self, state: State) -> bytes:
-        return self._content_of(state) or b""
 
 
 def _person(revision: Revision) -> object:

@@ -7,6 +7,7 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from pmxcfs.history.database import UNKNOWN, Revision
+from pmxcfs.tree.guest_text import lock_of
 
 State = bytes | None
 """What is at a path: the SHA-256 of a content, DIRECTORY, UNKNOWN, or None for nothing."""
@@ -48,21 +49,14 @@ class Goal(NamedTuple):
 
 
 class Timeline:
-    """The revisions by path.
-
-    Args:
-        revisions: the oldest first.
-        is_unfinished: tells the states of a path that are never chosen, such as a locked guest.
-    """
+    """The revisions by path, given the oldest first, and a function that finds their contents."""
 
     def __init__(
-        self,
-        revisions: Iterable[Revision],
-        is_unfinished: Callable[[bytes, State], bool] = lambda path, state: False,
+        self, revisions: Iterable[Revision], content_of: Callable[[State], bytes | None]
     ) -> None:
         self.paths: dict[bytes, list[Transition]] = {}
         self.gaps: list[Revision] = []
-        self._is_unfinished = is_unfinished
+        self._content_of = content_of
         self._sessions: dict[int | None, str | None] = {}
         self._actions: dict[object, tuple[int, int]] = {}
         self._last_unlisted = 0
@@ -73,6 +67,10 @@ class Timeline:
                 self.gaps.append(revision)
             else:
                 self._add(revision)
+
+    def text_of(self, state: State) -> bytes:
+        """Return the content of a state; nothing if it has none, or if that is not kept."""
+        return self._content_of(state) or b""
 
     def below(self, scope: bytes) -> list[bytes]:
         """Return the changed paths at and below a path; the root's is empty."""
@@ -156,15 +154,21 @@ class Timeline:
         return list(goals.values())
 
     def _last_step(self, goal: Goal, end: int) -> Goal:
+        """Go back one state, but not to a beginning of the text, which may be half of a save."""
         changes, start = self.paths[goal.path], end - 1
-        skipped = (None,) if changes[start].after is None else (None, EMPTY)
-        while start > end - len(goal.undone) and changes[start].before in skipped:
+        text, is_removed = self.text_of(changes[start].after), changes[start].after is None
+        while start > end - len(goal.undone) and not is_removed:
+            if not text.startswith(self.text_of(changes[start].before)):
+                break
             start -= 1
         return self._goal(goal.path, start, end)
 
     def _goal(self, path: bytes, start: int, end: int) -> Goal:
+        """Return the state before some changes; for a guest, the last one without a task's lock."""
+        from pmxcfs.tree.guests import parse_guest_path
+
         changes = self.paths[path]
-        while start and self._is_unfinished(path, changes[start].before):
+        while start and parse_guest_path(path) and lock_of(self.text_of(changes[start].before)):
             start -= 1
         return Goal(path, changes[start].before, changes[start:end])
 

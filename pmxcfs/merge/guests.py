@@ -5,28 +5,24 @@ from typing import Final
 
 from pmxcfs.merge.files import File
 from pmxcfs.merge.text import changed_lines
+from pmxcfs.tree.guest_text import DISK, UUID, lock_of, settings_of
 
-_LOCK: Final = re.compile(rb"^lock: *(?!suspended\b)\S", re.MULTILINE)
-_IDENTITIES: Final = tuple(
-    re.compile(pattern, re.MULTILINE)
-    for pattern in (
-        rb"^smbios1:.*\buuid=([\w-]+)",
-        rb"^meta:.*\bctime=(\d+)",
-        rb"^net\d+:.*=((?:\w\w:){5}\w\w)",
-    )
+_IDENTITIES: Final = (
+    UUID,
+    re.compile(rb"^meta:.*\bctime=(\d+)", re.MULTILINE),
+    re.compile(rb"^net\d+:.*=((?:\w\w:){5}\w\w)", re.MULTILINE),
 )
 """What tells a guest from an earlier one with the same number, the most reliable first.
 
 A name does not: people make a guest anew under the same one.
 """
 
-DISK: Final = rb"(?:rootfs|(?:ide|sata|scsi|virtio|efidisk|tpmstate|unused|mp)\d+):"
 _OF_THE_HOST: Final = re.compile(DISK + rb"|(hostpci|usb|dev)\d+:|\[")
 
 
 def is_locked(file: File | None) -> bool:
     """Whether this is a guest on which a task, such as a backup, was working."""
-    return file is not None and file.guest is not None and bool(_LOCK.search(_settings(file)))
+    return file is not None and file.guest is not None and bool(lock_of(file.content))
 
 
 def is_same_guest(one: File | None, other: File | None) -> bool:
@@ -36,7 +32,7 @@ def is_same_guest(one: File | None, other: File | None) -> bool:
     if (one.guest.vmid, one.guest.kind) != (other.guest.vmid, other.guest.kind):
         return False
     for identity in _IDENTITIES:
-        marks, others = (set(identity.findall(_settings(file))) for file in (one, other))
+        marks, others = (set(identity.findall(settings_of(file.content))) for file in (one, other))
         if marks or others:
             return not marks.isdisjoint(others)
     return one.content == other.content
@@ -46,8 +42,3 @@ def fits_any_node(old: File, new: File) -> bool:
     """Whether a change leaves alone a guest's disks, devices and snapshots, which a node holds."""
     lines = changed_lines(old.content, new.content)
     return not any(_OF_THE_HOST.match(line, 1) for line in lines)
-
-
-def _settings(file: File) -> bytes:
-    """Return the lines before the first snapshot."""
-    return file.content.partition(b"\n[")[0]

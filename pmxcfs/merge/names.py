@@ -15,8 +15,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from pmxcfs.merge.files import File
-from pmxcfs.merge.guests import DISK
 from pmxcfs.merge.text import changed_lines
+from pmxcfs.tree.guest_text import DISK
 
 Thing = tuple[str, bytes]
 """A kind and a name, such as ``("user", b"ann@pve")``."""

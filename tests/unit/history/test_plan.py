@@ -182,3 +182,23 @@ def test_a_change_that_the_history_lacks_is_not_overwritten(node):
     node.save(b"f", b"2")
     node.apply(Write(b"f", 0, b"3"))
     assert node.undone(b"f") == {b"f": "it has been changed again since"}
+
+
+@pytest.mark.parametrize("scope", [b"d", b"d/f"])
+def test_a_new_file_that_was_written_with_pauses_never_goes_back_to_a_part_of_it(node, scope):
+    node.do(Mkdir(b"d"))
+    node.pause()
+    for operation in (Create(b"d/f"), Write(b"d/f", 0, b"x\n"), Write(b"d/f", 2, b"y\n")):
+        node.do(operation)
+        node.pause(0.3)
+    assert node.undone(scope) == {b"d/f": "it is new; --exact removes it"}
+    assert node.undone(scope, is_exact=True) == {b"d/f": "remove"}
+
+
+@pytest.mark.parametrize("is_exact", [False, True])
+def test_a_new_file_that_was_saved_again_with_pauses_goes_back_to_its_first_save(node, is_exact):
+    node.save(b"f", b"good\n")
+    for at, piece in ((0, b""), (0, b"x\n"), (2, b"y\n")):
+        node.pause(0.3)
+        node.do(Write(b"f", at, piece, truncate=not piece))
+    assert node.undone(b"f", is_exact=is_exact) == {b"f": b"good\n"}

@@ -110,7 +110,7 @@ def show(
     """
     with open_history(state_dir) as (found, _):
         inner = inner_path(path, mountpoint, found)
-        change = change_of(Timeline(found.revisions(inner)), inner, revision)
+        change = change_of(Timeline(found.revisions(inner), found.content), inner, revision)
         if change.after is None:
             raise HistoryError(f"the file did not exist after revision {change.revision.number}")
         sys.stdout.buffer.write(_public_content(found, inner, change.after))
@@ -139,7 +139,7 @@ def diff(
     """
     with open_history(state_dir) as (found, _):
         inner = inner_path(path, mountpoint, found)
-        timeline = Timeline(found.revisions(inner))
+        timeline = Timeline(found.revisions(inner), found.content)
         before = after = change_of(timeline, inner, new).after
         if old is not None:
             before = change_of(timeline, inner, old).after

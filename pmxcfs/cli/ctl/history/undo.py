@@ -187,7 +187,13 @@ def _last_actions(timeline: Timeline, scopes: Sequence[bytes], mountpoint: Path)
     changes = [change for goal in goals.values() for change in goal.undone]
     first = min(change.revision for change in changes)
     if not first.is_sync:
-        _say(f"Going back to {spelled(first.since_ms or first.time_ms)}, before the last action.")
+        is_part = any(
+            each.action == goal.undone[0].action and each.revision < goal.undone[0].revision
+            for goal in goals.values()
+            for each in timeline.paths[goal.path]
+        )
+        what = "the last step of the last action" if is_part else "the last action"
+        _say(f"Going back to {spelled(first.since_ms or first.time_ms)}, before {what}.")
     if any(not (change.revision.author.session or change.revision.is_sync) for change in changes):
         _say("Nobody is named for it, so only its node and its pauses set this action apart.")
     actions = {goal.undone[-1].action for goal in goals.values()}

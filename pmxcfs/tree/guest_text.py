@@ -1,0 +1,22 @@
+"""Reads a guest's configuration. Undo and merge both ask here what a lock and a disk are."""
+
+import re
+from typing import Final
+
+DISK: Final = rb"(?:rootfs|(?:ide|sata|scsi|virtio|efidisk|tpmstate|unused|mp)\d+):"
+"""The pattern of the key with which the line of a disk begins."""
+
+UUID: Final = re.compile(rb"^smbios1:.*\buuid=([\w-]+)", re.MULTILINE)
+
+_LOCK: Final = re.compile(rb"^lock: *(?!suspended\b)(\S+)", re.MULTILINE)
+
+
+def settings_of(text: bytes) -> bytes:
+    """Return the lines before the first snapshot."""
+    return text.partition(b"\n[")[0]
+
+
+def lock_of(text: bytes) -> str | None:
+    """Return the lock that a task, such as a backup, holds on the guest."""
+    found = _LOCK.search(settings_of(text))
+    return None if found is None else found[1].decode(errors="replace")
