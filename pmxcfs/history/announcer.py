@@ -13,10 +13,10 @@ from pmxcfs.history.access_log import REQUEST_S_MAX, web_user
 from pmxcfs.history.authors import Caller
 from pmxcfs.history.programs import Author
 from pmxcfs.history.recorder import Note
-from pmxcfs.history.steps import Key, key_of
+from pmxcfs.history.steps import Applied, Key
 from pmxcfs.log import get_logger
 from pmxcfs.loop.threads import in_thread
-from pmxcfs.replication.events import Commit, Delivered, GroupEvent
+from pmxcfs.replication.events import Delivered, GroupEvent
 from pmxcfs.tree.paths import STATE_NAMES
 
 log = get_logger("main")
@@ -36,11 +36,11 @@ class Announcer:
         self._record = record
         self._untold: dict[Caller, list[Key]] = {}
 
-    def add(self, commit: Commit, caller: Caller) -> None:
+    def add(self, commit: Applied, caller: Caller) -> None:
         """Note who has asked for a change, for the next message."""
-        entry = commit.changes[0].after or commit.changes[0].before
+        entry = (commit.changes[0].after or commit.changes[0].before) if commit.changes else None
         if entry is not None and not entry.name.startswith(STATE_NAMES):
-            self._untold.setdefault(caller, []).append(key_of(commit))
+            self._untold.setdefault(caller, []).append(commit.key)
 
     def announce(self) -> bool:
         """Announce what was added, as far as its callers are known; return whether that is all."""
@@ -80,7 +80,7 @@ class Announcer:
 
 def decode(sender: int, message: bytes) -> list[Note]:
     """Return the notes of a message; a node can only speak of its own changes."""
-    notes = []
+    notes: list[Note] = []
     for fields, changes in json.loads(message)["authors"]:
         author = Author(*fields[: len(Author._fields)])
         words = author._replace(login=None)

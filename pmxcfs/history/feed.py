@@ -13,7 +13,7 @@ import trio
 from pmxcfs.history.announcer import Announcer
 from pmxcfs.history.authors import Authors, Caller
 from pmxcfs.history.recorder import HistoryRecorder
-from pmxcfs.history.steps import Timed, action_of, path_of
+from pmxcfs.history.steps import Applied, action_of, path_of
 from pmxcfs.loop.event_loop import PlainCalls, plain_calls
 from pmxcfs.replication.events import Commit, Effect
 from pmxcfs.tree.entry import ROOT_INODE, Entry, Inode
@@ -112,7 +112,7 @@ class ChangeFeed:
         self.announcer = None if history is None else Announcer(history.notes.append)
         self._tree, self._clock, self._history = tree, clock, history
         self._watchers: list[Watcher] = []
-        self._kept: list[Timed] = []
+        self._kept: list[Applied] = []
         self._is_timed = False
         self._loop: PlainCalls | None = None
 
@@ -146,9 +146,9 @@ class ChangeFeed:
                     watcher.put(change)
         if self.announcer is not None:
             for commit, caller in commits:
-                self._kept.append((commit, now_s))
+                self._kept.append(Applied(commit, now_s))
                 if caller is not None:
-                    self.announcer.add(commit, caller)
+                    self.announcer.add(self._kept[-1], caller)
             if len(self._kept) >= KEPT_MAX:
                 self._record()
             if not self._is_timed:

@@ -6,14 +6,15 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import groupby, islice
+from operator import attrgetter
 from pathlib import Path
 
 from pmxcfs.history.programs import Author
-from pmxcfs.history.steps import PAUSE_S, Key, Step, Steps, Timed
+from pmxcfs.history.steps import PAUSE_S, Applied, Key, Step, Steps
 from pmxcfs.history.store import DAMAGES, WRITE_ERRORS, HistoryStore, set_aside
 from pmxcfs.log import get_logger
 from pmxcfs.replication.events import Commit
-from pmxcfs.tree.entry import ROOT_INODE, Entry, combine_changes
+from pmxcfs.tree.entry import Entry, combine_changes
 
 log = get_logger("main")
 
@@ -30,8 +31,6 @@ QUEUE_BYTES_MAX = 96 * 2**20
 
 REMEMBERED_MAX = 20_000
 """How many changes wait for their authors, and how many authors for their changes."""
-
-_CHANGE_BYTES = 400
 
 Note = tuple[Author, list[Key]]
 """An author, and exactly the changes that they have made."""
@@ -66,7 +65,7 @@ class HistoryRecorder:
         self._followed_s = time.time()
         self._revisions: dict[Key, tuple[int, list[Key]]] = {}
         self._late: list[tuple[int, list[Key]]] = []
-        self._queue: list[Timed] = []
+        self._queue: list[Applied] = []
         self._queued_bytes = 0
         self._flushes: list[Callable[[], object]] = []
         self._is_stopping = False
@@ -88,20 +87,18 @@ class HistoryRecorder:
             self._flushes.append(on_written)
             self._work.notify()
 
-    def put(self, commits: list[Timed]) -> None:
+    def put(self, commits: list[Applied]) -> None:
         """Queue commits; never blocks."""
         with self._work:
             was_idle = not self._queue
             self._queue += commits
             if self._queued_bytes > QUEUE_BYTES_MAX:
                 self.missed += len(self._queue)
-                changes = combine_changes(
-                    each for commit, _ in self._queue for each in commit.changes
-                )
-                self._queue = [(Commit(tuple(changes), is_copy=True), commits[-1][1])]
-                self._queued_bytes = 0
-            entries = (each.after or each.before for one, _ in commits for each in one.changes)
-            self._queued_bytes += sum(_CHANGE_BYTES + entry.size for entry in entries if entry)
+                changes = combine_changes(each for one in self._queue for each in one.changes)
+                copy = Applied(Commit(tuple(changes), is_copy=True), commits[-1].time_s)
+                copy.version = next((one.version for one in self._queue[::-1] if one.version), 0)
+                self._queue, self._queued_bytes = [copy], 0
+            self._queued_bytes += sum([commit.size_bytes for commit in commits])
             if was_idle or self._is_urgent():
                 self._work.notify()
 
@@ -131,7 +128,7 @@ class HistoryRecorder:
         self._work.wait_for(lambda: self._is_urgent() or self._queue, IDLE_S)
         self._work.wait_for(self._is_urgent, GATHER_S)
         for _ in range(4):
-            if self._queue and time.time() - self._queue[-1][1] < 3 * PAUSE_S:
+            if self._queue and time.time() - self._queue[-1].time_s < 3 * PAUSE_S:
                 self._work.wait_for(self._is_urgent, 3 * PAUSE_S)
 
     def _take_notes(self) -> None:
@@ -143,22 +140,21 @@ class HistoryRecorder:
             self._steps.authors.update(dict.fromkeys(keys, author))
             self._late += [self._revisions[key] for key in keys if key in self._revisions]
 
-    def _follow(self, commits: list[Timed]) -> None:
-        for is_copy, some in groupby(commits, lambda timed: timed[0].is_copy):
+    def _follow(self, commits: list[Applied]) -> None:
+        for is_copy, some in groupby(commits, attrgetter("is_copy")):
             if is_copy:
                 self._write(is_forced=True)
                 self._former = self._former or list(self._steps.entries.values())
-                for commit, self._followed_s in some:
-                    self._steps.follow(commit.changes)
+            follow = self._steps.follow if is_copy else self._steps.add
+            for commit in some:
+                follow(commit)
+            self._followed_s = commit.time_s
+            if is_copy:
                 self._write()
-            else:
-                while portion := list(islice(some, 50)):  # compiled code keeps the loop waiting
-                    self._steps.add(portion)
-                    self._followed_s = portion[-1][1]
 
     def _write(self, *, is_forced: bool = False) -> None:
         """Store the steps, or end a gap with a comparison; a failure begins a gap."""
-        steps, version = self._steps.take(), self._steps.entries[ROOT_INODE].version
+        steps, version = self._steps.take(), self._steps.version
         try:
             store = self._store = self._store or self._open_store()
             store.expire(time.time())
@@ -193,19 +189,14 @@ class HistoryRecorder:
 
     def _append(self, store: HistoryStore, steps: list[Step], version: int) -> None:
         """Store steps with their authors, and the authors of those that were stored before."""
-        authors = [self._author_of(step.keys) for step in steps]
-        named = {number: self._author_of(keys) for number, keys in self._late}
+        authors = [self._steps.author_of(step.keys) for step in steps]
+        named = {number: self._steps.author_of(keys) for number, keys in self._late}
         self._late = []
         first = store.append(steps, authors, named, version, self._steps.time_s)
         for number, (step, author) in enumerate(zip(steps, authors, strict=True), first):
             if author is None or author.is_web:
                 self._revisions[step.keys[-1]] = (number, step.keys)
         self.written += len(steps)
-
-    def _author_of(self, keys: list[Key]) -> Author | None:
-        """Return who has made all of these changes; None if that is unknown, or several have."""
-        is_one = len(set(map(self._steps.session_of, keys))) == 1
-        return self._steps.authors.get(keys[-1]) if is_one else None
 
 
 @contextmanager

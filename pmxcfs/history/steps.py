@@ -4,7 +4,7 @@ The writes of one save are one step, and so is a draft that takes its file's pla
 states of HA are left out, since they would push out what people do.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from struct import Struct
 from typing import Final
 
@@ -19,13 +19,35 @@ PAUSE_S: Final = 0.05
 LATE_S: Final = 2.0
 """A change that arrives this long after its sender's time took place at some time in between."""
 
-Timed = tuple[Commit, float]
-"""A commit, and when this node applied it, in UNIX seconds."""
-
-Key = tuple[int, int, int]
+Key = tuple[int, ...]
 """What identifies a change on all nodes: its writer, the tree's version, and its message's time."""
 
+_CHANGE_BYTES: Final = 400
 _STAMP: Final = Struct("<QIII")
+
+
+class Applied:
+    """What the history needs of a commit. A burst queues thousands, so the rest is freed at once.
+
+    Attributes:
+        time_s: when this node applied it, in UNIX seconds.
+        version: that of the tree afterwards; 0 if it is unchanged.
+        changes: those of all entries but the root.
+    """
+
+    def __init__(self, commit: Commit, time_s: float) -> None:
+        sent = commit.message
+        self.key: Key = (0, 0, 0) if sent is None else (sent.writer, sent.version + 1, sent.time)
+        self.time_s, self.is_copy = time_s, commit.is_copy
+        self.version = self.size_bytes = 0
+        self.changes: list[Change] = []
+        for change in commit.changes:
+            entry = change.after or change.before
+            if entry is not None and entry.inode == ROOT_INODE:
+                self.version = entry.version
+            elif entry is not None:
+                self.changes.append(change)
+                self.size_bytes += _CHANGE_BYTES + entry.size
 
 
 class Step:
@@ -52,13 +74,14 @@ class Steps:
     """A copy of the tree that follows its commits, and the steps that are not stored yet.
 
     Attributes:
-        entries: the tree.
+        entries: the tree, and ``version`` its version.
         authors: who has made which change, as far as that was announced.
         time_s: the time of the last change that was not part of a gap.
     """
 
     def __init__(self, entries: Iterable[Entry]) -> None:
         self.entries = {entry.inode: entry for entry in entries}
+        self.version = self.entries[ROOT_INODE].version
         self.authors: dict[Key, Author] = {}
         self.time_s = 0.0
         self._steps: dict[Step, None] = {}
@@ -70,24 +93,22 @@ class Steps:
         self._steps, self._unfinished = {}, {}
         return steps
 
-    def add(self, commits: Sequence[Timed]) -> None:
-        """Follow commits that each made one change."""
-        for commit, time_s in commits:
-            key = key_of(commit)
-            since_s = float(key[2]) if 0 < key[2] < time_s - LATE_S else time_s
-            changes = [change for change in commit.changes if change.inode != ROOT_INODE]
-            if changes:
-                replaced = changes[0].before if len(changes) > 1 else None
-                for step in self._steps_of(changes[-1], replaced, key, time_s):
-                    step.keys.append(key)
-                    step.since_s, step.time_s = step.since_s or since_s, time_s
-                    self._steps[step] = None
-            self.follow(commit.changes)
-            self.time_s = since_s
+    def add(self, commit: Applied) -> None:
+        """Follow a commit that has made one change."""
+        key, time_s, changes = commit.key, commit.time_s, commit.changes
+        self.time_s = float(key[2]) if 0 < key[2] < time_s - LATE_S else time_s
+        if changes:
+            replaced = changes[0].before if len(changes) > 1 else None
+            for step in self._steps_of(changes[-1], replaced, key, time_s):
+                step.keys.append(key)
+                step.since_s, step.time_s = step.since_s or self.time_s, time_s
+                self._steps[step] = None
+        self.follow(commit)
 
-    def follow(self, changes: Iterable[Change]) -> None:
+    def follow(self, commit: Applied) -> None:
         """Bring the copy of the tree up to date."""
-        for change in changes:
+        self.version = commit.version or self.version
+        for change in commit.changes:
             if change.after is None:
                 self.entries.pop(change.inode, None)
             else:
@@ -121,19 +142,28 @@ class Steps:
                 steps.append(Step(action_of(Change(None, after)), path, None, after))
         return steps
 
-    def session_of(self, key: Key) -> tuple[int, str | None]:
-        """Return the node and the session of a change; those of two are never one step."""
-        author = self.authors.get(key)
-        return key[0], None if author is None else author.session
+    def author_of(self, keys: list[Key]) -> Author | None:
+        """Return who has made all of these changes; None if that is unknown, or several have."""
+        is_one = all(self._are_of_one_session(key, keys[-1]) for key in keys[:-1])
+        return self.authors.get(keys[-1]) if is_one else None
+
+    def _are_of_one_session(self, key: Key, other: Key) -> bool:
+        """Whether two changes have the same node and session; only such can be one step."""
+        one, two = self.authors.get(key), self.authors.get(other)
+        return key[0] == other[0] and (one and one.session) == (two and two.session)
 
     def _steps_of(
         self, change: Change, replaced: Entry | None, key: Key, time_s: float
     ) -> list[Step]:
         before, after = change.before, change.after
-        old, new = self._recorded_path(before), self._recorded_path(after)
         earlier = self._unfinished.pop(change.inode, None)
+        old = self._recorded_path(before) if earlier is None else earlier.path
+        is_in_place = (
+            before and after and (before.parent, before.name) == (after.parent, after.name)
+        )
+        new = old if is_in_place else self._recorded_path(after)
         if earlier is not None and (
-            self.session_of(earlier.keys[-1]) != self.session_of(key)
+            not self._are_of_one_session(earlier.keys[-1], key)
             or not 0 <= time_s - earlier.time_s <= PAUSE_S
         ):
             earlier = None
@@ -173,12 +203,6 @@ class Steps:
         """Return the path of a removed state of HA, which comes back with its directory."""
         path = path_of(entry, self.entries.get)
         return path if path.endswith(b"_status") and is_program_state(path) else b""
-
-
-def key_of(commit: Commit) -> Key:
-    """Return what identifies the change of a commit on all nodes."""
-    message = commit.message
-    return (0, 0, 0) if message is None else (message.writer, message.version + 1, message.time)
 
 
 def stamp_of(entry: Entry) -> bytes:

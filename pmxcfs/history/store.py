@@ -9,8 +9,8 @@ import time
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache, lru_cache
-from hashlib import sha256
+from functools import lru_cache
+from itertools import zip_longest
 from pathlib import Path
 from typing import cast
 
@@ -19,11 +19,11 @@ import apsw
 from pmxcfs.errors import FullDiskError
 from pmxcfs.history.database import FORMAT, UNKNOWN, connect
 from pmxcfs.history.programs import Author
+from pmxcfs.history.rows import Rows
 from pmxcfs.history.steps import Step, stamp_of
 from pmxcfs.log import get_logger
 from pmxcfs.storage.room import guard_mapping
 from pmxcfs.tree.entry import Entry
-from pmxcfs.tree.paths import is_secret
 
 log = get_logger("main")
 
@@ -86,6 +86,7 @@ _FORGET_DIGESTS = """
 UPDATE changes SET {0} = ?1 WHERE {0} != ?1
 AND {0} NOT IN (SELECT digest FROM contents) AND {0} NOT IN (SELECT digest FROM private_contents)
 """
+_KEEP = "INSERT INTO {} VALUES (?1, ?2, ?3) ON CONFLICT DO UPDATE SET {} = ?2"
 _NAME = "INSERT INTO nodes VALUES (?1, ?2) ON CONFLICT DO UPDATE SET name = ?2 WHERE name != ?2"
 _BUSIEST = """
 SELECT path, count(*), min(id) FROM changes WHERE action IN ('write', 'touch')
@@ -252,55 +253,32 @@ class HistoryStore:
         self._many("REPLACE INTO state VALUES (?, ?)", list(state.items()))
 
     def _add(self, steps: Sequence[Step], authors: Sequence[Author | None] | None) -> int:
-        first, rows, details = self._last_id + 1, [], []
-        kept: dict[str, dict[bytes, tuple[int, bytes]]] = {table: {} for table in _AGES}
+        first, rows = self._last_id + 1, Rows(self._last_id)
+        for step, author in zip_longest(steps, authors or ()):
+            rows.add(step, _text_of(author))
+        self._many("INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows.changes)
+        self._many("REPLACE INTO details VALUES (?, ?, ?, ?)", rows.details)
+        self._last_id = rows.last_id
+        self._used["changes"] += len(steps) * ROW_BYTES
+        self._keep("contents", rows.contents)
         until_s = int(time.time() + PRIVATE_KEPT_S) // EXPIRY_PERIOD_S * EXPIRY_PERIOD_S
-
-        examine = cache(lambda path, content: (sha256(content).digest(), is_secret(path, content)))
-
-        def keep(entry: Entry | None, path: bytes, is_lost: bool) -> bytes | None:
-            if entry is None or entry.is_directory:
-                return None
-            content = entry.data or bytes(entry.size)  # a file may have a size and no data
-            digest, is_private = examine(path, content)
-            if not is_private:
-                kept["contents"][digest] = (number, content)
-            elif is_lost:  # a secret that is still there needs no copy
-                kept["private_contents"][digest] = (until_s, content)
-            return digest
-
-        for number, step in enumerate(steps, first):
-            after, action = step.after, step.action
-            replaced = keep(step.before, step.path, action != "touch")
-            if step.before is None and action in ("write", "delete"):
-                replaced = UNKNOWN
-            digest = keep(after, step.target or step.path, False)
-            writer, version = (after.writer, after.version) if after else (None, 0)
-            writer, version = step.keys[-1][:2] if step.keys else (writer, version)
-            size = None if after is None or digest is None else after.size
-            when = (number, int(step.time_s), version, writer, action, step.path, step.target)
-            rows.append((*when, size, authors is None and bool(step.path), digest, replaced))
-            author = _text_of(authors[number - first]) if authors else None
-            details.append((number, int(step.time_s * 1000), int(step.since_s * 1000), author))
-        self._many("INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
-        self._many("REPLACE INTO details VALUES (?, ?, ?, ?)", details)
-        self._last_id += len(rows)
-        self._used["changes"] += len(rows) * ROW_BYTES
-        for table, contents in kept.items():
-            self._keep(table, contents)
+        private = {digest: (until_s, text) for digest, text in rows.private_contents.items()}
+        self._keep("private_contents", private)
         self._update_manifest(steps)
-        for writer in {row[3] for row in rows}:  # tools cannot ask for names if the daemon is down
-            if writer is not None and (name := self._name_of(writer)):
+        for writer in {row[3] for row in rows.changes}:  # tools need names while the daemon is down
+            if isinstance(writer, int) and (name := self._name_of(writer)):
                 self._execute(_NAME, (writer, name))
         return first
 
     def _keep(self, table: str, contents: Mapping[bytes, tuple[int, bytes]]) -> None:
-        for digest, (age, content) in contents.items():
-            self._execute(f"UPDATE {table} SET {_AGES[table]} = ? WHERE digest = ?", (age, digest))
-            if not self._connection.changes():
-                packed = _packed(content)
-                self._execute(f"INSERT INTO {table} VALUES (?, ?, ?)", (digest, age, packed))
-                self._used[table] += len(packed)
+        select = f"SELECT digest FROM {table} WHERE digest = ?"
+        known = {row[0] for row in self._many(select, list(zip(contents)))}
+        rows = [
+            (digest, age, b"" if digest in known else _packed(content))
+            for digest, (age, content) in contents.items()
+        ]
+        self._many(_KEEP.format(table, _AGES[table]), rows)
+        self._used[table] += sum(len(row[2]) for row in rows)
 
     def _update_manifest(self, steps: Sequence[Step]) -> None:
         entries: dict[bytes, Entry | None] = {}

@@ -9,7 +9,7 @@ from pmxcfs.history.database import History
 from pmxcfs.history.plan import Planner
 from pmxcfs.history.programs import Author
 from pmxcfs.history.recorder import HistoryRecorder
-from pmxcfs.history.steps import key_of
+from pmxcfs.history.steps import Applied
 from pmxcfs.history.store import HistoryStore
 from pmxcfs.history.timeline import DIRECTORY
 from pmxcfs.replication.events import Commit
@@ -48,14 +48,15 @@ class Node:
         version, now_s = self.memdb.tree.root.version, int(self.now_s)
         outcome = self.memdb.apply(operation, 2, now_s, now_s)
         assert outcome.result >= 0, operation
-        return Commit(outcome.changes, message=AppliedMessage(version, 0, 0, 2, now_s, 0, b""))
+        message = AppliedMessage(version, 0, 0, 2, now_s, 0, b"")
+        return Applied(Commit(outcome.changes, message=message), self.now_s)
 
     def do(self, *operations):
         for commit in map(self.apply, operations):
             if self.recorder is not None:
                 if self.author is not None:
-                    self.recorder.notes.append((self.author, [key_of(commit)]))
-                self.recorder.put([(commit, self.now_s)])
+                    self.recorder.notes.append((self.author, [commit.key]))
+                self.recorder.put([commit])
 
     def save(self, path, text):
         """Replace a file as Proxmox's programs do, and make its directories."""

@@ -4,7 +4,6 @@ import pytest
 
 from pmxcfs.history.announcer import Announcer
 from pmxcfs.history.authors import Caller
-from pmxcfs.history.steps import key_of
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication.events import Delivered
 from pmxcfs.tree.operations import Create
@@ -24,7 +23,7 @@ async def test_all_changes_of_a_process_are_told_in_one_message_but_for_states_o
     assert announcer.announce()
     [message] = sent
     Announcer(heard.append).hear([Delivered(SENDER, message)])
-    assert heard == [(ANN, [key_of(commit) for commit in commits])]
+    assert heard == [(ANN, [commit.key for commit in commits])]
 
 
 @pytest.mark.parametrize(

@@ -5,9 +5,9 @@ import threading
 import pytest
 
 from pmxcfs.history import recorder
-from pmxcfs.history.steps import key_of
+from pmxcfs.history.steps import Applied
 from pmxcfs.replication.events import Commit
-from pmxcfs.tree.entry import combine_changes
+from pmxcfs.tree.entry import Change, combine_changes
 from pmxcfs.tree.operations import Create, Delete, Mkdir, SetMtime, Write
 from tests.unit.history.node import ANN, BOB, MIB
 
@@ -52,25 +52,27 @@ def test_the_writes_of_two_people_are_never_shown_as_those_of_one(node):
 
 def test_one_revision_is_not_given_to_either_of_two_people_who_are_announced_late(node):
     commits = [node.apply(operation) for operation in (Create(b"f"), Write(b"f", 0, b"b"))]
-    node.recorder.put([(commit, node.now_s) for commit in commits])
+    node.recorder.put(commits)
     node.flush()
-    node.recorder.notes.extend([(ANN, [key_of(commits[0])]), (BOB, [key_of(commits[1])])])
+    node.recorder.notes.extend([(ANN, [commits[0].key]), (BOB, [commits[1].key])])
     assert [row.author.account for row in node.revisions()] == [None]
 
 
 def test_an_author_who_is_announced_late_is_added_to_that_change_alone(node):
     commits = [node.apply(Mkdir(name)) for name in (b"a", b"b")]
-    node.recorder.put([(commit, node.now_s) for commit in commits])
+    node.recorder.put(commits)
     node.flush()
-    node.recorder.notes.append((ANN, [key_of(commits[1])]))
+    node.recorder.notes.append((ANN, [commits[1].key]))
     assert [row.author.account for row in node.revisions()] == [None, "ann"]
 
 
 def by_a_synchronisation(node, change, monkeypatch):
+    root = node.memdb.tree.root
     changes = combine_changes(
         each for operation in change for each in node.apply(operation).changes
     )
-    node.recorder.put([(Commit(tuple(changes), is_copy=True), node.now_s)])
+    copy = Commit((*changes, Change(root, node.memdb.tree.root)), is_copy=True)
+    node.recorder.put([Applied(copy, node.now_s)])
 
 
 def by_a_daemon_that_is_killed(node, change, monkeypatch):
@@ -135,7 +137,8 @@ def test_a_change_that_arrives_late_took_place_at_some_time_before(node):
     node.pause()
     commit = node.apply(Delete(b"f"))
     moment = node.pause(60)
-    node.recorder.put([(commit, node.now_s)])
+    commit.time_s = node.now_s
+    node.recorder.put([commit])
     assert node.undone(b"f", since=moment) == {b"f": UNKNOWN}
 
 

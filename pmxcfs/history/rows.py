@@ -1,0 +1,59 @@
+"""Turns steps into the rows that ``store`` writes. A burst has thousands, so this is compiled."""
+
+from hashlib import sha256
+
+from pmxcfs.history.database import UNKNOWN
+from pmxcfs.history.steps import Step
+from pmxcfs.tree.entry import Entry
+from pmxcfs.tree.paths import is_secret
+
+
+class Rows:
+    """The rows of one transaction, which follow the revision ``last_id``.
+
+    Attributes:
+        contents: by its digest, each public content and the last revision that uses it.
+        private_contents: by their digests, those that were removed or replaced.
+    """
+
+    def __init__(self, last_id: int) -> None:
+        self.last_id = last_id
+        self.changes: list[tuple[int | str | bytes | None, ...]] = []
+        self.details: list[tuple[int | str | None, ...]] = []
+        self.contents: dict[bytes, tuple[int, bytes]] = {}
+        self.private_contents: dict[bytes, bytes] = {}
+        self._examined: dict[bytes, tuple[bytes, bytes, bool]] = {}
+
+    def add(self, step: Step, author: str | None) -> None:
+        """Add the next revision."""
+        self.last_id = number = self.last_id + 1
+        after, action, path = step.after, step.action, step.path
+        replaced = self._keep(step.before, path, is_lost=action != "touch")
+        if step.before is None and action in ("write", "delete"):
+            replaced = UNKNOWN
+        digest = self._keep(after, step.target or path, is_lost=False)
+        writer, version = (None, 0) if after is None else (after.writer, after.version)
+        if step.keys:
+            writer, version = step.keys[-1][0], step.keys[-1][1]
+        size = None if after is None or digest is None else after.size
+        time_s, target, is_sync = int(step.time_s), step.target, bool(path) and not step.keys
+        self.changes.append(
+            (number, time_s, version, writer, action, path, target, size, is_sync, digest, replaced)
+        )
+        self.details.append((number, int(step.time_s * 1000), int(step.since_s * 1000), author))
+
+    def _keep(self, entry: Entry | None, path: bytes, *, is_lost: bool) -> bytes | None:
+        """Note the content of a file, and return its digest."""
+        if entry is None or entry.is_directory:
+            return None
+        content = entry.data or bytes(entry.size)  # a file may have a size and no data
+        known = self._examined.get(path)
+        if known is None or known[0] != content:
+            known = content, sha256(content).digest(), is_secret(path, content)
+            self._examined[path] = known
+        _, digest, is_private = known
+        if not is_private:
+            self.contents[digest] = (self.last_id, content)
+        elif is_lost:  # a secret that is still there needs no copy
+            self.private_contents[digest] = content
+        return digest
