@@ -1,10 +1,11 @@
-"""The output of both tools: results on standard output, remarks on standard error."""
+"""The tools' common options and output: results on standard output, remarks on standard error."""
 
 import shlex
 import sys
 import textwrap
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -25,6 +26,15 @@ out = Console(
 notes = Console(stderr=True, highlight=False, markup=False, soft_wrap=True)
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, for programs.")]
+StateDir = Annotated[
+    Path,
+    typer.Option("--state-dir", metavar="DIR", help="The daemon's --state-dir.", readable=False),
+]
+MountPoint = Annotated[
+    Path,
+    # As a plain Path it would be looked at, and a mount may hang.
+    typer.Option("--mountpoint", metavar="DIR", help="The daemon's --mountpoint.", parser=Path),
+]
 
 
 def print_table(table: Table) -> None:

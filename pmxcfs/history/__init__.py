@@ -6,11 +6,11 @@ saved. Unknown is never taken for "unchanged": the path is named, and the exit s
 
 **The way of a change.** The event loop only passes changes on, and a thread does the rest::
 
-    driver -> feed -> recorder -> steps -> store -> history.db
+    driver -> feed -> recorder -> steps -> rows -> store -> history.db
                |         ^
     mount -> authors -> announcer  <->  the announcers of the other nodes
 
-    history.db -> database -> timeline -> plan (with guests) -> pmxcfs-ctl undo
+    history.db -> database -> timeline -> plan -> pmxcfs-ctl undo
 
 **Every finished state is stored** (``steps``), however often a file is saved. The writes of one
 save become one revision. Locks and the states of HA are left out.
@@ -28,7 +28,7 @@ goes back to. Every other state can be had by its revision.
 others. A message lists exactly the changes that it is about, so a lost one leaves a change without
 a name, and never with a wrong one.
 
-**A plan is safe** (``plan``, ``guests``). What may do harm stays unless it is named.
+**A plan is safe** (``plan``). What may do harm stays unless it is named.
 
 The manual is docs/undo.md. The file and the messages are in docs/protocol/interfaces.md, and the
 judge is tests/e2e/undo_model.py.

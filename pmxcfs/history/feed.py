@@ -14,9 +14,9 @@ from pmxcfs.history.announcer import Announcer
 from pmxcfs.history.authors import Authors, Caller
 from pmxcfs.history.recorder import HistoryRecorder
 from pmxcfs.history.steps import Applied, action_of, path_of
-from pmxcfs.loop.event_loop import PlainCalls, plain_calls
+from pmxcfs.loop.event_loop import plain_calls
 from pmxcfs.replication.events import Commit, Effect
-from pmxcfs.tree.entry import ROOT_INODE, Entry, Inode
+from pmxcfs.tree.entry import Entry, Inode
 from pmxcfs.tree.tree import Tree
 
 QUEUE_MAX: Final = 1024
@@ -114,7 +114,6 @@ class ChangeFeed:
         self._watchers: list[Watcher] = []
         self._kept: list[Applied] = []
         self._is_timed = False
-        self._loop: PlainCalls | None = None
 
     def __len__(self) -> int:
         """Return the number of watchers."""
@@ -138,23 +137,24 @@ class ChangeFeed:
             return
         now_s = self._clock()
         commits = [
-            (one, self.authors.take(one.ticket)) for one in effects if isinstance(one, Commit)
+            (Applied(one, now_s), self.authors.take(one.ticket))
+            for one in effects
+            if isinstance(one, Commit)
         ]
         if self._watchers:
-            for change in _with_paths(commits, self._tree(), int(now_s)):
+            for change in _with_paths(commits, self._tree()):
                 for watcher in self._watchers:
                     watcher.put(change)
         if self.announcer is not None:
             for commit, caller in commits:
-                self._kept.append(Applied(commit, now_s))
+                self._kept.append(commit)
                 if caller is not None:
-                    self.announcer.add(self._kept[-1], caller)
+                    self.announcer.add(commit, caller)
             if len(self._kept) >= KEPT_MAX:
                 self._record()
             if not self._is_timed:
                 self._is_timed = True
-                self._loop = self._loop or plain_calls()
-                self._loop.call_later(KEPT_S, self._on_time)
+                plain_calls().call_later(KEPT_S, self._on_time)
 
     def catch_up(self) -> bool:
         """Pass on what was committed until now; return whether its authors are announced."""
@@ -172,29 +172,25 @@ class ChangeFeed:
             plain_calls().call_later(KEPT_S, self._on_time)
 
 
-def _with_paths(
-    commits: list[tuple[Commit, Caller | None]], tree: Tree, time_s: int
-) -> Iterator[PathChange]:
-    """Yield the changes of all entries but the root, also those in directories that are gone."""
+def _with_paths(commits: list[tuple[Applied, Caller | None]], tree: Tree) -> Iterator[PathChange]:
+    """Yield the changes with their paths, also those in directories that are gone."""
     gone = {change.inode: change.before for commit, _ in commits for change in commit.changes}
 
     def entry_of(inode: Inode) -> Entry | None:
         return tree.get(inode) or gone.get(inode)
 
     for commit, caller in commits:
-        last = commit.changes[-1] if commit.changes else None
-        root = last.after if last and last.inode == ROOT_INODE and last.after else tree.root
         for change in commit.changes:
             first, after, action = change.before or change.after, change.after, action_of(change)
-            if first is not None and change.inode != ROOT_INODE and change.before != after:
+            if first is not None and change.before != after:
                 yield PathChange(
                     action=action,
                     path=path_of(first, entry_of),
                     target=path_of(after, entry_of) if action == "rename" and after else None,
                     size=None if after is None or after.is_directory else after.size,
-                    version=(after or root).version,
-                    writer=None if commit.is_copy and after is None else (after or root).writer,
-                    time_s=time_s,
+                    version=commit.version if after is None else after.version,
+                    writer=after.writer if after else None if commit.is_copy else commit.key[0],
+                    time_s=int(commit.time_s),
                     is_sync=commit.is_copy,
                     caller=caller,
                 )

@@ -3,19 +3,28 @@
 What may do harm stays unless its path is named. Then the reason becomes a warning.
 """
 
+import re
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import pairwise
 
+from pmxcfs.conf.editing import ConfError, raise_version
+from pmxcfs.conf.text import version_of
 from pmxcfs.history.database import NOT_KEPT, UNKNOWN, Revision
-from pmxcfs.history.guests import misfit
-from pmxcfs.history.timeline import DIRECTORY, Goal, State, Timeline
-from pmxcfs.tree.guest_text import lock_of
+from pmxcfs.history.timeline import DIRECTORY, Goal, State, Timeline, Transition
+from pmxcfs.tree.guest_text import DISK, UUID, lock_of
 from pmxcfs.tree.guests import parse_guest_path
+from pmxcfs.tree.newcomer import COROSYNC_CONF
 from pmxcfs.tree.paths import is_credential, is_program_state
 
-COROSYNC_CONF = b"corosync.conf"
+_VOLUME = re.compile(
+    rb"^" + DISK + rb" *(?!.*media=cdrom)"
+    rb"(?:.*\b(?:file|volume)=)?([^,\n]+)|^(\[(?!PENDING|pve:|special:).*\])",
+    re.MULTILINE,
+)
+"""A disk, or the heading of a snapshot."""
 
 
 @dataclass(slots=True)
@@ -169,7 +178,7 @@ class Planner:
         others = (self.timeline.paths[other][-1] for other in self._places[vmid] if other != path)
         if any(other.revision.number >= undone[0].revision.number for other in others):
             yield "has been on another node since"
-        if reason := misfit(step.content, self._latest_text(step), undone):
+        if reason := _misfit(step.content, self._latest_text(step), undone):
             yield reason
         if any(lock_of(self.timeline.text_of(change.after)) == "destroyed" for change in undone):
             step.warnings.append(f"guest {vmid} was destroyed, and its disks do not come back")
@@ -194,6 +203,21 @@ class Planner:
         return step.text or next((text for text in texts if text and not lock_of(text)), b"")
 
 
+def _misfit(old: bytes, latest: bytes, changes: Sequence[Transition]) -> str | None:
+    """Return why an old text may harm a guest, given its latest text and the changes between."""
+    uuids = UUID.findall(old)[:1], UUID.findall(latest)[:1]
+    is_made_anew = any(  # one program has removed the file, and another one has made it
+        one.revision.action == "delete"
+        and (one.action, one.revision.author) != (later.action, later.revision.author)
+        for one, later in pairwise(changes)
+    )
+    if uuids[0] != uuids[1] if all(uuids) else is_made_anew:
+        return "is another guest with the same number"
+    if set(_VOLUME.findall(old)) != set(_VOLUME.findall(latest)):
+        return "has other disks or snapshots than in the old text, and undo changes no storage"
+    return None
+
+
 def _person(revision: Revision) -> object:
     """Return what tells people apart, as far as anybody can."""
     author = revision.author
@@ -206,9 +230,6 @@ def _person(revision: Revision) -> object:
 
 
 def _with_higher_version(text: bytes, latest: bytes) -> bytes:
-    from pmxcfs.conf.editing import ConfError, raise_version
-    from pmxcfs.conf.text import version_of
-
     with suppress(ConfError, UnicodeError):  # the mount refuses such a text, and says why
         return raise_version(text.decode(), version_of(latest)).encode()
     return text

@@ -12,16 +12,16 @@ class Rows:
     """The rows of one transaction, which follow the revision ``last_id``.
 
     Attributes:
-        contents: by its digest, each public content and the last revision that uses it.
-        private_contents: by their digests, those that were removed or replaced.
+        contents: by their digests, the public ones, with the last revision that uses each.
+        private_contents: likewise those that were removed or replaced, with ``until_s``.
     """
 
-    def __init__(self, last_id: int) -> None:
-        self.last_id = last_id
+    def __init__(self, last_id: int, until_s: int) -> None:
+        self.last_id, self._until_s = last_id, until_s
         self.changes: list[tuple[int | str | bytes | None, ...]] = []
         self.details: list[tuple[int | str | None, ...]] = []
         self.contents: dict[bytes, tuple[int, bytes]] = {}
-        self.private_contents: dict[bytes, bytes] = {}
+        self.private_contents: dict[bytes, tuple[int, bytes]] = {}
         self._examined: dict[bytes, tuple[bytes, bytes, bool]] = {}
 
     def add(self, step: Step, author: str | None) -> None:
@@ -55,5 +55,5 @@ class Rows:
         if not is_private:
             self.contents[digest] = (self.last_id, content)
         elif is_lost:  # a secret that is still there needs no copy
-            self.private_contents[digest] = content
+            self.private_contents[digest] = (self._until_s, content)
         return digest

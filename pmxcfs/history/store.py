@@ -253,7 +253,8 @@ class HistoryStore:
         self._many("REPLACE INTO state VALUES (?, ?)", list(state.items()))
 
     def _add(self, steps: Sequence[Step], authors: Sequence[Author | None] | None) -> int:
-        first, rows = self._last_id + 1, Rows(self._last_id)
+        until_s = int(time.time() + PRIVATE_KEPT_S) // EXPIRY_PERIOD_S * EXPIRY_PERIOD_S
+        first, rows = self._last_id + 1, Rows(self._last_id, until_s)
         for step, author in zip_longest(steps, authors or ()):
             rows.add(step, _text_of(author))
         self._many("INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows.changes)
@@ -261,9 +262,7 @@ class HistoryStore:
         self._last_id = rows.last_id
         self._used["changes"] += len(steps) * ROW_BYTES
         self._keep("contents", rows.contents)
-        until_s = int(time.time() + PRIVATE_KEPT_S) // EXPIRY_PERIOD_S * EXPIRY_PERIOD_S
-        private = {digest: (until_s, text) for digest, text in rows.private_contents.items()}
-        self._keep("private_contents", private)
+        self._keep("private_contents", rows.private_contents)
         self._update_manifest(steps)
         for writer in {row[3] for row in rows.changes}:  # tools need names while the daemon is down
             if isinstance(writer, int) and (name := self._name_of(writer)):

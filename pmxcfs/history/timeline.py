@@ -8,6 +8,8 @@ from typing import NamedTuple
 
 from pmxcfs.history.database import UNKNOWN, Revision
 from pmxcfs.tree.guest_text import lock_of
+from pmxcfs.tree.guests import parse_guest_path
+from pmxcfs.tree.paths import is_credential, is_draft
 
 State = bytes | None
 """What is at a path: the SHA-256 of a content, DIRECTORY, UNKNOWN, or None for nothing."""
@@ -105,8 +107,6 @@ class Timeline:
 
         Drafts, and keys that are renewed by themselves, do not count unless they are the scope.
         """
-        from pmxcfs.tree.paths import is_credential, is_draft  # tools start without the tree
-
         actions: dict[int, dict[bytes, int]] = defaultdict(dict)
         latest: dict[int, int] = defaultdict(int)
         for path in self.below(scope):
@@ -133,8 +133,6 @@ class Timeline:
 
         If it has removed or saved again what it had just made, only that last step counts.
         """
-        from pmxcfs.tree.paths import is_draft
-
         goals = {}
         for path, end in ends.items():
             changes, start = self.paths[path], end - 1
@@ -156,17 +154,13 @@ class Timeline:
     def _last_step(self, goal: Goal, end: int) -> Goal:
         """Go back one state, but not to a beginning of the text, which may be half of a save."""
         changes, start = self.paths[goal.path], end - 1
-        text, is_removed = self.text_of(changes[start].after), changes[start].after is None
-        while start > end - len(goal.undone) and not is_removed:
-            if not text.startswith(self.text_of(changes[start].before)):
-                break
+        text, first = self.text_of(changes[start].after), end - len(goal.undone)
+        while start > first and text and text.startswith(self.text_of(changes[start].before)):
             start -= 1
         return self._goal(goal.path, start, end)
 
     def _goal(self, path: bytes, start: int, end: int) -> Goal:
         """Return the state before some changes; for a guest, the last one without a task's lock."""
-        from pmxcfs.tree.guests import parse_guest_path
-
         changes = self.paths[path]
         while start and parse_guest_path(path) and lock_of(self.text_of(changes[start].before)):
             start -= 1

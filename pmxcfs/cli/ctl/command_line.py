@@ -29,7 +29,7 @@ from pmxcfs.cli.ctl.cluster import command_line as cluster
 from pmxcfs.cli.ctl.explain.diagnosis import Findings, findings
 from pmxcfs.cli.ctl.history import revisions, undo
 from pmxcfs.cli.ctl.merge import command_line as merging
-from pmxcfs.cli.output import AsJson, new_program, notes, out
+from pmxcfs.cli.output import AsJson, MountPoint, StateDir, new_program, notes, out
 from pmxcfs.errors import CommandError
 from pmxcfs.options import MOUNTPOINT, RUN_DIR, STATE_DIR, Options, host_name
 from pmxcfs.process.files import mount_on
@@ -119,8 +119,8 @@ def status(as_json: AsJson = False, run_dir: RunDir = RUN_DIR) -> None:
 def explain(
     as_json: AsJson = False,
     run_dir: RunDir = RUN_DIR,
-    state_dir: revisions.StateDir = STATE_DIR,
-    mountpoint: revisions.MountPoint = MOUNTPOINT,
+    state_dir: StateDir = STATE_DIR,
+    mountpoint: MountPoint = MOUNTPOINT,
 ) -> None:
     """Say why pmxcfs is read-only or does not start.
 

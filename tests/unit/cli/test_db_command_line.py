@@ -128,10 +128,10 @@ def test_the_daemon_does_not_load_what_only_the_tools_and_prometheus_need():
     assert loaded_with("pmxcfs.daemon", "typer", "pmxcfs.cli", "prometheus_client") == set()
 
 
-@pytest.mark.parametrize("tool", ["ctl", "db"])
-def test_a_tool_starts_without_the_event_loop_and_the_tree(tool):
+@pytest.mark.parametrize(("tool", "unneeded"), [("ctl", "pmxcfs.storage"), ("db", "pmxcfs.tree")])
+def test_a_tool_starts_without_the_event_loop_and_what_few_of_its_commands_need(tool, unneeded):
     module = f"pmxcfs.cli.{tool}.command_line"
-    assert loaded_with(module, "trio", "structlog", "pmxcfs.tree") == set()
+    assert loaded_with(module, "trio", "structlog", unneeded) == set()
 
 
 @pytest.mark.parametrize(

@@ -17,33 +17,29 @@ from typing import Annotated, Any
 import typer
 
 from pmxcfs.cli.ctl.client import UnreachableError, ask
-from pmxcfs.cli.output import join_words, moment, notes, plural, printable
+from pmxcfs.cli.output import (
+    AsJson,
+    MountPoint,
+    StateDir,
+    join_words,
+    moment,
+    notes,
+    plural,
+    printable,
+)
 from pmxcfs.errors import CommandError
 from pmxcfs.history.access_log import REQUEST_S_MAX, web_user
 from pmxcfs.history.database import NOT_KEPT, READ_ERRORS, UNKNOWN, History, Revision
 from pmxcfs.history.programs import Author
 from pmxcfs.history.timeline import DIRECTORY, State, Timeline, Transition, is_replaced_by
 from pmxcfs.options import HISTORY_NAME, MOUNTPOINT, STATE_DIR, host_name
+from pmxcfs.tree.paths import is_secret
 
-AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, for programs.")]
-StateDir = Annotated[
-    Path,
-    typer.Option("--state-dir", metavar="DIR", help="The daemon's --state-dir.", readable=False),
-]
-MountPoint = Annotated[
-    Path,
-    # As a plain Path it would be looked at, and a mount may hang.
-    typer.Option("--mountpoint", metavar="DIR", help="The daemon's --mountpoint.", parser=Path),
-]
 FileArgument = Annotated[
     str, typer.Argument(metavar="PATH", help="A file, below the mount or as in the tree.")
 ]
 
 _LINKS = ("local", "qemu-server", "lxc", "openvz")
-
-
-class HistoryError(CommandError):
-    """The command cannot be carried out; the text says why and what to do."""
 
 
 def history(
@@ -112,7 +108,7 @@ def show(
         inner = inner_path(path, mountpoint, found)
         change = change_of(Timeline(found.revisions(inner), found.content), inner, revision)
         if change.after is None:
-            raise HistoryError(f"the file did not exist after revision {change.revision.number}")
+            raise CommandError(f"the file did not exist after revision {change.revision.number}")
         sys.stdout.buffer.write(_public_content(found, inner, change.after))
 
 
@@ -170,7 +166,7 @@ def inner_path(path: str, mountpoint: Path, found: History | None = None) -> byt
         is_meant = _is_known(found, from_root) and not os.path.lexists(place)
         return from_root if is_meant else inner
     if path.strip("/") and (not from_root or ".." in Path(path).parts):
-        raise HistoryError(f"{printable(os.fsencode(place))} is not in {mountpoint}")
+        raise CommandError(f"{printable(os.fsencode(place))} is not in {mountpoint}")
     return from_root
 
 
@@ -179,7 +175,7 @@ def open_history(state_dir: Path) -> Iterator[tuple[History, bool]]:
     """Open the history; yield it, and whether it has the latest changes. If not, say why.
 
     Raises:
-        HistoryError: there is none, or it cannot be read.
+        CommandError: there is none, or it cannot be read.
     """
     path = state_dir / HISTORY_NAME
     try:
@@ -193,29 +189,29 @@ def open_history(state_dir: Path) -> Iterator[tuple[History, bool]]:
                 notes.print(f"The latest changes may be missing from the history: {doubt}.")
             yield found, not doubt
     except FileNotFoundError:
-        raise HistoryError(
+        raise CommandError(
             f"no history is kept in {state_dir}: start pmxcfs with --history 64, or without "
             "--history 0, see DAEMON_OPTS in /etc/default/pmxcfs"
         ) from None
     except PermissionError:
-        raise HistoryError(f"only root may read {path}") from None
+        raise CommandError(f"only root may read {path}") from None
     except READ_ERRORS as error:
-        raise HistoryError(f"{path} cannot be read: {error}") from error
+        raise CommandError(f"{path} cannot be read: {error}") from error
 
 
 def change_of(timeline: Timeline, path: bytes, number: int | None) -> Transition:
     """Return the change of a file in a revision, by default in its last one.
 
     Raises:
-        HistoryError: there is none.
+        CommandError: there is none.
     """
     changes = timeline.paths.get(path)
     if not changes:
-        raise HistoryError(f"no changes of {printable(path) or '/'} are recorded")
+        raise CommandError(f"no changes of {printable(path) or '/'} are recorded")
     for change in reversed(changes):
         if number in (None, change.revision.number):
             return change
-    raise HistoryError(
+    raise CommandError(
         f"{printable(path)} has no revision {number} on {host_name()}; the first is "
         f"{changes[0].revision.number}, the last {changes[-1].revision.number}"
     )
@@ -251,15 +247,13 @@ def author_of(person: str | None, program: str | None) -> str:
 
 
 def _public_content(found: History, path: bytes, state: State) -> bytes:
-    from pmxcfs.tree.paths import is_secret  # tools start without the tree
-
     if state == DIRECTORY:
-        raise HistoryError(f"{printable(path)} is a directory: name a file")
+        raise CommandError(f"{printable(path)} is a directory: name a file")
     content = b"" if state is None or is_secret(path) else found.content(state)
     if content is None:
-        raise HistoryError(NOT_KEPT)
+        raise CommandError(NOT_KEPT)
     if is_secret(path, content):
-        raise HistoryError(f"{printable(path)} is private: only undo can restore its content")
+        raise CommandError(f"{printable(path)} is private: only undo can restore its content")
     return content
 
 

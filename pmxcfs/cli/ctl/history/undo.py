@@ -8,30 +8,28 @@ from contextlib import suppress
 from functools import cache, partial
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+from typer import echo
 
 from pmxcfs.cli.ctl.history.moments import moment_ms, spelled
 from pmxcfs.cli.ctl.history.revisions import (
-    HistoryError,
-    MountPoint,
-    StateDir,
     author_of,
     change_of,
     inner_path,
     open_history,
     print_diff,
 )
-from pmxcfs.cli.output import moment, notes, plural, printable, shell_word
+from pmxcfs.cli.output import MountPoint, StateDir, moment, notes, plural, printable, shell_word
+from pmxcfs.errors import CommandError
 from pmxcfs.history.database import Revision
+from pmxcfs.history.plan import Planner, UndoStep
 from pmxcfs.history.programs import UNDO_NAME
 from pmxcfs.history.timeline import DIRECTORY, EMPTY, Goal, State, Timeline, is_same
 from pmxcfs.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import mount_on, save_in_mount
-
-if TYPE_CHECKING:
-    from pmxcfs.history.plan import UndoStep
+from pmxcfs.tree.paths import is_draft, is_recorded, is_secret, is_swap_file
 
 SHOWN_MAX = 20
 """How many diffs are printed, and how many paths in a remark."""
@@ -84,9 +82,6 @@ def undo(
       pmxcfs-ctl undo --since 10min
       pmxcfs-ctl undo --to 4711 --yes nodes/pve1/qemu-server/100.conf
     """
-    from pmxcfs.history.plan import Planner  # tools start without the tree
-    from pmxcfs.tree.paths import is_recorded
-
     if to is not None and (since is not None or len(paths or ()) != 1):
         raise typer.BadParameter("it takes one file, and no --since", param_hint="--to")
     if not any(paths or ()) and since is None:
@@ -96,7 +91,7 @@ def undo(
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--since") from None
     if mount_on(mountpoint) is None:
-        raise HistoryError(
+        raise CommandError(
             f"nothing is mounted on {mountpoint}, where the files would be written; "
             "pmxcfs-ctl status says whether pmxcfs runs"
         )
@@ -109,19 +104,19 @@ def undo(
             is_there = is_recorded(scope) and look_at(scope)[0] is not None
             if not timeline.below(scope) and not (is_there and since_ms is not None):
                 name, begins = printable(scope) or "/", spelled(found.begins_ms)
-                raise HistoryError(f"no changes of {name} are recorded since {begins}")
+                raise CommandError(f"no changes of {name} are recorded since {begins}")
         if since_ms is not None:
             goals = _since(timeline, scopes, since_ms, found.begins_ms, doubts)
         elif to is not None:
             goals = [_to_revision(timeline, scopes[0], to, look_at(scopes[0])[0])]
         elif not is_current:
-            raise HistoryError("the last action is unknown; try --since or --to")
+            raise CommandError("the last action is unknown; try --since or --to")
         else:
             goals = _last_actions(timeline, scopes, mountpoint)
         steps = planner.plan(goals, scopes, is_exact=is_exact)
     _show(steps, goals)
     for sentence in doubts:
-        _say(sentence)
+        echo(sentence)
     doable = [step for step in steps if not step.obstacle]
     files = [step.goal.path for step in steps if step.present != DIRECTORY]
     is_left = any(step.obstacle and not step.is_new for step in steps) or (
@@ -134,13 +129,13 @@ def undo(
     failures = _carry_out(doable, mountpoint)
     if is_left or failures or doubts or (not is_current and to is None):
         made = plural(len(doable) - failures, "change")
-        raise HistoryError(f"the undo is not complete ({made} made): the reasons are above")
+        raise CommandError(f"the undo is not complete ({made} made): the reasons are above")
     if [step.goal.path for step in doable] == scopes[:1] and doable[0].verb != "remove":
-        _say(f"{printable(os.fsencode(mountpoint) + b'/' + scopes[0])} is restored")
+        echo(f"{printable(os.fsencode(mountpoint) + b'/' + scopes[0])} is restored")
     elif doable:
-        _say(f"{plural(len(doable), 'change')} made")
+        echo(f"{plural(len(doable), 'change')} made")
     else:
-        _say(
+        echo(
             "nothing else is to be undone" if steps else "nothing is to be undone: it is as it was"
         )
 
@@ -151,7 +146,7 @@ def undo(
 def _since(
     timeline: Timeline, scopes: Sequence[bytes], since_ms: int, begins_ms: int, doubts: list[str]
 ) -> list[Goal]:
-    _say(f"Going back to {spelled(since_ms)}.")
+    echo(f"Going back to {spelled(since_ms)}.")
     for gap in timeline.gaps:
         if gap in timeline.unlisted_gaps(since_ms):
             doubts.append(f"Changes in a gap that ended at {spelled(gap.time_ms)} are unknown.")
@@ -172,30 +167,22 @@ def _since(
 
 def _to_revision(timeline: Timeline, path: bytes, number: int, present: State) -> Goal:
     change = change_of(timeline, path, number)
-    _say(f"Going back to revision {number} of this node, of {spelled(change.revision.time_ms)}.")
+    echo(f"Going back to revision {number} of this node, of {spelled(change.revision.time_ms)}.")
     changes = timeline.paths[path]
     *between, last = changes[changes.index(change) + 1 :] or [change]
     return Goal(path, change.after, [*between, last._replace(after=present)])
 
 
 def _last_actions(timeline: Timeline, scopes: Sequence[bytes], mountpoint: Path) -> list[Goal]:
-    from pmxcfs.tree.paths import is_draft, is_swap_file
-
     goals = {goal.path: goal for scope in scopes for goal in timeline.last_action(scope)}
     if not goals:
-        raise HistoryError("no recorded action has left a change here; see pmxcfs-ctl history")
+        raise CommandError("no recorded action has left a change here; see pmxcfs-ctl history")
     changes = [change for goal in goals.values() for change in goal.undone]
     first = min(change.revision for change in changes)
     if not first.is_sync:
-        is_part = any(
-            each.action == goal.undone[0].action and each.revision < goal.undone[0].revision
-            for goal in goals.values()
-            for each in timeline.paths[goal.path]
-        )
-        what = "the last step of the last action" if is_part else "the last action"
-        _say(f"Going back to {spelled(first.since_ms or first.time_ms)}, before {what}.")
+        echo(f"Going back to {spelled(first.since_ms or first.time_ms)}.")
     if any(not (change.revision.author.session or change.revision.is_sync) for change in changes):
-        _say("Nobody is named for it, so only its node and its pauses set this action apart.")
+        echo("Nobody is named for it, so only its node and its pauses set this action apart.")
     actions = {goal.undone[-1].action for goal in goals.values()}
     others = [
         shell_word(os.fsencode(mountpoint) + b"/" + path)
@@ -206,52 +193,50 @@ def _last_actions(timeline: Timeline, scopes: Sequence[bytes], mountpoint: Path)
     ]
     if others:
         more = f" and {len(others) - SHOWN_MAX} more" if len(others) > SHOWN_MAX else ""
-        _say(f"The same action also changed, and this leaves: {' '.join(others[:SHOWN_MAX])}{more}")
+        echo(f"The same action also changed, and this leaves: {' '.join(others[:SHOWN_MAX])}{more}")
     for path in [path for path in goals if is_swap_file(path) and path not in scopes]:
-        _say(f"skip     {printable(goals.pop(path).path)}: it is a swap file; undo it by its name")
+        echo(f"skip     {printable(goals.pop(path).path)}: it is a swap file; undo it by its name")
     return list(goals.values())
 
 
 # The plan
 
 
-def _show(steps: Sequence["UndoStep"], goals: Sequence[Goal]) -> None:
-    from pmxcfs.tree.paths import is_draft, is_secret
-
+def _show(steps: Sequence[UndoStep], goals: Sequence[Goal]) -> None:
     for step in steps:
         path, wanted, undone, gap = step.goal
         name = printable(path) + "/" * (DIRECTORY in (wanted, step.present))
         last = undone[-1].revision
         if step.obstacle:
             reason = printable(step.obstacle.encode())
-            _say(f"leave    {name}: {reason}{_way_around(gap) if gap else ''}")
+            echo(f"leave    {name}: {reason}{_way_around(gap) if gap else ''}")
             continue
         who = author_of(last.author.person, last.author.program)
         by = " ".join(filter(None, (printable((last.node or "").encode()), who)))
         what = f"{_UNDOES[step.verb]} {moment(last.time_ms / 1000)}"
-        _say(f"{step.verb:<8} {name}  ({what}{f' by {by}' if by else ''})")
+        echo(f"{step.verb:<8} {name}  ({what}{f' by {by}' if by else ''})")
         for warning in step.warnings:
-            _say(f"warning: {printable(warning.encode())}")
+            echo(f"warning: {printable(warning.encode())}")
         between = [each for each in undone[:-1] if each.after not in (None, EMPTY, DIRECTORY)]
         if between and len(steps) == 1 and not step.warnings:
-            _say(
+            echo(
                 f"This passes over {plural(len(between), 'revision')}; "
                 f"--to {between[-1].revision.number} restores the latest of them."
             )
         if len(steps) <= SHOWN_MAX and wanted not in (None, DIRECTORY):
             if is_secret(path, step.text + step.content):
-                _say(f"{name} is private: its content is not shown")
+                echo(f"{name} is private: its content is not shown")
             elif b"\0" in step.text + step.content or len(step.text + step.content) > 2**19:
-                _say(f"{name} is binary or large: its content is not shown")
+                echo(f"{name} is binary or large: its content is not shown")
             else:
                 print_diff(path, step.text, step.content)
     passed = [
         goal for goal in goals if not (goal.state or goal.undone[-1].after or is_draft(goal.path))
     ]
     for goal in passed[:SHOWN_MAX]:
-        _say(f"skip     {printable(goal.path)}: it was made and removed since; undo it by its name")
+        echo(f"skip     {printable(goal.path)}: it was made and removed since; undo it by its name")
     if len(passed) > SHOWN_MAX:
-        _say(f"skip     {len(passed) - SHOWN_MAX} more that were made and removed since")
+        echo(f"skip     {len(passed) - SHOWN_MAX} more that were made and removed since")
 
 
 def _way_around(gap: Revision) -> str:
@@ -267,10 +252,6 @@ def _period(gap: Revision) -> str:
     return f"{since}until {moment(gap.time_ms / 1000)}"
 
 
-def _say(line: str) -> None:
-    print(line, flush=True)
-
-
 # The mount
 
 
@@ -282,11 +263,11 @@ def _look_at(mountpoint: Path, path: bytes) -> tuple[State, bytes]:
     except (FileNotFoundError, NotADirectoryError):
         return None, b""
     except OSError as error:
-        raise HistoryError(f"cannot read {printable(path)}: {error.strerror}") from error
+        raise CommandError(f"cannot read {printable(path)}: {error.strerror}") from error
     return sha256(text).digest(), text
 
 
-def _carry_out(steps: Sequence["UndoStep"], mountpoint: Path) -> int:
+def _carry_out(steps: Sequence[UndoStep], mountpoint: Path) -> int:
     """Restore first, and remove only if all of that has succeeded; return how many steps failed."""
     with suppress(OSError):
         Path("/proc/self/comm").write_text(UNDO_NAME)
@@ -296,9 +277,9 @@ def _carry_out(steps: Sequence["UndoStep"], mountpoint: Path) -> int:
     for count, step in enumerate((*first, *reversed(last)), 1):
         try:
             if failures and step.goal.state is None and step.present != DIRECTORY:
-                raise HistoryError("nothing is removed after a failure")  # noqa: TRY301
+                raise CommandError("nothing is removed after a failure")  # noqa: TRY301
             _take(step, mountpoint)
-        except (OSError, HistoryError) as error:
+        except (OSError, CommandError) as error:
             reason = error.strerror if isinstance(error, OSError) else str(error)
             if isinstance(error, PermissionError):
                 reason = f"{reason}; if this node is read-only, pmxcfs-ctl explain says why"
@@ -309,14 +290,14 @@ def _carry_out(steps: Sequence["UndoStep"], mountpoint: Path) -> int:
     return failures
 
 
-def _take(step: "UndoStep", mountpoint: Path) -> None:
+def _take(step: UndoStep, mountpoint: Path) -> None:
     """Carry out a step, unless somebody has changed the path meanwhile."""
     path, wanted = step.goal[:2]
     place, present = mountpoint / os.fsdecode(path), _look_at(mountpoint, path)[0]
     if present == wanted:
         return
     if present != step.present:
-        raise HistoryError("somebody has changed it just now")
+        raise CommandError("somebody has changed it just now")
     if wanted is None or step.is_swap:
         (place.rmdir if present == DIRECTORY else place.unlink)()
     if wanted == DIRECTORY:

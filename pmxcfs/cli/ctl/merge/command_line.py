@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from pmxcfs.cli.ctl.history.revisions import MountPoint, StateDir
+from pmxcfs.cli.output import MountPoint, StateDir
 from pmxcfs.errors import CommandError, StorageError
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import mount_on
