@@ -103,14 +103,14 @@ def with_node(text: str, name: str, addresses: Sequence[str], *, is_invited: boo
     lists = [each for each in parse(text).text.sections if each.path == "nodelist"]
     if not lists:
         raise ConfError("corosync.conf has no nodelist")
-    return _insert(text, _end_of(text, lists[-1]) - 1, lines)
+    return _insert(text, lists[-1].last_line - 1, lines)
 
 
 def without_node(text: str, name: str) -> str:
     """Return the text without a host."""
     section = _section_of(text, name)
     lines = text.split("\n")
-    del lines[section.line - 1 : _end_of(text, section)]
+    del lines[section.line - 1 : section.last_line]
     return "\n".join(lines)
 
 
@@ -132,18 +132,6 @@ def _section_of(text: str, name: str) -> Section:
         if is_node and host_of(values).name == name:
             return section
     raise ConfError(f"corosync.conf does not list {name}")
-
-
-def _end_of(text: str, section: Section) -> int:
-    """Return the number of the line that ends a section."""
-    depth = 0
-    for number, line in enumerate(text.split("\n")[section.line - 1 :], start=section.line):
-        words = line.strip()
-        if not words.startswith("#"):
-            depth += ("{" in words) - (words == "}")
-        if depth == 0:
-            return number
-    raise ConfError("a section of corosync.conf has no end")
 
 
 def _replace_setting(text: str, number: int, words: str) -> str:

@@ -59,7 +59,7 @@ class Setting:
 
 @dataclass(slots=True)
 class Section:
-    """The lines between ``name {`` and ``}``, in order.
+    """The settings and sections between ``name {`` in ``line`` and ``}`` in ``last_line``.
 
     Its ``path`` joins its name to those of the enclosing sections with dots. The whole text is a
     section with an empty path.
@@ -67,17 +67,9 @@ class Section:
 
     path: str
     line: int
-    items: "list[Setting | Section]" = field(default_factory=list)
-
-    @property
-    def settings(self) -> "list[Setting]":
-        """The section's own keys and values."""
-        return [item for item in self.items if isinstance(item, Setting)]
-
-    @property
-    def sections(self) -> "list[Section]":
-        """The sections in it."""
-        return [item for item in self.items if isinstance(item, Section)]
+    last_line: int = 0
+    settings: list[Setting] = field(default_factory=list)
+    sections: "list[Section]" = field(default_factory=list)
 
     def everything(self) -> "Iterator[Section]":
         """Yield this section and all in it."""
@@ -313,12 +305,13 @@ def _sections(text: bytes) -> Section | ConfProblem:
         item = _item(words, open_sections[-1], number)
         if isinstance(item, ConfProblem):
             return item
-        if item is not None:
-            open_sections[-1].items.append(item)
-        if isinstance(item, Section):
+        if isinstance(item, Setting):
+            open_sections[-1].settings.append(item)
+        elif isinstance(item, Section):
+            open_sections[-1].sections.append(item)
             open_sections.append(item)
-        elif item is None:
-            open_sections.pop()
+        else:
+            open_sections.pop().last_line = number
     if len(open_sections) > 1:
         last = open_sections[-1]
         name = last.path.rpartition(".")[2]
@@ -420,7 +413,8 @@ def _nodes(nodelist: Section) -> dict[int, Node]:
 
     def add(section: Section) -> None:
         nonlocal place
-        for item in section.items:
+        items: list[Setting | Section] = [*section.settings, *section.sections]
+        for item in sorted(items, key=lambda item: item.line):
             if isinstance(item, Setting):
                 nodes.setdefault(place, {})[item.key] = item
             else:
