@@ -37,12 +37,17 @@ _IPV4_ADDRESSES_MAX = 4096
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
-def text_in_use(host_file: Path) -> bytes:
-    """Return the text of the host's file; empty if there is none, or only Debian's sample."""
+def read_conf(path: Path) -> bytes:
+    """Return the text of a corosync.conf; empty if there is none, or it cannot be read."""
     try:
-        text = host_file.read_bytes()
+        return path.read_bytes()
     except OSError:
         return b""
+
+
+def text_in_use(host_file: Path) -> bytes:
+    """Return the text of the host's file; empty if there is none, or only Debian's sample."""
+    text = read_conf(host_file)
     return b"" if settings_of(text).is_sample else text
 
 

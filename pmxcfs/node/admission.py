@@ -18,6 +18,7 @@ from pmxcfs.conf.identity import (
     tree_cluster,
 )
 from pmxcfs.conf.text import host_of
+from pmxcfs.conf.this_host import read_conf
 from pmxcfs.corosync.cmap import CLUSTER_NAME_KEY, CmapHandle, Value, node_settings
 from pmxcfs.corosync.handle import CorosyncError, ask_in_time, close_in_time
 from pmxcfs.log import get_logger
@@ -49,14 +50,14 @@ class Admission:
 
     def is_to_change(self) -> bool:
         """Whether the host's corosync.conf belongs to another cluster than the tree does."""
-        return is_to_change(tree_cluster(self._driver.replica), cluster_of(self._host_text()))
+        return is_to_change(tree_cluster(self._driver.replica), cluster_of(read_conf(self._path)))
 
     async def wait(self) -> None:
         """Return once it is safe for this node to join the group with its tree."""
         is_logged = False
         while True:
             await self._driver.committer.may_join.wait()
-            running, text = await self._running(), self._host_text()
+            running, text = await self._running(), read_conf(self._path)
             match judge(tree_cluster(self._driver.replica), cluster_of(text), running):
                 case JoinDecision.JOIN:
                     return
@@ -92,12 +93,6 @@ class Admission:
                     self._driver.bootstrap()
                 await trio.sleep(BOOTSTRAP_PERIOD_S)
             self._is_new = trio.Event()
-
-    def _host_text(self) -> bytes:
-        try:
-            return self._path.read_bytes()
-        except OSError:
-            return b""
 
     async def _running(self) -> Cluster | None:
         """Return the cluster in which corosync runs now; None if corosync does not answer."""

@@ -38,10 +38,7 @@ RELOAD_PERIOD_S = 2.0
 
 def tree_text() -> str:
     """Return the tree's corosync.conf; empty if there is none, or the daemon is not running."""
-    try:
-        return TREE_CONF.read_bytes().decode(errors="surrogateescape") if host.is_mounted() else ""
-    except OSError:
-        return ""
+    return host.conf_text(TREE_CONF) if host.is_mounted() else ""
 
 
 def present() -> str:

@@ -15,7 +15,7 @@ from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.cli.ctl.client import UnreachableError, status_of
 from pmxcfs.cli.output import notes
 from pmxcfs.conf.running import run_tool
-from pmxcfs.conf.this_host import interface_addresses, resolve
+from pmxcfs.conf.this_host import interface_addresses, read_conf, resolve
 from pmxcfs.errors import CommandError
 from pmxcfs.options import COROSYNC_CONF, MOUNTPOINT, RUN_DIR, host_name
 from pmxcfs.process.files import mount_on
@@ -52,12 +52,9 @@ def require_corosync() -> None:
         raise CommandError("corosync is not installed: apt-get install corosync")
 
 
-def conf_text() -> str:
-    """Return the host's corosync.conf; empty if there is none."""
-    try:
-        return CONF.read_bytes().decode(errors="surrogateescape")
-    except OSError:
-        return ""
+def conf_text(path: Path = CONF) -> str:
+    """Return a corosync.conf, by default the host's; empty if there is none."""
+    return read_conf(path).decode(errors="surrogateescape")
 
 
 def own_address() -> str:
