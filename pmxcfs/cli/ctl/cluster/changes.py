@@ -68,7 +68,8 @@ def change(edit: Callable[[str], str], *, is_followed: bool = True) -> str:
             text = present()
             if (after := edit(text)) != text:
                 _require_loaded(text)
-                text = put_as_newest(after)
+                text = as_newest(after)
+                put(text)
             if is_followed:
                 follow(text)
     elif is_followed:
@@ -86,12 +87,10 @@ def _require_loaded(text: str) -> None:
         )
 
 
-def put_as_newest(text: str) -> str:
-    """Put a text into the tree with a version above the tree's and the host's, and return it."""
+def as_newest(text: str) -> str:
+    """Return a text with a version above the tree's and the host's."""
     versions = (version_of(encode(each)) for each in (tree_text(), host.conf_text()))
-    text = editing.raise_version(text, above=max(versions))
-    put(text)
-    return text
+    return editing.raise_version(text, above=max(versions))
 
 
 def put(text: str) -> None:
@@ -228,9 +227,7 @@ def wait_until_parted() -> None:
     """
 
     def has_parted() -> bool:
-        found = host.status()
-        others = [] if found is None else [each for each in found["members"] if each["in_ring"]]
-        if not any(not each["is_this_node"] for each in others):
+        if all(each["is_this_node"] for each in host.present_members()):
             return True
         time.sleep(RELOAD_PERIOD_S / 2)
         running.reload()
@@ -310,14 +307,3 @@ def _refusal(error: OSError) -> CommandError:
         return CommandError(f"{host_name()} is read-only: pmxcfs-ctl explain there says why")
     reason = "pmxcfs-ctl explain says why" if error.errno == errno.EBADMSG else error.strerror
     return CommandError(f"cannot change corosync.conf on {host_name()}: {reason}")
-
-
-def guests(except_on: str) -> tuple[int, ...]:
-    """Return the VM ids of all guests in the cluster, except those on one node."""
-    found = [
-        path.stem
-        for kind in ("qemu-server", "lxc")
-        for path in Path(MOUNTPOINT, "nodes").glob(f"*/{kind}/*.conf")
-        if path.parts[-3] != except_on
-    ]
-    return tuple(sorted(int(number) for number in found if number.isdecimal()))

@@ -255,13 +255,15 @@ def _publish(before: str, after: str, review: Review) -> None:
         if changes.present() != before:
             raise CommandError("somebody else has changed corosync.conf meanwhile: edit it again")
         used, ring = host.conf_text(), host.ring()
-        text = changes.put_as_newest(after)
+        text = changes.as_newest(after)
+        changes.put(text)
         if review.restarts or review.dangers:  # corosync is not expected to follow
             changes.wait_until_on_host(text)
             out.print(f"{TREE_CONF} has version {parse(text).version}.")
-            _print_restarts(
-                text, ring - changes.without_daemon().keys(), is_needed=bool(review.restarts)
-            )
+            if review.restarts:
+                _print_restarts(text, ring - changes.without_daemon().keys())
+            else:
+                out.print("If the cluster is read-only now, pmxcfs-ctl explain says what to do.")
             return
         staying = ring - {each.node_id for each in review.lost}
         changes.follow_or_revert(text, used, staying)
@@ -283,11 +285,8 @@ def _absent(text: str, present: set[int]) -> list[Host]:
     ]
 
 
-def _print_restarts(text: str, present: set[int], *, is_needed: bool = True) -> None:
+def _print_restarts(text: str, present: set[int]) -> None:
     """Print the commands that make all corosyncs use a text, which the present hosts have."""
-    if not is_needed:
-        out.print("If the cluster is read-only now, pmxcfs-ctl explain says what to do.")
-        return
     out.print("To put it in use, type this. Nodes may be read-only until the last has restarted:")
     for each in _absent(text, present):
         out.print(f"    scp {CONF} {argument(each.name)}:{CONF.parent}/")
@@ -300,8 +299,7 @@ def _print_restarts(text: str, present: set[int], *, is_needed: bool = True) -> 
 
 def _write_to_host(after: str) -> None:
     """Replace the host's file by a text with the highest version, which no daemon overwrites."""
-    known = [host.conf_text(), changes.tree_text()]
-    text = editing.raise_version(after, above=max(version_of(encode(each)) for each in known))
+    text = changes.as_newest(after)
     write_whole(CONF, encode(text), 0o644)
     out.print(f"{CONF} has version {parse(text).version}, on this host only.")
     _print_restarts(text, set())

@@ -3,7 +3,6 @@
 import errno
 import os
 import shutil
-import signal
 import socket
 import subprocess
 import time
@@ -11,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from pmxcfs.admin.node_report import NodeReport
+from pmxcfs.admin.node_report import MemberReport, NodeReport
 from pmxcfs.cli.ctl.client import UnreachableError, status_of
 from pmxcfs.cli.output import notes
 from pmxcfs.conf.running import run_tool
@@ -118,9 +117,21 @@ def ring() -> set[int]:
     return {member["node_id"] for member in status_of(RUN_DIR)["members"] if member["in_ring"]}
 
 
+def present_members() -> list[MemberReport]:
+    """Return the nodes that this host's corosync reaches; none if the daemon does not answer."""
+    found = status()
+    return [] if found is None else [each for each in found["members"] if each["in_ring"]]
+
+
 def is_mounted() -> bool:
     """Whether /etc/pve is mounted."""
     return mount_on(MOUNTPOINT) is not None
+
+
+def guest_files(node: str = "*") -> list[Path]:
+    """Return the configurations of the guests on one node, or on all nodes."""
+    patterns = (f"nodes/{node}/{kind}/*.conf" for kind in ("qemu-server", "lxc"))
+    return [path for each in patterns for path in MOUNTPOINT.glob(each) if path.stem.isdecimal()]
 
 
 def start_if_stopped() -> None:
@@ -129,13 +140,6 @@ def start_if_stopped() -> None:
         systemctl("start", PMXCFS)
     if not is_mounted():
         raise CommandError("pmxcfs is not running here: pmxcfs-ctl explain says why")
-
-
-def end(pid: int) -> None:
-    """End a daemon that systemd did not start."""
-    with suppress(ProcessLookupError):
-        os.kill(pid, signal.SIGTERM)
-    wait_until(lambda: not is_mounted(), "pmxcfs to end", "see ps -C pmxcfs")
 
 
 def wait_until(

@@ -6,9 +6,11 @@ interruption.
 
 import os
 import shutil
+import signal
 import subprocess
 import time
 import uuid
+from contextlib import suppress
 from pathlib import Path
 
 from pmxcfs.cli.ctl.cluster import calls, changes, host
@@ -120,7 +122,9 @@ def leave(*, is_agreed: bool) -> None:
     """Leave the cluster. This host then runs standalone, with a copy of all files."""
     me, found = host_name(), host.status()
     if found is not None and found["forced_local"]:  # an interrupted attempt has left it
-        host.end(found["pid"])
+        with suppress(ProcessLookupError):
+            os.kill(found["pid"], signal.SIGTERM)
+        host.wait_until(lambda: not host.is_mounted(), "pmxcfs to end", "see ps -C pmxcfs")
     host.start_if_stopped()
     text = changes.present() if TREE_CONF.exists() else ""
     if not text:
@@ -243,8 +247,7 @@ GUESTS = STATE_DIR / "guests-to-join"
 def _own_guests() -> dict[Path, bytes]:
     """Return the configurations of this host's guests, by their paths below its directory."""
     home = MOUNTPOINT / "nodes" / host_name()
-    found = [path for kind in ("qemu-server", "lxc") for path in home.glob(f"{kind}/*.conf")]
-    return {path.relative_to(home): path.read_bytes() for path in found if path.stem.isdecimal()}
+    return {path.relative_to(home): path.read_bytes() for path in host.guest_files(host_name())}
 
 
 def _keep_guests(guests: dict[Path, bytes]) -> None:

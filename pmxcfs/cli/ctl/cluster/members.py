@@ -50,7 +50,8 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
     names_key = cluster.value("totem.keyfile") or cluster.value("totem.key")
     if cluster.is_encrypted and not key and not names_key:
         raise CommandError(f"{host_name()} has no {KEY} to pass on: run this on another node")
-    invitation = Invitation(name, int(time.time()), text, key, changes.guests(except_on=name))
+    guests = sorted(int(path.stem) for path in host.guest_files() if path.parts[-3] != name)
+    invitation = Invitation(name, int(time.time()), text, key, tuple(guests))
     sys.stdout.write(invitation.encode())
     sys.stdout.flush()
 
@@ -72,7 +73,7 @@ def remove(name: str, *, is_agreed: bool) -> None:
     found = host.status()
     if found is not None and not found["quorum"]["quorate"]:
         _win_quorum(name, is_agreed=is_agreed)
-    if _is_present(name):
+    if any(member["name"] == name for member in host.present_members()):
         changes.take_vote(name)
     changes.change(
         lambda text: editing.without_node(text, name) if parse(text).host(name) else text
@@ -98,12 +99,6 @@ def _offer_new_key(removed: str) -> None:
         "corosync-cfgtool -R",
     ):
         out.print(f"    {command}")
-
-
-def _is_present(name: str) -> bool:
-    found = host.status()
-    members = [] if found is None else found["members"]
-    return any(member["name"] == name and member["in_ring"] for member in members)
 
 
 def _win_quorum(name: str, *, is_agreed: bool) -> None:
