@@ -56,8 +56,6 @@ FREE_BYTES_MIN = 64 * 1024 * 1024
 COUNT_PERIOD_S = 60.0
 """How often the files are counted while there are too many, in case some were removed."""
 
-DIRECTORY_MODE = 0o750
-
 _HEADER = struct.Struct("@4s5sdL")
 """The header of an RRD file in native layout: two words, a number, and the count of columns."""
 
@@ -205,7 +203,8 @@ def archive_update(key: bytes, text: bytes, now_s: int) -> ArchiveUpdate:
 class RrdFiles:
     """RRD files below an existing directory; nothing outside it is accessed.
 
-    All methods wait for the disk. The directory itself may be reached through links.
+    All methods wait for the disk. The directory itself may be reached through links. The modes of
+    new files and directories follow from the daemon's umask.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -249,7 +248,7 @@ class RrdFiles:
         try:
             if not path.exists():
                 self._take_room()
-                _make_directories(base, path.parent)
+                path.parent.mkdir(parents=True, exist_ok=True)
                 _create(path, update, now_s)
             elif not path.is_file():
                 raise FileRefusedError("it is not a regular file")
@@ -359,13 +358,6 @@ def _identity(path: str) -> _Identity:
     """Return what tells a file from one that has replaced it. Its columns determine its size."""
     found = os.stat(path)  # noqa: PTH116  # a path of pathlib takes twice as long
     return found.st_dev, found.st_ino, found.st_size
-
-
-def _make_directories(base: Path, directory: Path) -> None:
-    """Create the missing directories between the top directory and a file."""
-    if directory != base:
-        _make_directories(base, directory.parent)
-        directory.mkdir(mode=DIRECTORY_MODE, exist_ok=True)
 
 
 def _create(path: Path, update: ArchiveUpdate, now_s: float) -> None:
