@@ -156,15 +156,9 @@ class Handlers:
 
     def _log(self, client: Client, payload: bytes) -> bytes:
         self._check_may_write(client)
-        said = protocol.decode_log(payload)
-        if said.priority <= PRIORITY_MAX:
-            self._driver.log(
-                priority=said.priority,
-                ident=said.ident,
-                tag=said.tag,
-                text=said.text,
-                pid=client.pid,
-            )
+        priority, ident, tag, text = protocol.decode_log(payload)
+        if priority <= PRIORITY_MAX:
+            self._driver.log(priority=priority, ident=ident, tag=tag, text=text, pid=client.pid)
         return b""
 
     def _get_log(self, client: Client, payload: bytes) -> bytes:

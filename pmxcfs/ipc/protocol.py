@@ -62,15 +62,6 @@ def is_read_only(client: Client, group_gid: int) -> bool:
     return client.gid == group_gid
 
 
-class LogRequest(NamedTuple):
-    """An entry for the cluster log: the user, the program, and the message."""
-
-    priority: int
-    ident: bytes
-    tag: bytes
-    text: bytes
-
-
 def decode_request(request: bytes) -> bytes:
     """Return the payload of a request, whose size has to match its header."""
     if len(request) < _REQUEST_HEADER.size:
@@ -119,8 +110,8 @@ def decode_text(payload: bytes) -> bytes:
     return c_string(payload[:-1])
 
 
-def decode_log(payload: bytes) -> LogRequest:
-    """Return the entry to log. Each of its strings has to end in NUL."""
+def decode_log(payload: bytes) -> tuple[int, bytes, bytes, bytes]:
+    """Return the priority, user, program and message to log. Each string has to end in NUL."""
     if len(payload) < _LOG_HEADER.size:
         raise OperationError(EINVAL)
     priority, ident_bytes, tag_bytes = _LOG_HEADER.unpack_from(payload)
@@ -128,7 +119,8 @@ def decode_log(payload: bytes) -> LogRequest:
     fields = texts[:ident_bytes], texts[ident_bytes:][:tag_bytes], texts[ident_bytes + tag_bytes :]
     if not all(field.endswith(b"\0") for field in fields):
         raise OperationError(EINVAL)
-    return LogRequest(priority, *map(c_string, fields))
+    ident, tag, text = map(c_string, fields)
+    return priority, ident, tag, text
 
 
 def decode_log_question(payload: bytes) -> tuple[int, bytes]:
