@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from functools import lru_cache
-from itertools import chain, islice
+from itertools import chain, count, islice
 
 from pmxcfs.conf.text import (
     Configuration,
@@ -95,12 +95,10 @@ def _check_totem(configuration: Configuration) -> Iterator[ConfProblem]:
             None, "there is no section totem", "write `totem {`, `version: 2` and `}`"
         )
         return
-    version = configuration.settings.get("totem.version")
     if configuration.number("totem.version") != 2:
-        line = version.line if version else _misspelt("version", totem.settings) or totem.line
-        yield ConfProblem(
-            line, "the version in totem { } is not 2", "write `version: 2` in totem { }"
-        )
+        line = configuration.line("totem.version") or _misspelt("version", totem.settings)
+        sentence = "the version in totem { } is not 2"
+        yield ConfProblem(line or totem.line, sentence, "write `version: 2` in totem { }")
     for path, ranges in _FATAL.items():
         if any(configuration.number(path) in each for each in ranges):
             setting = configuration.settings[path]
@@ -113,8 +111,7 @@ def _check_totem(configuration: Configuration) -> Iterator[ConfProblem]:
         yield ConfProblem(key.line, sentence, "delete this line, and use corosync-keygen")
     cipher, digest = configuration.encryption
     if cipher != "none" and digest == "none":
-        found = configuration.settings.get("totem.crypto_cipher")
-        line = found.line if found else totem.line
+        line = configuration.line("totem.crypto_cipher") or totem.line
         yield ConfProblem(
             line, "a crypto_cipher needs a crypto_hash", "write `crypto_hash: sha256`"
         )
@@ -153,14 +150,12 @@ def _check_nodes(configuration: Configuration) -> Iterator[ConfProblem]:
         ):
             sentence = f"a second nodelist replaces {_label(node)}"
             yield ConfProblem(own[0].line, sentence, "write all nodes into one nodelist { }")
-    for node in nodes:
-        yield from _check_node(node, configuration, nodes)
-    yield from _check_doubles(nodes)
+    for node, host in zip(nodes, configuration.hosts, strict=True):
+        yield from _check_node(node, host, configuration)
+    yield from _check_doubles(configuration)
 
 
-def _check_node(
-    node: Node, configuration: Configuration, nodes: Sequence[Node]
-) -> Iterator[ConfProblem]:
+def _check_node(node: Node, host: Host, configuration: Configuration) -> Iterator[ConfProblem]:
     line, called = min(each.line for each in node.values()), _label(node)
     addresses = addresses_of(node)
     has_network = "bindnetaddr" in configuration.links.get(0, {})
@@ -175,28 +170,21 @@ def _check_node(
                 f"there can be {LINKS_MAX} links, from ring0_addr to ring{LINKS_MAX - 1}_addr"
             )
             yield ConfProblem(address.line, sentence, "use a lower number")
-        yield from _check_address(address, configuration, is_alone=len(nodes) == 1)
-    node_id = as_number(node["nodeid"].value) if "nodeid" in node else 0
+        yield from _check_address(address, configuration)
     is_knet = configuration.transport == "knet"
-    if not node_id and (
-        is_knet or any(_version_of(each.value) == 6 for each in addresses.values())
-    ):
-        line = (
-            node["nodeid"].line
-            if "nodeid" in node
-            else _misspelt("nodeid", [*node.values()]) or line
-        )
-        yield ConfProblem(
-            line, f"{called} has no nodeid", f"write `nodeid: {_free_id(nodes)}` in its node {{ }}"
-        )
-    elif is_knet and node_id and node_id >= KNET_NODE_ID_END:
-        sentence = f"nodeid {node_id} is higher than {KNET_NODE_ID_END - 1}"
-        yield ConfProblem(node["nodeid"].line, sentence, f"write `nodeid: {_free_id(nodes)}`")
+    if not host.node_id and (is_knet or 6 in map(_version_of, host.addresses)):
+        written = node["nodeid"].line if "nodeid" in node else _misspelt("nodeid", [*node.values()])
+        remedy = f"write `nodeid: {_free_id(configuration)}` in its node {{ }}"
+        yield ConfProblem(written or line, f"{called} has no nodeid", remedy)
+    elif is_knet and host.node_id >= KNET_NODE_ID_END:
+        sentence = f"nodeid {host.node_id} is higher than {KNET_NODE_ID_END - 1}"
+        remedy = f"write `nodeid: {_free_id(configuration)}`"
+        yield ConfProblem(node["nodeid"].line, sentence, remedy)
 
 
-def _free_id(nodes: Sequence[Node]) -> int:
-    ids = {as_number(each["nodeid"].value) for each in nodes if "nodeid" in each}
-    return next(number for number in range(1, len(nodes) + 2) if number not in ids)
+def _free_id(configuration: Configuration) -> int:
+    ids = {host.node_id for host in configuration.hosts}
+    return next(number for number in count(1) if number not in ids)
 
 
 def _label(node: Node) -> str:
@@ -211,9 +199,7 @@ def _version_of(address: str) -> int | None:
     return None if literal is None else literal.version
 
 
-def _check_address(
-    setting: Setting, configuration: Configuration, *, is_alone: bool
-) -> Iterator[ConfProblem]:
+def _check_address(setting: Setting, configuration: Configuration) -> Iterator[ConfProblem]:
     """Check an address by itself."""
     value, address = visible(setting.value), ip_of(setting.value)
     default = "ipv4" if configuration.transport == "udp" else ""
@@ -224,7 +210,7 @@ def _check_address(
             sentence = f"`{value}` is neither an IP address nor a host name"
             yield ConfProblem(setting.line, sentence, remedy)
     elif address.is_loopback or address.is_unspecified or address.is_multicast:
-        if not is_alone:
+        if len(configuration.hosts) > 1:
             yield ConfProblem(setting.line, f"other nodes cannot reach {value}", remedy)
     elif family in ("ipv4", "ipv6") and family != f"ipv{address.version}":
         sentence = f"{value} is an IPv{address.version} address, but ip_version is {family}"
@@ -239,21 +225,21 @@ def _has_family(hosts: Sequence[Host], key: str, version: int) -> bool:
     return any(_version_of(host.by_link.get(link, "")) == version for host in hosts)
 
 
-def _check_doubles(nodes: Sequence[Node]) -> Iterator[ConfProblem]:
+def _check_doubles(configuration: Configuration) -> Iterator[ConfProblem]:
     """Report an id or an address that two nodes have."""
     owners: dict[tuple[str, object], Node] = {}
-    for node in nodes:
+    for node, host in zip(configuration.nodes, configuration.hosts, strict=True):
         own: dict[tuple[str, object], Setting] = {
             ("address", ip_of(each.value) or each.value.lower()): each
             for each in addresses_of(node).values()
         }
-        if "nodeid" in node and (node_id := as_number(node["nodeid"].value)):
-            own["nodeid", node_id] = node["nodeid"]
+        if host.node_id:
+            own["nodeid", host.node_id] = node["nodeid"]
         for what, setting in own.items():
             other = owners.setdefault(what, node)
             if other is not node:
                 sentence = f"{what[0]} {visible(setting.value)} is also used by {_label(other)}"
-                unused = _free_id(nodes) if what[0] == "nodeid" else "ADDRESS"
+                unused = _free_id(configuration) if what[0] == "nodeid" else "ADDRESS"
                 yield ConfProblem(setting.line, sentence, f"write `{setting.key}: {unused}`")
 
 
@@ -264,12 +250,11 @@ def _check_links(configuration: Configuration) -> Iterator[ConfProblem]:
     nodes, transport = configuration.nodes, configuration.transport
     links = {link for node in nodes for link in addresses_of(node) if link < LINKS_MAX}
     for node in nodes:
+        line = min(each.line for each in node.values())
         for link in sorted(links - set(addresses_of(node))) if transport != "udp" else ():
-            line = min(each.line for each in node.values())
             sentence = f"{_label(node)} has no ring{link}_addr, and other nodes have one"
             yield ConfProblem(line, sentence, f"write `ring{link}_addr: ADDRESS` in its node {{ }}")
         if len(links) > 1 and "name" not in node:
-            line = min(each.line for each in node.values())
             sentence = f"{_label(node)} has no name, which it needs with more than one link"
             yield ConfProblem(line, sentence, "write `name: HOST` in its node { }")
     for link in sorted(links):
@@ -341,19 +326,18 @@ def _check_timing(configuration: Configuration) -> Iterator[ConfProblem]:
         ("max_network_delay", time_ms("max_network_delay", 50), TIMEOUT_MS_MIN),
     ):
         if value_ms < least_ms:
-            own = configuration.settings.get(f"totem.{key}")
-            line = own or configuration.settings.get("totem.token")
+            own = configuration.line(f"totem.{key}")
             sentence = f"{key} is {value_ms} ms, but corosync needs at least {least_ms} ms"
             remedy = (
                 f"write `{key}: {least_ms}` or more"
                 if own and key != "token"
                 else "write a longer `token`, in milliseconds"
             )
-            yield ConfProblem(line.line if line else None, sentence, remedy)
+            yield ConfProblem(own or configuration.line("totem.token"), sentence, remedy)
             return  # the others depend on it
-    warning = configuration.settings.get("totem.token_warning")
-    if warning is not None and configuration.number("totem.token_warning") > 100:
-        yield ConfProblem(warning.line, "token_warning is a percentage", "write 0 to 100")
+    if configuration.number("totem.token_warning") > 100:
+        line = configuration.line("totem.token_warning")
+        yield ConfProblem(line, "token_warning is a percentage", "write 0 to 100")
 
 
 # Votes.
@@ -364,8 +348,7 @@ def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
         return bool(configuration.number(f"quorum.{key}"))
 
     def line(key: str) -> int | None:
-        found = configuration.settings.get(f"quorum.{key}")
-        return found.line if found else None
+        return configuration.line(f"quorum.{key}")
 
     if "quorum.provider" not in configuration.settings:
         quorum = [each for each in configuration.text.sections if each.path == "quorum"]

@@ -175,6 +175,11 @@ class Configuration:
         found = self.settings.get(path)
         return None if found is None else found.value
 
+    def line(self, path: str) -> int | None:
+        """Return the number of a setting's line; None if there is none."""
+        found = self.settings.get(path)
+        return None if found is None else found.line
+
     def number(self, path: str, default: int = 0) -> int:
         """Return a setting's value if it is a number, else the default."""
         number = as_number(self.value(path) or "")

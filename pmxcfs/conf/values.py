@@ -119,13 +119,13 @@ def problems_of_values(configuration: Configuration) -> Iterator[ConfProblem]:
         if path in _WORDS:
             yield from _check_word(setting, _WORDS[path])
         elif path.startswith("logging.") and setting.key in _LOGGING:
-            known = _LOGGING[setting.key]
-            is_exact = known is not _PRIORITIES
-            yield from _check_word(setting, known, is_exact=is_exact)
+            yield from _check_word(setting, _LOGGING[setting.key])
         elif path == "system.priority" and setting.value not in ("", "max", "min"):
             number = as_number(setting.value)
             if number is None or abs(number + 0.5) > 2**31:
-                sentence = f"priority has to be max, min or a number, not `{_shown(setting)}`"
+                sentence = (
+                    f"priority has to be max, min or a number, not `{visible(setting.value)}`"
+                )
                 yield ConfProblem(setting.line, sentence, "write `priority: max`")
     for link in configuration.links.values():
         if "knet_transport" in link:
@@ -145,20 +145,15 @@ def _check_number(setting: Setting, least: int, most: int) -> Iterator[ConfProbl
     if begin is not None and number is None:
         meant = int(begin[1]) * (1000 if is_time and begin[2] else 1)
         remedy = f"write `{setting.key}: {meant}`, and nothing after it"
-    yield ConfProblem(setting.line, f"{sentence}, not `{_shown(setting)}`", remedy)
+    yield ConfProblem(setting.line, f"{sentence}, not `{visible(setting.value)}`", remedy)
 
 
-def _shown(setting: Setting) -> str:
-    return visible(setting.value)
-
-
-def _check_word(
-    setting: Setting, known: Sequence[str], *, is_exact: bool = True
-) -> Iterator[ConfProblem]:
-    value = setting.value if is_exact else setting.value.lower()
+def _check_word(setting: Setting, known: Sequence[str]) -> Iterator[ConfProblem]:
+    value = setting.value.lower() if known is _PRIORITIES else setting.value
     if value not in known:
         near = get_close_matches(value.lower(), known, n=1) or known[:1]
-        sentence = f"{setting.key} has to be one of {', '.join(known)}, not `{_shown(setting)}`"
+        words = ", ".join(known)
+        sentence = f"{setting.key} has to be one of {words}, not `{visible(setting.value)}`"
         yield ConfProblem(setting.line, sentence, f"write `{setting.key}: {near[0]}`")
 
 
