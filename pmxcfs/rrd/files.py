@@ -62,10 +62,6 @@ _HEADER = struct.Struct("@4s5sdL")
 _FIRST_WORD = b"RRD\0"
 
 
-_Identity = tuple[int, int, int]
-"""Device, inode and size of a file."""
-
-
 class NoRoomError(Exception):
     """There is no room for another file; the text says why."""
 
@@ -211,7 +207,7 @@ class RrdFiles:
         self._directory = directory
         self._count: int | None = None
         self._counted_s = 0.0
-        self._checked: dict[str, tuple[Path, _Identity]] = {}
+        self._checked: dict[str, tuple[Path, tuple[int, int, int]]] = {}
         # Else the library would talk to a daemon by itself, and wait for it for ever.
         os.environ.pop("RRDCACHED_ADDRESS", None)
 
@@ -227,14 +223,14 @@ class RrdFiles:
         """
         # By its name, not by where that leads: an operator can move the whole directory.
         try:
-            identity = _identity(f"{self._directory}/{update.file}")
+            found = os.stat(f"{self._directory}/{update.file}")  # noqa: PTH116  # twice as fast
         except OSError:
-            identity = None
+            return self._check(update, now_s)
+        identity = found.st_dev, found.st_ino, found.st_size  # its columns determine its size
         path, known = self._checked.get(update.file, (None, None))
-        if path is None or identity is None or identity != known:
+        if path is None or identity != known:
             path = self._check(update, now_s)
-            if identity is not None:
-                self._checked[update.file] = path, identity
+            self._checked[update.file] = path, identity
         return path
 
     def _check(self, update: ArchiveUpdate, now_s: int) -> Path:
@@ -352,12 +348,6 @@ def _check_columns(path: Path, update: ArchiveUpdate) -> None:
             f"{path} has {count} columns instead of {wanted}: move it away, and a new one will be "
             "created"
         )
-
-
-def _identity(path: str) -> _Identity:
-    """Return what tells a file from one that has replaced it. Its columns determine its size."""
-    found = os.stat(path)  # noqa: PTH116  # a path of pathlib takes twice as long
-    return found.st_dev, found.st_ino, found.st_size
 
 
 def _create(path: Path, update: ArchiveUpdate, now_s: float) -> None:
