@@ -225,25 +225,15 @@ class Sender:
         """Send over this connection, until cancelled."""
         self._handle = handle
         try:
-            await self._run(handle)
+            while True:
+                obstacle = self._send_available(handle)
+                while obstacle is Obstacle.NEEDS_PIECES:
+                    self._handle = None  # later messages wait, or they could overtake this one
+                    obstacle = await self._send_in_pieces(handle)
+                    self._handle = handle
+                await self._wait_out(obstacle, handle)
         finally:
             self._handle = None
-
-    async def _run(self, handle: CpgHandle) -> None:
-        while True:
-            obstacle = self._send_available(handle)
-            while obstacle is Obstacle.NEEDS_PIECES:
-                self._handle = None  # later messages wait, or they could overtake this one
-                obstacle = await self._send_in_pieces(handle)
-                self._handle = handle
-            if obstacle is Obstacle.NOTHING_WAITS:
-                await self._await_news()
-                self._note_progress()
-                continue
-            with trio.move_on_at(self._progress_s + self._timing.stall_s_max) as patience:
-                await self._wait_out(obstacle, handle)
-            if patience.cancelled_caught:
-                self._give_up()
 
     def _send_available(self, handle: CpgHandle) -> Obstacle:
         """Send until there is an obstacle; note whether anything was sent."""
@@ -265,11 +255,8 @@ class Sender:
             try:
                 is_sent = handle.multicast_at_once(data)
             except CorosyncError as error:
-                outbox.undo_start(data)
-                if error.is_temporary:
-                    self._retries += 1
+                if self._will_retry(data, error):
                     return Obstacle.COROSYNC_IS_BUSY
-                self._give_up_on(error)
                 continue
             if not is_sent:
                 outbox.undo_start(data)
@@ -307,12 +294,8 @@ class Sender:
         if failure is None:
             self._note_sent(data)
             self._note_progress()
-        else:
-            self._outbox.undo_start(data)
-            if failure.is_temporary and self._is_open:
-                self._retries += 1
-                return Obstacle.COROSYNC_IS_BUSY
-            self._give_up_on(failure)
+        elif self._will_retry(data, failure):
+            return Obstacle.COROSYNC_IS_BUSY
         return self._send_available(handle)
 
     async def _give_up_in_time(self) -> None:
@@ -322,20 +305,23 @@ class Sender:
                 self._give_up()
 
     async def _wait_out(self, obstacle: Obstacle, handle: CpgHandle) -> None:
-        if obstacle is Obstacle.COROSYNC_DOES_NOT_READ:
-            await trio.lowlevel.wait_writable(handle.fd)
+        """Wait until sending may work again, and give up if nothing was sent for too long."""
+        self._news = trio.Event()  # of a new message, or of a delivery that makes room
+        if obstacle is Obstacle.NOTHING_WAITS:
+            await self._news.wait()
+            self._note_progress()
             return
-        if obstacle is Obstacle.TOO_MANY_UNDER_WAY:
-            await self._await_news()
-            return
-        with trio.move_on_after(self._retry_s):
-            await self._await_news()
-        self._retry_s = min(2 * self._retry_s, self._timing.retry_s_max)
-
-    async def _await_news(self) -> None:
-        """Wait for a new message, or for a delivery that makes room."""
-        self._news = trio.Event()
-        await self._news.wait()
+        with trio.move_on_at(self._progress_s + self._timing.stall_s_max) as patience:
+            if obstacle is Obstacle.COROSYNC_DOES_NOT_READ:
+                await trio.lowlevel.wait_writable(handle.fd)
+            elif obstacle is Obstacle.TOO_MANY_UNDER_WAY:
+                await self._news.wait()
+            else:
+                with trio.move_on_after(self._retry_s):
+                    await self._news.wait()
+                self._retry_s = min(2 * self._retry_s, self._timing.retry_s_max)
+        if patience.cancelled_caught:
+            self._give_up()
 
     def _note_sent(self, data: bytes) -> None:
         self._sent += 1
@@ -354,13 +340,21 @@ class Sender:
         )
         self._refuse(waiting)
 
-    def _give_up_on(self, error: CorosyncError) -> None:
-        """Give the first message back, or all of them if the connection is lost."""
+    def _will_retry(self, data: bytes, error: CorosyncError) -> bool:
+        """Keep a message that has found corosync busy, and return true.
+
+        After any other error it is given back, and so are all others if the connection is lost.
+        """
+        self._outbox.undo_start(data)
+        if error.is_temporary and self._is_open:
+            self._retries += 1
+            return True
         is_lost = error.code in (Code.LIBRARY, Code.BAD_HANDLE)
         self._is_open &= not is_lost
         failed = self._outbox.take_back() if is_lost else [self._outbox.pop()]
         self._log.warning("could not send", messages=len(failed), error=str(error))
         self._refuse(failed)
+        return False
 
     def _refuse(self, messages: Sequence[bytes]) -> None:
         if messages:
