@@ -54,16 +54,15 @@ PIECES_S_MAX = 0.5
 
 
 class PublishResult(Enum):
-    """Whether a text was written to the host, or why not."""
+    """Whether a text was written to the host, or why not, in the words of the log."""
 
     EMPTY = "the tree has no such file"
-    BROKEN = "corosync could not work with the text"
-    NO_VERSION = "the text has no config_version above 0"
     SAME = "the host has the same text"
-    OLDER = "the host has a higher config_version"
-    LACKING = "corosync would not find what it needs for the text on this host"
-    REMOVED = "the text does not list this host, which keeps its own"
-    WRITTEN = "the host has the text now"
+    BROKEN = "corosync could not work with the tree's corosync.conf, the host keeps its own"
+    NO_VERSION = "the tree's corosync.conf has no config_version above 0, the host keeps its own"
+    OLDER = "the host's corosync.conf is newer than the tree's"
+    REMOVED = "the tree's corosync.conf does not list this host, which keeps its own"
+    WRITTEN = "wrote corosync's configuration"
 
 
 def judge(text: bytes, host_text: bytes | None) -> PublishResult:
@@ -178,7 +177,13 @@ class Publisher:
         self._note_written(is_reload_due=self._is_reload_due)
         if verdict is PublishResult.BROKEN and await self._is_outdated_within(PIECES_S_MAX):
             return  # it was the beginning of a text that is written in pieces
-        _report(verdict, self._path, text, old_text, reason)
+        versions = {"tree_version": version_of(text), "host_version": version_of(old_text)}
+        if verdict is PublishResult.WRITTEN:
+            log.info(verdict.value, path=str(self._path), **versions)
+        elif verdict is PublishResult.BROKEN:
+            log.warning(verdict.value, reason=str(reason), **versions)
+        elif verdict not in (PublishResult.EMPTY, PublishResult.SAME):
+            log.warning(verdict.value, **versions)
         if self._is_reload_due and not await self._is_outdated_within(RELOAD_DELAY_S):
             self._is_reload_due = False
             await in_worker(_reload)
@@ -215,7 +220,7 @@ class Publisher:
             verdict = PublishResult.REMOVED
         elif verdict is PublishResult.WRITTEN and host_text:
             reason = next(iter(lack_of_host(text, self._path.parent, host_text)), None)
-            verdict = verdict if reason is None else PublishResult.LACKING
+            verdict = verdict if reason is None else PublishResult.BROKEN
         if verdict is PublishResult.WRITTEN:
             if host_text and host_text != self._known:
                 self._keep(host_text, text)
@@ -270,28 +275,3 @@ def _reload() -> None:
         if ended.returncode or b"Done" not in ended.stdout:
             output = (ended.stdout + ended.stderr).decode(errors="replace").strip()
             log.warning("corosync did not reload", status=ended.returncode, output=output)
-
-
-def _report(
-    verdict: PublishResult, path: Path, text: bytes, old_text: bytes, reason: ConfProblem | None
-) -> None:
-    versions = {"tree_version": version_of(text), "host_version": version_of(old_text)}
-    match verdict:
-        case PublishResult.WRITTEN:
-            log.info("wrote corosync's configuration", path=str(path), **versions)
-        case PublishResult.OLDER:
-            log.warning("the host's corosync.conf is newer than the tree's", **versions)
-        case PublishResult.REMOVED:
-            log.warning(
-                "the tree's corosync.conf does not list this host, which keeps its own", **versions
-            )
-        case PublishResult.NO_VERSION:
-            log.warning(
-                "the tree's corosync.conf has no config_version above 0, the host keeps its own"
-            )
-        case PublishResult.BROKEN | PublishResult.LACKING:
-            log.warning(
-                "corosync could not work with the tree's corosync.conf, the host keeps its own",
-                reason=str(reason),
-                **versions,
-            )
