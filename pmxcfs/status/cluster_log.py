@@ -11,6 +11,7 @@ Source: docs/protocol/status.md, "Cluster log".
 import heapq
 import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cmp_to_key
 from itertools import chain
 
@@ -274,16 +275,8 @@ def _walk(data: bytes, *, stops_early: bool) -> Iterator[LogEntry]:
         older = _LINKS.unpack_from(data, place)[0]
         is_last = place < older <= newest
         if not (is_last and stops_early):
-            entry = _entry_at(data, place, size)
-            if entry is not None:
-                yield entry
+            with suppress(ProtocolError):  # a string without its end
+                yield decode_entry(data[place : place + size])
         if is_last:
             return
         place = older
-
-
-def _entry_at(data: bytes, place: int, size: int) -> LogEntry | None:
-    try:
-        return decode_entry(data[place : place + size])
-    except ProtocolError:
-        return None
