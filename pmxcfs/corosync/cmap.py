@@ -9,8 +9,15 @@ from typing import TYPE_CHECKING
 import trio
 
 from pmxcfs._corosync import ffi, lib
-from pmxcfs.corosync.handle import Code, Handle, ask_in_time, callback_failed, callbacks, check
-from pmxcfs.corosync.reconnecting import ServiceClient, Timing
+from pmxcfs.corosync.handle import (
+    Code,
+    Handle,
+    ask_in_time,
+    callback_failed,
+    callbacks,
+    check,
+)
+from pmxcfs.corosync.reconnecting import ServiceClient
 from pmxcfs.ids import NodeId
 from pmxcfs.status.state import ClusterInfo, ClusterNode
 
@@ -176,8 +183,8 @@ class ClusterMapWatch(ServiceClient):
     What was reported last stays valid while corosync is away.
     """
 
-    def __init__(self, sink: Callable[[ClusterInfo], None], timing: Timing | None = None) -> None:
-        super().__init__("confdb", timing)
+    def __init__(self, sink: Callable[[ClusterInfo], None]) -> None:
+        super().__init__("confdb")
         self._sink = sink
         self._reported: ClusterInfo | None = None
 
@@ -190,8 +197,7 @@ class ClusterMapWatch(ServiceClient):
     async def _listen(self, handle: CmapHandle) -> None:
         self.note_success()
         while True:
-            values = await ask_in_time(handle, handle.read, within_s=self._timing.answer_s_max)
-            self._report(cluster_info(values))
+            self._report(cluster_info(await ask_in_time(handle, handle.read)))
             while True:
                 await trio.lowlevel.wait_readable(handle.fd)
                 if handle.dispatch():

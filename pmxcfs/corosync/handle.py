@@ -26,6 +26,10 @@ PIECE = 64
 """How many events one dispatch returns: enough for an efficient transaction, and few enough not to
 delay other work."""
 
+ANSWER_S_MAX = 10.0
+CLOSE_S_MAX = 2.0
+"""How long a request, or else leaving and closing, may take before the connection is cut."""
+
 Received = TypeVar("Received")
 Result = TypeVar("Result")
 Arguments = TypeVarTuple("Arguments")
@@ -236,7 +240,7 @@ async def ask_in_time(
     handle: Handle[Any],
     request: Callable[[Unpack[Arguments]], Result],
     *arguments: *Arguments,
-    within_s: float,
+    within_s: float = ANSWER_S_MAX,
 ) -> Result:
     """Make a request. After a timeout, cut the connection and raise CorosyncError."""
     with trio.move_on_after(within_s):

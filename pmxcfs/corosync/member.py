@@ -11,10 +11,10 @@ from functools import partial
 import trio
 
 from pmxcfs.corosync.cpg import CpgHandle
-from pmxcfs.corosync.handle import CorosyncError, ask_in_time
+from pmxcfs.corosync.handle import ANSWER_S_MAX, CLOSE_S_MAX, CorosyncError, ask_in_time
 from pmxcfs.corosync.quorum import QuorumWatch
-from pmxcfs.corosync.reconnecting import ServiceClient, Timing
-from pmxcfs.corosync.sender import Sender
+from pmxcfs.corosync.reconnecting import ServiceClient
+from pmxcfs.corosync.sender import RETRY_S_MAX, Sender
 from pmxcfs.loop.event_loop import PlainCalls, plain_calls, serve_readable
 from pmxcfs.process.counts import MessageCounts
 from pmxcfs.replication.events import (
@@ -63,16 +63,15 @@ class CpgGroup(ServiceClient):
         *,
         quorum: QuorumWatch | None = None,
         log_domain: str = "dcdb",
-        timing: Timing | None = None,
         admission: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        super().__init__(log_domain, timing)
+        super().__init__(log_domain)
         self._name = name
         self._sink = sink
         self._admission = admission
         self._on_change = on_change
-        self._sender = Sender(self._report_failures, self._log, self._timing)
+        self._sender = Sender(self._report_failures, self._log)
         self._quorum = quorum
         self._delivered = 0
         self._is_member = self._is_alone = False
@@ -121,7 +120,7 @@ class CpgGroup(ServiceClient):
         self._sink([Connected(handle.me)])
         self._on_change()
         try:
-            await self._request(handle, handle.join, self._timing.answer_s_max)
+            await self._request(handle, handle.join, ANSWER_S_MAX)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._sender.run, handle)
                 nursery.start_soon(self._leave_when_asked, handle)
@@ -179,7 +178,7 @@ class CpgGroup(ServiceClient):
     async def _leave_when_asked(self, handle: CpgHandle) -> None:
         await self._leave_asked.wait()
         self._log.info("leaving the group", for_good=self._is_gone_for_good)
-        await self._request(handle, handle.leave, self._timing.close_s_max)
+        await self._request(handle, handle.leave, CLOSE_S_MAX)
 
     async def _request(
         self, handle: CpgHandle, request: Callable[[bytes], None], within_s: float
@@ -197,14 +196,14 @@ class CpgGroup(ServiceClient):
                 if not error.is_temporary:
                     raise
             waited_s = trio.current_time() - began_s
-            if waited_s >= self._timing.answer_s_max and not is_logged:
+            if waited_s >= ANSWER_S_MAX and not is_logged:
                 is_logged = True
                 self._log.warning(
                     "waiting for corosync, which is forming its ring",
                     request=request.__name__,
                     waited_s=round(waited_s),
                 )
-            await trio.sleep(self._timing.retry_s_max)
+            await trio.sleep(RETRY_S_MAX)
 
     def _report_failures(self, messages: Sequence[bytes]) -> None:
         self._sink([SendFailed(data) for data in messages])

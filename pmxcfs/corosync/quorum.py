@@ -12,7 +12,7 @@ import trio
 
 from pmxcfs._corosync import ffi, lib
 from pmxcfs.corosync.handle import Code, CorosyncError, Handle, callback_failed, callbacks, check
-from pmxcfs.corosync.reconnecting import ServiceClient, Timing
+from pmxcfs.corosync.reconnecting import ServiceClient
 from pmxcfs.ids import NodeId, value
 
 if TYPE_CHECKING:
@@ -60,11 +60,10 @@ class QuorumWatch(ServiceClient):
     def __init__(
         self,
         sink: Callable[[bool], None],
-        timing: Timing | None = None,
         *,
         on_ring: Callable[[frozenset[NodeId]], None] = lambda ring: None,
     ) -> None:
-        super().__init__("quorum", timing)
+        super().__init__("quorum")
         self._sink = sink
         self._on_ring = on_ring
         self._is_quorate = False

@@ -7,6 +7,8 @@ from typing import Any, TypeVar
 import trio
 
 from pmxcfs.corosync.handle import (
+    ANSWER_S_MAX,
+    CLOSE_S_MAX,
     Code,
     CorosyncError,
     Handle,
@@ -17,29 +19,12 @@ from pmxcfs.corosync.handle import (
 from pmxcfs.ids import value
 from pmxcfs.log import get_logger
 
+ABSENT_S = 0.5
+"""A corosync that was not there is looked for again after this long."""
 
-@value(frozen=True, slots=True)
-class Timing:
-    """The time limits for corosync.
-
-    Attributes:
-        absent_s: a corosync that was not there is looked for again after this long.
-        tick_s: a service that ended is started again after this long at the earliest.
-        gap_s: at least this long lies between two starts of a service.
-        retry_s_max: how long to wait before a request that found corosync busy is repeated.
-        stall_s_max: messages are given back if corosync accepts none for this long.
-        close_s_max: how long leaving and closing may take before the connection is cut.
-        answer_s_max: how long any other request may take before the connection is cut.
-    """
-
-    absent_s: float = 0.5
-    tick_s: float = 1.0
-    gap_s: float = 6.0
-    retry_s_max: float = 0.1
-    stall_s_max: float = 10.0
-    close_s_max: float = 2.0
-    answer_s_max: float = 10.0
-
+TICK_S = 1.0
+GAP_S = 6.0
+"""How long a new attempt waits: after the end of the last one, and after its start."""
 
 PAUSE_S_MAX = 60.0
 """The longest pause of a node that leaves again and again: each join costs a synchronisation."""
@@ -74,9 +59,8 @@ class ServiceClient:
     Source: docs/protocol/replication.md, "corosync".
     """
 
-    def __init__(self, log_domain: str, timing: Timing | None = None) -> None:
+    def __init__(self, log_domain: str) -> None:
         self._log = get_logger(log_domain)
-        self._timing = timing or Timing()
         self._last_attempt_s: float | None = None
         self._failing_since_s: float | None = None
         self._has_warned = False
@@ -93,10 +77,9 @@ class ServiceClient:
         """
         now_s = trio.current_time()
         if self._last_attempt_s is not None and not self._has_connected:
-            await trio.sleep(self._timing.absent_s)
+            await trio.sleep(ABSENT_S)
         elif self._last_attempt_s is not None:
-            soonest_s = now_s + self._timing.tick_s
-            soonest_s = max(soonest_s, self._last_attempt_s + self._timing.gap_s)
+            soonest_s = max(now_s + TICK_S, self._last_attempt_s + GAP_S)
             await trio.sleep_until(max(soonest_s, (self._left_at_s or 0.0) + self._pause_s()))
         self._last_attempt_s = trio.current_time()
         self._has_connected = False
@@ -108,7 +91,7 @@ class ServiceClient:
         would only wait again. It ends when corosync answers or dies.
         """
         try:
-            await in_worker(with_notice, handle.open, self._timing.answer_s_max, self.note_silence)
+            await in_worker(with_notice, handle.open, ANSWER_S_MAX, self.note_silence)
             self._has_connected = True
             await use(handle)
         except CorosyncError as error:
@@ -120,7 +103,7 @@ class ServiceClient:
             if others is not None:
                 raise others from None
         finally:
-            if not await close_in_time(handle, self._timing.close_s_max):
+            if not await close_in_time(handle, CLOSE_S_MAX):
                 self._log.warning("corosync does not answer, cutting the connection")
 
     def note_left(self) -> None:
@@ -139,7 +122,7 @@ class ServiceClient:
     def _pause_s(self) -> float:
         if self._leaves <= 1:
             return 0.0
-        return min(self._timing.gap_s * 2.0 ** (self._leaves - 2), PAUSE_S_MAX)
+        return min(GAP_S * 2.0 ** (self._leaves - 2), PAUSE_S_MAX)
 
     def note_failure(self, error: CorosyncError) -> None:
         """Note that an attempt or a running service failed."""
@@ -157,7 +140,7 @@ class ServiceClient:
         self._note_trouble("corosync does not answer, it does not let us connect")
         self._log.warning(
             "corosync does not answer, waiting for it to let us connect",
-            waited_s=self._timing.answer_s_max,
+            waited_s=ANSWER_S_MAX,
         )
 
     def note_success(self) -> None:

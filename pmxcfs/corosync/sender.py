@@ -8,7 +8,6 @@ import trio
 
 from pmxcfs.corosync.cpg import CpgHandle
 from pmxcfs.corosync.handle import Code, CorosyncError, in_worker
-from pmxcfs.corosync.reconnecting import Timing
 from pmxcfs.log import Logger
 from pmxcfs.process.counts import MessageCounts
 
@@ -110,8 +109,11 @@ class Outbox:
                 self.waiting.appendleft(made)
 
 
-RETRY_S_MIN = 0.005
-"""The first pause after corosync was busy; each further one is twice as long, up to a limit."""
+RETRY_S_MIN, RETRY_S_MAX = 0.005, 0.1
+"""The first and the longest pause after corosync was busy; each is twice as long as the last."""
+
+STALL_S_MAX = 10.0
+"""Messages are given back if corosync accepts none for this long."""
 
 
 class Obstacle(Enum):
@@ -131,15 +133,9 @@ class Sender:
     handed to ``on_failure``, never from within ``put``.
     """
 
-    def __init__(
-        self,
-        on_failure: Callable[[Sequence[bytes]], None],
-        log: Logger,
-        timing: Timing,
-    ) -> None:
+    def __init__(self, on_failure: Callable[[Sequence[bytes]], None], log: Logger) -> None:
         self._on_failure = on_failure
         self._log = log
-        self._timing = timing
         self._outbox = Outbox()
         self._refused: list[bytes] = []
         self._sent = 0
@@ -300,7 +296,7 @@ class Sender:
 
     async def _give_up_in_time(self) -> None:
         while True:
-            await trio.sleep(self._timing.stall_s_max)
+            await trio.sleep(STALL_S_MAX)
             if self._outbox.waiting:
                 self._give_up()
 
@@ -311,7 +307,7 @@ class Sender:
             await self._news.wait()
             self._note_progress()
             return
-        with trio.move_on_at(self._progress_s + self._timing.stall_s_max) as patience:
+        with trio.move_on_at(self._progress_s + STALL_S_MAX) as patience:
             if obstacle is Obstacle.COROSYNC_DOES_NOT_READ:
                 await trio.lowlevel.wait_writable(handle.fd)
             elif obstacle is Obstacle.TOO_MANY_UNDER_WAY:
@@ -319,7 +315,7 @@ class Sender:
             else:
                 with trio.move_on_after(self._retry_s):
                     await self._news.wait()
-                self._retry_s = min(2 * self._retry_s, self._timing.retry_s_max)
+                self._retry_s = min(2 * self._retry_s, RETRY_S_MAX)
         if patience.cancelled_caught:
             self._give_up()
 
@@ -336,7 +332,7 @@ class Sender:
         self._log.warning(
             "corosync accepts no messages, giving them up as failed",
             messages=len(waiting),
-            waited_s=self._timing.stall_s_max,
+            waited_s=STALL_S_MAX,
         )
         self._refuse(waiting)
 

@@ -20,13 +20,12 @@ from pmxcfs.conf.identity import (
 from pmxcfs.conf.text import host_of
 from pmxcfs.conf.this_host import read_conf
 from pmxcfs.corosync.cmap import CLUSTER_NAME_KEY, CmapHandle, Value, node_settings
-from pmxcfs.corosync.handle import CorosyncError, ask_in_time, close_in_time
+from pmxcfs.corosync.handle import ANSWER_S_MAX, CorosyncError, ask_in_time, close_in_time
 from pmxcfs.log import get_logger
 from pmxcfs.node.driver import Driver
 
 log = get_logger("dcdb")
 
-ANSWER_S_MAX = 10.0
 RETRY_S = 2.0
 BOOTSTRAP_PERIOD_S = 0.2
 
@@ -98,8 +97,8 @@ class Admission:
         """Return the cluster in which corosync runs now; None if corosync does not answer."""
         handle = CmapHandle()
         try:
-            await ask_in_time(handle, handle.open, within_s=ANSWER_S_MAX)
-            return running_cluster(await ask_in_time(handle, handle.read, within_s=ANSWER_S_MAX))
+            await ask_in_time(handle, handle.open)
+            return running_cluster(await ask_in_time(handle, handle.read))
         except CorosyncError:
             return None  # then the group cannot be joined either
         finally:

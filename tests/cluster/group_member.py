@@ -22,8 +22,8 @@ from dataclasses import replace
 
 import trio
 
+from pmxcfs.corosync import member, reconnecting, sender
 from pmxcfs.corosync.member import CpgGroup
-from pmxcfs.corosync.reconnecting import Timing
 from pmxcfs.replication.events import Delivered, SendFailed
 
 TICK_S = 0.01
@@ -38,8 +38,10 @@ def main():
     arguments.add_argument("--close", type=float, default=1.0)
     given = arguments.parse_args()
     logging.basicConfig(level=logging.DEBUG)
-    timing = Timing(given.tick, given.gap, stall_s_max=given.stall, close_s_max=given.close)
-    group = CpgGroup(given.group.encode(), _say_events, timing=timing)
+    reconnecting.ABSENT_S, reconnecting.TICK_S = given.tick, given.gap
+    reconnecting.CLOSE_S_MAX = member.CLOSE_S_MAX = given.close
+    sender.STALL_S_MAX = given.stall
+    group = CpgGroup(given.group.encode(), _say_events)
     trio.run(_Process(group).run)
 
 

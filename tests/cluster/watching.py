@@ -6,22 +6,21 @@ import sys
 
 import trio
 
+from pmxcfs.corosync import reconnecting
 from pmxcfs.corosync.cmap import ClusterMapWatch
 from pmxcfs.corosync.quorum import QuorumWatch
-from pmxcfs.corosync.reconnecting import Timing
-
-TIMING = Timing(tick_s=0.1, gap_s=0.2, close_s_max=1.0)
 
 
 def main():
     logging.basicConfig(level=logging.DEBUG)
+    reconnecting.TICK_S, reconnecting.GAP_S, reconnecting.CLOSE_S_MAX = 0.1, 0.2, 1.0
     trio.run(_watch)
 
 
 async def _watch():
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(QuorumWatch(_say_quorate, TIMING, on_ring=_say_ring).run)
-        nursery.start_soon(ClusterMapWatch(_say_cluster, TIMING).run)
+        nursery.start_soon(QuorumWatch(_say_quorate, on_ring=_say_ring).run)
+        nursery.start_soon(ClusterMapWatch(_say_cluster).run)
         async for _ in trio.lowlevel.FdStream(sys.stdin.fileno()):
             pass  # the end of the input is the only order
         nursery.cancel_scope.cancel()

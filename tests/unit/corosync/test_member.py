@@ -10,9 +10,8 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from pmxcfs.corosync import member as group_module
-from pmxcfs.corosync.handle import PIECE, Code, CorosyncError
+from pmxcfs.corosync.handle import ANSWER_S_MAX, PIECE, Code, CorosyncError
 from pmxcfs.corosync.member import CpgGroup
-from pmxcfs.corosync.reconnecting import Timing
 from pmxcfs.corosync.sender import MESSAGES_UNDER_WAY_MAX
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication.events import (
@@ -28,7 +27,6 @@ ME = Member(NodeId(1), Pid(10))
 OTHER = Member(NodeId(2), Pid(20))
 ALONE, TOGETHER = ConfigurationChange((ME,)), ConfigurationChange((ME, OTHER))
 WITHOUT_US = ConfigurationChange((OTHER,), left=(ME,))
-TIMING = Timing(absent_s=0, tick_s=0, gap_s=0, retry_s_max=0)
 
 
 @dataclass
@@ -117,11 +115,11 @@ class FakeHandle:
 class Rig:
     """A group that runs, its present connection, and the batches that its sink was given."""
 
-    def __init__(self, world, timing=TIMING):
+    def __init__(self, world):
         self.world = world
         self.batches = []
         self.react = lambda events: None
-        self.group = CpgGroup(b"test\0", self._sink, timing=timing)
+        self.group = CpgGroup(b"test\0", self._sink)
 
     def _sink(self, events):
         self.batches.append(list(events))
@@ -158,6 +156,9 @@ def clock():
 @pytest.fixture
 async def world(monkeypatch):
     world = World()
+    for pause in ("ABSENT_S", "TICK_S", "GAP_S"):
+        monkeypatch.setattr(f"pmxcfs.corosync.reconnecting.{pause}", 0)
+    monkeypatch.setattr(group_module, "RETRY_S_MAX", 0)
     monkeypatch.setattr(group_module, "CpgHandle", partial(FakeHandle, world))
     return world
 
@@ -194,7 +195,7 @@ async def test_quorum_is_heard_before_what_the_group_tells(world, nursery):
         def look(self):
             order.append("quorum")
 
-    group = CpgGroup(b"test\0", order.extend, quorum=Quorum(), timing=TIMING)
+    group = CpgGroup(b"test\0", order.extend, quorum=Quorum())
     nursery.start_soon(group.run)
     await world.until(lambda: "join" in world.calls)
     world.handles[-1].tell(ALONE)
@@ -211,7 +212,7 @@ async def test_a_join_is_repeated_while_corosync_is_busy(rig):
 
 async def test_who_waits_long_for_the_ring_to_form_says_so_once_and_goes_on(rig, clock):
     await rig.join()
-    seconds = round(TIMING.answer_s_max) + 2
+    seconds = round(ANSWER_S_MAX) + 2
     rig.world.failures["leave"] = [Code.TRY_AGAIN] * seconds
     with capture_logs() as lines:
         rig.group.leave(for_good=False)
@@ -255,8 +256,9 @@ async def test_what_corosync_goes_on_to_tell_one_that_has_left_is_not_heard(rig)
     assert rig.group.traffic.delivered == 0
 
 
-async def test_who_leaves_for_good_while_corosync_is_away_does_not_join(world, clock):
-    rig = Rig(world, Timing())
+async def test_who_leaves_for_good_while_corosync_is_away_does_not_join(world, clock, monkeypatch):
+    monkeypatch.setattr("pmxcfs.corosync.reconnecting.ABSENT_S", 0.5)
+    rig = Rig(world)
     world.failures["open"] = [Code.LIBRARY]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(rig.group.run)

@@ -8,11 +8,9 @@ import trio
 from pmxcfs.corosync import quorum
 from pmxcfs.corosync.handle import Code, CorosyncError
 from pmxcfs.corosync.quorum import Notice, QuorumHandle, QuorumWatch
-from pmxcfs.corosync.reconnecting import Timing
 from pmxcfs.ids import NodeId
 from tests.logs import capture_logs
 
-TIMING = Timing(tick_s=0.01, gap_s=0.01, close_s_max=1.0)
 RING = frozenset({NodeId(1), NodeId(2)})
 
 
@@ -56,7 +54,7 @@ class Told:
         self.rings = []
 
     def start(self, nursery):
-        watch = QuorumWatch(self.send.send_nowait, TIMING, on_ring=self.rings.append)
+        watch = QuorumWatch(self.send.send_nowait, on_ring=self.rings.append)
         nursery.start_soon(watch.run)
 
     async def next(self):
@@ -99,7 +97,7 @@ async def test_the_loss_of_corosync_is_a_loss_of_quorum(handle, told):
 async def test_who_cannot_wait_for_our_turn_has_us_look(handle):
     """The group's messages come by another way, and may be sooner than the word of quorum."""
     listens, rings = trio.Event(), list[frozenset[NodeId]]()
-    watch = QuorumWatch(lambda quorate: listens.set(), TIMING, on_ring=rings.append)
+    watch = QuorumWatch(lambda quorate: listens.set(), on_ring=rings.append)
     watch.look()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch.run)

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from pmxcfs.corosync.handle import Code, CorosyncError
-from pmxcfs.corosync.reconnecting import CALM_S, ServiceClient, Timing, Trouble
+from pmxcfs.corosync.handle import ANSWER_S_MAX, Code, CorosyncError
+from pmxcfs.corosync.reconnecting import CALM_S, GAP_S, ServiceClient, Trouble
 from tests.logs import capture_logs
 
 
@@ -132,7 +132,7 @@ def test_a_corosync_that_lets_nobody_connect_is_named_with_how_long_it_took():
     with capture_logs() as lines:
         client.note_silence()
     (line,) = lines
-    assert (line["log_level"], line["waited_s"]) == ("warning", Timing().answer_s_max)
+    assert (line["log_level"], line["waited_s"]) == ("warning", ANSWER_S_MAX)
     assert "corosync does not answer" in line["event"]
     assert "corosync does not answer" in client.trouble.sentence
 
@@ -160,4 +160,4 @@ async def test_a_pause_counts_from_the_leave_that_earned_it(autojump_clock):
     await trio.sleep(30 * 24 * 3600)
     began_s = trio.current_time()
     await client.turn()  # we are back from a leave that cost nobody anything
-    assert trio.current_time() - began_s <= Timing().gap_s
+    assert trio.current_time() - began_s <= GAP_S

@@ -7,12 +7,10 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from pmxcfs.corosync.handle import Code, CorosyncError
-from pmxcfs.corosync.reconnecting import Timing
-from pmxcfs.corosync.sender import MESSAGES_UNDER_WAY_MAX, Sender
+from pmxcfs.corosync.sender import MESSAGES_UNDER_WAY_MAX, STALL_S_MAX, Sender
 from pmxcfs.log import get_logger
 
 PIECE_BYTES = 100
-STALL_S = 10.0
 
 
 class Bell:
@@ -78,7 +76,7 @@ class Rig:
         self.cpg = cpg
         self.failed = []
         log = get_logger("test")
-        self.sender = Sender(self._note_failed, log, Timing(stall_s_max=STALL_S))
+        self.sender = Sender(self._note_failed, log)
         self.sender.open()
 
     def _note_failed(self, messages):
@@ -156,7 +154,7 @@ async def test_a_busy_corosync_is_asked_again_until_it_takes_the_message(rig, au
 async def test_a_corosync_that_stays_busy_gets_nothing_after_a_while(rig, autojump_clock):
     rig.cpg.refusals = [Code.TRY_AGAIN] * 10_000
     rig.put(b"one", b"two")
-    await trio.sleep(STALL_S - 0.5)
+    await trio.sleep(STALL_S_MAX - 0.5)
     assert rig.failed == []
     await trio.sleep(1)
     attempts = 10_000 - len(rig.cpg.refusals)
@@ -170,9 +168,9 @@ async def test_a_corosync_that_stays_busy_gets_nothing_after_a_while(rig, autoju
 
 async def test_progress_makes_the_others_wait_longer(rig, autojump_clock):
     rig.put(*numbered(MESSAGES_UNDER_WAY_MAX + 2))
-    await trio.sleep(STALL_S - 1)
+    await trio.sleep(STALL_S_MAX - 1)
     rig.sender.note_delivered()
-    await trio.sleep(STALL_S - 1)
+    await trio.sleep(STALL_S_MAX - 1)
     assert rig.failed == []
     await trio.sleep(2)
     assert rig.failed == numbered(MESSAGES_UNDER_WAY_MAX + 2)[-1:]
@@ -222,7 +220,7 @@ async def test_what_waits_behind_a_message_in_pieces_that_hangs_is_given_back(ri
     rig.put(large, b"behind")
     began_s = trio.current_time()
     await rig.cpg.bell.until(lambda: rig.failed == [b"behind"])
-    assert trio.current_time() - began_s == STALL_S
+    assert trio.current_time() - began_s == STALL_S_MAX
     rig.cpg.may_send_pieces.set()
     await rig.cpg.bell.until(lambda: rig.cpg.taken == [large])
 
