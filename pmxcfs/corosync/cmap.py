@@ -79,16 +79,12 @@ class CmapHandle(Handle[bool]):
 
     def _set_up(self, handle_id: int) -> None:
         """Request notifications of changes, before the first reading."""
-        events = lib.CMAP_TRACK_ADD | lib.CMAP_TRACK_DELETE | lib.CMAP_TRACK_MODIFY
-        for prefix in (NODE_PREFIX, QUORUM_PREFIX, TIMEOUTS_PREFIX):
-            self._track(handle_id, prefix, events | lib.CMAP_TRACK_PREFIX)
-        self._track(handle_id, CONFIG_VERSION_KEY, events)
-
-    def _track(self, handle_id: int, key: str, events: int) -> None:
-        track = ffi.new("cmap_track_handle_t *")
-        notify = lib.pmxcfs_cmap_notified
-        code = lib.cmap_track_add(handle_id, key.encode(), events, notify, ffi.NULL, track)
-        check(code, "cmap_track_add")
+        changes = lib.CMAP_TRACK_ADD | lib.CMAP_TRACK_DELETE | lib.CMAP_TRACK_MODIFY
+        events, notify = changes | lib.CMAP_TRACK_PREFIX, lib.pmxcfs_cmap_notified
+        for prefix in (NODE_PREFIX, QUORUM_PREFIX, TIMEOUTS_PREFIX, CONFIG_VERSION_KEY):
+            track = ffi.new("cmap_track_handle_t *")
+            code = lib.cmap_track_add(handle_id, prefix.encode(), events, notify, ffi.NULL, track)
+            check(code, "cmap_track_add")
 
     def _keys(self, handle_id: int, prefix: str) -> Iterator[str]:
         iterator = ffi.new("cmap_iter_handle_t *")
