@@ -38,7 +38,8 @@ def main():
     arguments.add_argument("--close", type=float, default=1.0)
     given = arguments.parse_args()
     logging.basicConfig(level=logging.DEBUG)
-    reconnecting.ABSENT_S, reconnecting.TICK_S = given.tick, given.gap
+    reconnecting.ABSENT_S = reconnecting.TICK_S = given.tick
+    reconnecting.GAP_S = given.gap
     reconnecting.CLOSE_S_MAX = member.CLOSE_S_MAX = given.close
     sender.STALL_S_MAX = given.stall
     group = CpgGroup(given.group.encode(), _say_events)
