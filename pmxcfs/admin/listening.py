@@ -73,16 +73,14 @@ async def serve_socket(
 async def _listen(path: Path, gid: int) -> list[trio.SocketListener]:
     path.unlink(missing_ok=True)  # noqa: ASYNC240  # the run directory is in memory
     server = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    umask = os.umask(0o117)
     try:
         server.bind(str(path))
         os.chown(path, 0, gid, follow_symlinks=False)
+        path.chmod(0o660)  # noqa: ASYNC240  # nobody can connect before it listens
         server.listen(16)
     except OSError:
         server.close()
         raise
-    finally:
-        os.umask(umask)
     return [trio.SocketListener(trio.socket.from_stdlib_socket(server))]
 
 
