@@ -1,6 +1,6 @@
 """pmxcfs: the Proxmox cluster file system, in Python.
 
-Which release this is, and which revision of the source it was built from.
+This module says which release this is, and which revision of the source it was built from.
 """
 
 from importlib import import_module
@@ -19,7 +19,7 @@ def version_line(program: str) -> str:
 def revision() -> str:
     """Return the commit, shortened; with "-dirty" if there were uncommitted changes.
 
-    A build has it written down (``setup.py``); a checkout asks git.
+    In a build, ``setup.py`` has recorded it. In a checkout, git is asked.
     """
     try:
         return str(import_module("pmxcfs._revision").REVISION)

@@ -66,7 +66,7 @@ FIRST_SYNCHRONISATION_S_MAX = 2.0
 FIRST_SYNCHRONISATION_POLL_S = 0.005
 
 LAST_METRICS_S_MAX = 1.0
-"""How long a stop waits for metrics that are not written yet."""
+"""How long a stopping daemon waits for its last metrics to be written."""
 
 
 def run(options: Options, ready: Callable[[], None]) -> ExitStatus:
@@ -250,7 +250,7 @@ def _replica(options: Options, stored: OpenStorage) -> Replica:
 
 
 async def _status_node(options: Options, replica: Replica) -> StatusNode:
-    """Return an empty status, whose cluster log has an entry about this start."""
+    """Return a new status node, whose cluster log only has an entry about this start."""
     ip = None
     if not replica.is_standalone:
         listed = address_of(replica)
@@ -265,7 +265,7 @@ async def _status_node(options: Options, replica: Replica) -> StatusNode:
 async def _serve(
     parts: Parts, gid: int, supervisor: ServiceManager, on_ready: Callable[[], None]
 ) -> None:
-    """Serve the mount and, beside it, the management tools; stop in reverse order."""
+    """Serve the mount and the management tools, and stop all parts in reverse order."""
     options, replica = parts.options, parts.driver.replica
     answers, run_dir = Answers(parts), options.run_dir
     control = ControlClients(answers.all())
@@ -324,7 +324,7 @@ async def _answer(mount: Mount, ended: trio.Event) -> None:
 
 @asynccontextmanager
 async def _handle_signals(mount: Mount, supervisor: ServiceManager) -> AsyncIterator[None]:
-    """Stop the mount on signals, also while the rest still starts."""
+    """Stop the mount when a signal arrives, even if the daemon is still starting."""
     async with trio.open_nursery() as nursery:
         await nursery.start(_stop_on_signal, mount, supervisor)
         yield

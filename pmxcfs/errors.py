@@ -1,6 +1,6 @@
 """Errors and exit statuses.
 
-Which requests get an error: ``replication.replica`` refuses all changes at times, for example
+Two modules refuse changes. ``replication.replica`` refuses all of them at times, for example
 without quorum, and ``tree.apply`` refuses those that the tree does not allow.
 
 Source: docs/protocol/interfaces.md, "Options and exit status".
@@ -14,7 +14,7 @@ WITHOUT_QUORUM = EACCES
 
 
 class OperationError(Exception):
-    """A request fails with ``errno``, a positive Linux error number, alike on all replicas."""
+    """A request fails with ``errno``, a positive error number that is the same on all nodes."""
 
     def __init__(self, errno: int) -> None:
         super().__init__(errno)

@@ -1,4 +1,4 @@
-"""Who is who in a cluster: node ids, process ids and group members.
+"""The ids that are used in a cluster, for nodes, processes and group members.
 
 Values are dataclasses that never change. At run time a frozen dataclass is created four times as
 slowly, so only mypy checks this. For mypy and mypyc, ``value`` is ``dataclasses.dataclass`` itself.

@@ -36,7 +36,7 @@ class Logger:
         self._log(logging.ERROR, sentence, facts)
 
     def critical(self, sentence: str, **facts: object) -> None:
-        """Log that the daemon ends or loses data; ``exc_info`` as for an error."""
+        """Log that the daemon ends or loses data. ``error`` explains ``exc_info``."""
         self._log(logging.CRITICAL, sentence, facts)
 
     def exception(self, sentence: str, **facts: object) -> None:

@@ -160,7 +160,7 @@ class _Parser(argparse.ArgumentParser):
 
 
 class _Version(argparse.Action):
-    """Prints the version, which a checkout has to ask git for."""
+    """Prints the version. It is only looked up on demand, since a checkout has to ask git."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: object) -> NoReturn:
         print(version_line(parser.prog))
@@ -203,7 +203,7 @@ def _parse_or_exit(arguments: list[str]) -> argparse.Namespace:
 def _parse_what_is_right(
     arguments: list[str], ignored: list[str]
 ) -> tuple[argparse.Namespace, list[str]]:
-    """Parse the arguments without the options that have wrong values; add why to ``ignored``."""
+    """Parse the arguments without the options that have wrong values, and note the reasons."""
     parser, words = command_line(), list(arguments)
     parser.exit_on_error = False
     while True:

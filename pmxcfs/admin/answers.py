@@ -42,7 +42,7 @@ HISTORY_WAIT_S_MAX = 4.0
 """How long to wait for the history's disk. Both ends give up a whole request after 5 s."""
 
 START_S_MAX = 60
-"""The longest time from a daemon's start until it can be queried."""
+"""The longest time that a daemon needs after its start until it can answer queries."""
 
 LOG_PERIOD_S = 0.25
 LOG_ENTRIES_MAX = 10_000
@@ -53,7 +53,7 @@ METRICS_FRESH_S = 1.0
 
 
 class Answers:
-    """Answers what the control socket, the status socket and the metrics listener are asked."""
+    """Answers the requests to the control socket, the status socket and the metrics listener."""
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
@@ -114,7 +114,8 @@ class Answers:
     def _on_present_clock(self, moment_s: int, present_s: int) -> int:
         """Correct a past time if the clock has been set since then.
 
-        A time before our start, or in the future, shows that. Smaller steps are not corrected.
+        That is assumed if the time is before our start, or in the future. Smaller steps go
+        unnoticed.
         """
         began_s, began_steady_s = self._began
         ran_s = int(steady_s()) - began_steady_s
@@ -231,7 +232,7 @@ class Answers:
 
 
 def _look(parts: Parts, tree_conf: bytes | None, merged: frozenset[str]) -> Files:
-    """Look at the database's files without opening it; blocks as long as the disk does."""
+    """Read the state of the database's files without opening it. A hanging disk blocks this."""
     options, database = parts.options, parts.options.database
     space = os.statvfs(database.parent)
     kept = parts.kept_trees.kept()

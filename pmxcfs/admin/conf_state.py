@@ -33,7 +33,7 @@ class HostConf:
 
 
 def look_at_host(path: Path, tree_text: bytes | None) -> HostConf:
-    """Read the host's file and test its addresses; blocks as long as the disk does."""
+    """Read the host's file and test its addresses. A hanging disk blocks this."""
     try:
         text = path.read_bytes()
     except OSError:

@@ -28,7 +28,7 @@ REST_WAIT_S = 0.05
 
 REQUEST_BYTES_MAX = 4096
 CLIENTS_MAX = 16
-"""How many connections root may have at a time. All other users share as many again."""
+"""How many connections root may have at a time. All other users together get the same number."""
 
 _CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
 

@@ -33,7 +33,7 @@ IO_COUNTS = Path("/proc/self/io")
 Families = Iterator[Metric]
 
 Labelled = Mapping[str, float]
-"""The values of a metric, by the value of its only label."""
+"""The values of a metric that has one label, keyed by the value of that label."""
 
 
 class _NodeCollector(Collector):

@@ -1,7 +1,7 @@
 """The form of a node's status, which the daemon sends to ``pmxcfs-ctl`` as JSON.
 
 An older daemon lacks the members that are ``NotRequired``. Names that end in ``_s`` are UNIX
-seconds or durations. None is unknown.
+seconds or durations. None means that a value is unknown.
 
 Source: docs/protocol/interfaces.md, "Status".
 """
@@ -66,12 +66,12 @@ class RefusedConf(TypedDict):
 
 
 class ConfReport(TypedDict, total=False):
-    """The state of the tree's corosync.conf and of the host's. An older daemon reports less.
+    """The state of corosync.conf in the tree and on the host. Older daemons report less.
 
     Attributes:
         tree_flaw: why corosync cannot work with the tree's file.
         doubts: likely mistakes in it, which corosync accepts.
-        ignored: its lines that have no effect, and look like no mistake.
+        ignored: its lines that have no effect, but do not look like mistakes.
         lack: the key, user or directory that this host lacks for it.
         host_flaw: why corosync cannot work with the host's file.
         differences: settings that are not the same in both.
@@ -190,7 +190,7 @@ class LocksReport(TypedDict):
 
 
 class WaitReport(TypedDict):
-    """One part of the daemon (``who``) that is waiting, and why. Only fsync has ``callers``."""
+    """A part of the daemon (``who``) that is waiting, and why. Only fsync has ``callers``."""
 
     who: str
     kind: str

@@ -49,7 +49,7 @@ def print_table(table: Table) -> None:
 def print_sentence(text: str, style: str = "", indent: str = "") -> None:
     """Print a sentence, wrapped at spaces, because a terminal would break it within words.
 
-    Don't use it for commands: they are only copied whole from a single line.
+    Don't use it for commands, which must stay on one line so that people can copy them.
     """
     if sys.stdout.isatty():
         lines = textwrap.wrap(
@@ -72,7 +72,7 @@ def version_option(program: str) -> Any:  # noqa: ANN401  # typer does not say w
 
 
 def new_program(name: str, about: str) -> typer.Typer:
-    """Return a program without commands yet, which has ``--help`` and ``--version``."""
+    """Return a new program that has ``--help`` and ``--version``, but no commands yet."""
     app = typer.Typer(
         name=name,
         help=about,
@@ -167,7 +167,7 @@ def join_words(items: Sequence[str], conjunction: str = "and") -> str:
 
 
 def period(began_s: int | None, ended_s: int) -> str:
-    """Return when changes were made, in local time; days are named unless all was today."""
+    """Format the period in which changes were made, in local time. Today's date is left out."""
     moments = [time.localtime(each_s) for each_s in (began_s, ended_s) if each_s is not None]
     is_today = all(each[:3] == time.localtime()[:3] for each in moments)
     texts = [time.strftime("%H:%M" if is_today else "%Y-%m-%d %H:%M", each) for each in moments]

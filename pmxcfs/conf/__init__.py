@@ -13,8 +13,8 @@ There are three checks, and each may only do what its knowledge justifies:
     cluster edit        this host's real corosync,     refuses what does not start, asks about
                         the nodes that are present     the rest, and reverts a failed reload
 
-The daemon stands in for one that refuses nothing, and Proxmox's tools cannot answer a question. So
-a rule belongs in ``rules`` only if the text fails with every corosync from 3.1.7 to 3.1.10, which
+This daemon replaces one that refuses nothing, and Proxmox's tools cannot answer a question. So a
+rule belongs in ``rules`` only if the text fails with every corosync from 3.1.7 to 3.1.10, which
 ``tests/cluster/test_conf_rules.py`` checks with real ones. A problem that the text in use has too
 is never a reason to refuse. When in doubt, put the rule into ``likely_mistakes``.
 

@@ -18,7 +18,7 @@ _READ_AT_START = (
     *("system.allow_knet_handle_fallback", "system.sched_rr", "system.priority"),
     *("system.qb_ipc_type", "system.state_dir"),
 )
-"""A reload succeeds with other values for these, but corosync goes on with the old ones."""
+"""A reload accepts new values for these keys, but corosync keeps using the old ones."""
 
 _LINK_AT_START = ("mcastport", "mcastaddr", "broadcast", "ttl")
 
@@ -120,7 +120,7 @@ def _why_lost(host: Host, new: Configuration, presence: Presence) -> str | None:
 def lack_of_quorum(
     old: Configuration, new: Configuration, presence: Presence, lost: AbstractSet[Host]
 ) -> str | None:
-    """Return by how much the present nodes would miss their quorum; None if they keep it."""
+    """Return a sentence about the votes that the present nodes would lack; None with quorum."""
     present = [host for host in old.hosts if host.node_id in presence.ring]
     staying = [later for host in present if host not in lost and (later := successor(host, new))]
     device = new.device_votes if presence.device_votes else 0

@@ -1,7 +1,7 @@
 """Refuses a bad corosync.conf on the node where it is written, and remembers why.
 
-Only callers on this node are refused. What another node has made is applied, as all members must,
-but it reaches no host either.
+Only callers on this node are refused. A bad text from another node is applied to the tree, because
+all members must apply it, but it is not written to any host.
 """
 
 import time
@@ -19,7 +19,7 @@ from pmxcfs.options import COROSYNC_CONF
 log = get_logger("dcdb")
 
 REFUSED = EBADMSG
-"""`mv` prints "Bad message". For EINVAL it would speak of "a subdirectory of itself"."""
+"""The errno of a refusal. `mv` prints "Bad message"; its text for EINVAL would mislead."""
 
 
 @value(frozen=True, slots=True)

@@ -4,8 +4,8 @@ When nodes meet, the tree with the highest version wins, whoever has it. Two rul
 from winning, in whatever order its corosync and its daemon are configured and started:
 
 - A new database that takes over the host's corosync.conf begins as a newcomer's. Such a tree loses
-  against every other, and is read-only until its node was in sync with one that has another, or
-  with all hosts that are named. See ``pmxcfs.tree.newcomer``.
+  against every other, and is read-only until its node has synchronised with a node that is not new,
+        or with all listed hosts. See ``pmxcfs.tree.newcomer``.
 - Before the node joins the group, its tree is compared with what corosync runs. If that names other
   hosts, and the tree is another cluster's, it is kept beside the database, and replaced by a
   newcomer's.
@@ -24,7 +24,7 @@ from pmxcfs.tree.newcomer import COROSYNC_CONF
 
 @value(frozen=True, slots=True)
 class Cluster:
-    """What tells one cluster from another: its name, its hosts, and its UUID if it has one."""
+    """The identity of a cluster: its name, its hosts, and its UUID if it has one."""
 
     name: str | None
     hosts: frozenset[Host]
@@ -46,7 +46,7 @@ class Cluster:
         return frozenset(NodeId(host.node_id) for host in self.hosts)
 
     def is_another_than(self, other: "Cluster") -> bool:
-        """Whether these are two clusters, and not two states of one.
+        """Whether these are different clusters, rather than two versions of the same one.
 
         A cluster may change its name, or the addresses of its hosts, but not all at the same time.
         """
@@ -78,9 +78,9 @@ class JoinDecision(Enum):
 
     JOIN = auto()
     RESET = auto()
-    """Its tree is another cluster's, and the host's file is that of the cluster to join."""
+    """The tree is another cluster's, but the host's file belongs to the cluster to join."""
     WAIT = auto()
-    """Its tree is another cluster's, and the host's file is not that of the cluster to join."""
+    """Neither the tree nor the host's file belongs to the cluster to join."""
 
 
 def judge(own: Cluster | None, host: Cluster | None, running: Cluster | None) -> JoinDecision:

@@ -13,7 +13,7 @@ from pmxcfs.conf.text import Configuration, ConfProblem, addresses_of, settings_
 from pmxcfs.conf.values import KNOWN_NUMBERS, KNOWN_WORDS, LINKS_MAX, UINT8_MAX
 
 SIMILAR = 0.8
-"""How alike a word has to be to a known one to be a misspelling of it."""
+"""How similar a word has to be to a known one to count as a misspelling of it."""
 
 FINDINGS_MAX = 50
 
@@ -62,7 +62,7 @@ def likely_mistakes(text: bytes) -> list[ConfProblem]:
 
 
 def ignored_lines(text: bytes) -> list[ConfProblem]:
-    """Return the lines that corosync ignores, and that look like no slip."""
+    """Return the lines that corosync ignores, but that do not look like mistakes."""
     return [problem for problem, is_harmless in _findings(text) if is_harmless]
 
 

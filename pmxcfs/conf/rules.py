@@ -70,7 +70,7 @@ def problems(text: bytes, in_use: bytes = b"") -> list[ConfProblem]:
 
 @lru_cache(maxsize=4)
 def _steps(text: bytes) -> list[list[ConfProblem]]:
-    """Return the problems in groups. Those of a later group may follow from an earlier one's."""
+    """Return the problems in groups, since those of one group may cause those of later ones."""
     found = read(text)
     if isinstance(found, ConfProblem):
         return [[found]]
@@ -200,7 +200,7 @@ def _version_of(address: str) -> int | None:
 
 
 def _check_address(setting: Setting, configuration: Configuration) -> Iterator[ConfProblem]:
-    """Check an address by itself."""
+    """Check a single address, without comparing it with the others."""
     value, address = visible(setting.value), ip_of(setting.value)
     default = "ipv4" if configuration.transport == "udp" else ""
     family = configuration.value("totem.ip_version") or default

@@ -22,7 +22,7 @@ LINE_BYTES_MAX = 510
 
 PATH_CHARACTERS_MAX = 253
 _BLANKS = " \t\udca0"
-"""The last is the non-breaking space of Latin-1, which corosync skips from 3.1.8 on."""
+"""The characters that count as blank. corosync skips the non-breaking space from 3.1.8 on."""
 
 _RING = re.compile(r"ring([0-9]+)_addr")
 KEY = re.compile(r"[A-Za-z0-9._/:-]+")
@@ -72,7 +72,7 @@ class Section:
     sections: "list[Section]" = field(default_factory=list)
 
     def everything(self) -> "Iterator[Section]":
-        """Yield this section and all in it."""
+        """Yield this section and all sections in it."""
         yield self
         for section in self.sections:
             yield from section.everything()
@@ -230,7 +230,7 @@ class Configuration:
 
 
 def is_sample(hosts: Iterable[Host]) -> bool:
-    """Whether no other host can ever join these, as with the sample that Debian installs."""
+    """Whether no other host can ever join these hosts, as in the sample that Debian installs."""
     return {host.is_loopback for host in hosts} == {True}
 
 
@@ -258,7 +258,7 @@ def settings_of(text: bytes) -> Configuration:
 def not_in_use(
     found: Iterable[ConfProblem], text: bytes, known: Iterable[ConfProblem], in_use: bytes
 ) -> list[ConfProblem]:
-    """Return the problems of a text, except those that the text in use has in an equal line."""
+    """Return the problems of a text, except in lines that the text in use has too."""
 
     def essence(problem: ConfProblem, lines: Sequence[bytes]) -> tuple[str, bytes]:
         return problem.sentence, lines[problem.line - 1].strip() if problem.line else b""
@@ -403,7 +403,7 @@ def _add_link(section: Section, links: dict[int, dict[str, Setting]]) -> None:
 
 
 def _subsystem(section: Section) -> dict[str, Setting]:
-    """Return the settings for one part of corosync; of repeated ones the first counts."""
+    """Return the settings for one subsystem of corosync. If one is repeated, the first counts."""
     found = {each.key: each for each in reversed(section.settings)}
     place = "logging."
     if "subsys" in found:

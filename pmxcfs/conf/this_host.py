@@ -1,4 +1,4 @@
-"""Finds this host in a list, as corosync does, and says what it lacks for a text."""
+"""Finds this host in a node list as corosync does, and says what it lacks to use a text."""
 
 import array
 import fcntl

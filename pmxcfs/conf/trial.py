@@ -151,7 +151,7 @@ def _corosync(program: str, text: str) -> Iterator["subprocess.Popen[bytes]"]:
 
 
 def _harmless(text: str) -> bytes:
-    """Rewrite a text so that corosync writes none of the host's files, but misses the same ones."""
+    """Rewrite a text so that corosync changes no file of the host, yet fails on missing ones."""
     found, lines = parse(text), text.split("\n")
     state = Path(found.value("system.state_dir") or MADE_AT_START[1])
     for section in found.text.everything():
@@ -194,7 +194,7 @@ def _complaints(corosync: "subprocess.Popen[bytes]") -> str:
 
 
 def _furnish(names: str, addresses: Sequence[str]) -> None:
-    """Give the namespaces their own /run, the host's addresses, and names without a name server."""
+    """Set up the namespaces with their own /run, the host's addresses, and offline name lookup."""
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     for place in (_SCRATCH, "/dev/shm"):
         subprocess.run(["mount", "-n", "-t", "tmpfs", "-o", "mode=700", "trial", place], check=True)

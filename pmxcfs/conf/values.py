@@ -53,7 +53,7 @@ KNOWN_NUMBERS: Mapping[str, tuple[int, int]] = {
     **_numbers("resources", "system.poll_period system.memory_used.poll_period", UINT64_MAX),
     **_numbers("resources", "process.poll_period process.memory_used.poll_period", UINT64_MAX),
 }
-"""Numbers that corosync checks while it reads the line, also if a later line replaces them."""
+"""Numbers that corosync checks as it reads the line, even if a later line replaces them."""
 
 _MILLISECONDS = (
     *("token", "token_coefficient", "token_retransmit", "hold", "join", "send_join", "consensus"),
@@ -72,7 +72,7 @@ _WORDS_BY_LINE: Mapping[str, Sequence[str]] = {
     "system.move_to_root_cgroup": ("yes", "no", "auto"),
     "system.allow_knet_handle_fallback": ("yes", "no"),
 }
-"""Words that corosync checks in the same way."""
+"""Words that corosync checks as it reads the line, even if a later line replaces them."""
 
 _WORDS: Mapping[str, Sequence[str]] = {
     "totem.transport": ("knet", "udpu", "udp"),

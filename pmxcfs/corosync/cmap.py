@@ -176,7 +176,7 @@ def _nodes(values: Mapping[str, Value]) -> Iterator[ClusterNode]:
 class ClusterMapWatch(ServiceClient):
     """Passes the cluster's description to ``sink`` when connected, and whenever it has changed.
 
-    What was reported last stays valid while corosync is away.
+    The last description stays valid while corosync is unavailable.
     """
 
     def __init__(self, sink: Callable[[ClusterInfo], None]) -> None:

@@ -1,4 +1,4 @@
-"""Writes the tree's corosync.conf to the host's file, which corosync reads, and has it reload.
+"""Writes the tree's corosync.conf to the host's file, and makes corosync reload it.
 
 A text with which corosync would not start, or the cluster would have no quorum, reaches no host.
 ``rules`` decides that from the text alone, so all nodes agree.
@@ -208,7 +208,7 @@ class Publisher:
         )
 
     def _write_if_newer(self, text: bytes) -> tuple[PublishResult, bytes, ConfProblem | None]:
-        """Write a text if that is due; return the result, the old text, and any problem."""
+        """Write a text if ``judge`` allows it; return the result, the old text, and any problem."""
         text = without_bom(text)
         try:
             host_text = self._path.read_bytes()

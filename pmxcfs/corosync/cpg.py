@@ -89,7 +89,7 @@ class CpgHandle(Handle[CpgEvent]):
     def multicast_some(self, messages: Sequence[bytes]) -> int:
         """Send messages as long as that is possible without waiting, and return how many were sent.
 
-        ``multicast_at_once`` tells why the next one was not.
+        To learn why the next message was not sent, pass it to ``multicast_at_once``.
         """
         first = list(takewhile(lambda data: not self.needs_pieces(data), messages))
         if not first or not self._requests.acquire(blocking=False):
@@ -136,7 +136,7 @@ def _cpg_name(name: bytes) -> "CData":
 
 @ffi.def_extern(onerror=callback_failed)
 def pmxcfs_cpg_delivered(node_id: int, pid: int, data: "CData", size_bytes: int) -> None:
-    """Keep a message."""
+    """Store a message that corosync delivers, so that ``dispatch`` can return it."""
     callbacks.received.append(Delivered(_member(node_id, pid), ffi.unpack(data, size_bytes)))
 
 
@@ -155,7 +155,7 @@ def pmxcfs_cpg_changed(
     joined: "CData",
     joined_count: int,
 ) -> None:
-    """Keep a configuration change."""
+    """Store a change of the members, so that ``dispatch`` can return it."""
     callbacks.received.append(
         ConfigurationChange(
             _members(members, member_count),

@@ -1,10 +1,10 @@
 """What all connections to corosync share: error codes, life cycle and threads.
 
 A connection has two directions. *Requests* (open, join, send, leave, close) share one channel to
-corosync, so only one may be under way at a time; except where noted they block, for ever if
-corosync hangs, so they belong in a worker thread and have a bound, after which the connection is
-cut. *Dispatch* reads another channel, never blocks, and runs in the thread of the loop, also while
-a request is under way.
+corosync, so only one may be under way at a time. Most of them block, and do so forever if corosync
+hangs. So they run in a worker thread, and the connection is cut after a timeout. *Dispatch* reads
+another channel, never blocks, and runs in the thread of the loop, also while a request is under
+way.
 """
 
 import os
@@ -141,7 +141,8 @@ class Handle(ABC, Generic[Received]):
     def close(self) -> None:
         """Disconnect in any state; does nothing if closed. Blocks.
 
-        It waits for a request that is under way. From the moment it is called nobody may dispatch.
+        It waits for a request that is under way. Nobody may call ``dispatch`` after this was
+        called.
         """
         with self._requests:
             if self._id is not None:
@@ -151,15 +152,15 @@ class Handle(ABC, Generic[Received]):
     def cut(self) -> None:
         """Break the connection, as if corosync had died. Never blocks; does nothing if closed.
 
-        Requests under way fail instead of blocking for ever. What corosync has not read yet it will
-        never read: a message that hangs is not sent hours later.
+        Requests under way fail instead of blocking for ever. corosync never gets what it has not
+        read yet, so a stuck message is not sent hours later.
         """
         if self._line is not None:
             with suppress(OSError):
                 self._line.shutdown(socket.SHUT_RDWR)
 
     def dispatch(self) -> list[Received]:
-        """Return what corosync has sent, in order, at most ``PIECE`` items. Never blocks.
+        """Return at most ``PIECE`` items that corosync has sent, in order. This never blocks.
 
         If there are fewer, nothing more has arrived.
 
@@ -261,7 +262,7 @@ def with_notice(call: Callable[[], Result], after_s: float, on_late: Callable[[]
 
 
 async def close_in_time(handle: Handle[Any], within_s: float) -> bool:
-    """Close a connection even when cancelled; false if corosync did not answer, and it was cut."""
+    """Close a connection even if cancelled. If corosync is silent, cut it and return false."""
     with trio.move_on_after(within_s, shield=True):
         await in_worker(handle.close)
         return True

@@ -101,7 +101,7 @@ class CpgGroup(ServiceClient):
         self._leave_asked.set()
 
     async def run(self) -> None:
-        """Be a member whenever possible, until cancelled; then leave."""
+        """Stay in the group, and rejoin it whenever necessary. Leave it when cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._sender.report_refusals)
             while not self._is_gone_for_good:
@@ -136,7 +136,7 @@ class CpgGroup(ServiceClient):
         await serve_readable(handle.fd, take, is_first=True)
 
     def _take(self, handle: CpgHandle, membership: trio.CancelScope, loop: PlainCalls) -> bool:
-        """Pass new events on; return false after the one that says that we have left.
+        """Pass new events on. Return false after the event that says that we have left.
 
         After that, corosync continues to deliver messages, which must not be applied.
         """

@@ -77,7 +77,7 @@ class QuorumWatch(ServiceClient):
                 self._hear(self._handle)
 
     async def run(self) -> None:
-        """Listen whenever possible, until cancelled."""
+        """Receive quorum notices, and reconnect whenever necessary, until cancelled."""
         while True:
             await self.turn()
             await self.attempt(QuorumHandle(), self._listen)

@@ -20,11 +20,11 @@ from pmxcfs.ids import value
 from pmxcfs.log import get_logger
 
 ABSENT_S = 0.5
-"""A corosync that was not there is looked for again after this long."""
+"""How long to wait before connecting again if corosync was not running."""
 
 TICK_S = 1.0
 GAP_S = 6.0
-"""How long a new attempt waits: after the end of the last one, and after its start."""
+"""The pauses before a new attempt: after the end of the last one, and after its start."""
 
 PAUSE_S_MAX = 60.0
 """The longest pause of a node that leaves again and again: each join costs a synchronisation."""
@@ -49,9 +49,9 @@ AnyHandle = TypeVar("AnyHandle", bound=Handle[Any])
 
 
 class ServiceClient:
-    """The base of all that stay connected to a service: they call ``turn`` and ``attempt``.
+    """The base class of clients that stay connected to a service of corosync.
 
-    It decides when to connect again, and warns once about a series of failures.
+    They call ``turn`` and ``attempt``. It decides when to reconnect, and warns once per outage.
 
     Attributes:
         trouble: why the service does not work; None if it does.
@@ -87,8 +87,8 @@ class ServiceClient:
     async def attempt(self, handle: AnyHandle, use: Callable[[AnyHandle], Awaitable[None]]) -> None:
         """Open a connection, use it until it fails, and close it, even if this task is cancelled.
 
-        The wait for the connection has no bound: there is nothing to cut yet, and trying again
-        would only wait again. It ends when corosync answers or dies.
+        Connecting has no timeout, because there is no connection to cut yet, and another attempt
+        would wait just as long. It ends when corosync answers or dies.
         """
         try:
             await in_worker(with_notice, handle.open, ANSWER_S_MAX, self.note_silence)

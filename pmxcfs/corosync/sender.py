@@ -16,10 +16,10 @@ MESSAGES_UNDER_WAY_MAX = 512
 full that it refuses messages."""
 
 BYTES_UNDER_WAY_MAX = 4 << 20
-"""How many bytes of our own may be undelivered at a time; one message of any size may always go."""
+"""How many of our bytes may be undelivered at a time. A single message may be larger."""
 
 TOGETHER_BYTES_MAX = 256 << 10
-"""How many bytes are generated and sent at once. This lets an empty node join an eighth sooner."""
+"""How many bytes are generated and sent at once. An empty node joins an eighth faster this way."""
 
 
 class Outbox:
@@ -110,7 +110,7 @@ class Outbox:
 
 
 RETRY_S_MIN, RETRY_S_MAX = 0.005, 0.1
-"""The first and the longest pause after corosync was busy; each is twice as long as the last."""
+"""The first and the longest pause while corosync is busy. The pause doubles each time."""
 
 STALL_S_MAX = 10.0
 """Messages are given back if corosync accepts none for this long."""
@@ -129,8 +129,8 @@ class Obstacle(Enum):
 class Sender:
     """Sends the messages of one member of a group.
 
-    Messages are accepted while we are a member; all others, and those that could not be sent, are
-    handed to ``on_failure``, never from within ``put``.
+    It only accepts messages while we are a member. Those that it refuses or cannot send are passed
+    to ``on_failure``, but never from within ``put``.
     """
 
     def __init__(self, on_failure: Callable[[Sequence[bytes]], None], log: Logger) -> None:
@@ -164,7 +164,7 @@ class Sender:
     def put_all(self, messages: Iterator[bytes]) -> None:
         """Send messages that are generated when it is their turn. Never blocks.
 
-        Those that are not made yet when we can't send any more are not reported.
+        If sending stops, messages that were not generated yet are not reported as failed.
         """
         if self._is_open:
             is_first = not self._outbox.waiting
@@ -232,7 +232,7 @@ class Sender:
             self._handle = None
 
     def _send_available(self, handle: CpgHandle) -> Obstacle:
-        """Send until there is an obstacle; note whether anything was sent."""
+        """Send until there is an obstacle, and note whether anything was sent."""
         sent = self._sent
         obstacle = self._send_waiting(handle)
         if self._sent > sent:
@@ -337,7 +337,7 @@ class Sender:
         self._refuse(waiting)
 
     def _will_retry(self, data: bytes, error: CorosyncError) -> bool:
-        """Keep a message that has found corosync busy, and return true.
+        """Requeue a message if corosync was only busy, and return whether it was.
 
         After any other error it is given back, and so are all others if the connection is lost.
         """

@@ -38,7 +38,7 @@ LOOK_PERIOD_S = 0.5
 
 Handler = Coroutine[Any, Any, Any]
 Reply = Callable[["CData", Any], object]
-"""Sends the result of a handler."""
+"""A function that sends the result of a handler to the kernel."""
 
 
 class _Waiting:
@@ -93,7 +93,7 @@ class RequestRunner:
             self._wait(request, runner.interrupt)
 
     def run_in_task(self, request: "CData", name: str, reply: Reply, handler: Handler) -> None:
-        """Run a request that waits for more than the group."""
+        """Run a request in a task, because it waits for the disk and not only for the group."""
         began_ns = perf_counter_ns()
         patience = trio.CancelScope()
         self._wait(request, patience.cancel)
@@ -183,7 +183,7 @@ def _refuse(request: "CData", error: Exception) -> int:
 
 
 def errno_of(error: Exception) -> int:
-    """Return the answer to a request that has failed. A defect of ours is logged, and is EIO."""
+    """Return the errno for a failed request. An unexpected exception is logged, and gives EIO."""
     if isinstance(error, OperationError):
         return error.errno
     log.error("a request of the kernel failed", exc_info=error)

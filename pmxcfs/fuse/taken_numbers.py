@@ -11,7 +11,7 @@ from pmxcfs.tree.guests import DIRECTORY_OF_KIND, GuestList, parse_guest_path
 log = get_logger("main")
 
 PAUSE_S = 5.0
-"""How long nothing more is logged about the same guest."""
+"""After a line about a guest, no other is logged about it for this long."""
 
 GUESTS_MAX = 1000
 
@@ -23,7 +23,7 @@ class TakenNumbers:
         self._logged_at_s: dict[int, float] = {}
 
     def explain(self, guests: GuestList, path: bytes) -> None:
-        """Log where the guest is that keeps a program from using this path, if that is so."""
+        """If this path has the number of an existing guest, log where that guest is."""
         wanted = parse_guest_path(path)
         if wanted is None or not guests.conflicts_with(wanted):
             return

@@ -15,7 +15,7 @@ TURN_S = 0.01
 """How long clients are served before the mount and everything else gets its turn."""
 
 UNSENT_BYTES_MAX = 4 * 1024 * 1024
-"""With this much unsent data, no more requests are processed. One response can have 1 MiB."""
+"""No more requests are processed while this much data is unsent. One response can have 1 MiB."""
 
 Answers = Callable[[Client, bytes], bytes | None]
 
@@ -66,7 +66,7 @@ class Answering(Line):
             self._has_unsent.set()
 
     def _receive_and_answer(self) -> bool:
-        """Return false if there is more to do than one turn allows, or if the proxy is gone."""
+        """Answer new requests; return false if one turn is not enough, or the proxy is gone."""
         requests = self.receive()
         if requests is None:
             self._is_open = False
@@ -83,7 +83,7 @@ class Answering(Line):
         return not self._requests
 
     def _answer_next(self) -> bool:
-        """Answer a request; false if it has to go on after others have had their turn."""
+        """Answer one request; return false if it is unfinished and has to continue later."""
         frame = self._requests.popleft()
         (number, pid, uid, gid, buffer_bytes), request = frame
         if number == NO_CONNECTION:

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 SERVICE_ID = 1
 CONNECTIONS_MAX = 1024
 RESERVED_CONNECTIONS = 128
-"""How many of them are reserved for root."""
+"""How many of the connections are reserved for root."""
 
 NEWCOMERS_MAX = 128
 """How many connections may be unauthenticated, and for how long."""
@@ -205,7 +205,7 @@ class LibqbServer:
     def _watch(
         self, priority: int, fd: int, events: int, context: "CData", function: "CData"
     ) -> int:
-        """Watch a descriptor for libqb; negative if there are too many."""
+        """Watch a descriptor for libqb; return a negative errno if there are too many."""
         connection = self._by_pointer.get(context)
         watch = _Watch(events & ~select.POLLNVAL, context, function, connection)
         if fd in self._watches:

@@ -33,10 +33,10 @@ PING = RESPONSE.pack(0, NO_CONNECTION)
 PONG = REQUEST.pack(0, NO_CONNECTION, 0, 0, 0, 0)
 
 BUFFER_BYTES = 16 * 1024
-"""The first size of the buffer, which grows with the largest frame."""
+"""The initial size of the buffer, which grows to fit the largest frame."""
 
 Frame = tuple[list[int], bytes]
-"""The header without the size, and the body."""
+"""A frame: the fields of its header apart from the size, and its body."""
 
 
 class Line:
@@ -127,7 +127,7 @@ _GENERATION, _COUNTS = 0, 8
 """Positions in the page, in units of 8 bytes; the counts have their own cache line."""
 
 _PRIVATE = b"priv"
-"""Part of the path of each private file. A hostile client may read the proxy's memory."""
+"""Every private path contains this. Such files are not cached, as clients may read our memory."""
 
 Question = tuple[bytes, int, int]
 """What an answer depends on, apart from the daemon's state: request, client's group and buffer."""

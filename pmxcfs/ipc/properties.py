@@ -22,7 +22,7 @@ PIECE_S = 0.002
 LOOK_AT_CLOCK_EVERY = 16
 
 QUESTIONS_MAX = 4
-"""For how many different lists of properties the answers are cached. Tools use one or two."""
+"""How many different lists of properties have cached answers. Tools use one or two."""
 
 Found = list[tuple[bytes, bytes]]
 """Names and values of a guest's properties."""
@@ -43,7 +43,7 @@ class _Read:
 
 
 class AllProperties:
-    """Answers for all guests at once."""
+    """Answers requests for the properties of all guests at once."""
 
     def __init__(self) -> None:
         self._questions: dict[tuple[bytes, ...], dict[int, _Read]] = {}

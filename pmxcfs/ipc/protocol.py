@@ -24,7 +24,7 @@ _LOG_QUESTION = struct.Struct("<I12x")
 
 
 class RequestId(IntEnum):
-    """The requests; 9 was never used."""
+    """The ids of the requests. The number 9 was never used."""
 
     GET_VERSION = 1
     GET_MEMBERS = 2
@@ -58,7 +58,7 @@ def may_connect(uid: int, gid: int, group_gid: int) -> bool:
 
 
 def is_read_only(client: Client, group_gid: int) -> bool:
-    """Whether a client may only read public data. That holds for the whole group, even for root."""
+    """Whether a client may only read public data: its gid is the tools' group, even for root."""
     return client.gid == group_gid
 
 

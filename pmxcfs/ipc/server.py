@@ -32,7 +32,7 @@ PING_PERIOD_S = IDLE_PERIOD_S
 
 SILENT_PIECES_MAX = 20
 SILENT_PIECE_S = 0.5
-"""The proxy may take this many steps of this length to answer a heartbeat."""
+"""The timeout for the proxy's answer to a heartbeat, as a number of steps and their length."""
 
 END_WAIT_S_MAX = 2.0
 END_POLL_S = 0.01

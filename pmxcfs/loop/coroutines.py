@@ -52,13 +52,13 @@ class Future(Generic[Result]):
 
 
 _running: "Final[list[CoroutineRunner]]" = []
-"""The stack of runners that are running right now. It is empty while a task runs."""
+"""The stack of the runners that are active right now. It is empty while a task runs."""
 
 
 class CoroutineRunner:
     """Runs a coroutine without a task.
 
-    The coroutine passes on its result itself: to return one would cost an exception each time.
+    The coroutine has to pass on its result itself, because returning one would cost an exception.
 
     Args:
         coroutine: may only await futures, and must not return a value or raise.

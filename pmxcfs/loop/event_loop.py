@@ -96,7 +96,7 @@ async def serve_readable(
 
 
 class PlainCalls:
-    """Calls plain functions without a task. This implementation is for an ordinary run of trio."""
+    """Calls plain functions without a task. This base class is used under plain ``trio.run``."""
 
     def call_later(self, delay_s: float, call: Callable[[], object]) -> None:
         """Call a function after this time; it must not raise."""

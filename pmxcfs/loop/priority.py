@@ -1,7 +1,7 @@
 """Gives the event loop corosync's real-time priority while a program waits for a change.
 
 That is a real-time priority, unless corosync.conf forbids it. Without it corosync interrupts the
-loop all the time. Our other threads and programs stay ordinary.
+loop all the time. Our other threads and child processes keep their normal priority.
 """
 
 import os
@@ -10,7 +10,7 @@ from pathlib import Path
 from time import monotonic
 
 PRIORITY_S = 0.6
-"""How long the priority lasts. The mount checks a little more often whether anybody waits."""
+"""How long the raised priority lasts. The mount renews it in time while a caller waits."""
 
 YIELD_S = 0.01
 """How long corosync may wait for the processor. Yielding after each event would be slower."""
@@ -21,7 +21,7 @@ COROSYNC_PID_FILE = Path("/run/corosync.pid")
 class Priority:
     """The scheduling priority of one thread, in which ``call_later`` has to call its functions.
 
-    What is known of corosync is kept from one time to the next, since a program is waiting.
+    corosync's priority is cached, because looking it up would delay the program that is waiting.
     """
 
     def __init__(self, call_later: Callable[[float, Callable[[], object]], None]) -> None:

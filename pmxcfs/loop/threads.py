@@ -31,7 +31,7 @@ async def in_thread(
 ) -> Result:
     """Run a blocking call in a new thread, or in the reserve thread if none can be started.
 
-    If that is busy too, wait until one of them can be had.
+    If the reserve thread is busy too, wait until either kind is available.
 
     Args:
         abandon_on_cancel: whether to return at once when cancelled, while the thread continues.
@@ -100,7 +100,7 @@ async def _start(work: Callable[[], None]) -> None:
 
 
 class Reserve:
-    """A spare thread that makes one call at a time when no other thread can be started."""
+    """A spare thread that runs one call at a time when no other thread can be started."""
 
     def __init__(self) -> None:
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
@@ -108,7 +108,7 @@ class Reserve:
         threading.Thread(target=self._run, name="reserve", daemon=True).start()
 
     def takes(self, call: Callable[[], None]) -> bool:
-        """Start a call, or return false because the previous one has not ended."""
+        """Start a call and return true, or return false if the previous one is still running."""
         is_free = self._is_busy.acquire(blocking=False)
         if is_free:
             self._calls.put(call)

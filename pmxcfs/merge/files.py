@@ -28,7 +28,7 @@ class File:
 
     @property
     def key(self) -> int | bytes:
-        """What it has in common with the same file in another tree."""
+        """The key that identifies the same file in another tree."""
         guest = self.guest
         return self.path if guest is None else guest.vmid
 
@@ -48,7 +48,7 @@ class Versions:
 
     @property
     def path(self) -> bytes:
-        """Where the cluster has the file, or else where it was."""
+        """The path of the file in the cluster; if it is not there, its path in another tree."""
         file = self.current or self.kept or self.base
         assert file is not None, "it is in one of the trees"
         return file.path
@@ -131,7 +131,7 @@ class ThreeTrees:
     def _renamed(self) -> dict[int | bytes, int | bytes]:
         """Return the new keys of files that the kept tree has renamed to an unused name.
 
-        A draft that gets its name is a new file.
+        A draft that was renamed to its final name counts as a new file.
         """
         taken = self._latest.files.keys() | self.current.files.keys()
         new = {

@@ -12,9 +12,9 @@ _IDENTITIES: Final = (
     re.compile(rb"^meta:.*\bctime=(\d+)", re.MULTILINE),
     re.compile(rb"^net\d+:.*=((?:\w\w:){5}\w\w)", re.MULTILINE),
 )
-"""What tells a guest from an earlier one with the same number, the most reliable first.
+"""The keys that tell a guest from an earlier one with its number, the most reliable first.
 
-A name does not: people make a guest anew under the same one.
+The name is not among them, because people recreate a guest under the same name.
 """
 
 _OF_THE_HOST: Final = re.compile(DISK + rb"|(hostpci|usb|dev)\d+:|\[")
@@ -39,6 +39,6 @@ def is_same_guest(one: File | None, other: File | None) -> bool:
 
 
 def fits_any_node(old: File, new: File) -> bool:
-    """Whether a change leaves alone a guest's disks, devices and snapshots, which a node holds."""
+    """Whether a change leaves a guest's disks, devices and snapshots alone, so fits any node."""
     lines = changed_lines(old.content, new.content)
     return not any(_OF_THE_HOST.match(line, 1) for line in lines)

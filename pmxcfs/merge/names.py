@@ -1,9 +1,9 @@
 """Says what the entries of Proxmox VE's files define, name, claim and hold.
 
 An entry *names* what must exist for it: a right names its user. It *claims* what no entry of the
-other side may have to do with: a VLAN can only belong to one vnet. A guest *holds* its disks, and
-claims those that it gains or loses. Patterns find these in any lines of a file, so they also work
-where a parser gives up.
+other side may use: a VLAN can only belong to one vnet. A guest *holds* its disks, and claims those
+that it gains or loses. Patterns find these in any lines of a file, so they also work where a parser
+gives up.
 
 No list of the settings that refer to a storage, a mapping or a zone would stay complete. So every
 *word* in a value counts as the name of such a section. That may lay out a step without need, but
@@ -44,7 +44,7 @@ DEFINED_IN: Final = {
     b"sdn/dns.cfg": "DNS server",
     b"virtual-guest/cpu-models.conf": "CPU model",
 }
-"""What the sections of a file are."""
+"""The kind of thing that the sections of each file define."""
 
 
 def _setting(key: bytes) -> bytes:
@@ -77,7 +77,7 @@ _PIECES: Final = {
     **dict.fromkeys(_NUMBERED, rb"\d+"),
     _WORD: rb"(?<![\w./-])\w[\w.-]*(?![\w./=-])",  # neither a key, nor a part of a path
 }
-"""How to find several names in what a pattern has found."""
+"""How to split the match of a pattern into several names."""
 _HELD_BY_GUESTS: Final = {
     "disk": rb"^" + DISK + rb"(?!.*\bmedia=cdrom) *(?:file=|volume=)?((?:[\w.-]+:|/dev/)[^,\s]+)"
 }
@@ -94,13 +94,13 @@ _FIREWALL_NAMES: Final = re.compile(
 
 
 def names_in(path: bytes, text: bytes) -> frozenset[Thing]:
-    """Return what some lines of a file name."""
+    """Return the things that these lines of a file refer to, such as users and storages."""
     of_sections = _NAMED_BY_SECTIONS if path.endswith((b".cfg", b".conf")) else {}
     return _found(_NAMED_IN.get(path, {}) | of_sections, text) | _found(_NAMED_BY_PATH, path)
 
 
 def spellings(thing: Thing | None) -> set[Thing]:
-    """Return the names that may refer to something."""
+    """Return all names by which an entry may refer to a thing."""
     if thing is None:
         return set()
     kind, name = thing
@@ -110,12 +110,12 @@ def spellings(thing: Thing | None) -> set[Thing]:
 
 
 def claims_in(path: bytes, text: bytes) -> frozenset[Thing]:
-    """Return what some lines of a file claim."""
+    """Return the things that these lines of a file claim for one side, such as VLANs."""
     return _found(_CLAIMED_IN.get(path, {}), text)
 
 
 def names_and_claims(file: File, base: File | None) -> tuple[frozenset[Thing], frozenset[Thing]]:
-    """Return both for a whole file. Of guests and firewalls, only what is new since a base."""
+    """Return what a file names and claims. Guests and firewalls only count what is new."""
     names, old = names_in(file.path, file.content), b"" if base is None else base.content
     if file.guest is not None:
         is_moved = base is not None and base.path != file.path
@@ -142,7 +142,7 @@ def held_by(file: File) -> frozenset[Thing]:
 
 
 def _scope_of(firewall: File) -> bytes:
-    """A firewall uses the aliases, IP sets and groups of its own file, or else the cluster's."""
+    """Return a firewall's scope. It uses its own aliases, IP sets and groups, or the cluster's."""
     return b"" if firewall.path == b"firewall/cluster.fw" else b" in " + firewall.path
 
 

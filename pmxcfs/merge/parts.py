@@ -1,4 +1,4 @@
-"""Divides Proxmox VE's files into parts that are merged by themselves.
+"""Divides Proxmox VE's files into parts that can be merged independently.
 
 The parsers keep comments and order, and give up on whatever they don't understand.
 """
@@ -18,7 +18,7 @@ class Part:
     Attributes:
         label: identifies it among the parts of its file, also for people.
         text: its lines, with their comments.
-        meaning: the same for all ways to write it.
+        meaning: a normal form, which is the same for all ways to write it.
         defines: what exists because of it.
         names: what it refers to.
         claims: what only one side may make use of, or change.
@@ -57,7 +57,7 @@ class Format:
 
 
 def adds_nothing(part: Part | None, other: Part | None) -> bool:
-    """Whether a part says what another says. It may lack comments, which Proxmox VE drops."""
+    """Whether a part means the same as another. It may lack comments, which Proxmox VE drops."""
     if part is None or other is None:
         return part is other
     comments, others = (set(_COMMENT.findall(each.text)) for each in (part, other))

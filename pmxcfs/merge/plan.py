@@ -1,4 +1,4 @@
-"""Finds the steps that bring the cluster what a kept tree has, and lays out the uncertain ones."""
+"""Plans the steps that bring a kept tree's changes into the cluster, and finds the conflicts."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -92,7 +92,7 @@ class Conflict:
 
     @property
     def is_removal(self) -> bool:
-        """Whether it would be done if removals were asked for."""
+        """Whether this step would be taken with ``--removals``."""
         return self.reason in (Reason.REMOVAL, Reason.WITH_REMOVAL)
 
 
@@ -143,7 +143,7 @@ class _Difference:
         return next(part.label for part in (self.kept, self.current, self.base) if part)
 
     def claims_of(self, side: Part | None) -> frozenset[Thing]:
-        """Return what one side claims by making this part of the base, or by removing it."""
+        """Return what one side claims by changing the base to this part, or by removing it."""
         before, after = self.base or _NO_PART, side or _NO_PART
         return after.claims | (before.holds ^ after.holds)
 
@@ -163,7 +163,7 @@ class _FilePlan:
     current_parts: dict[bytes, Part] | None = None
 
     def result(self) -> File | None:
-        """Return the file after those steps that are taken."""
+        """Return the file as it will be after the steps that are not left to a person."""
         versions, steps = self.versions, [each for each in self.differences if each.is_step]
         if self.whole != versions.current and all(step.is_taken for step in steps):
             return self.whole
@@ -215,7 +215,7 @@ def plan_merge(
 
 
 def says_the_same(path: bytes, content: bytes, base: bytes) -> bool:
-    """Whether a file was only written again since its base, perhaps with lists in a new order."""
+    """Whether a file means the same as its base, although its lists may have a new order."""
     form = _format_of(path, content)
     new, old = (form.parse(path, each) if form else None for each in (content, base))
     if new is None or old is None:
@@ -354,7 +354,7 @@ def _parents(path: bytes) -> Iterator[bytes]:
 
 
 def _decide(differences: Sequence[_Difference], removals: Removals) -> None:
-    """Give a reason to each step that cannot be taken because of others, or is not asked for."""
+    """Hold back each step that conflicts with others, or was not asked for, and note why."""
     steps = [each for each in differences if each.is_step]
     renewed = {
         pair_of(each.versions.path)
@@ -385,7 +385,7 @@ def _decide(differences: Sequence[_Difference], removals: Removals) -> None:
 
 
 def _spread(differences: Sequence[_Difference], naming: Reason, removing: Reason) -> None:
-    """Hold back steps that name what is in dispute, or remove what stays named, until none does."""
+    """Hold back steps that name a disputed thing or remove a named one, until none is left."""
     while True:
         disputed: dict[Thing, Thing | None] = {}
         in_use: set[Thing] = set()
@@ -411,14 +411,14 @@ def _spread(differences: Sequence[_Difference], naming: Reason, removing: Reason
 
 
 def _is_disputed(each: _Difference) -> bool:
-    """Whether what a part defines stays something else in the cluster than in the kept tree."""
+    """Whether the thing that a part defines will differ between cluster and kept tree."""
     if any(file and file.guest for file in (each.versions.kept, each.versions.current)):
         return each.is_step or _is_replaced(each)
     return None in (each.base, each.kept, each.current) if each.is_step else each.current is None
 
 
 def _is_replaced(each: _Difference) -> bool:
-    """Whether a part defines the same thing on only one side."""
+    """Whether only one side has this part, or the sides have different guests under its number."""
     kept, current = each.versions.kept, each.versions.current
     if current is not None and current.guest is not None:
         return not is_same_guest(kept, current)

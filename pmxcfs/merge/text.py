@@ -13,7 +13,7 @@ LINES_MAX: Final = 20_000
 _KEY: Final = re.compile(rb"\s*([\w-]+(?=:)|[\w -]+?(?= *=)|\[.*\])")
 
 _Line = tuple[bytes, bytes]
-"""The ``[heading]`` that a line stands under, and the line. Elsewhere it means something else."""
+"""A line with the ``[heading]`` above it, because its meaning depends on that heading."""
 
 
 def merged_text(base: bytes, kept: bytes, current: bytes) -> bytes | None:
@@ -55,7 +55,7 @@ def changed_lines(old: bytes, new: bytes) -> list[bytes]:
 
 
 def is_text(content: bytes) -> bool:
-    """Whether lines mean anything in this content; those of keys and certificates do not."""
+    """Whether this content can be merged line by line. Keys and certificates cannot."""
     if b"\0" in content or b"-----BEGIN " in content:
         return False
     try:
@@ -75,5 +75,5 @@ def _lines(text: bytes) -> list[_Line]:
 
 
 def _keys(lines: Iterable[_Line]) -> Counter[_Line]:
-    """Count headings and the keys of settings: both sides may have added one, at two places."""
+    """Count headings and keys, to detect that both sides have added one in different places."""
     return Counter((heading, key[1]) for heading, line in lines if (key := _KEY.match(line[:200])))

@@ -1,7 +1,7 @@
 """Divides ``user.cfg`` into single users, memberships and rights, and writes these again.
 
-Proxmox VE gathers them in lines with lists, so its lines are not what people change. The meaning of
-a part is the kind of line that it comes from, followed by its fields.
+Proxmox VE combines several of them in one line, so a line is too coarse a unit for a merge. The
+meaning of a part is the kind of line that it comes from, followed by its fields.
 """
 
 import re

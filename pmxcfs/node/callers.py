@@ -1,4 +1,4 @@
-"""Local callers that wait for the group.
+"""Limits the local callers that wait for the group, and removes locks that they leave behind.
 
 Waiting requests of the mount need memory, and a slot among all requests. Reads must always work, so
 changes are refused before they have taken all slots.

@@ -1,8 +1,9 @@
 """Stores the changes of each batch of effects, and decides what happens if the disk refuses.
 
-What the journal cannot take waits for the database. Meanwhile it is reverted in memory, so that
-memory never has more than the disk, and nothing else is processed. If the database takes nothing
-for a minute, changes are refused until it does. Any other failure is final.
+Changes that do not fit into the journal wait until the database has stored them. Meanwhile they are
+reverted in memory, so that nobody sees them, and no other event is processed. If the database
+cannot be written for a minute, changes are refused until it works again. After any other failure
+they are refused until a restart.
 """
 
 from collections.abc import Callable
@@ -74,7 +75,7 @@ class Committer:
     def commit(self, effects: list[Effect]) -> list[Effect]:
         """Store a batch; if one of its changes has to wait, the whole batch does.
 
-        Not to be called while a batch waits.
+        Do not call this while another batch is waiting.
         """
         changes: list[Change] = []
         record = b""
@@ -98,7 +99,7 @@ class Committer:
         return effects
 
     def retry(self) -> list[Effect]:
-        """Continue after an attempt to write to the database."""
+        """Try again to store the waiting batch, after an attempt to write to the database."""
         try:
             if self.waiting is not None:
                 self._write(self.waiting.effects, self.waiting.changes)
@@ -145,7 +146,7 @@ class Committer:
         return self._failed(batch.effects if batch is not None else [], error)
 
     def _write(self, effects: list[Effect], changes: list[Change]) -> None:
-        """Keep a tree that is about to be replaced, then commit.
+        """Commit the changes. If they replace a tree that has to be kept, save that first.
 
         A record of the past is stored before the changes of its era, and after a copy that it
         describes. So a crash in between leaves no record that claims more than the tree has had.

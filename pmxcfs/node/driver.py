@@ -69,7 +69,7 @@ class Group(Protocol):
 
 
 class KernelCache(Protocol):
-    """The kernel's cache of the tree; never blocks."""
+    """The kernel's cache of the tree. None of its methods blocks."""
 
     def invalidate(self, changes: Sequence[Change], ticket: Ticket | None) -> None:
         """Invalidate what one operation has changed. It has a ticket if a local caller made it."""
@@ -85,7 +85,7 @@ class ConfPublisher(Protocol):
         """Publish this text next; with ``notify`` corosync is made to reload it."""
 
     def in_effect(self) -> Future[None]:
-        """Return a future for the end of the reload that is due."""
+        """Return a future that is done when corosync has reloaded the last text."""
 
 
 @value(frozen=True, slots=True)
@@ -265,7 +265,7 @@ class Driver:
     def end_overdue(self) -> None:
         """Answer callers that have waited for too long.
 
-        To be called about every second while there may be such callers.
+        Call this about every second while there may be such callers.
         """
         while self._awaited:
             until_s, answer = self._awaited[0]
@@ -278,7 +278,7 @@ class Driver:
     def feed(self, events: Sequence[Event]) -> None:
         """Process events, in order, with everything that follows from them.
 
-        Called from within an effect, or while the database takes nothing, it only queues them.
+        If it is called from within an effect, or while a batch waits, it only queues them.
         """
         self._inbox.extend(events)
         if self.committer.waiting is not None:
@@ -291,7 +291,7 @@ class Driver:
         self._pump()
 
     def retry(self) -> None:
-        """Continue after an attempt to write to the database."""
+        """Try again to store the waiting batch, after an attempt to write to the database."""
         self._pump(self.committer.retry)
 
     def stop_waiting(self) -> None:
@@ -319,7 +319,7 @@ class Driver:
     def reset_for_join(self, corosync_conf: bytes) -> None:
         """Replace a tree that belongs to another cluster with a newcomer's, and keep the old one.
 
-        Not to be called while in a group, nor while a batch waits for the database.
+        Do not call this while the node is in a group, or a batch waits for the database.
         """
         self._pump(
             lambda: self.committer.commit(
@@ -370,7 +370,7 @@ class Driver:
         self.end_overdue()
 
     def _perform(self, effects: Sequence[Effect]) -> None:
-        """Carry out effects after the commit; ``match`` would be slow when compiled."""
+        """Carry out effects after the commit. It avoids ``match``, which is slow if compiled."""
         wiring = self.wiring
         group, cache = wiring.group, wiring.cache
         if wiring.on_change is not None:

@@ -43,7 +43,7 @@ query in this time, since all members have to answer it."""
 
 
 DROPPED_S_MAX = 60
-"""For this long ``fsync`` fails after changes were dropped. Later callers did not write them."""
+"""How long ``fsync`` can fail after changes were dropped. Later callers did not write those."""
 
 SYNC_WAIT_S_MAX = 60
 """How long callers wait for the disk. After that the result is unknown."""
@@ -114,7 +114,7 @@ class SharedSync:
 
 @value(frozen=True, slots=True)
 class FsyncWait:
-    """The callers waiting in ``fsync``, and who the first of them waits for."""
+    """The callers that are waiting in ``fsync``, and the nodes that the first one waits for."""
 
     callers: int
     waits_for: tuple[str, ...]
@@ -206,7 +206,7 @@ class FsyncDriver:
             self._perform(self._node.advance())
 
     async def wait(self) -> None:
-        """Return once a majority of the cluster has this node's present changes on disk.
+        """Return once a majority of the nodes has all changes of this node on disk.
 
         Raises:
             OperationError: EIO if our disk has failed, or no majority has confirmed in time.
@@ -360,7 +360,7 @@ class Fsyncs:
     async def wait(self) -> None:
         """Return once all acknowledged changes survive a power failure.
 
-        In a cluster they do on a majority of its nodes, else on this one.
+        In a cluster they are then on a majority of the disks, and otherwise on this node's disk.
 
         Raises:
             OperationError: EIO, our database failed, no majority has confirmed in time, or a

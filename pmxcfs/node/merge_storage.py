@@ -1,4 +1,4 @@
-"""Stores what a later merge needs, in a thread, and tells all nodes that there is one to do.
+"""Stores what a later merge needs, in a thread, and tells all nodes when a merge is due.
 
 While a node has kept trees that nobody has merged, it publishes a value in the status group: its
 process id, then their checksums. Other nodes ignore it if another process has taken its place.
@@ -27,10 +27,10 @@ UNMERGED_KEY = b"kv/pmxcfs-unmerged"
 PUBLISHED_MAX = 100
 
 LOOK_PERIOD_S = 2.0
-"""How often a node with unmerged trees looks whether somebody has dismissed or removed them."""
+"""How often a node checks whether somebody has dismissed or removed its unmerged trees."""
 
 LAST_JOBS_S_MAX = 10.0
-"""A stop waits that long for what is not stored yet."""
+"""How long a stopping daemon waits until everything is stored."""
 
 
 @asynccontextmanager

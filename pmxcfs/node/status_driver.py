@@ -18,7 +18,7 @@ from pmxcfs.status.values import METRICS_PREFIX
 
 TELL_S = 0.005
 """How long the other nodes may wait for what clients publish: tools publish many values at once,
-and corosync carries them together at the price of one."""
+and corosync sends them together for the cost of one."""
 
 
 class StatusDriver:

@@ -52,11 +52,11 @@ class TimeListener(Protocol):
         """Whether anything is waiting."""
 
     def feed(self, events: Sequence[TimePassed], /) -> None:
-        """Process the passing of time."""
+        """Process an event that says how much time has passed."""
 
 
 class Ticker:
-    """Reports the time to its listeners every second while one is waiting, and otherwise rarely."""
+    """Reports the time to its listeners: every second while one is waiting, otherwise rarely."""
 
     def __init__(self, *listeners: TimeListener) -> None:
         self._listeners = listeners

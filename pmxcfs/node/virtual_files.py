@@ -45,8 +45,8 @@ class VirtualFile:
 
     Attributes:
         mode: its permission bits; they do not depend on quorum.
-        write: takes what was written at offset 0 and returns how many bytes it accepts, or raises
-            OperationError; None makes every write EIO.
+        write: takes the data that was written at offset 0 and returns how many bytes it accepts, or
+            raises OperationError; None makes every write EIO.
     """
 
     name: bytes

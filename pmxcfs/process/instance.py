@@ -28,7 +28,7 @@ log = get_logger("main")
 PREDECESSOR_S_MAX = 10.0
 """How long a start waits until another daemon has ended, as in the C daemon."""
 STARTS_AHEAD_S_MAX = 60
-"""If the last start is further in the future, the clock was set back."""
+"""If the last start seems to be more than this far in the future, the clock was set back."""
 
 _PAUSE_S = 0.1
 _START_TIME_BYTES_MAX = 20
@@ -216,8 +216,8 @@ def _daemon_behind(descriptor: int, path: Path) -> Daemon | None:
     """Return the daemon that has locked a file or directory; None if another account has.
 
     The holder may be invisible, because it runs in a container, or because the process that took
-    the lock has ended and left it to a child. Only if no other account can open the file, that must
-    be a daemon.
+    the lock has ended and left it to a child. Such a holder only counts as a daemon if no other
+    account can open the file.
     """
     is_file = path.name == LOCK_NAME
     directory = path.parent if is_file else path

@@ -101,7 +101,7 @@ def flush() -> None:
 
 
 class _Accepting(logging.Handler):
-    """Logs one line instead of trio's tracebacks, which come ten times a second."""
+    """Logs one line when a socket cannot accept clients, instead of trio's many tracebacks."""
 
     def emit(self, record: logging.LogRecord) -> None:
         """Log why a socket cannot accept clients: a lack of descriptors or memory."""

@@ -27,7 +27,7 @@ log = get_logger("main")
 GROUP_NAME = "www-data"
 FUSE_DEVICE = Path("/dev/fuse")
 FREE_BYTES_MIN = 40 * 1024
-"""The free space that a new database needs. An existing one is served from a full disk too."""
+"""The free space that a new database needs. An existing one can be read on a full disk too."""
 ANSWER_S_MAX = 5.0
 """How long a check waits for a mount or a name server."""
 LOOKUP_S_MAX = 30

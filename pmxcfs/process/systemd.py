@@ -19,7 +19,7 @@ WORDS_A_PERIOD = 4
 
 
 class ServiceManager:
-    """The socket of the service manager. Its ``address`` is empty if none has started us.
+    """The socket of the service manager. ``address`` is empty if we were started without one.
 
     ``watchdog_s`` is the timeout of its watchdog, or None if that is off.
     """

@@ -30,10 +30,10 @@ applied at once, but when its message has come back, at its place among all othe
   it.
 - SYNC_START: members have changed. The *coordinator*, the node with the lowest id, sends it.
 - STATE: the answer of every member: an index of its tree. All compare the same indexes, and so
-  agree on the *source*: the member with the highest version. Who has an equal tree is in sync.
+  agree on the *source*: the member with the highest version. Members with its tree are in sync.
 - UPDATE: a file or directory that somebody lacks. The source sends it.
 - UPDATE_COMPLETE: the source has sent all. The others replace their trees, and are in sync.
-- VERIFY_REQUEST, VERIFY: the coordinator has all compare a checksum of their trees, once an hour.
+- VERIFY_REQUEST, VERIFY: once an hour, the coordinator makes all members compare checksums.
 - ECHO: a *remark*, which only this daemon knows. When it comes back, the others have what its
   sender sent before.
 - LINEAGE: a remark before STATE. It says where the member's tree came from.

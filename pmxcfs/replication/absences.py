@@ -1,7 +1,7 @@
 """Records at which version of the tree each absent node has left.
 
-That says for whom a common tree has to be stored. It is also all that is known of a winner that
-does not tell its lineage, such as a C daemon.
+This decides for which nodes a common tree has to be stored. It is also all that we know about a
+winner that does not send its lineage, such as a C daemon.
 """
 
 from collections.abc import Mapping
@@ -16,10 +16,10 @@ OTHERS: Final = NodeId(0)
 
 
 class Absences:
-    """Which other nodes are in sync with this one, and how much the others have of its tree.
+    """Tracks which other nodes are in sync with this one, and which version the absent ones have.
 
-    A node that leaves may lack the last changes. It has all before the last change of another node,
-    and all before an ECHO of ours that has come back: the token has passed it since.
+    A node that leaves may lack the last changes. But it has all changes before another node's last
+    one, and all before an ECHO of ours that has come back, because the token has passed it since.
 
     Attributes:
         together: the nodes that are in sync.
@@ -62,12 +62,12 @@ class Absences:
         self.together = nodes
 
     def note_copy(self, version: int) -> None:
-        """Record that the tree is now a copy, whose changes other nodes are responsible for."""
+        """Record that our tree was replaced by a copy, so it has no changes that only we have."""
         self.confirmed = version
         self.left = {node: Fork(version, fork.possible) for node, fork in self.left.items()}
 
     def seen_with(self, nodes: AbstractSet[NodeId]) -> int:
-        """Return the last version that absent nodes had certainly, if it was not copied since."""
+        """Return the last version that absent nodes surely had, unless we copied a tree since."""
         forks = [self.left.get(node, self.left[OTHERS]) for node in nodes]
         return max((fork.certain for fork in forks if fork.certain <= fork.possible), default=0)
 

@@ -2,8 +2,8 @@
 
 corosync's quorum counts hosts, not daemons. While the daemons of all hosts are restarted, each is
 alone in a quorate ring for a moment. If they accepted changes then, all but one would lose them
-when they meet. So a daemon that has just started, or has just regained quorum, looks around first.
-A daemon that is writable never waits again while it has quorum, and no votes are counted.
+when they meet. So a daemon that has just started, or has just regained quorum, first waits for the
+others. A daemon that is writable never waits again while it has quorum, and no votes are counted.
 
 Source: docs/protocol/replication.md, "Arriving".
 """
@@ -35,7 +35,7 @@ class Arrival:
         self.waited_s = 0.0
 
     def pass_time(self, passed_s: float) -> None:
-        """Process the passing of time. The next call of ``follow`` acts on it."""
+        """Add to the time that we have waited. The next call of ``follow`` acts on it."""
         if self.awaited:
             self.waited_s += passed_s
 

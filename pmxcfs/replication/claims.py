@@ -88,7 +88,7 @@ class Claims:
         ]
 
     def begin_waiting(self, now: Moment) -> bool:
-        """Let the claims that lack an ECHO in this era wait for one; return whether any does."""
+        """Make claims without an ECHO in this era wait for one; return whether there are any."""
         is_due = False
         for claim in self.pending.values():
             if claim.moment is None or claim.era != now[0]:
@@ -115,7 +115,7 @@ class Claims:
             claim.is_lost |= claim.moment is not None
 
     def fail(self, *, is_cut_off: bool) -> list[Effect]:
-        """Fail the claims that no ECHO will decide; all of them if this node is cut off."""
+        """Fail the claims whose ECHO will never come, or all claims if this node is cut off."""
         effects: list[Effect] = []
         for ticket, claim in list(self.pending.items()):
             if is_cut_off or claim.is_lost:
@@ -125,7 +125,7 @@ class Claims:
 
 
 def _failure(ticket: Ticket, claim: _Claim) -> list[Effect]:
-    """Return an answer that the outcome is unknown, and make the kernel drop what it assumed."""
+    """Answer that the outcome is unknown, and make the kernel drop what it has cached."""
     log.warning(
         "refused a lock or a guest's number: the other nodes may not have received the claim",
         path=claim.path.decode(errors="replace"),

@@ -33,10 +33,10 @@ from pmxcfs.replication.wire import Epoch, MessageType, StateHeader, encode_norm
 DIGEST_BYTES: Final = 16
 
 POINTS_MAX = 32_768
-"""How many of the last digests are kept: some seconds of the fastest traffic."""
+"""How many recent digests are kept. That covers some seconds of the fastest traffic."""
 
 _PENDING_MAX: Final = 1024
-"""After how many messages their digests are computed, even if nobody asks."""
+"""The digests are computed after this many messages, even if nobody has asked for them."""
 
 _MESSAGE: Final = Struct("<IIQ")
 """The sender's node id and process id, and the number that it gave the message."""
@@ -51,7 +51,7 @@ class Point:
 
 
 class MessageChain:
-    """The messages applied since the group last agreed; unknown until it has.
+    """The messages that were applied since the last synchronisation of the group.
 
     Attributes:
         era: the number of the current era. Positions of different eras cannot be compared.
@@ -134,7 +134,7 @@ class MessageChain:
 
 
 class Mode(IntEnum):
-    """The state of the synchronisation with the group. From LEAVE on these are errors."""
+    """The state of the synchronisation with the group. LEAVE and all later ones are errors."""
 
     START = 0
     """Connecting: corosync has not reported the members yet."""
@@ -143,23 +143,23 @@ class Mode(IntEnum):
     """The membership changed: we wait for SYNC_START and everybody's state."""
 
     SYNCED = 2
-    """Normal work."""
+    """We are in sync, and apply messages as they come."""
 
     UPDATE = 3
     """We are out of date and wait for the source's updates."""
 
     LEAVE = 253
-    """Leave the group, then come back."""
+    """We leave the group, and then rejoin it."""
 
     VERSION_ERROR = 254
-    """Somebody speaks a newer protocol: leave for good."""
+    """Another member speaks a newer protocol, so we leave for good."""
 
     ERROR = 255
-    """Our own database failed: leave for good."""
+    """Our own database has failed, so we leave for good."""
 
     @property
     def is_error(self) -> bool:
-        """Whether messages are ignored."""
+        """Whether this is an error mode, in which messages are ignored."""
         return self >= Mode.LEAVE
 
     @property
@@ -295,7 +295,7 @@ class Core:
         self.epoch = Epoch(self._epoch_count, now_s & 0xFFFFFFFF, me)
 
     def abandon(self, mode: Mode, reason: str, errno: int = EBUSY) -> None:
-        """Enter an error mode, unless in a worse one: answer all callers, and leave the group."""
+        """Answer all callers, leave the group, and enter an error mode unless ours is worse."""
         if mode <= self.mode:
             return
         self.log.warning("leaving the group", mode=mode.name, reason=reason)

@@ -58,7 +58,7 @@ GroupEvent = Connected | Disconnected | ConfigurationChange | Delivered | SendFa
 
 
 Ticket = NewType("Ticket", int)
-"""Names one local caller who waits for a result."""
+"""A number that identifies a local caller who waits for a result."""
 
 
 class Effect:
@@ -79,9 +79,9 @@ class Multicast(Effect):
 
 @value(frozen=True, slots=True)
 class MulticastAll(Effect):
-    """Send messages in order; each is created when it is sent, since all would be too large.
+    """Send messages in order. Each is created when it is sent, to save memory.
 
-    Nobody is told which of them could not be sent: what is sent after them fails as well.
+    Their failures are not reported, because the next ordinary message then fails as well.
     """
 
     messages: Iterator[bytes]
@@ -110,7 +110,7 @@ class LeaveGroup(Effect):
 class Send(Effect):
     """An application's request to send a message without waiting for its result.
 
-    It never leaves the machine: a numbered Multicast takes its place.
+    The driver never sees it, because ``Machine`` replaces it by a numbered Multicast.
     """
 
     subtype: Final[int]
@@ -189,9 +189,9 @@ class Loss:
         winners: the nodes that have the other tree.
         winner_version: the version of that tree.
         fork: where both trees have parted; None if that is unknown.
-        undos: what takes back the last changes of the losing tree.
+        undos: the records that revert the last changes of the kept tree.
         eras: the names of the eras that have led to it.
-        paths: what it has written since the fork, and the winners have otherwise.
+        paths: the paths that it has written since the fork, and that differ in the winning tree.
         branch: the name of the era of its first change after the fork; empty if that is unknown.
     """
 
@@ -223,7 +223,7 @@ class StoreCommonTree(Effect):
     Attributes:
         nodes: the absent nodes; 0 stands for all that this node has not been in sync with.
         entries: the tree.
-        undos: what takes back its last changes, which these nodes may not have received.
+        undos: the records that revert its last changes, which these nodes may not have received.
         era: the name of the era that begins with this tree.
     """
 
@@ -235,7 +235,7 @@ class StoreCommonTree(Effect):
 
 @value(frozen=True, slots=True)
 class DropCommonTrees(Effect):
-    """Delete what was stored for these nodes, which have a later tree; ``are_all`` if all have."""
+    """Delete the common trees of these nodes, or of all with ``are_all``: they have later ones."""
 
     nodes: frozenset[NodeId]
     are_all: bool
@@ -275,9 +275,9 @@ class Comparison:
 class Application:
     """The state that a group replicates, as the protocol machine sees it.
 
-    Where a ProtocolError is named, it makes us leave the group and come back by a full
-    synchronisation. A StorageError from any of the methods makes us leave it for good.
-    Effects may contain Send, which the machine turns into a numbered Multicast.
+    If a method raises ProtocolError, we leave the group and rejoin it with a full synchronisation.
+    A StorageError from any of the methods makes us leave it for good. Effects may contain Send,
+    which the machine turns into a numbered Multicast.
 
     The defaults suit a group without a source: it has no updates, checksums or remarks.
 

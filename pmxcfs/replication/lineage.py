@@ -94,7 +94,7 @@ class Lineage:
         return name
 
     def note(self, changes: Sequence[Change], version: int) -> None:
-        """Record the changes of one operation, which have led to a version."""
+        """Record the changes of one operation, and the version that they have led to."""
         total = self.fingerprint
         for change in changes:
             total += _share_of(change.after) - _share_of(change.before)
@@ -117,7 +117,7 @@ class Lineage:
         return [*self.eras, Era(self.current, self._began_at, self.version, saw_end, fingerprints)]
 
     def take(self, eras: Iterable[Era]) -> None:
-        """Add another node's knowledge of the eras that have led to this tree."""
+        """Adopt the eras that another node knows, and that have led to this tree."""
         by_name = {era.name: era for era in self.eras}
         for era in eras:
             if era.name not in by_name or _detail_of(era) > _detail_of(by_name[era.name]):
@@ -135,8 +135,8 @@ def until(eras: Iterable[Era], version: int) -> list[Era]:
 def fork_of(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> tuple[Fork, bool]:
     """Return where our tree, which is at a version, and another one have parted.
 
-    The second result says whether the eras tell all. If not, one of the trees has a gap right
-    after the last version that is certain, and may have been the same for longer.
+    The second result says whether the eras cover both trees. If not, one of the trees has a gap
+    right after the last version that is certain, and may have been the same for longer.
     """
     certain, possible = 0, version
     by_name = {era.name: era for era in theirs}

@@ -56,8 +56,8 @@ class Wait:
 
 
 VERSIONS_AHEAD_MAX: Final = 8
-"""Up to so many versions ahead, a message is of a newer protocol, and we leave for good. A higher
-version is noise, since there has been one new version in many years."""
+"""A message up to this many versions ahead is from a newer protocol, and we leave for good. A
+higher version is noise, since there has been one new version in many years."""
 
 
 class Machine:
@@ -197,7 +197,7 @@ class Machine:
         return self._take_effects()
 
     def _connect(self, me: Member) -> None:
-        """Start anew, before joining the group as ``me``. VERSION_ERROR and ERROR stay."""
+        """Reset the state before joining as ``me``. The modes VERSION_ERROR and ERROR remain."""
         self._reset(me)
         self.core.steps += 1
         if self.mode.is_final:

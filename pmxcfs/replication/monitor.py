@@ -5,13 +5,14 @@ before the news of quorum would be refused, which costs a synchronisation of the
 events are delayed, in their order, until quorum is reported or a time limit has passed. Nothing is
 applied without quorum.
 
-After members have left, and until one joins, missing quorum is not late but lost. Messages are then
-refused at once, since the network could be repaired before the time limit has passed.
+After members have left, and until one joins, missing quorum counts as lost rather than late.
+Messages are then refused at once, since the network could be repaired before the time limit has
+passed.
 
-Some members do not exist. If a node's corosync joins the ring and dies at once, its processes can
-stay in the group forever (corosync pull request 828). They never send their state, so no
-synchronisation would finish. These stale members are recognised by their node, which is missing in
-the ring that the quorum service reports.
+A group can list members that no longer exist. If a node's corosync joins the ring and dies at once,
+its processes can stay in the group forever (corosync pull request 828). They never send their
+state, so no synchronisation would finish. These stale members are recognised by their node, which
+is missing in the ring that the quorum service reports.
 """
 
 from collections import deque
@@ -39,7 +40,7 @@ or seconds with a large tree on a busy node. While a caller waits to create or r
 nobody can list that directory."""
 
 OWN_MESSAGE_S_MAX = 30.0
-"""How long a message of ours may be under way, unless a ring needs longer to form anew."""
+"""How long a message of ours may be under way, unless a new ring needs longer to form."""
 
 RING_SLACK_S = 15.0
 """How long a new ring may take until it delivers messages."""
@@ -50,7 +51,7 @@ REPEAT_S_MIN, REPEAT_S_MAX = 60.0, 3600.0
 
 @value(frozen=True, slots=True)
 class CurrentWait:
-    """A wait, as it is shown to people: its reason, its duration, and who causes it."""
+    """A wait as it is shown to people: its reason, its duration, and who causes it."""
 
     kind: WaitKind
     waits_for: tuple[str, ...]
@@ -148,7 +149,7 @@ class StaleMembers:
         return any(member.node_id not in self.ring for member in self.silent_s)
 
     def hear(self, member: Member) -> bool:
-        """Note a message of a member; return whether that was considered stale."""
+        """Note a message from a member; return whether that member was considered stale."""
         if member not in self.silent_s:
             return False  # all stale ones are among them
         del self.silent_s[member]
@@ -330,7 +331,7 @@ class Monitor:
     def is_stuck(self) -> bool:
         """Whether the group has made no progress for too long, so that changes are refused.
 
-        It stays so until we are in sync again, whatever moves in between.
+        It stays true until we are in sync again, even if there is some progress before that.
         """
         return self._stalls.is_stuck and self._machine.mode is not Mode.SYNCED
 
@@ -352,7 +353,7 @@ class Monitor:
 
     @property
     def culprits(self) -> list[str]:
-        """The names of those who cause the current wait."""
+        """The names of the members that cause the current wait."""
         wait = self._machine.waits_for
         return [] if wait is None else self._stalls.culprits(wait)
 
@@ -419,7 +420,7 @@ class Monitor:
             self._effects += machine.leave("a member of the group does not exist")
 
     def _rejoin_once(self, wait: Wait) -> None:
-        """Leave and join again, once: corosync reports that even to members that do not know of us.
+        """Leave and rejoin once, since corosync reports that even to members that missed us.
 
         Source: docs/protocol/replication.md, "What corosync does not report".
         """

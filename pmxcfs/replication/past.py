@@ -1,8 +1,8 @@
-"""What a node knows of the past of its tree, and what follows from that when the tree loses.
+"""Tracks the past of this node's tree, and decides whether it is kept when another replaces it.
 
-One piece of knowledge serves two purposes: the version at which our tree and the winner have
-parted. If that is our last version, this node has merely missed changes. Otherwise its tree is
-kept, and the tree at that version is the base for a merge.
+Both keeping and merging depend on the version at which our tree and the winner have parted. If that
+is our last version, this node has merely missed changes. Otherwise its tree is kept, and the tree
+at that version is the base for a merge.
 
 The version comes from the lineages of both trees (``lineage.py``). If the winners don't tell
 theirs, or there is a gap, it comes from the version at which they left (``absences.py``). All this
@@ -49,7 +49,7 @@ log = get_logger("dcdb")
 
 STEPS_MAX: Final = 512
 STEPS_BYTES_MAX: Final = 2 * 1024 * 1024
-"""How many of the last changes can be taken back to get a base, and how much they may replace."""
+"""How many recent changes can be reverted to get a base, and how many bytes they may replace."""
 
 LOST_PATHS_LOGGED_MAX: Final = 20
 
@@ -88,7 +88,7 @@ class Past:
 
     @property
     def _knows_all(self) -> bool:
-        """Whether every node has been in sync with this one. OTHERS stands in for this node."""
+        """Whether every node has been in sync with this one. OTHERS is counted in place of us."""
         return len(self.absences.together | self.absences.left.keys()) >= self.cluster_size > 0
 
     def has_met(self, node_id: NodeId) -> bool:
@@ -107,7 +107,7 @@ class Past:
         return StorePast(json.dumps(facts).encode() + b"\n" + encode_lineage(self.lineage))
 
     def begin_era(self, agreement: bytes, tree: Tree, changes: Sequence[Change]) -> list[Effect]:
-        """Begin an era with changes that the tree has already; they are to be noted after this.
+        """Begin an era whose first changes are in the tree already. Note those afterwards.
 
         Nodes that have left since the last change do not get these. So the tree is stored as they
         have it.
@@ -125,7 +125,7 @@ class Past:
         return effects
 
     def note_change(self, changes: Sequence[Change], version: int) -> None:
-        """Record the changes of one operation, which have led to a version."""
+        """Record the changes of one operation, and the version that they have led to."""
         self.lineage.note(changes, version)
         steps = self._steps
         steps.append((version, changes))
@@ -134,7 +134,7 @@ class Past:
             self._steps_bytes -= _replaced_bytes(steps.popleft()[1])
 
     def note_shown(self, node_id: NodeId) -> Sequence[Effect]:
-        """Note that a node in sync has shown that it has our tree: it needs no common tree."""
+        """Note that a node has confirmed that it has our tree, so it needs no common tree."""
         if node_id in self._shown or node_id not in self.absences.together:
             return ()
         self._shown.add(node_id)
@@ -147,8 +147,8 @@ class Past:
         """End the era, because the members have changed, or this node is out of the group.
 
         Args:
-            others: the other nodes in the group now. None if this process stops: corosync goes on
-                then, and brings the others what it has delivered to us.
+            others: the other nodes in the group now. None if this process stops: corosync then
+                keeps running, and delivers to the others all that it has delivered to us.
             saw_end: whether this node has applied all that was delivered until now.
         """
         if self.lineage.current is None and not self.absences.together:
@@ -166,7 +166,7 @@ class Past:
     def note_agreement(
         self, others: AbstractSet[NodeId], equal: AbstractSet[NodeId]
     ) -> list[Effect]:
-        """Note that these other nodes have our tree or are about to; ``equal`` ones had it."""
+        """Note that these nodes have our tree or are getting it. ``equal`` ones already had it."""
         self.lineage.take(self._heard_of(self.lineage))
         self._heard.clear()
         self.absences.note_agreement(others)
@@ -176,7 +176,7 @@ class Past:
     def note_copy(
         self, ours: Tree, theirs: Tree, winners: frozenset[NodeId], me: NodeId, now_s: int
     ) -> list[Effect]:
-        """Note that the winners' tree replaces ours; return what keeps ours if anything is lost."""
+        """Note that our tree is replaced. If changes are lost, return the effects that keep it."""
         lineage = Lineage(theirs)
         lineage.take(self._heard_of(lineage))
         version = ours.root.version
@@ -218,7 +218,7 @@ class Past:
     def _estimate(
         self, ours: Tree, theirs: Tree, told: Fork, winners: frozenset[NodeId], me: NodeId
     ) -> tuple[Fork | None, Fork]:
-        """Complete what the lineages have told by the trees, and by when the winners have left.
+        """Estimate the fork from the lineages, the trees, and the versions at which nodes left.
 
         Returns:
             Where the trees have probably parted, None if nothing says so; and the versions between
@@ -246,7 +246,7 @@ class Past:
         return base, likely
 
     def _heard_of(self, lineage: Lineage) -> Iterable[Era]:
-        """Return the eras that other members have told of the tree with this lineage."""
+        """Return the eras that other members have sent for the tree with this lineage."""
         eras: list[Era] = []
         for data in self._heard.values():
             try:
@@ -259,7 +259,7 @@ class Past:
 
 
 def _restore(record: bytes, lineage: Lineage) -> tuple[Mapping[NodeId, Fork], bool] | None:
-    """Give a lineage its eras; return the absences, and whether all nodes were met.
+    """Restore a lineage from a record; return the absences, and whether all nodes were met.
 
     The result is None if the record is not of this tree.
     The tree may be behind the record after a power failure, and ahead of it within an open era.
@@ -295,12 +295,12 @@ def _restore(record: bytes, lineage: Lineage) -> tuple[Mapping[NodeId, Fork], bo
 
 
 def _is_worth_keeping(path: bytes) -> bool:
-    """Whether a merge would bring a path back or name it; it would not for a lock or a draft."""
+    """Whether a merge would restore or report a path. It ignores locks and drafts."""
     return is_merged(path) or path == COROSYNC_CONF
 
 
 def _last_made_in_a_cluster(tree: Tree) -> int:
-    """Return the version before the changes that a cluster's tree has got from ``pmxcfs -l``."""
+    """Return the last version of a cluster's tree before ``pmxcfs -l`` changed it."""
     if tree.root.writer:
         return tree.root.version
     return max((each.version for each in tree.entries() if each.writer), default=tree.root.version)

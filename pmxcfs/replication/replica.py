@@ -134,7 +134,7 @@ class Replica:
 
     @property
     def disk(self) -> DiskState:
-        """What the database does with changes."""
+        """Whether the database stores changes, refuses them for now, or has failed."""
         return self.application.disk
 
     @property
@@ -204,7 +204,7 @@ class Replica:
 
     @property
     def past_record(self) -> bytes:
-        """The record of the past that a ``StorePast`` would have now."""
+        """The record of the tree's past, as ``StorePast`` would store it now."""
         past = self.application.past
         return b"" if past is None else past.record().record
 
@@ -256,7 +256,7 @@ class Replica:
         return self._finish(effects, now_s)
 
     def revert_past(self, record: bytes) -> None:
-        """Go back to the last stored record of the past, as the later changes stay reverted."""
+        """Return to the last stored record of the past, since later changes were reverted."""
         if self.application.past is not None:
             self.application.restore_past(record)
 
@@ -312,7 +312,7 @@ class Replica:
         return self.application.publication(notify=True)
 
     def _react(self, event: HandledEvent, now_s: int) -> list[Effect]:
-        """Process an event, perhaps some time after it came."""
+        """Process an event, which the monitor may have delayed."""
         if isinstance(event, QuorumChanged):
             self.application.is_quorate = event.quorate
             return []
@@ -331,7 +331,7 @@ class Replica:
         return [*before, *self._machine.step(event, now_s)]
 
     def _end_era(self, event: ConfigurationChange | Disconnected) -> list[Effect]:
-        """Note who is still with us, before anything that was held back is applied."""
+        """End the era, and note the remaining members, before any held message is applied."""
         past, me = self.application.past, self._core.me
         if past is None:
             return []
@@ -424,7 +424,7 @@ class Replica:
         return True
 
     def _release(self, ticket: Ticket, operation: SetMtime, now_s: int) -> list[Effect]:
-        """Set an mtime of 0, which requests the release of a lock."""
+        """Handle an mtime of 0, by which a program asks for the release of an expired lock."""
         lock = self.memdb.tree.find(operation.path) if is_lock_path(operation.path) else None
         if lock is None or not lock.is_directory:
             return self._send(operation, now_s, ticket)

@@ -113,7 +113,7 @@ class StatusApplication(Application):
 StatusEvent = GroupEvent | WatchEvent
 
 UNSENT_ENTRIES_MAX = 256
-"""How many unsent log entries are kept. Each synchronisation carries the older ones too."""
+"""How many unsent log entries are queued. Older ones travel with the next synchronisation."""
 
 START_TAG = b"cluster"
 START_IDENT = b"root"

@@ -39,7 +39,7 @@ class HeldMessage:
 
 
 def _difference(one: int, other: int) -> int:
-    """Return the difference in 32 bits, by whose sign the C daemon compares."""
+    """Return the difference as a signed 32-bit number, which is how the C daemon compares."""
     difference = (one - other) & 0xFFFFFFFF
     return difference - 2**32 if difference & 0x80000000 else difference
 

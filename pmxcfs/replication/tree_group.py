@@ -54,13 +54,13 @@ TREE_PROTOCOL_VERSION = 1
 
 
 class DiskState(Enum):
-    """What this node's database does with changes."""
+    """Whether this node's database stores changes."""
 
     WRITABLE = auto()
     REFUSING = auto()
-    """It was locked or full for too long. A test transaction finds out when it works again."""
+    """The database was locked or full for too long. A test write shows when it works again."""
     FAILED = auto()
-    """It will take nothing until a restart."""
+    """The database has failed, and stores nothing until a restart."""
 
 
 class TreeApplication(Application):
@@ -328,7 +328,7 @@ class TreeApplication(Application):
         return self.past.note_agreement(others, self._winners & others)
 
     def on_synced(self, now_s: int) -> Sequence[Effect]:
-        """Write files again that still lack content since an earlier synchronisation."""
+        """Rewrite the files that still lack content after an earlier synchronisation."""
         writes = self.reverted.unfinished(self.memdb.tree) if self.is_quorate else []
         return [Send(*encode_operation(write)) for write in writes]
 

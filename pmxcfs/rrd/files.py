@@ -162,7 +162,7 @@ _FORMS = (
     _Form("pve-storage-9.0/", STORAGE, 0, 2),
     _Form("pve-storage-", STORAGE, 0, 2, may_have_more=True),
 )
-"""The first whose prefix fits."""
+"""The known layouts. The first one whose prefix matches a key is used."""
 
 
 @value(frozen=True, slots=True)

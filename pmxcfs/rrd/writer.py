@@ -2,7 +2,8 @@
 
 rrdcached caches values for up to an hour. It loses all cached values of a file that has a newer one
 when they are written. So files are only written directly if rrdcached has ended, and not just for a
-restart, or was told to flush the file. Its client here has timeouts, which that of librrd lacks.
+restart, or was told to flush the file. This module has its own client, because that of librrd has
+no timeouts.
 
 Source: rrdcached(1), "PROTOCOL".
 """
@@ -182,13 +183,13 @@ log = get_logger("status")
 
 
 QUEUE_MAX = 4096
-"""How many values may wait; a large cluster publishes that many in some ten seconds."""
+"""How many values may be queued. A large cluster publishes that many in some tens of seconds."""
 
 RETRY_S = 5.0
-"""How long a silent rrdcached is left alone before it is tried with the next value."""
+"""How long to wait after rrdcached did not answer, before it gets the next value."""
 
 RESTART_S_MAX = 60.0
-"""How long values wait for an rrdcached that has gone: it may come back with a journal."""
+"""How long values wait for a stopped rrdcached, which may come back and replay its journal."""
 
 RESTART_POLL_S = 0.25
 

@@ -100,7 +100,7 @@ class ClusterLog:
         return entry
 
     def note_time(self, now_s: int) -> None:
-        """Note the current time before a merge, as the last entry may be old."""
+        """Note the current time before a merge, because our last entry may be old."""
         self._now_s = now_s
 
     def receive(self, payload: bytes, now_s: int) -> None:

@@ -201,8 +201,8 @@ class ClusterStatus:
 class ClusterMembers:
     """The configured nodes, and which of them are online, with a counter of changes.
 
-    Nodes stay as they were when the connection to the group is lost; the next configuration
-    change corrects them. Addresses are kept by name, even of nodes that are gone.
+    If the connection to the group is lost, nodes still count as online until the next configuration
+    change. Addresses are kept by name, even of nodes that are gone.
 
     Source: docs/protocol/status.md, "Status texts".
     """

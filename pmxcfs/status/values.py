@@ -20,18 +20,18 @@ TABLE_BYTES_MAX = 8 * 1024 * 1024
 METRICS_PREFIX = b"rrd/"
 
 METRICS_BYTES_MAX = 4095
-"""With the NUL."""
+"""The largest size of a value with metrics, including its NUL."""
 
 SAMPLES_MAX = 65_536
 """How many nodes, guests and storages may have metrics. The C daemon has no limit."""
 
 KEPT_S = 300
 FRESH_S = 2
-"""How long the same dump is returned."""
+"""How long the text of all metrics is cached."""
 
 KEY_FIELD_BYTES = 256
 IP_BYTES_MAX = 255
-"""With the NUL."""
+"""The largest size of a published address, including its NUL."""
 
 
 class TooMuchError(ProtocolError):
@@ -47,7 +47,7 @@ class Value:
 
 
 class Table:
-    """The ``values`` of one node by key. Errors call the node ``owner``."""
+    """The ``values`` of one node by key. ``owner`` is the name of the node in error messages."""
 
     def __init__(self, owner: str) -> None:
         self.values: dict[bytes, Value] = {}

@@ -1,1 +1,1 @@
-"""``config.db`` and the files beside it."""
+"""Stores the tree in ``config.db``, and manages the journal and the other files beside it."""

@@ -33,7 +33,7 @@ from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 
 ROW_BYTES = 512
-"""What a row takes besides its content, generously."""
+"""A generous estimate of the bytes that a row needs apart from its content."""
 
 BUSY_TIMEOUT_MS = 1000
 """How long one transaction waits for other processes, in a thread."""
@@ -42,8 +42,8 @@ PAGE_BYTES = 1024
 """The page size of new databases; existing ones keep theirs. See docs/design.md."""
 
 CACHE_KIB = 4096
-"""Twice SQLite's default, with which the tree of a cluster of many small files takes a third more
-CPU time: unfinished pages are written to the log, and later once more."""
+"""The size of the page cache, twice SQLite's default. With the default, many small files take a
+third more CPU time: unfinished pages are written to the log, and later once more."""
 
 _SIGNS_OF_DAMAGE = (apsw.CorruptError, apsw.NotADBError, apsw.TooBigError)
 _SIGNS_OF_ANOTHER_FILE = (*_SIGNS_OF_DAMAGE, apsw.SQLError, DamagedDatabaseError)
@@ -242,13 +242,13 @@ class Database:
             raise TemporaryStorageError(f"cannot read {self._path}: {error}") from error
 
     def give_up_file(self) -> None:
-        """Leave the file as it is, because it was replaced."""
+        """Make ``close`` leave the file as it is, because somebody has replaced it."""
         self._left_as = None
         if self._is_writable:
             self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
 
     def close(self) -> None:
-        """Close the database; unless another process is reading it, only one file remains."""
+        """Close the database. SQLite removes its logs unless another process is reading it."""
         if self._is_writable and self._left_as is not None:
             try:
                 self._reach(self._log_bytes())

@@ -2,8 +2,8 @@
 
 It preserves them if this process dies and, once it was synced, in a power failure. Each record is
 the message that made a change. The file has two halves: one is filled while a thread writes the
-changes of the other to the database. Each half has a number, and the database says in its
-``user_version`` which one follows what it has.
+changes of the other to the database. Each half has a number, and the database's ``user_version``,
+its *mark*, is the number of the first half that it lacks.
 
 Source: docs/protocol/filesystem.md, "Journal".
 """
@@ -31,7 +31,7 @@ SUFFIX = "-redo"
 HALF_BYTES: Final = 8 * 1024 * 1024
 
 RESERVED_BYTES: Final = 512 * 1024
-"""What each half has on the disk from the beginning, so that small changes need no free space."""
+"""The disk space that is reserved for each half, so that small changes work on a full disk."""
 
 MAGIC: Final = b"pmxjrnl1"
 _NUMBER_MAX: Final = 2**31 - 1
@@ -72,7 +72,7 @@ def halves_in(content: bytes) -> list[Half]:
 
 
 def is_ours(halves: Sequence[Half], mark: int) -> bool:
-    """Whether a database with this mark is the one that the journal was written for."""
+    """Whether the journal was written for a database with this mark."""
     if not halves:
         return True
     if not mark:  # it was closed: a journal without changes may still be there
@@ -86,7 +86,7 @@ def unstored_messages(halves: Sequence[Half]) -> list[AppliedMessage]:
 
 
 def _oldest_mark(halves: Sequence[Half]) -> int:
-    """Return the lowest mark that the database can have; an older one is that of a copy."""
+    """Return the lowest mark that the database can have. A lower one belongs to an old copy."""
     last = halves[-1]
     if last.is_first:
         return last.number
@@ -124,8 +124,8 @@ def records_in(
 ) -> Iterator[tuple[AppliedMessage, int]]:
     """Yield messages with their checksums, up to the first record that is not valid.
 
-    Each checksum continues from the one before, and the first from ``chain``. Without that, none
-    does, as in earlier releases.
+    Each checksum continues from the one before, and the first from ``chain``. Without ``chain``,
+    each checksum stands alone, as in earlier releases.
     """
     at = 0
     while at + _RECORD_HEADER_BYTES <= len(content):
@@ -201,7 +201,7 @@ class Journal:
 
     @property
     def is_filling(self) -> bool:
-        """Whether the database should take the changes soon."""
+        """Whether the journal is so full that its changes should go to the database soon."""
         return self._end - self._start > HALF_BYTES // 2
 
     def turn(self) -> int:
@@ -217,7 +217,7 @@ class Journal:
         return self._number
 
     def release(self) -> None:
-        """Note that the database has everything up to the last ``turn``, also on the disk."""
+        """Note that the database has all changes up to the last ``turn``, and has synced them."""
         if self._descriptor < 0:
             return
         if self.is_open:
@@ -261,7 +261,7 @@ class Journal:
             return False
 
     def sync(self) -> None:
-        """Make everything in it survive a power failure, or raise StorageError."""
+        """Sync the journal, so that it survives a power failure, or raise StorageError."""
         if self._descriptor < 0:
             return
         try:

@@ -69,7 +69,7 @@ def has_foreign_log(database: Path) -> bool:
 
 
 def _log_of(database: Path) -> bytes:
-    """Return the write-ahead log; nothing if it has only the mark, which is on the first page."""
+    """Return the write-ahead log, or nothing if it only changes the mark on the first page."""
     log = read_log(database, "-wal")
     return b"" if {_number_at(0, frame) for frame in _frames_in(log)} == {1} else log
 
@@ -137,7 +137,7 @@ def paths_of(messages: Iterable[AppliedMessage]) -> list[bytes]:
 
 
 def _facts_of(left_out: Sequence[AppliedMessage]) -> dict[str, object]:
-    """Return what the log says about changes that were not applied."""
+    """Return the details to log about changes that were not applied."""
     paths = [path.decode(errors="backslashreplace") for path in paths_of(left_out)]
     return {"changes_left_out": len(left_out), "paths": some_of(paths, PATHS_LOGGED_MAX)}
 
@@ -176,7 +176,7 @@ def apply_journal(content: bytes, memdb: Memdb, mark: int, now_s: int) -> Replay
 
 
 def replay(memdb: Memdb, database: Path, mark: int, now_s: int) -> list[Change]:
-    """Apply what a crashed daemon could not write to the database; return what that lacks."""
+    """Apply the changes that a crashed daemon left in its journal, and return them."""
     content, version = read_log(database), memdb.tree.root.version
     replayed = apply_journal(content, memdb, mark, now_s)
     if replayed.left_out:

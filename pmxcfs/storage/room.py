@@ -15,7 +15,7 @@ from pathlib import Path
 from pmxcfs.errors import FullDiskError
 
 FREE_BYTES_MIN = 4 * 1024 * 1024
-"""Free space below which a disk counts as full: the largest file twice, with overhead."""
+"""A disk with less free space counts as full. It is twice the largest file, plus overhead."""
 
 _BTRFS = 0x9123683E
 _PAGE_BYTES = 4096

@@ -1,8 +1,8 @@
 """Stores changes: first in the journal, and some time later in the database.
 
 A change is a record in the journal. Some seconds later a thread writes it to the database, together
-with others. Only what the journal cannot take waits for the database, such as the tree that a
-synchronisation brings.
+with others. Only changes that do not fit into the journal wait for the database, such as a whole
+tree from a synchronisation.
 """
 
 from collections.abc import Callable, Sequence
@@ -31,7 +31,7 @@ syncs the disk several times, so it should have many changes.
 """
 
 BEHIND_S_MAX = 60.0
-"""The longest time that the database lacks a change if changes never pause."""
+"""The longest delay until a change reaches the database, even if changes never pause."""
 
 RETRY_S = 1.0
 
@@ -120,7 +120,7 @@ class Writer:
         self._kept_trees.past.store(record)
 
     def sync(self) -> None:
-        """Let all that was stored survive a power failure; may run in a thread."""
+        """Sync all stored changes, so that they survive a power failure. May run in a thread."""
         self._kept_trees.past.sync()
         self.journal.sync()
 
@@ -180,7 +180,7 @@ class Writer:
                 return
 
     def give_up_file(self) -> None:
-        """Write nothing more, because the database was removed or replaced, and its tree kept."""
+        """Stop writing, because the database was removed or replaced. Its tree has been kept."""
         self._has_given_up = True
         self._database.give_up_file()
 
@@ -271,7 +271,7 @@ class Writer:
         raise TemporaryStorageError("refused changes have to be removed from the database")
 
     def _end(self) -> None:
-        """Let the journal drop what the database has."""
+        """Finish a transaction: let the journal drop the changes that the database now has."""
         self._transaction = None
         if self._failures > FAILURES_UNSAID_MAX:
             log.warning("the database can be written again, and has all changes")

@@ -2,8 +2,8 @@
 
 The tree with the highest version wins a synchronisation. A node that only missed changes loses
 nothing, but one that made its own changes does. ``replication/past.py`` finds the version at which
-the two trees have parted. This module has what the trees themselves say about that, and what
-follows from it.
+the two trees have parted. This module compares the trees themselves, to check that version and to
+find the dropped changes.
 
 ``RevertedFiles`` are files that the source has in an older state than this node had. A program that
 writes a file in several steps, or writes a temporary file and renames it, relies on the results of
@@ -40,7 +40,7 @@ class Fork:
 
 
 def lost_paths(ours: Tree, theirs: Tree, fork: Fork) -> list[bytes]:
-    """Return the paths that we have changed since the fork, and that their tree has otherwise.
+    """Return the paths that we have changed since the fork, and that differ in their tree.
 
     These are entries that we have made, written or moved, and those that we have removed. It is no
     loss if their tree has the same content there, or a new file where we have removed an old one.
@@ -65,7 +65,7 @@ def lost_paths(ours: Tree, theirs: Tree, fork: Fork) -> list[bytes]:
 
 
 def last_proven(ours: Tree, theirs: Tree, at_most: int) -> int:
-    """Return the last version that their tree shows to have had in common with ours; 0 if none.
+    """Return the last version that both trees provably had in common; 0 if there is none.
 
     An entry that is the same in both trees, with the version of its last change, shows that.
     """
@@ -108,7 +108,7 @@ class Undo:
 
 
 def undos_of(steps: Iterable[tuple[int, Sequence[Change]]]) -> tuple[Undo, ...]:
-    """Return what takes back operations, each given by the version it led to and its changes."""
+    """Return the records that revert operations, given as their versions and changes."""
     return tuple(
         Undo(version, change.inode, change.before)
         for version, changes in steps
@@ -117,7 +117,7 @@ def undos_of(steps: Iterable[tuple[int, Sequence[Change]]]) -> tuple[Undo, ...]:
 
 
 def rewound(entries: Iterable[Entry], undos: Sequence[Undo], version: int) -> tuple[Entry, ...]:
-    """Return the entries of a tree at an earlier version, which its last changes must reach."""
+    """Return the entries of a tree at an earlier version. The undos must reach back to it."""
     by_inode = {entry.inode: entry for entry in entries}
     for undo in reversed(undos):
         if undo.version <= version:
@@ -130,10 +130,10 @@ def rewound(entries: Iterable[Entry], undos: Sequence[Undo], version: int) -> tu
 
 
 STEP_S_MAX: Final = 60
-"""Any next step of a program has arrived by then, or was reported as failed."""
+"""How long a reverted file is remembered. By then its program has taken its next step."""
 
 REMEMBERED_MAX: Final = 512
-"""Own changes to remember: more than can be in flight when a node is cut off."""
+"""How many own changes are remembered. It is more than can be in flight during a split."""
 
 _Stamp = tuple[Inode, int, int, int, Inode, bytes]
 
@@ -159,7 +159,7 @@ class RevertedFiles:
 
     Attributes:
         files: these files by inode.
-        rewrites: what has to be written again. Without any of both, ``refuses`` needs no call.
+        rewrites: what has to be written again. If both are empty, callers can skip ``refuses``.
     """
 
     def __init__(self) -> None:

@@ -11,7 +11,7 @@ from typing import Final, NewType
 from pmxcfs.ids import value
 
 Inode = NewType("Inode", int)
-"""An inode number: the tree's version at the entry's creation; 0 is the root. Unsigned 64-bit."""
+"""An inode number (u64), which is the tree's version when the entry was created. The root has 0."""
 
 ROOT_INODE: Final = Inode(0)
 
@@ -158,7 +158,7 @@ def split(path: bytes) -> tuple[bytes, bytes]:
 def is_private(path: bytes) -> bool:
     """Whether only root may access this path, even if it has surplus slashes.
 
-    Private are ``priv`` and ``nodes/NAME/priv``, with everything below.
+    The private paths are ``priv`` and ``nodes/NAME/priv``, and everything below them.
 
     Source: docs/protocol/filesystem.md, "Mount".
     """

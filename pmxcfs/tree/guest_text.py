@@ -1,4 +1,4 @@
-"""Reads a guest's configuration. Undo and merge both ask here what a lock and a disk are."""
+"""Reads locks and disks from a guest's configuration, for both undo and merge."""
 
 import re
 from typing import Final

@@ -11,7 +11,7 @@ from pmxcfs.tree.tree import Tree
 
 NODES_DIRECTORY = b"nodes"
 BELOW_NODES: Final = b"nodes/"
-"""How the path of each guest configuration begins."""
+"""The prefix of the path of every guest configuration."""
 
 KIND_OF_DIRECTORY = {b"qemu-server": "qemu", b"lxc": "lxc", b"openvz": "openvz"}
 """The kind of guest for each directory of configurations."""

@@ -156,7 +156,7 @@ class TreeUpdate:
 
 
 def differing_inodes(source: Index, others: Iterable[Index]) -> list[Inode]:
-    """Return the sorted inodes of the source that another member lacks or has differently."""
+    """Return the sorted inodes of the source that are missing or different on another member."""
     differing: set[Inode] = set()
     for index in others:
         theirs = _ENTRY.iter_unpack(index.digests)

@@ -18,7 +18,7 @@ log = get_logger("dcdb")
 FILE_SIZE_BYTES_MAX: Final = 1024 * 1024
 CONTENT_BYTES_MAX: Final = 128 * 1024 * 1024
 ENTRIES_MAX: Final = 262_144
-"""Including the root."""
+"""The largest number of entries, including the root."""
 
 RESERVED_ENTRIES: Final = 1024
 """How many entries beyond the limit are allowed for locks and drafts. Management tools need both
@@ -30,7 +30,7 @@ NAME_BYTES_MAX: Final = 1024
 not listed: in older kernels they would make the whole listing fail with EIO."""
 
 ROOMY_BYTES: Final = CONTENT_BYTES_MAX - FILE_SIZE_BYTES_MAX
-"""With no more content than this, there is room for any write."""
+"""While the tree has no more content than this, any single write fits."""
 
 _LEVELS_PERCENT = (80, 100)
 _SILENCE_PERCENT = 5

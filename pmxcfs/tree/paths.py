@@ -37,12 +37,12 @@ def is_draft(path: bytes) -> bool:
 
 
 def is_swap_file(path: bytes) -> bool:
-    """Whether a file is the one that an editor keeps while it has another file open."""
+    """Whether this is the swap file that an editor keeps while it has a file open."""
     return path[-4:-1] == b".sw" and path.rpartition(b"/")[2].startswith(b".")
 
 
 def is_program_state(path: bytes) -> bool:
-    """Whether HA keeps its state or its orders in this file, or in the file of this draft."""
+    """Whether this file holds the state or the commands of HA, or is a draft of such a file."""
     return _STATE.fullmatch(path) is not None
 
 

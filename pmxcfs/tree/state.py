@@ -170,7 +170,7 @@ class AppliedMessage:
         )
 
     def has_led_to(self, root: Entry) -> bool:
-        """Whether it led to the tree with this root; also false if it set the root's mtime."""
+        """Whether it led to the tree with this root. This is false if it set the root's mtime."""
         return (self.version + 1, self.writer, self.time) == (root.version, root.writer, root.mtime)
 
 

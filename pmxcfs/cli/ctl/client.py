@@ -208,7 +208,7 @@ def last_end() -> str | None:
 
 
 def _last_end(run_dir: Path, pid: int | None) -> str:
-    """Return how the last daemon ended, according to its files."""
+    """Return how the last daemon ended, judging by the files that it has left."""
     if pid is not None:
         return f"process {pid} in the PID file is gone: it was killed or crashed"
     if (run_dir / "cfs-restart-flag").exists():
@@ -240,7 +240,7 @@ class Corosync:
 
 
 def look_at_corosync() -> Corosync:
-    """Return the state of corosync; takes some seconds at most, if it hangs."""
+    """Return the state of corosync. This takes a few seconds at most, even if it hangs."""
     processes = _processes("corosync")
     pid = processes[0] if len(processes) == 1 else None
     if _letter_of(pid) == "T":

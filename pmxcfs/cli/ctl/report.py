@@ -102,7 +102,7 @@ def _meaning(member: MemberReport, problem: str, status: NodeReport) -> Text:
 
 
 def _has_asked(status: NodeReport) -> bool:
-    """Whether the members were queried just now, which shows in this node's own answer."""
+    """Whether the members were queried just now. In that case this node has answered too."""
     return any(member["is_this_node"] and member["answers"] for member in status["members"])
 
 

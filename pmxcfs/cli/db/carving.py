@@ -134,7 +134,7 @@ class Image:
         self.page_count = self.log.page_count or -(-len(content) // self.page_size)
 
     def _is_counted(self, content: bytes, page_size: int) -> bool:
-        """Whether the header and the length of the file agree."""
+        """Whether the number of pages in the header matches the length of the file."""
         count = self.number(content, _AT_PAGE_COUNT)
         is_valid = self.number(content, _AT_CHANGES) == self.number(content, _AT_VALID_FOR)
         return len(content) == count * page_size or not (is_valid or len(content) % page_size)
@@ -334,7 +334,7 @@ class CarvedTable:
     """The rows of a table, and the numbers of the damaged pages.
 
     ``adrift`` are rows in places that nothing refers to: a damaged page has cut them off, or they
-    were deleted. No number of theirs is among ``rows``.
+    were deleted. None of them has the number of a row in ``rows``.
     """
 
     rows: tuple[Cell, ...]

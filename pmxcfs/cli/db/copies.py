@@ -2,8 +2,9 @@
 
 Opening a database with SQLite is not harmless: the last one to close it empties and removes the
 write-ahead log, and a C daemon in the background has lost the locks that would tell SQLite that it
-is still there. So the original is copied byte by byte, together with its log, and the copy counts
-if nothing was written meanwhile. Only where another process holds SQLite's locks does SQLite copy.
+is still there. So the original is copied byte by byte, together with its log, and the copy is only
+used if nothing was written meanwhile. SQLite only makes the copy if another process holds SQLite's
+locks.
 
 A new file only gets its final name when it is complete. A database is only replaced or changed
 while its daemon does not run.
@@ -111,8 +112,8 @@ def take_snapshot(database: Path, target: Path) -> Path:
 def restore(snapshot: Path, database: Path) -> Path | None:
     """Replace a database by a copy; return the new path of the old one, if there was one.
 
-    The old one keeps its log, under its new name. A crash on the way leaves the old database,
-    perhaps without its last changes, which are then in the one that is kept.
+    The old one keeps its log, under its new name. A crash meanwhile leaves the old database in
+    place. It may then lack its last changes, but the kept one has them.
     """
     # A daemon's lock is in its state directory, even if the database there is only a link.
     link, database = database, behind_links(database)
@@ -192,7 +193,7 @@ def draft_for(target: Path) -> Iterator[Path]:
 
 
 def refuse_existing(target: Path) -> None:
-    """Raise StorageError if the target exists, or a file that would be taken for its log."""
+    """Raise StorageError if the target exists, or a file that SQLite would take for its log."""
     for path in (target, *(_beside(target, end) for end in LOGS_AND_INDEX)):
         if path.exists() or path.is_symlink():
             raise StorageError(f"{path} exists; nothing is overwritten")
@@ -200,7 +201,7 @@ def refuse_existing(target: Path) -> None:
 
 @contextmanager
 def no_daemon(database: Path) -> Iterator[None]:
-    """Hold the locks that a daemon needs to start; raise StorageError if one is running."""
+    """Hold the daemon's locks, so that none can start; raise StorageError if one is running."""
     try:
         with claim_database(database):
             yield

@@ -91,7 +91,7 @@ def remove(item: Item) -> None:
 
 
 class _Judge:
-    """Knows the kinds of files beside one database."""
+    """Decides what each file beside a database is for, and whether it is still needed."""
 
     def __init__(self, link: Path, database: Path) -> None:
         self._link = link

@@ -15,11 +15,11 @@ class Severity(StrEnum):
     """The severity of a problem."""
 
     REFUSED = "refused"
-    """The daemon does not start with it."""
+    """The daemon refuses to start with this database."""
     WRONG = "wrong"
-    """The daemon starts, but this should not be there."""
+    """The daemon starts, but the database should not contain this."""
     WARNING = "warning"
-    """Allowed, and worth a look."""
+    """This is allowed, but somebody should look at it."""
 
 
 class Kind(StrEnum):
@@ -124,7 +124,7 @@ class Examination:
         severity: Severity = Severity.REFUSED,
         inode: int | None = None,
     ) -> None:
-        """Add a problem; by default one of the whole file, with which the daemon does not start."""
+        """Add a problem. By default it is about the whole file, and prevents a start."""
         self.problems.append(DatabaseProblem(kind, severity, sentence, inode))
 
     @property
@@ -134,7 +134,7 @@ class Examination:
 
     @property
     def is_sound(self) -> bool:
-        """Whether there are no problems but warnings."""
+        """Whether the database has no problems apart from warnings."""
         return all(problem.severity is Severity.WARNING for problem in self.problems)
 
     @property

@@ -102,7 +102,7 @@ class _Placer:
                 self._note(Kind.OUT_OF_RANGE, entry, reason, Severity.WARNING)
 
     def _check_entry(self, row: Row, entry: Entry) -> None:
-        """Check what an entry has by itself."""
+        """Check the rules that concern an entry alone, such as those for its name and size."""
         if row.is_adrift:
             self._note(Kind.CUT_OFF, entry, "is in an unused part of the file")
         if row.missing_bytes:
@@ -124,7 +124,7 @@ class _Placer:
             self._set_aside(Kind.OVERSIZED, entry, reason, Severity.WRONG)
 
     def check_names(self) -> None:
-        """Give each path to one entry, and if possible to one without a fault of its own."""
+        """Where several entries have the same path, keep one, preferably one without faults."""
         taken: dict[tuple[Inode, bytes], Entry] = {}
         for entry in sorted(self._entries.values(), key=lambda entry: entry.inode in self._reasons):
             twin = taken.setdefault((entry.parent, entry.name), entry)
@@ -249,7 +249,7 @@ class _Placer:
 
 
 def _rank(pair: tuple[Row, Entry]) -> tuple[bool, int, int]:
-    """Return the key that decides which of two entries with one number or path stays: the higher.
+    """Return an entry's rank. Of two entries with one number or path, the higher one stays.
 
     A whole row in a page that is in use wins against any other. Otherwise the higher version wins.
     """

@@ -41,7 +41,7 @@ def repaired_tree(examination: Examination) -> Tree:
 
 
 def perform_repair(examination: Examination, target: Path) -> Path | None:
-    """Write the repaired database, and what is left out beside it; return where, if anything."""
+    """Write the repaired database. Return the directory of what was left out, if there is one."""
     tree, side = repaired_tree(examination), side_directory_of(target)
     refuse_existing(target)
     if examination.has_losses:

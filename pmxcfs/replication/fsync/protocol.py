@@ -69,7 +69,7 @@ class SyncDisk(Effect):
 
 @value(frozen=True, slots=True)
 class SyncPoint:
-    """How far the database had all changes when a sync of the disk began."""
+    """The point up to which the database had all changes when a sync of the disk began."""
 
     era: int
     position: int
@@ -214,7 +214,7 @@ class FsyncProtocol:
         return answers + self.advance()
 
     def advance(self) -> list[Effect]:
-        """Answer, sync or ask, as far as possible now. Call this when the chain has advanced."""
+        """Answer callers, sync the disk or ask the group, as needed after the chain has grown."""
         self._note_present()
         if not self._is_here():
             return self._answer_local()
@@ -240,8 +240,8 @@ class FsyncProtocol:
     def _assign_positions(self) -> list[Effect]:
         """Give all callers a position in the open chain, and fail those that can never have one.
 
-        A new era has at its beginning all that this node had before, unless another tree took the
-        place of this node's: nobody knows then whether what is waited for is in it.
+        A new era begins with all changes that this node had before, unless another tree has
+        replaced ours. Nobody knows then whether it has the changes that the callers wait for.
         """
         chain, lost = self._chain, []
         for ticket, waiter in self._waiters.items():

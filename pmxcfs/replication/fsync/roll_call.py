@@ -21,7 +21,7 @@ UNANSWERED_MAX = 64
 
 
 class RollCall:
-    """Our last call, and the answers that we owe to other callers."""
+    """Tracks who has answered our last roll call, and whose calls we still have to answer."""
 
     def __init__(self) -> None:
         self._number = 0
@@ -71,6 +71,6 @@ class RollCall:
             self._call, self._has_come_back = None, False
 
     def answers_owed(self) -> list[bytes]:
-        """Return the outstanding answers to other members, each only once."""
+        """Return the answers that we owe to other members, and forget them."""
         owed, self._owed = self._owed, []
         return [Message(FsyncMessageType.HERE, point).encode() for point in owed]

@@ -1,1 +1,1 @@
-"""Trees that are kept beside the database: lost ones, and those that a merge needs."""
+"""Stores kept trees beside the database, and the common trees that their merge needs."""

@@ -1,4 +1,4 @@
-"""What a merge needs beside the database: common trees, and notes about kept ones.
+"""Stores what a merge needs beside the database: common trees, and notes about kept trees.
 
 ``config.db.common-812-2+3`` is the last tree, of version 812, that this node had before nodes 2 and
 3 were separated from it. ``others`` in the name means nodes that it has not been in sync with. They
@@ -8,8 +8,8 @@ A file stays until its nodes have shown that they have a later tree.
 When this node's tree loses a synchronisation, the tree at the version where both have parted
 becomes ``config.db.lost-DATE-base``. If only a range of versions is known, ``-certain`` is the tree
 at its beginning. If no file reaches that version, there is no base, and nothing is merged
-automatically. ``-fork`` has both versions and the branch, and ``-note`` names the winner. Earlier
-releases take a note with an unknown key for missing, so it must not get more.
+automatically. ``-fork`` has both versions and the branch, and ``-note`` names the winner. Do not
+add keys to the note: earlier releases ignore a note that has an unknown key.
 """
 
 import json
@@ -101,7 +101,7 @@ def note_rescued(kept: Path, ended_s: int) -> None:
 
 
 def bases_of(kept: Path) -> list[Path]:
-    """Return the databases with the common trees of a kept one, the one of certain state last.
+    """Return the databases that may be the base of a kept tree. The certain one comes last.
 
     There may be none, or only one. ``-certain`` is written first, and is no base by itself.
     """
@@ -139,7 +139,7 @@ class CommonTreeFiles:
         self._database = database
 
     def store(self, common: StoreCommonTree) -> None:
-        """Store a tree beside those that are stored for the same nodes already."""
+        """Store a tree, in addition to those that are already stored for the same nodes."""
         names = {str(node_id) if node_id else _OTHERS for node_id in common.nodes}
         version = _root_of(common.entries).version
         try:
@@ -161,7 +161,7 @@ class CommonTreeFiles:
             )
 
     def drop(self, nodes: Iterable[NodeId], *, are_all: bool) -> None:
-        """Delete the trees for nodes that have a later one; all trees if all nodes have."""
+        """Delete the trees for nodes that have a later one, or all trees if all nodes do."""
         with suppress(OSError):
             stored = self._stored()
             everybody = {name for _, owners in stored for name in owners}
@@ -170,7 +170,7 @@ class CommonTreeFiles:
             self._free_draft(_COMMON_DRAFT)
 
     def complete(self, kept: Path, entries: Sequence[Entry], loss: Loss) -> None:
-        """Give a kept tree its base. It counts as merged if it has only written files again."""
+        """Store the base of a kept tree. If its files equal the base's, it counts as merged."""
         fork, note = loss.fork, note_of(kept)
         if fork is None or note is None:
             return
@@ -229,7 +229,7 @@ class CommonTreeFiles:
         self._undo_path(version).unlink(missing_ok=True)
 
     def _free_draft(self, suffix: str) -> Path:
-        """Return the path of a draft, without what a process that was killed has left of it."""
+        """Return the path for a draft, after removing what a killed process may have left."""
         draft = _beside(self._database, suffix)
         remove_tree(draft)
         return draft
@@ -281,7 +281,7 @@ def _encode_undos(era: bytes, undos: Iterable[Undo]) -> bytes:
 
 
 def _decode_undos(data: bytes) -> tuple[bytes, list[Undo]]:
-    """Return what ``_encode_undos`` was given; raise ProtocolError if the bytes are damaged."""
+    """Decode the result of ``_encode_undos``; raise ProtocolError if the bytes are damaged."""
     place, undos = _ERA_BYTES, []
     while place < len(data):
         if place + _UNDO.size > len(data):

@@ -32,7 +32,7 @@ _SLOT_BYTES: Final = 64 * 1024
 
 
 class PastFile:
-    """The record beside one database. A failure is only logged: less is known then."""
+    """The file with the record of the past. Errors are only logged, since it is not essential."""
 
     def __init__(self, database: Path) -> None:
         self._path = database.with_name(database.name + PAST_SUFFIX)
@@ -65,7 +65,7 @@ class PastFile:
         return int(text) if text.strip().isdigit() else 1
 
     def store(self, record: bytes) -> None:
-        """Replace the record, so that it survives the end of this process; waits for no sync."""
+        """Replace the record without syncing it. It survives the end of this process."""
         try:
             with self._lock:
                 self._number += 1
@@ -77,7 +77,7 @@ class PastFile:
             self._give_up(error)
 
     def sync(self) -> None:
-        """Let the record survive a power failure; may run in a thread."""
+        """Sync the record, so that it survives a power failure. This may run in a thread."""
         while (number := self._number) != self._synced_number:
             try:
                 sync(self._path)
@@ -111,7 +111,7 @@ class PastFile:
             os.close(descriptor)
 
     def _give_up(self, error: OSError) -> None:
-        """Remove the file: the record in it would say that later changes belong to its era."""
+        """Remove the file, because its old record would assign later changes to the wrong era."""
         with suppress(OSError):
             self._path.unlink()
         if not self._has_failed:

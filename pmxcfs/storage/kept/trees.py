@@ -1,4 +1,4 @@
-"""Trees that would have been lost, kept beside the database.
+"""Keeps trees that would otherwise be lost, as files beside the database.
 
 A kept tree is a complete database with a date (UTC) in its name, such as
 ``config.db.lost-20261122T203000``. Its tree was replaced by a synchronisation, or only existed in

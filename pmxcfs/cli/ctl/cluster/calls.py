@@ -93,7 +93,7 @@ def _callers(cluster: Configuration, own: Host, silent_s_max: float) -> Abstract
 
 
 def _listen(address: str, port: int, silent_s_max: float) -> set[str]:
-    """Return who sends to a port, once a sender repeats. A raw socket works beside a corosync."""
+    """Return the senders to a port, once one repeats. The raw socket does not disturb corosync."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     counts = Counter[str]()
     give_up_s = time.monotonic() + silent_s_max

@@ -242,7 +242,7 @@ def wait_until_parted() -> None:
 
 @contextmanager
 def hold_lock() -> Iterator[None]:
-    """Keep others from changing the file, for two minutes at most.
+    """Keep others from changing corosync.conf during the block, for two minutes at most.
 
     A lock that an earlier verb on this host could not release, because it was killed or the node
     became read-only, is taken over at once.

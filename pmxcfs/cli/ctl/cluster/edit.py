@@ -286,7 +286,7 @@ def _absent(text: str, present: set[int]) -> list[Host]:
 
 
 def _print_restarts(text: str, present: set[int]) -> None:
-    """Print the commands that make all corosyncs use a text, which the present hosts have."""
+    """Print the commands that restart corosync on all hosts, so that it uses the new text."""
     out.print("To put it in use, type this. Nodes may be read-only until the last has restarted:")
     for each in _absent(text, present):
         out.print(f"    scp {CONF} {argument(each.name)}:{CONF.parent}/")

@@ -72,8 +72,8 @@ def own_address() -> str:
 def is_silent(address: str) -> bool:
     """Whether an IPv4 address is in this host's network, and no host there has it.
 
-    Firewalls may drop pings and connections, but no network works without ARP. If that is
-    uncertain, the answer is no.
+    Firewalls may drop pings and connections, but no network works without ARP. When in doubt, this
+    returns false.
     """
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
@@ -118,7 +118,7 @@ def ring() -> set[int]:
 
 
 def present_members() -> list[MemberReport]:
-    """Return the nodes that this host's corosync reaches; none if the daemon does not answer."""
+    """Return the nodes that this host's corosync reaches, or none if the daemon is silent."""
     found = status()
     return [] if found is None else [each for each in found["members"] if each["in_ring"]]
 

@@ -106,7 +106,7 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
 
 
 def _refuse_member_of_another(invited_to: str) -> None:
-    """Refuse to take a host out of a cluster that counts on its vote."""
+    """Refuse to join if this host is a node of another cluster, which needs its vote."""
     text = changes.tree_text() or host.conf_text()
     own = settings_of(encode(text))
     me = this_host.own_host(own.hosts)

@@ -330,7 +330,7 @@ def _check_device(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
 
 
 def _check_unusable(status: NodeReport) -> Advice:
-    """Report a corosync.conf that no host uses."""
+    """Report that the tree has a corosync.conf which the hosts cannot use."""
     conf = _conf(status)
     flaw = conf.get("tree_flaw") or "it has no config_version"
     is_sound = conf.get("host_config_version") and not conf.get("host_flaw")

@@ -1,4 +1,4 @@
-"""What ``pmxcfs-ctl merge`` prints."""
+"""Prints the plan and the result of ``pmxcfs-ctl merge``."""
 
 import os
 from collections.abc import Iterable, Iterator, Mapping
@@ -19,7 +19,7 @@ SHOWN_MAX = 6
 
 @dataclass(slots=True)
 class Tally:
-    """How much was merged of all trees, how much is left, and in which directories that is."""
+    """The totals of a merge: how much was merged, how much is left, and in which directories."""
 
     merged: int = 0
     left: int = 0
@@ -35,7 +35,7 @@ class Tally:
 
 
 def show_tally(tally: Tally, *, is_dry_run: bool) -> None:
-    """Print the last line."""
+    """Print the totals, which are the last line of the output."""
     merged = f"{plural(tally.merged, 'change')} {'would be merged' if is_dry_run else 'merged'}"
     where = (
         f": see {join_words(tally.directories)}" if tally.directories and not is_dry_run else "."
@@ -44,7 +44,7 @@ def show_tally(tally: Tally, *, is_dry_run: bool) -> None:
 
 
 def show_tree(path: Path, note: Note | None) -> None:
-    """Say which tree is kept."""
+    """Print the path of a kept tree, and when its changes were made."""
     out.print(f"{_word(path)} has changes that this node made{_when(note)}.")
 
 
@@ -79,12 +79,12 @@ def show_plan(plan: MergePlan, path: Path, note: Note | None) -> None:
 
 
 def text_of(conflicts: Iterable[Conflict]) -> str:
-    """Return all conflicts with all lines that this node had changed, for a file."""
+    """Return the summary that is saved as a file: each conflict, with this node's changes."""
     return "".join(f"{line}\n" for line in _conflict_lines(conflicts, None))
 
 
 def show_ways_out(directory: Path, mountpoint: Path, numbers: Mapping[Versions, int]) -> None:
-    """Print how to compare what was laid out, and how to give guests these free numbers."""
+    """Print the commands that compare the versions, and that give guests these free numbers."""
     before, ours, theirs = (_word(directory / side) for side in SIDES)
     out.print("\nAll versions are in files. To see what this node, and the cluster, has changed:")
     out.print(f"    diff -ruN {before} {ours}")

@@ -1,4 +1,4 @@
-"""Carries out a merge through the mount, and lays out what is left to people."""
+"""Carries out a merge through the mount, and writes conflicts to files for a person to decide."""
 
 import os
 import re
@@ -17,16 +17,16 @@ from pmxcfs.process.files import save_in_mount, write_whole
 REMEMBERED_MAX: Final = 100
 VMID_MIN: Final = 100
 LOCK_WAIT_S: Final = 10.0
-"""Proxmox VE waits as long for the lock of a file."""
+"""How long to wait for the lock of a file. Proxmox VE waits just as long."""
 
 SIDES: Final = ("before", "this-node", "cluster")
 
 
 def carry_out(plan: MergePlan, mountpoint: Path) -> list[tuple[MergeChange, str]]:
-    """Make the changes; return those that were not made, with the reason.
+    """Make the changes, and return those that could not be made, each with the reason.
 
-    What has gone well stays, and a second merge only does the rest. Guests come first, because the
-    other files may name them.
+    Changes that succeeded are not reverted, so a second merge only does the rest. Guests come
+    first, because the other files may name them.
     """
     failed: list[tuple[MergeChange, str]] = []
     for change in sorted(plan.changes, key=lambda change: change.file.guest is None):
@@ -48,7 +48,7 @@ def carry_out(plan: MergePlan, mountpoint: Path) -> list[tuple[MergeChange, str]
 
 @contextmanager
 def _lock_of(change: MergeChange, mountpoint: Path) -> Iterator[None]:
-    """Hold the lock under which Proxmox VE reads a file with parts, and writes it back."""
+    """Hold the lock that Proxmox VE takes when it reads, changes and writes such a file."""
     path = change.file.path
     name = b"domain-ha" if path.startswith(b"ha/") else b"file-" + re.sub(rb"[./]", b"_", path)
     lock = _place(b"priv/lock/" + name, mountpoint)
@@ -101,7 +101,7 @@ def _content_at(place: Path) -> bytes | None:
 
 
 def lay_out(conflicts: Iterable[Conflict], summary: str, directory: Path) -> None:
-    """Write each version of the files in conflict below a directory of its side, and a summary."""
+    """Write a summary and all versions of the files in conflict, in a directory for each side."""
     directory.mkdir(mode=0o700, exist_ok=True)  # nobody else gets further, whatever is below
     for side in SIDES:
         (directory / side).mkdir(exist_ok=True)

@@ -1,4 +1,4 @@
-"""Finds the trees that this node has lost, and merges or dismisses them."""
+"""Finds the kept trees of this node, and merges or dismisses them."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -17,7 +17,7 @@ from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 
 _OFFER = "removals-offered"
-"""Marks the directories of the last merge that has left removals, which can still be done."""
+"""Marks the directories of the last merge that skipped removals, which can be made later."""
 
 
 @dataclass(slots=True)
@@ -131,7 +131,7 @@ class Merger:
         return all(each.is_removal for each in plan.conflicts)
 
     def _finish(self, path: Path, plan: MergePlan, guests: set[int], *, is_first: bool) -> None:
-        """Lay out what is left of a tree, and end its alarm on all nodes."""
+        """Write a tree's conflicts to files, and end its alarm on all nodes."""
         directory, note = _directory_of(path), note_of(path)
         numbers = steps.free_numbers(guests, self.mountpoint)
         twins = [each.versions for each in plan.conflicts if each.reason is Reason.NUMBER]
@@ -148,7 +148,7 @@ class Merger:
         self._tally.has_finished_any = True
 
     def _lay_out_all(self, path: Path, plan: MergePlan) -> bool:
-        """Lay out a tree without a base. It stays on offer: another node may have the base."""
+        """Write out a tree that has no base. It stays on offer, as another node may have one."""
         directory = _directory_of(path)
         self._tally.add(0, len(plan.conflicts) + len(plan.directories), directory)
         if self.is_dry_run:
@@ -167,5 +167,5 @@ class Merger:
 
 
 def _directory_of(kept: Path) -> Path:
-    """Return the directory for what is left of a kept tree."""
+    """Return the directory to which the conflicts of a kept tree are written."""
     return kept.with_name(".merge-".join(kept.name.rsplit(".lost-", 1)))
