@@ -101,7 +101,7 @@ def run(options: Options, ready: Callable[[], None]) -> ExitStatus:
         if any(map(lacks_threads, failures)):
             log.critical(NO_THREAD)
         else:
-            log.critical("stopped by an error that should not happen", exc_info=group)
+            log.critical("stopped because of an unexpected error", exc_info=group)
     if not failures:
         log.info("ended cleanly")
         return ExitStatus.CLEAN

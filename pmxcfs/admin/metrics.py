@@ -158,17 +158,17 @@ def _database(parts: Parts) -> Families:
     )
     yield histogram(
         "pmxcfs_database_commit_duration_seconds",
-        "Duration of storing changes, usually in the journal.",
+        "How long it takes to store changes, which usually go to the journal.",
         driver.committer.durations,
     )
     yield histogram(
         "pmxcfs_database_sync_duration_seconds",
-        "Duration of syncs of the journal.",
+        "How long it takes to sync the journal to disk.",
         parts.syncs.durations,
     )
     yield histogram(
         "pmxcfs_database_checkpoint_duration_seconds",
-        "Duration of bringing the database up to date.",
+        "How long it takes to write the journal's changes to the database.",
         storage.durations,
     )
     yield Counter(
@@ -205,7 +205,7 @@ def _fsync(parts: Parts) -> Families:
     )
     yield Gauge(
         "pmxcfs_silent_members",
-        "Members that did not answer the last query, without C daemons.",
+        "Members that did not answer the last query. C daemons are not counted.",
         0 if majority is None else majority.count_silent(),
     )
 

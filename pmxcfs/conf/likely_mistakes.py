@@ -143,7 +143,7 @@ def _check_values(configuration: Configuration) -> Iterator[ConfProblem]:
             sentence = f"corosync may crash or stall with {settings[path].key}: {number}"
             yield ConfProblem(settings[path].line, sentence, f"write {least} to {most}")
     if (secauth := settings.get("totem.secauth")) and secauth.value not in ("on", "off"):
-        sentence = f"corosync takes `secauth: {visible(secauth.value)}` for off"
+        sentence = f"corosync treats `secauth: {visible(secauth.value)}` as off"
         yield ConfProblem(secauth.line, sentence, "write `secauth: on` or `secauth: off`")
 
 

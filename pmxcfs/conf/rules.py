@@ -277,7 +277,7 @@ def _check_links(configuration: Configuration) -> Iterator[ConfProblem]:
         if transport == "udp":
             known = [each for each in known if each.key == "bindnetaddr"]
         if known and links and link not in links:
-            sentence = f"interface {{ }} is about link {link}, but no node has a ring{link}_addr"
+            sentence = f"interface {{ }} configures link {link}, but no node has a ring{link}_addr"
             yield ConfProblem(known[0].line, sentence, "delete that interface { }")
         yield from _check_link(settings, transport)
 
@@ -369,7 +369,7 @@ def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
         device = configuration.settings.get("quorum.device.votes")
         device_votes = configuration.number("quorum.device.votes")
         if device is None and (expected or sum(votes) != len(votes)):
-            sentence = "the device needs votes, as nodes or expected_votes have their own"
+            sentence = "the device needs `votes`, because node votes or expected_votes are set"
             yield ConfProblem(line("device.model"), sentence, "write `votes: 1` in device { }")
         elif device is not None and device_votes and expected and expected - device_votes < 2:
             sentence = "the device has too many votes for these expected_votes"
@@ -379,7 +379,7 @@ def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
         and all(map(is_on, ("auto_tie_breaker", "last_man_standing")))
         and not any(map(is_on, ("wait_for_all", "two_node")))
     ):
-        sentence = "auto_tie_breaker and last_man_standing exclude each other with odd votes"
+        sentence = "auto_tie_breaker and last_man_standing conflict if the total of votes is odd"
         yield ConfProblem(line("last_man_standing"), sentence, "delete this line")
     if votes and not any(votes) and not configuration.device_votes:
         where = configuration.nodes[0]["quorum_votes"].line

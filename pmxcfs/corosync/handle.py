@@ -58,10 +58,10 @@ class Code(IntEnum):
 
 _MEANING = {
     Code.LIBRARY: "corosync is not running or the connection broke",
-    Code.TIMEOUT: "corosync does not answer, it hangs or its machine is overloaded",
+    Code.TIMEOUT: "corosync does not answer: it hangs, or its machine is overloaded",
     Code.TRY_AGAIN: "corosync is busy",
     Code.BUSY: "our last request about the group is not done yet",
-    Code.INTERRUPT: "a change of members, or a signal, came in between",
+    Code.INTERRUPT: "a change of members or a signal interrupted the request",
     Code.INVALID_PARAM: "corosync refused an argument",
     Code.NO_MEMORY: "no memory, or /dev/shm is full",
     Code.BAD_HANDLE: "the connection is closed",

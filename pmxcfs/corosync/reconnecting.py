@@ -137,7 +137,7 @@ class ServiceClient:
 
     def note_silence(self) -> None:
         """Note that corosync does not accept the connection yet; may be called from any thread."""
-        self._note_trouble("corosync does not answer, it does not let us connect")
+        self._note_trouble("corosync does not answer our attempt to connect")
         self._log.warning(
             "corosync does not answer, waiting for it to let us connect",
             waited_s=ANSWER_S_MAX,

@@ -51,7 +51,7 @@ class Outbox:
         if len(self.sizes_under_way) >= MESSAGES_UNDER_WAY_MAX:
             return False
         first = self.waiting[0]
-        assert isinstance(first, bytes), "the first is always made"
+        assert isinstance(first, bytes), "the first message must have been generated"
         return self._bytes_under_way + len(first) <= BYTES_UNDER_WAY_MAX
 
     def start(self) -> bytes:
@@ -64,7 +64,7 @@ class Outbox:
     def pop(self) -> bytes:
         """Remove and return the first waiting message."""
         data = self.waiting.popleft()
-        assert isinstance(data, bytes), "the first is always made"
+        assert isinstance(data, bytes), "the first message must have been generated"
         if self.waiting:
             self._make_first()
         return data
@@ -330,7 +330,7 @@ class Sender:
         """Give back all waiting messages. This does not change the order of later ones."""
         waiting = self._outbox.take_back()
         self._log.warning(
-            "corosync accepts no messages, giving them up as failed",
+            "corosync accepts no messages, so the waiting ones fail",
             messages=len(waiting),
             waited_s=STALL_S_MAX,
         )
@@ -348,7 +348,7 @@ class Sender:
         is_lost = error.code in (Code.LIBRARY, Code.BAD_HANDLE)
         self._is_open &= not is_lost
         failed = self._outbox.take_back() if is_lost else [self._outbox.pop()]
-        self._log.warning("could not send", messages=len(failed), error=str(error))
+        self._log.warning("could not send to the group", messages=len(failed), error=str(error))
         self._refuse(failed)
         return False
 

@@ -37,6 +37,6 @@ class TakenNumbers:
         assert guest is not None, "it conflicts"
         place = f"nodes/{guest.node}/{DIRECTORY_OF_KIND[guest.kind].decode()}"
         log.warning(
-            f"guest {guest.vmid} is in {place}: move it, a number can be there only once",
+            f"guest {guest.vmid} is in {place}: move it, its number cannot be used twice",
             refused=path.decode(),
         )

@@ -181,7 +181,7 @@ class IpcService:
 
 async def _tell_complaints(process: _Process) -> None:
     """Log what the proxy writes to standard error, which it only does in case of problems."""
-    assert process.stderr is not None, "it was started with a pipe"
+    assert process.stderr is not None, "the proxy's standard error must be a pipe"
 
     def tell() -> bool:
         text = os.read(descriptor, PIPE_BUF)

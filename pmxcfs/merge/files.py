@@ -50,7 +50,7 @@ class Versions:
     def path(self) -> bytes:
         """The path of the file in the cluster; if it is not there, its path in another tree."""
         file = self.current or self.kept or self.base
-        assert file is not None, "it is in one of the trees"
+        assert file is not None, "a file must be in one of the three trees"
         return file.path
 
 

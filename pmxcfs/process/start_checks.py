@@ -114,7 +114,7 @@ def repair_advice(
     name = shlex.quote(str(database))
     aside = f"mkdir -p /root/damaged && mv {name}* /root/damaged/"
     if has_cluster:
-        hint = "a node that is writable has everything: only then move this database away"
+        hint = "move this database away only if another node is writable, and so has all files"
         commands: tuple[str, ...] = (
             f"ssh {other} pmxcfs-ctl status | grep 'state  *writable' && {aside}",
             f"pmxcfs-db repair {name} /root/repaired.db   # instead, if no node is writable",

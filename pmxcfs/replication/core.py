@@ -4,7 +4,7 @@ Versions of a tree do not identify its past: members that were separated continu
 number. So a ``MessageChain`` begins with the state that a synchronisation has agreed on, and each
 applied message adds to its digest. Equal digests mean equal states and the same messages since.
 
-Source: docs/protocol/replication.md, "Modes" and "Durability group".
+Source: docs/protocol/replication.md, "Modes" and "Fsync group".
 """
 
 from collections import deque
@@ -79,7 +79,7 @@ class MessageChain:
     @property
     def point(self) -> Point:
         """The current point; only valid while the chain is open."""
-        assert self.is_open, "nothing was agreed upon"
+        assert self.is_open, "the chain has no point until the group is in sync"
         self._hash_pending()
         return Point(self._hashed, self._digests[-1])
 
@@ -348,7 +348,7 @@ class Core:
         self.effects.append(MulticastAll(_with_header(header, payloads)))
 
     def _state_header(self, kind: MessageType, now_s: int) -> bytes:
-        assert self.epoch is not None, "a configuration change came first"
+        assert self.epoch is not None, "a configuration change must have started an epoch"
         return StateHeader(kind, self.protocol_version, now_s, self.epoch).encode()
 
 

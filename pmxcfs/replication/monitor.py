@@ -89,7 +89,7 @@ class Stalls:
         self._stuck_s += passed_s
         is_in_sync = wait is None or wait.kind is WaitKind.OWN_MESSAGE
         if self.is_stuck and not self._is_late and is_in_sync:
-            get_logger(self.domain).info("the group continues", waited_s=round(self._stuck_s))
+            get_logger(self.domain).info("the group works again", waited_s=round(self._stuck_s))
             self.is_stuck = False
         if wait is None or self._waited_s < (self.own_message_s_max if is_in_sync else STALL_S_MAX):
             return False
@@ -417,7 +417,7 @@ class Monitor:
             self._has_rejoined = False
         is_waiting = machine.mode is Mode.START_SYNC  # afterwards all have sent their state
         if is_waiting and self._stale.found & machine.core.members.all:
-            self._effects += machine.leave("a member of the group does not exist")
+            self._effects += machine.leave("the group lists a member that no longer exists")
 
     def _rejoin_once(self, wait: Wait) -> None:
         """Leave and rejoin once, since corosync reports that even to members that missed us.
@@ -435,7 +435,7 @@ class Monitor:
         if isinstance(event, Delivered):
             if self._stale.hear(event.sender):
                 self._effects += self._machine.leave(
-                    f"{event.sender} was taken for stale, and has sent a message"
+                    f"{event.sender} counted as stale, but has sent a message"
                 )
         elif isinstance(event, ConfigurationChange):
             members = self._stale.live_members(event.members)

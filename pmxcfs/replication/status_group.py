@@ -137,7 +137,7 @@ class StatusNode:
             self._machine,
             self._react,
             domain="status",
-            consequence="what others publish is not seen",
+            consequence="the values of other nodes are not updated",
         )
         self._unsent_updates: dict[bytes, Update] = {}
         self._unsent_entries: deque[LogEntry] = deque(maxlen=UNSENT_ENTRIES_MAX)

@@ -290,7 +290,7 @@ class Synchronisation:
 
 
 def _name_of_epoch(core: Core) -> bytes:
-    assert core.epoch is not None, "a configuration change came first"
+    assert core.epoch is not None, "a configuration change must have started an epoch"
     return core.epoch.encode()
 
 

@@ -257,7 +257,7 @@ class TreeApplication(Application):
             StorageError: it is a tree that our next start would refuse; nothing has changed.
         """
         if self._source_index is None:
-            raise ProtocolError("an update was completed that nobody began")
+            raise ProtocolError("UPDATE_COMPLETE came although no update had begun")
         tree, changes = catch_up(self.memdb.tree, self._source_index, self._updates.entries)
         ours = self.memdb.tree
         log.info("copied the tree of another node", changed=len(changes), version=tree.root.version)
@@ -273,12 +273,12 @@ class TreeApplication(Application):
             raise
         self._gauge.check(self.memdb.tree)
         self.reverted.begin(tree, changes, self.memdb.locks.steady_s(now_s))
-        losing: Sequence[Effect] = ()
+        keeping: Sequence[Effect] = ()
         if self.past is not None and self.me is not None:
             self._has_unshown_copy = True
-            losing = self.past.note_copy(ours, tree, self._winners, self.me.node_id, now_s)
+            keeping = self.past.note_copy(ours, tree, self._winners, self.me.node_id, now_s)
         return [
-            *losing,
+            *keeping,
             Commit(changes, is_copy=True),
             InvalidateAll(),
             *self.publication(notify=False),

@@ -180,7 +180,7 @@ def schema_faults(connection: apsw.Connection) -> list[str]:
     if not connection.pragma("page_count"):
         # SQLite treats a file of one byte as empty.
         path = connection.db_filename("main")
-        return ["it has one byte"] if path and Path(path).stat().st_size else []
+        return ["it is only one byte long"] if path and Path(path).stat().st_size else []
     if (encoding := connection.pragma("encoding")) != "UTF-8":
         return [f"its text encoding is {encoding} instead of UTF-8"]
     objects = [

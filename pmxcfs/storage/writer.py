@@ -67,7 +67,7 @@ class Writer:
         self._transaction: _Transaction | None = None
         self._waiting: Sequence[Change] | None = None
         self._stored: Sequence[Change] | None = None
-        self._losing: KeepTree | None = None
+        self._to_keep: KeepTree | None = None
         self._failures = 0
         self._has_given_up = False
         self._wanted = trio.Event()
@@ -104,16 +104,16 @@ class Writer:
 
     def withdraw(self) -> None:
         """Drop the changes that wait, because their callers were refused."""
-        self._waiting = self._stored = self._losing = None
+        self._waiting = self._stored = self._to_keep = None
 
     def probe(self) -> None:
         """Raise an error if the last attempt to write to the database has failed."""
         if self.trouble is not None:
             raise self.trouble
 
-    def keep(self, losing: KeepTree) -> None:
+    def keep(self, to_keep: KeepTree) -> None:
         """Keep a whole tree before the next changes are stored."""
-        self._losing = losing
+        self._to_keep = to_keep
 
     def store_past(self, record: bytes) -> None:
         """Store the record of the tree's past; it is synced before any change that follows it."""
@@ -247,8 +247,8 @@ class Writer:
         database.check()
         self._kept_trees.past.sync()
         if not transaction.is_done:
-            if transaction.waiting is not None and self._losing is not None:
-                self._kept_trees.keep(self._losing)
+            if transaction.waiting is not None and self._to_keep is not None:
+                self._kept_trees.keep(self._to_keep)
             changes = chain(transaction.behind.values(), transaction.waiting or ())
             database.commit(changes, transaction.mark)
             transaction.is_done = True
@@ -262,7 +262,7 @@ class Writer:
             return
         transaction.waiting = None
         if stored is self._waiting:
-            self._waiting, self._stored, self._losing = None, stored, None
+            self._waiting, self._stored, self._to_keep = None, stored, None
             return
         # They were withdrawn meanwhile, and reverted in memory. Nothing is accepted until another
         # transaction has removed them, since the journal would not match the database.

@@ -188,7 +188,7 @@ def test_nonsense_in_the_durability_group_is_ignored_with_few_words(lab, nodes):
     for name, node in nodes.items():
         assert save(node, f"after-nonsense-{name}")[0] == "done"
         said = lab.logs(name)["pmxcfs"].read_bytes()[before[name] :].decode()
-        assert said.count("of the durability group") in (1, 2), said
+        assert said.count("of the fsync group") in (1, 2), said
         assert "leaving the group" not in said
         assert "Traceback" not in said
     lab.trees_are_equal()

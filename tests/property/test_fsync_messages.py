@@ -1,4 +1,4 @@
-"""The messages of the durability group: round trips, and nothing but ProtocolError for junk."""
+"""The messages of the fsync group: round trips, and nothing but ProtocolError for junk."""
 
 import pytest
 from hypothesis import given

@@ -172,7 +172,7 @@ def obstacles(options: Options) -> Iterator[Advice]:
     from pmxcfs.process import start_checks
 
     if os.geteuid() != 0:
-        sentence = "only root can do the checks of a start"
+        sentence = "only root can check what prevents a start"
         yield Advice("not-root", sentence, (), ("sudo pmxcfs-ctl explain",))
         return
     yield from start_checks.check_host(options)

@@ -277,7 +277,7 @@ def list_values(as_json: AsJson = False, run_dir: RunDir = RUN_DIR) -> None:
 def debug(
     switch: Annotated[
         DebugSetting | None,
-        typer.Argument(metavar="[on|off]", help="Default: show the present state."),
+        typer.Argument(metavar="[on|off]", help="Without it, the setting is only shown."),
     ] = None,
     run_dir: RunDir = RUN_DIR,
 ) -> None:

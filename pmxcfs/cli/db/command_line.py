@@ -364,7 +364,7 @@ def import_directory(
     refuse_existing(database)
     tree, left_out = read_directory(directory, now_s=int(time.time()))
     for path in left_out:
-        notes.print(f"left out, the daemon provides it: {printable(path)}")
+        notes.print(f"left out, because the daemon provides it: {printable(path)}")
     build(tree, database)
     out.print(f"{database} has {len(tree)} entries")
 
@@ -375,12 +375,12 @@ def files(
         Path, typer.Argument(metavar="[DB]", help="The config.db of a daemon.")
     ] = STATE_DIR / DATABASE_NAME,
     is_cleaning: Annotated[
-        bool, typer.Option("--clean", help="Remove everything that is spare.")
+        bool, typer.Option("--clean", help="Remove all files that are listed as spare.")
     ] = False,
     names: Annotated[
         list[str] | None,
         typer.Option(
-            "--remove", metavar="NAME", help="Remove this one after your review; can be repeated."
+            "--remove", metavar="NAME", help="Remove a file that you have reviewed. Repeatable."
         ),
     ] = None,
     as_json: AsJson = False,

@@ -111,13 +111,13 @@ class _Judge:
         needed = {
             "database": (f"{name}|{re.escape(self._link.name)}", "The tree of /etc/pve."),
             "log": (f"{name}-(wal|shm|journal|redo|base)", "A log whose database is missing."),
-            "lock": (re.escape(LOCK_NAME), "It keeps a second daemon away."),
-            "history": (history, "What pmxcfs-ctl history and undo read. It limits its own size."),
-            "unshared": (rf"{name}\.unshared", "It notes that there are unshared changes."),
+            "lock": (re.escape(LOCK_NAME), "It prevents the start of a second daemon."),
+            "history": (history, "The history for pmxcfs-ctl undo. It limits its own size."),
+            "unshared": (rf"{name}\.unshared", "It notes that other nodes may lack some changes."),
             "past": (rf"{name}\.past", "It records which changes other nodes may lack."),
             "common-tree": (
                 rf"{name}\.common-\d+[-.].+",
-                "The tree that absent nodes have too, for a merge. It is removed when they return.",
+                "The base for a merge with the absent nodes. It is removed when they return.",
             ),
         }
         for kind, (pattern, purpose) in needed.items():

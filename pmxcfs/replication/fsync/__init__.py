@@ -17,5 +17,5 @@ program calls ``fsync``. Like all of ``replication``, it is pure.
 - ``guarantee.py``: the votes, and when this node's disk has to be enough
 - ``roll_call.py``: CALL and HERE, by which ``pmxcfs-ctl status`` finds daemons that hang
 
-Source: docs/protocol/replication.md, "Durability group".
+Source: docs/protocol/replication.md, "Fsync group".
 """

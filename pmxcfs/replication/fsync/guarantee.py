@@ -7,7 +7,7 @@ If too few nodes run this daemon, or are online, no majority can have the change
 only waits for this node's disk, since an error would help nobody. This takes effect after a while,
 so that the restart of a daemon does not weaken the guarantee.
 
-Source: docs/protocol/replication.md, "Durability group".
+Source: docs/protocol/replication.md, "Fsync group".
 """
 
 from collections.abc import Iterable, Mapping
@@ -63,7 +63,7 @@ class Guarantees:
     """Determines what ``fsync`` can guarantee.
 
     Attributes:
-        present: the nodes that take part in the durability group, ourselves among them.
+        present: the nodes that take part in the fsync group, ourselves among them.
         is_quorate: whether this partition is quorate, as corosync reports it.
     """
 

@@ -1,6 +1,6 @@
-"""Encodes and decodes the messages of the durability group.
+"""Encodes and decodes the messages of the fsync group.
 
-Source: docs/protocol/replication.md, "Durability group".
+Source: docs/protocol/replication.md, "Fsync group".
 """
 
 from enum import IntEnum
@@ -22,7 +22,7 @@ MESSAGE_BYTES = _MESSAGE.size + _CHECKSUM.size
 
 
 class FsyncMessageType(IntEnum):
-    """The type of a durability message."""
+    """The type of an fsync message."""
 
     ASK = 1
     """A request: report when your disk has everything up to this point."""
@@ -61,17 +61,17 @@ def decode(data: bytes) -> Message:
         ProtocolError: these bytes are not a message, or were changed on their way.
     """
     if len(data) < _HEAD.size:
-        raise ProtocolError(f"{len(data)} bytes are not a message of the durability group")
+        raise ProtocolError(f"{len(data)} bytes are not a message of the fsync group")
     magic, version, kind = _HEAD.unpack_from(data)
     if magic != MAGIC:
-        raise ProtocolError(f"a message of the durability group does not begin with {magic!r}")
+        raise ProtocolError(f"a message of the fsync group does not begin with {magic!r}")
     if version > DURABILITY_PROTOCOL_VERSION:
-        raise NewerProtocolError(f"a message in version {version} of the durability protocol")
+        raise NewerProtocolError(f"a message in version {version} of the fsync protocol")
     if version != DURABILITY_PROTOCOL_VERSION or len(data) != MESSAGE_BYTES:
         raise ProtocolError(f"{len(data)} bytes are not a message in version {version}")
     if _CHECKSUM.pack(crc32(data[: _MESSAGE.size])) != data[_MESSAGE.size :]:
-        raise ProtocolError("a message of the durability group has a wrong checksum")
+        raise ProtocolError("a message of the fsync group has a wrong checksum")
     if kind not in FsyncMessageType.__members__.values():
-        raise ProtocolError(f"a message of the durability group has the unknown type {kind}")
+        raise ProtocolError(f"a message of the fsync group has the unknown type {kind}")
     *_, position, digest = _MESSAGE.unpack_from(data)
     return Message(FsyncMessageType(kind), Point(position, digest))

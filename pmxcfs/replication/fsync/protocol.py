@@ -5,7 +5,7 @@ member that has reached this point syncs its disk, and reports up to which point
 All members receive all reports, so one question serves all waiting callers. Reports are only valid
 within one era, as a synchronisation could revert the changes.
 
-Source: docs/protocol/replication.md, "Durability group".
+Source: docs/protocol/replication.md, "Fsync group".
 """
 
 from collections.abc import Callable, Mapping
@@ -196,7 +196,7 @@ class FsyncProtocol:
         return self.advance()
 
     def step(self, event: GroupEvent) -> list[Effect]:
-        """Process an event of the durability group."""
+        """Process an event of the fsync group."""
         match event:
             case Connected(me):
                 self._me = me
@@ -291,9 +291,9 @@ class FsyncProtocol:
             self._warned_about.add(sender)
             is_newer = isinstance(error, NewerProtocolError)
             log.warning(
-                "ignoring a durability message of a newer version"
+                "ignoring an fsync message of a newer version"
                 if is_newer
-                else "ignoring an invalid durability message",
+                else "ignoring an invalid fsync message",
                 sender=f"node {sender.node_id}, pid {sender.pid}",
                 error=str(error),
             )

@@ -1,10 +1,10 @@
-"""Calls all members of the durability group, to find out which ones hang.
+"""Calls all members of the fsync group, to find out which ones hang.
 
 While all members are in sync, a hanging one looks like a silent one. So a member can call all
 others, and those that do not answer are reported. If our own call is not delivered, corosync is to
 blame.
 
-Source: docs/protocol/replication.md, "Durability group".
+Source: docs/protocol/replication.md, "Fsync group".
 """
 
 from collections.abc import Collection

@@ -54,17 +54,17 @@ class KeptTrees:
         self.common = CommonTreeFiles(database)
         self.past = PastFile(database)
 
-    def keep(self, losing: KeepTree) -> None:
+    def keep(self, to_keep: KeepTree) -> None:
         """Keep a tree, with its date in its name, unless it was kept already.
 
         Raises:
             TemporaryStorageError: the disk is full.
             StorageError: it cannot be written.
         """
-        if losing is self._last:
+        if to_keep is self._last:
             return
-        path = self._keep(losing.entries, losing.now_s, losing.loss)
-        self._last = losing
+        path = self._keep(to_keep.entries, to_keep.now_s, to_keep.loss)
+        self._last = to_keep
         log.warning("kept the tree that a synchronisation replaced", path=str(path))
 
     def unmerged(self) -> list[str]:

@@ -4,7 +4,7 @@ To ``tests.sim.world.vocabulary`` it adds:
 
     fsync 1             a caller on node 1
     disk-works 2        node 2 begins a sync of its disk that is wanted, or ends it
-    answers 2 [3]       node 2 reads one event of the durability group, or three
+    answers 2 [3]       node 2 reads one event of the fsync group, or three
     power-cut 1 [0]     node 1 loses power and all it did not sync, or all but so many commits
     gives-up 1          a caller on node 1 waits no more
 """
@@ -58,7 +58,7 @@ class DurableWorld(World):
             self._let(node_id, lambda node: self.durable(node_id).work_disk())
 
     def read_durable(self, node_id, count=1):
-        """Let a node read of the durability group."""
+        """Let a node read of the fsync group."""
         self._let(node_id, lambda node: self.durable(node_id).read_durable(count))
 
     def cut_power(self, node_id, keep=0):

@@ -49,7 +49,7 @@ class DurableNode(Node):
 
     Attributes:
         fsyncs: which local callers wait for.
-        is_in_group: whether the durability group has our process.
+        is_in_group: whether the fsync group has our process.
     """
 
     def __init__(self, node_id, cpg, durable_cpg, clock, watcher, fsync_watcher):
@@ -176,7 +176,7 @@ class DurableNode(Node):
         self._acknowledge()
 
     def read_durable(self, count):
-        """Read up to ``count`` events of the durability group."""
+        """Read up to ``count`` events of the fsync group."""
         for _ in range(count):
             event = self._durable_cpg.deliver(self.node_id)
             if event is None:

@@ -15,7 +15,7 @@ from tests.unit.conf.slips import GOOD
         ("provider", "two_node: 1\n  provider", "each part of a cut network can be writable"),
         ("secauth: off", "tokne: 5000", "write `token`"),
         ("secauth: off", "two_node: 1", "`two_node` in totem { }; move it into quorum { }"),
-        ("secauth: off", "secauth: yes", "takes `secauth: yes` for off"),
+        ("secauth: off", "secauth: yes", "treats `secauth: yes` as off"),
         ("secauth: off", "ip_dscp: AF41", "3.1.10 does not start"),
         ("secauth: off", "ip_dscp: 184", "3.1.10 does not start"),
         ("secauth: off", "ip_dscp: af41", None),

@@ -82,8 +82,8 @@ async def test_who_wants_a_taken_vm_id_finds_in_the_log_where_the_guest_is():
             with refused(EEXIST):
                 await scene.create(directory, name)
     assert [line["event"] for line in logs] == [
-        "guest 100 is in nodes/a/qemu-server: move it, a number can be there only once",
-        "guest 101 is in nodes/a/lxc: move it, a number can be there only once",
+        "guest 100 is in nodes/a/qemu-server: move it, its number cannot be used twice",
+        "guest 101 is in nodes/a/lxc: move it, its number cannot be used twice",
     ]
 
 

@@ -1,4 +1,4 @@
-"""Plays the durability group of node 1 of 3, with a vote each; the script speaks for the others.
+"""Plays the fsync group of node 1 of 3, with a vote each; the script speaks for the others.
 
     fsync 7                 a local caller waits for all present changes
     synced 7                its disk has them; without a number nobody had asked for that

@@ -20,7 +20,7 @@ def chain(*messages, agreement=b"epoch"):
 
 
 def test_a_point_is_the_digest_of_the_agreement_and_of_each_message_after_it():
-    """As docs/protocol/replication.md has it, "Durability group"."""
+    """As docs/protocol/replication.md has it, "Fsync group"."""
     stage = stage_in(Mode.START_SYNC)
     for member, text in ((LOW, b"wins"), (ME, b"wins"), (HIGH, b"another")):
         stage.hears(member, protocol(MessageType.STATE, text))

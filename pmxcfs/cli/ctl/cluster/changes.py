@@ -45,7 +45,7 @@ def present() -> str:
     """Return the cluster's corosync.conf; fail if this host is not in a cluster."""
     if not host.is_mounted():
         raise CommandError(
-            f"pmxcfs is not running on {host_name()}: pmxcfs-ctl explain there says why"
+            f"pmxcfs is not running on {host_name()}: run pmxcfs-ctl explain on that host"
         )
     if not TREE_CONF.exists():
         raise CommandError(
@@ -144,7 +144,7 @@ def follow(text: str) -> None:
             raise CommandError(
                 f"corosync has not loaded version {version} of corosync.conf on "
                 f"{join_words(late or [host_name()])}: pmxcfs-ctl explain and journalctl -u "
-                "corosync there say why"
+                "corosync on those hosts say why"
             )
         if time.monotonic() - reloaded_s > RELOAD_PERIOD_S:  # some host had not written its file
             is_refused, reloaded_s = not running.reload(), time.monotonic()
@@ -304,6 +304,6 @@ def _has_holder_left(status: NodeReport) -> bool:
 
 def _refusal(error: OSError) -> CommandError:
     if error.errno in (errno.EACCES, errno.EPERM):
-        return CommandError(f"{host_name()} is read-only: pmxcfs-ctl explain there says why")
+        return CommandError(f"{host_name()} is read-only: run pmxcfs-ctl explain on that host")
     reason = "pmxcfs-ctl explain says why" if error.errno == errno.EBADMSG else error.strerror
     return CommandError(f"cannot change corosync.conf on {host_name()}: {reason}")

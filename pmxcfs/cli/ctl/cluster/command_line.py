@@ -41,7 +41,7 @@ def create(
     ] = None,
     is_anew: Annotated[
         bool,
-        typer.Option("--anew", help="On a new node: stop waiting for nodes that have the files."),
+        typer.Option("--anew", help="Let a new node stop waiting for the cluster's files."),
     ] = False,
 ) -> None:
     """Make this host the first node of a cluster.
@@ -74,7 +74,7 @@ _NOT_NEW = (
 def invite(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The new host's name.")],
     addresses: Annotated[
-        list[str], typer.Argument(metavar="ADDRESS...", help="Its address, one for each link.")
+        list[str], typer.Argument(metavar="ADDRESS...", help="The new host's address on each link.")
     ],
     is_shown: Annotated[
         bool, typer.Option("--show", help="Print the invitation even on a terminal.")
@@ -133,7 +133,7 @@ def edit(
         ),
     ] = None,
     is_dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only check it. The status is 1 if it is refused.")
+        bool, typer.Option("--dry-run", help="Only check the text; exit with 1 if refused.")
     ] = False,
     is_forced: Annotated[
         bool, typer.Option("--force", help="Use it even if the cluster loses its quorum.")

@@ -56,7 +56,9 @@ def create(cluster: str, address: str | None) -> None:
     if len(parse(text).hosts) == 1:
         _use(text)
     host.wait_until_writable()
-    out.print(f"{host_name()} is the first node of the cluster {cluster}. Add another host there:")
+    out.print(
+        f"{host_name()} is the first node of the cluster {cluster}. To add a host, run on it:"
+    )
     out.print(
         f"    ssh {host_name()} pmxcfs-ctl cluster invite NAME ADDRESS | pmxcfs-ctl cluster join"
     )

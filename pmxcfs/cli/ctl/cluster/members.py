@@ -78,7 +78,7 @@ def remove(name: str, *, is_agreed: bool) -> None:
     changes.change(
         lambda text: editing.without_node(text, name) if parse(text).host(name) else text
     )
-    out.print(f"{name} is out of the cluster. If it still runs: pmxcfs-ctl cluster leave there.")
+    out.print(f"{name} is out of the cluster. If it is up, run pmxcfs-ctl cluster leave on it.")
     if (MOUNTPOINT / "nodes" / name).exists():
         out.print(f"Its files stay in {MOUNTPOINT}/nodes/{name} until you remove them.")
     _offer_new_key(name)

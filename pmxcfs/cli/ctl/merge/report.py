@@ -70,11 +70,14 @@ def show_plan(plan: MergePlan, path: Path, note: Note | None) -> None:
     _show_list("To merge:" if plan.has_base else "Only on this node:", changes + directories)
     _show_list("To remove:", removed)
     removals = (each for each in plan.conflicts if each.is_removal)
-    _show_list("Stays in the cluster (--removals removes it):", _conflict_lines(removals, 0))
-    conflicts = _conflict_lines((each for each in plan.conflicts if not each.is_removal), SHOWN_MAX)
-    _show_list("Stays as the cluster has it, for you to decide:", conflicts)
     _show_list(
-        "Never merged, because programs keep their state in it:", map(printable, plan.ignored)
+        "These files stay in the cluster, unless you add --removals:", _conflict_lines(removals, 0)
+    )
+    conflicts = _conflict_lines((each for each in plan.conflicts if not each.is_removal), SHOWN_MAX)
+    _show_list("These stay as the cluster has them, until you decide:", conflicts)
+    _show_list(
+        "These files are never merged, because programs keep their state in them:",
+        map(printable, plan.ignored),
     )
 
 
@@ -86,14 +89,16 @@ def text_of(conflicts: Iterable[Conflict]) -> str:
 def show_ways_out(directory: Path, mountpoint: Path, numbers: Mapping[Versions, int]) -> None:
     """Print the commands that compare the versions, and that give guests these free numbers."""
     before, ours, theirs = (_word(directory / side) for side in SIDES)
-    out.print("\nAll versions are in files. To see what this node, and the cluster, has changed:")
+    out.print("\nAll versions were saved. To see this node's changes, and then the cluster's:")
     out.print(f"    diff -ruN {before} {ours}")
     out.print(f"    diff -ruN {before} {theirs}")
     for versions, free in numbers.items():
         assert versions.kept is not None, "this node has made the guest"
         path = os.fsdecode(versions.kept.path)
         target = (mountpoint / path).with_name(f"{free}.conf")
-        out.print(f"\nTo have this node's guest {versions.kept.key!r} as {free}, which is free:")
+        out.print(
+            f"\nTo keep this node's guest {versions.kept.key!r} under the free number {free}:"
+        )
         out.print(f"    cp -i {_word(directory / SIDES[1] / path)} {_word(target)}")
         if (rules := directory / SIDES[1] / f"firewall/{versions.kept.key!r}.fw").exists():
             out.print(f"    cp -i {_word(rules)} {_word(mountpoint / f'firewall/{free}.fw')}")

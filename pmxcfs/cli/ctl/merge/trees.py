@@ -65,7 +65,7 @@ class Merger:
         if not paths:
             out.print("There is nothing to merge on this node.")
             return True
-        if not self._is_confirmed("Do without these changes? They are not offered again."):
+        if not self._is_confirmed("Dismiss these changes? They will not be offered again."):
             return False
         for path in paths:
             note_merged(path, note_of(path))
@@ -87,7 +87,7 @@ class Merger:
         try:
             kept = sound_tree_of(path)
         except StorageError as error:
-            notes.print(f"{error}. To do without it: pmxcfs-ctl merge --dismiss")
+            notes.print(f"{error}. To dismiss this tree, run pmxcfs-ctl merge --dismiss")
             self._tally.left += 1
             return False
         merged = steps.merged_trees(self.mountpoint).values()
@@ -155,9 +155,9 @@ class Merger:
             return False
         steps.lay_out(plan.conflicts, report.text_of(plan.conflicts), directory)
         report.show_ways_out(directory, self.mountpoint, {})
-        question = "Do you have all you need of it? It is not shown again."
+        question = "Have you copied all that you need? This tree will not be shown again."
         if self.is_agreed or not self._is_confirmed(question):  # with --yes nobody has read it
-            out.print("When you have all you need of it: pmxcfs-ctl merge --dismiss")
+            out.print("When you have copied all that you need, run pmxcfs-ctl merge --dismiss")
             return False
         note_merged(path, note_of(path))
         return True
