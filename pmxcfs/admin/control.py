@@ -128,7 +128,8 @@ class ControlClients:
             answer = self._answerers[request.word](request)
             if isinstance(answer, AsyncGenerator):
                 patience.deadline = float("inf")
-                await _stream(client, answer)
+                is_endless = request.word != "log" or request.flag("follow")
+                await _stream(client, answer, is_endless=is_endless)
             else:
                 await _send(client, await answer)
 
@@ -144,13 +145,16 @@ class ControlClients:
             self._clients[is_root] -= 1
 
 
-async def _stream(client: trio.SocketStream, replies: AsyncGenerator[Reply, None]) -> None:
-    """Send replies until they end, or the client closes its side. A slow client delays nobody."""
+async def _stream(
+    client: trio.SocketStream, replies: AsyncGenerator[Reply, None], *, is_endless: bool
+) -> None:
+    """Send all replies; endless ones until the client closes its side. It delays nobody else."""
 
     async def cancel_when_closed() -> None:
         while await client.receive_some(REQUEST_BYTES_MAX):
             pass
-        nursery.cancel_scope.cancel()
+        if is_endless:  # programs like socat close their side right after the request
+            nursery.cancel_scope.cancel()
 
     async with aclosing(replies), trio.open_nursery() as nursery:
         nursery.start_soon(cancel_when_closed)

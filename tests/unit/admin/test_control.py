@@ -47,7 +47,15 @@ async def flood(request):
     return {"flood": "x" * 10_000_000}
 
 
+async def log(request):
+    for count in range(2000):
+        yield {"count": count}
+    if request.flag("follow"):
+        await trio.sleep_forever()
+
+
 WORDS = {
+    "log": log,
     "echo": echo,
     "stream": for_ever,
     "refuse": refuse,
@@ -114,6 +122,23 @@ async def test_a_stream_goes_on_until_the_client_closes(path, autojump_clock):
         while received.count(b"\n") < 20:
             received += await stream.receive_some()
     assert json.loads(received.splitlines()[19])["count"] == 19
+
+
+async def ask_and_close_one_side(path, request):
+    async with await trio.open_unix_socket(str(path)) as stream:
+        await stream.send_all(request)
+        await stream.send_eof()
+        await trio.testing.wait_all_tasks_blocked()
+        with trio.fail_after(20):
+            return b"".join([chunk async for chunk in stream]).splitlines()
+
+
+async def test_who_closes_its_side_after_the_request_gets_the_whole_log(path):
+    assert len(await ask_and_close_one_side(path, line("log"))) == 2000
+
+
+async def test_who_closes_its_side_no_longer_follows_the_log(path):
+    assert len(await ask_and_close_one_side(path, line("log", follow=True))) <= 2000
 
 
 async def test_who_says_nothing_is_let_go(path, autojump_clock):
