@@ -17,6 +17,7 @@ import trio
 
 from pmxcfs.fuse import requests, through_pyfuse3
 from pmxcfs.fuse.requests import is_being_killed
+from pmxcfs.loop.event_loop import PlainCalls
 from pmxcfs.node.driver import Group
 from pmxcfs.replication.events import Delivered
 from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX
@@ -143,6 +144,21 @@ async def test_a_signal_that_is_only_to_be_told_takes_nobody_out_of_a_change(
         assert not any(seen)
         group.deliver()
         assert await words_of(process) == ["asks", "told", "done"]
+
+
+async def test_the_priority_is_renewed_without_waiting_for_a_look_at_signals(node, monkeypatch):
+    """It lasts a shorter time than the grace after a signal."""
+    raised = trio.Semaphore(0)
+    monkeypatch.setattr(PlainCalls, "raise_priority", lambda self: raised.release())
+    monkeypatch.setattr(through_pyfuse3, "GRACE_S", 1000)
+    async with held(node) as group:
+        process = await start(node, group, "mkdir")
+        with trio.move_on_after(GONE_WITHIN_S) as patience:
+            await raised.acquire()
+            await raised.acquire()
+        group.deliver()
+        assert await words_of(process) == ["asks", "done"]
+    assert not patience.cancelled_caught
 
 
 async def test_who_is_killed_after_a_harmless_signal_is_gone_too(node):
