@@ -262,13 +262,13 @@ class Lab(Nodes):
         return record
 
     def _seed(self, plan: Plan, node: str, database: Path) -> None:
-        """Put a copy of a database, and of its -wal if there is one, onto a node without services.
+        """Put a copy of a database, with its write-ahead log and journal, onto a stopped node.
 
         A cluster needs `corosync.conf` in the tree, and a recorded database may lack it or hold
         another cluster's. So the lab does what an administrator does who makes a cluster out of a
         single host: start the daemon alone, write the file through the mount, stop the daemon.
         """
-        for suffix in ("", "-wal"):
+        for suffix in ("", "-wal", "-redo"):
             path = database.with_name(database.name + suffix)
             if path.exists():
                 self.write(node, DATABASE + suffix, path.read_bytes())

@@ -14,6 +14,7 @@ from pmxcfs_lab.faults.links import Isolate
 from pmxcfs_lab.provider import Capability, Service
 from pmxcfs_lab.providers import open_lab
 from pmxcfs_lab.record import existing_labs
+from pmxcfs_lab.runs.collecting import save_files
 
 pytestmark = pytest.mark.lab_has(Capability.NAMESPACES)
 
@@ -185,3 +186,27 @@ def test_a_daemon_of_the_command_line_that_fails_is_reported_with_its_last_words
     said = run_pytest(tmp_path, WAITS, "--pmxcfs-binary=1=daemon", "--pmxcfs-binary=2=daemon")
     assert "node1: pmxcfs exited 127. Its log ends with: no such library" in said
     assert "Logs and databases are in" in said
+
+
+def test_a_node_starts_from_a_database_with_the_changes_in_its_journal(pmxcfs_clusters, tmp_path):
+    crashed = pmxcfs_clusters.make(nodes=1, local=True)
+    crashed.write("node1", "/etc/pve/file", b"precious")
+    crashed.kill("node1")
+    save_files(crashed, "node1", tmp_path / "saved")
+    pmxcfs_clusters.remove(crashed)
+
+    lab = pmxcfs_clusters.make(nodes=1, databases={"node1": tmp_path / "saved/config.db"})
+    assert lab.run("node1", "cat", "/etc/pve/file") == b"precious"
+    pmxcfs_clusters.remove(lab)
+
+
+def test_a_cluster_that_did_not_start_is_only_in_the_report_of_its_own_test(tmp_path):
+    tests = """
+@pytest.mark.pmxcfs(daemon="--nonsense")
+def test_does_not_start(pmxcfs_cluster): pass
+
+@pytest.mark.pmxcfs(nonsense=True)
+def test_has_a_wrong_setting(pmxcfs_cluster): pass
+"""
+    [folder] = re.findall(r"Logs and databases are in (.*)", run_pytest(tmp_path, tests))
+    assert folder.endswith("test_does_not_start")

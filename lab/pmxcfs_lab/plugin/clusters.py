@@ -105,11 +105,13 @@ class Clusters:
     def make(self, nodes: int = 3, **settings: object) -> Lab:
         """Start a new cluster, and return it when all its nodes are in sync."""
         with _failing_in_words():
+            self._remove_broken()
             return self._start(read_settings({"nodes": nodes, **settings}))
 
     def shared(self, **settings: object) -> Lab:
         """Return the cluster of the previous test as good as new, or else a new one."""
         with _failing_in_words():
+            self._remove_broken()
             wanted = read_settings(settings)
             if self._shared is not None:
                 if self._shared.settings == wanted and _is_restored(self._shared):
@@ -155,9 +157,11 @@ class Clusters:
             for lab in self._guards:
                 removals.callback(self.remove, lab)
 
-    def _start(self, settings: Settings) -> Lab:
+    def _remove_broken(self) -> None:
         while self._broken:
             self.remove(self._broken.pop())
+
+    def _start(self, settings: Settings) -> Lab:
         lab = open_lab(f"pytest-{secrets.token_hex(4)}", print, self._provider)
         names = make_plan(lab.name, settings.nodes).names
         binaries = {name: path for name, path in self._binaries.items() if name in names}
