@@ -386,7 +386,7 @@ class Driver:
                 if on_result is not None:
                     on_result(effect.result)
             elif isinstance(effect, Multicast):
-                assert group is not None, "a standalone node sends nothing"
+                assert group is not None, "a standalone node must not send anything"
                 group.multicast(effect.data)
             else:
                 self._perform_seldom(effect)
@@ -400,7 +400,7 @@ class Driver:
                 if wiring.cache is not None:
                     wiring.cache.invalidate_all()
             case MulticastAll(messages):
-                assert wiring.group is not None, "a standalone node sends nothing"
+                assert wiring.group is not None, "a standalone node must not send anything"
                 wiring.group.multicast_all(messages)
             case LeaveGroup(for_good):
                 if wiring.group is not None:

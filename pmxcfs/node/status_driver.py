@@ -109,8 +109,8 @@ class StatusDriver:
                         key = update.key.removeprefix(METRICS_PREFIX)
                         self._recorder.put(key, update.value.partition(b"\0")[0])
                 case Multicast(data):
-                    assert self.wiring.group is not None, "without a group nothing is sent"
+                    assert self.wiring.group is not None, "a standalone node must not send anything"
                     self.wiring.group.multicast(data)
                 case LeaveGroup(for_good):
-                    assert self.wiring.group is not None, "without a group nothing is sent"
+                    assert self.wiring.group is not None, "a standalone node must not send anything"
                     self.wiring.group.leave(for_good=for_good)

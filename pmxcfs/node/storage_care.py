@@ -124,7 +124,7 @@ def open_journal(
 ) -> Iterator[Writer]:
     """Add a journal to the database, and recover the changes that an earlier process left in it.
 
-    In the end the database has everything, or the journal stays, for the next start.
+    When the block ends, all changes are written to the database, or left for the next start.
 
     Raises:
         StorageError: the database cannot be written, and retrying would not help.

@@ -297,9 +297,9 @@ WatchEvent = TimePassed | RingSeen | NodesNamed
 
 
 class Monitor:
-    """Monitors the events between a group and the machine of one member.
+    """Passes a group's events to the machine, delays early ones, and detects long waits.
 
-    It needs ``TimePassed`` regularly, or else no event is delayed, and no wait is too long.
+    It needs ``TimePassed`` regularly. Without that it delays nothing, and never times out.
 
     Args:
         handle: processes an event when it is due.

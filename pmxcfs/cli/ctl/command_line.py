@@ -277,7 +277,7 @@ def list_values(as_json: AsJson = False, run_dir: RunDir = RUN_DIR) -> None:
 def debug(
     switch: Annotated[
         DebugSetting | None,
-        typer.Argument(metavar="[on|off]", help="Without it, the setting is only shown."),
+        typer.Argument(metavar="[on|off]", help="Omit it to see the current setting."),
     ] = None,
     run_dir: RunDir = RUN_DIR,
 ) -> None:

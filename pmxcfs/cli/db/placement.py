@@ -109,7 +109,7 @@ class _Placer:
             reason = f"lacks the last {row.missing_bytes} bytes of its content"
             self._set_aside(Kind.CUT_OFF, entry, reason)
         if entry.name in (b".", b".."):
-            reason = "has the reserved name of a directory or its parent"
+            reason = "has the reserved name . or .."
             self._set_aside(Kind.BAD_NAME, entry, reason, Severity.WRONG)
         elif not entry.name:
             self._set_aside(Kind.BAD_NAME, entry, "has no name")

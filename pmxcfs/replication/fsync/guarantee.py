@@ -26,7 +26,7 @@ seconds."""
 
 @value(frozen=True, slots=True)
 class Votes:
-    """The votes of each configured node (``of``), and ``others``, such as a quorum device's."""
+    """The votes of the cluster: ``of`` has each node's, and ``others`` those of a quorum device."""
 
     of: Mapping[NodeId, int] = field(default_factory=dict)
     others: int = 0
