@@ -18,7 +18,7 @@ import trio
 
 from pmxcfs.admin.conf_state import look_at_host
 from pmxcfs.admin.control import Answerer, RefusedError, Reply, Request
-from pmxcfs.admin.node_report import LostTreeReport
+from pmxcfs.admin.node_report import KeptTreeReport
 from pmxcfs.admin.parts import Parts
 from pmxcfs.admin.state import Files, node_name, status_report
 from pmxcfs.history.feed import PathChange
@@ -241,7 +241,7 @@ def _look(parts: Parts, tree_conf: bytes | None, merged: frozenset[str]) -> File
         size_bytes=_size_of(database),
         free_bytes=space.f_bavail * space.f_frsize,
         kept_trees=tuple(map(str, kept)),
-        lost_trees=tuple(_lost(kept, merged)),
+        lost_trees=tuple(_kept_trees(kept, merged)),
         left_out_journals=tuple(map(str, left_out_journals(database))),
         found_below_mount=tuple(map(str, sorted(options.state_dir.glob(f"{FOUND_PREFIX}*")))),
         restart_flag=options.restart_flag.exists(),
@@ -249,7 +249,7 @@ def _look(parts: Parts, tree_conf: bytes | None, merged: frozenset[str]) -> File
     )
 
 
-def _lost(kept: Iterable[Path], merged: frozenset[str]) -> Iterator[LostTreeReport]:
+def _kept_trees(kept: Iterable[Path], merged: frozenset[str]) -> Iterator[KeptTreeReport]:
     for path in kept:
         note = note_of(path)
         if note is not None and not note.is_rescued:

@@ -210,7 +210,7 @@ class QueueReport(TypedDict):
     for_quorum: int
 
 
-class LostTreeReport(TypedDict):
+class KeptTreeReport(TypedDict):
     """A kept tree that a synchronisation has replaced."""
 
     path: str
@@ -252,7 +252,7 @@ class NodeReport(TypedDict):
     waits: Sequence[WaitReport]
     queue: QueueReport
     kept_trees: Sequence[str]
-    lost_trees: NotRequired[Sequence[LostTreeReport]]
+    lost_trees: NotRequired[Sequence[KeptTreeReport]]
     unmerged_elsewhere: NotRequired[Sequence[str]]
     left_out_journals: NotRequired[Sequence[str]]
     found_below_mount: NotRequired[Sequence[str]]

@@ -13,9 +13,9 @@ from pmxcfs.admin.node_report import (
     ClusterReport,
     ConfReport,
     DatabaseReport,
+    KeptTreeReport,
     LockReport,
     LocksReport,
-    LostTreeReport,
     MemberReport,
     NodeReport,
     RefusedConf,
@@ -57,7 +57,7 @@ class Files:
     size_bytes: int | None = None
     free_bytes: int | None = None
     kept_trees: tuple[str, ...] = ()
-    lost_trees: tuple[LostTreeReport, ...] = ()
+    lost_trees: tuple[KeptTreeReport, ...] = ()
     left_out_journals: tuple[str, ...] = ()
     found_below_mount: tuple[str, ...] = ()
     restart_flag: bool = False

@@ -85,6 +85,6 @@ def decode(sender: int, message: bytes) -> list[Note]:
         author = Author(*fields[: len(Author._fields)])
         words = author._replace(login=None)
         if not all(isinstance(word, str | None) for word in words):
-            raise TypeError("an author consists of words")
+            raise TypeError("the fields of an author must be strings")
         notes.append((author, [(sender, int(version), int(time)) for version, time in changes]))
     return notes

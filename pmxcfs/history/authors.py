@@ -27,7 +27,7 @@ PROCESSES_MAX: Final = 256
 
 
 class Caller:
-    """A process that makes changes; ``findings`` are better and better answers to who it is."""
+    """A process that makes changes. Each of the ``findings`` says more about its author."""
 
     def __init__(self, findings: Iterator[Author], identity: Identity | None = None) -> None:
         self.author = next(findings)
@@ -43,7 +43,7 @@ class Caller:
         return monotonic() >= self._until_s
 
     async def wait(self) -> None:
-        """Return once it is known."""
+        """Wait until its author is complete, or has taken too long."""
         while not self.is_known:  # noqa: ASYNC110  # only watchers wait, and seldom
             await trio.sleep(0.002)
 

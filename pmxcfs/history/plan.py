@@ -54,7 +54,7 @@ class UndoStep:
 
     @property
     def verb(self) -> str:
-        """The word for it."""
+        """The word with which the line of this step begins."""
         if self.obstacle or self.goal.state is None:
             return "leave" if self.obstacle else "remove"
         return "restore" if self.present is None else "revert"
@@ -108,7 +108,7 @@ class Planner:
             step = steps[path]
             if step.text and step.present in needed and not step.obstacle:
                 name = needed[step.present].decode(errors="replace")
-                step.obstacle = f"it has the content that {name} does not get back"
+                step.obstacle = f"it has the only copy of the old content of {name}"
             if step.goal.state is None and not step.obstacle:
                 origin = self._origin(step.goal)
                 if origin is not None and wanted.get(origin, UNKNOWN) is not None:
@@ -121,7 +121,7 @@ class Planner:
             above = steps.get(path.rpartition(b"/")[0])
             is_emptied = above and above.present == DIRECTORY and not above.obstacle
             if above and is_emptied and step.obstacle and step.present:
-                above.obstacle = step.obstacle if step.is_new else "something stays in it"
+                above.obstacle = step.obstacle if step.is_new else "a file in it is left"
                 above.is_new = step.is_new
         return [steps[path] for path in sorted(steps)]
 

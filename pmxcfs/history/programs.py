@@ -126,12 +126,12 @@ _INTERPRETERS = {
     "dash": re.compile(r"-[aefhklmnuvx]+"),
     "bash": re.compile(r"-[aefhklmnuvx]+"),
 }
-"""With the options that may come before the script. After any other one there may be its text."""
+"""The options that may come before a script's name. Others, like -c, may be followed by code."""
 
 _TOOLS = frozenset(
     ("ha-manager", "pct", "pveceph", "pvecm", "pvenode", "pvesh", "pvesm", "pvesr", "pveum", "qm")
 )
-"""Those of Proxmox VE: their first words say what is done, and to which guest."""
+"""The commands of Proxmox VE. Their first words say what is done, and to which guest."""
 
 _WORDS_MAX = 3
 

@@ -124,7 +124,7 @@ class HistoryRecorder:
             self._store.close()
 
     def _gather(self) -> None:
-        """Wait for work, gather more, and let a burst end: beside it, both threads are slower."""
+        """Wait for changes and gather more. Writing during a burst would slow that burst down."""
         self._work.wait_for(lambda: self._is_urgent() or self._queue, IDLE_S)
         self._work.wait_for(self._is_urgent, GATHER_S)
         for _ in range(4):

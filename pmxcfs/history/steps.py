@@ -27,7 +27,7 @@ _STAMP: Final = Struct("<QIII")
 
 
 class Applied:
-    """What the history needs of a commit. A burst queues thousands, so the rest is freed at once.
+    """The part of a commit that the history needs. It is small, since a burst queues thousands.
 
     Attributes:
         time_s: when this node applied it, in UNIX seconds.

@@ -216,7 +216,7 @@ class HistoryStore:
         self._tidy()
 
     def _convert_contents(self) -> None:
-        """Give row ids to the contents of earlier releases: a search without reads whole blobs."""
+        """Add row ids to the contents of earlier releases, so that a search reads no blobs."""
         for table, age in _AGES.items():
             if self._execute("SELECT wr FROM pragma_table_list(?)", (table,)).get:
                 self._execute(
@@ -333,7 +333,7 @@ def set_aside(path: Path, reason: Exception) -> None:
 
 
 def _packed(content: bytes) -> bytes:
-    """Compress with a window that fits: to set up the largest takes longer than a small file."""
+    """Compress a content. The window fits its size, since setting up a large one takes long."""
     window_bits = min(15, max(9, len(content).bit_length()))
     packer = zlib.compressobj(1, zlib.DEFLATED, window_bits, window_bits - 7)
     return packer.compress(content) + packer.flush()

@@ -152,7 +152,7 @@ class Timeline:
         return list(goals.values())
 
     def _last_step(self, goal: Goal, end: int) -> Goal:
-        """Go back one state, but not to a beginning of the text, which may be half of a save."""
+        """Go back one state. Skip those that the text begins with, as they may be half written."""
         changes, start = self.paths[goal.path], end - 1
         text, first = self.text_of(changes[start].after), end - len(goal.undone)
         while start > first and text and text.startswith(self.text_of(changes[start].before)):

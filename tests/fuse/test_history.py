@@ -101,7 +101,7 @@ def test_a_path_starts_at_the_working_directory_or_at_the_root(told):
     shell(told, "mkdir -p cwd/a; echo 1 >cwd/a/100.conf; echo 1 >top.cfg")
     shell(told, "echo 2 >cwd/a/100.conf; echo 2 >top.cfg")
     said = told.run("undo", "--yes", "100.conf", cwd=told.mount / "cwd/a").stdout
-    assert f"The same action also changed, and this leaves: {told.mount}/top.cfg" in said
+    assert f"These stay as the same action has left them: {told.mount}/top.cfg" in said
     told.run("undo", "--yes", "top.cfg", cwd=told.mount / "cwd/a")
     assert [(told.mount / name).read_text() for name in ("cwd/a/100.conf", "top.cfg")] == [
         "1\n"

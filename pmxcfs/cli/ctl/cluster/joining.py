@@ -13,7 +13,7 @@ import uuid
 from contextlib import suppress
 from pathlib import Path
 
-from pmxcfs.cli.ctl.cluster import calls, changes, host
+from pmxcfs.cli.ctl.cluster import changes, host, pings
 from pmxcfs.cli.ctl.cluster.host import CONF, COROSYNC, KEY, PMXCFS, TREE_CONF
 from pmxcfs.cli.ctl.cluster.invitation import Invitation
 from pmxcfs.cli.output import join_words, notes, out, plural
@@ -88,7 +88,7 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
             question += f" {plural(len(own), 'guest')} of this host will be brought along."
         host.agree(question, is_agreed=is_agreed)
         if not is_forced:
-            calls.wait_for_turn(cluster, node)
+            pings.wait_for_turn(cluster, node)
         _keep_guests(own)
         host.systemctl("stop", PMXCFS, COROSYNC)
         kept = _set_database_aside()
@@ -97,7 +97,7 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
         write_whole(CONF, encode(text), 0o644)
     host.systemctl("start", COROSYNC, PMXCFS)
     again = (
-        f". If the cluster has changed since the invitation: {calls.how_to_invite(cluster, node)}"
+        f". If the cluster has changed since the invitation: {pings.how_to_invite(cluster, node)}"
     )
     host.wait_until_writable(again, within_s=JOINED_WITHIN_S)
     changes.change(lambda now: _with_vote(now, me))

@@ -124,9 +124,9 @@ def diff(
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
 ) -> None:
-    """Show what changed in a file.
+    """Show what the last action changed in a file, or compare two revisions.
 
-    In the last action, or between two revisions. Private files, such as keys, are never printed.
+    Private files, such as keys, are never printed.
 
     \b
     Examples:

@@ -83,7 +83,7 @@ def undo(
       pmxcfs-ctl undo --to 4711 --yes nodes/pve1/qemu-server/100.conf
     """
     if to is not None and (since is not None or len(paths or ()) != 1):
-        raise typer.BadParameter("it takes one file, and no --since", param_hint="--to")
+        raise typer.BadParameter("name exactly one file, and leave out --since", param_hint="--to")
     if not any(paths or ()) and since is None:
         raise typer.BadParameter("name a file or a directory, or use --since", param_hint="PATH")
     try:
@@ -182,7 +182,7 @@ def _last_actions(timeline: Timeline, scopes: Sequence[bytes], mountpoint: Path)
     if not first.is_sync:
         echo(f"Going back to {spelled(first.since_ms or first.time_ms)}.")
     if any(not (change.revision.author.session or change.revision.is_sync) for change in changes):
-        echo("Nobody is named for it, so only its node and its pauses set this action apart.")
+        echo("Its author is unknown, so the action is all that its node did without a pause.")
     actions = {goal.undone[-1].action for goal in goals.values()}
     others = [
         shell_word(os.fsencode(mountpoint) + b"/" + path)
@@ -193,7 +193,7 @@ def _last_actions(timeline: Timeline, scopes: Sequence[bytes], mountpoint: Path)
     ]
     if others:
         more = f" and {len(others) - SHOWN_MAX} more" if len(others) > SHOWN_MAX else ""
-        echo(f"The same action also changed, and this leaves: {' '.join(others[:SHOWN_MAX])}{more}")
+        echo(f"These stay as the same action has left them: {' '.join(others[:SHOWN_MAX])}{more}")
     for path in [path for path in goals if is_swap_file(path) and path not in scopes]:
         echo(f"skip     {printable(goals.pop(path).path)}: it is a swap file; undo it by its name")
     return list(goals.values())
