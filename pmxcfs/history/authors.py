@@ -19,8 +19,8 @@ from pmxcfs.replication.events import Ticket
 
 READING_S_MAX: Final = 1.0
 
-TRUSTED_S: Final = 1.0
-"""How long to use what is known of a process before its identity is checked."""
+TRUSTED_S: Final = 0.0003
+"""A process that asks again this soon has had no time to start another program in its place."""
 
 TICKETS_MAX: Final = 4096
 PROCESSES_MAX: Final = 256
@@ -32,8 +32,8 @@ class Caller:
     def __init__(self, findings: Iterator[Author], identity: Identity | None = None) -> None:
         self.author = next(findings)
         self.identity = identity
-        self.checked_s = monotonic()
-        self._until_s = self.checked_s + READING_S_MAX
+        self.seen_s = monotonic()
+        self._until_s = self.seen_s + READING_S_MAX
         with suppress(RuntimeError):  # there are too many threads
             start_new_thread(self._follow, (findings,))
 
@@ -65,13 +65,13 @@ class Authors:
     def note(self, ticket: Ticket, process: int) -> None:
         """Note that a process asks for a change, and begin to find out what it is."""
         caller, now_s = self._by_process.get(process), monotonic()
-        if caller is None or now_s - caller.checked_s >= TRUSTED_S:
+        if caller is None or now_s - caller.seen_s >= TRUSTED_S:
             identity = identity_of(self._processes, process)
             if caller is None or caller.identity != identity:
                 if len(self._by_process) >= PROCESSES_MAX:
                     self._by_process.clear()
                 caller = Caller(identify(self._processes, process, identity), identity)
-            caller.checked_s, self._by_process[process] = now_s, caller
+        caller.seen_s, self._by_process[process] = now_s, caller
         if len(self._by_ticket) >= TICKETS_MAX:  # nobody was told of these changes
             self._by_ticket.clear()
         self._by_ticket[ticket] = caller
