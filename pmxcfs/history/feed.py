@@ -17,6 +17,7 @@ from pmxcfs.history.steps import Applied, action_of, path_of
 from pmxcfs.loop.event_loop import plain_calls
 from pmxcfs.replication.events import Commit, Effect
 from pmxcfs.tree.entry import Entry, Inode
+from pmxcfs.tree.paths import is_within
 from pmxcfs.tree.tree import Tree
 
 QUEUE_MAX: Final = 1024
@@ -84,11 +85,8 @@ class Watcher:
             change = change._replace(action="create", path=target, target=None)
         elif change.target is not None and target is None:
             change = change._replace(action="delete", target=None, size=None)
-        is_near = any(map(self._is_below, filter(None, (change.path, change.target))))
-        return change if is_near else None
-
-    def _is_below(self, path: bytes) -> bool:
-        return not self._path or path == self._path or path.startswith(self._path + b"/")
+        paths = filter(None, (change.path, change.target))
+        return change if any(is_within(path, self._path) for path in paths) else None
 
 
 class ChangeFeed:

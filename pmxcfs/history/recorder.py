@@ -110,7 +110,8 @@ class HistoryRecorder:
         is_last = False
         while not is_last:
             with self._work:
-                self._gather()
+                self._work.wait_for(lambda: self._is_urgent() or self._queue, IDLE_S)
+                self._work.wait_for(self._is_urgent, GATHER_S)
                 commits, flushes, is_last = self._queue, self._flushes, self._is_stopping
                 self._queue, self._flushes, self._queued_bytes = [], [], 0
                 if commits and not flushes:  # their authors are announced a moment later
@@ -122,14 +123,6 @@ class HistoryRecorder:
                 on_written()
         if self._store is not None:
             self._store.close()
-
-    def _gather(self) -> None:
-        """Wait for changes and gather more. Writing during a burst would slow that burst down."""
-        self._work.wait_for(lambda: self._is_urgent() or self._queue, IDLE_S)
-        self._work.wait_for(self._is_urgent, GATHER_S)
-        for _ in range(4):
-            if self._queue and time.time() - self._queue[-1].time_s < 3 * PAUSE_S:
-                self._work.wait_for(self._is_urgent, 3 * PAUSE_S)
 
     def _take_notes(self) -> None:
         for remembered in (self._steps.authors, self._revisions):
@@ -145,9 +138,8 @@ class HistoryRecorder:
             if is_copy:
                 self._write(is_forced=True)
                 self._former = self._former or list(self._steps.entries.values())
-            follow = self._steps.follow if is_copy else self._steps.add
             for commit in some:
-                follow(commit)
+                self._steps.add(commit)
             self._followed_s = commit.time_s
             if is_copy:
                 self._write()

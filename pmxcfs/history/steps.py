@@ -94,21 +94,18 @@ class Steps:
         return steps
 
     def add(self, commit: Applied) -> None:
-        """Follow a commit that has made one change."""
+        """Bring the copy of the tree up to date, and note the steps of an ordinary commit."""
         key, time_s, changes = commit.key, commit.time_s, commit.changes
-        self.time_s = float(key[2]) if 0 < key[2] < time_s - LATE_S else time_s
-        if changes:
+        if not commit.is_copy:
+            self.time_s = float(key[2]) if 0 < key[2] < time_s - LATE_S else time_s
+        if changes and not commit.is_copy:
             replaced = changes[0].before if len(changes) > 1 else None
             for step in self._steps_of(changes[-1], replaced, key, time_s):
                 step.keys.append(key)
                 step.since_s, step.time_s = step.since_s or self.time_s, time_s
                 self._steps[step] = None
-        self.follow(commit)
-
-    def follow(self, commit: Applied) -> None:
-        """Bring the copy of the tree up to date."""
         self.version = commit.version or self.version
-        for change in commit.changes:
+        for change in changes:
             if change.after is None:
                 self.entries.pop(change.inode, None)
             else:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from pmxcfs.history.database import UNKNOWN, Revision
 from pmxcfs.tree.guest_text import lock_of
 from pmxcfs.tree.guests import parse_guest_path
-from pmxcfs.tree.paths import is_credential, is_draft
+from pmxcfs.tree.paths import is_credential, is_draft, is_within
 
 State = bytes | None
 """What is at a path: the SHA-256 of a content, DIRECTORY, UNKNOWN, or None for nothing."""
@@ -76,8 +76,7 @@ class Timeline:
 
     def below(self, scope: bytes) -> list[bytes]:
         """Return the changed paths at and below a path; the root's is empty."""
-        start = scope + b"/" if scope else b""
-        return [path for path in self.paths if path == scope or path.startswith(start)]
+        return [path for path in self.paths if is_within(path, scope)]
 
     def since(self, scope: bytes, moment_ms: int) -> list[Goal]:
         """Return the state at a moment, for each path in a scope that has changed since."""
@@ -102,10 +101,11 @@ class Timeline:
         later = (gap for gap in self.gaps if gap.time_ms >= moment_ms)
         return [gap for gap in later if gap.since_ms is None]
 
-    def last_action(self, scope: bytes) -> list[Goal]:
+    def last_action(self, scope: bytes, *, is_exact: bool = False) -> list[Goal]:
         """Return the states before the last action that has changed something in a scope.
 
         Drafts, and keys that are renewed by themselves, do not count unless they are the scope.
+        The result also has the paths that the action has made and removed.
         """
         actions: dict[int, dict[bytes, int]] = defaultdict(dict)
         latest: dict[int, int] = defaultdict(int)
@@ -120,30 +120,30 @@ class Timeline:
             ends = {
                 path: end for path, end in actions[action].items() if end <= skipped.get(path, end)
             }
-            goals = self._goals_of(ends)
-            if changed := [
-                goal for goal in goals if not is_same(goal.state, goal.undone[-1].after)
-            ]:
-                return changed
+            goals = self._goals_of(ends, is_exact=is_exact)
+            if not all(is_same(goal.state, goal.undone[-1].after) for goal in goals):
+                return [g for g in goals if not (g.state and is_same(g.state, g.undone[-1].after))]
             skipped.update((goal.path, ends[goal.path] - len(goal.undone)) for goal in goals)
         return []
 
-    def _goals_of(self, ends: dict[bytes, int]) -> list[Goal]:
+    def _goals_of(self, ends: dict[bytes, int], *, is_exact: bool) -> list[Goal]:
         """Return the states before an action, given where it ends on each path.
 
-        If it has removed or saved again what it had just made, only that last step counts.
+        If it has removed what it had just made, only that last step counts. So does a second save
+        of a new file, unless new files are to be removed (``is_exact``).
         """
         goals = {}
         for path, end in ends.items():
             changes, start = self.paths[path], end - 1
-            while start and changes[start - 1].action == changes[start].action:
+            while start and _may_be_one_action(changes[start - 1], changes[start]):
                 start -= 1
             goals[path] = goal = self._goal(path, start, end)
             if gap := next((c.revision for c in goal.undone if c.revision.is_sync), None):
                 goals[path] = goal._replace(state=UNKNOWN, gap=gap)
         real = [goal for goal in goals.values() if not is_draft(goal.path)]
-        real.sort(key=lambda goal: goal.undone[-1].revision.number, reverse=True)
-        last = list(takewhile(lambda goal: goal.undone[-1].after is None, real)) or real[:1]
+        real.sort(key=lambda goal: (goal.undone[-1].revision, bool(goal.undone[-1].after)))
+        last = list(takewhile(lambda goal: goal.undone[-1].revision.action == "delete", real[::-1]))
+        last = last if last or is_exact else real[-1:]
         made = [goal for goal in last if goal.state is None]
         if made and (len(made) < len(last) or all(goal.state is None for goal in real)):
             steps = [self._last_step(goal, ends[goal.path]) for goal in last]
@@ -212,6 +212,12 @@ def is_replaced_by(removal: Revision, rename: Revision) -> bool:
     """Whether a revision only removes the file onto which the next one renames another."""
     is_pair = (removal.action, removal.path) == ("delete", rename.target)
     return is_pair and removal.version == rename.version
+
+
+def _may_be_one_action(earlier: Transition, later: Transition) -> bool:
+    """Whether two changes are of one action, which may have begun in a gap that has just ended."""
+    pause_ms = later.revision.time_ms - earlier.revision.time_ms
+    return earlier.action == later.action or (earlier.revision.is_sync and pause_ms <= PAUSE_MS)
 
 
 def _earliest_ms(changes: Sequence[Transition], place: int) -> int:

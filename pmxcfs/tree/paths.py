@@ -24,6 +24,11 @@ STATE_NAMES: Final = (b"lrm_status", b"manager_status", b"crm_commands")
 """The prefixes of the names of all files for which ``is_program_state`` holds."""
 
 
+def is_within(path: bytes, scope: bytes) -> bool:
+    """Whether a path is a scope, or lies below it. The root's path is empty."""
+    return not scope or path == scope or path.startswith(scope + b"/")
+
+
 def is_secret(path: bytes, content: bytes = b"") -> bool:
     """Whether a file must never be printed: only root can read it, or it is a private key."""
     name = path.rpartition(b"/")[2]

@@ -85,6 +85,21 @@ def test_the_history_names_who_made_a_change(told):
     assert {change["node"] for change in changes} == {NODE_NAME}
 
 
+def test_a_program_that_replaces_its_shell_is_not_taken_for_that_shell(told):
+    shell(told, "echo text >replaced.cfg; exec rm replaced.cfg")
+    assert told.changes("replaced.cfg")[-1]["program"] == "rm"
+
+
+def test_an_undo_says_if_it_only_takes_back_a_step_or_leaves_a_named_file(told):
+    shell(told, "echo 1 >step.cfg; echo 2 >step.cfg")
+    assert "only its last step" in told.run("undo", "--yes", "step.cfg").stdout
+    shell(told, "echo 3 >step.cfg; echo new >named.cfg")
+    said = told.run("undo", "--yes", "step.cfg", "named.cfg", status=1).stdout
+    assert "leave    named.cfg: it is new" in said
+    assert "only its last step" not in said
+    assert (told.mount / "step.cfg").read_text() == "1\n"
+
+
 def test_who_watches_hears_who_makes_a_change(told):
     run_dir = told.mount.parent / "run"
     watching = follow(run_dir, "watch", path="watched.cfg")

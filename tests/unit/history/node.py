@@ -3,6 +3,7 @@
 import threading
 import time
 from contextlib import closing
+from functools import partial
 from hashlib import sha256
 
 from pmxcfs.history.database import History
@@ -91,10 +92,11 @@ class Node:
         with closing(History(self.path)) as history:
             planner = Planner(history.revisions(), history.content, self.look_at)
             timeline = planner.timeline
+            last_action = partial(timeline.last_action, is_exact=is_exact)
             goals = [
                 goal
                 for scope in scopes
-                for goal in (timeline.since(scope, since) if since else timeline.last_action(scope))
+                for goal in (timeline.since(scope, since) if since else last_action(scope))
             ]
             return planner.plan(goals, scopes, is_exact=is_exact)
 

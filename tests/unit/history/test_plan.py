@@ -195,10 +195,27 @@ def test_a_new_file_that_was_written_with_pauses_never_goes_back_to_a_part_of_it
     assert node.undone(scope, is_exact=True) == {b"d/f": "remove"}
 
 
-@pytest.mark.parametrize("is_exact", [False, True])
-def test_a_new_file_that_was_saved_again_with_pauses_goes_back_to_its_first_save(node, is_exact):
+def test_a_new_file_that_was_saved_again_goes_back_to_its_first_save_or_away(node):
     node.save(b"f", b"good\n")
     for at, piece in ((0, b""), (0, b"x\n"), (2, b"y\n")):
         node.pause(0.3)
         node.do(Write(b"f", at, piece, truncate=not piece))
-    assert node.undone(b"f", is_exact=is_exact) == {b"f": b"good\n"}
+    assert node.undone(b"f") == {b"f": b"good\n"}
+    assert node.undone(b"f", is_exact=True) == {b"f": "remove"}
+
+
+@pytest.mark.parametrize("with_older_file", [False, True])
+@pytest.mark.parametrize("draft", [b"d/f.new", b"d/f.tmp.1"])
+def test_a_new_file_that_was_renamed_into_place_goes_without_its_draft(
+    node, draft, with_older_file
+):
+    node.save(b"d/older", b"good")
+    node.pause()
+    if with_older_file:
+        node.save(b"d/older", b"bad")
+    node.do(Create(draft), Write(draft, 0, b"text"))
+    node.pause(0.3)
+    node.do(Rename(draft, b"d/f"))
+    older = {b"d/older": b"good"} if with_older_file else {}
+    assert node.undone(b"d") == {b"d/f": "it is new; --exact removes it", **older}
+    assert node.undone(b"d", is_exact=True) == {b"d/f": "remove", **older}

@@ -124,6 +124,16 @@ def test_a_gap_hides_only_the_states_inside_it(node, unrecorded, monkeypatch):
     assert node.undone(b"changed") == {b"changed": UNKNOWN}, "it may have been several actions"
 
 
+@pytest.mark.parametrize(("pause_s", "undone"), [(0, UNKNOWN), (3, b"half")])
+def test_an_action_right_after_a_gap_may_have_begun_inside_it(node, monkeypatch, pause_s, undone):
+    node.save(b"f", b"old")
+    node.pause()
+    by_an_overflow(node, [Write(b"f", 0, b"half")], monkeypatch)
+    node.pause(pause_s)
+    node.do(Write(b"f", 4, b" and the rest"))
+    assert node.undone(b"f") == {b"f": undone}
+
+
 def test_a_clean_restart_makes_no_gap(node):
     node.save(b"f", b"text")
     node.do(SetMtime(b"f", 7))

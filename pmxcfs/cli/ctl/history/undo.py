@@ -66,7 +66,8 @@ def undo(
     """Undo the last action, or go back to an earlier moment.
 
     An action is one task of Proxmox VE, or all that one login session did without a pause of 2
-    seconds. For any other state, use --since, or --to with a revision from pmxcfs-ctl history.
+    seconds. If it has removed or saved again what it had just made, only that step is undone. For
+    any other state, use --since, or --to with a revision from pmxcfs-ctl history.
 
     You first see what will be done, and confirm it. Whatever stays as it is gets a line with the
     reason. Unless you name the file, that includes files that several people have changed, keys
@@ -112,16 +113,14 @@ def undo(
         elif not is_current:
             raise CommandError("the last action is unknown; try --since or --to")
         else:
-            goals = _last_actions(timeline, scopes, mountpoint)
+            goals = _last_actions(timeline, scopes, mountpoint, is_exact)
         steps = planner.plan(goals, scopes, is_exact=is_exact)
     _show(steps, goals)
     for sentence in doubts:
         echo(sentence)
     doable = [step for step in steps if not step.obstacle]
-    files = [step.goal.path for step in steps if step.present != DIRECTORY]
-    is_left = any(step.obstacle and not step.is_new for step in steps) or (
-        not doable and not set(files).isdisjoint(scopes)
-    )
+    named = (step for step in steps if step.goal.path in scopes and step.present != DIRECTORY)
+    is_left = any(s.obstacle and not s.is_new for s in steps) or any(s.is_new for s in named)
     if doable and not is_agreed:
         typer.confirm(
             f"{plural(len(doable), 'change')} in {mountpoint}: go on?", err=True, abort=True
@@ -135,9 +134,7 @@ def undo(
     elif doable:
         echo(f"{plural(len(doable), 'change')} made")
     else:
-        echo(
-            "nothing else is to be undone" if steps else "nothing is to be undone: it is as it was"
-        )
+        echo("nothing else is to be undone" if steps else "nothing to undo: it is as it was")
 
 
 # The goals
@@ -173,8 +170,10 @@ def _to_revision(timeline: Timeline, path: bytes, number: int, present: State) -
     return Goal(path, change.after, [*between, last._replace(after=present)])
 
 
-def _last_actions(timeline: Timeline, scopes: Sequence[bytes], mountpoint: Path) -> list[Goal]:
-    goals = {goal.path: goal for scope in scopes for goal in timeline.last_action(scope)}
+def _last_actions(
+    timeline: Timeline, scopes: Sequence[bytes], mount: Path, is_exact: bool
+) -> list[Goal]:
+    goals = {g.path: g for scope in scopes for g in timeline.last_action(scope, is_exact=is_exact)}
     if not goals:
         raise CommandError("no recorded action has left a change here; see pmxcfs-ctl history")
     changes = [change for goal in goals.values() for change in goal.undone]
@@ -184,12 +183,18 @@ def _last_actions(timeline: Timeline, scopes: Sequence[bytes], mountpoint: Path)
     if any(not (change.revision.author.session or change.revision.is_sync) for change in changes):
         echo("Its author is unknown, so the action is all that its node did without a pause.")
     actions = {goal.undone[-1].action for goal in goals.values()}
-    others = [
-        shell_word(os.fsencode(mountpoint) + b"/" + path)
+    own = {
+        path: found
         for path, all_changes in timeline.paths.items()
-        if path not in goals and not is_draft(path)
-        if (own := [change for change in all_changes if change.action in actions])
-        if not is_same(own[0].before, own[-1].after) and not own[0].revision.is_sync
+        if (found := [change for change in all_changes if change.action in actions])
+    }
+    if any(own[path][0].revision < goal.undone[0].revision for path, goal in goals.items()):
+        echo("That is in the middle of the last action: only its last step is undone.")
+    others = [
+        shell_word(os.fsencode(mount) + b"/" + path)
+        for path, found in own.items()
+        if not (path in goals or is_draft(path) or found[0].revision.is_sync)
+        if not is_same(found[0].before, found[-1].after)
     ]
     if others:
         more = f" and {len(others) - SHOWN_MAX} more" if len(others) > SHOWN_MAX else ""
@@ -241,10 +246,10 @@ def _show(steps: Sequence[UndoStep], goals: Sequence[Goal]) -> None:
 
 def _way_around(gap: Revision) -> str:
     who = "another node" if gap.node in (None, os.uname().nodename) else gap.node
-    before = (
-        f", and --since '{spelled(gap.since_ms)}' gives the state before" if gap.since_ms else ""
-    )
-    return f", since it changed at some time {_period(gap)}; {who} may know it{before}"
+    way = f", since it changed at some time {_period(gap)}; {who} may know it"
+    if gap.since_ms:
+        way += f", and --since '{spelled(gap.since_ms)}' gives the last state known before"
+    return way
 
 
 def _period(gap: Revision) -> str:
