@@ -5,7 +5,7 @@ What may do harm stays unless its path is named. Then the reason becomes a warni
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -110,7 +110,7 @@ class Planner:
                 name = needed[step.present].decode(errors="replace")
                 step.obstacle = f"it has the only copy of the old content of {name}"
             if step.goal.state is None and not step.obstacle:
-                origin = self._origin(step.goal)
+                origin = self._origin(step.goal, wanted)
                 if origin is not None and wanted.get(origin, UNKNOWN) is not None:
                     self._check_move(step, origin, steps.get(origin))
                 if not (is_exact or step.obstacle or wanted.get(origin or b"") == step.present):
@@ -143,7 +143,7 @@ class Planner:
             for other in self._places[guest.vmid]:
                 if other != path and wanted and self.timeline.paths[other][-1].after:
                     return f"guest {guest.vmid} is at {other.decode()} now"
-                if other != path and not wanted and self._origin(step.goal) == other:
+                if other != path and not wanted and other in (c.revision.path for c in undone):
                     return f"guest {guest.vmid} was moved here from {other.decode()}"
         return ""
 
@@ -153,7 +153,7 @@ class Planner:
         risks = []
         people = {_person(each.revision) for each in undone if each.revision.action != "touch"}
         if len(people) > 1 and (wanted != DIRECTORY or step.present):
-            risks.append("several people have changed it")
+            risks.append("several people seem to have changed it")
         if is_credential(path) and step.present:
             risks.append("it is a key or a certificate that is in use")
         if path == COROSYNC_CONF and step.content != (latest := self._latest_text(step)):
@@ -189,12 +189,16 @@ class Planner:
             name = origin.decode(errors="replace")
             step.obstacle = f"it was moved here from {name}; undo both paths together"
 
-    def _origin(self, goal: Goal) -> bytes | None:
-        """Return the path from which a file was moved to a new one."""
+    def _origin(self, goal: Goal, wanted: Mapping[bytes, State]) -> bytes | None:
+        """Return where a file was before the action that moved it here; None if that made it."""
+        path = goal.path
         arrival = next((each for each in reversed(goal.undone) if each.before is None), None)
-        if arrival is None or arrival.revision.target != goal.path:
-            return None
-        return arrival.revision.path
+        while arrival is not None and arrival.revision.target == path:
+            path, action = arrival.revision.path, arrival.action
+            arrival = next(each for each in self.timeline.paths[path] if each.action == action)
+            if arrival.before is not None or wanted.get(path) is not None:
+                return path
+        return None
 
     def _latest_text(self, step: UndoStep) -> bytes:
         """Return the present text, or the last one that a removed file had outside of a task."""

@@ -105,7 +105,7 @@ class Timeline:
         """Return the states before the last action that has changed something in a scope.
 
         Drafts, and keys that are renewed by themselves, do not count unless they are the scope.
-        The result also has the paths that the action has made and removed.
+        Unless the result ``is_exact``, it may lie inside the action, see ``_last_steps``.
         """
         actions: dict[int, dict[bytes, int]] = defaultdict(dict)
         latest: dict[int, int] = defaultdict(int)
@@ -120,36 +120,33 @@ class Timeline:
             ends = {
                 path: end for path, end in actions[action].items() if end <= skipped.get(path, end)
             }
-            goals = self._goals_of(ends, is_exact=is_exact)
-            if not all(is_same(goal.state, goal.undone[-1].after) for goal in goals):
-                return [g for g in goals if not (g.state and is_same(g.state, g.undone[-1].after))]
+            goals = [self._goal_of_action(path, end) for path, end in ends.items()]
+            goals = goals if is_exact else self._last_steps(goals, ends) or goals
+            if changed := [one for one in goals if not is_same(one.state, one.undone[-1].after)]:
+                return changed
             skipped.update((goal.path, ends[goal.path] - len(goal.undone)) for goal in goals)
         return []
 
-    def _goals_of(self, ends: dict[bytes, int], *, is_exact: bool) -> list[Goal]:
-        """Return the states before an action, given where it ends on each path.
+    def _goal_of_action(self, path: bytes, end: int) -> Goal:
+        """Return the state of a path before the action that ends with one of its changes."""
+        changes, start = self.paths[path], end - 1
+        while start and _may_be_one_action(changes[start - 1], changes[start]):
+            start -= 1
+        goal = self._goal(path, start, end)
+        gap = next((each.revision for each in goal.undone if each.revision.is_sync), None)
+        return goal if gap is None else goal._replace(state=UNKNOWN, gap=gap)
 
-        If it has removed what it had just made, only that last step counts. So does a second save
-        of a new file, unless new files are to be removed (``is_exact``).
-        """
-        goals = {}
-        for path, end in ends.items():
-            changes, start = self.paths[path], end - 1
-            while start and _may_be_one_action(changes[start - 1], changes[start]):
-                start -= 1
-            goals[path] = goal = self._goal(path, start, end)
-            if gap := next((c.revision for c in goal.undone if c.revision.is_sync), None):
-                goals[path] = goal._replace(state=UNKNOWN, gap=gap)
-        real = [goal for goal in goals.values() if not is_draft(goal.path)]
+    def _last_steps(self, goals: list[Goal], ends: dict[bytes, int]) -> list[Goal]:
+        """If an action has removed or saved again what it had just made, return only that step."""
+        real = [goal for goal in goals if not is_draft(goal.path)]
         real.sort(key=lambda goal: (goal.undone[-1].revision, bool(goal.undone[-1].after)))
-        last = list(takewhile(lambda goal: goal.undone[-1].revision.action == "delete", real[::-1]))
-        last = last if last or is_exact else real[-1:]
+        removed = takewhile(lambda goal: goal.undone[-1].revision.action == "delete", real[::-1])
+        last = list(removed) or real[-1:]
         made = [goal for goal in last if goal.state is None]
-        if made and (len(made) < len(last) or all(goal.state is None for goal in real)):
-            steps = [self._last_step(goal, ends[goal.path]) for goal in last]
-            if any(goal.state is not None for goal in steps):
-                return steps
-        return list(goals.values())
+        if not made or (made == last and any(goal.state is not None for goal in real)):
+            return []
+        steps = [self._last_step(goal, ends[goal.path]) for goal in last]
+        return steps if any(goal.state is not None for goal in steps) else []
 
     def _last_step(self, goal: Goal, end: int) -> Goal:
         """Go back one state. Skip those that the text begins with, as they may be half written."""

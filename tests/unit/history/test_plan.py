@@ -219,3 +219,21 @@ def test_a_new_file_that_was_renamed_into_place_goes_without_its_draft(
     older = {b"d/older": b"good"} if with_older_file else {}
     assert node.undone(b"d") == {b"d/f": "it is new; --exact removes it", **older}
     assert node.undone(b"d", is_exact=True) == {b"d/f": "remove", **older}
+
+
+def test_a_file_is_followed_through_the_names_that_one_action_has_given_it(node):
+    node.save(b"a", b"old")
+    node.pause()
+    node.do(Rename(b"a", b"b"), Rename(b"b", b"c"), Create(b"f.new"), Rename(b"f.new", b"f"))
+    assert node.undone(b"f", is_exact=True) == {b"f": "remove"}
+    assert node.undone(b"a", b"c") == {b"a": b"old", b"c": "remove"}
+    assert "moved here from a;" in node.undone(b"c", is_exact=True)[b"c"]
+
+
+def test_an_exact_undo_brings_back_nothing_that_the_action_has_made(node):
+    node.do(Mkdir(b"d"))
+    node.pause()
+    node.save(b"d/scratch", b"text")
+    node.save(b"d/new", b"other")
+    node.do(Delete(b"d/scratch"))
+    assert node.undone(b"d", is_exact=True) == {b"d/new": "remove"}

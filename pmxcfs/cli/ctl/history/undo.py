@@ -66,8 +66,8 @@ def undo(
     """Undo the last action, or go back to an earlier moment.
 
     An action is one task of Proxmox VE, or all that one login session did without a pause of 2
-    seconds. If it has removed or saved again what it had just made, only that step is undone. For
-    any other state, use --since, or --to with a revision from pmxcfs-ctl history.
+    seconds. If it has removed or saved again what it had just made, only that step is undone,
+    unless you add --exact. For any other state, use --since, or --to with a revision from history.
 
     You first see what will be done, and confirm it. Whatever stays as it is gets a line with the
     reason. Unless you name the file, that includes files that several people have changed, keys
@@ -188,8 +188,8 @@ def _last_actions(
         for path, all_changes in timeline.paths.items()
         if (found := [change for change in all_changes if change.action in actions])
     }
-    if any(own[path][0].revision < goal.undone[0].revision for path, goal in goals.items()):
-        echo("That is in the middle of the last action: only its last step is undone.")
+    if any(own[p][0].revision < g.undone[0].revision and not g.gap for p, g in goals.items()):
+        echo("Where the action has made a file and changed it again, only its last step is undone.")
     others = [
         shell_word(os.fsencode(mount) + b"/" + path)
         for path, found in own.items()
@@ -248,7 +248,7 @@ def _way_around(gap: Revision) -> str:
     who = "another node" if gap.node in (None, os.uname().nodename) else gap.node
     way = f", since it changed at some time {_period(gap)}; {who} may know it"
     if gap.since_ms:
-        way += f", and --since '{spelled(gap.since_ms)}' gives the last state known before"
+        way += f". --since '{spelled(gap.since_ms)}' gives its state then, perhaps half written"
     return way
 
 
