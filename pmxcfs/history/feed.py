@@ -14,7 +14,7 @@ from pmxcfs.history.announcer import Announcer
 from pmxcfs.history.authors import Authors, Caller
 from pmxcfs.history.recorder import HistoryRecorder
 from pmxcfs.history.steps import Applied, action_of, path_of
-from pmxcfs.loop.event_loop import plain_calls
+from pmxcfs.loop.event_loop import PlainCalls, plain_calls
 from pmxcfs.replication.events import Commit, Effect
 from pmxcfs.tree.entry import Entry, Inode
 from pmxcfs.tree.paths import is_within
@@ -112,6 +112,7 @@ class ChangeFeed:
         self._watchers: list[Watcher] = []
         self._kept: list[Applied] = []
         self._is_timed = False
+        self._loop: PlainCalls | None = None
 
     def __len__(self) -> int:
         """Return the number of watchers."""
@@ -152,7 +153,8 @@ class ChangeFeed:
                 self._record()
             if not self._is_timed:
                 self._is_timed = True
-                plain_calls().call_later(KEPT_S, self._on_time)
+                self._loop = self._loop or plain_calls()  # looking it up runs uncompiled code
+                self._loop.call_later(KEPT_S, self._on_time)
 
     def catch_up(self) -> bool:
         """Pass on what was committed until now; return whether its authors are announced."""
