@@ -297,9 +297,7 @@ def copied_database(lab, nodes, mixture, tmp_path):
     end(lab, "node2", [Service.PMXCFS])
     copy = tmp_path / "config.db"
     copy.write_bytes(lab.exec("node2", "cat", "/var/lib/pve-cluster/config.db").stdout)
-    if lab.plan.node(
-        "node2"
-    ).binary:  # a C daemon that hangs at its stop is killed, and leaves a log
+    if lab.plan.node("node2").binary:  # the C daemon may have been killed, and have left a log
         log = lab.exec("node2", "cat", "/var/lib/pve-cluster/config.db-wal").stdout
         copy.with_name("config.db-wal").write_bytes(log)
     lab.start("node2", [Service.PMXCFS])
