@@ -94,7 +94,9 @@ def test_undo_gives_the_state_before_a_command(shell, command):
     assert ("disks do not come back" in plan) == ("destroy" in command), plan
     assert "--to" not in plan or "destroy" not in command, "that revision is a lock"
     assert re.search(r"by node1 bin (as root@pam )?\(", plan), plan
-    others = re.findall(r"(?<= )/etc/pve/\S+", "".join(re.findall("The same action.*", plan)))
+    others = re.findall(
+        r"(?<= )/etc/pve/\S+", "".join(re.findall("These stay as the same action.*", plan))
+    )
     status, said = shell.run(f"{CTL} undo --yes --exact {shlex.join([paths[0], *others])}")
     assert status == 0, said
     assert files_of(shell) == before
