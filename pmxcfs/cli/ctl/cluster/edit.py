@@ -287,7 +287,7 @@ def _absent(text: str, present: set[int]) -> list[Host]:
 
 def _print_restarts(text: str, present: set[int]) -> None:
     """Print the commands that restart corosync on all hosts, so that it uses the new text."""
-    out.print("To use the new text, run these commands. Nodes may be read-only until all have run:")
+    out.print("To use it, run these commands. Nodes may be read-only until the last has restarted:")
     for each in _absent(text, present):
         out.print(f"    scp {CONF} {argument(each.name)}:{CONF.parent}/")
     own = this_host.own_host(hosts := parse(text).hosts)
