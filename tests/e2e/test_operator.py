@@ -198,7 +198,8 @@ def test_a_full_disk_is_told_and_so_is_its_end(lab, nodes):
         lab.start("node3", [Service.PMXCFS])
         lab.wait()
         victim.run(f"dd if=/dev/zero of={STATE}/filler bs=4k")
-        run(nodes["node1"], "head -c 500000 /dev/zero > /etc/pve/large")
+        # That is more than the room which the journal has reserved.
+        run(nodes["node1"], "head -c 1048576 /dev/zero > /etc/pve/large")
         [cause] = wait_for_causes(victim, "database-waits").values()
         assert "full" in cause["details"][0]
         assert f"df -h {STATE}/config.db" in cause["commands"]
