@@ -6,7 +6,7 @@ from pmxcfs_lab.plan import Options
 from pmxcfs_lab.plugin.repairing import repair
 from pmxcfs_lab.provider import Service
 
-from .recipes import SETTLED_WITHIN_S, Cook, for_node3, recipes_in
+from .recipes import OTHER_DISK, SETTLED_WITHIN_S, Cook, for_node3, recipes_in
 
 LIFE = recipes_in("cluster.md")
 IN_A_CLUSTER = {
@@ -80,11 +80,11 @@ def spoil(cook, lab, node):
 def die(cook, lab):
     """Have a node die, and give its disk to another."""
     lab.kill("node3", [Service.PMXCFS, Service.COROSYNC])
-    disk = "/mnt/var/lib/pve-cluster"
-    for name in ("config.db", "config.db-wal"):
-        content = cook.run("node3", f"base64 /var/lib/pve-cluster/{name}")
-        write = f"mkdir -p {disk} && base64 -d <<EOF >{disk}/{name}\n{content.decode()}EOF"
-        cook.run("node1", write)
+    disk = f"{OTHER_DISK}/var/lib/pve-cluster"
+    lab.exec("node1", "mkdir", "-p", disk)
+    for name in ("config.db", "config.db-wal", "config.db-redo"):
+        content = lab.exec("node3", "cat", f"/var/lib/pve-cluster/{name}").stdout
+        lab.write("node1", f"{disk}/{name}", content)
 
 
 def overwrite(cook, lab):
