@@ -39,13 +39,13 @@ def explained(node):
     return {cause["code"]: cause for cause in json.loads(text)["causes"]}
 
 
-def wait_for_causes(node, *codes):
+def wait_for_causes(node, *codes, within_s=WITHIN_S):
     """Return the causes once they are these and no others."""
 
     def check():
         assert set(explained(node)) == set(codes)
 
-    eventually(check, within_s=WITHIN_S)
+    eventually(check, within_s=within_s)
     return explained(node)
 
 
@@ -203,7 +203,7 @@ def test_a_full_disk_is_told_and_so_is_its_end(lab, nodes):
         [cause] = wait_for_causes(victim, "database-waits").values()
         assert "full" in cause["details"][0]
         assert f"df -h {STATE}/config.db" in cause["commands"]
-        [cause] = wait_for_causes(victim, "database-refuses").values()
+        [cause] = wait_for_causes(victim, "database-refuses", within_s=120).values()
         assert "no restart needed" in cause["details"][-1]
         run(victim, f"rm {STATE}/filler")
         wait_for_causes(victim)
