@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.control_groups import parent_of_limits
 from tests.property.seeding import SEED, configure_hypothesis
+from tests.support.cgroups import parent_of_limits
 
 configure_hypothesis()
 

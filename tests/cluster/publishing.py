@@ -7,7 +7,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from pmxcfs.corosync import config_file
-from tests.logs import capture_logs
+from tests.support.log_capture import capture_logs
 
 HOST_PATH = Path("/etc/corosync/corosync.conf")
 

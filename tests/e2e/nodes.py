@@ -15,7 +15,7 @@ from pmxcfs_lab.provider import Service
 from pmxcfs_lab.providers import DEFAULT, PROVIDERS
 from testinfra.host import Host
 
-from tests import ipc_tool
+from tests.support import ipc_tool
 
 REPOSITORY = Path(__file__).parents[2]
 

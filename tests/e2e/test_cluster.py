@@ -6,7 +6,7 @@ import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Service
 
-from tests.leaping import LeapingDaemon
+from tests.support.clock_jumps import LeapingDaemon
 
 from .nodes import (
     PYTHON,

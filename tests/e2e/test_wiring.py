@@ -14,7 +14,7 @@ import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Capability, Service
 
-from tests.leaping import LeapingDaemon
+from tests.support.clock_jumps import LeapingDaemon
 
 from .nodes import stopped
 

@@ -15,7 +15,7 @@ from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered
 from pmxcfs.replication.replica import QuorumChanged, Replica
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.disks import Disk
+from tests.support.fake_storage import Disk
 
 WITHIN_S = 60
 ME = Member(NodeId(1), Pid(1))

@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 from tests.fuse.daemon import WITHIN_S, Daemon
-from tests.leaping import LeapingDaemon
+from tests.support.clock_jumps import LeapingDaemon
 
 UNIT = Path(__file__).parents[2] / "packaging/systemd/pve-cluster.service"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from pmxcfs_lab.ipc_client import IpcConnection
 
-from tests import ipc_tool
+from tests.support import ipc_tool
 
 WITHIN_S = 30
 Answer = tuple[int, bytes]

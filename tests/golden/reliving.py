@@ -35,7 +35,7 @@ from pmxcfs.tree.operations import (
     decode_operation,
 )
 from pmxcfs.tree.state import Memdb
-from tests.headers import decode_base, decode_normal
+from tests.support.message_headers import decode_base, decode_normal
 
 RecordedEvent = dict[str, Any]
 

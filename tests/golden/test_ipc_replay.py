@@ -23,7 +23,7 @@ from pmxcfs.status.values import StatusSubtype
 from tests.golden import status_lives, tree_lives
 from tests.golden.reliving import Process
 from tests.golden.reliving_status import StatusProcess
-from tests.headers import decode_base, decode_normal
+from tests.support.message_headers import decode_base, decode_normal
 
 VECTORS = Path(__file__).parent / "vectors"
 

@@ -3,7 +3,7 @@
 import subprocess
 
 from pmxcfs import __version__
-from tests.links import dead_links
+from tests.support.doc_links import dead_links
 
 
 def field(package, name):

@@ -24,7 +24,7 @@ from pmxcfs.replication.events import (
     SendFailed,
 )
 from pmxcfs.replication.wire import Epoch, StateHeader
-from tests.headers import NormalHeader, decode_base, decode_normal
+from tests.support.message_headers import NormalHeader, decode_base, decode_normal
 from tests.unit.replication.stage import (
     EPOCH,
     HIGH,

@@ -17,7 +17,7 @@ from pmxcfs.tree.operations import (
     encode_update,
 )
 from pmxcfs.tree.state import Memdb
-from tests.disks import database_in_memory
+from tests.support.fake_storage import database_in_memory
 
 DIRECTORIES = [
     b"nodes",

@@ -14,7 +14,7 @@ from pmxcfs.tree.index import index_of, tree_checksum
 from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from pmxcfs.tree.state import Memdb
-from tests.disks import database_in_memory
+from tests.support.fake_storage import database_in_memory
 
 
 class Model:

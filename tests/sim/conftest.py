@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.logs import be_quiet
+from tests.support.log_capture import be_quiet
 
 
 @pytest.fixture(autouse=True)

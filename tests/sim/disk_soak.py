@@ -24,11 +24,11 @@ from pmxcfs.errors import FullDiskError, StorageError
 from pmxcfs.node.storage_care import open_storage
 from pmxcfs.storage import database, journal
 from pmxcfs.storage.database import Database
-from tests.logs import be_quiet, capture_logs
 from tests.sim.disk_daemon import Daemon, Past, options_for, state_of
 from tests.sim.disk_model import Disk, Left, PowerFailure, cut_short, lay_out, nothing_lost
 from tests.sim.disk_recorder import Recorder, is_loaded, run_recorded
 from tests.sim.progress import Progress
+from tests.support.log_capture import be_quiet, capture_logs
 
 HALF_BYTES = 64 * 1024
 """Of the journal: small, so that it is often full."""

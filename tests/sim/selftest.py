@@ -9,7 +9,6 @@ from functools import partial
 
 import pytest
 
-from tests.logs import be_quiet
 from tests.sim.checkers.fsynced import FsyncedSurvives
 from tests.sim.checkers.status import CLAIMS as STATUS_CLAIMS
 from tests.sim.checkers.together import Checkers
@@ -24,6 +23,7 @@ from tests.sim.planted.tree import BUGS as TREE_BUGS
 from tests.sim.restarts import RestartsLoseNothing, run_restarts
 from tests.sim.soak import SoakError, run
 from tests.sim.status_soak import run_status
+from tests.support.log_capture import be_quiet
 
 WORLDS_MAX = 1000
 

@@ -10,12 +10,12 @@ import random
 import sys
 from collections import Counter
 
-from tests.logs import be_quiet
 from tests.sim.progress import Progress
 from tests.sim.transcript import Transcript, shortened
 from tests.sim.world.cluster import World
 from tests.sim.world.vocabulary import perform
 from tests.sim.world.weather import Weather
+from tests.support.log_capture import be_quiet
 
 NODE_COUNTS = (3, 4, 5)
 

@@ -5,7 +5,6 @@ import random
 import pytest
 
 from pmxcfs.replication.events import Delivered
-from tests.logs import capture_logs
 from tests.sim.checkers.agreement import EqualAfterSettling
 from tests.sim.checkers.durability import DatabaseEqualsTree
 from tests.sim.checkers.guests import GuestsUnique
@@ -15,6 +14,7 @@ from tests.sim.world.cluster import World
 from tests.sim.world.status_cluster import StatusWorld
 from tests.sim.world.vocabulary import perform
 from tests.sim.world.weather import Weather
+from tests.support.log_capture import capture_logs
 
 SOUND = (DatabaseEqualsTree, GuestsUnique)
 

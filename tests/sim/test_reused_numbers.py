@@ -13,8 +13,8 @@ from pmxcfs.errors import OperationError
 from pmxcfs.fuse.attributes import ROOT_ID
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.ids import NodeId
-from tests.coroutines import start
 from tests.sim.world.cluster import World
+from tests.support.coroutines import start
 
 ONE, TWO, THREE = (NodeId(number) for number in (1, 2, 3))
 

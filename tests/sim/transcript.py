@@ -11,11 +11,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from tests.logs import be_quiet
 from tests.sim.checkers.checker import Checker
 from tests.sim.world.cluster import World
 from tests.sim.world.message_text import text_of_message, text_of_operation, text_of_result
 from tests.sim.world.vocabulary import perform
+from tests.support.log_capture import be_quiet
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from pmxcfs_lab.runs.scenario import BY_NAME
 
-from tests.links import dead_links
+from tests.support.doc_links import dead_links
 
 REPOSITORY = Path(__file__).parents[2]
 DOCUMENTS = [

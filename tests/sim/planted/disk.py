@@ -12,9 +12,9 @@ from pmxcfs.storage import leftovers
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.journal import Journal
 from pmxcfs.storage.writer import Writer
-from tests.logs import be_quiet
 from tests.sim.disk_recorder import is_loaded, run_recorded
 from tests.sim.disk_soak import DiskError, run
+from tests.support.log_capture import be_quiet
 
 WORLDS_MAX = 200
 

@@ -18,9 +18,9 @@ from pmxcfs.replication.fsync.guarantee import Guarantee, Votes
 from pmxcfs.replication.fsync.protocol import ASK_PERIOD_S, FsyncProtocol, SyncDisk, SyncPoint
 from pmxcfs.tree.entry import ROOT_INODE, Change
 from pmxcfs.tree.tree import Tree
-from tests.disks import database_in_memory
 from tests.sim.checkers.lineage import State, state_of
 from tests.sim.world.node import Node
+from tests.support.fake_storage import database_in_memory
 
 
 @dataclass(slots=True, eq=False)

@@ -17,10 +17,10 @@ from pmxcfs.node.storage_care import load
 from pmxcfs.tree.newcomer import COROSYNC_CONF
 from pmxcfs.tree.operations import Create, Write
 from pmxcfs.tree.state import Memdb
-from tests.disks import database_in_memory
 from tests.sim.checkers.together import Checkers
 from tests.sim.world.cpg import KEEP_ALL, SimulatedCpg
 from tests.sim.world.node import Node, Request
+from tests.support.fake_storage import database_in_memory
 
 FOUNDER = NodeId(1)
 PRECIOUS = b"precious"

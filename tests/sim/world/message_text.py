@@ -12,7 +12,7 @@ from pmxcfs.tree.operations import (
     decode_operation,
     decode_update,
 )
-from tests.headers import decode_base, decode_normal
+from tests.support.message_headers import decode_base, decode_normal
 
 
 def text_of_operation(operation):

@@ -22,9 +22,9 @@ from pmxcfs.tree.entry import LOCK_DIRECTORY
 from pmxcfs.tree.index import entry_checksum
 from pmxcfs.tree.operations import Operation, UnlockRequest
 from pmxcfs.tree.state import Memdb
-from tests.disks import database_in_memory
-from tests.headers import decode_base
 from tests.sim.checkers.lineage import state_of
+from tests.support.fake_storage import database_in_memory
+from tests.support.message_headers import decode_base
 
 CRASH_POINTS = [
     f"{step}-{place}"

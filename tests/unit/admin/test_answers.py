@@ -33,7 +33,7 @@ from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create, Mkdir
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.disks import Disk
+from tests.support.fake_storage import Disk
 
 NOW_S = 1_700_000_000
 

@@ -8,7 +8,7 @@ import trio
 from pmxcfs.admin.control import send_line
 from pmxcfs.admin.listening import serve_socket
 from pmxcfs.node.timer import IDLE_PERIOD_S
-from tests.logs import capture_logs
+from tests.support.log_capture import capture_logs
 
 
 async def read_all(path):

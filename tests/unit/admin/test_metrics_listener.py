@@ -9,7 +9,7 @@ import trio
 from pmxcfs.admin import listening, metrics_listener
 from pmxcfs.admin.metrics_listener import CLIENTS_MAX, MetricsListener
 from pmxcfs.options import LocalAddress
-from tests.logs import capture_logs
+from tests.support.log_capture import capture_logs
 
 TEXT = b"pmxcfs_quorate 1.0\n"
 ASK = b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n"

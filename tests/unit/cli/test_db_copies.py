@@ -14,7 +14,7 @@ from pmxcfs.errors import FullDiskError, StorageError
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.journal import SUFFIX
 from pmxcfs.tree.operations import Create
-from tests.crashes import crash_after
+from tests.support.crashed_state import crash_after
 
 ROOT = Path(__file__).parents[3]
 

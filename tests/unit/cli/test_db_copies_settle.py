@@ -6,7 +6,7 @@ from pmxcfs.cli.db.copies import settle
 from pmxcfs.errors import StorageError
 from pmxcfs.storage.database import Database
 from pmxcfs.tree.operations import Create, Delete
-from tests.crashes import crash_after
+from tests.support.crashed_state import crash_after
 
 
 @pytest.fixture

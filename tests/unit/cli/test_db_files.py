@@ -13,7 +13,7 @@ from pmxcfs.storage.database import Database
 from pmxcfs.storage.kept.common_trees import note_merged, note_of
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create
-from tests.crashes import crash_after
+from tests.support.crashed_state import crash_after
 
 
 def keep(database, tree, now_s):

@@ -13,7 +13,7 @@ from pmxcfs.conf.text import version_of
 from pmxcfs.corosync import config_file as host_config
 from pmxcfs.corosync.config_file import Publisher, PublishResult, judge
 from pmxcfs.process.files import write_whole
-from tests.logs import capture_logs
+from tests.support.log_capture import capture_logs
 
 HOST = os.uname().nodename
 TEXT = """totem {{

@@ -21,7 +21,7 @@ from pmxcfs.replication.events import (
     Disconnected,
     SendFailed,
 )
-from tests.logs import capture_logs
+from tests.support.log_capture import capture_logs
 
 ME = Member(NodeId(1), Pid(10))
 OTHER = Member(NodeId(2), Pid(20))

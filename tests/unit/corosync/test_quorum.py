@@ -9,7 +9,7 @@ from pmxcfs.corosync import quorum
 from pmxcfs.corosync.handle import Code, CorosyncError
 from pmxcfs.corosync.quorum import Notice, QuorumHandle, QuorumWatch
 from pmxcfs.ids import NodeId
-from tests.logs import capture_logs
+from tests.support.log_capture import capture_logs
 
 RING = frozenset({NodeId(1), NodeId(2)})
 

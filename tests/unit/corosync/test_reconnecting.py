@@ -8,7 +8,7 @@ import trio
 
 from pmxcfs.corosync.handle import ANSWER_S_MAX, Code, CorosyncError
 from pmxcfs.corosync.reconnecting import CALM_S, GAP_S, ServiceClient, Trouble
-from tests.logs import capture_logs
+from tests.support.log_capture import capture_logs
 
 
 async def connect(client):

@@ -18,7 +18,7 @@ from pmxcfs.replication.wire import encode_normal
 from pmxcfs.tree.operations import Create, Mkdir, Write, encode_operation
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.disks import Disk
+from tests.support.fake_storage import Disk
 
 NOW_S = 1_700_000_000
 GID = 33

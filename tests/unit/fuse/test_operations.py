@@ -14,7 +14,7 @@ from pmxcfs.tree.operations import (
     SetMtime,
     Write,
 )
-from tests.logs import capture_logs
+from tests.support.log_capture import capture_logs
 from tests.unit.fuse.scene import CALLER, Scene, refused
 
 

@@ -19,7 +19,7 @@ from pmxcfs.ipc.line import REQUEST
 from pmxcfs.ipc.protocol import encode_response
 from pmxcfs.ipc.server import IpcService
 from tests.fuse.tools import shared_memory_of
-from tests.logs import capture_logs
+from tests.support.log_capture import capture_logs
 
 NAME = f"pve2-unit-{os.getpid()}"
 GID = os.getgid()

@@ -4,7 +4,7 @@ import trio
 
 from pmxcfs.errors import OperationError
 from pmxcfs.loop.coroutines import Future
-from tests.coroutines import start
+from tests.support.coroutines import start
 
 
 class Story:

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.control_groups import no_more_processes
+from tests.support.cgroups import no_more_processes
 
 pytestmark = pytest.mark.needs("pids")
 

@@ -10,7 +10,7 @@ from pmxcfs.errors import OperationError
 from pmxcfs.node import driver as driver_module
 from pmxcfs.replication.events import Delivered
 from pmxcfs.tree.operations import Delete, Write
-from tests.disks import Disk
+from tests.support.fake_storage import Disk
 from tests.unit.node.scene import ME, Outbox, clustered, standalone
 
 

@@ -10,8 +10,8 @@ from pmxcfs.node import driver as driver_module
 from pmxcfs.replication.events import ConfigurationChange, Delivered
 from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX
 from pmxcfs.tree.operations import Create
-from tests.coroutines import start
-from tests.disks import Disk
+from tests.support.coroutines import start
+from tests.support.fake_storage import Disk
 from tests.unit.node.scene import ME, OTHER, Outbox, clustered
 
 

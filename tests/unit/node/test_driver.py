@@ -21,7 +21,7 @@ from pmxcfs.replication.events import (
 from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX
 from pmxcfs.replication.replica import QuorumChanged
 from pmxcfs.tree.operations import Create, Mkdir, SetMtime
-from tests.disks import Disk
+from tests.support.fake_storage import Disk
 from tests.unit.node.scene import (
     BROKEN,
     LOCKED,

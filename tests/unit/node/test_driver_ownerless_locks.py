@@ -8,8 +8,8 @@ from pmxcfs.errors import OperationError
 from pmxcfs.replication.events import ConfigurationChange, Delivered
 from pmxcfs.replication.wire import is_normal
 from pmxcfs.tree.operations import Delete, Mkdir
-from tests.coroutines import start
-from tests.disks import Disk
+from tests.support.coroutines import start
+from tests.support.fake_storage import Disk
 from tests.unit.node.scene import ME, OTHER, Outbox, clustered
 
 LOCK = b"priv/lock/storage-a"

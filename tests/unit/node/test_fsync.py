@@ -15,8 +15,8 @@ from pmxcfs.replication.fsync.messages import FsyncMessageType, Message, decode
 from pmxcfs.replication.fsync.protocol import ASK_PERIOD_S, FsyncProtocol
 from pmxcfs.replication.monitor import TimePassed
 from pmxcfs.status.state import ClusterInfo, ClusterNode
-from tests import disks
-from tests.logs import capture_logs
+from tests.support import fake_storage
+from tests.support.log_capture import capture_logs
 from tests.unit.node import scene as drivers
 
 ME, TWO, THREE = (Member(NodeId(number), Pid(number * 11)) for number in (1, 2, 3))
@@ -92,7 +92,7 @@ async def test_who_is_not_answered_gets_eio_at_the_bound(autojump_clock, scene):
 
 
 async def test_the_bound_is_that_of_the_options(autojump_clock):
-    driver = drivers.clustered(disks.Disk(), drivers.Outbox(), fsync_wait_s=3)
+    driver = drivers.clustered(fake_storage.Disk(), drivers.Outbox(), fsync_wait_s=3)
     with pytest.raises(OperationError):
         await driver.fsyncs.wait()
     assert trio.current_time() == pytest.approx(3, abs=0.1)

@@ -10,7 +10,7 @@ from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered
 from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.status.state import ClusterInfo, ClusterNode, ClusterStatus
-from tests.headers import NormalHeader
+from tests.support.message_headers import NormalHeader
 
 NOW_S = 1_700_000_000
 ONE, TWO = (Member(NodeId(number), Pid(100 + number)) for number in (1, 2))

@@ -22,7 +22,7 @@ from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.logs import capture_logs
+from tests.support.log_capture import capture_logs
 from tests.unit.node.scene import ALONE
 
 WITHIN_S = 20

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from pmxcfs.tree.operations import Create
-from tests.crashes import crash_after
+from tests.support.crashed_state import crash_after
 
 PACKAGING = Path(__file__).parents[3] / "packaging"
 STATE = "var/lib/pve-cluster"

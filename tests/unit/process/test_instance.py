@@ -15,7 +15,7 @@ import pytest
 from pmxcfs.options import Options
 from pmxcfs.process import instance
 from pmxcfs.process.instance import StartError
-from tests.logs import capture_logs
+from tests.support.log_capture import capture_logs
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ name says who plays: see ``machine.py``, ``replica.py`` and ``fsync.py`` beside 
 
 from pathlib import Path
 
-from tests.logs import capture_logs
+from tests.support.log_capture import capture_logs
 from tests.unit.replication.fsync import FsyncPlayer
 from tests.unit.replication.machine import MachinePlayer
 from tests.unit.replication.replica import ReplicaPlayer

@@ -14,7 +14,7 @@ from pmxcfs.replication.events import (
 )
 from pmxcfs.replication.machine import Machine
 from pmxcfs.replication.wire import Epoch, MessageType, StateHeader
-from tests.headers import NormalHeader
+from tests.support.message_headers import NormalHeader
 
 VERSION = 1
 NOW_S = 1001

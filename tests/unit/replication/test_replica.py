@@ -16,7 +16,7 @@ from pmxcfs.tree import limits
 from pmxcfs.tree.operations import Create, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.logs import capture_logs
+from tests.support.log_capture import capture_logs
 from tests.unit.replication.replica import START_S, ReplicaPlayer, member
 
 

@@ -16,8 +16,8 @@ from pmxcfs.replication.events import (
 from pmxcfs.replication.monitor import SILENCE_S_MAX, RingSeen, TimePassed
 from pmxcfs.replication.status_group import RecordMetrics, StatusNode
 from pmxcfs.status.state import ClusterStatus
-from tests.headers import NormalHeader
 from tests.sim.world.status_cluster import StatusWorld
+from tests.support.message_headers import NormalHeader
 from tests.unit.replication.replica import member
 
 ONE, TWO, THREE = (NodeId(number) for number in (1, 2, 3))

@@ -5,7 +5,7 @@ import pytest
 from pmxcfs.errors import ProtocolError
 from pmxcfs.replication import wire
 from pmxcfs.replication.wire import StateHeader
-from tests.headers import NormalHeader, decode_base
+from tests.support.message_headers import NormalHeader, decode_base
 from tests.unit.replication.stage import EPOCH
 
 

@@ -13,7 +13,7 @@ import rrdtool
 from pmxcfs_lab.eventually import eventually
 
 from pmxcfs.rrd.writer import RrdWriter
-from tests.logs import capture_logs
+from tests.support.log_capture import capture_logs
 
 NOW_S = 1_700_000_000
 STORAGE = b"pve-storage-9.0/n/s"

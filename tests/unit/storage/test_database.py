@@ -15,7 +15,7 @@ from pmxcfs.tree.entry import Change, Entry, EntryType, Inode
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.logs import capture_logs
+from tests.support.log_capture import capture_logs
 
 NOW_S = 1_700_000_000
 

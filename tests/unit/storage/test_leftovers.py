@@ -16,8 +16,8 @@ from pmxcfs.storage.database import Database
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create, Delete, Rename, Write
 from pmxcfs.tree.state import Memdb
-from tests.crashes import crash_after, put
-from tests.logs import capture_logs
+from tests.support.crashed_state import crash_after, put
+from tests.support.log_capture import capture_logs
 
 SQL = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).execute(sys.argv[2]).fetchall()"
 

@@ -22,8 +22,8 @@ from pmxcfs.tree.operations import (
 )
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.disks import Disk
-from tests.logs import capture_logs
+from tests.support.fake_storage import Disk
+from tests.support.log_capture import capture_logs
 from tests.unit.node.scene import NOW_S, standalone
 from tests.unit.tree.scene import a_memdb, do
 

@@ -3,7 +3,7 @@
 import pytest
 
 from pmxcfs.storage.kept.past_file import PastFile
-from tests.logs import capture_logs
+from tests.support.log_capture import capture_logs
 
 
 @pytest.fixture

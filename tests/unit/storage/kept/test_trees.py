@@ -14,7 +14,7 @@ from pmxcfs.tree.index import tree_checksum
 from pmxcfs.tree.operations import Create, Mkdir, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.logs import capture_logs
+from tests.support.log_capture import capture_logs
 
 NOW_S = 1_700_000_000
 NAME = "config.db.lost-20231114T221320"
