@@ -25,6 +25,15 @@ def test_make_lab_up_starts_a_cluster(machine):
         machine.run(command)
 
 
+def test_whole_machines_boot_from_an_image_that_is_built_on_demand(machine):
+    for command in typed("README.md", "Try it")[3]:
+        machine.run(command)
+    lab = ".venv/bin/pmxcfs-lab"
+    machine.run(f"{lab} wait && {lab} ssh 3 'echo hello >/etc/pve/greeting' && {lab} wait")
+    assert machine.run(f"{lab} ssh 1 cat /etc/pve/greeting") == "hello"
+    machine.run("make lab-down")
+
+
 @pytest.mark.parametrize("source", ["checkout", "wheel", "git"])
 def test_plugin_installed_by_pip_runs_the_readme_test(machine, source):
     *preparation, install = typed("docs/lab.md", "In your own tests")[0]

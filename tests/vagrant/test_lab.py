@@ -6,6 +6,7 @@
 import json
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from pmxcfs_lab.errors import LabError
@@ -15,13 +16,16 @@ from pmxcfs_lab.testinfra_backend import connect
 
 pytestmark = pytest.mark.needs("root", "libvirt")
 
+BOX = Path(__file__).parents[2] / "build/box/pmxcfs-lab.box"
 DATABASE = "/var/lib/pve-cluster/config.db"
 
 
 @pytest.fixture(scope="module")
 def cluster(pmxcfs_clusters):
     token_ms = min(int(TOKEN_MS * PATIENCE), 60_000)
-    return pmxcfs_clusters.make(nodes=3, token_ms=token_ms, daemon="--history 64")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("BOX_URL", BOX.as_uri())  # test_vagrantfile.py uses the default
+        yield pmxcfs_clusters.make(nodes=3, token_ms=token_ms, daemon="--history 64")
 
 
 @pytest.fixture

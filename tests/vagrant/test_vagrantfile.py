@@ -10,30 +10,48 @@ import pytest
 
 pytestmark = pytest.mark.needs("root", "libvirt")
 
-LAB = Path(__file__).parents[2] / "lab"
+CHECKOUT = Path(__file__).parents[2]
 WRITE = "until echo hello | sudo tee /etc/pve/greeting; do sleep 1; done"
 
 
-def vagrant_in(state, *words, **settings):
-    environment = {**os.environ, "VAGRANT_DOTFILE_PATH": str(state), "NODES": "", **settings}
+@pytest.fixture
+def clone(tmp_path):
+    """Return a new clone, in which nothing is built.
+
+    No mirror is reachable here, so its box builder links the box that the real one has just built.
+    """
+    clone = tmp_path / "clone"
+    subprocess.run(["git", "clone", "--quiet", CHECKOUT, clone], check=True)
+    (clone / "lab/build-box.sh").write_text(
+        f"#!/bin/sh -e\nmkdir -p '{clone}/build/box'\n"
+        f"ln -s '{CHECKOUT}/build/box/pmxcfs-lab.box' '{clone}/build/box'\n"
+    )
+    return clone
+
+
+def vagrant_in(clone, *words, **settings):
+    environment = {**os.environ, "NODES": "", **settings}
+    command = ["vagrant", *words]
     return subprocess.check_output(
-        ["vagrant", *words], cwd=LAB, env=environment, stdin=subprocess.DEVNULL, text=True
+        command, cwd=clone / "lab", env=environment, stdin=subprocess.DEVNULL, text=True
     )
 
 
-def test_vagrant_up_makes_a_node_and_destroy_removes_it(tmp_path):
-    vagrant = partial(vagrant_in, tmp_path)
+def test_vagrant_up_in_a_new_clone_makes_a_cluster_and_destroy_removes_it(clone):
+    vagrant = partial(vagrant_in, clone)
     try:
-        vagrant("up", NODES="1")
+        vagrant("up", NODES="2")  # a second call of the builder would fail
         look = "sudo systemctl is-active corosync pve-cluster; ls -d /vagrant /srv/*/*/*"
         said = vagrant("ssh", "node1", "-c", f"timeout 600 sh -c '{WRITE}'; {look}; true")
         assert said.split() == ["hello", "active", "active", "/srv/pmxcfs/lab/pmxcfs_lab"]
+        assert vagrant("ssh", "node2", "-c", "sudo cat /etc/pve/greeting").split() == ["hello"]
     finally:
         vagrant("destroy", "--force")
     assert "node1" not in subprocess.check_output(["virsh", "list", "--all"], text=True)
 
 
-def test_machines_that_exist_are_known_without_nodes(tmp_path):
-    (tmp_path / "machines/node5/libvirt").mkdir(parents=True)
-    (tmp_path / "machines/node5/libvirt/id").write_text(str(uuid.uuid4()))
-    assert "node5" in vagrant_in(tmp_path, "status")
+def test_machines_that_exist_are_known_without_nodes(clone):
+    machine = clone / "lab/.vagrant/machines/node5/libvirt"
+    machine.mkdir(parents=True)
+    (machine / "id").write_text(str(uuid.uuid4()))
+    assert "node5" in vagrant_in(clone, "status")
