@@ -17,6 +17,6 @@ SCENARIOS=(cluster exclusive_create status soak locks corosync_conf ghosts hosti
 FILES=("${SCENARIOS[@]/#/tests/e2e/test_}")
 exec .venv/bin/pytest --mixed --thorough --require=root,fuse,corosync,reference \
     tests/e2e/test_mixed.py tests/e2e/test_mixed_databases.py \
-    tests/e2e/test_acknowledged.py::test_a_daemon_that_starts_waits_for_the_one_that_has_the_last_change \
-    tests/e2e/test_acknowledged.py::test_a_stale_tree_wins_and_every_node_names_who_has_to_merge \
+    tests/e2e/test_acknowledged.py::test_starting_daemon_waits_for_the_node_with_the_latest_change \
+    tests/e2e/test_acknowledged.py::test_all_nodes_report_who_must_merge_after_stale_tree_wins \
     "${FILES[@]/%/.py}" "$@"

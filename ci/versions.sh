@@ -12,8 +12,8 @@ readonly TESTS=(
     tests/unit/{merge/test_text.py,rrd,admin/test_metrics_listener.py}
     tests/unit/cli/test_ctl_{command_line,report}.py tests/unit/lab/{test_cli,runs/test_report}.py
     tests/golden/test_surface.py tests/fuse/test_files.py
-    tests/e2e/test_cluster.py::test_{every_node_sees_what_another_one_appended,an_isolated_node_refuses_writes_reads_on_and_comes_back}
-    tests/e2e/test_disk_faults.py::test_what_was_fsynced_outlives_the_loss_of_all_power
+    tests/e2e/test_cluster.py::test_{appends_are_visible_on_all_nodes,isolated_node_is_read_only_and_rejoins}
+    tests/e2e/test_disk_faults.py::test_fsynced_writes_survive_cluster_wide_power_loss
 )
 [ $# -gt 0 ] || set -- "${TESTS[@]}"
 unset PYTHONPATH

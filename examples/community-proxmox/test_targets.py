@@ -24,7 +24,7 @@ def configure(collection, cluster, node):
 
 
 @pytest.mark.parametrize("target", TARGETS)
-def test_a_target_passes_in_the_majority(target, collection, pmxcfs_cluster):
+def test_integration_target_passes_in_majority_partition(target, collection, pmxcfs_cluster):
     pmxcfs_cluster.partition("1,2", "3")
     pmxcfs_cluster.wait(["node1", "node2"])
     configure(collection, pmxcfs_cluster, "node1")

@@ -41,7 +41,7 @@ def test_a_node_without_quorum_keeps_the_last_good_backup(pmxcfs_cluster, pmxcfs
     assert archive.read_bytes() == good
 
 
-def test_a_node_that_rejoins_saves_what_it_had_missed(pmxcfs_cluster, pmxcfs_nodes, archive):
+def test_backup_after_rejoin_includes_missed_changes(pmxcfs_cluster, pmxcfs_nodes, archive):
     pmxcfs_cluster.kill("node3")
     pmxcfs_cluster.wait(["node1", "node2"])
     set_keyboard(pmxcfs_nodes["node1"], "fr")

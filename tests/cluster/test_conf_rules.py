@@ -79,7 +79,7 @@ def generated(seed):
 
 
 @pytest.mark.parametrize("program", COROSYNCS)
-def test_what_the_daemon_refuses_works_with_no_corosync(program):
+def test_rejected_configurations_fail_with_real_corosync(program):
     refused = dict(islice((each for each in generated(SEED) if problems(each[1].encode())), TEXTS))
     starts = outcomes(program, [(text, [1]) for text in refused.values()])
     # The first host can start although the text is of no use to another, or gives no quorum.
@@ -107,7 +107,7 @@ exec "$@"
 
 
 @pytest.mark.parametrize("program", COROSYNCS)
-def test_the_trial_says_of_each_accepted_text_whether_corosync_starts(program, tmp_path):
+def test_trial_predicts_whether_corosync_starts(program, tmp_path):
     accepted = (each for each in generated(SEED) if not problems(each[1].encode()))
     texts = {"as it is": GOOD, **dict(islice(accepted, TEXTS // 4))}
     texts["gcrypt"] = GOOD.replace("secauth: off", "crypto_model: gcrypt")
@@ -123,7 +123,7 @@ def test_the_trial_says_of_each_accepted_text_whether_corosync_starts(program, t
     assert said[0] == "True"
 
 
-def test_an_address_is_this_hosts_only_if_an_interface_has_it():
+def test_address_is_local_only_if_assigned_to_an_interface():
     """With ip_nonlocal_bind, which keepalived needs, a socket can be bound to any address."""
     script = (
         "echo 1 >/proc/sys/net/ipv4/ip_nonlocal_bind; ip link add own type veth peer name far; "

@@ -38,7 +38,7 @@ def restart_with(corosyncs, text):
         corosyncs.await_ring(node_id, corosyncs.node_ids)
 
 
-def test_all_nodes_start_again_with_each_text_that_is_accepted(corosyncs, good):
+def test_all_nodes_restart_with_each_accepted_configuration(corosyncs, good):
     def is_of_interest(text):
         """Whether it still has all nodes, and a version with which it can be published."""
         found = read(text.encode())
@@ -50,7 +50,7 @@ def test_all_nodes_start_again_with_each_text_that_is_accepted(corosyncs, good):
         restart_with(corosyncs, with_version(text, next(versions)))
 
 
-def test_a_text_with_problems_is_not_written(corosyncs):
+def test_invalid_configuration_is_not_written(corosyncs):
     text = corosyncs.run(1, "cat", HOST_FILE)
     newer = with_version(text, version_of(text.encode()) + 1)
     bad = (slip for _, slip in slips(newer, seed=3) if problems(slip.encode()))

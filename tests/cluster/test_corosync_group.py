@@ -27,7 +27,7 @@ def kinds(events):
     return [type(event) for event in events]
 
 
-def test_a_member_whose_corosync_was_killed_joins_again_when_it_is_back(corosyncs, member):
+def test_member_rejoins_after_corosync_is_killed_and_restarted(corosyncs, member):
     corosyncs.kill(1)
     member.wait_for(lambda events: Disconnected in kinds(events), "disconnected")
     corosyncs.start(1)
@@ -47,7 +47,7 @@ def test_a_group_that_starts_before_corosync_is_joined_later(corosyncs):
         member.wait_for(lambda events: ConfigurationChange in kinds(events), "joined")
 
 
-def test_who_leaves_hears_so_and_comes_back(member):
+def test_leaving_member_is_notified_and_rejoins(member):
     member.leave(for_good=False)
     member.wait_for(lambda events: kinds(events).count(Connected) == 2, "connected again")
     member.await_members(member.me)
@@ -60,7 +60,7 @@ def test_who_leaves_hears_so_and_comes_back(member):
     member.await_delivered(1)
 
 
-def test_who_leaves_for_good_stays_away(member):
+def test_member_does_not_rejoin_after_permanent_leave(member):
     member.leave(for_good=True)
     member.wait_for(lambda events: Disconnected in kinds(events), "disconnected")
     member.send("unheard", 1)
@@ -82,9 +82,7 @@ def test_a_cancelled_member_leaves_the_group(corosyncs, member):
 @pytest.mark.parametrize(
     ("count", "pad_bytes"), [(1000, 0), (2, 3_000_000)], ids=["many", "in pieces"]
 )
-def test_a_stopped_corosync_neither_stops_the_loop_nor_keeps_the_process(
-    corosyncs, member, count, pad_bytes
-):
+def test_stopped_corosync_blocks_neither_event_loop_nor_exit(corosyncs, member, count, pad_bytes):
     corosyncs.pause(1)
     try:
         member.send("stuck", count, pad=pad_bytes)
@@ -98,7 +96,7 @@ def test_a_stopped_corosync_neither_stops_the_loop_nor_keeps_the_process(
         corosyncs.resume(1)
 
 
-def test_what_a_stopped_corosync_does_not_take_comes_back_and_the_rest_arrives(corosyncs):
+def test_messages_to_stopped_corosync_are_delivered_or_reported_as_failed(corosyncs):
     with corosyncs.member(1, stall=0.3) as member:
         member.await_members(member.me)
         corosyncs.pause(1)
@@ -115,7 +113,7 @@ def test_what_a_stopped_corosync_does_not_take_comes_back_and_the_rest_arrives(c
         assert failed
 
 
-def test_a_thousand_queued_messages_arrive_once_corosync_goes_on(corosyncs, member):
+def test_queued_messages_are_delivered_after_corosync_resumes(corosyncs, member):
     corosyncs.pause(1)
     try:
         member.send("m", 1000)

@@ -18,7 +18,7 @@ def quorate(process):
     return bool(process.await_line("quorate", SETTLED_WITHIN_S))
 
 
-def test_quorum_goes_with_the_majority_and_comes_back_with_it(corosyncs, watching):
+def test_quorum_is_lost_in_minority_and_regained_after_healing(corosyncs, watching):
     assert quorate(watching)
     corosyncs.partition([1], [2, 3])
     assert not quorate(watching)
@@ -34,7 +34,7 @@ def test_without_corosync_there_is_no_quorum(corosyncs, watching):
     assert quorate(watching)
 
 
-def test_the_ring_has_the_nodes_that_hear_each_other(corosyncs, watching):
+def test_ring_lists_the_reachable_nodes(corosyncs, watching):
     def ring_is(*node_ids):
         rings = [line["ring"] for line in watching.lines if "ring" in line]
         return rings[-1:] == [list(node_ids)]
@@ -53,13 +53,13 @@ def test_a_node_that_starts_before_corosync_finds_quorum_later(corosyncs):
         assert quorate(process)
 
 
-def test_the_map_names_the_cluster_and_its_nodes(corosyncs, watching):
+def test_cmap_provides_cluster_name_and_node_list(corosyncs, watching):
     cluster = watching.await_line("cluster")
     assert cluster["name"] == corosyncs.name
     assert cluster["nodes"] == [[1, "node1"], [2, "node2"], [3, "node3"]]
 
 
-def test_a_published_configuration_reaches_the_map(corosyncs, watching):
+def test_published_configuration_appears_in_cmap(corosyncs, watching):
     watching.await_line("cluster")
     text = corosyncs.corosync_conf(config_version=2).replace("name: node3", "name: renamed")
     for node_id in (2, 3):
@@ -81,7 +81,7 @@ def await_cluster(watching, version, third_name):
             return
 
 
-def test_a_restart_of_corosync_with_the_same_map_is_no_news(corosyncs, watching):
+def test_corosync_restart_with_unchanged_cmap_emits_no_event(corosyncs, watching):
     watching.await_line("cluster")
     assert quorate(watching)
     corosyncs.kill(1)

@@ -26,7 +26,7 @@ def judge(members, *, is_settled):
     check_contract(logs, {member.me: member.sent for member in members}, is_settled=is_settled)
 
 
-def test_three_senders_are_heard_in_one_order(members):
+def test_messages_of_three_senders_are_totally_ordered(members):
     for number, member in enumerate(members):
         member.send(f"m{number}", 200)
     for member in members:
@@ -34,7 +34,7 @@ def test_three_senders_are_heard_in_one_order(members):
     judge(members, is_settled=True)
 
 
-def test_messages_of_many_pieces_arrive_whole_and_in_their_place(members):
+def test_fragmented_messages_arrive_complete_and_in_order(members):
     for number, member in enumerate(members):
         member.send(f"small{number}", 5)
         member.send(f"large{number}", 2, pad=2_500_000)
@@ -44,7 +44,7 @@ def test_messages_of_many_pieces_arrive_whole_and_in_their_place(members):
     judge(members, is_settled=True)
 
 
-def test_members_that_stay_together_through_a_split_hear_the_same(corosyncs, members):
+def test_members_on_one_side_of_a_partition_receive_the_same_messages(corosyncs, members):
     one, two, three = members
     for number, member in enumerate(members):
         member.send(f"before{number}", 1500)
@@ -72,7 +72,7 @@ def _has_all_last(events, senders, last):
     return all(f"after{number}-{last}".encode() in heard for number in range(senders))
 
 
-def test_what_a_killed_member_had_sent_reaches_all_or_nobody(members):
+def test_messages_of_killed_member_reach_all_members_or_none(members):
     one, two, three = members
     three.send("doomed", 3000)
     three.await_delivered(100)
@@ -96,7 +96,7 @@ def judge_settled_among(one, two, gone):
     check_contract({one.me: one.log, two.me: two.log}, sent, is_settled=True)
 
 
-def test_a_member_that_leaves_is_told_so_and_then_nothing_more(members):
+def test_leave_notification_is_the_last_event_of_a_member(members):
     one, two, three = members
     three.send("last-words", 50)
     three.await_delivered(50)
@@ -113,7 +113,7 @@ def test_a_member_that_leaves_is_told_so_and_then_nothing_more(members):
     assert last.left == (three.me,)
 
 
-def test_the_final_nul_is_part_of_a_groups_name(corosyncs):
+def test_trailing_nul_is_part_of_the_group_name(corosyncs):
     with (
         corosyncs.member(1, group="named\\0") as with_nul,
         corosyncs.member(2, group="named") as without_nul,
@@ -123,7 +123,7 @@ def test_the_final_nul_is_part_of_a_groups_name(corosyncs):
         without_nul.await_members(without_nul.me)
 
 
-def test_what_corosync_is_too_busy_to_take_comes_later_once_and_in_order(corosyncs, members):
+def test_messages_deferred_by_busy_corosync_arrive_once_and_in_order(corosyncs, members):
     one, two, three = members
     before = [changes_of(member.log) for member in members]
     corosyncs.pause(3)
@@ -157,7 +157,7 @@ def changes_of(log):
     return sum(isinstance(event, ConfigurationChange) for event in log)
 
 
-def test_who_leaves_and_comes_back_is_told_all_from_then_on_and_nothing_of_between(members):
+def test_rejoining_member_receives_only_messages_sent_after_rejoin(members):
     one, two, three = members
     three.send("before", 20)
     three.await_delivered(20)
@@ -177,7 +177,7 @@ def test_who_leaves_and_comes_back_is_told_all_from_then_on_and_nothing_of_betwe
     assert not [data for data in heard if data.startswith(b"between")]
 
 
-def test_when_rings_merge_each_side_is_told_of_the_others_only(corosyncs, members):
+def test_ring_merge_reports_only_the_other_side_as_joined(corosyncs, members):
     one, two, three = members
     everybody = {member.me for member in members}
     corosyncs.partition([1], [2, 3])

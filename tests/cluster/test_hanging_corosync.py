@@ -17,7 +17,7 @@ def await_return(member):
     member.wait_for(is_back, "joined again")
 
 
-def test_what_a_stopped_corosync_has_not_read_is_never_sent(corosyncs):
+def test_messages_unread_by_stopped_corosync_are_never_delivered(corosyncs):
     with corosyncs.member(1) as member, corosyncs.member(2) as other:
         other.await_members(member.me, other.me)
         corosyncs.pause(1)
@@ -36,7 +36,7 @@ def test_what_a_stopped_corosync_has_not_read_is_never_sent(corosyncs):
         assert delivered == [b"after-0"]
 
 
-def test_a_message_in_pieces_neither_keeps_the_member_in_the_group(corosyncs):
+def test_blocked_fragmented_message_does_not_prevent_leaving(corosyncs):
     with corosyncs.member(1) as member:
         member.await_members(member.me)
         corosyncs.pause(1)

@@ -23,7 +23,7 @@ def causes(lab, node):
     return {cause["code"]: cause["sentence"] for cause in json.loads(said).get("causes", ())}
 
 
-def test_a_daemon_that_starts_waits_for_the_one_that_has_the_last_change(lab, nodes, mixture):
+def test_starting_daemon_waits_for_the_node_with_the_latest_change(lab, nodes, mixture):
     stale, last, other = sorted(nodes, key=lambda name: name in mixture.theirs)
     end(lab, stale, DAEMON)
     lab.wait([last, other])
@@ -44,7 +44,7 @@ def test_a_daemon_that_starts_waits_for_the_one_that_has_the_last_change(lab, no
 
 
 @pytest.mark.thorough
-def test_a_cluster_of_two_with_one_broken_daemon_is_usable_after_ten_seconds(make_lab):
+def test_two_node_cluster_with_one_daemon_down_is_writable_after_ten_seconds(make_lab):
     lab = make_lab(2)
     for name in lab.plan.names:
         lab.stop(name, DAEMON)
@@ -62,7 +62,7 @@ def findings(lab, node):
 
 
 @pytest.mark.lab_has(Capability.NAMESPACES)
-def test_a_stale_tree_wins_and_every_node_names_who_has_to_merge(lab, nodes, mixture):
+def test_all_nodes_report_who_must_merge_after_stale_tree_wins(lab, nodes, mixture):
     """The losers are killed in between, so they have to know from their disks who was away."""
     loser = mixture.ours[0]
     stale = next(name for name in reversed(lab.plan.names) if name != loser)
@@ -104,7 +104,7 @@ SCENARIOS = [name for name in BY_NAME if name.startswith(("all-restart", "mute-n
 @pytest.mark.thorough
 @pytest.mark.lab_has(Capability.NAMESPACES)
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_no_scenario_loses_what_was_acknowledged(scenario, tmp_path):
+def test_no_scenario_loses_acknowledged_writes(scenario, tmp_path):
     folder = tmp_path / "run"
     completed = lab_command("run", "--scenario", scenario, "--seed", "1", "--folder", str(folder))
     assert completed.returncode == 0, completed.stdout + completed.stderr

@@ -81,7 +81,7 @@ print(said)
 """The daemon looks at its clock when somebody asks for something. Until it has said this."""
 
 
-def test_every_node_sees_what_another_one_appended(lab, nodes):
+def test_appends_are_visible_on_all_nodes(lab, nodes):
     written = 0
     write(nodes["node1"], "turns", "")
     for name, node in nodes.items():
@@ -92,7 +92,7 @@ def test_every_node_sees_what_another_one_appended(lab, nodes):
     lab.trees_are_equal()
 
 
-def test_a_vm_id_in_use_is_refused_on_another_node(lab, nodes):
+def test_vmid_in_use_is_refused_on_another_node(lab, nodes):
     for name in ("node1", "node2"):
         run(nodes["node1"], "mkdir -p /etc/pve/nodes/%s/qemu-server", name)
     write(nodes["node1"], "nodes/node1/qemu-server/100.conf", "memory: 512")
@@ -118,7 +118,7 @@ def cut_off_while_it_writes(lab):
         return int(eager.stdout.read())
 
 
-def test_an_isolated_node_refuses_writes_reads_on_and_comes_back(lab, nodes, mixture):
+def test_isolated_node_is_read_only_and_rejoins(lab, nodes, mixture):
     write(nodes["node1"], "before", "known to all")
 
     accepted = cut_off_while_it_writes(lab)
@@ -146,7 +146,7 @@ def test_an_isolated_node_refuses_writes_reads_on_and_comes_back(lab, nodes, mix
     lab.trees_are_equal()
 
 
-def test_a_node_killed_with_signal_9_comes_back_and_catches_up(lab, nodes):
+def test_node_catches_up_after_sigkill(lab, nodes):
     write(nodes["node2"], "mine", "written by the victim")
     lab.kill("node2")
     lab.wait(["node1", "node3"], within_s=SETTLES_WITHIN_S)
@@ -162,7 +162,7 @@ def test_a_node_killed_with_signal_9_comes_back_and_catches_up(lab, nodes):
     lab.trees_are_equal()
 
 
-def test_a_daemon_killed_alone_mounts_over_its_dead_mount(lab, nodes):
+def test_killed_daemon_remounts_over_its_dead_mount(lab, nodes):
     lab.kill("node3", [Service.PMXCFS])
     dead = nodes["node3"].run("ls /etc/pve")
     assert "not connected" in dead.stderr
@@ -172,7 +172,7 @@ def test_a_daemon_killed_alone_mounts_over_its_dead_mount(lab, nodes):
     lab.trees_are_equal()
 
 
-def test_corosync_killed_under_the_daemon_makes_the_mount_read_only_until_it_is_back(lab, nodes):
+def test_mount_is_read_only_until_killed_corosync_restarts(lab, nodes):
     lab.kill("node1", [Service.COROSYNC])
     wait_for_quorum(lab, "node1", expected=False)
     assert errno_of_create(nodes["node1"], "refused") == "EACCES"
@@ -183,7 +183,7 @@ def test_corosync_killed_under_the_daemon_makes_the_mount_read_only_until_it_is_
     lab.trees_are_equal()
 
 
-def test_corosync_that_dies_under_a_change_does_not_take_the_daemon_along(lab, nodes):
+def test_daemon_survives_corosync_crash_during_a_write(lab, nodes):
     write(nodes["node1"], "busy", "")
     argv = lab.attach_argv("node1", [PYTHON, "-c", RESTLESS, "/etc/pve/busy"])
     restless = subprocess.Popen(argv, stdin=subprocess.PIPE)
@@ -199,7 +199,7 @@ def test_corosync_that_dies_under_a_change_does_not_take_the_daemon_along(lab, n
     lab.trees_are_equal()
 
 
-def test_a_node_whose_database_was_deleted_gets_it_back(lab, nodes):
+def test_node_with_deleted_database_resynchronises(lab, nodes):
     write(nodes["node1"], "precious", "only in config.db")
     end(lab, "node3")
     run(nodes["node3"], "rm /var/lib/pve-cluster/config.db*")
@@ -221,7 +221,7 @@ def test_fsync_waits_for_a_majority_unless_only_one_daemon_is_left(lab, nodes):
     run(nodes["node1"], "sync /etc/pve/synced")
 
 
-def test_values_of_management_tools_are_sent_at_once(lab, nodes):
+def test_published_values_are_sent_immediately(lab, nodes):
     """Not with the group's next event, which may come ten seconds later."""
     for key in ("kv/first", "kv/second"):
         tell(lab, "node1", "set", key, "value")
@@ -233,9 +233,7 @@ def test_values_of_management_tools_are_sent_at_once(lab, nodes):
         eventually(is_there, within_s=SENT_WITHIN_S)
 
 
-def test_a_node_with_a_full_disk_stays_away_until_it_can_keep_what_no_other_has(
-    lab, nodes, tmp_path
-):
+def test_node_with_full_disk_does_not_rejoin_until_it_can_keep_its_tree(lab, nodes, tmp_path):
     """And it compares its tree with the others' every hour."""
     node, leaping = nodes["node1"], LeapingDaemon(tmp_path, PYTHON)
 
@@ -267,9 +265,7 @@ def test_a_node_with_a_full_disk_stays_away_until_it_can_keep_what_no_other_has(
         run(node, f"umount {STATE}")
 
 
-def test_a_node_that_starts_on_a_full_disk_serves_its_files_and_joins_when_there_is_room(
-    lab, nodes, tmp_path
-):
+def test_node_started_on_full_disk_serves_reads_and_joins_when_space_is_freed(lab, nodes, tmp_path):
     node = nodes["node1"]
     write(node, "before", "the crash")
     lab.kill("node1", [Service.PMXCFS])
@@ -305,9 +301,7 @@ def copied_database(lab, nodes, mixture, tmp_path):
     return copy
 
 
-def test_a_copied_database_serves_the_same_tree_alone_on_another_host(
-    lab, copied_database, make_lab
-):
+def test_copied_database_serves_the_same_tree_on_a_standalone_node(lab, copied_database, make_lab):
     elsewhere = make_lab(1, {"node1": copied_database}, local=True)
 
     assert elsewhere.trees()["node1"] == lab.trees()["node2"]

@@ -26,7 +26,7 @@ def is_read_only(cook, node):
 
 
 @pytest.mark.thorough
-def test_each_can_be_interrupted_and_repeated(make_lab):
+def test_cluster_subcommands_can_be_interrupted_and_repeated(make_lab):
     lab = make_lab(2, options=Options(sample=True))
     cook = Cook(lab)
 
@@ -53,7 +53,7 @@ def test_each_can_be_interrupted_and_repeated(make_lab):
     assert cook.run("node2", "cat /etc/pve/greeting") == b"kept\n"
 
 
-def test_an_invitation_that_nobody_uses_costs_no_quorum_and_can_be_taken_back(
+def test_unused_invitation_does_not_affect_quorum_and_can_be_revoked(
     make_lab,
 ):
     lab = make_lab(1, options=Options(sample=True))
@@ -69,7 +69,7 @@ def test_an_invitation_that_nobody_uses_costs_no_quorum_and_can_be_taken_back(
 
 
 @pytest.mark.thorough
-def test_a_dead_host_is_removed_if_somebody_says_that_it_is_off_and_can_return(
+def test_dead_host_is_removed_once_confirmed_off_and_can_rejoin(
     make_lab,
 ):
     lab = make_lab(2, options=Options(crypto=True))

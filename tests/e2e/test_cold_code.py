@@ -40,7 +40,7 @@ for number in range(4):
 """
 
 
-def test_no_cold_code_runs_while_a_program_waits(make_lab, tmp_path):
+def test_write_path_runs_only_compiled_modules(make_lab, tmp_path):
     spied = tmp_path / "calls.json"
     (tmp_path / "sitecustomize.py").write_text(f"FILE = {str(spied)!r}\n{SPY}")
     program = tmp_path / "pmxcfs"

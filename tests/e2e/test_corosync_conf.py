@@ -60,7 +60,7 @@ def wait_for_hosts(lab, text):
 
 
 @pytest.mark.parametrize("writer", ["node1", "node2", "node3"])
-def test_a_newer_one_is_on_all_hosts_and_all_corosyncs_use_it(lab, good, writer):
+def test_newer_version_reaches_all_hosts_and_is_loaded(lab, good, writer):
     version = version_of(good) + 1
     publish(lab, writer, with_version(good, version))
     wait_for_hosts(lab, with_version(good, version))
@@ -71,14 +71,14 @@ def test_a_newer_one_is_on_all_hosts_and_all_corosyncs_use_it(lab, good, writer)
     eventually(is_in_use, within_s=SETTLES_WITHIN_S)
 
 
-def test_the_program_that_publishes_one_goes_on_when_corosync_uses_it(lab, nodes, good):
+def test_publishing_returns_only_after_corosync_has_reloaded(lab, nodes, good):
     """`pvecm qdevice setup` relies on that."""
     version = version_of(good) + 1
     publish(lab, "node2", with_version(good, version))
     assert version_in_use(lab, "node2") == version
 
 
-def test_one_that_was_missed_reaches_the_host_with_the_next_start(lab, nodes, good):
+def test_missed_version_reaches_the_host_at_next_daemon_start(lab, nodes, good):
     """Its corosync has run on: one that starts with an older version than the others' just ends."""
     text = with_version(good, version_of(good) + 1)
     lab.kill("node2", [Service.PMXCFS])
@@ -89,7 +89,7 @@ def test_one_that_was_missed_reaches_the_host_with_the_next_start(lab, nodes, go
     wait_for_hosts(lab, text)
 
 
-def test_what_is_no_newer_version_replaces_no_hosts_file(lab, nodes, good):
+def test_host_file_is_only_replaced_by_a_newer_version(lab, nodes, good):
     base = with_version(good, version_of(good) + 1)
     publish(lab, "node1", base)
     wait_for_hosts(lab, base)
@@ -102,7 +102,7 @@ def test_what_is_no_newer_version_replaces_no_hosts_file(lab, nodes, good):
     wait_for_hosts(lab, base)
 
 
-def test_a_broken_one_replaces_no_good_one_on_hosts_of_ours(lab, nodes, mixture, good):
+def test_invalid_configuration_does_not_replace_the_host_file(lab, nodes, mixture, good):
     """The reference writes whatever has a higher version; then its host needs a new one too."""
     broken = with_version(good, version_of(good) + 1)[:-3] + "\nnonsense\n"
     done = lab.exec("node3", "sh", "-c", "cat > /etc/pve/corosync.conf", stdin=broken.encode())

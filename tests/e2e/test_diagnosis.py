@@ -129,7 +129,7 @@ def test_a_healthy_cluster_under_load_raises_no_alarm(lab, cook):
     [pytest.param(each, marks=[] if each in IN_CI else pytest.mark.thorough) for each in FAULTS],
     ids=lambda words: words.partition(" program")[0].replace(" ", "-"),
 )
-def test_the_diagnosis_is_true_and_its_advice_helps(lab, cook, words):
+def test_diagnosis_is_correct_and_its_advice_fixes_the_fault(lab, cook, words):
     name, *fields = words.split()
     rounds, alerts = check_fault(lab, cook, from_words(name, fields))
     if words in IN_CI:
@@ -141,7 +141,7 @@ def test_the_diagnosis_is_true_and_its_advice_helps(lab, cook, words):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("kind", sorted(CATALOGUE.keys() - NAMED))
-def test_the_same_holds_for_all_other_faults_on_five_nodes(make_lab, kind):
+def test_diagnosis_is_correct_for_remaining_faults_on_five_nodes(make_lab, kind):
     lab = make_lab(5, options=Options(disk=True))
     check_fault(lab, Cook(lab), draw(Random(1), lab.plan, [kind]))
     lab.down()
@@ -180,7 +180,7 @@ def test_the_lock_of_a_killed_program_is_reported_with_the_command_that_frees_it
     assert follow_advice(cook, lab) == [f"rmdir {lock}"]
 
 
-def test_an_unmounted_node_is_read_only_until_the_advice_is_followed(lab, cook):
+def test_unmounted_node_is_read_only_until_advice_is_followed(lab, cook):
     cook.run("node3", "umount -l /etc/pve")
     rounds, _ = judge(lab)
     assert not rounds["node3"][-1]["written"]

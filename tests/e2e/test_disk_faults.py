@@ -77,14 +77,14 @@ def with_fault(lab, fault):
 
 
 @pytest.mark.parametrize("keep", [pytest.param(0.0, marks=pytest.mark.thorough), 0.5])
-def test_what_was_fsynced_outlives_the_loss_of_all_power(lab, keep):
+def test_fsynced_writes_survive_cluster_wide_power_loss(lab, keep):
     assert write(lab, "node1", 100, "fsync").exit_status == 0
     write(lab, "node2", 200, "not")
     with_fault(lab, PowerOff(lab.plan.names, seed=7, keep=keep))
     assert read(lab, "node3", 100) == ["whole"] * COUNT
 
 
-def test_what_was_not_fsynced_is_lost_with_all_power_and_never_half(lab):
+def test_power_loss_drops_unsynced_writes_atomically_and_in_order(lab):
     assert write(lab, "node1", 300, "fsync", 1).exit_status == 0
     assert write(lab, "node1", 301, "not", COUNT - 1).exit_status == 0
     with_fault(lab, PowerOff(lab.plan.names))
@@ -96,14 +96,14 @@ def test_what_was_not_fsynced_is_lost_with_all_power_and_never_half(lab):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("fault", [LostWrites("node2"), TornWrites("node2", seed=3)])
-def test_a_node_that_lost_what_it_had_not_synced_takes_it_from_the_others(lab, fault):
+def test_node_recovers_lost_unsynced_writes_from_peers(lab, fault):
     assert write(lab, "node2", 400, "not").exit_status == 0
     with_fault(lab, fault)
     assert read(lab, "node2", 400) == ["whole"] * COUNT
 
 
 @pytest.mark.thorough
-def test_a_full_disk_keeps_one_node_from_changes_until_there_is_room(lab):
+def test_full_disk_blocks_changes_on_one_node_until_space_is_freed(lab):
     active = Active(lab)
     active.inject(DiskFull("node3"))
     blocks = lab.exec("node3", "stat", "-f", "-c", "%a", "/var/lib/pve-cluster").stdout
@@ -116,7 +116,7 @@ def test_a_full_disk_keeps_one_node_from_changes_until_there_is_room(lab):
 
 
 @pytest.mark.thorough
-def test_a_disk_that_fails_to_write_stops_its_node_and_nobody_else(lab):
+def test_disk_write_errors_affect_only_their_node(lab):
     active = Active(lab)
     assert write(lab, "node3", 600, "not").exit_status == 0
     active.inject(DiskErrors("node3", ("write", "fsync")))
@@ -153,7 +153,7 @@ os.unlink("/var/lib/pve-cluster/timed")
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("file", ["config.db", "config.db-wal"])
-def test_a_node_with_flipped_bits_never_spreads_them(lab, file):
+def test_bit_flips_on_one_node_do_not_spread(lab, file):
     assert write(lab, "node1", 700, "not").exit_status == 0
     active = Active(lab)
     active.inject(BitFlips("node2", file, bits=64, seed=5))

@@ -127,7 +127,7 @@ def test_fsync_returns_when_one_of_three_daemons_hangs(lab, nodes, how):
     lab.trees_are_equal()
 
 
-def test_fsync_is_eio_within_the_bound_when_two_of_three_daemons_hang(lab, nodes):
+def test_fsync_times_out_with_eio_when_two_of_three_daemons_hang(lab, nodes):
     wait_for_promise(nodes["node1"], "majority")
     with stopped(lab, "node2", "node3"):
         word, took_s = save(nodes["node1"], "without-majority")
@@ -142,7 +142,7 @@ def test_fsync_is_eio_within_the_bound_when_two_of_three_daemons_hang(lab, nodes
 
 
 @pytest.mark.thorough
-def test_an_isolated_node_promises_nothing(lab, nodes):
+def test_fsync_fails_on_an_isolated_node(lab, nodes):
     wait_for_promise(nodes["node3"], "majority")
     command = f'rm -f /tmp/go /tmp/late; {PYTHON} -c "$0" >/tmp/late 2>&1 & echo $!'
     assert lab.exec("node3", "sh", "-c", command, LATE).exit_status == 0
@@ -167,7 +167,7 @@ def test_an_isolated_node_promises_nothing(lab, nodes):
     lab.trees_are_equal()
 
 
-def test_what_fsync_acknowledged_outlives_the_node_that_asked(lab, nodes):
+def test_fsynced_write_survives_loss_of_the_writing_node(lab, nodes):
     """The two others are stopped at once: what they did not sync would still be on their disks
     here, where no power is lost; the simulator takes that away too."""
     wait_for_promise(nodes["node1"], "majority")
@@ -180,7 +180,7 @@ def test_what_fsync_acknowledged_outlives_the_node_that_asked(lab, nodes):
     lab.trees_are_equal()
 
 
-def test_nonsense_in_the_durability_group_is_ignored_with_few_words(lab, nodes):
+def test_garbage_in_fsync_group_is_ignored_with_bounded_logging(lab, nodes):
     wait_for_promise(nodes["node1"], "majority")
     before = {name: lab.logs(name)["pmxcfs"].stat().st_size for name in nodes}
     done = lab.exec("node3", PYTHON, "-c", JUNK)
@@ -194,7 +194,7 @@ def test_nonsense_in_the_durability_group_is_ignored_with_few_words(lab, nodes):
     lab.trees_are_equal()
 
 
-def test_when_the_others_are_gone_for_longer_this_nodes_disk_has_to_be_enough(lab, nodes):
+def test_fsync_falls_back_to_local_disk_after_long_absence_of_peers(lab, nodes):
     """Corosync runs on all nodes, so they are quorate; the daemons of two do not."""
     wait_for_promise(nodes["node1"], "majority")
     for name in ("node2", "node3"):
@@ -214,7 +214,7 @@ def test_when_the_others_are_gone_for_longer_this_nodes_disk_has_to_be_enough(la
 
 
 @pytest.mark.needs("reference")
-def test_with_one_reference_member_two_of_ours_are_a_majority_and_one_is_not(
+def test_fsync_majority_in_mixed_cluster_needs_two_of_our_daemons(
     make_lab,
 ):
     from pmxcfs_lab.testinfra_backend import connect

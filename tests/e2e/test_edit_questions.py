@@ -43,7 +43,7 @@ def test_a_dry_run_fails_if_the_real_run_would_ask(lab, script, words, option):
     assert said.strip().endswith(f"corosync.conf {option}")
 
 
-def test_the_override_of_a_refusal_works_as_printed_in_any_locale(lab):
+def test_printed_override_command_works_in_any_locale(lab):
     status, said = edit(lab, "/cluster_name/a consensus: 2000\\n# café", environment=ASCII)
     assert (status, "caf\\xe9" in said) == (1, True), said
     cook = Cook(lab)
@@ -52,7 +52,7 @@ def test_the_override_of_a_refusal_works_as_printed_in_any_locale(lab):
 
 
 @pytest.mark.thorough
-def test_a_whole_cluster_is_shut_down_and_started_as_the_manual_says(lab):
+def test_documented_cluster_shutdown_and_startup_works(lab):
     [recipe] = recipes_in("cluster.md", "in a cluster of two")
     Cook(lab, after_change=judge).carry_out(recipe)
     eventually(lambda: Cook(lab).run("node2", "pmxcfs-ctl status"), within_s=SETTLED_WITHIN_S)

@@ -22,7 +22,7 @@ def test_a_file_is_the_same_on_all_nodes(pmxcfs_cluster, pmxcfs_nodes):
         assert (file.user, file.group, file.mode) == ("root", "www-data", 0o640)
 
 
-def test_a_node_comes_back_with_what_the_others_wrote(pmxcfs_cluster, pmxcfs_nodes):
+def test_restarted_node_catches_up(pmxcfs_cluster, pmxcfs_nodes):
     pmxcfs_nodes["node3"].run_expect([0], "systemctl stop pve-cluster")
     pmxcfs_nodes["node1"].run_expect([0], "echo 'language: de' >/etc/pve/datacenter.cfg")
     pmxcfs_nodes["node3"].run_expect([0], "systemctl start pve-cluster")

@@ -141,7 +141,7 @@ def the_winner(answers):
     return winners[0]
 
 
-def test_exactly_one_of_many_creates_a_file(lab, nodes, race):
+def test_exactly_one_racer_creates_a_file(lab, nodes, race):
     make_directory(nodes, "/etc/pve/race")
     winners = [the_winner(race.run("create", f"/etc/pve/race/{n}")) for n in range(ROUNDS)]
     race.assert_many_won()
@@ -151,7 +151,7 @@ def test_exactly_one_of_many_creates_a_file(lab, nodes, race):
         assert node.run(read).stdout.split() == winners
 
 
-def test_exactly_one_of_many_takes_a_lock(lab, nodes, race):
+def test_exactly_one_racer_takes_a_lock(lab, nodes, race):
     make_directory(nodes, "/etc/pve/priv/lock")
     for number in range(ROUNDS):
         the_winner(race.run("mkdir", f"/etc/pve/priv/lock/race-{number}"))
@@ -160,9 +160,7 @@ def test_exactly_one_of_many_takes_a_lock(lab, nodes, race):
 
 
 @pytest.mark.parametrize(("make", "remove"), [("mkdir", "rmdir"), ("create", "unlink")])
-def test_exactly_one_of_many_gets_what_the_last_holder_has_just_left(
-    lab, nodes, race, make, remove
-):
+def test_exactly_one_racer_gets_a_just_released_name(lab, nodes, race, make, remove):
     """The last holder runs too: other nodes may not know for a second that the name is free."""
     make_directory(nodes, "/etc/pve/priv/lock")
     path = f"/etc/pve/priv/lock/again-{make}"
@@ -172,7 +170,7 @@ def test_exactly_one_of_many_gets_what_the_last_holder_has_just_left(
     lab.trees_are_equal()
 
 
-def test_nobody_loses_to_himself_while_a_member_comes_and_goes(lab, nodes, mixture, tmp_path):
+def test_every_race_has_a_winner_while_a_member_restarts(lab, nodes, mixture, tmp_path):
     """EBUSY, for an outcome that is unknown, is allowed then; a name that nobody made is not."""
     make_directory(nodes, "/etc/pve/coming")
     rounds = 0

@@ -46,7 +46,7 @@ def test_only_a_side_with_a_majority_stays_quorate(lab, nodes, fault, left):
         (Stop("node2"), ("down", "down")),
     ],
 )
-def test_daemons_that_were_ended_are_back_when_it_is_healed(lab, nodes, fault, seen):
+def test_stopped_daemons_run_again_after_healing(lab, nodes, fault, seen):
     active = Active(lab)
     active.inject(fault)
     assert running(lab, "node2") == seen
@@ -56,7 +56,7 @@ def test_daemons_that_were_ended_are_back_when_it_is_healed(lab, nodes, fault, s
 
 
 @pytest.mark.thorough
-def test_a_daemon_that_hangs_is_there_and_answers_nothing(lab, nodes):
+def test_hung_daemon_stays_running_but_unresponsive(lab, nodes):
     active = Active(lab)
     active.inject(Hang("node3"))
     assert running(lab, "node3") == ("up", "no answer")
@@ -66,7 +66,7 @@ def test_a_daemon_that_hangs_is_there_and_answers_nothing(lab, nodes):
 
 
 @pytest.mark.thorough
-def test_a_corosync_that_hangs_costs_its_node_the_quorum(lab, nodes):
+def test_node_with_hung_corosync_loses_quorum(lab, nodes):
     active = Active(lab)
     active.inject(Hang("node1", "corosync"))
     lab.wait(["node2", "node3"], within_s=FELT_WITHIN_S)
@@ -76,7 +76,7 @@ def test_a_corosync_that_hangs_costs_its_node_the_quorum(lab, nodes):
 
 
 @pytest.mark.thorough
-def test_a_storm_of_restarts_ends_with_all_nodes_equal(lab, nodes):
+def test_trees_are_equal_after_a_restart_storm(lab, nodes):
     active = Active(lab)
     before = nodes["node2"].run("pidof corosync").stdout
     active.inject(RestartStorm("node2", times=2))

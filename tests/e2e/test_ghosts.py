@@ -87,7 +87,7 @@ def _is_haunted(node):
 
 
 @pytest.mark.thorough
-def test_a_ghost_costs_callers_a_bound_and_the_cluster_goes_on(lab, nodes, mixture, tmp_path):
+def test_stale_member_blocks_callers_only_until_timeout(lab, nodes, mixture, tmp_path):
     """The C daemon waits for the ghost until its node is back, so a mixed cluster may not go on."""
     write(nodes["node2"], "before", "known to all")
     haunt(lab, nodes, tmp_path)

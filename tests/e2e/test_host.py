@@ -110,7 +110,7 @@ def is_empty_key_folder(path, changes):
     return all(other.endswith("/.ssh") and changes[other][1] is None for other in below or [path])
 
 
-def test_a_node_lacks_the_means_to_change_clock_and_kernel(image, pmxcfs_clusters):
+def test_node_cannot_change_host_clock_or_kernel_settings(image, pmxcfs_clusters):
     lab = pmxcfs_clusters.make(1, local=True, image=image)
     for process in ("1", "self"):
         status = lab.run("node1", "grep", "CapBnd", f"/proc/{process}/status")
@@ -136,7 +136,7 @@ def test_a_node_does_not_inherit_a_mount_of_pmxcfs(pmxcfs_clusters, tmp_path):
         daemon.stop()
 
 
-def test_an_ordinary_user_has_subcommands_and_the_plugin(host, name):
+def test_unprivileged_user_can_use_subcommands_and_plugin(host, name):
     host.run(f"useradd --create-home user; {OPEN_DEVICES}")
     try:
         host.run("pmxcfs-lab up --nodes 1 --switch --disk --folders", "user", LAB=name)
@@ -153,12 +153,12 @@ def test_an_ordinary_user_has_subcommands_and_the_plugin(host, name):
 
 
 @pytest.mark.thorough
-def test_an_ordinary_user_has_runs(host):
+def test_unprivileged_user_can_run_scenarios(host):
     host.run(f"useradd --create-home user; {OPEN_DEVICES}")
     assert "verdict: ok" in host.run("pmxcfs-lab run --scenario calm --minutes 0.1 -n 2", "user")
 
 
-def test_one_sentence_says_what_an_ordinary_user_lacks(host):
+def test_missing_privileges_are_reported_in_one_line(host):
     host.run(f"useradd --create-home user; {OPEN_DEVICES}\n: >/etc/subuid")
     [line] = host.try_to("pmxcfs-lab up", "user").stderr.splitlines()
     assert "run this with sudo, or run `sudo usermod --add-subuids" in line

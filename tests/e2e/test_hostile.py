@@ -52,7 +52,7 @@ def resident_bytes(lab, pid, node):
 
 
 @pytest.mark.parametrize("seed", ["1", "2"])
-def test_nonsense_in_the_trees_group_makes_all_leave_say_why_and_come_back(
+def test_garbage_in_tree_group_makes_members_leave_log_the_reason_and_rejoin(
     lab, nodes, mixture, seed
 ):
     write(nodes["node1"], "before", "the attack")
@@ -66,13 +66,13 @@ def test_nonsense_in_the_trees_group_makes_all_leave_say_why_and_come_back(
         assert all("leaving the group" in text and "reason=" in text for text in said.values())
 
 
-def test_nonsense_in_the_status_group_is_ignored_with_few_words(lab, nodes, mixture):
+def test_garbage_in_status_group_is_ignored_with_bounded_logging(lab, nodes, mixture):
     attack(lab, mixture, "pve_kvstore_v1", "3", "1", "5000")
     lab.trees_are_equal()
     assert all('"online": 1' in read(node, ".members") for node in nodes.values())
 
 
-def test_a_member_that_publishes_without_end_costs_the_others_a_bounded_memory(lab, nodes, mixture):
+def test_flood_of_published_values_uses_bounded_memory_on_peers(lab, nodes, mixture):
     before = {name: resident_bytes(lab, pid, name) for name, pid in pids(lab, mixture).items()}
     said = attack(lab, mixture, "pve_kvstore_v1", "4", "1", str(FLOOD), "FLOOD")
     for name, pid in pids(lab, mixture).items():

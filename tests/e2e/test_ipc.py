@@ -41,7 +41,7 @@ def await_shown(lab, file, text):
     eventually(check, within_s=WITHIN_S)
 
 
-def test_a_file_that_was_written_here_or_on_another_node(lab):
+def test_ipc_returns_current_file_after_local_or_remote_write(lab):
     question = FILE, b"file\0"
     for number, node in enumerate([HERE, THERE] * 3):
         text = b"%d" % number
@@ -50,7 +50,7 @@ def test_a_file_that_was_written_here_or_on_another_node(lab):
         assert answer(lab, question) == text
 
 
-def test_a_value_and_a_log_entry_of_a_client(lab):
+def test_ipc_returns_new_value_and_log_entry_immediately(lab):
     key, log = name(b"kv/key"), vmid(1) + bytes(12) + b"\0"
     for number in range(3):
         text = b"text %d" % number
@@ -69,7 +69,7 @@ def test_a_value_and_a_log_entry_of_a_client(lab):
         assert text in answers[-1][1]
 
 
-def test_a_value_of_another_node(lab):
+def test_ipc_returns_current_value_of_another_node(lab):
     question = GET_STATUS, name(b"kv/theirs") + name(THERE.encode())
     for number in range(3):
         assert ask(lab, THERE, [(SET_STATUS, name(b"kv/theirs") + b"%d" % number)]) == [(0, b"")]
@@ -77,7 +77,7 @@ def test_a_value_of_another_node(lab):
         assert answer(lab, question) == b"%d" % number
 
 
-def test_quorum_and_members(lab):
+def test_ipc_returns_current_quorum_and_members(lab):
     question = MEMBERS, b""
     assert b'"quorate": 1' in answer(lab, question)
     lab.partition(HERE, THERE)

@@ -70,7 +70,7 @@ def links():
 
 
 @pytest.mark.lab_has(Capability.NAMESPACES)
-def test_a_lab_outlives_the_command_that_made_it_and_shows_nothing_outside(name):
+def test_lab_keeps_running_after_up_and_is_invisible_on_the_host(name):
     links_before, pve_before = links(), Path("/etc/pve").exists()
     said = succeed(name, "up", "--nodes", "1")
     assert f"--lab {name} status" in said
@@ -84,7 +84,7 @@ def test_a_lab_outlives_the_command_that_made_it_and_shows_nothing_outside(name)
 
 
 @pytest.mark.lab_has(Capability.NAMESPACES)
-def test_up_twice_keeps_what_runs(name):
+def test_repeated_up_keeps_running_nodes(name):
     succeed(name, "up", "--nodes", "1")
     succeed(name, "exec", "1", "--", "sh", "-c", "echo kept > /etc/pve/file")
     process = processes.pid_of(Layout(name).process("node1"))
@@ -116,7 +116,7 @@ def killed_up(name, moment):
 
 @pytest.mark.parametrize("moment", MOMENTS)
 @pytest.mark.lab_has(Capability.NAMESPACES)
-def test_down_leaves_nothing_of_an_up_that_was_killed(name, moment):
+def test_down_cleans_up_after_a_killed_up(name, moment):
     killed_up(name, moment)
     layout = Layout(name)
     running = [processes.pid_of(layout.process(one)) for one in layout.recorded_processes()]
@@ -128,14 +128,14 @@ def test_down_leaves_nothing_of_an_up_that_was_killed(name, moment):
 
 @pytest.mark.parametrize("moment", ["switch.process", "node2/agent/agent.sock"])
 @pytest.mark.lab_has(Capability.NAMESPACES)
-def test_up_after_an_up_that_was_killed_builds_anew(name, moment):
+def test_up_rebuilds_after_a_killed_up(name, moment):
     killed_up(name, moment)
     succeed(name, "up", "--nodes", "2")
     assert succeed(name, "status").count("synced") == 2
 
 
 @pytest.mark.lab_has(Capability.NAMESPACES)
-def test_a_node_whose_init_was_killed_is_made_again_with_its_data(name):
+def test_node_with_killed_init_is_recreated_with_its_data(name):
     succeed(name, "up", "--nodes", "1")
     succeed(name, "exec", "1", "--", "sh", "-c", "echo kept > /etc/pve/file")
     pid = processes.pid_of(Layout(name).process("node1"))
@@ -148,7 +148,7 @@ def test_a_node_whose_init_was_killed_is_made_again_with_its_data(name):
 
 
 @pytest.mark.lab_has(Capability.NAMESPACES)
-def test_a_lab_without_its_switch_is_made_again_with_its_data(name):
+def test_lab_with_killed_switch_is_recreated_with_its_data(name):
     succeed(name, "up", "--nodes", "2")
     succeed(name, "exec", "2", "--", "sh", "-c", "echo kept > /etc/pve/file")
     pid = processes.pid_of(Layout(name).process("switch"))
@@ -160,7 +160,7 @@ def test_a_lab_without_its_switch_is_made_again_with_its_data(name):
 
 
 @pytest.mark.lab_has(Capability.NAMESPACES)
-def test_a_node_has_processes_names_and_memory_of_its_own(name):
+def test_node_has_its_own_processes_hostname_and_shared_memory(name):
     succeed(name, "up", "--nodes", "1")
     assert succeed(name, "exec", "1", "--", "hostname") == "node1\n"
     assert succeed(name, "exec", "1", "--", "getent", "hosts", "node1").startswith("10.97.0.1 ")
@@ -173,7 +173,7 @@ def test_a_node_has_processes_names_and_memory_of_its_own(name):
 @pytest.mark.thorough
 @pytest.mark.lab_has(Capability.NAMESPACES)
 @pytest.mark.parametrize("victims", [(), ("switch",), ("node1", "qnetd")])
-def test_down_leaves_nothing_of_a_lab_with_everything(name, victims):
+def test_down_cleans_up_a_lab_with_all_features(name, victims):
     everything = ["--crypto", "--links", "2", "--qdevice", "--switch", "--disk"]
     succeed(name, "up", "--nodes", "2", *everything)
     succeed(name, "fault", "link_quality", "delay_ms=5")
@@ -185,7 +185,7 @@ def test_down_leaves_nothing_of_a_lab_with_everything(name, victims):
     assert traces(name) == []
 
 
-def test_the_exit_status_of_exec_is_the_commands(name):
+def test_exec_returns_the_exit_status_of_the_command(name):
     succeed(name, "up", "--nodes", "1", "--local")
     assert call(name, "exec", "node1", "--", "sh", "-c", "exit 7").returncode == 7
 
@@ -212,7 +212,7 @@ def test_twenty_nodes_come_up(make_lab):
 
 
 @pytest.mark.lab_has(Capability.NAMESPACES)
-def test_in_a_chroot_the_nodes_see_that_root(name, tmp_path):
+def test_nodes_started_in_a_chroot_see_that_root(name, tmp_path):
     program = " ".join([*PROGRAM, "--lab", name])
     script = f"""
         mount --rbind / {tmp_path} && mount --make-rslave {tmp_path}

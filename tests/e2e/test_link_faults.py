@@ -127,7 +127,7 @@ def with_fault(lab, fault, from_="node1", to="node2"):
     return arrived
 
 
-def test_frames_are_late_one_way_and_not_the_other(lab):
+def test_link_delay_applies_in_one_direction_only(lab):
     fault = LinkQuality("node1", "node2", delay_ms=80.0)
     there = with_fault(lab, fault)
     assert len(there) == COUNT
@@ -136,7 +136,7 @@ def test_frames_are_late_one_way_and_not_the_other(lab):
     assert min(one.took_s for one in back) < 0.08
 
 
-def test_frames_are_lost_come_twice_and_overtake_each_other(lab):
+def test_link_drops_duplicates_and_reorders_frames(lab):
     lost = with_fault(lab, LinkQuality("node1", "node2", loss=0.5))
     assert 20 <= len(lost) <= 80
     twice = with_fault(lab, LinkQuality("node1", "node2", duplicate=1.0))
@@ -165,7 +165,7 @@ def test_a_jittery_link_delays_each_frame_differently(lab):
 
 
 @pytest.mark.thorough
-def test_what_one_node_sends_to_another_is_lost_and_not_the_other_way(lab):
+def test_one_way_loss_applies_in_one_direction_only(lab):
     active = Active(lab)
     active.inject(OneWayLoss("node1", "node2"))
     reach = heard(lab)
@@ -175,7 +175,7 @@ def test_what_one_node_sends_to_another_is_lost_and_not_the_other_way(lab):
     lab.trees_are_equal()
 
 
-def test_with_one_of_two_links_dead_the_cluster_goes_on(lab):
+def test_cluster_survives_failure_of_one_of_two_links(lab):
     active = Active(lab)
     active.inject(LinkQuality(link=0, loss=1.0))
     assert send(lab, "node1", "node2", 2) == []
@@ -200,7 +200,7 @@ def test_only_the_bridge_reaches_both_sides(lab):
 
 
 @pytest.mark.thorough
-def test_in_a_ring_each_hears_the_one_before_it(lab):
+def test_ring_fault_lets_each_node_receive_only_from_its_predecessor(lab):
     active = Active(lab)
     active.inject(MajorityRing(lab.plan.names))
     assert heard(lab) == {"node1": {"node3"}, "node2": {"node1"}, "node3": {"node2"}}
@@ -209,7 +209,7 @@ def test_in_a_ring_each_hears_the_one_before_it(lab):
 
 
 @pytest.mark.thorough
-def test_an_isolated_node_loses_quorum_and_a_partition_on_top_stays_when_it_heals(
+def test_isolation_loses_quorum_and_healing_it_keeps_overlapping_partition(
     lab,
 ):
     active = Active(lab)
@@ -225,7 +225,7 @@ def test_an_isolated_node_loses_quorum_and_a_partition_on_top_stays_when_it_heal
     active.heal(Halves(("node1",)))
 
 
-def test_a_seeds_timetable_fires_the_same_faults_at_the_same_moments_again(lab, tmp_path):
+def test_same_seed_injects_same_faults_at_same_times(lab, tmp_path):
     def run(seed):
         chance = Random(seed)
         timed = []

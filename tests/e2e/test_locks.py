@@ -44,7 +44,7 @@ def test_a_held_lock_cannot_be_taken_broken_or_refreshed_by_others(lab, nodes, l
     lab.trees_are_equal()
 
 
-def test_whoever_removes_a_lock_makes_it_free_for_all(lab, nodes, lock):
+def test_removed_lock_is_free_on_all_nodes(lab, nodes, lock):
     run(nodes["node3"], "rmdir %s", f"/etc/pve/{lock}")
     wait_until_gone(nodes["node2"], lock)
     run(nodes["node2"], "mkdir %s", f"/etc/pve/{lock}")
@@ -52,7 +52,7 @@ def test_whoever_removes_a_lock_makes_it_free_for_all(lab, nodes, lock):
 
 
 @pytest.mark.mixed_only
-def test_a_lock_is_free_after_120_s_without_a_refresh_and_not_before(lab, nodes, lock):
+def test_lock_expires_after_120_s_without_refresh_and_not_before(lab, nodes, lock):
     """Every node asks for one of its own; the lock that its holder refreshes is asked for too."""
     free_after_s = {}
     taken_s = time.monotonic()

@@ -69,7 +69,7 @@ def watching(lab, *options):
         os.close(terminal)
 
 
-def test_the_screen_follows_members_quorum_and_the_network(lab, nodes):
+def test_watch_shows_changes_of_members_quorum_and_network(lab, nodes):
     whole = r"node3\s+up\s+up\s+yes\s+1 2 3\s+synced"
     with watching(lab) as screen:
         screen.wait_for(whole)

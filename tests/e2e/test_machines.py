@@ -56,7 +56,7 @@ def test_ssh_reaches_a_machine_whose_systemd_runs_the_daemons(pmxcfs_cluster):
     assert said.split() == ["node2", "active", "active", "running"]
 
 
-def test_ports_are_on_loopback_only_and_the_password_is_roots(pmxcfs_cluster):
+def test_ports_bind_to_loopback_and_password_is_the_root_password(pmxcfs_cluster):
     access = json.loads(succeed("--lab", pmxcfs_cluster.name, "access", 1, "--json"))
     for port in (access["ssh_port"], access["api_port"]):
         listed = subprocess.check_output(["ss", "-Hltn", f"sport = {port}"], text=True)
@@ -109,7 +109,7 @@ def test_a_machine_keeps_its_files_ports_and_partition_through_a_power_cycle(pmx
     lab.wait()
 
 
-def test_machines_come_back_from_their_own_reboot_at_the_same_time(pmxcfs_cluster):
+def test_machines_recover_from_simultaneous_reboots(pmxcfs_cluster):
     lab = pmxcfs_cluster
     lab.run("node1", "sh", "-c", "echo kept >/etc/pve/file")
     before = {node: boot_id(lab, node) for node in ("node1", "node2")}
@@ -120,7 +120,7 @@ def test_machines_come_back_from_their_own_reboot_at_the_same_time(pmxcfs_cluste
     assert lab.run("node1", "cat", "/etc/pve/file") == b"kept\n"
 
 
-def test_ansible_reboots_a_machine_and_goes_on(pmxcfs_inventory, tmp_path):
+def test_ansible_reboots_a_machine_and_continues(pmxcfs_inventory, tmp_path):
     tasks = [{"reboot": {}}, {"systemd_service": {"name": "pve-cluster", "state": "restarted"}}]
     play = tmp_path / "play.yml"
     play.write_text(json.dumps([{"hosts": "node3", "gather_facts": False, "tasks": tasks}]))
@@ -153,12 +153,12 @@ def test_a_machine_that_shut_down_is_booted_for_the_next_test(pmxcfs_cluster, pm
     pmxcfs_clusters.remove(pmxcfs_cluster)
 
 
-def test_a_run_on_machines_is_judged(tmp_path):
+def test_run_on_machines_produces_a_verdict(tmp_path):
     words = ["--scenario", "calm", "--minutes", 0.1, "--nodes", 2, "--folder", tmp_path / "run"]
     assert "verdict: ok" in succeed("run", "--image", "debian", *words)
 
 
-def test_an_image_gets_further_packages_and_this_environments_daemon(tmp_path, pmxcfs_clusters):
+def test_image_includes_extra_packages_and_the_current_daemon(tmp_path, pmxcfs_clusters):
     subprocess.run(["sh", "-ec", MAKE_REPOSITORY], cwd=tmp_path, check=True, umask=0o22)
     name, source = (
         f"test-{secrets.token_hex(4)}",

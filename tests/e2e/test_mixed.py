@@ -66,13 +66,13 @@ def test_metrics_end_up_in_equal_files_on_all_nodes(lab, nodes):
     eventually(check, within_s=WITHIN_S)
 
 
-def test_what_ours_writes_the_reference_has(lab, nodes):
+def test_our_writes_replicate_to_the_c_daemon(lab, nodes):
     write_everything(nodes["node1"], "from-ours")
     wait_for_text(nodes[THEIRS], "from-ours/a", "newer\n")
     wait_for_text(nodes[THEIRS], "from-ours/deep/er/file", "one\ntwo\n")
 
 
-def test_what_the_reference_writes_ours_have(lab, nodes):
+def test_c_daemon_writes_replicate_to_our_daemons(lab, nodes):
     write_everything(nodes[THEIRS], "from-theirs")
     for name in OURS:
         wait_for_text(nodes[name], "from-theirs/a", "newer\n")
@@ -80,7 +80,7 @@ def test_what_the_reference_writes_ours_have(lab, nodes):
 
 
 @pytest.mark.parametrize("restarted", [THEIRS, "node1"])
-def test_a_restarted_daemon_catches_up_from_the_other_kind(lab, nodes, restarted):
+def test_restarted_daemon_catches_up_from_the_other_implementation(lab, nodes, restarted):
     end(lab, restarted)
     others = [name for name in lab.plan.names if name != restarted]
     lab.wait(others, within_s=WITHIN_S)
@@ -90,7 +90,7 @@ def test_a_restarted_daemon_catches_up_from_the_other_kind(lab, nodes, restarted
     lab.wait(within_s=WITHIN_S)
 
 
-def test_a_size_without_content_keeps_no_node_out(lab, nodes):
+def test_file_with_size_but_no_content_does_not_prevent_rejoin(lab, nodes):
     """Made by a truncation on the reference's node; it could not take it over from one of ours."""
     run(nodes[THEIRS], "touch /etc/pve/hollow && truncate -s 10 /etc/pve/hollow")
 
@@ -106,7 +106,7 @@ def test_a_size_without_content_keeps_no_node_out(lab, nodes):
     assert nodes[THEIRS].run("cat /etc/pve/hollow").rc == 0
 
 
-def test_all_restarted_one_by_one_still_agree(lab, nodes):
+def test_trees_agree_after_rolling_restart(lab, nodes):
     for name in lab.plan.names:
         end(lab, name)
         lab.start(name)
@@ -115,7 +115,7 @@ def test_all_restarted_one_by_one_still_agree(lab, nodes):
     write_everything(nodes["node3"], "afterwards-ours")
 
 
-def test_the_state_says_who_answers_and_who_cannot_be_asked(lab, nodes):
+def test_status_shows_responsive_members_and_those_it_cannot_query(lab, nodes):
     result = nodes["node1"].run(f"{PYTHON} -m pmxcfs.cli.ctl.command_line status --json")
     members = json.loads(result.stdout)["status"]["members"]
     assert {each["name"]: each["answers"] for each in members} == {

@@ -53,7 +53,7 @@ def serve(lab, files):
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("is_killed", [False, True], ids=["stopped", "killed"])
-def test_a_database_that_one_daemon_made_holds_the_same_tree_in_the_other(
+def test_database_of_one_implementation_loads_identically_in_the_other(
     theirs, ours, maker, seed, *, is_killed
 ):
     reader = ours if maker is theirs else theirs

@@ -93,7 +93,7 @@ EDGES = [
 
 @pytest.mark.parametrize("gid", [ROOT, WWW_DATA])
 @pytest.mark.parametrize("questions", [SWEEP, EDGES], ids=["sweep", "edges"])
-def test_both_answer_alike(lab, questions, gid):
+def test_both_implementations_give_the_same_responses(lab, questions, gid):
     ours, theirs = (ask(lab, node, questions, gid, gid) for node in (OURS, THEIRS))
     assert isinstance(ours, list)
     assert isinstance(theirs, list)
@@ -103,7 +103,7 @@ def test_both_answer_alike(lab, questions, gid):
             assert our[1] == their[1], question
 
 
-def test_what_is_told_one_daemon_the_other_answers(lab):
+def test_value_published_on_one_implementation_is_readable_on_the_other(lab):
     for teller, other in ((OURS, THEIRS), (THEIRS, OURS)):
         value = f"of {teller}\0".encode()
         assert ask(lab, teller, [(SET_STATUS, name(b"kv/told") + value)]) == [(0, b"")]
@@ -115,12 +115,12 @@ def test_what_is_told_one_daemon_the_other_answers(lab):
         eventually(check, within_s=WITHIN_S)
 
 
-def test_the_reference_lets_the_group_read_private_keys_and_we_do_not(lab):
+def test_www_data_can_read_private_keys_only_from_the_c_daemon(lab):
     question = [(FILE, b"nodes//x/priv/key\0")]
     assert ask(lab, THEIRS, question, WWW_DATA, WWW_DATA) == [(0, b"secret")]
     assert ask(lab, OURS, question, WWW_DATA, WWW_DATA) == [(EPERM, b"")]
 
 
-def test_strangers_get_an_error_that_has_a_name(lab):
+def test_unauthorised_user_gets_eacces(lab):
     assert ask(lab, THEIRS, [], NOBODY, NOBODY) == -1
     assert ask(lab, OURS, [], NOBODY, NOBODY) == EACCES

@@ -34,7 +34,7 @@ def write(lab, node, path, text):
 
 
 @pytest.mark.everyday
-def test_its_tree_never_replaces_the_clusters(make_lab):
+def test_newcomer_tree_never_replaces_the_cluster_tree(make_lab):
     lab = make_lab(2, options=Options(sample=True))
     cook = Cook(lab)
     one, two = "node1", "node2"
@@ -63,7 +63,7 @@ def test_its_tree_never_replaces_the_clusters(make_lab):
     assert b"config.db.lost-" in cook.run(two, "ls /var/lib/pve-cluster")
 
 
-def test_a_new_database_is_read_only_and_says_for_whom_it_waits(make_lab):
+def test_node_with_new_database_is_read_only_and_names_the_awaited_node(make_lab):
     lab = make_lab(2, options=Options(sample=True))
     cook = Cook(lab)
     cook.run("node2", "systemctl stop pve-cluster && rm /var/lib/pve-cluster/config.db*")

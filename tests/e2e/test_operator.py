@@ -49,7 +49,7 @@ def wait_for_causes(node, *codes, within_s=WITHIN_S):
     return explained(node)
 
 
-def test_a_cluster_that_is_well_says_so(nodes):
+def test_healthy_cluster_is_reported_as_writable(nodes):
     def check():
         for node in nodes.values():
             assert ctl(node, "status")[0] == 0
@@ -66,7 +66,7 @@ def metrics_of(node):
     return {name: float(value) for name, _, value in (line.rpartition(" ") for line in lines)}
 
 
-def test_metrics_tell_of_the_cluster_and_of_all_groups(nodes):
+def test_metrics_cover_the_cluster_and_all_groups(nodes):
     run(nodes["node1"], "echo measured > /etc/pve/measured")
     for name, node in nodes.items():
         now = metrics_of(node)
@@ -79,7 +79,7 @@ def test_metrics_tell_of_the_cluster_and_of_all_groups(nodes):
         assert now["pmxcfs_applied_bytes_total"] >= len("measured\n"), name
 
 
-def test_whoever_reads_metrics_has_the_members_asked_whether_they_answer(nodes):
+def test_reading_metrics_probes_members_for_responsiveness(nodes):
     def has_asked():
         now = metrics_of(nodes["node1"])
         assert now['pmxcfs_group_messages_delivered_total{group="durable"}'] > 2
@@ -88,7 +88,7 @@ def test_whoever_reads_metrics_has_the_members_asked_whether_they_answer(nodes):
     eventually(has_asked, within_s=WITHIN_S)
 
 
-def test_a_partition_names_who_is_missing_on_both_sides(lab, nodes):
+def test_missing_nodes_are_reported_on_both_sides_of_a_partition(lab, nodes):
     lab.partition("1,2", "3")
     cause = wait_for_causes(nodes["node3"], "no-quorum")["no-quorum"]
     assert cause["sentence"] == "no quorum: this node sees 1 of 3 votes and needs 2"
@@ -104,7 +104,7 @@ def test_a_partition_names_who_is_missing_on_both_sides(lab, nodes):
     assert "if one more vote is lost" in text
 
 
-def test_a_hanging_corosync_is_told_before_the_daemon_has_noticed(lab, nodes):
+def test_hung_corosync_is_reported_before_the_daemon_notices(lab, nodes):
     with stopped(lab, "node2", service=Service.COROSYNC):
         [cause] = explained(nodes["node2"]).values()
         assert cause["code"] == "corosync-hangs"
@@ -112,7 +112,7 @@ def test_a_hanging_corosync_is_told_before_the_daemon_has_noticed(lab, nodes):
         assert "NOT RESPONDING" in ctl(nodes["node2"], "status")[1]
 
 
-def test_a_dead_corosync_is_told_with_the_way_to_start_it(lab, nodes):
+def test_dead_corosync_is_reported_with_start_command(lab, nodes):
     lab.kill("node2", [Service.COROSYNC])
     [cause] = explained(nodes["node2"]).values()
     assert cause["code"] == "corosync-dead"
@@ -120,7 +120,7 @@ def test_a_dead_corosync_is_told_with_the_way_to_start_it(lab, nodes):
     assert "corosync  not running" in ctl(nodes["node2"], "status")[1]
 
 
-def test_a_hanging_peer_is_named_by_the_others_and_by_itself(lab, nodes):
+def test_hung_peer_is_reported_on_other_nodes_and_locally(lab, nodes):
     with stopped(lab, "node3"):
         lab.stop("node2", [Service.PMXCFS])
         cause = wait_for_causes(nodes["node1"], "not-synced")["not-synced"]
@@ -135,7 +135,7 @@ def test_a_hanging_peer_is_named_by_the_others_and_by_itself(lab, nodes):
         assert "pmxcfs is not running on this node" in text
 
 
-def test_a_peer_that_hangs_while_all_are_in_sync_is_named_at_once(lab, nodes):
+def test_peer_that_hangs_while_in_sync_is_reported_immediately(lab, nodes):
     def is_named(asked):
         status, text = ctl(nodes[asked], "status")
         assert status == 1
@@ -161,7 +161,7 @@ def test_a_peer_that_hangs_while_all_are_in_sync_is_named_at_once(lab, nodes):
     eventually(is_well, within_s=WITHIN_S)
 
 
-def test_who_waits_in_fsync_is_shown_with_whom_they_wait_for(lab, nodes):
+def test_pending_fsync_is_shown_with_the_awaited_nodes(lab, nodes):
     with stopped(lab, "node2", "node3"):
         waiter = f"import os; os.fsync(os.open('{MOUNTED}/synced', os.O_CREAT | os.O_WRONLY))"
         run(nodes["node1"], f'{PYTHON} -c "{waiter}" >/tmp/waiter 2>&1 & true')
@@ -189,7 +189,7 @@ def test_who_waits_in_fsync_is_shown_with_whom_they_wait_for(lab, nodes):
 
 
 @pytest.mark.thorough
-def test_a_full_disk_is_told_and_so_is_its_end(lab, nodes):
+def test_full_disk_is_reported_until_space_is_freed(lab, nodes):
     victim = nodes["node3"]
     lab.stop("node3", [Service.PMXCFS])
     run(victim, f"cp -a {STATE} /tmp/state && mount -t tmpfs -o size=8m small {STATE}")

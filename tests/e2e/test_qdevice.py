@@ -18,7 +18,7 @@ def pair(make_lab):
     return make_lab(2, options=Options(qdevice=True))
 
 
-def test_of_two_nodes_the_one_that_is_left_goes_on(pair):
+def test_surviving_node_of_two_stays_writable(pair):
     active = Active(pair)
     active.inject(Kill("node1"))
     pair.wait(["node2"], within_s=FELT_WITHIN_S)

@@ -121,7 +121,7 @@ def test_the_document_has_all_recipes():
 
 
 @pytest.mark.thorough
-def test_a_cluster_gets_over_its_accidents_as_it_is_written(cluster):
+def test_documented_cluster_recovery_recipes_work(cluster):
     cook = Cook(cluster, after_change=judge)
     cook.run("node1", FURNISH)
     for title, happen in ACCIDENTS.items():
@@ -132,7 +132,7 @@ def test_a_cluster_gets_over_its_accidents_as_it_is_written(cluster):
 
 
 @pytest.mark.thorough
-def test_a_host_alone_gets_over_its_accidents_as_it_is_written(make_lab):
+def test_documented_standalone_recovery_recipes_work(make_lab):
     lab = make_lab(1, options=Options(sample=True))
     cook = Cook(lab, after_change=judge)
     cook.run("node1", FURNISH)
@@ -147,12 +147,12 @@ def test_a_host_alone_gets_over_its_accidents_as_it_is_written(make_lab):
 
 
 @pytest.mark.thorough
-def test_the_last_copy_brings_its_own_cluster_back_on_a_spare_host(spare):
+def test_last_database_copy_restores_the_cluster_on_a_spare_host(spare):
     carry_out(Cook(spare, after_change=judge), LAST_COPY)
 
 
 @pytest.mark.lab_has("namespaces")
-def test_a_restored_node_stays_out_of_the_sample_cluster_and_says_what_to_do(spare):
+def test_restored_node_does_not_join_the_sample_cluster_and_gives_advice(spare):
     cook = Cook(spare)
     cook.run("node1", "systemctl stop pve-cluster")
     cook.run("node1", f"pmxcfs-db restore /root/dead/config.db {DATABASE}")
@@ -169,7 +169,7 @@ def test_a_restored_node_stays_out_of_the_sample_cluster_and_says_what_to_do(spa
 
 
 @pytest.mark.thorough
-def test_a_clusters_life_goes_as_it_is_written(hosts):
+def test_documented_cluster_lifecycle_works(hosts):
     cook = Cook(hosts)
     for number in (1, 2, 3):
         guests = f"/etc/pve/nodes/node{number}/lxc"

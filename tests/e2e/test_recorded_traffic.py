@@ -170,7 +170,7 @@ def rng():
     return random.Random(seed)
 
 
-def test_recordings_that_nobody_has_seen_replay_exactly(recorder, rng):
+def test_fresh_recordings_replay_exactly(recorder, rng):
     hands, names = Hands(recorder.lab, rng), recorder.lab.plan.names
     hands.work(*names)
     tell(recorder.lab, rng)

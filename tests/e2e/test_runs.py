@@ -60,7 +60,7 @@ scenario = Scenario("own", "it fails", traffic=(Program(__file__, on=("node1",))
 """
 
 
-def test_a_client_of_ones_own_that_fails_fails_the_run(tmp_path, monkeypatch):
+def test_failing_custom_client_fails_the_run(tmp_path, monkeypatch):
     monkeypatch.setenv(MOUNTS, str(tmp_path))  # for containers
     (tmp_path / "own.py").write_text(OWN_CLIENT)
     path = os.path.relpath(tmp_path / "own.py", REPOSITORY)
@@ -72,7 +72,7 @@ def test_a_client_of_ones_own_that_fails_fails_the_run(tmp_path, monkeypatch):
     assert (violation.validator, violation.node) == ("traffic", "node1")
 
 
-def test_a_seeded_run_holds_all_claims_and_has_the_faults_of_its_seed(seeded):
+def test_seeded_run_passes_and_injects_the_scheduled_faults(seeded):
     folder = seeded.folder
     run = read_run(folder)
     assert run.verdict == "ok"
@@ -86,7 +86,7 @@ def test_a_seeded_run_holds_all_claims_and_has_the_faults_of_its_seed(seeded):
 
 
 @pytest.mark.thorough
-def test_a_run_of_the_first_release_has_the_same_faults_and_verdict_again(tmp_path):
+def test_replay_of_first_release_run_has_same_faults_and_verdict(tmp_path):
     again = tmp_path / "again"
     completed = lab_command("replay", str(EARLIER), "--folder", str(again))
     assert completed.returncode == 0, completed.stdout + completed.stderr
@@ -98,7 +98,7 @@ def test_a_run_of_the_first_release_has_the_same_faults_and_verdict_again(tmp_pa
 
 
 @pytest.mark.thorough
-def test_two_holders_of_a_lock_do_not_escape_a_run(tmp_path):
+def test_run_detects_two_holders_of_a_lock(tmp_path):
     folder = tmp_path / "run"
     completed = perform(folder, "--seed", "1", "--plant", "holders")
     assert completed.returncode == 0, completed.stdout + completed.stderr

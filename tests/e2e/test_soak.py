@@ -13,7 +13,7 @@ SOAKS_WITHIN_S = 60.0
 
 
 @pytest.mark.lab_has(Capability.SHARED_FOLDERS)
-def test_every_node_has_what_random_operations_on_one_left(lab, nodes, mixture):
+def test_random_operations_on_one_node_replicate_to_all(lab, nodes, mixture):
     """The soak itself compares the answers of ours with files in memory; the reference's differ."""
     assert nodes["node1"].run("mkdir /etc/pve/soak").rc == 0
     for seed, writer in enumerate(islice(cycle(mixture.ours), WRITERS)):

@@ -116,7 +116,7 @@ def _make_files(lab):
 
 
 @pytest.mark.lab_has(Capability.SHARED_FOLDERS)
-def test_no_read_sees_what_was_replaced_more_than_a_second_ago(lab, nodes):
+def test_no_read_is_stale_by_more_than_a_second(lab, nodes):
     assert nodes["node1"].run(f"mkdir -p {DIRECTORY}").rc == 0
     writes = _make_files(lab)
     lab.trees_are_equal()
@@ -157,7 +157,7 @@ FIRST, SECOND = Written("f", "1", 10.0, 10.1), Written("f", "2", 11.0, 11.1)
     "read",
     [Seen("f", "1", 10.0, 12.0), Seen("f", "2", 11.0, 99.0), Seen("f", "2", 12.2, 99.0)],
 )
-def test_the_checker_takes_what_is_legal(read):
+def test_checker_accepts_legal_reads(read):
     assert list(illegal([read], [FIRST, SECOND])) == []
 
 
@@ -170,7 +170,7 @@ def test_the_checker_takes_what_is_legal(read):
         Seen("f", "", 10.9, 12.0),
     ],
 )
-def test_the_checker_finds_what_is_not(read):
+def test_checker_rejects_illegal_reads(read):
     assert len(list(illegal([read], [FIRST, SECOND]))) == 1
 
 
@@ -203,7 +203,7 @@ TEXTS_MIN = 30
 """Of a thousand or more; a member that gets no processor shows two to twenty."""
 
 
-def test_who_follows_gets_his_share_while_somebody_writes_without_a_pause(lab, nodes):
+def test_reader_sees_updates_during_continuous_writes(lab, nodes):
     path = "/etc/pve/restless"
     assert nodes["node1"].run(f"echo 00000000 >{path}").rc == 0
     lab.trees_are_equal()
@@ -216,7 +216,7 @@ def test_who_follows_gets_his_share_while_somebody_writes_without_a_pause(lab, n
 
 
 @pytest.mark.parametrize("call", ["utime(file)", "fchmod(file, 0o640)", "ftruncate(file, 4)"])
-def test_who_sets_attributes_does_not_keep_what_another_node_replaced(lab, nodes, call):
+def test_setattr_does_not_keep_stale_content_cached(lab, nodes, call):
     """The kernel takes the time of the answer over, and asks for none that would differ."""
     path = "/etc/pve/flag"
     assert nodes["node1"].run(f"printf old1 >{path}").rc == 0

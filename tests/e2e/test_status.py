@@ -44,7 +44,7 @@ def wait_for_equal_logs(nodes):
     return starts(nodes["node1"])
 
 
-def test_what_clients_tell_one_node_all_nodes_show_alike(lab, nodes):
+def test_published_values_metrics_and_log_entries_are_equal_on_all_nodes(lab, nodes):
     """A value, a metric and a log entry of a management client on each node."""
     now_s = str(int(time.time()))
     for name in lab.plan.names:
@@ -81,7 +81,7 @@ def test_every_node_shows_every_nodes_address(lab, nodes):
     lab.trees_are_equal()
 
 
-def test_a_node_that_is_cut_off_is_offline_for_the_others_and_they_for_it(lab, nodes):
+def test_both_sides_of_a_partition_show_each_other_offline(lab, nodes):
     everybody = set(lab.plan.names)
     lab.partition("node3")
     most = {"node1", "node2"}
@@ -92,7 +92,7 @@ def test_a_node_that_is_cut_off_is_offline_for_the_others_and_they_for_it(lab, n
 
 
 @pytest.mark.parametrize("how", ["kill", "stop"])
-def test_a_daemon_that_ends_is_offline_and_its_return_is_logged_everywhere(lab, nodes, how):
+def test_stopped_daemon_is_offline_and_its_restart_is_logged_on_all_nodes(lab, nodes, how):
     before = wait_for_equal_logs(nodes)
     if how == "kill":
         lab.kill("node2")
@@ -108,7 +108,7 @@ def test_a_daemon_that_ends_is_offline_and_its_return_is_logged_everywhere(lab, 
     lab.trees_are_equal()
 
 
-def test_starts_in_one_second_are_all_in_the_log(lab, nodes):
+def test_restarts_within_one_second_are_all_logged(lab, nodes):
     """Their numbers differ even if their times do not."""
     before = wait_for_equal_logs(nodes)
     for _ in range(3):
@@ -120,7 +120,7 @@ def test_starts_in_one_second_are_all_in_the_log(lab, nodes):
 
 
 @pytest.mark.lab_has(Capability.NAMESPACES)
-def test_a_host_whose_name_leads_nowhere_has_its_address_from_corosync_conf(lab, nodes, mixture):
+def test_unresolvable_host_gets_its_address_from_corosync_conf(lab, nodes, mixture):
     """On a new Debian the host's name only has a loopback address. The C daemon refuses that."""
     name = mixture.ours[-1]
     address = shown(nodes[name], ".members")["nodelist"][name]["ip"]

@@ -36,7 +36,7 @@ def lab(make_lab, binding):
     lab.down()
 
 
-def test_each_holder_of_a_lock_finds_what_a_model_says_while_others_read(lab, tmp_path):
+def test_lock_holders_see_the_model_state_during_concurrent_reads(lab, tmp_path):
     record = tmp_path / "record.json"
     record.write_text(json.dumps({"turns": 0, "holder": None, "model": {}, "last": []}))
     for node in lab.plan.names:

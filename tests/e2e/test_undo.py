@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.lab_has("namespaces"), pytest.mark.usefixtures("nodes"
 @pytest.mark.parametrize(
     ("is_calm", "rounds"), [pytest.param(True, 3, marks=pytest.mark.everyday), (False, 10)]
 )
-def test_undo_gives_the_tree_of_a_moment_or_names_what_differs(lab, is_calm, rounds):
+def test_undo_restores_an_earlier_tree_or_reports_the_differences(lab, is_calm, rounds):
     assert all(map(shutil.which, TOOLS)), f"make setup installs {TOOLS}"
     with closing(Model(lab, seed=rounds, is_calm=is_calm)) as model:
         model.play(rounds)
@@ -34,7 +34,7 @@ def last_change(shell, path):
     return json.loads(shell.run(f"{CTL} history --json {path}")[1].splitlines()[-1])
 
 
-def test_the_person_is_named_on_other_nodes_after_theirs_has_died(lab):
+def test_author_is_known_on_other_nodes_after_the_origin_node_dies(lab):
     with (
         closing(Shell(lab, "node1", "bin")) as there,
         closing(Shell(lab, "node2", "daemon")) as here,
@@ -50,7 +50,7 @@ def test_the_person_is_named_on_other_nodes_after_theirs_has_died(lab):
         assert re.search(r"node1 .* dead.cfg .* by bin \(tee\)", here.run(f"{CTL} history")[1])
 
 
-def test_a_user_of_the_web_interface_is_a_guess_on_every_node(lab):
+def test_web_interface_user_is_shown_as_probable_author_on_every_node(lab):
     request = '10.0.0.9 - {} [$(date "+%d/%m/%Y:%H:%M:%S %z")] \\"PUT /api2/x HTTP/1.1\\" {} 9'
     worker = "perl -e '$0 = q(pvedaemon worker); open F, q(>web.cfg); print F 1; close F'"
     with closing(Shell(lab, "node1", "bin")) as there, closing(Shell(lab, "node2", "bin")) as here:
@@ -80,7 +80,7 @@ def test_a_node_that_was_offline_reports_the_gap_and_prints_a_command(lab):
         assert here.run("cat away.cfg")[1] == "good\n"
 
 
-def test_a_moment_before_a_clean_stop_is_known(lab):
+def test_undo_can_restore_a_state_from_before_a_clean_stop(lab):
     with closing(Shell(lab, "node1", "bin")) as there, closing(Shell(lab, "node3", "bin")) as here:
         there.run("echo good >stop.cfg; sync stop.cfg")
         lab.trees_are_equal()
@@ -129,7 +129,7 @@ def test_after_a_wrong_clock_is_corrected_older_changes_are_not_reverted(lab):
         assert (status, here.run("cat clock.cfg")[1]) == (0, "wanted\n"), said
 
 
-def test_corosync_conf_only_goes_back_by_name_and_reaches_every_host(lab, nodes):
+def test_corosync_conf_is_only_undone_when_named_and_reaches_every_host(lab, nodes):
     with closing(Shell(lab, "node1", "bin")) as shell:
         edit = "s/config_version: 1/config_version: 2/; $a# a mistake"
         assert shell.run(f"sed -i '{edit}' corosync.conf")[0] == 0

@@ -15,7 +15,7 @@ FELT_WITHIN_S = 30.0
 HOUR_S = 3600
 
 
-def test_a_daemon_with_another_clock_stamps_what_it_makes_with_it(lab, nodes):
+def test_clock_skew_shifts_the_timestamps_of_the_daemon(lab, nodes):
     active = Active(lab)
     active.inject(ClockSkew("node2", HOUR_S))
     lab.wait()
@@ -28,7 +28,7 @@ def test_a_daemon_with_another_clock_stamps_what_it_makes_with_it(lab, nodes):
 
 
 @pytest.mark.thorough
-def test_a_node_runs_another_program_until_it_is_healed(lab, nodes):
+def test_node_runs_another_binary_until_healed(lab, nodes):
     script = f'#!/bin/sh\necho $$ > /run/other.pid\nexec {PYTHON} -m pmxcfs "$@"\n'
     assert nodes["node3"].run("printf %%s %s > /run/other && chmod +x /run/other", script).rc == 0
     active = Active(lab)
@@ -43,7 +43,7 @@ def test_a_node_runs_another_program_until_it_is_healed(lab, nodes):
 
 @pytest.mark.thorough
 @pytest.mark.needs("reference")
-def test_a_node_goes_over_to_the_reference_and_back(lab, nodes):
+def test_node_switches_to_the_c_daemon_and_back(lab, nodes):
     fault = OtherBinary("node3", os.environ["PMXCFS_REFERENCE"])
     active = Active(lab)
     active.inject(fault)
@@ -58,7 +58,7 @@ def test_a_node_goes_over_to_the_reference_and_back(lab, nodes):
 
 
 @pytest.mark.thorough
-def test_corosync_with_an_old_configuration_ends_and_the_others_go_on(lab, nodes):
+def test_corosync_with_old_configuration_exits_and_other_nodes_continue(lab, nodes):
     active = Active(lab)
     active.inject(OldConfiguration("node1"))
 

@@ -151,7 +151,7 @@ def before(nodes):
     assert result.rc == 0, result.stderr
 
 
-def test_a_hanging_daemon_keeps_nobody_from_reading_and_writers_get_an_errno(lab, nodes):
+def test_hung_daemon_does_not_block_reads_and_writes_fail_with_errno(lab, nodes):
     with stopped(lab, "node3"):
         assert ask(nodes["node1"], "while-it-hangs")[0] == "done"
         lab.stop("node2", [Service.PMXCFS])
@@ -183,7 +183,7 @@ def waits_in_the_kernel(lab, node, pid):
     assert b"fuse" in lab.exec(node, "cat", f"/proc/{pid}/stack").stdout
 
 
-def test_who_is_killed_or_interrupted_while_the_group_does_not_answer_is_gone_soon(lab, nodes):
+def test_blocked_caller_exits_promptly_when_killed_or_interrupted(lab, nodes):
     cases = [(name, signal) for name in CALLERS for signal in ("KILL", "INT")]
     for name, signal in cases:
         home = f"/etc/pve/{name}-{signal}"
@@ -212,7 +212,7 @@ def test_who_is_killed_or_interrupted_while_the_group_does_not_answer_is_gone_so
     lab.trees_are_equal()
 
 
-def test_a_hanging_corosync_costs_writers_a_bound_and_not_the_end_of_the_daemon(lab, nodes):
+def test_hung_corosync_times_out_writers_and_does_not_block_shutdown(lab, nodes):
     files, new = CALLERS_MAX + 50, 20
     lab.exec("node1", PYTHON, "-c", CROWD, str(files), str(new), "prepare")
     with stopped(lab, "node1", service=Service.COROSYNC):
@@ -250,7 +250,7 @@ def test_a_hanging_corosync_costs_writers_a_bound_and_not_the_end_of_the_daemon(
     lab.trees_are_equal()
 
 
-def test_the_daemon_runs_before_ordinary_programs_while_a_change_waits(lab, nodes):
+def test_daemon_has_real_time_priority_while_a_change_is_pending(lab, nodes):
     def is_urgent(*, expected):
         command = "cat /etc/pve/.version && chrt --pid $(cat /run/pve-cluster.pid)"
         told = nodes["node1"].run(command).stdout
@@ -263,7 +263,7 @@ def test_the_daemon_runs_before_ordinary_programs_while_a_change_waits(lab, node
     eventually(partial(is_urgent, expected=False), within_s=SLACK_S)
 
 
-def test_a_daemon_whose_corosync_hung_comes_back_by_itself_and_nothing_late_is_sent(lab, nodes):
+def test_daemon_rejoins_after_corosync_hang_without_sending_expired_changes(lab, nodes):
     with stopped(lab, "node2", service=Service.COROSYNC):
         assert ask(nodes["node2"], "late")[0] in ("EIO", "EBUSY")
 
@@ -281,7 +281,7 @@ def test_a_daemon_whose_corosync_hung_comes_back_by_itself_and_nothing_late_is_s
 
 
 @pytest.mark.thorough
-def test_a_change_waits_as_long_as_corosync_needs_to_go_on_without_a_dead_node(
+def test_change_waits_for_corosync_to_evict_a_dead_node(
     make_lab,
 ):
     """As in a cluster of 30 nodes, whose default timeouts are as long."""

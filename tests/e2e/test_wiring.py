@@ -75,7 +75,7 @@ def token_timeout(lab, timeout_ms):
         change(lab.plan.options.token_ms)
 
 
-def test_the_status_shows_a_trouble_for_the_connection_that_has_it(pmxcfs_cluster, tmp_path):
+def test_status_reports_an_error_only_for_the_failing_connection(pmxcfs_cluster, tmp_path):
     library = tmp_path / "refuse.so"
     build = ["gcc", "-shared", "-fPIC", "-o", library, "-x", "c", "-"]
     subprocess.run(build, input=REFUSES_THE_STATUS_GROUP, text=True, check=True)
@@ -89,7 +89,7 @@ def test_the_status_shows_a_trouble_for_the_connection_that_has_it(pmxcfs_cluste
     eventually(check, within_s=WITHIN_S)
 
 
-def test_both_groups_know_the_name_of_the_node_that_they_wait_for(pmxcfs_cluster):
+def test_both_groups_report_the_name_of_the_awaited_node(pmxcfs_cluster):
     def check():
         waits = status_of(pmxcfs_cluster, "node1")["waits"]
         names = {wait["who"]: " ".join(wait["waits_for"]).partition(" (")[0] for wait in waits}
@@ -117,7 +117,7 @@ def test_changes_count_as_unshared_until_another_node_has_them(pmxcfs_cluster):
     assert status_of(lab, "node1")["unshared_since"] is None
 
 
-def test_a_change_waits_as_long_as_corosync_is_configured_to(pmxcfs_cluster, tmp_path):
+def test_change_timeout_follows_the_corosync_token_timeout(pmxcfs_cluster, tmp_path):
     """The daemon's clock leaps, and its log tells the limit that it had set."""
     lab, leaping = pmxcfs_cluster, LeapingDaemon(tmp_path)
     restart(lab, "node1", program=str(leaping.program))

@@ -83,16 +83,14 @@ async def _answers_through(binding, mountpoint):
 
 
 @pytest.mark.everyday
-async def test_both_bindings_answer_alike(tmp_path):
+async def test_both_bindings_give_the_same_results(tmp_path):
     ours = await _answers_through(FuseBinding.LOWLEVEL, tmp_path / "ours")
     theirs = await _answers_through(FuseBinding.PYFUSE3, tmp_path / "theirs")
     assert ours == theirs
     assert ours[:2] == [None, "EEXIST"]
 
 
-async def test_a_reply_that_cannot_be_made_is_an_eio_and_not_a_hanging_caller(
-    tmp_path, monkeypatch
-):
+async def test_invalid_reply_returns_eio_instead_of_hanging(tmp_path, monkeypatch):
     node = Node(tmp_path / "mnt", FuseBinding.LOWLEVEL)
     async with node.running():
         monkeypatch.setattr(PmxcfsOperations, "readlink", lambda *_: None)
@@ -101,7 +99,7 @@ async def test_a_reply_that_cannot_be_made_is_an_eio_and_not_a_hanging_caller(
 
 
 @pytest.mark.unmounts
-async def test_a_connection_that_was_cut_is_told_from_an_unmount(tmp_path, binding):
+async def test_aborted_connection_is_distinguished_from_unmount(tmp_path, binding):
     mountpoint, control = tmp_path / "mnt", tmp_path / "control"
     control.mkdir()
 
@@ -127,7 +125,7 @@ async def test_a_connection_that_was_cut_is_told_from_an_unmount(tmp_path, bindi
 
 
 @pytest.mark.everyday
-async def test_a_defect_of_ours_costs_one_caller_an_eio(node, monkeypatch):
+async def test_internal_error_returns_eio_to_one_caller_only(node, monkeypatch):
     async with node.running():
         monkeypatch.setattr(PmxcfsOperations, "statfs", lambda _: 1 / 0)
         with pytest.raises(OSError, match="Input/output error"):
@@ -137,7 +135,7 @@ async def test_a_defect_of_ours_costs_one_caller_an_eio(node, monkeypatch):
 
 
 @pytest.mark.everyday
-def test_a_lock_is_refreshed_at_any_moment_of_a_second(mount):
+def test_lock_refresh_works_at_any_fraction_of_a_second(mount):
     """Just after a full second the kernel's own clock still shows the one before."""
     lock = mount / "priv/lock/refreshed"
     lock.parent.mkdir(parents=True, exist_ok=True)

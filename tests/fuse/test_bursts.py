@@ -13,7 +13,7 @@ def write_files(daemon, round_):
     return texts
 
 
-def test_a_daemon_that_is_killed_in_a_burst_has_all_of_it_after_its_next_start(
+def test_kill_during_write_burst_loses_no_change(
     new_daemon,
     binding,
 ):
@@ -32,7 +32,7 @@ def test_a_daemon_that_is_killed_in_a_burst_has_all_of_it_after_its_next_start(
     assert any("recovered changes from the journal" in line for line in [*log, *daemon.log])
 
 
-def test_after_a_clean_end_the_database_has_it_all_and_nothing_lies_beside_it(
+def test_clean_stop_writes_all_changes_and_leaves_only_the_database(
     new_daemon,
     binding,
 ):

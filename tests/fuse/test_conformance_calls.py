@@ -207,20 +207,20 @@ def here(place, mount, monkeypatch):
 
 
 @pytest.mark.parametrize("row", table(DIRECTORIES))
-def test_directories_that_stay_and_files_that_cannot_be(here, row):
+def test_invalid_removal_or_creation_is_refused(here, row):
     assert_refused_without_effect(row, here)
 
 
 @pytest.mark.parametrize("row", table(RENAMES))
-def test_a_rename_is_refused(here, row):
+def test_invalid_rename_is_refused(here, row):
     assert_refused_without_effect(row, here)
 
 
 @pytest.mark.parametrize("row", table(FILES))
-def test_a_call_on_a_file_is_refused(here, row):
+def test_invalid_call_on_a_file_is_refused(here, row):
     assert_refused_without_effect(row, here)
 
 
 @pytest.mark.parametrize("row", table(VIRTUAL))
-def test_a_virtual_object_refuses(here, row):
+def test_invalid_call_on_a_virtual_file_is_refused(here, row):
     assert_refused_without_effect(row, here)

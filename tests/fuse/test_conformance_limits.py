@@ -35,7 +35,7 @@ def opened(path, flags, at=None):
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, id=what) for what, name in NAMES.items()])
-def test_a_name_goes_through_every_call(place, name):
+def test_unusual_name_works_in_every_call(place, name):
     with opened(place, os.O_DIRECTORY) as here:
         with opened(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, here) as descriptor:
             os.write(descriptor, b"text")
@@ -51,7 +51,7 @@ def test_a_name_goes_through_every_call(place, name):
     assert listed(place) == []
 
 
-def test_two_names_that_unicode_takes_for_one_are_two(place):
+def test_unicode_equivalent_names_are_distinct(place):
     composed, decomposed = "\u00e9", "e\u0301"
     for name in (composed, decomposed, composed.upper()):
         (place / name).write_text(name)
@@ -79,7 +79,7 @@ def _long_name(level):
     return b"%03d-" % level + b"n" * 250
 
 
-def test_a_path_of_150_levels_goes_through_every_call(place):
+def test_path_of_150_levels_works_in_every_call(place):
     os.close(_descend(place, _short_name, make=True))
     deep = place / "/".join(_short_name(level).decode() for level in range(DEPTH))
     (deep / "f").write_bytes(b"deep")
@@ -118,7 +118,7 @@ def test_a_deep_tree_and_strange_names_survive_a_restart(
 
 @pytest.mark.parametrize("start", [0, 1, 4095, MEBIBYTE // 2 + 1, MEBIBYTE - 1])
 @pytest.mark.parametrize("excess", [1, 4096, MEBIBYTE])
-def test_a_write_across_the_limit_is_short_or_refused_and_says_which(place, start, excess):
+def test_write_across_the_size_limit_is_short_or_fails_with_efbig(place, start, excess):
     file = place / "f"
     file.write_bytes(b"a" * start)
     try:
@@ -131,7 +131,7 @@ def test_a_write_across_the_limit_is_short_or_refused_and_says_which(place, star
     assert file.read_bytes() == b"a" * start + b"b" * written
 
 
-def test_the_kernel_copies_from_and_to_the_mount(place):
+def test_sendfile_and_copy_file_range_work(place):
     data = os.urandom(300_000)
     (place / "source").write_bytes(data)
     with (

@@ -160,12 +160,12 @@ def here(place, mount, monkeypatch):
     ("call", "path", "expected"),
     [pytest.param(call, path, expected, id=what) for what, call, path, expected in NOWHERE],
 )
-def test_a_path_that_a_call_cannot_work_on_is_refused(here, mount, call, path, expected):
+def test_invalid_path_is_refused(here, mount, call, path, expected):
     whole = f"{mount}{path}" if path.startswith("/") else path
     row = Row(path, partial(call, whole), expected, "the path cannot be followed to its end")
     assert_refused_without_effect(row, here)
 
 
 @pytest.mark.parametrize("row", table(KINDS))
-def test_a_file_is_no_directory_and_a_directory_no_file(here, row):
+def test_file_and_directory_type_mismatch_is_refused(here, row):
     assert_refused_without_effect(row, here)

@@ -138,7 +138,7 @@ def answer_to(uid, call, directory):
 
 @pytest.mark.usefixtures("daemon")
 @pytest.mark.parametrize(("uid", "call", "expected", "why"), _table())
-def test_a_user_who_is_not_root(rights, uid, call, expected, why):
+def test_permissions_of_non_root_users(rights, uid, call, expected, why):
     before = seen(rights)
     assert answer_to(uid, call, rights) == expected, why
     assert seen(rights) == before

@@ -15,7 +15,7 @@ GOOD = (Path(__file__).parents[1] / "golden" / "vectors" / "corosync.conf").read
 BAD = GOOD.replace("nodeid: 3", "nodeid: 2")
 
 
-def test_a_bad_text_replaces_no_good_one_and_its_writer_is_told(
+def test_invalid_configuration_is_refused_and_keeps_the_valid_one(
     new_daemon,
     binding,
 ):
@@ -42,7 +42,9 @@ def test_a_bad_text_replaces_no_good_one_and_its_writer_is_told(
 
 
 @pytest.mark.parametrize("is_draft", [True, False], ids=["by mv", "in place"])
-def test_a_host_without_a_cluster_does_not_take_the_list_of_one(new_daemon, binding, is_draft):
+def test_standalone_host_refuses_the_node_list_of_an_existing_cluster(
+    new_daemon, binding, is_draft
+):
     daemon = new_daemon()
     daemon.start()
     conf, draft = daemon.mountpoint / "corosync.conf", daemon.mountpoint / "corosync.conf.new"

@@ -50,7 +50,7 @@ def created(directory, *ignored):
 
 
 @pytest.mark.parametrize("umask", [0o022, 0o000])
-def test_nobody_else_can_write_to_what_is_made_or_read_what_is_secret(new_daemon, umask):
+def test_created_files_are_not_writable_by_others_and_secrets_not_readable(new_daemon, umask):
     daemon = new_daemon()
     base = daemon.state_dir.parent
     daemon.rrd_dir.mkdir()

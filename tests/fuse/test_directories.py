@@ -12,7 +12,7 @@ from tests.fuse.calls import listed, refusal
 pytestmark = pytest.mark.everyday
 
 
-def test_exactly_one_of_many_makes_a_lock(place):
+def test_exactly_one_racer_creates_a_lock(place):
     winners = []
     start = threading.Barrier(8)
 
@@ -32,7 +32,7 @@ def test_exactly_one_of_many_makes_a_lock(place):
     assert len(winners) == 1
 
 
-def test_entries_have_their_kind_and_number_in_a_listing(place, binding):
+def test_listing_has_entry_types_and_inode_numbers(place, binding):
     (place / "d").mkdir()
     (place / "f").touch()
     found = {entry.name: entry for entry in os.scandir(place)}
@@ -50,7 +50,7 @@ def test_a_long_listing_is_complete_and_has_no_name_twice(place):
     assert listed(place) == names
 
 
-def test_a_listing_survives_that_its_entries_are_removed_on_the_way(place):
+def test_entries_can_be_removed_during_a_listing(place):
     for number in range(500):
         os.mknod(place / f"{number:03}-{'x' * 200}")
     with os.scandir(place) as listing:
@@ -59,7 +59,7 @@ def test_a_listing_survives_that_its_entries_are_removed_on_the_way(place):
     assert listed(place) == []
 
 
-def test_an_empty_directory_can_be_moved_and_a_full_one_cannot(place):
+def test_only_empty_directories_can_be_renamed(place):
     (place / "d").mkdir()
     (place / "d").rename(place / "e")
     (place / "e" / "f").touch()

@@ -10,7 +10,7 @@ from tests.support.cgroups import no_more_processes
 pytestmark = pytest.mark.needs("pids")
 
 
-def test_a_daemon_serves_and_ends_where_no_process_can_be_started(new_daemon):
+def test_daemon_serves_and_stops_at_the_process_limit(new_daemon):
     daemon = new_daemon()
     daemon.start("-l")
     with no_more_processes(daemon.pid):
@@ -23,7 +23,7 @@ def test_a_daemon_serves_and_ends_where_no_process_can_be_started(new_daemon):
 
 
 @pytest.mark.parametrize("threads", [1, 4])
-def test_a_start_that_gets_no_thread_says_so(new_daemon, threads):
+def test_start_at_the_process_limit_reports_the_cause(new_daemon, threads):
     command = ["sh", "-c", 'read line; exec "$@"', "sh", *new_daemon().command, "-l"]
     pipe = subprocess.PIPE
     with (

@@ -15,7 +15,7 @@ def test_a_start_that_fails_after_mounting_leaves_no_mount(new_daemon):
 @pytest.mark.parametrize(
     "path", ["run/status.sock", "run/control.sock", "run.pid", "run/cfs-restart-flag"]
 )
-def test_without_a_socket_or_a_pid_file_the_mount_is_there(new_daemon, tmp_path, path):
+def test_mount_works_if_socket_or_pid_file_cannot_be_created(new_daemon, tmp_path, path):
     """As on a host whose /run is full."""
     daemon = new_daemon()
     (tmp_path / path / "something").mkdir(parents=True)

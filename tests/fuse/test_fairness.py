@@ -21,7 +21,7 @@ def hold_the_loop():
     time.sleep(0.001)
 
 
-async def test_requests_that_take_long_are_not_taken_in_a_row(tmp_path, monkeypatch):
+async def test_slow_requests_do_not_starve_the_event_loop(tmp_path, monkeypatch):
     """Each holds the loop for a whole turn, and behind it others wait in the kernel."""
     asked_in_turn = []
     turn = 0

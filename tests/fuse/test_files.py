@@ -20,7 +20,7 @@ def test_one_write_is_one_change_however_large(daemon, place):
     assert daemon.status()["tree_version"] == before + 1
 
 
-def test_a_fresh_file_has_the_time_of_now(place):
+def test_new_file_has_current_mtime(place):
     (place / "reference").touch()
     os.utime(place / "reference")
     (place / "f").write_bytes(b"x")
@@ -49,7 +49,7 @@ def test_an_open_for_writing_that_does_not_write_changes_nothing(daemon):
     file.unlink()
 
 
-def test_a_descriptor_of_a_creating_open_reads_and_writes(place):
+def test_descriptor_of_newly_created_file_is_readable_and_writable(place):
     descriptor = os.open(place / "f", os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o400)
     assert os.write(descriptor, b"text") == 4
     assert os.pread(descriptor, 10, 0) == b"text"

@@ -115,7 +115,9 @@ def write_once_it_works(daemon):
 
 
 @pytest.mark.parametrize("story", ["fill kill", "fill stop start kill"])
-def test_a_start_serves_everything_and_takes_changes_once_there_is_room(disk, daemon, story):
+def test_start_on_full_disk_serves_reads_and_accepts_changes_once_space_is_freed(
+    disk, daemon, story
+):
     steps = {
         "fill": disk.fill,
         "start": lambda: daemon.start("-l"),
@@ -140,7 +142,7 @@ def test_a_start_serves_everything_and_takes_changes_once_there_is_room(disk, da
     assert daemon.stop() == 0
 
 
-def test_after_a_clean_stop_it_serves_everything_and_refuses_changes_at_once(disk, daemon):
+def test_start_on_full_disk_after_clean_stop_serves_reads_and_refuses_changes(disk, daemon):
     assert daemon.stop() == 0
     disk.fill()
     daemon.start("-l")
@@ -151,7 +153,7 @@ def test_after_a_clean_stop_it_serves_everything_and_refuses_changes_at_once(dis
 
 
 @pytest.mark.parametrize("disk", ON_LOOP_DEVICES[-1:], indirect=True)
-def test_it_lives_when_the_database_is_due_on_a_full_btrfs(disk, daemon):
+def test_daemon_survives_database_write_on_full_btrfs(disk, daemon):
     disk.fill()
     (daemon.state_dir / "config.db").open("ab").close()  # makes it write the database now
 

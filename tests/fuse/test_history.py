@@ -95,14 +95,14 @@ def test_the_revisions_of_a_file_are_listed_shown_compared_and_undone(ctl):
     assert place.read_text() == "dir: one\n"
 
 
-def test_the_history_names_who_made_a_change(ctl):
+def test_history_records_the_author_of_a_change(ctl):
     shell(ctl, "echo secret >who.cfg; rm who.cfg")
     changes = ctl.changes("who.cfg")
     assert (changes[0]["program"], changes[-1]["program"]) == ("sh", "rm")
     assert {change["node"] for change in changes} == {NODE_NAME}
 
 
-def test_a_program_that_replaces_its_shell_is_not_taken_for_that_shell(ctl):
+def test_program_execed_by_a_shell_is_recorded_instead_of_the_shell(ctl):
     shell(ctl, "echo text >replaced.cfg; exec rm replaced.cfg")
     assert ctl.changes("replaced.cfg")[-1]["program"] == "rm"
 
@@ -118,7 +118,7 @@ def test_the_printed_commands_work_in_a_shell(ctl):
     assert not (ctl.mount / name).exists()
 
 
-def test_a_guest_that_was_moved_by_hand_goes_back_with_the_printed_command(ctl):
+def test_printed_command_moves_a_manually_moved_guest_back(ctl):
     shell(ctl, "mkdir -p nodes/from/lxc nodes/to/lxc; echo 1 >nodes/from/lxc/700.conf")
     shell(ctl, "mv nodes/from/lxc/700.conf nodes/to/lxc/")
     said = ctl.run("undo", "--yes", "nodes", status=1).stdout
@@ -145,7 +145,7 @@ def test_watch_reports_the_author_of_a_change(ctl):
     assert (removed["action"], removed["program"]) == ("delete", "rm")
 
 
-def test_a_path_starts_at_the_working_directory_or_at_the_root(ctl):
+def test_paths_are_relative_to_working_directory_or_mount_root(ctl):
     shell(ctl, "mkdir -p cwd/a; echo 1 >cwd/a/100.conf; echo 1 >top.cfg")
     shell(ctl, "echo 2 >cwd/a/100.conf; echo 2 >top.cfg")
     said = ctl.run("undo", "--yes", "100.conf", cwd=ctl.mount / "cwd/a").stdout
@@ -155,7 +155,7 @@ def test_a_path_starts_at_the_working_directory_or_at_the_root(ctl):
     assert "is not in" in ctl.run("undo", "--since", "1s", ".", cwd="/", status=1).stderr
 
 
-def test_the_mount_itself_can_be_named_after_all_in_it_was_removed(ctl):
+def test_undo_of_the_mount_point_restores_a_removed_directory(ctl):
     shell(ctl, "mkdir -p all/a; echo 1 >all/a/f; echo 2 >all/g")
     before = contents(ctl.mount / "all")
     shell(ctl, "echo 3 >all/.g.swp")
@@ -164,7 +164,7 @@ def test_the_mount_itself_can_be_named_after_all_in_it_was_removed(ctl):
     assert contents(ctl.mount / "all") == before
 
 
-def test_for_a_moment_before_the_history_only_removed_files_come_back(tmp_path):
+def test_undo_to_a_time_before_the_history_restores_only_removed_files(tmp_path):
     daemon = Daemon(tmp_path)
     ctl = Ctl(daemon)
     try:
@@ -182,7 +182,7 @@ def test_for_a_moment_before_the_history_only_removed_files_come_back(tmp_path):
         daemon.detach()
 
 
-def test_a_change_that_was_never_recorded_is_not_taken_for_the_last_one(tmp_path):
+def test_undo_reports_last_action_as_unknown_after_unrecorded_change(tmp_path):
     daemon = Daemon(tmp_path)
     ctl = Ctl(daemon)
     place = ctl.mount / "storage.cfg"
@@ -202,7 +202,7 @@ def test_a_change_that_was_never_recorded_is_not_taken_for_the_last_one(tmp_path
         daemon.detach()
 
 
-def test_a_directory_lists_what_is_below_it(ctl):
+def test_history_of_a_directory_includes_its_descendants(ctl):
     (ctl.mount / "ha").mkdir()
     (ctl.mount / "ha" / "groups.cfg").write_text("x")
     paths = [change["path"] for change in ctl.changes("ha")]
@@ -247,7 +247,7 @@ def test_only_root_can_read_the_history_whatever_mode_it_had(tmp_path):
         daemon.detach()
 
 
-def test_after_a_kill_the_history_says_that_it_lacks_changes(tmp_path):
+def test_history_reports_a_gap_after_a_kill(tmp_path):
     daemon = Daemon(tmp_path)
     ctl, place = Ctl(daemon), daemon.mountpoint / "count"
     try:
@@ -278,7 +278,7 @@ def contents(directory):
 
 
 @pytest.mark.everyday
-def test_a_removed_directory_comes_back_whole_with_its_keys(ctl):
+def test_undo_restores_a_removed_directory_including_private_keys(ctl):
     node = ctl.mount / "nodes/node2"
     for name in ("qemu-server/100.conf", "lxc/101.conf", "priv/x", "pve-ssl.key", "lrm_status"):
         node.joinpath(name).parent.mkdir(parents=True, exist_ok=True)
@@ -295,7 +295,7 @@ def test_a_removed_directory_comes_back_whole_with_its_keys(ctl):
 
 
 @pytest.mark.everyday
-def test_a_replaced_file_has_its_content_again(ctl):
+def test_undo_restores_a_replaced_file(ctl):
     place = ctl.mount / "large.cfg"
     text = secrets.token_hex(100_000)
     place.write_text(text)
@@ -304,7 +304,7 @@ def test_a_replaced_file_has_its_content_again(ctl):
     assert place.read_text() == text
 
 
-def test_everything_since_a_moment_is_as_it_was(ctl):
+def test_undo_since_restores_the_earlier_state(ctl):
     place = ctl.mount / "since"
     (place / "a/b").mkdir(parents=True)
     for name in ("kept", "changed", "a/gone", "a/b/moved"):
@@ -336,7 +336,7 @@ def test_nothing_is_written_without_confirmation(ctl):
     assert (place / "file").exists()
 
 
-def test_names_can_not_forge_lines_or_reach_the_terminal(ctl):
+def test_file_names_cannot_inject_lines_or_terminal_escapes(ctl):
     name = "a\n2026-12-24 forged\x1b[1m"
     place, moment = ctl.mount / "names", f"@{time.time()}"
     place.mkdir()

@@ -104,7 +104,7 @@ async def words_of(process):
 
 
 @pytest.mark.parametrize("call", CALLS)
-async def test_a_killed_caller_is_gone_long_before_the_bound(node, call):
+async def test_killed_caller_exits_long_before_the_timeout(node, call):
     async with held(node) as group:
         process = await start(node, group, call)
         process.send_signal(signal.SIGKILL)
@@ -114,7 +114,7 @@ async def test_a_killed_caller_is_gone_long_before_the_bound(node, call):
 
 
 @pytest.mark.parametrize("call", ["mkdir", "fsync"])
-async def test_ctrl_c_gives_the_caller_its_prompt_back(node, call):
+async def test_sigint_interrupts_a_blocked_caller(node, call):
     async with held(node) as group:
         process = await start(node, group, call)
         process.send_signal(signal.SIGINT)
@@ -122,9 +122,7 @@ async def test_ctrl_c_gives_the_caller_its_prompt_back(node, call):
 
 
 @pytest.mark.parametrize("harmless", [signal.SIGCHLD, signal.SIGALRM])
-async def test_a_signal_that_is_only_to_be_told_takes_nobody_out_of_a_change(
-    node, monkeypatch, harmless
-):
+async def test_handled_signal_does_not_interrupt_a_change(node, monkeypatch, harmless):
     """Clients take the cluster's locks under an alarm that they handle."""
     seen = []
 
@@ -146,7 +144,7 @@ async def test_a_signal_that_is_only_to_be_told_takes_nobody_out_of_a_change(
         assert await words_of(process) == ["asks", "told", "done"]
 
 
-async def test_the_priority_is_renewed_without_waiting_for_a_look_at_signals(node, monkeypatch):
+async def test_priority_is_renewed_independently_of_signal_checks(node, monkeypatch):
     """It lasts a shorter time than the grace after a signal."""
     raised = trio.Semaphore(0)
     monkeypatch.setattr(PlainCalls, "raise_priority", lambda self: raised.release())
@@ -161,7 +159,7 @@ async def test_the_priority_is_renewed_without_waiting_for_a_look_at_signals(nod
     assert not patience.cancelled_caught
 
 
-async def test_who_is_killed_after_a_harmless_signal_is_gone_too(node):
+async def test_caller_killed_after_a_harmless_signal_exits(node):
     """The kernel tells of one signal only."""
     async with held(node) as group:
         process = await start(node, group, "mkdir")
@@ -170,7 +168,7 @@ async def test_who_is_killed_after_a_harmless_signal_is_gone_too(node):
         assert await words_of(process) == ["asks"]
 
 
-async def test_what_was_asked_by_a_killed_caller_is_done_when_it_had_been_sent(node):
+async def test_already_sent_change_of_a_killed_caller_is_applied(node):
     async with held(node) as group:
         process = await start(node, group, "mkdir")
         process.send_signal(signal.SIGKILL)
@@ -180,7 +178,7 @@ async def test_what_was_asked_by_a_killed_caller_is_done_when_it_had_been_sent(n
 
 
 @pytest.mark.parametrize("name", [b"\xc3", b"a\rSigPnd:z", b"a\x0bSigBlk:z", b"a\nSigPnd:z"])
-def test_a_caller_may_have_any_name(name):
+def test_kill_detection_accepts_any_process_name(name):
     """The kernel cuts names after 15 bytes, in the middle of a letter too."""
     own_name = Path(f"/proc/{os.getpid()}/comm")
     before = own_name.read_bytes()
@@ -191,6 +189,6 @@ def test_a_caller_may_have_any_name(name):
         own_name.write_bytes(before)
 
 
-def test_a_thread_that_is_not_to_be_seen_wants_out():
+def test_invisible_thread_counts_as_being_killed():
     assert is_being_killed(0)
     assert not is_being_killed(os.getpid())

@@ -39,7 +39,7 @@ def guest(mount):
     return 100
 
 
-def test_the_texts_are_those_of_the_mount(daemon, guest):
+def test_ipc_responses_match_the_status_files(daemon, guest):
     client = connect(daemon)
     files = {VERSION: ".version", MEMBERS: ".members", GUESTS: ".vmlist"}
     for number, file in files.items():
@@ -48,7 +48,7 @@ def test_the_texts_are_those_of_the_mount(daemon, guest):
     client.close()
 
 
-def test_who_publishes_more_than_the_limits_allow_is_refused(new_daemon):
+def test_publishing_beyond_the_limit_is_refused(new_daemon):
     daemon = new_daemon()
     daemon.start("-l")
     client = connect(daemon)
@@ -58,7 +58,7 @@ def test_who_publishes_more_than_the_limits_allow_is_refused(new_daemon):
     assert daemon.stop() == 0
 
 
-def test_a_value_is_there_until_it_is_removed(daemon):
+def test_published_value_is_readable_until_removed(daemon):
     client = connect(daemon)
     assert client.ask(SET_STATUS, name(b"kv/test") + b"value\0") == (0, b"")
     for node in (b"", NODE_NAME.encode()):
@@ -71,7 +71,7 @@ def test_a_value_is_there_until_it_is_removed(daemon):
     client.close()
 
 
-def test_what_is_logged_is_shown_of_its_user(daemon):
+def test_log_entries_can_be_queried_by_user(daemon):
     client = connect(daemon)
     assert client.ask(LOG, logged(b'quote "\n\0', ident=b"ipc@test\0")) == (0, b"")
     error, text = client.ask(GET_LOG, vmid(5) + bytes(12) + b"ipc@test\0")
@@ -98,7 +98,7 @@ def test_files_are_read_whole(daemon, place):
     client.close()
 
 
-def test_what_was_written_is_what_every_client_reads_from_then_on(daemon, place):
+def test_all_clients_read_the_latest_write(daemon, place):
     clients, path = [connect(daemon), connect(daemon)], place.name.encode() + b"/file\0"
     for number in range(300):
         (place / "file").write_bytes(b"%d" % number)
@@ -119,7 +119,7 @@ def test_properties_of_guests_are_found(daemon, guest):
     client.close()
 
 
-def test_a_guest_without_configuration_is_an_error_alone(daemon, guest):
+def test_empty_guest_configuration_fails_only_when_queried_individually(daemon, guest):
     (daemon.mountpoint / "nodes" / NODE_NAME / "qemu-server" / "101.conf").write_bytes(b"")
     client = connect(daemon)
     assert client.ask(PROPERTY, vmid(101) + b"name\0") == (EIO, b"")
@@ -137,7 +137,7 @@ def test_tokens_are_verified(daemon):
     client.close()
 
 
-def test_metrics_are_shown_with_a_nul_and_then_without(daemon):
+def test_metrics_are_accepted_only_with_a_trailing_nul(daemon):
     daemon.rrd_dir.mkdir(exist_ok=True)
     client, key = connect(daemon), name(b"rrd/pve2.3-vm/100")
     sample = b"1000:vm:running:0:%d:2:0.1:512:256:1000:10:1:2:3:4" % time.time()
@@ -149,13 +149,13 @@ def test_metrics_are_shown_with_a_nul_and_then_without(daemon):
 
 
 @pytest.mark.parametrize("number", [-1, 0, 9, 14, 99, 2**31 - 1])
-def test_other_numbers_mean_nothing(daemon, number):
+def test_unknown_request_ids_are_refused(daemon, number):
     client = connect(daemon)
     assert client.ask(number, b"payload") == (ECHRNG, b"")
     client.close()
 
 
-def test_the_group_reads_and_changes_nothing(daemon, guest):
+def test_www_data_has_read_only_access(daemon, guest):
     changes = [(SET_STATUS, b""), (LOG, b""), (SET_STATUS, name(b"kv/a") + b"1\0")]
     reads = [
         (VERSION, b""),
@@ -169,7 +169,7 @@ def test_the_group_reads_and_changes_nothing(daemon, guest):
 
 
 @pytest.mark.parametrize("uid", [ROOT, WWW_DATA, NOBODY])
-def test_no_spelling_opens_a_private_file_to_the_group(daemon, uid):
+def test_www_data_cannot_read_private_files_by_any_path_spelling(daemon, uid):
     for directory in (daemon.mountpoint / "priv", daemon.mountpoint / "nodes/x/priv"):
         directory.mkdir(parents=True, exist_ok=True)
         (directory / "key").write_bytes(b"secret")
@@ -186,11 +186,11 @@ def test_no_spelling_opens_a_private_file_to_the_group(daemon, uid):
 
 
 @pytest.mark.parametrize(("uid", "gid"), [(NOBODY, NOBODY), (ROOT, NOBODY), (WWW_DATA, ROOT)])
-def test_nobody_else_is_let_in(daemon, uid, gid):
+def test_other_users_cannot_connect(daemon, uid, gid):
     assert ask_as(uid, gid, daemon, [(VERSION, b"")]) == EACCES
 
 
-def test_a_large_response_needs_a_large_buffer_and_nothing_breaks(daemon, place):
+def test_large_response_needs_a_large_buffer(daemon, place):
     content = bytes(range(256)) * 4096
     (place / "large").write_bytes(content)
     (place / "fits").write_bytes(content[:-24])
@@ -203,13 +203,13 @@ def test_a_large_response_needs_a_large_buffer_and_nothing_breaks(daemon, place)
     client.close()
 
 
-def test_a_buffer_beyond_reason_is_refused(daemon):
+def test_oversized_buffer_is_refused(daemon):
     with pytest.raises(OSError, match="cannot connect") as refusal:
         connect(daemon, 64 << 20)
     assert refusal.value.errno == EINVAL
 
 
-def test_values_have_their_limit(daemon):
+def test_value_size_is_limited(daemon):
     client = connect(daemon)
     assert client.ask(SET_STATUS, name(b"kv/big") + bytes(32_768)) == (0, b"")
     assert client.ask(GET_STATUS, name(b"kv/big") + name(b"")) == (0, bytes(32_768))

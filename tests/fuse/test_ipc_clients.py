@@ -91,7 +91,7 @@ def name(text):
     return text.ljust(256, b"\0")
 
 
-def test_sixty_clients_at_once_get_each_its_own_answers(daemon):
+def test_sixty_concurrent_clients_get_their_own_responses(daemon):
     clients = [connect(daemon) for _ in range(60)]
     wrong = []
 
@@ -113,7 +113,7 @@ def test_sixty_clients_at_once_get_each_its_own_answers(daemon):
     assert wrong == []
 
 
-def test_a_killed_client_leaves_nothing(daemon):
+def test_killed_client_leaks_no_resources(daemon):
     proxy = proxy_of(daemon)
     others, descriptors = shared_memory_of(proxy), descriptors_of(proxy)
     script = Path(ipc_client.__file__).read_text()
@@ -134,7 +134,7 @@ def test_a_killed_client_leaves_nothing(daemon):
     eventually(lambda: descriptors_of(proxy) <= descriptors)
 
 
-def test_who_does_not_read_responses_delays_nobody(daemon, place):
+def test_client_that_does_not_read_does_not_block_others(daemon, place):
     (place / "file").write_bytes(bytes(900_000))
     slow, other = connect(daemon), connect(daemon)
     for _ in range(3):
@@ -146,7 +146,7 @@ def test_who_does_not_read_responses_delays_nobody(daemon, place):
     other.close()
 
 
-def test_who_connects_and_says_nothing_delays_nobody(daemon):
+def test_idle_client_does_not_block_others(daemon):
     silent = [socket.socket(socket.AF_UNIX) for _ in range(150)]
     for line in silent:
         line.connect(f"\0{daemon.ipc_name}".ljust(108, "\0"))
@@ -193,7 +193,7 @@ def test_a_hostile_client_may_end_the_proxy_but_not_the_file_system(own_daemon):
 @pytest.mark.parametrize("ring", ["request", "response"])
 @pytest.mark.parametrize("number", [0, 1, 2], ids=["write", "read", "size"])
 @pytest.mark.parametrize("value", [0x0007_FFFF, 0x7FFF_FFFF, 0xFFFF_FFFF])
-def test_pointers_of_a_ring_that_a_client_moves_harm_no_other(pointed_at, ring, number, value):
+def test_corrupted_ring_pointers_do_not_affect_other_clients(pointed_at, ring, number, value):
     """libqb follows them without a look: it reads and writes elsewhere in the proxy, or dies."""
     daemon = pointed_at
     eventually(lambda: _is_listened(daemon))
@@ -237,7 +237,7 @@ def _is_listened(daemon):
         return line.connect_ex(f"\0{daemon.ipc_name}".ljust(108, "\0")) == 0
 
 
-def test_a_client_cannot_name_the_files_that_the_proxy_removes(own_daemon, tmp_path):
+def test_client_cannot_make_the_proxy_remove_arbitrary_files(own_daemon, tmp_path):
     """libqb removes what its shared memory names, which clients can write; as root."""
     victim = tmp_path / "victim"
     victim.write_text("mine")
@@ -263,7 +263,7 @@ def test_the_proxy_sees_nothing_but_shared_memory(own_daemon):
     assert int(capabilities, 16) == 0b1011  # to make, give away and remove files of clients
 
 
-def test_the_proxy_follows_no_link_that_a_client_has_put_beside_its_files(
+def test_proxy_does_not_follow_symlinks_in_shared_memory(
     own_daemon,
 ):
     """Else it gives the client any file of shared memory: corosync's, with all that is written."""
@@ -283,7 +283,7 @@ def test_a_killed_proxy_is_replaced(own_daemon):
     assert not shared_memory_of(proxy)
 
 
-def test_the_proxy_ends_with_a_daemon_that_is_killed(new_daemon):
+def test_proxy_exits_when_the_daemon_is_killed(new_daemon):
     daemon = new_daemon()
     daemon.start("-l")
     proxy, client = proxy_of(daemon), connect(daemon)
@@ -295,7 +295,7 @@ def test_the_proxy_ends_with_a_daemon_that_is_killed(new_daemon):
     daemon.detach()
 
 
-def test_a_name_that_is_taken_is_waited_for(tmp_path):
+def test_daemon_waits_for_an_ipc_name_that_is_in_use(tmp_path):
     first, second = Daemon(tmp_path / "1"), Daemon(tmp_path / "2")
     second.ipc_name = first.ipc_name
     first.start("-l")
@@ -307,7 +307,7 @@ def test_a_name_that_is_taken_is_waited_for(tmp_path):
     assert len(second.complaints) == 1
 
 
-def test_no_request_does_harm(daemon):
+def test_random_requests_cause_no_crash_or_leak(daemon):
     """Requests of all numbers and sizes, with sizes in their headers that are lies."""
     chance = random.Random(20261122)
     proxy, client = proxy_of(daemon), connect(daemon)
@@ -338,7 +338,7 @@ def test_no_request_does_harm(daemon):
     assert resident_kib_of(proxy) + resident_kib_of(daemon.pid) < memory_kib + 16 * 1024
 
 
-def test_no_request_of_the_group_changes_anything_or_shows_a_secret(daemon):
+def test_random_www_data_requests_change_nothing_and_leak_no_secret(daemon):
     chance = random.Random(20261130)
     secret = daemon.mountpoint / "priv" / "key"
     secret.parent.mkdir(exist_ok=True)

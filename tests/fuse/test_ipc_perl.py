@@ -75,7 +75,7 @@ def check_reads(results):
     assert results["wrong token"] == (0, "")
 
 
-def test_root_calls_everything(node):
+def test_root_can_use_every_call(node):
     results = call_everything(node, "root", "root")
     check_reads(results)
     assert "warning" not in results
@@ -90,7 +90,7 @@ def test_root_calls_everything(node):
     assert results["private file"] == ("secret", "")
 
 
-def test_the_group_reads_what_it_may(node):
+def test_www_data_can_only_read_public_data(node):
     results = call_everything(node, "www-data", "www-data")
     check_reads(results)
     assert REFUSED in results["warning"][1]
@@ -99,6 +99,6 @@ def test_the_group_reads_what_it_may(node):
     assert results["private file"] == (None, REFUSED)
 
 
-def test_others_are_not_let_in(node):
+def test_other_users_cannot_connect(node):
     results = call_everything(node, "nobody", "nogroup")
     assert "Permission denied" in results["update"][1]

@@ -47,7 +47,7 @@ except (OSError, ValueError):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_a_signal_ends_it_cleanly_and_the_tree_is_there_again(new_daemon, number):
+def test_signal_stops_daemon_cleanly_and_tree_persists(new_daemon, number):
     daemon = new_daemon()
     daemon.start("-l")
     (daemon.mountpoint / "f").write_bytes(b"text")
@@ -60,7 +60,7 @@ def test_a_signal_ends_it_cleanly_and_the_tree_is_there_again(new_daemon, number
     assert daemon.complaints == []
 
 
-def test_a_database_without_files_is_mentioned_unless_it_is_new(new_daemon):
+def test_empty_database_is_logged_unless_it_is_new(new_daemon):
     """A copy of a young config.db has none if its -wal is missing."""
     daemon = new_daemon()
     for mentions in (0, 1):
@@ -77,7 +77,7 @@ def test_a_database_without_files_is_mentioned_unless_it_is_new(new_daemon):
     assert daemon.complaints == []
 
 
-def test_signals_that_come_during_the_end_do_not_cut_it_short(new_daemon):
+def test_signals_during_shutdown_do_not_abort_it(new_daemon):
     """Left behind would be a mount that answers nobody."""
     daemon = new_daemon()
     daemon.start("-l")
@@ -121,7 +121,7 @@ def test_a_database_may_be_a_link_to_another_disk(new_daemon, tmp_path):
     assert (elsewhere / "tree.db").stat().st_size > 0
 
 
-def test_its_directory_may_be_a_link_too(new_daemon, tmp_path):
+def test_state_directory_may_be_a_symlink(new_daemon, tmp_path):
     daemon = new_daemon()
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
@@ -134,7 +134,7 @@ def test_its_directory_may_be_a_link_too(new_daemon, tmp_path):
     assert (elsewhere / "tree.db").stat().st_size
 
 
-def test_a_missing_mount_point_is_made(new_daemon):
+def test_missing_mount_point_is_created(new_daemon):
     daemon = new_daemon()
     daemon.start("-l")
     assert daemon.stop() == 0
@@ -152,7 +152,7 @@ def test_a_mount_point_that_is_not_empty_is_refused(new_daemon):
 
 
 @pytest.mark.everyday
-def test_what_was_written_to_etc_pve_without_a_mount_is_moved_aside_and_named(new_daemon, tmp_path):
+def test_files_written_to_unmounted_etc_pve_are_moved_aside_and_logged(new_daemon, tmp_path):
     """Any program that writes during a restart does that."""
     own_etc = """
         mkdir "$0/upper" "$0/work"
@@ -205,7 +205,7 @@ def test_a_mount_point_that_is_no_directory_is_refused(new_daemon):
 
 
 @pytest.mark.parametrize("taken", [".pmxcfs.lockfile", "config.db"])
-def test_a_second_start_harms_no_daemon_that_runs(new_daemon, taken):
+def test_second_start_does_not_affect_the_running_daemon(new_daemon, taken):
     """Recipes for leaving a cluster remove the lock file, and start the service again."""
     daemon, second = new_daemon(), new_daemon()
     daemon.start("-l")
@@ -222,7 +222,7 @@ def test_a_second_start_harms_no_daemon_that_runs(new_daemon, taken):
     assert daemon.stop() == 0
 
 
-def test_the_dead_mounts_of_crashed_predecessors_are_taken_away(new_daemon):
+def test_dead_mounts_of_crashed_daemons_are_removed(new_daemon):
     daemon = new_daemon()
     for turn in range(2):
         daemon.start("-l")
@@ -236,7 +236,7 @@ def test_the_dead_mounts_of_crashed_predecessors_are_taken_away(new_daemon):
     assert not daemon.is_mounted
 
 
-def test_who_stands_in_the_mount_during_a_restart_can_go_on_with_the_tools(
+def test_tools_work_from_a_dead_working_directory_after_restart(
     new_daemon,
 ):
     daemon = new_daemon()
@@ -260,7 +260,7 @@ def test_who_stands_in_the_mount_during_a_restart_can_go_on_with_the_tools(
 
 
 @pytest.mark.unmounts
-def test_an_unmount_from_outside_ends_it_cleanly(new_daemon):
+def test_external_unmount_stops_the_daemon_cleanly(new_daemon):
     daemon = new_daemon()
     daemon.start("-l")
     subprocess.run(["umount", str(daemon.mountpoint)], check=True)
@@ -269,7 +269,7 @@ def test_an_unmount_from_outside_ends_it_cleanly(new_daemon):
 
 
 @pytest.mark.unmounts
-def test_what_is_mounted_instead_after_an_unmount_from_outside_stays(
+def test_mount_made_after_an_external_unmount_is_left_in_place(
     new_daemon,
 ):
     daemon = new_daemon()
@@ -284,7 +284,7 @@ def test_what_is_mounted_instead_after_an_unmount_from_outside_stays(
     subprocess.run(["umount", str(daemon.mountpoint)], check=True)
 
 
-def test_it_ends_while_files_are_open_and_directories_in_use(new_daemon):
+def test_daemon_stops_while_files_and_directories_are_in_use(new_daemon):
     daemon = new_daemon()
     daemon.start("-l")
     (daemon.mountpoint / "d").mkdir()
@@ -325,7 +325,7 @@ def load():
     assert ends <= {0, -signal.SIGBUS}
 
 
-def test_it_ends_under_load(new_daemon, load):
+def test_daemon_stops_under_load(new_daemon, load):
     daemon = new_daemon()
     daemon.start("-l")
     for name in ("a", "b", "c"):
@@ -335,7 +335,7 @@ def test_it_ends_under_load(new_daemon, load):
     assert daemon.complaints == []
 
 
-def test_it_can_be_killed_under_load(new_daemon, load):
+def test_daemon_can_be_killed_under_load(new_daemon, load):
     """It could not: a thread of its own waited for a lock that only its end would have freed."""
     daemon = new_daemon()
     for _ in range(5):
@@ -347,7 +347,7 @@ def test_it_can_be_killed_under_load(new_daemon, load):
     assert daemon.stop() == 0
 
 
-def test_a_connection_that_is_aborted_is_a_failure_that_a_restart_mends(new_daemon, tmp_path):
+def test_aborted_fuse_connection_exits_with_failure_and_restart_recovers(new_daemon, tmp_path):
     """As a container's installer does it; systemd leaves a service alone that has ended well."""
     daemon = new_daemon()
     daemon.start("-l")
@@ -365,7 +365,7 @@ def test_a_connection_that_is_aborted_is_a_failure_that_a_restart_mends(new_daem
     assert daemon.stop() == 0
 
 
-def test_a_standalone_daemon_does_without_the_libraries_of_corosync(daemon):
+def test_standalone_daemon_does_not_load_corosync_libraries(daemon):
     loaded = Path(f"/proc/{daemon.pid}/maps").read_text()
     assert "libfuse3" in loaded
     assert "libcpg" not in loaded

@@ -8,7 +8,7 @@ from tests.fuse.calls import put, refusal
 MIB = 1024 * 1024
 
 
-def test_content_ends_at_128_mib_and_begins_again_below(new_daemon, binding):
+def test_writes_fail_at_128_mib_and_succeed_again_below_it(new_daemon, binding):
     daemon = new_daemon()
     daemon.start("-l")
     for number in range(128):

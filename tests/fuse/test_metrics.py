@@ -71,7 +71,7 @@ def measured(tmp_path):
     assert daemon.complaints == []
 
 
-def test_what_callers_do_is_counted(measured):
+def test_file_system_requests_are_counted(measured):
     path = measured.mount / "file"
     with path.open("wb", buffering=0) as file:
         for _ in range(10):
@@ -98,7 +98,7 @@ def test_what_callers_do_is_counted(measured):
     assert now.value("process_resident_memory_bytes") > 1_000_000
 
 
-def test_answers_that_the_ipc_proxy_repeats_are_counted(measured):
+def test_cached_ipc_responses_are_counted(measured):
     client = connect(measured.daemon)
     for _ in range(10):
         assert client.ask(RequestId.GET_VERSION)[0] == 0

@@ -28,7 +28,7 @@ SAVES = {
 
 
 @pytest.mark.parametrize("save", SAVES)
-async def test_a_file_that_somebody_holds_open_is_read_and_written_as_it_is_now(node, save):
+async def test_open_file_is_read_and_written_in_its_current_state(node, save):
     await node.elsewhere(*OLD)
     async with node.running(), node.opened("f"):
         assert await node.read("f") == b"old"
@@ -40,7 +40,7 @@ async def test_a_file_that_somebody_holds_open_is_read_and_written_as_it_is_now(
 
 
 @pytest.mark.parametrize("change", [Delete(b"f"), Rename(b"f", b"g")], ids=["removed", "moved"])
-async def test_a_name_is_gone_although_the_file_is_open(node, change):
+async def test_remotely_removed_name_disappears_while_the_file_is_open(node, change):
     await node.elsewhere(*OLD)
     async with node.running(), node.opened("f") as descriptor:
         assert await node.read("f") == b"old"
@@ -49,7 +49,7 @@ async def test_a_name_is_gone_although_the_file_is_open(node, change):
         assert await node.call(os.pread, descriptor, 9, 0) == b"old"
 
 
-async def test_a_file_keeps_its_inode_number_and_has_whole_seconds(node):
+async def test_remote_change_keeps_inode_number_and_sets_whole_second_mtime(node):
     await node.elsewhere(*OLD)
     async with node.running(), node.opened("f") as descriptor:
         before = await node.stat("f")
@@ -59,7 +59,7 @@ async def test_a_file_keeps_its_inode_number_and_has_whole_seconds(node):
         assert before.st_ino == after.st_ino == held.st_ino
 
 
-async def test_a_file_has_one_time_for_as_long_as_nobody_changes_it(node):
+async def test_mtime_is_stable_while_the_file_is_unchanged(node):
     """Else editors warn of a change as soon as another node saves any file."""
     await node.elsewhere(Create(b"other"), Create(b"draft"))
     async with node.running():
@@ -70,7 +70,7 @@ async def test_a_file_has_one_time_for_as_long_as_nobody_changes_it(node):
         assert (await node.stat("f")).st_mtime_ns == saved.st_mtime_ns
 
 
-async def test_a_descriptor_follows_a_change_that_came_while_it_was_opened(node, monkeypatch):
+async def test_descriptor_sees_a_change_that_raced_with_open(node, monkeypatch):
     """The notification comes before the kernel has the inode, so it reaches nothing."""
     lookup = PmxcfsOperations.lookup
 
@@ -106,7 +106,7 @@ async def test_a_directory_that_was_removed_is_gone(node):
 
 
 @pytest.mark.parametrize("change", [Delete(b"d"), Rename(b"d", b"e")], ids=["removed", "moved"])
-async def test_a_directory_that_was_made_anew_is_the_new_one(node, change):
+async def test_recreated_directory_replaces_the_cached_one(node, change):
     await node.elsewhere(Mkdir(b"d"))
     async with node.running():
         assert await node.call(listed, node.mountpoint / "d") == []
@@ -116,7 +116,7 @@ async def test_a_directory_that_was_made_anew_is_the_new_one(node, change):
         assert node.content("d/g") == b""
 
 
-async def test_an_open_directory_goes_along_when_this_node_moves_it(node):
+async def test_open_directory_follows_a_local_rename(node):
     await node.elsewhere(Mkdir(b"d"))
     async with node.running(), node.opened("d") as descriptor:
         await node.call(os.rename, node.mountpoint / "d", node.mountpoint / "e")
@@ -135,7 +135,7 @@ async def test_a_file_that_takes_the_name_of_a_directory_is_found(node):
             await node.elsewhere(Delete(b"f"))
 
 
-async def test_a_name_that_changes_its_type_at_the_worst_moments_is_never_stale(node, monkeypatch):
+async def test_type_change_racing_with_lookup_never_returns_estale(node, monkeypatch):
     """The kernel tries again after ESTALE, but only once."""
     lookup = PmxcfsOperations.lookup
 
@@ -169,7 +169,7 @@ async def test_a_listing_shows_every_change(node):
             assert await node.call(listed, node.mountpoint) == sorted(root + more)
 
 
-async def test_a_long_listing_has_each_name_once_although_others_change_it(node):
+async def test_long_listing_has_no_duplicates_despite_remote_changes(node):
     names = [f"{number:03d}{'x' * 200}" for number in range(500)]  # it takes several requests
     await node.elsewhere(Mkdir(b"d"), *(Create(f"d/{name}".encode()) for name in names))
     async with node.running():
@@ -181,7 +181,7 @@ async def test_a_long_listing_has_each_name_once_although_others_change_it(node)
         assert found in (names, names[:-1])
 
 
-async def test_a_lost_quorum_shows_in_every_mode(node):
+async def test_quorum_loss_clears_write_bits_of_all_modes(node):
     await node.elsewhere(Create(b"f"), Mkdir(b"d"))
     async with node.running():
         for is_quorate, bits in ((True, 0o777), (False, 0o555), (True, 0o777)):
@@ -190,7 +190,7 @@ async def test_a_lost_quorum_shows_in_every_mode(node):
                 assert stat.S_IMODE((await node.stat(name)).st_mode) == mode & bits
 
 
-async def test_a_tree_that_was_taken_over_replaces_all_that_the_kernel_knew(node):
+async def test_synchronisation_invalidates_all_kernel_caches(node):
     await node.elsewhere(*OLD, Mkdir(b"d"), Create(b"d/f"), Mkdir(b"e"), Create(b"e/a"))
     async with node.running():
         await node.call(put, node.mountpoint / "f", b"own", 0)
@@ -201,7 +201,7 @@ async def test_a_tree_that_was_taken_over_replaces_all_that_the_kernel_knew(node
         assert await node.call(listed, node.mountpoint / "e") == ["b"]
 
 
-async def test_a_mount_on_a_directory_stays(node):
+async def test_mount_on_a_subdirectory_survives_invalidation(node):
     """Services with InaccessiblePaths= have them: what they must not see would be there again."""
     await node.elsewhere(Mkdir(b"secret"), Create(b"secret/key"), *OLD)
     hidden = node.mountpoint / "secret"
@@ -217,7 +217,7 @@ async def test_a_mount_on_a_directory_stays(node):
             await node.call(subprocess.run, ["umount", "--lazy", hidden])
 
 
-async def test_what_is_open_lives_on_however_it_loses_its_name(node):
+async def test_open_file_stays_usable_after_losing_its_name(node):
     names = ("removed", "replaced", "absent")
     for name in names:
         await node.elsewhere(Create(name.encode()), Write(name.encode(), 0, b"old text"))

@@ -62,7 +62,7 @@ class Mapper:
 
 
 @pytest.mark.parametrize("mtime", [None, 7])
-async def test_texts_of_one_length_and_one_second_are_told_apart(node, mtime):
+async def test_writes_with_same_size_and_mtime_invalidate_the_page_cache(node, mtime):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"000"))
     async with node.running(), node.opened("f") as opened:
         for turn in range(1, 30):
@@ -76,7 +76,7 @@ async def test_texts_of_one_length_and_one_second_are_told_apart(node, mtime):
 
 
 @pytest.mark.parametrize("kind", [mmap.MAP_SHARED, mmap.MAP_PRIVATE])
-async def test_a_mapping_shows_what_another_node_wrote_once_its_descriptor_is_used(node, kind):
+async def test_mapping_shows_remote_write_once_its_descriptor_is_used(node, kind):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"one"))
     async with node.running():
         mapper = await node.call(Mapper, node.mountpoint / "f", os.O_RDONLY, kind)
@@ -86,7 +86,7 @@ async def test_a_mapping_shows_what_another_node_wrote_once_its_descriptor_is_us
         await node.call(mapper.end)
 
 
-async def test_what_is_written_to_a_shared_mapping_is_in_the_tree_when_it_is_synced_or_closed(
+async def test_shared_mapping_is_written_to_the_tree_on_sync_or_close(
     node,
 ):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"x" * 5000))
@@ -101,7 +101,7 @@ async def test_what_is_written_to_a_shared_mapping_is_in_the_tree_when_it_is_syn
         assert node.content("f") == b"a" + b"x" * 4997 + b"yz"
 
 
-async def test_a_refused_write_does_not_stay_in_the_kernels_pages(node):
+async def test_refused_write_does_not_stay_in_the_page_cache(node):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"text"))
     async with node.running():
 
@@ -119,7 +119,7 @@ async def test_a_refused_write_does_not_stay_in_the_kernels_pages(node):
             await node.call(write, opened)
 
 
-async def test_a_write_for_which_there_is_no_room_does_not_stay_in_the_kernels_pages(
+async def test_write_failing_with_enospc_does_not_stay_in_the_page_cache(
     node,
 ):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"text"))
@@ -139,7 +139,7 @@ async def test_a_write_for_which_there_is_no_room_does_not_stay_in_the_kernels_p
     assert node.content("f") == b"text"
 
 
-async def test_what_was_written_to_a_mapping_in_vain_does_not_stay(node):
+async def test_refused_write_to_a_mapping_is_discarded(node):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"text"))
     async with node.running():
         mapper = await node.call(Mapper, node.mountpoint / "f", os.O_RDWR, mmap.MAP_SHARED)
@@ -152,7 +152,7 @@ async def test_what_was_written_to_a_mapping_in_vain_does_not_stay(node):
         assert node.content("f") == b"text"
 
 
-async def test_what_is_appended_here_goes_to_the_end_that_another_node_made(node):
+async def test_local_append_follows_remote_append(node):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"one,"))
     async with node.running():
         async with node.opened("f", os.O_RDWR | os.O_APPEND) as opened:
@@ -163,7 +163,7 @@ async def test_what_is_appended_here_goes_to_the_end_that_another_node_made(node
         assert node.content("f") == b"one,two,three,four"
 
 
-async def test_a_file_cut_elsewhere_ends_there_and_grows_with_zeros(node):
+async def test_remotely_truncated_file_is_shorter_and_grows_with_zeros(node):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"x" * 9000))
     async with node.running():
         file = node.mountpoint / "f"
@@ -174,7 +174,7 @@ async def test_a_file_cut_elsewhere_ends_there_and_grows_with_zeros(node):
         assert await node.call(file.read_bytes) == b"x" * 5000 + bytes(4000)
 
 
-async def test_pages_of_a_file_that_is_replaced_elsewhere_stay_with_who_has_it_open(
+async def test_open_descriptor_keeps_content_of_remotely_replaced_file(
     node,
 ):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"old"))
@@ -186,7 +186,7 @@ async def test_pages_of_a_file_that_is_replaced_elsewhere_stay_with_who_has_it_o
         assert await node.call(os.pread, opened, 10, 0) == b"old"
 
 
-async def test_a_file_that_was_read_is_not_read_from_the_daemon_again(node):
+async def test_repeated_reads_are_served_from_the_page_cache(node):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"text"))
     async with node.running():
         for _ in range(10):
@@ -194,7 +194,7 @@ async def test_a_file_that_was_read_is_not_read_from_the_daemon_again(node):
         assert node.count("read") == 1
 
 
-async def test_a_link_is_followed_without_a_request_each_time(node):
+async def test_symlink_target_is_cached(node):
     await node.elsewhere(Mkdir(b"nodes"), Mkdir(b"nodes/n"), Create(b"nodes/n/f"))
     async with node.running():
         for _ in range(10):
@@ -203,7 +203,7 @@ async def test_a_link_is_followed_without_a_request_each_time(node):
 
 
 @pytest.mark.parametrize("call", [os.utime, lambda opened: os.ftruncate(opened, 3)])
-async def test_who_sets_attributes_does_not_keep_pages_that_another_node_replaced(node, call):
+async def test_setattr_does_not_keep_stale_pages(node, call):
     """The kernel adopts the time in the answer without a look at its pages."""
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"old"))
     async with node.running(), node.opened("f", os.O_RDWR) as opened:
@@ -213,7 +213,7 @@ async def test_who_sets_attributes_does_not_keep_pages_that_another_node_replace
         assert await node.call(os.pread, opened, 9, 0) == b"new"
 
 
-async def test_a_write_through_an_old_descriptor_is_read_by_the_path(node):
+async def test_write_through_old_descriptor_is_visible_by_path(node):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"old"))
     async with node.running(), node.opened("f", os.O_RDWR) as opened:
         await node.elsewhere(Write(b"f", 0, b"new"))
@@ -222,7 +222,7 @@ async def test_a_write_through_an_old_descriptor_is_read_by_the_path(node):
         assert await node.read("f") == b"own"
 
 
-async def test_a_file_that_is_truncated_when_it_is_opened_is_truncated_in_the_tree(node):
+async def test_open_with_o_trunc_truncates_the_file_in_the_tree(node):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"a long text"))
     async with node.running():
         for text in (b"longer than before", b"short", b""):

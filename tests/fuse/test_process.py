@@ -56,7 +56,7 @@ def start_in_background(daemon):
 
 
 @pytest.mark.everyday
-def test_the_command_returns_when_the_mount_is_usable_and_leaves_a_daemon(daemon):
+def test_command_daemonises_once_the_mount_is_usable(daemon):
     """It holds no terminal, and stays in the directory where it was started."""
     assert start_in_background(daemon).returncode == 0
     pid_file = daemon.run_dir.with_name("run.pid")
@@ -78,7 +78,7 @@ def test_the_command_returns_when_the_mount_is_usable_and_leaves_a_daemon(daemon
 
 
 @pytest.mark.everyday
-def test_a_start_in_the_background_fails_with_the_status_and_words_of_the_daemon(
+def test_failed_background_start_returns_status_and_message_of_the_daemon(
     daemon,
 ):
     daemon.state_dir.mkdir()
@@ -89,7 +89,7 @@ def test_a_start_in_the_background_fails_with_the_status_and_words_of_the_daemon
     assert not daemon.is_mounted
 
 
-def test_a_dump_of_what_a_clean_end_leaves_becomes_the_same_tree_again(daemon):
+def test_sql_dump_after_clean_stop_restores_the_same_tree(daemon):
     """Tools that move a node to another cluster keep such a dump, and remove config.db alone."""
     daemon.start("-l")
     (daemon.mountpoint / "d").mkdir()
@@ -108,7 +108,7 @@ def test_a_dump_of_what_a_clean_end_leaves_becomes_the_same_tree_again(daemon):
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM])
-def test_a_signal_without_a_meaning_ends_it_as_it_ends_others(daemon, number):
+def test_unhandled_signal_has_its_default_action(daemon, number):
     daemon.start("-l")
     (daemon.mountpoint / "a").write_text("x")
     assert daemon.stop(number) == -number
@@ -180,7 +180,7 @@ def test_only_start_and_stop_have_real_time_priority(daemon, through, policy):
 
 
 @pytest.mark.everyday
-def test_an_outside_reader_of_the_database_takes_nothing_away(daemon):
+def test_external_database_reader_causes_no_data_loss(daemon):
     """The reference loses rows here: it forks after opening, so it holds no locks."""
     daemon.start("-l")
     for name in ("before", "after"):
@@ -192,7 +192,7 @@ def test_an_outside_reader_of_the_database_takes_nothing_away(daemon):
     assert (daemon.mountpoint / "after").read_text() == "after"
 
 
-def test_a_new_database_takes_over_the_hosts_corosync_conf_unless_it_is_for_itself(
+def test_new_database_imports_host_corosync_conf_unless_in_local_mode(
     daemon,
 ):
     text = "totem {\n  config_version: 1\n}\n"
@@ -209,7 +209,7 @@ def test_a_new_database_takes_over_the_hosts_corosync_conf_unless_it_is_for_itse
 
 
 @pytest.mark.everyday
-def test_a_corosync_conf_that_is_made_counts_from_the_next_start_on(daemon):
+def test_new_corosync_conf_takes_effect_at_the_next_start(daemon):
     daemon.start()
     assert (daemon.mountpoint / "local").readlink() == Path("nodes/testnode")
     (daemon.mountpoint / "corosync.conf").write_text(COROSYNC_CONF)
@@ -249,7 +249,7 @@ def test_a_member_joins_as_soon_as_it_serves_and_sees_the_quorum_device(daemon, 
 
 
 @pytest.mark.everyday
-def test_a_restart_does_not_forget_since_when_the_cluster_lacks_changes(daemon):
+def test_unshared_since_survives_a_restart(daemon):
     """Or a synchronisation would drop them without keeping the tree."""
     since = set()
     for name in ("corosync.conf", "a", "b"):
@@ -263,7 +263,7 @@ def test_a_restart_does_not_forget_since_when_the_cluster_lacks_changes(daemon):
 
 
 @pytest.mark.everyday
-def test_two_starts_never_have_the_same_time_or_numbers_in_the_cluster_log(daemon):
+def test_each_start_has_unique_start_time_and_cluster_log_ids(daemon):
     seen, numbers = [], set()
     for _ in range(3):
         daemon.start("-l")

@@ -44,7 +44,7 @@ def _view(mount, recorded):
     return view
 
 
-def test_every_file_looks_as_it_did_through_the_reference(mount):
+def test_every_file_matches_the_view_recorded_from_the_c_daemon(mount):
     recorded = {item["path"]: item for item in json.loads(VIEW.read_text())["files"]}
     for path in STATUS_FILES & recorded.keys():
         del recorded[path]["size"]
@@ -57,7 +57,7 @@ def test_every_file_looks_as_it_did_through_the_reference(mount):
     assert _names(mount) == recorded.keys()
 
 
-def test_statvfs_is_as_it_was_through_the_reference(mount):
+def test_statvfs_matches_the_c_daemon(mount):
     recorded = json.loads(VIEW.read_text())["statvfs"]
     found = os.statvfs(mount)
     assert {name: getattr(found, name) for name in recorded if name != "f_fsid"} == {

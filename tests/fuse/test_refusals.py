@@ -40,7 +40,7 @@ def test_there_is_no_ioctl_and_no_preallocation(file):
     os.close(descriptor)
 
 
-def test_the_c_library_preallocates_by_writing(file):
+def test_posix_fallocate_falls_back_to_writing(file):
     file.write_bytes(b"text")
     descriptor = os.open(file, os.O_RDWR)
     os.posix_fallocate(descriptor, 0, 5000)

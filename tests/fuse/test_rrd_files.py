@@ -52,7 +52,7 @@ def publisher(daemon):
     assert daemon.stop() == 0
 
 
-def test_what_a_tool_publishes_is_shown_and_written(daemon, publisher):
+def test_published_metrics_are_shown_and_written_to_rrd_files(daemon, publisher):
     publisher.publish()
     eventually(publisher.is_written, within_s=WITHIN_S, every_s=EVERY_S)
     shown = (daemon.mountpoint / ".rrd").read_text()
@@ -83,9 +83,7 @@ def rrdcached(daemon, tmp_path):
 
 
 @pytest.mark.needs("rrdcached")
-def test_a_hanging_rrdcached_holds_up_neither_tools_nor_the_mount_nor_the_end(
-    daemon, rrdcached, publisher
-):
+def test_hung_rrdcached_does_not_block_ipc_mount_or_shutdown(daemon, rrdcached, publisher):
     os.kill(rrdcached.pid, signal.SIGSTOP)
     os.waitpid(rrdcached.pid, os.WUNTRACED)  # its last thread
     for number in range(MESSAGES):  # one that waits takes two seconds

@@ -47,7 +47,7 @@ def service(tmp_path_factory):
         assert service.complaints == []
 
 
-def test_the_service_manager_hears_of_readiness_and_then_of_progress(service):
+def test_systemd_is_notified_of_readiness_and_then_watchdog_pings(service):
     service.await_notice("READY=1")
     service.forget_notices()
     service.leap()
@@ -66,7 +66,7 @@ def test_the_database_gets_changes_while_the_daemon_runs(service):
     eventually(is_there, within_s=WITHIN_S)
 
 
-def test_repeated_messages_are_counted_although_no_others_follow(service):
+def test_repeat_count_is_logged_without_a_following_message(service):
     for _ in range(25):
         (service.mountpoint / ".debug").write_text("0\n")
     service.leap()
@@ -82,7 +82,7 @@ def metrics(service):
     return ask(service.run_dir, "metrics")["metrics"]
 
 
-def test_garbage_is_collected_while_it_serves(service):
+def test_garbage_collection_is_enabled_after_startup(service):
     """A start does without that."""
     count = 'python_gc_collections_total{generation="0"} '
     before = metrics(service).partition(count)[2].split()[0]
@@ -98,7 +98,7 @@ def test_fsync_of_a_directory_syncs_the_disk(service):
     assert "pmxcfs_database_sync_duration_seconds_count 1.0\n" in metrics(service)
 
 
-def test_durations_add_up_to_what_their_buckets_allow(service):
+def test_histogram_sums_are_consistent_with_their_buckets(service):
     sums = 0
     for family in text_string_to_metric_families(metrics(service)):
         most_s = counted = 0.0
@@ -112,7 +112,7 @@ def test_durations_add_up_to_what_their_buckets_allow(service):
     assert sums > 5
 
 
-def test_a_bracket_in_a_guests_configuration_begins_no_section(service):
+def test_bracket_inside_a_guest_configuration_line_starts_no_section(service):
     directory = service.mountpoint / "nodes" / NODE_NAME / "qemu-server"
     directory.mkdir(parents=True)
     (directory / "100.conf").write_text("name: a[1]\nmemory: 512\n[old]\ncores: 4\n")
@@ -124,7 +124,7 @@ def test_a_bracket_in_a_guests_configuration_begins_no_section(service):
     client.close()
 
 
-def test_what_rrdcached_refuses_is_written_after_it_has_flushed_the_file(service):
+def test_update_refused_by_rrdcached_is_written_directly_after_a_flush(service):
     """It loses all values that it still has if the file gets a newer one before."""
     commands = []
 
@@ -176,14 +176,14 @@ def test_options_and_signals_have_their_effect(tmp_path):
         assert "--unknown" in next(str(line) for line in said if line["priority"] == "warning")
 
 
-def test_a_daemon_that_is_ended_for_hanging_says_where_it_was(tmp_path):
+def test_sigabrt_logs_a_traceback(tmp_path):
     with service_in(tmp_path) as service:
         service.start(through=["prlimit", "--core=0"])
         assert service.stop(signal.SIGABRT) == -signal.SIGABRT
         assert "Fatal Python error: Aborted" in service.log
 
 
-def test_a_failure_is_told_to_the_service_manager_and_ends_with_its_status(tmp_path):
+def test_start_failure_is_reported_to_systemd_with_its_exit_status(tmp_path):
     with service_in(tmp_path) as service:
         service.state_dir.mkdir()
         (service.state_dir / "config.db").write_text("no database")

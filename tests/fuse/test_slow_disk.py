@@ -82,13 +82,13 @@ def longest_s(tmp_path_factory):
         daemon.detach()
 
 
-def test_fsync_waits_for_it(longest_s):
+def test_fsync_waits_for_the_slow_disk(longest_s):
     """So the disk was slow indeed."""
     assert longest_s["fsync"] >= SYNC_MS / 1000
 
 
 @pytest.mark.parametrize("what", ["change", "read", "IPC request"])
-def test_it_is_answered_while_the_disk_syncs(longest_s, what):
+def test_requests_are_answered_while_the_disk_syncs(longest_s, what):
     assert longest_s[what] < PROMPT_S
 
 

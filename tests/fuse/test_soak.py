@@ -13,7 +13,7 @@ OPERATIONS = 500
 
 @pytest.mark.everyday
 @pytest.mark.parametrize("seed", SEEDS)
-def test_random_operations_answer_as_files_in_memory_do(place, seed):
+def test_random_operations_match_the_in_memory_model(place, seed):
     soak.run(place, f"test/{seed}", OPERATIONS)
 
 
@@ -30,7 +30,7 @@ def _spoil_writes(monkeypatch, place):
     monkeypatch.setattr(os, "pwrite", spoiling)
 
 
-def test_one_wrong_bit_is_found_and_named(place, monkeypatch):
+def test_single_wrong_bit_is_detected_and_reported(place, monkeypatch):
     _spoil_writes(monkeypatch, 3)
     lines = ["open 0 a rw,creat", "pwrite 0 10 5 77", "pread 0 0 100"]
     with pytest.raises(SoakError, match="pread 0 0 100: 15 bytes, 15 are right: byte 13 is 0x"):
@@ -51,7 +51,7 @@ def test_a_failure_is_reproduced_by_its_transcript(place, monkeypatch):
     soak.replay(place / "third", first.value.lines)
 
 
-def test_the_command_says_what_it_did_and_leaves_nothing(place, capsys):
+def test_command_prints_a_summary_and_cleans_up(place, capsys):
     assert soak.main([str(place), "--seed", "9", "--ops", "50"]) == 0
     assert capsys.readouterr().out.startswith("seed 9: 50 operations, no difference")
     assert list(place.iterdir()) == []

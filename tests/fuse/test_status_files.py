@@ -16,7 +16,7 @@ pytestmark = pytest.mark.everyday
 STATUS_FILES = {".version", ".members", ".vmlist", ".clusterlog", ".rrd"}
 
 
-def test_links_lead_to_our_node(mount, daemon):
+def test_symlinks_point_to_the_local_node(mount, daemon):
     assert os.readlink(mount / "local") == f"nodes/{daemon.node_name}"  # noqa: PTH115
     (mount / "nodes" / daemon.node_name / "lxc").mkdir(parents=True)
     (mount / "local" / "lxc" / "f").touch()
@@ -24,7 +24,7 @@ def test_links_lead_to_our_node(mount, daemon):
     assert os.lstat(mount / "lxc").st_size == len(f"nodes/{daemon.node_name}/lxc")
 
 
-def test_status_files_are_json_and_as_long_as_stat_says(mount):
+def test_status_files_are_json_and_match_their_stat_size(mount):
     for name in STATUS_FILES:
         text = (mount / name).read_bytes()
         assert name == ".rrd" or isinstance(json.loads(text), dict)
@@ -33,7 +33,7 @@ def test_status_files_are_json_and_as_long_as_stat_says(mount):
         assert (mount / name).stat().st_mtime == 0
 
 
-def test_the_cluster_log_begins_with_our_start(new_daemon):
+def test_cluster_log_begins_with_the_start_entry(new_daemon):
     daemon = new_daemon()
     daemon.start("-l")
     (entry,) = json.loads((daemon.mountpoint / ".clusterlog").read_bytes())["data"]
@@ -42,7 +42,7 @@ def test_the_cluster_log_begins_with_our_start(new_daemon):
     assert daemon.stop() == 0
 
 
-def test_a_status_file_is_as_fresh_as_the_last_change(mount):
+def test_status_file_reflects_the_latest_change(mount):
     def counter():
         return int(json.loads((mount / ".version").read_bytes())["storage.cfg"])
 
@@ -53,7 +53,7 @@ def test_a_status_file_is_as_fresh_as_the_last_change(mount):
         (mount / ".version").stat()
 
 
-def test_a_reader_in_small_steps_sees_one_text_while_it_changes(mount):
+def test_partial_reads_see_a_consistent_snapshot(mount):
     descriptor = os.open(mount / ".version", os.O_RDONLY)
     parts = []
     while part := os.read(descriptor, 100):
@@ -64,7 +64,7 @@ def test_a_reader_in_small_steps_sees_one_text_while_it_changes(mount):
     assert json.loads(b"".join(parts))["user.cfg"] >= 1
 
 
-def test_many_readers_never_see_a_mixed_text(mount):
+def test_concurrent_readers_never_see_torn_content(mount):
     failures = []
     is_over = threading.Event()
 
@@ -86,7 +86,7 @@ def test_many_readers_never_see_a_mixed_text(mount):
     assert failures == []
 
 
-def test_statvfs_shows_the_limits_and_what_is_left(mount):
+def test_statvfs_shows_limits_and_free_space(mount):
     before = os.statvfs(mount)
     assert (before.f_bsize, before.f_frsize, before.f_blocks) == (4096, 4096, 32768)
     assert (before.f_files, before.f_namemax) == (262144, 256)
@@ -97,7 +97,7 @@ def test_statvfs_shows_the_limits_and_what_is_left(mount):
     (mount / "big").unlink()
 
 
-def test_the_mount_looks_like_the_references(daemon):
+def test_mount_options_match_the_c_daemon(daemon):
     (line,) = [
         line
         for line in Path("/proc/self/mounts").read_text().splitlines()
@@ -118,7 +118,7 @@ def test_the_status_socket_counts_what_the_mount_changes(daemon, place):
     assert after["quorate"] is True
 
 
-def test_debug_takes_two_bytes_at_the_beginning_and_ignores_truncation(mount):
+def test_debug_file_accepts_two_bytes_at_offset_zero_and_ignores_truncation(mount):
     switch = mount / ".debug"
     assert put(switch, b"1\nmore", 0) == 2
     os.truncate(switch, 0)

@@ -177,7 +177,7 @@ def rows(database):
 # locked
 
 
-def test_a_locked_database_is_noticed_by_nobody(daemon):
+def test_locked_database_does_not_affect_callers(daemon):
     with locked(daemon.database):
         start_s = time.monotonic()
         (daemon.mountpoint / "new").write_text("new")
@@ -189,7 +189,7 @@ def test_a_locked_database_is_noticed_by_nobody(daemon):
     assert daemon.complaints == []
 
 
-def test_a_locked_database_does_not_keep_the_daemon_from_ending(daemon):
+def test_locked_database_does_not_block_shutdown(daemon):
     with locked(daemon.database):
         (daemon.mountpoint / "new").write_text("new")
         assert daemon.stop() == 0
@@ -198,7 +198,7 @@ def test_a_locked_database_does_not_keep_the_daemon_from_ending(daemon):
     look_around(daemon, {"kept", "new"})
 
 
-def test_a_backup_written_over_the_database_is_what_the_next_start_serves(daemon, tmp_path):
+def test_backup_copied_over_the_database_is_served_after_restart(daemon, tmp_path):
     backup = take_snapshot(daemon.database, tmp_path / "backup.db")
     (daemon.mountpoint / "new").write_text("new")
     shutil.copy(backup, daemon.database)
@@ -209,7 +209,7 @@ def test_a_backup_written_over_the_database_is_what_the_next_start_serves(daemon
     look_around(daemon, {"kept"})
 
 
-def test_a_plain_copy_of_a_quiet_daemons_database_is_a_good_backup(daemon, tmp_path):
+def test_plain_copy_of_an_idle_database_is_a_valid_backup(daemon, tmp_path):
     (daemon.mountpoint / "new").write_text("new")
     eventually(lambda: "new" in rows(daemon.database), "the database has it")
     copy = Path(shutil.copy(daemon.database, tmp_path / "copy.db"))
@@ -252,7 +252,7 @@ def fill(disk):
     return filler
 
 
-def test_small_changes_go_on_while_the_disk_is_full(small_disk, daemon_on_small_disk):
+def test_small_changes_succeed_while_the_disk_is_full(small_disk, daemon_on_small_disk):
     fill(small_disk)
     for number in range(300):
         (daemon_on_small_disk.mountpoint / "kept").write_text(f"kept {number}")
@@ -281,7 +281,7 @@ def test_a_full_disk_is_an_error_and_no_restart_is_needed(small_disk, daemon_on_
     assert (daemon.mountpoint / "new").read_bytes() == b"n" * 900_000
 
 
-def test_room_in_time_is_no_error(small_disk, daemon_on_small_disk):
+def test_write_succeeds_if_space_is_freed_before_the_timeout(small_disk, daemon_on_small_disk):
     daemon = daemon_on_small_disk
     filler = fill(small_disk)
     writer = Writer(daemon.mountpoint / "new", b"n" * 900_000)
@@ -292,7 +292,7 @@ def test_room_in_time_is_no_error(small_disk, daemon_on_small_disk):
     assert (daemon.mountpoint / "new").stat().st_size == 900_000
 
 
-def test_what_a_full_disk_refused_does_not_stay_in_the_kernels_pages(
+def test_write_refused_by_full_disk_does_not_stay_in_the_page_cache(
     small_disk, daemon_on_small_disk
 ):
     daemon = daemon_on_small_disk
@@ -309,9 +309,7 @@ def test_what_a_full_disk_refused_does_not_stay_in_the_kernels_pages(
     os.close(kept)
 
 
-def test_small_writes_fill_a_disk_to_the_end_and_none_is_half_done(
-    small_disk, daemon_on_small_disk
-):
+def test_small_writes_stay_atomic_while_the_disk_fills_up(small_disk, daemon_on_small_disk):
     """The log is emptied into the file now and then; both compete for the same room."""
     daemon = daemon_on_small_disk
     (small_disk / "ballast").write_bytes(bytes(22 << 20))
@@ -336,7 +334,7 @@ def test_small_writes_fill_a_disk_to_the_end_and_none_is_half_done(
 
 
 @pytest.mark.parametrize("how", ["deleted", "replaced"])
-def test_a_database_that_is_taken_away_takes_no_more_changes(daemon, how):
+def test_changes_are_refused_after_the_database_is_removed(daemon, how):
     aside, other = daemon.state_dir / "aside.db", daemon.state_dir / "other.db"
     other.write_bytes(daemon.database.read_bytes())
     aside.hardlink_to(daemon.database)
@@ -353,7 +351,7 @@ def test_a_database_that_is_taken_away_takes_no_more_changes(daemon, how):
 
 
 @pytest.mark.everyday
-def test_a_database_that_is_taken_away_is_noticed_without_a_write_and_its_tree_kept(
+def test_database_removal_is_detected_without_a_write_and_the_tree_is_kept(
     daemon,
 ):
     aside = daemon.database.rename(daemon.state_dir / "aside.db")

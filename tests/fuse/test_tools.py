@@ -62,13 +62,13 @@ def archive(backup):
     ],
     ids=["rsync", "cp", "tar"],
 )
-def test_a_backup_is_put_back(backup, mount, restore):
+def test_backup_can_be_restored_with_standard_tools(backup, mount, restore):
     for _ in range(2):  # also over what is there
         restore(backup, mount)
         assert {name: (mount / name).read_text() for name in TEXTS} == TEXTS
 
 
-def test_a_backup_is_taken(place, tmp_path):
+def test_backup_can_be_taken_with_standard_tools(place, tmp_path):
     (place / "f").write_text("text")
     run("tar", "--xattrs", "-cf", tmp_path / "a.tar", "-C", place, ".")
     run("cp", "-a", place, tmp_path / "copy")
@@ -76,7 +76,7 @@ def test_a_backup_is_taken(place, tmp_path):
     assert (tmp_path / "copy/f").read_text() == (tmp_path / "synced/f").read_text() == "text"
 
 
-def test_one_file_is_installed(place, tmp_path):
+def test_install_and_sed_can_write_a_file(place, tmp_path):
     (tmp_path / "f").write_text("text")
     run("install", "-m", "640", tmp_path / "f", place / "f")
     run("install", "-o", "root", "-g", WWW_DATA, "-m", "640", tmp_path / "f", place / "f")
@@ -87,7 +87,7 @@ def test_one_file_is_installed(place, tmp_path):
     assert ((place / "f").read_text(), (place / "d/f").read_text()) == ("other", "text")
 
 
-def test_a_file_that_stays_readable_for_others_is_not_called_private(place, tmp_path):
+def test_chmod_to_private_mode_fails_for_a_group_readable_file(place, tmp_path):
     (tmp_path / "key").write_text("secret")
     (tmp_path / "key").chmod(0o600)
     run("cp", tmp_path / "key", place / "key")
@@ -110,7 +110,7 @@ def test_a_configuration_manager_copies_a_file(place, tmp_path):
     assert (place / "f").read_text() == "text"
 
 
-def test_tools_that_insist_on_their_modes_can_be_humoured(new_daemon, tmp_path):
+def test_ignore_chmod_lets_mode_preserving_tools_succeed(new_daemon, tmp_path):
     (tmp_path / "f").write_text("text")
     (tmp_path / "f").chmod(0o644)
     daemon = new_daemon()

@@ -10,7 +10,7 @@ from pmxcfs.process.files import mount_on
 pytestmark = pytest.mark.everyday
 
 
-async def test_requests_under_way_are_answered_before_the_mount_ends(node):
+async def test_pending_requests_are_answered_before_unmount(node):
     may_go_on, is_under_way = Future[None](), trio.Event()
     submit = node.driver.submit
 
@@ -30,7 +30,7 @@ async def test_requests_under_way_are_answered_before_the_mount_ends(node):
 
 
 @pytest.mark.parametrize("wait_s", [0, 0.01])
-async def test_a_request_that_is_never_answered_does_not_keep_the_mount(node, monkeypatch, wait_s):
+async def test_unanswered_request_does_not_block_unmount(node, monkeypatch, wait_s):
     monkeypatch.setattr(session, "ANSWERING_S_MAX", wait_s)
     too_late, is_under_way = Future[None](), trio.Event()
 
@@ -62,7 +62,7 @@ async def _mkdir(node, outcomes):
     outcomes.append(ended.returncode)
 
 
-async def test_an_error_in_the_block_unmounts_too(node):
+async def test_exception_in_the_context_manager_unmounts(node):
     with pytest.raises(ZeroDivisionError):
         async with node.mounted():
             raise ZeroDivisionError

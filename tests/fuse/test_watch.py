@@ -66,7 +66,7 @@ def watch(running, tmp_path):
 
 
 @pytest.mark.everyday
-def test_runs_at_the_start_and_once_for_each_finished_save(running, watch):
+def test_command_runs_at_start_and_once_per_completed_save(running, watch):
     directory = running.mountpoint / "dir"
     watching = watch("dir", "--run", "sh", "-c", REPORT, ":")
     watching.wait_for("a=1")
@@ -122,7 +122,7 @@ def test_a_change_reads_only_the_changed_file(running, watch):
     assert watching.read_calls - before < 100
 
 
-def test_plain_watch_reconnects_and_says_so(running, watch):
+def test_plain_watch_reconnects_and_reports_it(running, watch):
     watching = watch("--reconnect", "--json", "dir/a", "other")
 
     def has_keys(*keys):
@@ -148,7 +148,7 @@ def test_plain_watch_reconnects_and_says_so(running, watch):
         (("dir", "--run", "/no/such/program"), 1),
     ],
 )
-def test_a_watch_that_cannot_work_ends_at_once(watch, arguments, status):
+def test_invalid_watch_exits_immediately(watch, arguments, status):
     assert watch(*arguments).process.wait(WITHIN_S) == status
 
 

@@ -99,7 +99,7 @@ def test_the_history_has_the_last_changes_before_a_stop(daemon):
     assert [json.loads(line)["action"] for line in lines] == ["mkdir"] * 3
 
 
-def test_the_memory_for_reading_a_crashed_daemons_journal_returns_to_the_system(daemon):
+def test_journal_recovery_memory_is_returned_to_the_system(daemon):
     daemon.start("-l", "--history=0")
     empty_kib = resident_kib_of(daemon.pid)
     for _ in range(8):
@@ -121,7 +121,7 @@ def test_without_corosync_the_status_names_the_call_that_fails_for_each_service(
     eventually(check, within_s=WITHIN_S)
 
 
-def test_options_reach_the_parts_that_they_are_about(daemon):
+def test_options_reach_their_components(daemon):
     def look():
         """Return whether it uses pyfuse3, whether it has a history, and what fsync guarantees."""
         libraries = Path(f"/proc/{daemon.pid}/maps").read_text()
@@ -136,7 +136,7 @@ def test_options_reach_the_parts_that_they_are_about(daemon):
     assert look() == (False, True, "nothing")  # it waits for a majority, and there is no corosync
 
 
-def test_an_earlier_releases_mark_of_unshared_changes_is_taken_over_and_removed(daemon):
+def test_unshared_marker_of_earlier_release_is_migrated_and_removed(daemon):
     daemon.start("-l")
     for name in ("corosync.conf", "a", "b", "c"):
         (daemon.mountpoint / name).touch()
@@ -153,7 +153,7 @@ def test_an_earlier_releases_mark_of_unshared_changes_is_taken_over_and_removed(
     assert not mark.exists()
 
 
-def test_the_status_says_why_management_tools_cannot_connect(daemon):
+def test_status_reports_why_ipc_clients_cannot_connect(daemon):
     with socket.socket(socket.AF_UNIX) as predecessor:
         predecessor.bind(f"\0{daemon.ipc_name}".ljust(108, "\0"))  # as libqb pads it
         daemon.start("-l")

@@ -38,7 +38,7 @@ def written(directory, recorded):
     return writer
 
 
-def test_files_of_all_versions_are_the_references(tmp_path, recorded):
+def test_rrd_files_of_all_versions_match_the_c_daemon(tmp_path, recorded):
     writer = written(tmp_path, recorded)
     assert writer.written == len(recorded["published"]) == 33
     files = json.loads(json.dumps(found(tmp_path, recorded["now_s"])))

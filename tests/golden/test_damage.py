@@ -67,7 +67,7 @@ def files_below(directory):
     }
 
 
-def test_a_sound_database_has_nothing_wrong_and_repair_makes_the_same(path):
+def test_intact_database_has_no_problems_and_repair_keeps_its_tree(path):
     examination = examine(path)
     perform_repair(examination, path.with_name("new.db"))
     assert (examination.problems, examination.misfits, examination.amendments) == ([], [], [])
@@ -83,7 +83,7 @@ def test_check_finds_the_damage(path, damage):
 
 
 @pytest.mark.parametrize("damage", DAMAGES, ids=str)
-def test_looking_changes_no_byte(path, damage):
+def test_examining_does_not_modify_files(path, damage):
     damage.inflict(path)
     before = files_below(path.parent)
     repaired_tree(examine(path))
@@ -91,7 +91,7 @@ def test_looking_changes_no_byte(path, damage):
 
 
 @pytest.mark.parametrize("damage", REFUSED, ids=str)
-def test_the_daemon_refuses_with_what_is_wrong_and_what_to_do(path, damage):
+def test_daemon_refuses_damaged_database_with_cause_and_advice(path, damage):
     damage.inflict(path)
     with pytest.raises(StorageError) as refusal:
         load(path)
@@ -112,7 +112,7 @@ def test_a_refusal_leaves_the_file_as_it_is(path, damage):
 
 
 @pytest.mark.parametrize("damage", TOLERATED, ids=str)
-def test_what_the_reference_loads_the_daemon_loads(path, damage):
+def test_damage_tolerated_by_the_c_daemon_is_tolerated(path, damage):
     damage.inflict(path)
     load(path)
 
@@ -167,7 +167,7 @@ def test_repair_lists_every_entry_that_it_does_not_keep(path, damage):
         ("first page destroyed", len(FILES)),
     ],
 )
-def test_repair_recovers_what_undamaged_pages_hold(path, name, files_left):
+def test_repair_recovers_rows_from_undamaged_pages(path, name, files_left):
     (damage,) = (damage for damage in DAMAGES if damage.name == name)
     damage.inflict(path)
     tree = repaired_tree(examine(path))
@@ -180,7 +180,7 @@ def test_repair_recovers_what_undamaged_pages_hold(path, name, files_left):
     assert tree.root.mtime == 0
 
 
-def test_what_is_put_aside_is_for_the_owner_only(path):
+def test_salvaged_files_are_accessible_only_by_the_owner(path):
     (damage,) = (damage for damage in DAMAGES if damage.name == "missing parent")
     damage.inflict(path)
     side = perform_repair(examine(path), path.with_name("new.db"))
@@ -209,20 +209,20 @@ def damaged(request, path):
     return path
 
 
-def test_the_status_tells_damaged_databases_from_sound_ones(run, damaged, sound):
+def test_exit_status_distinguishes_damaged_from_intact_databases(run, damaged, sound):
     assert run("check", sound).status == 0
     assert run("check", damaged).status == 1
 
 
 @pytest.mark.parametrize("damage", UNREADABLE, ids=str)
-def test_the_status_tells_what_cannot_be_read(run, path, damage):
+def test_unreadable_database_exits_with_2(run, path, damage):
     damage.inflict(path)
     result = run("check", path)
     assert result.status == 2, result.out
     assert "is readable" in result.err
 
 
-def test_repair_writes_nothing_unless_it_is_told_to(run, damaged):
+def test_repair_writes_nothing_without_confirmation(run, damaged):
     new = damaged.with_name("new.db")
     before = files_below(damaged.parent)
     assert run("repair", "--dry-run", damaged, new).status == 0
@@ -235,7 +235,7 @@ def test_repair_writes_nothing_unless_it_is_told_to(run, damaged):
     assert run("repair", "--yes", damaged, new).status == 2
 
 
-def test_a_damaged_database_can_be_extracted_with_a_word_about_it(run, damaged):
+def test_damaged_database_is_extracted_with_a_warning(run, damaged):
     result = run("extract", damaged, damaged.with_name("out"), "storage.cfg")
     assert result.status == 0, result.err
     assert "see pmxcfs-db check" in result.err

@@ -51,7 +51,7 @@ def test_a_recorded_database_is_read_as_sqlite_reads_it(name, tmp_path):
 
 
 @pytest.mark.parametrize("size", [0, 1, 4000, 4050, 4061, 4062, 4063, 4100, 8192, 50_000])
-def test_a_value_of_any_size_is_put_together(path, size):
+def test_value_of_any_size_is_reassembled(path, size):
     content = bytes(range(256)) * 200
     connection = apsw.Connection(str(path))
     connection.execute("UPDATE tree SET data = ? WHERE name = 'user.cfg'", (content[:size],))
@@ -66,7 +66,7 @@ def test_a_value_of_any_size_is_put_together(path, size):
     [damage for damage in SCHEMA_DAMAGES if damage.name not in UNREADABLE_SCHEMAS],
     ids=str,
 )
-def test_what_other_tables_hold_is_not_taken_for_lost_rows(path, damage):
+def test_rows_of_other_tables_are_not_treated_as_lost_rows(path, damage):
     damage.inflict(path)
     examination = examine(path)
     assert examination.misfits == []
@@ -74,7 +74,7 @@ def test_what_other_tables_hold_is_not_taken_for_lost_rows(path, damage):
     assert {name for name in FILES if examination.tree.find(name)} == set(FILES)
 
 
-def test_deleted_entries_do_not_come_back(path):
+def test_deleted_entries_are_not_recovered(path):
     connection = apsw.Connection(str(path))
     connection.execute("DELETE FROM tree WHERE name LIKE 'file-%'")
     free_pages = connection.pragma("freelist_count")
@@ -94,7 +94,7 @@ def test_a_page_that_refers_to_itself_is_read_once(path):
     assert len(numbers) == len(set(numbers)) > 60
 
 
-def test_an_overflow_chain_that_runs_in_a_circle_ends(path):
+def test_cyclic_overflow_chain_terminates(path):
     image = Image.of(path)
     (large,) = (cell for cell in carve(image).rows if cell.record[6] == b"large")
     first, second = large.overflow[:2]
@@ -104,7 +104,7 @@ def test_an_overflow_chain_that_runs_in_a_circle_ends(path):
     assert large.missing_bytes > 0
 
 
-def test_a_file_that_is_not_whole_is_kept_aside_and_not_in_the_tree(path):
+def test_incomplete_file_is_salvaged_outside_the_tree(path):
     content = path.read_bytes()
     path.write_bytes(content[: len(content) // PAGE // 2 * PAGE])
     examination = examine(path)

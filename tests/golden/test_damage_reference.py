@@ -46,7 +46,7 @@ def call(*command):
 
 
 @pytest.mark.parametrize("name", CHOSEN)
-def test_the_reference_opens_a_repaired_database(tmp_path, name, on_the_reference):
+def test_c_daemon_opens_a_repaired_database(tmp_path, name, on_the_reference):
     (damage,) = (damage for damage in DAMAGES if damage.name == name)
     make_sound(tmp_path / "config.db")
     damage.inflict(tmp_path / "config.db")
@@ -60,7 +60,7 @@ def test_the_reference_opens_a_repaired_database(tmp_path, name, on_the_referenc
     assert shown.count('"type"') == guests
 
 
-def test_the_reference_opens_an_imported_database(tmp_path, on_the_reference):
+def test_c_daemon_opens_an_imported_database(tmp_path, on_the_reference):
     source = tmp_path / "source"
     (source / "nodes" / "n1" / "lxc").mkdir(parents=True)
     (source / "nodes/n1/lxc/104.conf").write_text("memory: 1\n")

@@ -56,7 +56,7 @@ def test_a_recorded_database_can_be_changed_and_read_again(recorded):
     assert after[0] == (0, 0, inode + 1, 7, 1_700_000_000, 8, b"__version__", b"")
 
 
-def test_a_database_of_ours_is_declared_like_the_recorded_one(recorded, tmp_path):
+def test_our_schema_matches_the_recorded_database(recorded, tmp_path):
     ours = tmp_path / "ours.db"
     Database.open(ours, now_s=0).close()
     recorded_database = recorded / "config.db"

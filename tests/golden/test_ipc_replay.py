@@ -69,7 +69,7 @@ class Asked:
 
 
 @pytest.mark.parametrize(("step", "gid"), [("14", 0), ("15", GROUP_GID)])
-def test_we_answer_what_the_reference_answered(step, gid, tmp_path):
+def test_ipc_responses_match_those_recorded_from_the_c_daemon(step, gid, tmp_path):
     node = Asked("14", tmp_path)
     client = Client(pid_of_client(), 0 if gid == 0 else 33, gid, BUFFER_BYTES)
     asked = 0

@@ -18,7 +18,7 @@ STATES = Path(__file__).parent / "vectors/state"
 
 
 @pytest.mark.parametrize("state", ["crashed-in-a-burst", "001d7fa-crashed"])
-def test_what_a_daemon_had_answered_before_it_was_killed_is_there(tmp_path, state):
+def test_writes_acknowledged_before_a_crash_are_recovered(tmp_path, state):
     """It was in the middle of a burst: the database, its log and the redo log each have a part."""
     unpack(STATES / f"{state}.tar.xz", tmp_path)
     answered = json.loads((tmp_path / "manifest.json").read_text())
@@ -29,7 +29,7 @@ def test_what_a_daemon_had_answered_before_it_was_killed_is_there(tmp_path, stat
             assert contents_of(stored.memdb.tree) == texts
 
 
-def test_the_log_of_an_earlier_release_is_not_applied_to_a_database_put_in_its_place(tmp_path):
+def test_wal_of_earlier_release_is_not_applied_to_a_replaced_database(tmp_path):
     unpack(STATES / "001d7fa-crashed.tar.xz", tmp_path)
     options = Options("node1", state_dir=tmp_path / "state", is_local=True)
     write_database(tmp_path / "backup.db", Tree.new().entries())
@@ -50,7 +50,7 @@ def contents_of(tree):
     }
 
 
-def test_a_tree_that_an_earlier_release_has_kept_is_merged_by_its_base(tmp_path, capsys):
+def test_kept_tree_of_earlier_release_is_merged_using_its_merge_base(tmp_path, capsys):
     unpack(STATES / "9075d37-lost-a-split.tar.xz", tmp_path)
     database, mount = tmp_path / "state/config.db", tmp_path / "mount"
     list(extract(tree_in(database), b"", mount))

@@ -34,7 +34,7 @@ SENT = {
 
 
 @pytest.mark.parametrize("node", [1, 2, 3])
-def test_we_send_what_the_reference_sent(node, tmp_path):
+def test_sent_messages_match_those_of_the_c_daemon(node, tmp_path):
     sent = Counter()
     memdb = first_memdb(node, tmp_path)
     for number, life in enumerate(lives_of(node)):
@@ -50,7 +50,7 @@ def test_we_send_what_the_reference_sent(node, tmp_path):
 
 
 @pytest.mark.parametrize("node", [1, 2, 3])
-def test_the_groups_have_the_names_under_which_the_reference_joined(node):
+def test_group_names_match_those_of_the_c_daemon(node):
     """The last NUL is part of a name: without it, it is another group's."""
     with lzma.open(VECTORS / f"cpg/node{node}.jsonl.xz") as lines:
         joins = [event for event in map(json.loads, lines) if event["ev"] == "join"]

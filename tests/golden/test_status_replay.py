@@ -41,7 +41,7 @@ VIEWS = [
 
 
 @pytest.mark.parametrize("node", [1, 2, 3])
-def test_we_tell_what_the_reference_told(node):
+def test_sent_status_messages_match_those_of_the_c_daemon(node):
     sent = Counter()
     for life in lives_of(node):
         process = StatusProcess(life, CLUSTER, original)
@@ -51,7 +51,7 @@ def test_we_tell_what_the_reference_told(node):
 
 
 @pytest.mark.parametrize(("view", "node", "next_step"), VIEWS)
-def test_we_show_what_the_reference_showed(view, node, next_step):
+def test_status_files_match_those_of_the_c_daemon(view, node, next_step):
     shown = json.loads((VECTORS / f"views/{view}.json").read_text())["special"]
     recorded = {name: text.encode() for name, text in shown.items()}
     process = StatusProcess(next(lives_of(node)), CLUSTER, original)
@@ -65,7 +65,7 @@ def test_we_show_what_the_reference_showed(view, node, next_step):
     assert status_part(process.version_text()) == status_part(recorded[".version"])
 
 
-def test_the_recorded_cluster_log_is_json_as_we_show_it():
+def test_recorded_cluster_log_is_rendered_as_valid_json():
     process = StatusProcess(next(lives_of(1)), CLUSTER, original)
     process.relive(until="14")
     messages = [

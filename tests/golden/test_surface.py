@@ -47,7 +47,7 @@ def accepted_by_command(command, path, help_names):
 
 
 @pytest.mark.parametrize("program", ["pmxcfs", "pmxcfs-db", "pmxcfs-ctl", "pmxcfs-lab", "make"])
-def test_what_was_released_is_still_accepted(program):
+def test_released_interface_is_still_accepted(program):
     released = [line for line in RELEASED if line.split()[0] == program]
     accepted = set(accepted_by(program))
     assert released

@@ -41,14 +41,14 @@ def recordings(folder):
     return list(recordings_in(folder))
 
 
-def test_we_send_what_the_reference_sent_and_end_with_its_trees(recordings, corosync_conf):
+def test_sent_messages_and_final_trees_match_the_c_daemon(recordings, corosync_conf):
     sent = Counter()
     for recording in recordings:
         sent.update(relive(recording, corosync_conf))
     assert sent == SENT
 
 
-def test_we_tell_what_the_reference_told(recordings, corosync_conf):
+def test_sent_status_messages_match_those_of_the_c_daemon(recordings, corosync_conf):
     told = Counter()
     for recording in recordings:
         told.update(relive_status(recording, cluster_in(corosync_conf)))

@@ -19,7 +19,7 @@ AUTHORS = {
 
 @pytest.mark.parametrize("is_named", [True, False], ids=["ours", "by the C daemon"])
 @pytest.mark.parametrize("command", COMMANDS)
-def test_undo_gives_the_state_before_a_command(tmp_path, command, is_named):
+def test_undo_restores_the_state_before_a_command(tmp_path, command, is_named):
     recorded, node = COMMANDS[command], Node(tmp_path / "history.db")
     try:
         node.author = None

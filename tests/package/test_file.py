@@ -29,20 +29,20 @@ def test_lintian_finds_no_error_and_no_warning(package):
     assert ended.returncode == 0, ended.stdout
 
 
-def test_its_version_tells_release_and_revision(package, release):
+def test_package_version_contains_release_and_revision(package, release):
     number = {"bookworm": 12, "trixie": 13}[release]
     assert field(package, "Version").startswith(f"{__version__}.post")
     assert field(package, "Version").endswith(f"~deb{number}")
 
 
-def test_it_needs_the_python_of_its_release_and_no_other_package_of_python(package, release):
+def test_package_depends_only_on_the_python_interpreter_of_its_release(package, release):
     needed = [word.split()[0] for word in field(package, "Pre-Depends").split(", ")]
     python = {"bookworm": "python3.11", "trixie": "python3.13"}[release]
     assert [name for name in needed if name.startswith("python")] == [python]
     assert any(name.startswith("libfuse3-") for name in needed)
 
 
-def test_it_has_no_bytecode_no_tests_and_no_trace_of_where_it_was_built(package):
+def test_package_contains_no_bytecode_tests_or_build_paths(package):
     assert [n for n in names(package) if n.endswith(".pyc") or "/_tests/" in n] == []
     environment = subprocess.run(
         f"dpkg-deb --fsys-tarfile '{package}' | tar -xO ./usr/lib/pmxcfs/pyvenv.cfg",
@@ -55,7 +55,7 @@ def test_it_has_no_bytecode_no_tests_and_no_trace_of_where_it_was_built(package)
     assert str(package.parent) not in environment
 
 
-def test_links_of_the_installed_documents_lead_somewhere(package, tmp_path):
+def test_installed_documents_have_no_dead_links(package, tmp_path):
     subprocess.run(["dpkg-deb", "-x", package, tmp_path], check=True)
     documents = sorted((tmp_path / "usr/share/doc/pmxcfs").rglob("*.md"))
     assert {"README.md", "install.md", "recovery.md"} <= {path.name for path in documents}

@@ -21,7 +21,7 @@ def files(root):
     return {str(path.relative_to(root)) for path in root.rglob("*") if not path.is_dir()}
 
 
-def test_uninstall_removes_what_install_brought_and_keeps_what_was_changed(tmp_path):
+def test_uninstall_removes_installed_files_and_keeps_modified_ones(tmp_path):
     here = platform.freedesktop_os_release()["VERSION_CODENAME"]
     wheels = BUILT / f"wheels-{here}"
     environment = {**os.environ, "PYTHON": "/usr/bin/python3", "PMXCFS_MYPYC": ""}

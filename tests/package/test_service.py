@@ -25,19 +25,19 @@ def back_to_normal(node):
     )
 
 
-def test_it_is_started_once_the_mount_answers(node):
+def test_unit_is_active_only_once_the_mount_responds(node):
     node.run("systemctl restart pve-cluster && ls /etc/pve")
     assert node.unit("StatusText") == "standalone, mounted on /etc/pve"
     assert node.unit("Type") == "notify"
     assert node.run("cat /run/pve-cluster.pid") == node.unit("MainPID")
 
 
-def test_it_is_known_by_both_names(node):
+def test_unit_has_both_names(node):
     assert set(node.unit("Names").split()) == {"pve-cluster.service", "pmxcfs.service"}
     assert node.run("systemctl is-active pmxcfs") == "active"
 
 
-def test_others_are_ordered_as_behind_the_reference(node):
+def test_unit_ordering_matches_the_c_daemon(node):
     assert {"corosync.service", "cron.service", "shutdown.target"} <= set(
         node.unit("Before").split()
     )
@@ -46,7 +46,7 @@ def test_others_are_ordered_as_behind_the_reference(node):
     )
 
 
-def test_systemd_finds_nothing_to_complain_about(node):
+def test_unit_passes_systemd_analyze_verify(node):
     ended = node.try_to(
         "systemd-analyze verify $(systemctl show --value -p FragmentPath pve-cluster)"
     )
@@ -55,13 +55,13 @@ def test_systemd_finds_nothing_to_complain_about(node):
     assert [line for line in said if "man pmxcfs" not in line] == []
 
 
-def test_the_mount_is_seen_by_all(node):
+def test_mount_is_in_the_host_mount_namespace(node):
     assert node.run("findmnt -n -o FSTYPE /etc/pve") == "fuse"
     ours = node.run("readlink /proc/1/ns/mnt")
     assert node.run(f"readlink /proc/{node.unit('MainPID')}/ns/mnt") == ours
 
 
-def test_settings_that_hide_the_mount_are_named(node):
+def test_unit_settings_that_hide_the_mount_are_reported(node):
     restart_with(node, "PrivateTmp=yes")
     assert node.try_to("mountpoint /etc/pve").returncode != 0
     explained = node.try_to("pmxcfs-ctl explain")
@@ -94,21 +94,21 @@ def test_the_daemon_has_no_capability_that_it_does_not_need(node):
     assert (fields["NoNewPrivs"], fields["Seccomp"]) == ("1", "2")
 
 
-def test_the_proxy_is_confined_within_these_walls_too(node):
+def test_ipc_proxy_is_confined_under_the_unit(node):
     assert "not confined" not in node.run("journalctl -u pve-cluster --no-pager")
     proxy = node.run(f"cat /proc/{node.unit('MainPID')}/task/*/children | tr -d '\\n'")
     ours = node.run("readlink /proc/1/ns/mnt")
     assert node.run(f"readlink /proc/{proxy.split()[0]}/ns/mnt") != ours
 
 
-def test_the_journal_has_facts_as_fields(node):
+def test_journal_entries_have_structured_fields(node):
     lines = node.run("journalctl -o json --no-pager PMXCFS_SENTENCE=ready").splitlines()
     entry = json.loads(lines[-1])
     assert entry["PMXCFS_MODE"] == "standalone"
     assert entry["_SYSTEMD_UNIT"] == "pve-cluster.service"
 
 
-def test_a_daemon_that_hangs_is_ended_by_the_watchdog_and_comes_back(node):
+def test_watchdog_restarts_a_hung_daemon(node):
     restart_with(node, "WatchdogSec=2")
     hanging = node.unit("MainPID")
     node.run(f"kill -STOP {hanging}")
@@ -118,7 +118,7 @@ def test_a_daemon_that_hangs_is_ended_by_the_watchdog_and_comes_back(node):
     back_to_normal(node)
 
 
-def test_a_daemon_that_hangs_is_back_long_before_ha_fences_its_node(node):
+def test_hung_daemon_is_restarted_long_before_ha_fencing(node):
     """HA's watchdog resets a node 60 s after its last round, which takes up to 10 s."""
     hanging = node.unit("MainPID")
     node.run(f"kill -STOP {hanging}")
@@ -127,7 +127,7 @@ def test_a_daemon_that_hangs_is_back_long_before_ha_fences_its_node(node):
     assert taken_s < 40
 
 
-def test_a_repair_script_finds_an_ordinary_directory_and_explain_names_what_it_wrote(node):
+def test_stopped_mount_point_is_ordinary_directory_and_explain_reports_stray_files(node):
     node.run(
         "set -e; systemctl stop pve-cluster; chmod 755 /etc/pve; rm -rf /etc/pve; mkdir /etc/pve; "
         "echo 1 >/etc/pve/stray; systemctl start pve-cluster"
@@ -136,7 +136,7 @@ def test_a_repair_script_finds_an_ordinary_directory_and_explain_names_what_it_w
     assert node.run("cat /var/lib/pve-cluster/found-below-mount-*/stray") == "1"
 
 
-def test_a_daemon_whose_loop_turns_is_left_alone(node):
+def test_watchdog_does_not_restart_a_responsive_daemon(node):
     restart_with(node, "WatchdogSec=2")
     first = node.unit("MainPID")
     node.run("for i in 1 2 3 4 5 6; do echo $i >/etc/pve/file; sleep 1; done")
@@ -144,7 +144,7 @@ def test_a_daemon_whose_loop_turns_is_left_alone(node):
     back_to_normal(node)
 
 
-def test_a_killed_daemon_comes_back_over_its_dead_mount(node):
+def test_killed_daemon_is_restarted_over_its_dead_mount(node):
     node.run("echo there >/etc/pve/file")
     killed = node.unit("MainPID")
     node.run(f"kill -KILL {killed}")
@@ -153,7 +153,7 @@ def test_a_killed_daemon_comes_back_over_its_dead_mount(node):
     assert node.run("cat /etc/pve/file") == "there"
 
 
-def test_a_damaged_database_is_not_tried_again_and_again(node):
+def test_damaged_database_causes_no_restart_loop(node):
     node.run(f"systemctl stop pve-cluster && cp -a {DATABASE} /root/good.db")
     node.run(f"printf 'this is no database' >{DATABASE}")
     assert node.try_to("systemctl start pve-cluster").returncode != 0
@@ -163,7 +163,7 @@ def test_a_damaged_database_is_not_tried_again_and_again(node):
     node.run(f"cp -a /root/good.db {DATABASE} && systemctl start pve-cluster")
 
 
-def test_wrong_options_are_named_and_left_out(node):
+def test_invalid_options_are_reported_and_ignored(node):
     node.run("echo 'DAEMON_OPTS=\"--no-such-option --debug\"' >/etc/default/pmxcfs")
     node.run("systemctl restart pve-cluster")
     assert node.run("cat /etc/pve/.debug") == "1"
@@ -171,7 +171,7 @@ def test_wrong_options_are_named_and_left_out(node):
     node.run("echo 'DAEMON_OPTS=' >/etc/default/pmxcfs && systemctl restart pve-cluster")
 
 
-def test_an_aborted_connection_is_mended_by_a_restart(node):
+def test_aborted_fuse_connection_triggers_a_restart(node):
     node.run("echo there >/etc/pve/file")
     ended = node.unit("MainPID")
     node.run(
@@ -183,7 +183,7 @@ def test_an_aborted_connection_is_mended_by_a_restart(node):
     assert node.run("cat /etc/pve/file") == "there"
 
 
-def test_what_fails_again_and_again_is_given_up(node):
+def test_repeated_start_failures_hit_the_start_limit(node):
     # Something else is mounted there: a failure that another try might mend.
     node.run("systemctl stop pve-cluster && mount -t tmpfs none /etc/pve")
     node.try_to("systemctl start pve-cluster")
@@ -193,7 +193,7 @@ def test_what_fails_again_and_again_is_given_up(node):
     node.run("umount /etc/pve; systemctl reset-failed pve-cluster; systemctl start pve-cluster")
 
 
-def test_who_restarts_it_again_and_again_always_has_a_mount(node):
+def test_repeated_manual_restarts_always_succeed(node):
     node.run("systemctl reset-failed pve-cluster")
     for _ in range(7):
         node.run("systemctl restart pve-cluster && ls /etc/pve/local")
@@ -209,7 +209,7 @@ def test_options_are_read_from_etc_default(node):
     node.run("echo 'DAEMON_OPTS=\"\"' >/etc/default/pmxcfs && systemctl restart pve-cluster")
 
 
-def test_it_stops_within_the_patience_of_the_unit(node):
+def test_daemon_stops_within_the_unit_timeout(node):
     node.run("timeout 10 systemctl stop pve-cluster")
     assert node.unit("Result") == "success"
     assert node.try_to("mountpoint /etc/pve").returncode != 0
@@ -217,7 +217,7 @@ def test_it_stops_within_the_patience_of_the_unit(node):
     node.run("systemctl start pve-cluster")
 
 
-def test_a_host_without_the_program_mount_has_a_mount_or_is_told_what_it_lacks(
+def test_start_without_mount_program_succeeds_or_names_the_missing_package(
     node,
 ):
     """libfuse needs it since Debian 13, where small images lack it."""
