@@ -36,7 +36,7 @@ COLD = {
     # Startup, maintenance, and code run in threads: if compiled, it would starve the event loop.
     *("database", "former", "leftovers", "opening", "storage_care"),
     *("common_trees", "trees", "past_file"),
-    *("config_file", "mount", "through_pyfuse3", "read_timeout", "mountpoint", "installation"),
+    *("config_file", "mount", "pyfuse3_binding", "read_timeout", "mountpoint", "installation"),
     *("boost", "instance", "logging", "start_checks", "systemd"),
     "proxy",  # runs as a program
     *("__init__", "ffi_build"),

@@ -13,7 +13,7 @@ import traceback
 from collections.abc import Callable
 from typing import NoReturn
 
-from pmxcfs.errors import NO_THREAD, ExitStatus, lacks_threads
+from pmxcfs.errors import NO_THREAD, ExitStatus, is_thread_limit_error
 from pmxcfs.options import Options, parse
 from pmxcfs.process import boost
 
@@ -25,11 +25,11 @@ def main() -> NoReturn:
     """
     boost.begin_start()  # the installed command has done so before its imports
     options = parse(sys.argv[1:], is_service="NOTIFY_SOCKET" in os.environ)
-    tell_ready = _nothing if options.is_foreground else detach()
+    notify_ready = _nothing if options.is_foreground else detach()
     try:
-        status = _run(options, tell_ready)
+        status = _run(options, notify_ready)
     except Exception as error:  # no memory to import a module, perhaps: another try may have it
-        if lacks_threads(error):
+        if is_thread_limit_error(error):
             print(f"pmxcfs: {NO_THREAD}", file=sys.stderr)
         else:
             traceback.print_exc()
@@ -37,7 +37,7 @@ def main() -> NoReturn:
     sys.exit(status)
 
 
-def _run(options: Options, tell_ready: Callable[[], None]) -> ExitStatus:
+def _run(options: Options, notify_ready: Callable[[], None]) -> ExitStatus:
     gc.disable()  # the objects of a start are never freed
     return_large_memory()
     # Imported after the fork, and after --help and wrong options were answered.
@@ -51,7 +51,7 @@ def _run(options: Options, tell_ready: Callable[[], None]) -> ExitStatus:
         gc.freeze()
         gc.enable()
         logging.flush()  # whoever started it has standard error until now
-        tell_ready()
+        notify_ready()
         boost.end_start()
 
     logging.configure(

@@ -14,20 +14,20 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from pmxcfs.admin.answers import Answers
-from pmxcfs.admin.control import CONTROL_NAME, SOCKET_NAME, ControlClients, send_line
-from pmxcfs.admin.listening import serve_socket
+from pmxcfs.admin.components import Components
+from pmxcfs.admin.control import CONTROL_NAME, SOCKET_NAME, ControlServer, send_line
+from pmxcfs.admin.handlers import AdminHandlers
 from pmxcfs.admin.metrics_listener import MetricsListener
-from pmxcfs.admin.parts import Parts
-from pmxcfs.admin.state import node_name
-from pmxcfs.conf.gate import ConfGate
-from pmxcfs.conf.identity import address_of, is_removed
+from pmxcfs.admin.node_state import node_name
+from pmxcfs.admin.sockets import serve_socket
+from pmxcfs.conf.cluster_identity import address_of, is_removed
+from pmxcfs.conf.validator import ConfValidator
 from pmxcfs.errors import (
     NO_THREAD,
     DamagedDatabaseError,
     ExitStatus,
     StorageError,
-    lacks_threads,
+    is_thread_limit_error,
 )
 from pmxcfs.fuse.mount import Mount, MountError, open_mount
 from pmxcfs.fuse.operations import PmxcfsOperations
@@ -92,21 +92,21 @@ def run(options: Options, ready: Callable[[], None]) -> ExitStatus:
                 write_pid()
                 ready()
 
-            event_loop.run(_live, options, gid, supervisor, on_ready)
+            event_loop.run(_build_and_serve, options, gid, supervisor, on_ready)
     except* (StartError, StorageError, MountError) as group:
         failures += _leaves(group)
         for failure in failures:
             log.critical(str(failure))
     except* Exception as group:
         failures += _leaves(group)
-        if any(map(lacks_threads, failures)):
+        if any(map(is_thread_limit_error, failures)):
             log.critical(NO_THREAD)
         else:
             log.critical("stopped because of an unexpected error", exc_info=group)
     if not failures:
         log.info("ended cleanly")
         return ExitStatus.CLEAN
-    supervisor.tell_failure(str(failures[0]))
+    supervisor.notify_failure(str(failures[0]))
     is_damaged = any(isinstance(failure, DamagedDatabaseError) for failure in failures)
     return ExitStatus.DAMAGED_DATABASE if is_damaged else ExitStatus.FAILURE
 
@@ -119,7 +119,7 @@ def _leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
     return leaves
 
 
-async def _live(
+async def _build_and_serve(
     options: Options, gid: int, supervisor: ServiceManager, on_ready: Callable[[], None]
 ) -> None:
     """Open the database, build all components on top of it, and serve."""
@@ -134,7 +134,7 @@ async def _live(
             steady_clock=steady_s,
             sync_disk=syncs.wait,
             fsync_wait_s=options.fsync_wait_s,
-            conf_gate=ConfGate(options.corosync_conf, is_alone=is_alone),
+            conf_validator=ConfValidator(options.corosync_conf, is_alone=is_alone),
         )
         rrd = RrdWriter(options.rrd_dir, options.rrdcached_socket)
         status = StatusDriver(await _status_node(options, replica), now_s, rrd)
@@ -164,7 +164,7 @@ async def _live(
                 operations = PmxcfsOperations(
                     driver, virtual, gid=gid, ignores_chmod=options.ignores_chmod
                 )
-                parts = Parts(
+                components = Components(
                     options=options,
                     process=identity,
                     driver=driver,
@@ -180,33 +180,33 @@ async def _live(
                     handlers=handlers,
                     ipc=ipc,
                 )
-                _connect(parts, store_for_merge)
+                _connect(components, store_for_merge)
                 try:
-                    await _serve(parts, gid, supervisor, on_ready)
+                    await _serve(components, gid, supervisor, on_ready)
                 finally:
                     feed.catch_up()
 
 
-def _connect(parts: Parts, store_for_merge: Callable[[MergeEffect], None]) -> None:
+def _connect(components: Components, store_for_merge: Callable[[MergeEffect], None]) -> None:
     """Connect the tree driver and the status driver to the components that run their effects."""
-    driver, cluster = parts.driver, parts.cluster
+    driver, cluster = components.driver, components.cluster
     driver.wiring = Wiring(
         group=None if cluster is None else cluster.groups["tree"],
-        on_change=parts.ipc.page.advance,
-        cache=parts.operations.inodes,
-        on_commit=parts.feed.put,
+        on_change=components.ipc.page.advance,
+        cache=components.operations.inodes,
+        on_commit=components.feed.put,
         publisher=None if cluster is None else cluster.publisher,
         store_for_merge=store_for_merge,
         fsync_group=None if cluster is None else cluster.groups.get("durable"),
         on_fsync_wait=None if cluster is None else cluster.timer.speed_up,
     )
-    parts.status.wiring = Wiring(
+    components.status.wiring = Wiring(
         group=None if cluster is None else cluster.groups["status"],
-        on_change=parts.ipc.page.advance,
+        on_change=components.ipc.page.advance,
     )
-    parts.operations.authors = parts.feed.authors
+    components.operations.authors = components.feed.authors
     if cluster is None:
-        driver.start_standalone(parts.process.pid)
+        driver.start_standalone(components.process.pid)
 
 
 def _cluster(
@@ -264,30 +264,32 @@ async def _status_node(options: Options, replica: Replica) -> StatusNode:
 
 
 async def _serve(
-    parts: Parts, gid: int, supervisor: ServiceManager, on_ready: Callable[[], None]
+    components: Components, gid: int, supervisor: ServiceManager, on_ready: Callable[[], None]
 ) -> None:
     """Serve the mount and the management tools, then stop all components in reverse order."""
-    options, replica = parts.options, parts.driver.replica
-    answers, run_dir = Answers(parts), options.run_dir
-    control = ControlClients(answers.all())
+    options, replica = components.options, components.driver.replica
+    answers, run_dir = AdminHandlers(components), options.run_dir
+    control = ControlServer(answers.all())
     is_served = trio.Event()
     async with (
         open_mount(
-            parts.operations,
+            components.operations,
             options.mountpoint,
             options.fuse_binding,
             moves_files_to=options.state_dir if options.mountpoint == MOUNTPOINT else None,
         ) as mount,
         _handle_signals(mount, supervisor),
-        nullcontext() if parts.cluster is None else parts.cluster.take_part(is_served),
+        nullcontext() if components.cluster is None else components.cluster.take_part(is_served),
         trio.open_nursery() as services,
     ):
         ended = trio.Event()
         services.start_soon(_answer, mount, ended)  # while the others start
         services.start_soon(count_repetitions)
-        services.start_soon(parts.status.tell_others_soon)
-        services.start_soon(supervisor.tell_progress)
-        await services.start(parts.ipc.run)  # first, since clients of the next two may then use it
+        services.start_soon(components.status.tell_others_soon)
+        services.start_soon(supervisor.ping_watchdog)
+        await services.start(
+            components.ipc.run
+        )  # first, since clients of the next two may then use it
         await services.start(
             serve_socket, run_dir / SOCKET_NAME, gid, partial(send_line, answers.line)
         )
@@ -301,23 +303,23 @@ async def _serve(
             code = "interpreted" if str(tree.__file__).endswith(".py") else "compiled"
             log.info("ready", mode=mode, mountpoint=options.mountpoint, code=code)
             on_ready()
-            supervisor.tell_ready(mode, options.mountpoint)
+            supervisor.notify_ready(mode, options.mountpoint)
             await ended.wait()
-        _note_in_sync(parts)
-        supervisor.tell_ending()
+        _note_in_sync(components)
+        supervisor.notify_stopping()
         log.info("stopping")
         services.cancel_scope.cancel()
 
 
-def _note_in_sync(parts: Parts) -> None:
+def _note_in_sync(components: Components) -> None:
     """Record in the history that this node is in sync, if no other partition can have changes.
 
     The next gap in the history then begins at this shutdown.
     """
-    driver = parts.driver
+    driver = components.driver
     has_majority = driver.replica.is_standalone or driver.fsyncs.guarantee is Guarantee.MAJORITY
-    if parts.history is not None and driver.is_settled and has_majority:
-        parts.history.note_in_sync(time.time())
+    if components.history is not None and driver.is_settled and has_majority:
+        components.history.note_in_sync(time.time())
 
 
 async def _first_synchronisation(replica: Replica) -> None:

@@ -55,7 +55,7 @@ class FullDiskError(TemporaryStorageError):
 NO_THREAD = "cannot start a thread: this host has reached its limit of processes"
 
 
-def lacks_threads(error: BaseException) -> bool:
+def is_thread_limit_error(error: BaseException) -> bool:
     """Whether an error means that no thread could be started. It has no dedicated type."""
     return isinstance(error, RuntimeError) and "start new thread" in str(error)
 

@@ -83,7 +83,7 @@ class Options:
     @property
     def database(self) -> Path:
         """The SQLite file that holds the tree."""
-        return behind_links(self.state_dir / DATABASE_NAME)
+        return resolve_link(self.state_dir / DATABASE_NAME)
 
     @property
     def history(self) -> Path:
@@ -111,7 +111,7 @@ def host_name() -> str:
     return os.uname().nodename.partition(".")[0]
 
 
-def behind_links(database: Path) -> Path:
+def resolve_link(database: Path) -> Path:
     """Resolve a link to a database: SQLite keeps its logs beside the file, not beside the link."""
     return database.resolve() if database.is_symlink() else database
 
@@ -175,7 +175,7 @@ def parse(arguments: list[str], *, is_service: bool = False) -> Options:
     """
     ignored: list[str] = []
     if is_service:
-        found, rest = _parse_what_is_right(arguments, ignored)
+        found, rest = _parse_leniently(arguments, ignored)
         ignored += [f"there is no {word}" for word in rest]
     else:
         found = _parse_or_exit(arguments)
@@ -200,7 +200,7 @@ def _parse_or_exit(arguments: list[str]) -> argparse.Namespace:
     return found
 
 
-def _parse_what_is_right(
+def _parse_leniently(
     arguments: list[str], ignored: list[str]
 ) -> tuple[argparse.Namespace, list[str]]:
     """Parse the arguments without the options that have wrong values, and note the reasons."""

@@ -5,9 +5,9 @@ from pathlib import Path
 
 from pmxcfs.admin.node_report import ConfReport, RefusedConf
 from pmxcfs.conf.likely_mistakes import ignored_lines, likely_mistakes
+from pmxcfs.conf.parser import Configuration, ip_of, settings_of, version_of, without_bom
 from pmxcfs.conf.rules import problems
-from pmxcfs.conf.text import Configuration, ip_of, settings_of, version_of, without_bom
-from pmxcfs.conf.this_host import KEPT_INFIX, has_address, is_listed, lack_of_host, own_host
+from pmxcfs.conf.this_host import KEPT_INFIX, has_address, is_listed, missing_on_host, own_host
 from pmxcfs.conf.timeouts import risky_timeouts
 from pmxcfs.ids import value
 
@@ -35,7 +35,7 @@ class HostConf:
     peers: tuple[str, ...] = ()
 
 
-def look_at_host(path: Path, tree_text: bytes | None) -> HostConf:
+def read_host_conf(path: Path, tree_text: bytes | None) -> HostConf:
     """Read the host's file and test its addresses. A hanging disk blocks this."""
     try:
         text = path.read_bytes()
@@ -44,7 +44,7 @@ def look_at_host(path: Path, tree_text: bytes | None) -> HostConf:
     own = own_host(settings_of(text or b"").hosts, may_resolve=False)
     # A name server may not answer, so nothing is said about names.
     literals = [each for each in (own.addresses if own else ()) if ip_of(each) is not None]
-    lacks = lack_of_host(without_bom(tree_text or b""), path.parent)
+    lacks = missing_on_host(without_bom(tree_text or b""), path.parent)
     listed = settings_of(tree_text or b"").hosts
     this = own_host(listed, may_resolve=False)
     return HostConf(

@@ -16,14 +16,14 @@ from typing import Any, cast
 
 import trio
 
-from pmxcfs.admin.listening import CLIENT_WAIT_S_MAX, read_until
 from pmxcfs.admin.node_report import CONTROL_VERSION
+from pmxcfs.admin.sockets import CLIENT_WAIT_S_MAX, read_until
 from pmxcfs.ids import value
 
 SOCKET_NAME = "status.sock"
 CONTROL_NAME = "control.sock"
 
-REST_WAIT_S = 0.05
+DRAIN_WAIT_S = 0.05
 """How long to wait for the rest of a refused request."""
 
 REQUEST_BYTES_MAX = 4096
@@ -73,7 +73,7 @@ class Request:
         return value
 
 
-Answerer = Callable[[Request], Awaitable[Reply] | AsyncGenerator[Reply, None]]
+RequestHandler = Callable[[Request], Awaitable[Reply] | AsyncGenerator[Reply, None]]
 """Answers one kind of request: with one reply, or with a stream that has no time limit."""
 
 
@@ -100,10 +100,10 @@ async def send_line(line: Callable[[], bytes], client: trio.SocketStream) -> Non
         await client.send_all(line())
 
 
-class ControlClients:
+class ControlServer:
     """Serves the clients of the control socket: each request goes to the answerer of its name."""
 
-    def __init__(self, answerers: Mapping[str, Answerer]) -> None:
+    def __init__(self, answerers: Mapping[str, RequestHandler]) -> None:
         self._answerers = answerers
         self._clients = {True: 0, False: 0}
 
@@ -115,7 +115,7 @@ class ControlClients:
             refusal = cast(RefusedError, group.exceptions[0])
             with trio.move_on_after(CLIENT_WAIT_S_MAX):
                 await _send(client, {"error": {"code": refusal.code, "sentence": str(refusal)}})
-            with trio.move_on_after(REST_WAIT_S):  # closing with unread data resets the connection
+            with trio.move_on_after(DRAIN_WAIT_S):  # closing with unread data resets the connection
                 await client.receive_some(REQUEST_BYTES_MAX)
 
     async def _answer(self, client: trio.SocketStream, *, is_root: bool) -> None:

@@ -21,10 +21,10 @@ from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
 from pmxcfs import __version__
+from pmxcfs.admin.components import Components
 from pmxcfs.admin.node_report import NodeReport
-from pmxcfs.admin.parts import Parts
-from pmxcfs.conf.identity import tree_hosts
-from pmxcfs.process.counts import BOUNDS_S, Durations, MessageCounts, RequestCounts
+from pmxcfs.conf.cluster_identity import tree_hosts
+from pmxcfs.process.counters import BOUNDS_S, Durations, MessageCounts, RequestCounts
 from pmxcfs.replication.fsync.guarantee import Guarantee
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
 
@@ -37,28 +37,28 @@ Labelled = Mapping[str, float]
 
 
 class _NodeCollector(Collector):
-    def __init__(self, parts: Parts, state: NodeReport) -> None:
-        self._parts = parts
+    def __init__(self, components: Components, state: NodeReport) -> None:
+        self._components = components
         self._state = state
 
     def collect(self) -> Families:
         yield from _health(self._state)
         for families in (_node, _tree, _requests, _database, _fsync, _groups, _queues, _rrd):
-            yield from families(self._parts)
+            yield from families(self._components)
         yield from _disk()
 
 
-def metrics_text(parts: Parts, state: NodeReport) -> bytes:
+def metrics_text(components: Components, state: NodeReport) -> bytes:
     """Return the text of all metrics, including Python's own; only call it on the event loop."""
     registry = CollectorRegistry()
-    registry.register(_NodeCollector(parts, state))
+    registry.register(_NodeCollector(components, state))
     ProcessCollector(registry=registry)
     GCCollector(registry=registry)
     return generate_latest(registry)
 
 
-def _node(parts: Parts) -> Families:
-    replica, status = parts.driver.replica, parts.status.node
+def _node(components: Components) -> Families:
+    replica, status = components.driver.replica, components.status.node
     membership = status.status.membership
     about = {
         "version": __version__,
@@ -69,11 +69,11 @@ def _node(parts: Parts) -> Families:
     yield Gauge(
         "pmxcfs_standalone", "Whether this node runs without a cluster.", replica.is_standalone
     )
-    if parts.status.device_votes is not None:
+    if components.status.device_votes is not None:
         yield Gauge(
             "pmxcfs_quorum_device_votes",
             "Votes that the quorum device gives; missing without a device.",
-            parts.status.device_votes,
+            components.status.device_votes,
         )
     yield Gauge("pmxcfs_members", "Members of the tree's group.", len(replica.members))
     invited = {host.node_id for host in tree_hosts(replica) if host.is_invited}
@@ -120,9 +120,9 @@ def _health(state: NodeReport) -> Families:
         )
 
 
-def _tree(parts: Parts) -> Families:
-    parts.driver.read_clocks()
-    replica = parts.driver.replica
+def _tree(components: Components) -> Families:
+    components.driver.read_clocks()
+    replica = components.driver.replica
     tree = replica.memdb.tree
     yield Gauge("pmxcfs_tree_version", "Version of the tree.", tree.root.version)
     yield Gauge("pmxcfs_tree_entries", "Files and directories, including the root.", len(tree))
@@ -151,8 +151,8 @@ def _tree(parts: Parts) -> Families:
     )
 
 
-def _requests(parts: Parts) -> Families:
-    fuse, ipc = parts.operations.requests, parts.handlers.requests
+def _requests(components: Components) -> Families:
+    fuse, ipc = components.operations.requests, components.handlers.requests
     yield request_durations(
         "pmxcfs_fuse_request_duration_seconds",
         "Duration of the kernel's requests.",
@@ -163,7 +163,7 @@ def _requests(parts: Parts) -> Families:
         "pmxcfs_kernel_invalidations",
         "How often the kernel was told to drop cached data.",
         "what",
-        {"attributes": parts.operations.inodes.notifications, "names": 0},
+        {"attributes": components.operations.inodes.notifications, "names": 0},
     )
     yield request_durations(
         "pmxcfs_ipc_request_duration_seconds",
@@ -174,13 +174,13 @@ def _requests(parts: Parts) -> Families:
         "pmxcfs_ipc_remembered_answers",
         "Requests of management tools that the IPC proxy answered from its cache.",
         "request",
-        parts.ipc.page.counts(),
+        components.ipc.page.counts(),
     )
     yield request_errors("pmxcfs_ipc_request_errors", "Failed requests of management tools.", ipc)
 
 
-def _database(parts: Parts) -> Families:
-    driver, storage = parts.driver, parts.storage
+def _database(components: Components) -> Families:
+    driver, storage = components.driver, components.storage
     yield histogram(
         "pmxcfs_database_commit_duration_seconds",
         "How long it takes to store changes, which usually go to the journal.",
@@ -189,7 +189,7 @@ def _database(parts: Parts) -> Families:
     yield histogram(
         "pmxcfs_database_sync_duration_seconds",
         "How long it takes to sync the journal to disk.",
-        parts.syncs.durations,
+        components.syncs.durations,
     )
     yield histogram(
         "pmxcfs_database_checkpoint_duration_seconds",
@@ -208,8 +208,8 @@ def _database(parts: Parts) -> Families:
     )
 
 
-def _fsync(parts: Parts) -> Families:
-    fsyncs = parts.driver.fsyncs
+def _fsync(components: Components) -> Families:
+    fsyncs = components.driver.fsyncs
     majority, guarantee = fsyncs.majority, fsyncs.guarantee
     yield gauges(
         "pmxcfs_fsync_promise",
@@ -235,13 +235,13 @@ def _fsync(parts: Parts) -> Families:
     )
 
 
-def _traffic(parts: Parts) -> dict[str, MessageCounts]:
-    groups = {} if parts.cluster is None else parts.cluster.groups
+def _traffic(components: Components) -> dict[str, MessageCounts]:
+    groups = {} if components.cluster is None else components.cluster.groups
     return {name: group.traffic for name, group in groups.items()}
 
 
-def _groups(parts: Parts) -> Families:
-    traffic = _traffic(parts)
+def _groups(components: Components) -> Families:
+    traffic = _traffic(components)
     texts = {
         "sent": ("pmxcfs_group_messages_sent", "Messages that corosync accepted."),
         "sent_bytes": (
@@ -260,25 +260,25 @@ def _groups(parts: Parts) -> Families:
         yield counters(name, text, "group", values)
 
 
-def _queues(parts: Parts) -> Families:
-    driver = parts.driver
+def _queues(components: Components) -> Families:
+    driver = components.driver
     lengths = {
         "callers": driver.caller_count,
         "database": driver.queued,
         "held": driver.replica.held,
         "invalidations": 0,  # the kernel is told at once
-        "rrd": len(parts.rrd),
+        "rrd": len(components.rrd),
     }
     if driver.fsyncs.majority is not None:
         lengths["fsync"] = driver.fsyncs.majority.callers
-    for group, counts in _traffic(parts).items():
+    for group, counts in _traffic(components).items():
         lengths[f"outbox_{group}"] = counts.waiting
         lengths[f"under_way_{group}"] = counts.under_way
     yield gauges("pmxcfs_queue_length", "Length of the queues.", "queue", lengths)
 
 
-def _rrd(parts: Parts) -> Families:
-    rrd = parts.rrd
+def _rrd(components: Components) -> Families:
+    rrd = components.rrd
     counts = {name: getattr(rrd, name) for name in ("written", "refused", "dropped")}
     yield counters("pmxcfs_rrd_updates", "Values for RRD files, by result.", "result", counts)
 

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from pmxcfs.admin.listening import CLIENT_WAIT_S_MAX, accept_clients, read_until
+from pmxcfs.admin.sockets import CLIENT_WAIT_S_MAX, accept_clients, read_until
 from pmxcfs.log import get_logger
 from pmxcfs.options import LocalAddress
 

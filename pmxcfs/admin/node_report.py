@@ -47,7 +47,7 @@ class ClusterReport(TypedDict):
     votes_needed: int
 
 
-class ConfFlaw(TypedDict):
+class ConfProblemReport(TypedDict):
     """Why a new corosync.conf was refused."""
 
     line: int | None
@@ -60,7 +60,7 @@ class RefusedConf(TypedDict):
 
     draft: str
     time_s: int
-    problems: Sequence[ConfFlaw]
+    problems: Sequence[ConfProblemReport]
     is_anothers: NotRequired[bool]
     has_draft: NotRequired[bool]
 

@@ -3,8 +3,8 @@
 import re
 from collections.abc import Sequence
 
+from pmxcfs.conf.parser import Configuration, ConfProblem, Section, host_of, read
 from pmxcfs.conf.rules import problems
-from pmxcfs.conf.text import Configuration, ConfProblem, Section, host_of, read
 from pmxcfs.errors import CommandError
 
 _WORD = re.compile(r"[^\s{}#]+")
@@ -56,7 +56,7 @@ def parse(text: str) -> Configuration:
     return found
 
 
-def flaws(text: str, in_use: str = "") -> list[str]:
+def new_problems(text: str, in_use: str = "") -> list[str]:
     """Return why a text is certain to fail, except for problems that the text in use shares."""
     return [str(problem) for problem in problems(encode(text), encode(in_use))]
 

@@ -9,8 +9,8 @@ from difflib import get_close_matches
 from functools import lru_cache
 from itertools import chain, islice
 
-from pmxcfs.conf.text import Configuration, ConfProblem, addresses_of, settings_of, visible
-from pmxcfs.conf.values import KNOWN_NUMBERS, KNOWN_WORDS, LINKS_MAX, UINT8_MAX
+from pmxcfs.conf.parser import Configuration, ConfProblem, addresses_of, excerpt, settings_of
+from pmxcfs.conf.value_rules import KNOWN_NUMBERS, KNOWN_WORDS, LINKS_MAX, UINT8_MAX
 
 SIMILAR = 0.8
 """How similar a word has to be to a known one to count as a misspelling of it."""
@@ -82,7 +82,7 @@ def _check_sections(configuration: Configuration) -> Iterator[tuple[ConfProblem,
         if section.path in ("", *_SECTIONS) or parent not in _KEYS:
             continue
         homes = {path.rpartition(".")[2]: path.rpartition(".")[0] for path in _SECTIONS}
-        sentence = f"corosync ignores the section `{visible(name)}` {_within(parent)}"
+        sentence = f"corosync ignores the section `{excerpt(name)}` {_within(parent)}"
         if name in homes:
             yield ConfProblem(section.line, sentence, f"move it {_into(homes[name])}"), False
         elif near := get_close_matches(name.lower(), homes, n=1, cutoff=SIMILAR):
@@ -109,12 +109,12 @@ def _check_hosts(configuration: Configuration) -> Iterator[ConfProblem]:
     names, seen = {host.name for host in configuration.hosts}, set()
     for node, host in zip(configuration.nodes, configuration.hosts, strict=True):
         if host.name in seen and "name" in node:
-            sentence = f"two nodes have the name {visible(host.name)}"
+            sentence = f"two nodes have the name {excerpt(host.name)}"
             yield ConfProblem(node["name"].line, sentence, "give each the name of its host")
         seen.add(host.name)
         for address in addresses_of(node).values():
             if address.value in names and address.value != host.name:
-                sentence = f"the address of {visible(host.name)} is the name of another node"
+                sentence = f"the address of {excerpt(host.name)} is the name of another node"
                 yield ConfProblem(address.line, sentence, "write the host's own address")
 
 
@@ -131,7 +131,7 @@ def _check_values(configuration: Configuration) -> Iterator[ConfProblem]:
     """Report values that fail only with some versions, or only under load."""
     settings = configuration.settings
     if (dscp := settings.get("totem.ip_dscp")) and not _DSCP.fullmatch(dscp.value):
-        sentence = f"corosync 3.1.10 does not start with ip_dscp: {visible(dscp.value)}"
+        sentence = f"corosync 3.1.10 does not start with ip_dscp: {excerpt(dscp.value)}"
         yield ConfProblem(dscp.line, sentence, "write 0 to 63, or a name in lower case, like af41")
     for link in configuration.links.values():
         count = link.get("knet_pong_count")
@@ -143,7 +143,7 @@ def _check_values(configuration: Configuration) -> Iterator[ConfProblem]:
             sentence = f"corosync may crash or stall with {settings[path].key}: {number}"
             yield ConfProblem(settings[path].line, sentence, f"write {least} to {most}")
     if (secauth := settings.get("totem.secauth")) and secauth.value not in ("on", "off"):
-        sentence = f"corosync treats `secauth: {visible(secauth.value)}` as off"
+        sentence = f"corosync treats `secauth: {excerpt(secauth.value)}` as off"
         yield ConfProblem(secauth.line, sentence, "write `secauth: on` or `secauth: off`")
 
 
@@ -151,7 +151,7 @@ def _check_keys(configuration: Configuration) -> Iterator[tuple[ConfProblem, boo
     for section in configuration.text.everything():
         for setting in section.settings if section.path in _KEYS else ():
             key, known = setting.key, _KEYS[section.path]
-            sentence = f"corosync ignores `{visible(key)}`"
+            sentence = f"corosync ignores `{excerpt(key)}`"
             if why := _why_unused(section.path, key, configuration):
                 yield ConfProblem(setting.line, f"{sentence} {why}", "delete this line"), True
             elif key in known:

@@ -13,7 +13,7 @@ from difflib import get_close_matches
 from functools import lru_cache
 from itertools import chain, count, islice
 
-from pmxcfs.conf.text import (
+from pmxcfs.conf.parser import (
     Configuration,
     ConfProblem,
     Host,
@@ -21,13 +21,13 @@ from pmxcfs.conf.text import (
     Setting,
     addresses_of,
     as_number,
+    excerpt,
     ip_of,
-    not_in_use,
     read,
-    visible,
+    without_inherited,
 )
 from pmxcfs.conf.timeouts import timeouts_of
-from pmxcfs.conf.values import LINKS_MAX, problems_of_values
+from pmxcfs.conf.value_rules import LINKS_MAX, problems_of_values
 
 KNET_NODE_ID_END = 65536
 NODES_MAX = 384
@@ -43,7 +43,7 @@ _LINK_KEYS = frozenset(
     }
 )
 
-_NO_HOST_NAME = re.compile(r"[0-9.]*|.*[\s,;:/#\[\]\"'].*")
+_INVALID_HOST_NAME = re.compile(r"[0-9.]*|.*[\s,;:/#\[\]\"'].*")
 """A mistyped IP address, or one with a prefix length, a port, quotes or a comment."""
 
 _FATAL = {
@@ -65,7 +65,7 @@ def problems(text: bytes, in_use: bytes = b"") -> list[ConfProblem]:
             evidently lives with them, and must be able to change other lines.
     """
     known = [*chain(*_steps(in_use))] if in_use else []
-    new = (not_in_use(step, text, known, in_use) for step in _steps(text))
+    new = (without_inherited(step, text, known, in_use) for step in _steps(text))
     return next(filter(None, new), [])
 
 
@@ -103,7 +103,7 @@ def _check_totem(configuration: Configuration) -> Iterator[ConfProblem]:
     for path, ranges in _FATAL.items():
         if any(configuration.number(path) in each for each in ranges):
             setting = configuration.settings[path]
-            sentence = f"corosync crashes or hangs with {setting.key}: {visible(setting.value)}"
+            sentence = f"corosync crashes or hangs with {setting.key}: {excerpt(setting.value)}"
             yield ConfProblem(setting.line, sentence, "delete this line")
     key = configuration.settings.get("totem.key")
     is_key_used = configuration.is_encrypted and "totem.keyfile" not in configuration.settings
@@ -153,7 +153,7 @@ def _check_nodes(configuration: Configuration) -> Iterator[ConfProblem]:
             yield ConfProblem(own[0].line, sentence, "write all nodes into one nodelist { }")
     for node, host in zip(nodes, configuration.hosts, strict=True):
         yield from _check_node(node, host, configuration)
-    yield from _check_doubles(configuration)
+    yield from _check_duplicates(configuration)
 
 
 def _check_node(node: Node, host: Host, configuration: Configuration) -> Iterator[ConfProblem]:
@@ -191,7 +191,7 @@ def _free_id(configuration: Configuration) -> int:
 def _label(node: Node) -> str:
     """Return the name of a node for use in a sentence."""
     known = node.get("name") or node.get("ring0_addr") or node.get("nodeid")
-    return "a node" if known is None else f"node {visible(known.value)}"
+    return "a node" if known is None else f"node {excerpt(known.value)}"
 
 
 def _version_of(address: str) -> int | None:
@@ -202,12 +202,12 @@ def _version_of(address: str) -> int | None:
 
 def _check_address(setting: Setting, configuration: Configuration) -> Iterator[ConfProblem]:
     """Check a single address, without comparing it with the others."""
-    value, address = visible(setting.value), ip_of(setting.value)
+    value, address = excerpt(setting.value), ip_of(setting.value)
     default = "ipv4" if configuration.transport == "udp" else ""
     family = configuration.value("totem.ip_version") or default
     remedy = f"write `{setting.key}: ADDRESS`, with the host's own address"
     if address is None:
-        if _NO_HOST_NAME.fullmatch(setting.value):
+        if _INVALID_HOST_NAME.fullmatch(setting.value):
             sentence = f"`{value}` is neither an IP address nor a host name"
             yield ConfProblem(setting.line, sentence, remedy)
     elif address.is_loopback or address.is_unspecified or address.is_multicast:
@@ -226,7 +226,7 @@ def _has_family(hosts: Sequence[Host], key: str, version: int) -> bool:
     return any(_version_of(host.by_link.get(link, "")) == version for host in hosts)
 
 
-def _check_doubles(configuration: Configuration) -> Iterator[ConfProblem]:
+def _check_duplicates(configuration: Configuration) -> Iterator[ConfProblem]:
     """Report an id or an address that two nodes have."""
     owners: dict[tuple[str, object], Node] = {}
     for node, host in zip(configuration.nodes, configuration.hosts, strict=True):
@@ -239,7 +239,7 @@ def _check_doubles(configuration: Configuration) -> Iterator[ConfProblem]:
         for what, setting in own.items():
             other = owners.setdefault(what, node)
             if other is not node:
-                sentence = f"{what[0]} {visible(setting.value)} is also used by {_label(other)}"
+                sentence = f"{what[0]} {excerpt(setting.value)} is also used by {_label(other)}"
                 unused = _free_id(configuration) if what[0] == "nodeid" else "ADDRESS"
                 yield ConfProblem(setting.line, sentence, f"write `{setting.key}: {unused}`")
 

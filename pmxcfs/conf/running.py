@@ -6,7 +6,7 @@ import subprocess
 from contextlib import suppress
 from pathlib import Path
 
-from pmxcfs.conf.text import settings_of
+from pmxcfs.conf.parser import settings_of
 from pmxcfs.conf.this_host import text_in_use
 
 ANSWER_S_MAX = 3.0

@@ -12,22 +12,22 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from pmxcfs.conf.rules import KEY_BYTES_MIN
-from pmxcfs.conf.text import (
+from pmxcfs.conf.parser import (
     Configuration,
     ConfProblem,
     Host,
     as_number,
+    excerpt,
     ip_of,
-    not_in_use,
     settings_of,
-    visible,
+    without_inherited,
 )
+from pmxcfs.conf.rules import KEY_BYTES_MIN
 
 KEPT_INFIX = ".replaced-"
 """The middle of the names of replaced files: ``corosync.conf.replaced-TIME``."""
 
-MADE_AT_START = (Path("/var/log/corosync"), Path("/var/lib/corosync"))
+CREATED_BY_SYSTEMD = (Path("/var/log/corosync"), Path("/var/lib/corosync"))
 """The directories that systemd creates for newer corosyncs, each time it starts one."""
 
 _SIOCGIFCONF = 0x8912
@@ -86,7 +86,7 @@ def another_node(host_file: Path) -> str | None:
     return next((host.name for host in hosts if host != own), None)
 
 
-def lack_of_host(text: bytes, directory: Path, in_use: bytes = b"") -> list[ConfProblem]:
+def missing_on_host(text: bytes, directory: Path, in_use: bytes = b"") -> list[ConfProblem]:
     """Return the keys, users and directories that corosync needs for a text, and this host lacks.
 
     Args:
@@ -95,13 +95,13 @@ def lack_of_host(text: bytes, directory: Path, in_use: bytes = b"") -> list[Conf
     """
     if not directory.is_dir():
         return []
-    found, known = (_lacks(settings_of(each), directory) for each in (text, in_use))
-    return not_in_use(found, text, known, in_use)
+    found, known = (_find_missing(settings_of(each), directory) for each in (text, in_use))
+    return without_inherited(found, text, known, in_use)
 
 
-def _lacks(configuration: Configuration, directory: Path) -> Iterator[ConfProblem]:
+def _find_missing(configuration: Configuration, directory: Path) -> Iterator[ConfProblem]:
     for path, setting in configuration.settings.items():
-        place, shown = path_of(setting.value), visible(setting.value)
+        place, shown = path_of(setting.value), excerpt(setting.value)
         if path.startswith("logging.") and setting.key == "logfile" and place.is_absolute():
             if _is_directory(place) or not _is_directory(place.parent):
                 remedy = "write `logfile: /var/log/corosync/corosync.log`, or create its directory"
@@ -113,15 +113,15 @@ def _lacks(configuration: Configuration, directory: Path) -> Iterator[ConfProble
         for setting in section.settings if section.path == "uidgid" else ():
             kind = "user" if setting.key == "uid" else "group"
             if as_number(setting.value) is None and not _has_account(kind, setting.value):
-                sentence = f"this host has no {kind} {visible(setting.value)}"
+                sentence = f"this host has no {kind} {excerpt(setting.value)}"
                 yield ConfProblem(setting.line, sentence, "create it on all hosts first")
     keyfile = configuration.value("totem.keyfile")
     if configuration.is_encrypted and (keyfile or "totem.key" not in configuration.settings):
-        key = path_of(configuration.value("system.state_dir") or str(MADE_AT_START[1]))
+        key = path_of(configuration.value("system.state_dir") or str(CREATED_BY_SYSTEMD[1]))
         key = key / path_of(keyfile) if keyfile else directory / "authkey"
         if _size_of(key) < KEY_BYTES_MIN:
             remedy = "copy it from another node; if none has one, run corosync-keygen and copy that"
-            yield ConfProblem(None, f"this host has no key in {visible(str(key))}", remedy)
+            yield ConfProblem(None, f"this host has no key in {excerpt(str(key))}", remedy)
 
 
 def path_of(value: str) -> Path:
@@ -130,7 +130,7 @@ def path_of(value: str) -> Path:
 
 
 def _is_directory(path: Path) -> bool:
-    return path in MADE_AT_START or os.path.isdir(path)  # noqa: PTH112  # it never raises
+    return path in CREATED_BY_SYSTEMD or os.path.isdir(path)  # noqa: PTH112  # it never raises
 
 
 def _size_of(path: Path) -> int:

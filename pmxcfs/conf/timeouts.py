@@ -7,7 +7,7 @@ Source: corosync.conf(5), and the defaults in corosync's exec/totemconfig.c.
 
 from collections.abc import Iterator, Mapping
 
-from pmxcfs.conf.text import Configuration, ConfProblem, addresses_of, as_number, settings_of
+from pmxcfs.conf.parser import Configuration, ConfProblem, addresses_of, as_number, settings_of
 
 FAILOVER_MS_MAX = 45_000
 """How long a new ring may take. Proxmox's HA renews its watchdog every 10 s, and fences at 60 s."""

@@ -12,10 +12,10 @@ from pmxcfs._corosync import ffi, lib
 from pmxcfs.corosync.handle import (
     Code,
     Handle,
-    ask_in_time,
     callback_failed,
     callbacks,
     check,
+    request_with_timeout,
 )
 from pmxcfs.corosync.reconnecting import ServiceClient
 from pmxcfs.ids import NodeId
@@ -193,7 +193,7 @@ class ClusterMapWatch(ServiceClient):
     async def _listen(self, handle: CmapHandle) -> None:
         self.note_success()
         while True:
-            self._report(cluster_info(await ask_in_time(handle, handle.read)))
+            self._report(cluster_info(await request_with_timeout(handle, handle.read)))
             while True:
                 await trio.lowlevel.wait_readable(handle.fd)
                 if handle.dispatch():

@@ -22,13 +22,13 @@ from pathlib import Path
 
 import trio
 
+from pmxcfs.conf.parser import ConfProblem, settings_of, version_of, without_bom
 from pmxcfs.conf.rules import problems
-from pmxcfs.conf.text import ConfProblem, settings_of, version_of, without_bom
-from pmxcfs.conf.this_host import KEPT_INFIX, is_listed, lack_of_host, read_conf
-from pmxcfs.corosync.handle import in_worker, with_notice
+from pmxcfs.conf.this_host import KEPT_INFIX, is_listed, missing_on_host, read_conf
+from pmxcfs.corosync.handle import call_with_late_warning, in_worker
 from pmxcfs.log import get_logger
 from pmxcfs.loop.coroutines import Future
-from pmxcfs.process.files import write_whole
+from pmxcfs.process.files import write_atomically
 
 log = get_logger("dcdb")
 
@@ -47,12 +47,12 @@ RELOAD_S_MAX = 30.0
 FINISH_S_MAX = 3.0
 """How long publishing may continue after the daemon was told to stop."""
 
-LACK_PERIOD_S = 2.0
+RECHECK_PERIOD_S = 2.0
 """How often to re-check for a key, user or directory that a configuration needs on this host."""
 
 MODE = 0o644
 
-PIECES_S_MAX = 0.5
+CHUNK_PAUSE_S_MAX = 0.5
 """The longest pause expected between the writes of a program that saves the file in chunks."""
 
 
@@ -69,7 +69,7 @@ class PublishResult(Enum):
     WRITTEN = "wrote corosync's configuration"
 
 
-def judge(text: bytes, host_text: bytes | None) -> PublishResult:
+def decide_publish(text: bytes, host_text: bytes | None) -> PublishResult:
     """Decide whether to write a configuration: WRITTEN means yes. An equal version is written.
 
     Args:
@@ -159,14 +159,14 @@ class Publisher:
     async def _wait_for_text(self) -> None:
         """Wait for a new configuration, or until the host meets the last one's requirements."""
         while self._result is PublishResult.LACKING:
-            if await self._is_outdated_within(LACK_PERIOD_S):
+            if await self._is_outdated_within(RECHECK_PERIOD_S):
                 return
             if not await in_worker(self._still_lacks, self._text):
                 self.put(self._text, notify=True)
         await self._has_text.wait()
 
     def _still_lacks(self, text: bytes) -> bool:
-        return bool(lack_of_host(without_bom(text), self._path.parent, read_conf(self._path)))
+        return bool(missing_on_host(without_bom(text), self._path.parent, read_conf(self._path)))
 
     async def _answer_callers(self) -> None:
         while True:
@@ -186,7 +186,10 @@ class Publisher:
         self._result = None
         try:
             verdict, old_text, reason = await in_worker(
-                with_notice, partial(self._write_if_newer, text), WRITE_S_MAX, self._warn_late
+                call_with_late_warning,
+                partial(self._write_if_newer, text),
+                WRITE_S_MAX,
+                self._warn_late,
             )
         except OSError as error:
             log.warning(
@@ -201,7 +204,7 @@ class Publisher:
         ):
             self._is_reload_due = True
         self._note_written(is_reload_due=self._is_reload_due)
-        if verdict is PublishResult.BROKEN and await self._is_outdated_within(PIECES_S_MAX):
+        if verdict is PublishResult.BROKEN and await self._is_outdated_within(CHUNK_PAUSE_S_MAX):
             return  # it was only the first part of a file that is written in chunks
         versions = {"tree_version": version_of(text), "host_version": version_of(old_text)}
         if verdict is PublishResult.WRITTEN:
@@ -234,23 +237,23 @@ class Publisher:
         )
 
     def _write_if_newer(self, text: bytes) -> tuple[PublishResult, bytes, ConfProblem | None]:
-        """Write the file if ``judge`` allows it; return the result, old content and any problem."""
+        """Write the file if that is allowed; return the result, old content and any problem."""
         text = without_bom(text)
         try:
             host_text = self._path.read_bytes()
         except FileNotFoundError:
             host_text = b""
-        verdict = judge(text, host_text)
+        verdict = decide_publish(text, host_text)
         reason = problems(text, host_text)[0] if verdict is PublishResult.BROKEN else None
         if verdict is PublishResult.WRITTEN and not is_listed(text):
             verdict = PublishResult.REMOVED
         elif verdict is PublishResult.WRITTEN and _is_in_use(host_text):
-            reason = next(iter(lack_of_host(text, self._path.parent, host_text)), None)
+            reason = next(iter(missing_on_host(text, self._path.parent, host_text)), None)
             verdict = verdict if reason is None else PublishResult.LACKING
         if verdict is PublishResult.WRITTEN:
             if host_text and host_text != self._known:
                 self._keep(host_text, text)
-            write_whole(self._path, text, MODE)
+            write_atomically(self._path, text, MODE)
         if verdict in (PublishResult.WRITTEN, PublishResult.SAME):
             self._known = text
         return verdict, host_text, reason
@@ -259,7 +262,7 @@ class Publisher:
         """Back up the host's file, which was edited by hand."""
         moment = time.strftime("%Y%m%d-%H%M%S")
         kept = self._path.with_name(f"{self._path.name}{KEPT_INFIX}{moment}")
-        write_whole(kept, host_text, MODE)
+        write_atomically(kept, host_text, MODE)
         report = log.warning if version_of(host_text) >= version_of(text) else log.info
         report(
             "the host's corosync.conf was not the cluster's: replaced, and kept beside it",

@@ -92,7 +92,7 @@ class CpgHandle(Handle[CpgEvent]):
 
         To learn why the next message was not sent, pass it to ``multicast_at_once``.
         """
-        first = list(takewhile(lambda data: not self.needs_pieces(data), messages))
+        first = list(takewhile(lambda data: not self.needs_fragmenting(data), messages))
         if not first or not self._requests.acquire(blocking=False):
             return 0
         try:
@@ -107,7 +107,7 @@ class CpgHandle(Handle[CpgEvent]):
         finally:
             self._requests.release()
 
-    def needs_pieces(self, data: bytes) -> bool:
+    def needs_fragmenting(self, data: bytes) -> bool:
         """Whether the library would fragment this message, and block on each fragment."""
         return len(data) > self._unfragmented_bytes_max
 
@@ -123,7 +123,7 @@ class CpgHandle(Handle[CpgEvent]):
         self.me = Member(NodeId(int(node_id[0])), Pid(os.getpid()))
         self._unfragmented_bytes_max = int(size[0])
 
-    def _say_goodbye(self, handle_id: int) -> None:
+    def _tear_down(self, handle_id: int) -> None:
         """Leave the group, so that the other members know that we did not crash."""
         if self._group is not None:
             lib.cpg_leave(handle_id, _cpg_name(self._group))

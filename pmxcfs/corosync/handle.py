@@ -22,7 +22,7 @@ import trio
 from pmxcfs._corosync import ffi, lib
 from pmxcfs.loop.threads import in_thread
 
-PIECE = 64
+DISPATCH_EVENTS_MAX = 64
 """The maximum number of events per dispatch: enough for an efficient transaction, and few enough
 not to delay other work.
 """
@@ -146,7 +146,7 @@ class Handle(ABC, Generic[Received]):
         """
         with self._requests:
             if self._id is not None:
-                self._say_goodbye(self._id)
+                self._tear_down(self._id)
                 self._finalize(self._id)
 
     def cut(self) -> None:
@@ -160,7 +160,7 @@ class Handle(ABC, Generic[Received]):
                 self._line.shutdown(socket.SHUT_RDWR)
 
     def dispatch(self) -> list[Received]:
-        """Return at most ``PIECE`` items that corosync has sent, in order. This never blocks.
+        """Return at most ``DISPATCH_EVENTS_MAX`` items from corosync, in order. Never blocks.
 
         If there are fewer, nothing more has arrived.
 
@@ -171,7 +171,7 @@ class Handle(ABC, Generic[Received]):
         received: list[Received] = []
         if self._fault is None:
             callbacks.received, callbacks.failure = received, None
-            code = lib.pmxcfs_dispatch(self._dispatch, handle_id, PIECE)
+            code = lib.pmxcfs_dispatch(self._dispatch, handle_id, DISPATCH_EVENTS_MAX)
             if callbacks.failure is not None:
                 raise callbacks.failure
             if code and code not in _TEMPORARY:
@@ -188,7 +188,7 @@ class Handle(ABC, Generic[Received]):
     def _set_up(self, handle_id: int) -> None:
         """Make the initial requests on a new connection."""
 
-    def _say_goodbye(self, handle_id: int) -> None:
+    def _tear_down(self, handle_id: int) -> None:
         """Make the final requests before closing; failures are ignored."""
 
     def _open_id(self, what: str) -> int:
@@ -237,7 +237,7 @@ async def in_worker(call: Callable[[Unpack[Arguments]], Result], *arguments: *Ar
     return await in_thread(call, *arguments, abandon_on_cancel=True)
 
 
-async def ask_in_time(
+async def request_with_timeout(
     handle: Handle[Any],
     request: Callable[[Unpack[Arguments]], Result],
     *arguments: *Arguments,
@@ -250,7 +250,9 @@ async def ask_in_time(
     raise CorosyncError(Code.TIMEOUT, f"corosync's {request.__name__}")
 
 
-def with_notice(call: Callable[[], Result], after_s: float, on_late: Callable[[], None]) -> Result:
+def call_with_late_warning(
+    call: Callable[[], Result], after_s: float, on_late: Callable[[], None]
+) -> Result:
     """Return the result of ``call``; if it exceeds ``after_s``, run ``on_late`` in a thread."""
     timer = threading.Timer(after_s, on_late)
     timer.daemon = True
@@ -261,7 +263,7 @@ def with_notice(call: Callable[[], Result], after_s: float, on_late: Callable[[]
         timer.cancel()
 
 
-async def close_in_time(handle: Handle[Any], within_s: float) -> bool:
+async def close_with_timeout(handle: Handle[Any], within_s: float) -> bool:
     """Close a connection, even if cancelled. On timeout, abort it and return false."""
     with trio.move_on_after(within_s, shield=True):
         await in_worker(handle.close)

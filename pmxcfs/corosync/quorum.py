@@ -20,14 +20,14 @@ if TYPE_CHECKING:
 
 
 @value(frozen=True, slots=True)
-class Notice:
+class QuorumNotification:
     """A quorum notification: whether the ring is quorate, and its nodes."""
 
     is_quorate: bool
     ring: frozenset[NodeId]
 
 
-class QuorumHandle(Handle[Notice]):
+class QuorumHandle(Handle[QuorumNotification]):
     """A connection to the quorum service; dispatch returns one notification per change."""
 
     def __init__(self) -> None:
@@ -119,4 +119,4 @@ def pmxcfs_quorum_notified(
 ) -> None:
     """Record a quorum notification. It lists nodes, whereas group members are processes."""
     nodes = frozenset(NodeId(int(view[index])) for index in range(view_size))
-    callbacks.received.append(Notice(bool(quorate), nodes))
+    callbacks.received.append(QuorumNotification(bool(quorate), nodes))

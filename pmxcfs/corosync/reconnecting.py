@@ -12,9 +12,9 @@ from pmxcfs.corosync.handle import (
     Code,
     CorosyncError,
     Handle,
-    close_in_time,
+    call_with_late_warning,
+    close_with_timeout,
     in_worker,
-    with_notice,
 )
 from pmxcfs.ids import value
 from pmxcfs.log import get_logger
@@ -29,7 +29,7 @@ GAP_S = 6.0
 PAUSE_S_MAX = 60.0
 """The maximum backoff for a node that leaves repeatedly: each join costs a synchronisation."""
 
-CALM_S = 300.0
+BACKOFF_RESET_S = 300.0
 """The backoff is reset if this much time has passed since the node last left the group."""
 
 
@@ -40,7 +40,7 @@ it first.
 
 
 @value(frozen=True, slots=True)
-class Trouble:
+class Outage:
     """Why a service of corosync is unavailable, and since when (UNIX seconds)."""
 
     sentence: str
@@ -68,7 +68,7 @@ class ServiceClient:
         self._failing_since_s: float | None = None
         self._has_warned = False
         self._has_connected = False
-        self.trouble: Trouble | None = None
+        self.trouble: Outage | None = None
         self._left_at_s: float | None = None
         self._leaves = 0
 
@@ -94,7 +94,7 @@ class ServiceClient:
         would block just as long. It ends when corosync responds or dies.
         """
         try:
-            await in_worker(with_notice, handle.open, ANSWER_S_MAX, self.note_silence)
+            await in_worker(call_with_late_warning, handle.open, ANSWER_S_MAX, self.note_silence)
             self._has_connected = True
             await use(handle)
         except CorosyncError as error:
@@ -106,13 +106,13 @@ class ServiceClient:
             if others is not None:
                 raise others from None
         finally:
-            if not await close_in_time(handle, CLOSE_S_MAX):
+            if not await close_with_timeout(handle, CLOSE_S_MAX):
                 self._log.warning("corosync does not answer, cutting the connection")
 
     def note_left(self) -> None:
         """Record that this node leaves the group. The backoff grows with each repeated leave."""
         now_s = trio.current_time()
-        is_repeated = self._left_at_s is not None and now_s - self._left_at_s < CALM_S
+        is_repeated = self._left_at_s is not None and now_s - self._left_at_s < BACKOFF_RESET_S
         self._leaves = self._leaves + 1 if is_repeated else 1
         self._left_at_s = now_s
         if self._leaves > 1:
@@ -155,7 +155,7 @@ class ServiceClient:
 
     def _note_trouble(self, sentence: str) -> None:
         since_s = int(time.time()) if self.trouble is None else self.trouble.since_s
-        self.trouble = Trouble(sentence, since_s)
+        self.trouble = Outage(sentence, since_s)
 
 
 def _first(failures: BaseExceptionGroup[CorosyncError]) -> CorosyncError:

@@ -9,17 +9,17 @@ import trio
 from pmxcfs.corosync.cpg import CpgHandle
 from pmxcfs.corosync.handle import Code, CorosyncError, in_worker
 from pmxcfs.log import Logger
-from pmxcfs.process.counts import MessageCounts
+from pmxcfs.process.counters import MessageCounts
 
-MESSAGES_UNDER_WAY_MAX = 512
+MESSAGES_IN_FLIGHT_MAX = 512
 """The maximum number of our messages in flight (sent, but not yet delivered). This keeps corosync
 busy, but not so full that it refuses messages.
 """
 
-BYTES_UNDER_WAY_MAX = 4 << 20
+BYTES_IN_FLIGHT_MAX = 4 << 20
 """The maximum number of bytes in flight. A single message may be larger."""
 
-TOGETHER_BYTES_MAX = 256 << 10
+BATCH_BYTES_MAX = 256 << 10
 """The batch size for generating and sending. Batching makes an empty node join an eighth faster."""
 
 
@@ -49,11 +49,11 @@ class Outbox:
         """Whether the limits allow sending the first waiting message."""
         if not self.waiting or not self.sizes_under_way:  # a single message may have any size
             return True
-        if len(self.sizes_under_way) >= MESSAGES_UNDER_WAY_MAX:
+        if len(self.sizes_under_way) >= MESSAGES_IN_FLIGHT_MAX:
             return False
         first = self.waiting[0]
         assert isinstance(first, bytes), "the first message must have been generated"
-        return self._bytes_under_way + len(first) <= BYTES_UNDER_WAY_MAX
+        return self._bytes_under_way + len(first) <= BYTES_IN_FLIGHT_MAX
 
     def start(self) -> bytes:
         """Dequeue the first message, and count it as in flight."""
@@ -74,7 +74,7 @@ class Outbox:
         """Dequeue a batch of messages, and count them as in flight."""
         started: list[bytes] = []
         size_bytes = 0
-        while self.waiting and self.has_room and size_bytes < TOGETHER_BYTES_MAX:
+        while self.waiting and self.has_room and size_bytes < BATCH_BYTES_MAX:
             started.append(self.start())
             size_bytes += len(started[-1])
         return started
@@ -124,7 +124,7 @@ class Obstacle(Enum):
     TOO_MANY_UNDER_WAY = auto()
     COROSYNC_IS_BUSY = auto()
     COROSYNC_DOES_NOT_READ = auto()
-    NEEDS_PIECES = auto()
+    NEEDS_FRAGMENTING = auto()
 
 
 class Sender:
@@ -224,9 +224,9 @@ class Sender:
         try:
             while True:
                 obstacle = self._send_available(handle)
-                while obstacle is Obstacle.NEEDS_PIECES:
+                while obstacle is Obstacle.NEEDS_FRAGMENTING:
                     self._handle = None  # later messages wait, or they could overtake this one
-                    obstacle = await self._send_in_pieces(handle)
+                    obstacle = await self._send_fragmented(handle)
                     self._handle = handle
                 await self._wait_out(obstacle, handle)
         finally:
@@ -257,8 +257,8 @@ class Sender:
                 continue
             if not is_sent:
                 outbox.undo_start(data)
-                if handle.needs_pieces(data):
-                    return Obstacle.NEEDS_PIECES
+                if handle.needs_fragmenting(data):
+                    return Obstacle.NEEDS_FRAGMENTING
                 return Obstacle.COROSYNC_DOES_NOT_READ
             self._note_sent(data)
         return Obstacle.NOTHING_WAITS
@@ -273,7 +273,7 @@ class Sender:
             self._note_sent(data)
         return count > 0
 
-    async def _send_in_pieces(self, handle: CpgHandle) -> Obstacle:
+    async def _send_fragmented(self, handle: CpgHandle) -> Obstacle:
         """Send a message that needs fragmenting from a worker thread; then resume the queue.
 
         Such a message cannot be withdrawn, so it only counts as failed once the connection is

@@ -36,7 +36,7 @@ never reused, and it is not the ``st_ino`` that programs see.
 ``operations``           one method for each kind of request; checks changes and submits them
 ``lowlevel``             the default binding to libfuse, with ``requests.c`` and ``ffi_build``
 ``requests``             runs that binding's requests without tasks, and releases killed callers
-``through_pyfuse3``      the other binding, with ``read_timeout``
+``pyfuse3_binding``      the other binding, with ``read_timeout``
 ``mount``                mounts and unmounts with either one
 =======================  ==========================================================================
 

@@ -23,7 +23,7 @@ from pmxcfs.errors import OperationError
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.log import get_logger
 from pmxcfs.loop.coroutines import CoroutineRunner
-from pmxcfs.loop.event_loop import plain_calls
+from pmxcfs.loop.event_loop import callback_scheduler
 
 if TYPE_CHECKING:
     from pmxcfs._libfuse import CData
@@ -33,7 +33,7 @@ log = get_logger("main")
 GRACE_S = 1.0
 """How long a caller still waits after a signal, since most changes succeed within this time."""
 
-LOOK_PERIOD_S = 0.5
+CHECK_PERIOD_S = 0.5
 """How often to check for callers that have timed out or were interrupted."""
 
 Handler = Coroutine[Any, Any, Any]
@@ -69,7 +69,7 @@ class RequestRunner:
     ) -> None:
         self.operations = operations
         self._spawn = spawn
-        self._loop = plain_calls()
+        self._loop = callback_scheduler()
         self.waiting: dict[CData, _Waiting] = {}
         self._is_watching = False
         self._one_answered: trio.Event | None = None
@@ -144,7 +144,7 @@ class RequestRunner:
         self._loop.raise_priority()
         if not self._is_watching:
             self._is_watching = True
-            self._loop.call_later(LOOK_PERIOD_S, self._look)
+            self._loop.call_later(CHECK_PERIOD_S, self._look)
 
     def _look(self) -> None:
         """Check for timed-out and interrupted callers; repeat while requests are pending."""
@@ -202,7 +202,7 @@ _HARMLESS = {
 }
 """Signals that don't end a program which has no handler for them; see signal(7)."""
 _HARMLESS_BITS = sum(1 << (number - 1) for number in _HARMLESS)
-_FROM_A_KEYBOARD_BITS = 1 << (signal.SIGINT - 1)
+_SIGINT_BITS = 1 << (signal.SIGINT - 1)
 
 
 def is_being_killed(thread: int, *, unseen: bool = True) -> bool:
@@ -220,5 +220,5 @@ def is_being_killed(thread: int, *, unseen: bool = True) -> bool:
         if name in (b"SigPnd", b"ShdPnd", b"SigBlk", b"SigIgn", b"SigCgt")
     }
     pending = (bits[b"SigPnd"] | bits[b"ShdPnd"]) & ~bits[b"SigBlk"] & ~bits[b"SigIgn"]
-    handled = bits[b"SigCgt"] & ~_FROM_A_KEYBOARD_BITS
+    handled = bits[b"SigCgt"] & ~_SIGINT_BITS
     return bool(pending & ~handled & ~_HARMLESS_BITS)

@@ -14,7 +14,7 @@ from pmxcfs.history.author_messages import Announcer
 from pmxcfs.history.author_tracker import Authors, Caller
 from pmxcfs.history.coalescing import Applied, action_of, path_of
 from pmxcfs.history.recorder import HistoryRecorder
-from pmxcfs.loop.event_loop import PlainCalls, plain_calls
+from pmxcfs.loop.event_loop import CallbackScheduler, callback_scheduler
 from pmxcfs.replication.events import ChangesDropped, Commit, Effect, KeepTree
 from pmxcfs.tree.entry import Entry, Inode
 from pmxcfs.tree.paths import is_within
@@ -112,7 +112,7 @@ class ChangeFeed:
         self._watchers: list[Watcher] = []
         self._kept: list[Applied] = []
         self._is_timed = False
-        self._loop: PlainCalls | None = None
+        self._loop: CallbackScheduler | None = None
 
     def __len__(self) -> int:
         """Return the number of watchers."""
@@ -155,7 +155,9 @@ class ChangeFeed:
                 self._record()
             if not self._is_timed:
                 self._is_timed = True
-                self._loop = self._loop or plain_calls()  # looking it up runs uncompiled code
+                self._loop = (
+                    self._loop or callback_scheduler()
+                )  # looking it up runs uncompiled code
                 self._loop.call_later(KEPT_S, self._on_time)
 
     def catch_up(self) -> bool:
@@ -171,7 +173,7 @@ class ChangeFeed:
     def _on_time(self) -> None:
         self._is_timed = not self.catch_up()
         if self._is_timed:
-            plain_calls().call_later(KEPT_S, self._on_time)
+            callback_scheduler().call_later(KEPT_S, self._on_time)
 
 
 def _fork_version(effects: Sequence[Effect]) -> int | None:

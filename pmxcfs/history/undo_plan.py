@@ -15,7 +15,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from pmxcfs.conf.editing import ConfError, raise_version
-from pmxcfs.conf.text import version_of
+from pmxcfs.conf.parser import version_of
 from pmxcfs.history import guest_storage
 from pmxcfs.history.db_reader import NOT_KEPT, Revision
 from pmxcfs.history.guest_storage import storage_of

@@ -24,7 +24,7 @@ from pmxcfs.ipc.protocol import Client, RequestId
 from pmxcfs.log import get_logger
 from pmxcfs.node import virtual_files
 from pmxcfs.node.status_driver import StatusDriver
-from pmxcfs.process.counts import RequestCounts
+from pmxcfs.process.counters import RequestCounts
 from pmxcfs.replication.replica import Replica
 from pmxcfs.tree.entry import is_private
 from pmxcfs.tree.guests import Guest
@@ -131,7 +131,7 @@ class Handlers:
         return b""
 
     def _get_status(self, client: Client, payload: bytes) -> bytes:
-        key, node = protocol.decode_status_question(payload)
+        key, node = protocol.decode_status_query(payload)
         table = self._status.values_of(node.decode(errors="replace"))
         value = table.values.get(key) if table is not None else None
         if value is None:
@@ -162,7 +162,7 @@ class Handlers:
         return b""
 
     def _get_log(self, client: Client, payload: bytes) -> bytes:
-        entries_max, user = protocol.decode_log_question(payload)
+        entries_max, user = protocol.decode_log_query(payload)
         return virtual_files.clusterlog_text(self._status, entries_max or LOG_ENTRIES, user)
 
     def _get_guest_property(self, client: Client, payload: bytes) -> bytes:

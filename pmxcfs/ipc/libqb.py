@@ -31,9 +31,9 @@ CONNECTIONS_MAX = 1024
 RESERVED_CONNECTIONS = 128
 """How many of the connections are reserved for root."""
 
-NEWCOMERS_MAX = 128
+UNAUTHENTICATED_MAX = 128
 """How many connections may be unauthenticated, and for how long."""
-NEWCOMER_WAIT_S_MAX = 5.0
+AUTHENTICATION_S_MAX = 5.0
 
 BUFFER_BYTES_MAX = 4 * 1024 * 1024
 RESPONSE_WAIT_S_MAX = 10.0
@@ -43,7 +43,7 @@ REQUEST_HEADER_BYTES = 16
 ACCEPT_PAUSE_S = 0.1
 """How long to stop accepting clients after running out of file descriptors."""
 
-Receives = Callable[[int, Client, bytes], None]
+RequestCallback = Callable[[int, Client, bytes], None]
 
 
 class _Connection:
@@ -83,7 +83,7 @@ class LibqbServer:
             ``answer``.
     """
 
-    def __init__(self, name: str, gid: int, receives: Receives) -> None:
+    def __init__(self, name: str, gid: int, receives: RequestCallback) -> None:
         self.poll = select.epoll()
         self._name = name.encode()
         self._gid = gid
@@ -220,9 +220,9 @@ class LibqbServer:
             self._listener = fd
         else:
             self._has_accepted = True
-            if len(self._newcomers) >= NEWCOMERS_MAX:
+            if len(self._newcomers) >= UNAUTHENTICATED_MAX:
                 return -EMFILE
-            self._newcomers[fd] = time.monotonic() + NEWCOMER_WAIT_S_MAX
+            self._newcomers[fd] = time.monotonic() + AUTHENTICATION_S_MAX
         self._watches[fd] = watch
         self.poll.register(fd, watch.events)
         return 0

@@ -16,15 +16,15 @@ from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.guests import DIRECTORY_OF_KIND, NODES_DIRECTORY, Guest, GuestList
 from pmxcfs.tree.tree import Tree
 
-PIECE_S = 0.002
+TIME_SLICE_S = 0.002
 """The time slice for parsing configurations, after which the mount and other tasks get to run."""
 
-LOOK_AT_CLOCK_EVERY = 16
+GUESTS_PER_CLOCK_CHECK = 16
 
-QUESTIONS_MAX = 4
+CACHED_QUERIES_MAX = 4
 """How many different lists of properties have cached answers. Tools use one or two."""
 
-Found = list[tuple[bytes, bytes]]
+Properties = list[tuple[bytes, bytes]]
 """Names and values of a guest's properties."""
 
 
@@ -32,7 +32,7 @@ class UnfinishedError(Exception):
     """The response is not complete yet. Call again to resume where the work stopped."""
 
 
-class _Read:
+class _CacheEntry:
     """A cache entry: a parsed configuration, and its part of the response."""
 
     def __init__(self, guest: Guest, config: Entry, text: str) -> None:
@@ -46,7 +46,7 @@ class AllProperties:
     """Answers requests for the properties of all guests at once."""
 
     def __init__(self) -> None:
-        self._questions: dict[tuple[bytes, ...], dict[int, _Read]] = {}
+        self._questions: dict[tuple[bytes, ...], dict[int, _CacheEntry]] = {}
 
     def text(self, tree: Tree, guests: GuestList, names: Sequence[bytes]) -> bytes:
         """Return the named properties of all guests as JSON.
@@ -57,7 +57,7 @@ class AllProperties:
         key = tuple(names)
         known = self._questions.pop(key, {})
         self._questions[key] = known  # now the most recently used
-        if len(self._questions) > QUESTIONS_MAX:
+        if len(self._questions) > CACHED_QUERIES_MAX:
             del self._questions[next(iter(self._questions))]
         if len(known) > len(guests):
             for vmid in [vmid for vmid in known if guests.get(vmid) is None]:
@@ -66,7 +66,7 @@ class AllProperties:
 
 
 def _texts(
-    tree: Tree, guests: GuestList, names: Sequence[bytes], known: dict[int, _Read]
+    tree: Tree, guests: GuestList, names: Sequence[bytes], known: dict[int, _CacheEntry]
 ) -> list[str]:
     """Return each guest's part of the response, and cache it in ``known`` by VMID."""
     texts, count, began_s, until_s = list[str](), 0, perf_counter(), 0.0
@@ -77,11 +77,11 @@ def _texts(
             if config is None:
                 continue
             if count == 0:  # add the time spent on cached guests, or that would dominate
-                until_s = 2 * perf_counter() - began_s + PIECE_S
+                until_s = 2 * perf_counter() - began_s + TIME_SLICE_S
             text = entry_text(guest.vmid, properties_of(config.data, names))
-            known[guest.vmid] = read = _Read(guest, config, text)
+            known[guest.vmid] = read = _CacheEntry(guest, config, text)
             count += 1
-            if count % LOOK_AT_CLOCK_EVERY == 0 and perf_counter() > until_s:
+            if count % GUESTS_PER_CLOCK_CHECK == 0 and perf_counter() > until_s:
                 raise UnfinishedError
         if read.text:
             texts.append(read.text)
@@ -94,7 +94,7 @@ def path_of(guest: Guest) -> bytes:
     return b"%s/%s/%s/%d.conf" % (NODES_DIRECTORY, guest.node.encode(), directory, guest.vmid)
 
 
-def properties_of(config: bytes, names: Sequence[bytes]) -> Found:
+def properties_of(config: bytes, names: Sequence[bytes]) -> Properties:
     """Return the requested properties that a configuration sets, in the order of ``names``.
 
     Sections that begin with ``[`` contain snapshots and pending changes, and are ignored. If a
@@ -127,12 +127,12 @@ def _value(rest: bytes) -> bytes:
     return (rest.strip() or rest[-1:]).partition(b"\0")[0]
 
 
-def properties_text(vmid: int, found: Found) -> bytes:
+def properties_text(vmid: int, found: Properties) -> bytes:
     """Return the properties of one guest as JSON."""
     return _whole([entry_text(vmid, found)] if found else [])
 
 
-def entry_text(vmid: int, found: Found) -> str:
+def entry_text(vmid: int, found: Properties) -> str:
     """Return a guest's part of the JSON; empty if it has none of the properties."""
     if not found:
         return ""

@@ -20,7 +20,7 @@ RESPONSE_HEADER_BYTES = _RESPONSE_HEADER.size
 NAME_BYTES = 256
 _U32 = struct.Struct("<I")
 _LOG_HEADER = struct.Struct("<BBB")
-_LOG_QUESTION = struct.Struct("<I12x")
+_LOG_QUERY = struct.Struct("<I12x")
 
 
 class RequestId(IntEnum):
@@ -95,7 +95,7 @@ def decode_status(payload: bytes) -> tuple[bytes, bytes]:
     return c_string(payload[: NAME_BYTES - 1]), payload[NAME_BYTES:]
 
 
-def decode_status_question(payload: bytes) -> tuple[bytes, bytes]:
+def decode_status_query(payload: bytes) -> tuple[bytes, bytes]:
     """Return the requested key and node name."""
     if len(payload) < 2 * NAME_BYTES:
         raise OperationError(EINVAL)
@@ -123,12 +123,12 @@ def decode_log(payload: bytes) -> tuple[int, bytes, bytes, bytes]:
     return priority, ident, tag, text
 
 
-def decode_log_question(payload: bytes) -> tuple[int, bytes]:
+def decode_log_query(payload: bytes) -> tuple[int, bytes]:
     """Return how many entries are wanted (0 means the default), and the user, if any."""
-    if len(payload) <= _LOG_QUESTION.size:
+    if len(payload) <= _LOG_QUERY.size:
         raise OperationError(EINVAL)
-    (entries_max,) = _LOG_QUESTION.unpack_from(payload)
-    return entries_max, decode_text(payload[_LOG_QUESTION.size :])
+    (entries_max,) = _LOG_QUERY.unpack_from(payload)
+    return entries_max, decode_text(payload[_LOG_QUERY.size :])
 
 
 def decode_vmid(payload: bytes) -> tuple[int, bytes]:

@@ -23,9 +23,10 @@ import sys
 from collections.abc import Callable
 from typing import NoReturn
 
-from pmxcfs.ipc.libqb import CONNECTIONS_MAX, NEWCOMERS_MAX, LibqbServer
-from pmxcfs.ipc.line import NO_CONNECTION, PONG, REQUEST, RESPONSE, Answers, Line, SharedPage
+from pmxcfs.ipc.channel import NO_CONNECTION, PONG, REQUEST, RESPONSE, Channel
+from pmxcfs.ipc.libqb import CONNECTIONS_MAX, UNAUTHENTICATED_MAX, LibqbServer
 from pmxcfs.ipc.protocol import Client
+from pmxcfs.ipc.response_cache import ResponseCache, SharedPage
 from pmxcfs.process import boost
 
 SHARED_MEMORY = "/dev/shm"
@@ -44,7 +45,7 @@ _CAP_CHOWN, _CAP_DAC_OVERRIDE, _CAP_FOWNER = 0, 1, 3
 _KEPT = 1 << _CAP_CHOWN | 1 << _CAP_DAC_OVERRIDE | 1 << _CAP_FOWNER
 """The capabilities needed to create, chown and remove shared memory files."""
 
-DESCRIPTORS = CONNECTIONS_MAX + NEWCOMERS_MAX + 128
+DESCRIPTORS = CONNECTIONS_MAX + UNAUTHENTICATED_MAX + 128
 
 
 class IpcProxy:
@@ -53,8 +54,8 @@ class IpcProxy:
     Root and the group ``gid`` may connect to the service ``name``.
     """
 
-    def __init__(self, line: socket.socket, answers: Answers, name: str, gid: int) -> None:
-        self._line = Line(line, RESPONSE)
+    def __init__(self, line: socket.socket, answers: ResponseCache, name: str, gid: int) -> None:
+        self._line = Channel(line, RESPONSE)
         self._answers = answers
         self._server = LibqbServer(name, gid, self._take)
         self._is_writing = False
@@ -97,7 +98,7 @@ class IpcProxy:
 
     def _serve_line(self, events: int) -> bool:
         if events & select.EPOLLOUT:
-            self._line.send_the_rest()
+            self._line.flush_unsent()
         responses = self._line.receive()
         for (number,), response in responses or ():
             if number == NO_CONNECTION:
@@ -164,7 +165,7 @@ def main(arguments: list[str]) -> NoReturn:
     line, page, name, gid = arguments
     os.umask(0o077)
     try:
-        answers = Answers(SharedPage(int(page)))
+        answers = ResponseCache(SharedPage(int(page)))
         IpcProxy(socket.socket(fileno=int(line)), answers, name, int(gid)).run()
     except OSError as error:
         sys.exit(error.errno or 1)

@@ -1,4 +1,4 @@
-"""Starts and supervises the IPC proxy; ``Answering`` handles the requests that it forwards.
+"""Starts and supervises the IPC proxy; ``DaemonChannel`` handles the requests that it forwards.
 
 A proxy that dies or hangs is replaced, without effect on the mount.
 """
@@ -16,8 +16,9 @@ from typing import NoReturn
 
 import trio
 
-from pmxcfs.ipc.answering import Answering, Answers
-from pmxcfs.ipc.line import PING, SharedPage
+from pmxcfs.ipc.channel import PING
+from pmxcfs.ipc.daemon_channel import DaemonChannel, Responder
+from pmxcfs.ipc.response_cache import SharedPage
 from pmxcfs.log import get_logger
 from pmxcfs.loop.event_loop import serve_readable
 from pmxcfs.loop.threads import in_thread
@@ -30,8 +31,8 @@ RESTART_PAUSE_S = 1.0
 PING_PERIOD_S = IDLE_PERIOD_S
 """How often the proxy gets a heartbeat."""
 
-SILENT_PIECES_MAX = 20
-SILENT_PIECE_S = 0.5
+HEARTBEAT_STEPS_MAX = 20
+HEARTBEAT_STEP_S = 0.5
 """The timeout for the proxy's answer to a heartbeat, as a number of steps and their length."""
 
 END_WAIT_S_MAX = 2.0
@@ -56,7 +57,7 @@ class IpcService:
         page: call its ``advance`` whenever data changes that a cached response may contain.
     """
 
-    def __init__(self, name: str, gid: int, answer: Answers) -> None:
+    def __init__(self, name: str, gid: int, answer: Responder) -> None:
         self.trouble: str | None = None
         self.page = SharedPage()
         self._name = name
@@ -97,14 +98,14 @@ class IpcService:
         ours, theirs = socket.socketpair()
         with theirs:
             process = await in_thread(self._start, theirs)
-        line = Answering(ours, self._answer, self._note_heartbeat)
+        line = DaemonChannel(ours, self._answer, self._note_heartbeat)
         try:
             async with trio.open_nursery() as watching:
                 watching.start_soon(self._watch, process, line)
-                watching.start_soon(line.send_on)
+                watching.start_soon(line.run_sender)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(line.serve)
-                    nursery.start_soon(_tell_complaints, process)
+                    nursery.start_soon(_log_stderr, process)
                 watching.cancel_scope.cancel()
         finally:
             with trio.CancelScope(shield=True):
@@ -129,7 +130,7 @@ class IpcService:
             start_new_session=True,
         )
 
-    async def _watch(self, process: _Process, line: Answering) -> None:
+    async def _watch(self, process: _Process, line: DaemonChannel) -> None:
         """Send heartbeats to the proxy, and kill it if it stops responding."""
         while await self._hears():
             await sleep_until_tick(PING_PERIOD_S)
@@ -144,8 +145,8 @@ class IpcService:
         The timeout is split into steps, so that time during which this process was suspended barely
         counts.
         """
-        for _ in range(SILENT_PIECES_MAX):
-            with trio.move_on_after(SILENT_PIECE_S):
+        for _ in range(HEARTBEAT_STEPS_MAX):
+            with trio.move_on_after(HEARTBEAT_STEP_S):
                 await self._is_heard.wait()
                 return True
         return False
@@ -180,7 +181,7 @@ class IpcService:
         log.warning("the IPC proxy has ended, restarting it", pid=process.pid, reason=reason)
 
 
-async def _tell_complaints(process: _Process) -> None:
+async def _log_stderr(process: _Process) -> None:
     """Log what the proxy writes to standard error, which it only does in case of problems."""
     assert process.stderr is not None, "the proxy's standard error must be a pipe"
 

@@ -26,7 +26,7 @@ from typing import Protocol, TypeVar, TypeVarTuple, Unpack, cast
 import trio
 
 from pmxcfs.loop.priority import Priority
-from pmxcfs.loop.threads import Reserve, reserve_of_run
+from pmxcfs.loop.threads import ReserveThread, reserve_of_run
 
 READY_MAX = 16
 """The maximum number of events per epoll call. By default, Python allocates room for a thousand."""
@@ -50,7 +50,7 @@ class _Outcome(Protocol):
 def run(main: Callable[[Unpack[Arguments]], Awaitable[Result]], *arguments: *Arguments) -> Result:
     """Run a task and everything that it starts, like ``trio.run``."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    loop, reserve = _Loop(), Reserve()
+    loop, reserve = _Loop(), ReserveThread()
     try:
         trio.lowlevel.start_guest_run(
             main,
@@ -96,7 +96,7 @@ async def serve_readable(
         raise server.error
 
 
-class PlainCalls:
+class CallbackScheduler:
     """Schedules callbacks that need no task. This base class is used under plain ``trio.run``."""
 
     def call_later(self, delay_s: float, call: Callable[[], object]) -> None:
@@ -112,9 +112,9 @@ class PlainCalls:
         """Temporarily raise the loop's thread to corosync's scheduling priority."""
 
 
-def plain_calls() -> PlainCalls:
+def callback_scheduler() -> CallbackScheduler:
     """Return the loop of the current run. Store the result, because looking it up is slow."""
-    return _loop_of_run.get(None) or PlainCalls()
+    return _loop_of_run.get(None) or CallbackScheduler()
 
 
 class _Server:
@@ -127,7 +127,7 @@ class _Server:
         self.error: Exception | None = None
 
 
-class _Loop(PlainCalls):
+class _Loop(CallbackScheduler):
     """Calls the callback of each readable descriptor, and runs trio when it has work to do.
 
     Attributes:
@@ -173,7 +173,7 @@ class _Loop(PlainCalls):
 
     def raise_priority(self) -> None:
         """Temporarily raise the loop's thread to corosync's scheduling priority."""
-        self._priority.raise_for_a_while()
+        self._priority.raise_temporarily()
 
     def end(self, outcome: _Outcome) -> None:
         """Record the outcome of trio's run, which ends the loop."""

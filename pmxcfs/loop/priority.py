@@ -31,7 +31,7 @@ class Priority:
         self._yields_at_s = 0.0
         self._corosync: tuple[int, os.sched_param] | None = None
 
-    def raise_for_a_while(self) -> None:
+    def raise_temporarily(self) -> None:
         """Raise the priority to corosync's for ``PRIORITY_S``.
 
         Nothing changes if the system forbids it, or if the operator has chosen a policy or niceness

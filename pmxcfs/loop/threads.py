@@ -99,7 +99,7 @@ async def _start(work: Callable[[], None]) -> None:
         await trio.sleep(THREAD_RETRY_S)
 
 
-class Reserve:
+class ReserveThread:
     """A spare thread that runs one call at a time when no other thread can be started."""
 
     def __init__(self) -> None:
@@ -124,5 +124,5 @@ class Reserve:
             self._is_busy.release()
 
 
-reserve_of_run: trio.lowlevel.RunVar[Reserve | None] = trio.lowlevel.RunVar("reserve")
+reserve_of_run: trio.lowlevel.RunVar[ReserveThread | None] = trio.lowlevel.RunVar("reserve")
 """The reserve thread of the daemon's loop. An ordinary run of trio has none."""

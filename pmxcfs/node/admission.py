@@ -8,19 +8,24 @@ from pathlib import Path
 
 import trio
 
-from pmxcfs.conf.identity import (
+from pmxcfs.conf.cluster_identity import (
     Cluster,
     JoinDecision,
     cluster_of,
-    is_to_change,
-    judge,
+    decide_join,
+    is_changing_cluster,
     may_bootstrap,
     tree_cluster,
 )
-from pmxcfs.conf.text import host_of
+from pmxcfs.conf.parser import host_of
 from pmxcfs.conf.this_host import read_conf
 from pmxcfs.corosync.cmap import CLUSTER_NAME_KEY, CmapHandle, Value, node_settings
-from pmxcfs.corosync.handle import ANSWER_S_MAX, CorosyncError, ask_in_time, close_in_time
+from pmxcfs.corosync.handle import (
+    ANSWER_S_MAX,
+    CorosyncError,
+    close_with_timeout,
+    request_with_timeout,
+)
 from pmxcfs.log import get_logger
 from pmxcfs.node.driver import Driver
 
@@ -52,9 +57,11 @@ class Admission:
         if driver.replica.is_newcomer:
             self._is_new.set()
 
-    def is_to_change(self) -> bool:
+    def is_changing_cluster(self) -> bool:
         """Whether the host's corosync.conf belongs to another cluster than the tree does."""
-        return is_to_change(tree_cluster(self._driver.replica), cluster_of(read_conf(self._path)))
+        return is_changing_cluster(
+            tree_cluster(self._driver.replica), cluster_of(read_conf(self._path))
+        )
 
     async def wait(self) -> None:
         """Return once it is safe for this node to join the group with its tree."""
@@ -62,7 +69,7 @@ class Admission:
         while True:
             await self._driver.committer.may_join.wait()
             running, text = await self._running(), read_conf(self._path)
-            decision = judge(tree_cluster(self._driver.replica), cluster_of(text), running)
+            decision = decide_join(tree_cluster(self._driver.replica), cluster_of(text), running)
             self.other_cluster = None
             if decision is JoinDecision.WAIT and running is not None:
                 self.other_cluster = running.name or ""
@@ -106,9 +113,9 @@ class Admission:
         """Return the cluster in which corosync runs now; None if corosync does not answer."""
         handle = CmapHandle()
         try:
-            await ask_in_time(handle, handle.open)
-            return running_cluster(await ask_in_time(handle, handle.read))
+            await request_with_timeout(handle, handle.open)
+            return running_cluster(await request_with_timeout(handle, handle.read))
         except CorosyncError:
             return None  # then the group cannot be joined either
         finally:
-            await close_in_time(handle, ANSWER_S_MAX)
+            await close_with_timeout(handle, ANSWER_S_MAX)

@@ -13,9 +13,9 @@ import trio
 from pmxcfs.conf.running import device_votes
 from pmxcfs.corosync.cmap import ClusterMapWatch
 from pmxcfs.corosync.config_file import Publisher
-from pmxcfs.corosync.member import DCDB_GROUP, DURABLE_GROUP, KVSTORE_GROUP, CpgGroup
+from pmxcfs.corosync.group_member import DCDB_GROUP, DURABLE_GROUP, KVSTORE_GROUP, CpgGroup
 from pmxcfs.corosync.quorum import QuorumWatch
-from pmxcfs.corosync.reconnecting import Trouble
+from pmxcfs.corosync.reconnecting import Outage
 from pmxcfs.history.author_messages import AUTHORS_GROUP, Announcer
 from pmxcfs.ids import NodeId
 from pmxcfs.loop.threads import in_thread
@@ -81,7 +81,7 @@ class ClusterConnection:
         """The name of the cluster that corosync runs, if the tree belongs to another one."""
         return self._admission.other_cluster
 
-    def troubles(self) -> dict[str, Trouble | None]:
+    def troubles(self) -> dict[str, Outage | None]:
         """Return why each corosync service is unavailable; None for those that work."""
         of_groups = {name: self.groups[name].trouble for name in ("tree", "status")}
         return {"quorum": self._quorum.trouble, "cmap": self._nodes.trouble, **of_groups}

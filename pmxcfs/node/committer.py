@@ -15,7 +15,7 @@ import trio
 
 from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.log import get_logger
-from pmxcfs.process.counts import Durations
+from pmxcfs.process.counters import Durations
 from pmxcfs.replication.events import (
     Answer,
     Commit,

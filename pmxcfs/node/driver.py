@@ -16,7 +16,7 @@ from typing import Protocol
 
 import trio
 
-from pmxcfs.conf.gate import ConfGate
+from pmxcfs.conf.validator import ConfValidator
 from pmxcfs.errors import OperationError, StorageError
 from pmxcfs.ids import LOCAL_NODE_ID, Member, Pid, value
 from pmxcfs.log import get_logger
@@ -133,7 +133,7 @@ class Driver:
 
     Attributes:
         committer: stores the changes, and knows whether the database is writable.
-        conf_gate: checks each new corosync.conf of a local caller.
+        conf_validator: checks each new corosync.conf of a local caller.
         fsyncs: lets callers wait until acknowledged changes are on disk.
         caller_count: how many local callers wait for the group.
         wiring: where the effects go; it has to be set before the first event.
@@ -148,10 +148,10 @@ class Driver:
         *,
         sync_disk: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
         fsync_wait_s: float = 0.0,
-        conf_gate: ConfGate | None = None,
+        conf_validator: ConfValidator | None = None,
     ) -> None:
         self.replica = replica
-        self.conf_gate = conf_gate or ConfGate()
+        self.conf_validator = conf_validator or ConfValidator()
         self.wiring = Wiring()
         self.fsyncs = Fsyncs(self, sync_disk, fsync_wait_s)
         self._steady_clock = steady_clock

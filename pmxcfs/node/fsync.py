@@ -22,7 +22,7 @@ from pmxcfs.ids import NodeId, value
 from pmxcfs.log import get_logger
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.options import FSYNC_WAIT_S
-from pmxcfs.process.counts import Durations
+from pmxcfs.process.counters import Durations
 from pmxcfs.replication.events import (
     Answer,
     Delivered,

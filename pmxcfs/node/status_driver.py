@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 import trio
 
-from pmxcfs.loop.event_loop import PlainCalls, plain_calls
+from pmxcfs.loop.event_loop import CallbackScheduler, callback_scheduler
 from pmxcfs.node.driver import Wiring
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.events import Delivered, Effect, LeaveGroup, Multicast
@@ -40,7 +40,7 @@ class StatusDriver:
         self._clock = clock
         self._recorder = recorder
         self._unsent: list[Effect] = []
-        self._loop: PlainCalls | None = None
+        self._loop: CallbackScheduler | None = None
 
     @property
     def needs_time(self) -> bool:
@@ -97,7 +97,7 @@ class StatusDriver:
 
         No local caller waits for that. Anything still unsent at cancellation is flushed.
         """
-        self._loop = plain_calls()  # waking a task costs more than sending the values
+        self._loop = callback_scheduler()  # waking a task costs more than sending the values
         self.tell_others()
         try:
             await trio.sleep_forever()

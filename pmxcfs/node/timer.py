@@ -95,4 +95,4 @@ async def count_repetitions() -> None:
     """Log the number of suppressed messages from time to time, until cancelled."""
     while True:
         await sleep_until_tick(IDLE_PERIOD_S)
-        logging.tell_repetitions()
+        logging.log_suppressed_counts()

@@ -15,7 +15,7 @@ from itertools import islice
 from pmxcfs import __version__
 from pmxcfs.errors import OperationError
 from pmxcfs.ids import Pid, value
-from pmxcfs.process.logging import is_debug_on, turn_debug
+from pmxcfs.process.logging import is_debug_on, set_debug
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.fsync.guarantee import Guarantee
 from pmxcfs.replication.replica import Replica
@@ -291,5 +291,5 @@ def status_files(
         lasting(b".vmlist", lambda: vmlist_text(replica)),
         lasting(b".clusterlog", lambda: clusterlog_text(status)),
         read_only(b".rrd", lambda: rrd_text(status, now_s())),
-        debug_switch(is_debug_on, turn_debug),
+        debug_switch(is_debug_on, set_debug),
     ]

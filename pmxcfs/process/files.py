@@ -18,7 +18,7 @@ _ENDS_OF_FILES = 0x8 | 0x40 | 0x80 | 0x200 | _ENDS_OF_DIRECTORY
 OUR_MOUNTS = Path("/proc/self/mountinfo")
 
 
-def write_whole(
+def write_atomically(
     path: Path, data: bytes, mode: int = 0o600, *, gid: int | None = None, is_synced: bool = True
 ) -> None:
     """Replace a file atomically. After an OSError it is unchanged.
@@ -35,7 +35,7 @@ def write_whole(
             os.fchmod(descriptor, mode)  # regardless of the umask
             file.write(data)
         if is_synced:
-            put_in_place(draft, path)
+            rename_durably(draft, path)
         else:
             draft.rename(path)
     except OSError:
@@ -47,7 +47,7 @@ def write_whole(
 def save_in_mount(path: Path, data: bytes, draft_name: str) -> None:
     """Replace a file in the mount via a temporary file beside it, which is removed on failure.
 
-    Unlike ``write_whole``, it does not sync, and sets no mode, since the path determines the mode.
+    Unlike ``write_atomically``, it does not sync, and sets no mode, since the path determines that.
     """
     draft = path.with_name(draft_name)
     try:
@@ -59,7 +59,7 @@ def save_in_mount(path: Path, data: bytes, draft_name: str) -> None:
         raise
 
 
-def put_in_place(finished: Path, path: Path) -> None:
+def rename_durably(finished: Path, path: Path) -> None:
     """Sync a finished file, rename it over the target, and sync the directory."""
     sync(finished)
     finished.rename(path)
@@ -88,7 +88,7 @@ def mount_on(directory: Path, mounts: Path = OUR_MOUNTS) -> HostMount | None:
 
     The path may contain symbolic links. ``mounts`` is the mount table of some process.
     """
-    wanted = os.fsencode(_behind_links(directory))
+    wanted = os.fsencode(_resolve_links(directory))
     found = None
     for line in mounts.read_bytes().splitlines():
         place, _, kind = line.partition(b" - ")
@@ -98,7 +98,7 @@ def mount_on(directory: Path, mounts: Path = OUR_MOUNTS) -> HostMount | None:
     return found
 
 
-def _behind_links(directory: Path) -> Path:
+def _resolve_links(directory: Path) -> Path:
     """Resolve all links, without accessing the directory itself."""
     with suppress(OSError):
         directory = directory.parent / directory.readlink()

@@ -21,7 +21,7 @@ from pathlib import Path
 from pmxcfs.ids import value
 from pmxcfs.log import get_logger
 from pmxcfs.options import DATABASE_NAME, LOCK_NAME, Options
-from pmxcfs.process.files import mount_on, write_whole
+from pmxcfs.process.files import mount_on, write_atomically
 
 log = get_logger("main")
 
@@ -322,7 +322,7 @@ def pid_file(path: Path) -> Iterator[Callable[[], None]]:
     def write() -> None:
         nonlocal is_there
         try:
-            write_whole(path, b"%d\n" % os.getpid(), mode=0o644, is_synced=False)
+            write_atomically(path, b"%d\n" % os.getpid(), mode=0o644, is_synced=False)
             is_there = True
         except OSError as error:
             log.warning("cannot write the PID file", path=str(path), error=error.strerror)
@@ -349,6 +349,6 @@ def restart_flag(path: Path, gid: int) -> Iterator[None]:
 def _set_flag(path: Path, gid: int, content: bytes) -> None:
     """Replace the flag with a new file, since a client that gives up removes the one it opened."""
     try:
-        write_whole(path, content, mode=0o440, gid=gid, is_synced=False)
+        write_atomically(path, content, mode=0o440, gid=gid, is_synced=False)
     except OSError as error:
         log.warning("cannot set the restart flag", path=path, reason=error.strerror)

@@ -42,7 +42,7 @@ LINES_MAX = 20
 PERIOD_S = 60.0
 """At most ``LINES_MAX`` lines with the same message are logged in this time."""
 
-SENTENCES_MAX = 256
+MESSAGES_MAX = 256
 """How many different messages are counted at a time; the oldest count is dropped first."""
 
 QUEUE_MAX = 4096
@@ -66,7 +66,7 @@ def is_debug_on() -> bool:
     return _PARENT.level == logging.DEBUG
 
 
-def turn_debug(is_on: bool) -> None:
+def set_debug(is_on: bool) -> None:
     """Turn debug lines on or off while the daemon runs, and log it."""
     _PARENT.setLevel(logging.DEBUG if is_on else logging.INFO)
     get_logger("main").info("debug logging was switched", on=is_on)
@@ -84,11 +84,14 @@ def configure(*, debug: bool, is_foreground: bool = True, is_json: bool = False)
     accepting = logging.getLogger("trio.serve_listeners")
     accepting.handlers, accepting.propagate = [_Accepting()], False
     places = _places(is_foreground=is_foreground, is_json=is_json)
-    _PARENT.handlers, _PARENT.propagate = [RepeatLimiter([Outlet(each) for each in places])], False
+    _PARENT.handlers, _PARENT.propagate = (
+        [RepeatLimiter([LogOutput(each) for each in places])],
+        False,
+    )
     _PARENT.setLevel(logging.DEBUG if debug else logging.INFO)
 
 
-def tell_repetitions() -> None:
+def log_suppressed_counts() -> None:
     """Log how many repeated messages were suppressed in past periods; call this periodically."""
     for handler in _PARENT.handlers:
         if isinstance(handler, RepeatLimiter):
@@ -127,7 +130,7 @@ class RepeatLimiter(logging.Handler):
     """
 
     def __init__(
-        self, outlets: Sequence["Outlet"], clock: Callable[[], float] = time.monotonic
+        self, outlets: Sequence["LogOutput"], clock: Callable[[], float] = time.monotonic
     ) -> None:
         super().__init__()
         self._outlets = outlets
@@ -143,7 +146,7 @@ class RepeatLimiter(logging.Handler):
             return
         key = record.name, record.levelno, record.msg
         if key not in self._periods:
-            if len(self._periods) >= SENTENCES_MAX:
+            if len(self._periods) >= MESSAGES_MAX:
                 self._end(next(iter(self._periods)))
             self._periods[key] = _Period(self._clock(), record)
         period = self._periods[key]
@@ -191,7 +194,7 @@ class RepeatLimiter(logging.Handler):
             outlet.put(record)
 
 
-class Outlet:
+class LogOutput:
     """A log output: calls ``write``, which may block, in a thread, and counts dropped lines."""
 
     def __init__(self, write: Write) -> None:

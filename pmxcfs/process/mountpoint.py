@@ -87,7 +87,7 @@ def _move_aside(below: Path, names: Sequence[str], mountpoint: Path, into: Path)
             "files were written while nothing was mounted, and cannot be moved away: "
             "the mount hides them",
             mountpoint=mountpoint,
-            files=some_of(names),
+            files=abbreviate_names(names),
             error=str(error),
         )
         return
@@ -95,12 +95,12 @@ def _move_aside(below: Path, names: Sequence[str], mountpoint: Path, into: Path)
         "files were written while nothing was mounted: moved them away. "
         "Copy back what belongs in the tree",
         mountpoint=mountpoint,
-        files=some_of(names),
+        files=abbreviate_names(names),
         kept=kept,
     )
 
 
-def some_of(names: Sequence[str], at_most: int = NAMES_SHOWN_MAX) -> str:
+def abbreviate_names(names: Sequence[str], at_most: int = NAMES_SHOWN_MAX) -> str:
     """Return the first names, and how many more there are."""
     shown = ", ".join(names[:at_most])
     more = len(names) - at_most

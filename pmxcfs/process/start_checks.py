@@ -20,7 +20,7 @@ from pmxcfs.log import get_logger
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, Options
 from pmxcfs.process.files import mount_on
 from pmxcfs.process.instance import StartError, daemon_in, daemon_of
-from pmxcfs.process.mountpoint import is_dead, some_of
+from pmxcfs.process.mountpoint import abbreviate_names, is_dead
 
 log = get_logger("main")
 
@@ -267,7 +267,8 @@ def _check_files_below(mountpoint: Path) -> Iterator[Advice]:
         return  # startup moves away files in /etc/pve, which has no other purpose
     yield Advice(
         "mountpoint-not-empty",
-        f"mountpoint is not empty: {mountpoint} has {some_of(names)}, which the mount would hide",
+        f"mountpoint is not empty: {mountpoint} has {abbreviate_names(names)}, "
+        "which the mount would hide",
         ("after the start, copy back what belongs in the tree",),
         (
             "mkdir -p /root/found-below-mount",

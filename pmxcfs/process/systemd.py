@@ -14,7 +14,7 @@ from collections.abc import MutableMapping
 
 import trio
 
-WORDS_A_PERIOD = 4
+PINGS_PER_TIMEOUT = 4
 """How many notifications are sent per watchdog timeout, so that three may be late or lost."""
 
 
@@ -34,28 +34,28 @@ class ServiceManager:
         """Whether a service manager has started us."""
         return bool(self._address)
 
-    def tell_ready(self, mode: str, mountpoint: object) -> None:
+    def notify_ready(self, mode: str, mountpoint: object) -> None:
         """Report that the daemon is ready, so that dependent services can start."""
         self._state = f"READY=1\nSTATUS={mode}, mounted on {mountpoint}\n"
         self._tell(self._state)
 
-    def tell_ending(self) -> None:
+    def notify_stopping(self) -> None:
         """Report that the daemon is stopping."""
         self._state = ""
         self._tell("STOPPING=1\n")
 
-    def tell_failure(self, reason: str) -> None:
+    def notify_failure(self, reason: str) -> None:
         """Report why the daemon fails, for ``systemctl status``."""
         self._state = ""
         self._tell(f"STATUS={' '.join(reason.split())}\n")
 
-    async def tell_progress(self) -> None:
+    async def ping_watchdog(self) -> None:
         """Notify the watchdog regularly, until cancelled."""
         if self.watchdog_s is None:
             return
         while True:
             self._tell(f"{self._state}WATCHDOG=1\n")
-            await trio.sleep(self.watchdog_s / WORDS_A_PERIOD)
+            await trio.sleep(self.watchdog_s / PINGS_PER_TIMEOUT)
 
     def _tell(self, text: str) -> None:
         if not self._address:

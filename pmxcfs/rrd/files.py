@@ -59,7 +59,7 @@ COUNT_PERIOD_S = 60.0
 _HEADER = struct.Struct("@4s5sdL")
 """The header of an RRD file in native layout: magic, version, float cookie, and column count."""
 
-_FIRST_WORD = b"RRD\0"
+_MAGIC = b"RRD\0"
 
 
 class NoRoomError(Exception):
@@ -134,7 +134,7 @@ STORAGE = Schema("pve-storage-9.0", ("total", "used"), frozenset(), names=2)
 
 
 @value(frozen=True, slots=True)
-class _Form:
+class _ValueFormat:
     """The format of the values that nodes publish under a key prefix.
 
     Attributes:
@@ -152,16 +152,16 @@ class _Form:
     may_have_more: bool = False
 
 
-_FORMS = (
-    _Form("pve2-node/", NODE, 2, 12),
-    _Form("pve-node-9.0/", NODE, 2, 19),
-    _Form("pve-node-", NODE, 2, 19, may_have_more=True),
-    _Form("pve2.3-vm/", GUEST, 4, 10),
-    _Form("pve-vm-9.0/", GUEST, 4, 17),
-    _Form("pve-vm-", GUEST, 4, 17, may_have_more=True),
-    _Form("pve2-storage/", STORAGE, 0, 2),
-    _Form("pve-storage-9.0/", STORAGE, 0, 2),
-    _Form("pve-storage-", STORAGE, 0, 2, may_have_more=True),
+_FORMATS = (
+    _ValueFormat("pve2-node/", NODE, 2, 12),
+    _ValueFormat("pve-node-9.0/", NODE, 2, 19),
+    _ValueFormat("pve-node-", NODE, 2, 19, may_have_more=True),
+    _ValueFormat("pve2.3-vm/", GUEST, 4, 10),
+    _ValueFormat("pve-vm-9.0/", GUEST, 4, 17),
+    _ValueFormat("pve-vm-", GUEST, 4, 17, may_have_more=True),
+    _ValueFormat("pve2-storage/", STORAGE, 0, 2),
+    _ValueFormat("pve-storage-9.0/", STORAGE, 0, 2),
+    _ValueFormat("pve-storage-", STORAGE, 0, 2, may_have_more=True),
 )
 """The known layouts. The first one whose prefix matches a key is used."""
 
@@ -280,10 +280,10 @@ def refusal(sentence: str) -> FileRefusedError:
 
 
 @functools.lru_cache(4096)  # each key comes every ten seconds
-def _form_of(key: bytes) -> tuple[_Form, str]:
+def _form_of(key: bytes) -> tuple[_ValueFormat, str]:
     """Return the layout of the values under a key, and the names in it."""
     name = _ascii(key)
-    form = next((form for form in _FORMS if name.startswith(form.prefix)), None)
+    form = next((form for form in _FORMATS if name.startswith(form.prefix)), None)
     if form is None:
         raise ProtocolError("unknown kind of metrics")
     names = name.partition("/")[2].split("/")
@@ -293,7 +293,7 @@ def _form_of(key: bytes) -> tuple[_Form, str]:
 
 
 @functools.cache
-def _usual_values(form: _Form) -> re.Pattern[str]:
+def _usual_values(form: _ValueFormat) -> re.Pattern[str]:
     """Return a pattern that matches complete and valid values, which need no further check."""
     patterns = (
         _USUAL_INTEGER if name in form.schema.counters else _USUAL_NUMBER
@@ -312,7 +312,7 @@ def _check_time(stamp: str, now_s: int) -> str:
     return stamp
 
 
-def _check_values(form: _Form, values: Sequence[str]) -> list[str]:
+def _check_values(form: _ValueFormat, values: Sequence[str]) -> list[str]:
     """Return the values of the columns that we know; invalid numbers become unknown."""
     if len(values) < form.columns or (len(values) > form.columns and not form.may_have_more):
         raise ProtocolError(f"{len(values)} columns instead of {form.columns}")
@@ -341,7 +341,7 @@ def _check_columns(path: Path, update: ArchiveUpdate) -> None:
     """Refuse a file with other columns: rrdcached would accept our values and lose them later."""
     with path.open("rb", buffering=0) as file:
         header = file.read(_HEADER.size)
-    if len(header) < _HEADER.size or not header.startswith(_FIRST_WORD):
+    if len(header) < _HEADER.size or not header.startswith(_MAGIC):
         raise FileRefusedError(f"{path} is damaged: remove it, and a new one will be created")
     count, wanted = _HEADER.unpack(header)[-1], len(update.schema.columns)
     if count != wanted:

@@ -42,7 +42,7 @@ class NotRunningError(Exception):
     """rrdcached is not running."""
 
 
-class SilentError(Exception):
+class NoResponseError(Exception):
     """rrdcached does not answer in time, or sends an invalid answer."""
 
 
@@ -67,7 +67,7 @@ class Rrdcached:
 
         Raises:
             NotRunningError: rrdcached is not running, and the value was not written.
-            SilentError: it did not respond; the value may or may not be written.
+            NoResponseError: it did not respond; the value may or may not be written.
             TooOldError: it already has a value with the same or a later timestamp.
             FileRefusedError: rrdcached has refused the value.
         """
@@ -106,7 +106,7 @@ class Rrdcached:
             answer = self._answer(self._ask(_request(*words)))
         except (OSError, ValueError) as error:
             self.close()
-            raise SilentError(str(error)) from error
+            raise NoResponseError(str(error)) from error
         if answer is not None:
             raise answer
 
@@ -198,7 +198,7 @@ COLLECT_S = 0.5
 because of the GIL.
 """
 
-TOGETHER_MAX = 64
+BATCH_MAX = 64
 """The batch size for rrdcached, small enough that its responses fit into the socket buffer."""
 
 
@@ -256,7 +256,7 @@ class RrdWriter:
             self._is_stopping.wait(COLLECT_S)
             self._has_values.clear()
             while self._queue:
-                count = min(len(self._queue), TOGETHER_MAX)
+                count = min(len(self._queue), BATCH_MAX)
                 self._write([self._queue.popleft() for _ in range(count)])
         self._rrdcached.close()
 
@@ -307,7 +307,7 @@ class RrdWriter:
                 reason=str(error),
                 key=name,
             )
-        except SilentError as error:
+        except NoResponseError as error:
             self._retry_at_s = time.monotonic() + RETRY_S
             self._drop("rrdcached does not answer", reason=str(error))
         except Exception:
@@ -335,7 +335,7 @@ class RrdWriter:
                 if time.monotonic() >= self._rrdcached.answered_s + RESTART_S_MAX:
                     raise
             if self._is_stopping.wait(RESTART_POLL_S):
-                raise SilentError("it has stopped, and this daemon is stopping too")
+                raise NoResponseError("it has stopped, and this daemon is stopping too")
 
     def _refuse(self, sentence: str, name: str, error: Exception) -> None:
         log.warning(sentence, key=name, reason=str(error))

@@ -17,9 +17,9 @@ from pmxcfs.status.values import (
     KEY_FIELD_BYTES,
     METRICS_PREFIX,
     VALUE_BYTES_MAX,
+    LimitExceededError,
     Metrics,
     Table,
-    TooMuchError,
     Update,
     decode_ip,
 )
@@ -159,7 +159,7 @@ class ClusterStatus:
         update = Update(key.partition(b"\0")[0][: KEY_FIELD_BYTES - 1], value)
         try:
             self._set_own(update, now_s)
-        except TooMuchError as error:
+        except LimitExceededError as error:
             log.warning("rejected a value from a client", key=key, reason=str(error))
             raise OperationError(ENOMEM) from None
         except ProtocolError:

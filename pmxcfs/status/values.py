@@ -34,7 +34,7 @@ IP_BYTES_MAX = 255
 """The largest size of a published address, including its NUL."""
 
 
-class TooMuchError(ProtocolError):
+class LimitExceededError(ProtocolError):
     """A node's values exceed a limit."""
 
 
@@ -58,7 +58,7 @@ class Table:
         """Set a value; an empty one removes the key. An unchanged value also gets a new version.
 
         Raises:
-            TooMuchError: the values would exceed a limit with this one.
+            LimitExceededError: the values would exceed a limit with this one.
         """
         before = self.values.get(key)
         size_bytes = self._size_bytes + (len(key) + len(data) if data else 0)
@@ -67,7 +67,7 @@ class Table:
         if not data:
             self.values.pop(key, None)
         elif size_bytes > TABLE_BYTES_MAX or (before is None and len(self.values) >= KEYS_MAX):
-            raise TooMuchError(f"{self._owner} publishes too much, {len(self.values)} keys")
+            raise LimitExceededError(f"{self._owner} publishes too much, {len(self.values)} keys")
         else:
             self.values[key] = Value(data, 0 if before is None else (before.version + 1) % 2**32)
         self._size_bytes = size_bytes
@@ -109,7 +109,7 @@ class Metrics:
         if key not in self._samples and len(self._samples) >= SAMPLES_MAX:
             self._drop_outdated(now_s)
             if len(self._samples) >= SAMPLES_MAX:
-                raise TooMuchError(f"there are already metrics for {len(self._samples)} keys")
+                raise LimitExceededError(f"there are already metrics for {len(self._samples)} keys")
         self._samples[key] = _Sample(value.partition(b"\0")[0], now_s)
 
     def dump(self, now_s: int) -> Dump:

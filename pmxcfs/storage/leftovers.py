@@ -17,8 +17,8 @@ from pathlib import Path
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.log import get_logger
-from pmxcfs.process.files import write_whole
-from pmxcfs.process.mountpoint import some_of
+from pmxcfs.process.files import write_atomically
+from pmxcfs.process.mountpoint import abbreviate_names
 from pmxcfs.storage import former
 from pmxcfs.storage.journal import SUFFIX, halves_in, is_ours, messages_after, unstored_messages
 from pmxcfs.tree.entry import Change
@@ -139,7 +139,7 @@ def paths_of(messages: Iterable[AppliedMessage]) -> list[bytes]:
 def _facts_of(left_out: Sequence[AppliedMessage]) -> dict[str, object]:
     """Return the details to log about changes that were not applied."""
     paths = [path.decode(errors="backslashreplace") for path in paths_of(left_out)]
-    return {"changes_left_out": len(left_out), "paths": some_of(paths, PATHS_LOGGED_MAX)}
+    return {"changes_left_out": len(left_out), "paths": abbreviate_names(paths, PATHS_LOGGED_MAX)}
 
 
 @dataclass(slots=True)
@@ -198,7 +198,7 @@ def replay(memdb: Memdb, database: Path, mark: int, now_s: int) -> list[Change]:
 def _keep_copy(path: Path, content: bytes) -> Path | None:
     """Save a copy of a journal that could not be replayed completely; return its path."""
     try:
-        write_whole(path, content)
+        write_atomically(path, content)
     except OSError as error:
         log.warning("cannot keep a copy of the journal", error=error.strerror)
         return None

@@ -15,7 +15,7 @@ import trio
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.log import get_logger
 from pmxcfs.loop.threads import in_thread
-from pmxcfs.process.counts import Durations
+from pmxcfs.process.counters import Durations
 from pmxcfs.replication.events import KeepTree
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.journal import Journal

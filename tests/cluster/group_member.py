@@ -22,8 +22,8 @@ from dataclasses import replace
 
 import trio
 
-from pmxcfs.corosync import member, reconnecting, sender
-from pmxcfs.corosync.member import CpgGroup
+from pmxcfs.corosync import group_member, reconnecting, sender
+from pmxcfs.corosync.group_member import CpgGroup
 from pmxcfs.replication.events import Delivered, SendFailed
 
 TICK_S = 0.01
@@ -40,7 +40,7 @@ def main():
     logging.basicConfig(level=logging.DEBUG)
     reconnecting.ABSENT_S = reconnecting.TICK_S = given.tick
     reconnecting.GAP_S = given.gap
-    reconnecting.CLOSE_S_MAX = member.CLOSE_S_MAX = given.close
+    reconnecting.CLOSE_S_MAX = group_member.CLOSE_S_MAX = given.close
     sender.STALL_S_MAX = given.stall
     group = CpgGroup(given.group.encode(), _say_events)
     trio.run(_Process(group).run)

@@ -30,7 +30,7 @@ def verdict(last_logged, notify):
 
 
 if __name__ == "__main__":
-    config_file.RELOAD_DELAY_S = config_file.PIECES_S_MAX = 0
+    config_file.RELOAD_DELAY_S = config_file.CHUNK_PAUSE_S_MAX = 0
     config_file.CALLER_S_MAX = 2 * config_file.RELOAD_S_MAX
     notify = "--notify" in sys.argv
     with capture_logs() as lines:

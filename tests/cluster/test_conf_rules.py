@@ -12,8 +12,8 @@ from itertools import islice
 
 import pytest
 
+from pmxcfs.conf.parser import settings_of
 from pmxcfs.conf.rules import problems
-from pmxcfs.conf.text import settings_of
 from tests.cluster.real_starts import NAMES, outcomes
 from tests.unit.conf.slips import GOOD, slips
 
@@ -93,9 +93,9 @@ def test_rejected_configurations_fail_with_real_corosync(program):
 
 TRYING = """\
 import sys
-from pmxcfs.conf.trial import try_text
+from pmxcfs.conf.dry_run import dry_run
 for path in sys.argv[2:]:
-    trial = try_text(open(path).read(), program=sys.argv[1])
+    trial = dry_run(open(path).read(), program=sys.argv[1])
     assert trial.obstacle is None, trial
     print(trial.failure is None and trial.danger is None)
 """

@@ -5,8 +5,8 @@ from itertools import count, islice
 
 import pytest
 
+from pmxcfs.conf.parser import Configuration, read, version_of
 from pmxcfs.conf.rules import problems
-from pmxcfs.conf.text import Configuration, read, version_of
 from tests.unit.conf.slips import slips
 
 ACCEPTED, REFUSED = 3, 3

@@ -13,7 +13,7 @@ import sys
 import time
 from contextlib import redirect_stdout, suppress
 
-from pmxcfs.admin.answers import METRICS_FRESH_S
+from pmxcfs.admin.handlers import METRICS_FRESH_S
 from pmxcfs.cli.ctl.command_line import main
 
 WRITE_S_MAX = 5.0

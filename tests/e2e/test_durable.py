@@ -51,7 +51,7 @@ print(json.dumps([result, time.monotonic() - began_s]))
 JUNK = """
 import random, select
 from pmxcfs.corosync.cpg import CpgHandle
-from pmxcfs.corosync.member import DURABLE_GROUP
+from pmxcfs.corosync.group_member import DURABLE_GROUP
 from pmxcfs.corosync.handle import Code, CorosyncError
 from pmxcfs.replication.core import Point
 from pmxcfs.replication.fsync.messages import Message, FsyncMessageType

@@ -15,9 +15,9 @@ from subprocess import DEVNULL, PIPE
 import pytest
 import trio
 
-from pmxcfs.fuse import requests, through_pyfuse3
+from pmxcfs.fuse import pyfuse3_binding, requests
 from pmxcfs.fuse.requests import is_being_killed
-from pmxcfs.loop.event_loop import PlainCalls
+from pmxcfs.loop.event_loop import CallbackScheduler
 from pmxcfs.node.driver import Group
 from pmxcfs.replication.events import Delivered
 from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX
@@ -130,7 +130,7 @@ async def test_handled_signal_does_not_interrupt_a_change(node, monkeypatch, har
         seen.append(is_being_killed(thread, **how))
         return seen[-1]
 
-    for module in (requests, through_pyfuse3):
+    for module in (requests, pyfuse3_binding):
         monkeypatch.setattr(module, "GRACE_S", 0.1)
         monkeypatch.setattr(module, "is_being_killed", looking)
     async with held(node) as group:
@@ -147,8 +147,8 @@ async def test_handled_signal_does_not_interrupt_a_change(node, monkeypatch, har
 async def test_priority_is_renewed_independently_of_signal_checks(node, monkeypatch):
     """It lasts a shorter time than the grace after a signal."""
     raised = trio.Semaphore(0)
-    monkeypatch.setattr(PlainCalls, "raise_priority", lambda self: raised.release())
-    monkeypatch.setattr(through_pyfuse3, "GRACE_S", 1000)
+    monkeypatch.setattr(CallbackScheduler, "raise_priority", lambda self: raised.release())
+    monkeypatch.setattr(pyfuse3_binding, "GRACE_S", 1000)
     async with held(node) as group:
         process = await start(node, group, "mkdir")
         with trio.move_on_after(GONE_WITHIN_S) as patience:

@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from pmxcfs.corosync.member import DCDB_GROUP, KVSTORE_GROUP
+from pmxcfs.corosync.group_member import DCDB_GROUP, KVSTORE_GROUP
 from pmxcfs.replication.wire import MessageType
 from pmxcfs.tree.operations import Create, Delete, Write, decode_update
 from tests.golden.reliving import Process, change_offline, import_of_corosync_conf

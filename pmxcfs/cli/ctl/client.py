@@ -17,8 +17,8 @@ from typing import Any
 from pmxcfs.admin.node_report import CONTROL_VERSION, NodeReport
 from pmxcfs.advice import Advice
 from pmxcfs.conf import running
-from pmxcfs.conf.consequences import awaits_restart
-from pmxcfs.conf.text import ip_of, settings_of
+from pmxcfs.conf.impact import awaits_restart
+from pmxcfs.conf.parser import ip_of, settings_of
 from pmxcfs.conf.this_host import another_node, text_in_use
 from pmxcfs.errors import CommandError, ExitStatus
 from pmxcfs.options import COROSYNC_CONF, Options

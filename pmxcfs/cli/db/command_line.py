@@ -27,7 +27,7 @@ from pmxcfs.cli.output import (
     shell_word,
 )
 from pmxcfs.errors import StorageError
-from pmxcfs.options import DATABASE_NAME, STATE_DIR, behind_links
+from pmxcfs.options import DATABASE_NAME, STATE_DIR, resolve_link
 
 if TYPE_CHECKING:
     from pmxcfs.cli.db.findings import Examination
@@ -66,7 +66,7 @@ Examples:
 app = new_program("pmxcfs-db", ABOUT)
 
 DatabaseArgument = Annotated[
-    Path, typer.Argument(metavar="DB", help="A config.db.", callback=behind_links)
+    Path, typer.Argument(metavar="DB", help="A config.db.", callback=resolve_link)
 ]
 
 
@@ -167,9 +167,9 @@ def extract(
 
 @app.command()
 def diff(
-    first: Annotated[Path, typer.Argument(metavar="A", help="A config.db.", callback=behind_links)],
+    first: Annotated[Path, typer.Argument(metavar="A", help="A config.db.", callback=resolve_link)],
     second: Annotated[
-        Path, typer.Argument(metavar="B", help="Another one.", callback=behind_links)
+        Path, typer.Argument(metavar="B", help="Another one.", callback=resolve_link)
     ],
     as_json: AsJson = False,
     only_content: Annotated[
@@ -235,7 +235,7 @@ def snapshot(
 @app.command()
 def restore(
     source: Annotated[
-        Path, typer.Argument(metavar="SNAPSHOT", help="A sound database.", callback=behind_links)
+        Path, typer.Argument(metavar="SNAPSHOT", help="A sound database.", callback=resolve_link)
     ],
     database: Annotated[Path, typer.Argument(metavar="DB", help="The database to replace.")],
 ) -> None:

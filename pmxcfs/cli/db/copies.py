@@ -25,8 +25,8 @@ from urllib.parse import quote
 import apsw
 
 from pmxcfs.errors import DamagedDatabaseError, StorageError
-from pmxcfs.options import behind_links
-from pmxcfs.process.files import put_in_place, sync
+from pmxcfs.options import resolve_link
+from pmxcfs.process.files import rename_durably, sync
 from pmxcfs.process.instance import StartError, claim_database
 from pmxcfs.storage import opening
 from pmxcfs.storage.database import Database, write_database
@@ -116,7 +116,7 @@ def restore(snapshot: Path, database: Path) -> Path | None:
     place. It may then lack its last changes, but the kept one has them.
     """
     # A daemon's lock is in its state directory, even if the database there is only a link.
-    link, database = database, behind_links(database)
+    link, database = database, resolve_link(database)
     with no_daemon(link), draft_for(database) as draft:
         _copy_as_one_file(snapshot, draft)
         try:
@@ -125,7 +125,7 @@ def restore(snapshot: Path, database: Path) -> Path | None:
             # old log would be worse, SQLite would write the one into the other.
             for ending in (*LOGS_AND_INDEX, *_RECORDS):
                 _beside(database, ending).unlink(missing_ok=True)
-            put_in_place(draft, database)
+            rename_durably(draft, database)
         except OSError as error:
             raise StorageError(f"cannot replace {database}: {error}") from error
     return kept
@@ -138,10 +138,10 @@ def settle(database: Path) -> int:
         StorageError: the daemon is running, or the database cannot be written or has changed since
             the crash. The journal is then left in place.
     """
-    if not behind_links(database).exists():
+    if not resolve_link(database).exists():
         raise StorageError(f"there is no {database}")
     with no_daemon(database):
-        database = behind_links(database)
+        database = resolve_link(database)
         left, journal = _beside(database, SUFFIX), read_log(database)
         if not left.exists():
             return 0

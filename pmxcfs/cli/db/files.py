@@ -19,9 +19,9 @@ from pmxcfs.cli.db.report import Manner, compare
 from pmxcfs.cli.join_files import BEFORE_JOIN_PREFIX, GUESTS_TO_JOIN
 from pmxcfs.cli.output import plural, printable
 from pmxcfs.errors import StorageError
-from pmxcfs.options import DATABASE_NAME, HISTORY_NAME, LOCK_NAME, behind_links
+from pmxcfs.options import DATABASE_NAME, HISTORY_NAME, LOCK_NAME, resolve_link
 from pmxcfs.process.instance import daemon_of
-from pmxcfs.process.mountpoint import FOUND_PREFIX, some_of
+from pmxcfs.process.mountpoint import FOUND_PREFIX, abbreviate_names
 from pmxcfs.storage.kept.common_trees import note_of
 from pmxcfs.storage.leftovers import PATHS_LOGGED_MAX, messages_of, paths_of
 from pmxcfs.tree.tree import Tree
@@ -60,7 +60,7 @@ _Verdict = tuple[Need, str]
 
 def items_beside(database: Path) -> list[Item]:
     """Return everything in the directory of a database, and of its target if it is a link."""
-    target = behind_links(database)
+    target = resolve_link(database)
     judge = _Judge(database, target)
     directories = {directory.resolve(): directory for directory in (target.parent, database.parent)}
     groups: dict[Path, list[Path]] = {}
@@ -236,7 +236,7 @@ def _tree_in(database: Path) -> Tree | None:
 
 
 def _named(paths: list[bytes]) -> str:
-    return some_of([printable(path) for path in paths], PATHS_LOGGED_MAX)
+    return abbreviate_names([printable(path) for path in paths], PATHS_LOGGED_MAX)
 
 
 def _size_bytes(path: Path) -> int:

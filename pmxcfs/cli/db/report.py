@@ -12,7 +12,7 @@ from rich.table import Table
 
 from pmxcfs.cli.db.findings import Examination, Misfit, Severity
 from pmxcfs.cli.output import moment, out, printable
-from pmxcfs.conf.text import settings_of, visible
+from pmxcfs.conf.parser import excerpt, settings_of
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.index import tree_checksum
 from pmxcfs.tree.newcomer import COROSYNC_CONF
@@ -253,4 +253,4 @@ def _names_of_nodes(tree: Tree) -> dict[int, str]:
     """Return the names of nodes by their ids, as the tree's corosync.conf has them."""
     conf = tree.find(COROSYNC_CONF)
     hosts = settings_of(b"" if conf is None else conf.data).hosts
-    return {host.node_id: visible(host.name) for host in hosts if host.node_id}
+    return {host.node_id: excerpt(host.name) for host in hosts if host.node_id}

@@ -53,7 +53,8 @@ three-way merge (``pmxcfs-ctl merge``).
 
 - ``merge/``: computes the three-way merge (no I/O); its ``__init__.py`` lists the modules
 - ``cli/ctl/merge/``: the ``pmxcfs-ctl merge`` subcommand
-- ``admin/answers.py``, ``admin/state.py``, ``cli/ctl/explain/diagnosis.py``: report kept trees
+- ``admin/handlers.py``, ``admin/node_state.py``, ``cli/ctl/explain/diagnosis.py``: report kept
+  trees
 - ``cli/db/files.py``: describes the files beside a database for ``pmxcfs-db``
 
 The operator's guide is docs/merge.md. The rules and formats are in docs/protocol/merge.md and

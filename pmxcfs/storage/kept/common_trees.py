@@ -30,7 +30,7 @@ from pmxcfs.errors import ProtocolError, StorageError
 from pmxcfs.ids import NodeId, value
 from pmxcfs.log import get_logger
 from pmxcfs.merge.plan import says_the_same
-from pmxcfs.process.files import write_whole
+from pmxcfs.process.files import write_atomically
 from pmxcfs.replication.events import Loss, StoreCommonTree
 from pmxcfs.storage.database import read_database, write_database
 from pmxcfs.tree.divergence import Fork, Undo, rewound
@@ -152,7 +152,7 @@ class CommonTreeFiles:
                     self._remove(stored, owners)
             draft = self._free_draft(_COMMON_DRAFT)
             write_database(draft, common.entries)
-            write_whole(self._undo_path(version), _encode_undos(common.era, common.undos))
+            write_atomically(self._undo_path(version), _encode_undos(common.era, common.undos))
             draft.rename(self._path(version, names))
             for name in names:
                 versions = sorted(stored for stored, owners in self._stored() if name in owners)
@@ -182,7 +182,7 @@ class CommonTreeFiles:
             if source := self._source(fork, entries, loss):
                 # One base if the fork is known exactly, otherwise one for each end of its range.
                 facts = f"{fork.certain} {fork.possible} {loss.branch.hex()}\n"
-                write_whole(_beside(kept, FORK), facts.encode())
+                write_atomically(_beside(kept, FORK), facts.encode())
                 bases = [rewound(*source, each) for each in sorted({fork.certain, fork.possible})]
             elif not (bases := self._inherited(fork, loss)):
                 # No stored tree covers the fork, not even one from an earlier release.
@@ -301,7 +301,7 @@ def _decode_undos(data: bytes) -> tuple[bytes, list[Undo]]:
 
 
 def _write_note(kept: Path, note: Note) -> None:
-    write_whole(_beside(kept, NOTE), json.dumps(asdict(note)).encode() + b"\n")
+    write_atomically(_beside(kept, NOTE), json.dumps(asdict(note)).encode() + b"\n")
 
 
 def _beside(path: Path, suffix: str) -> Path:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from pmxcfs.errors import StorageError
 from pmxcfs.log import get_logger
-from pmxcfs.process.files import put_in_place
+from pmxcfs.process.files import rename_durably
 from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.storage.database import write_database
 from pmxcfs.storage.kept.common_trees import (
@@ -114,7 +114,7 @@ class KeptTrees:
             if loss is not None:  # first, since a tree without a note raises no alarm
                 note_lost(path, entries, loss)
                 self.common.complete(path, entries, loss)
-            put_in_place(draft, path)
+            rename_durably(draft, path)
             self._drop_old(path)
         except (OSError, StorageError) as error:
             with suppress(OSError):

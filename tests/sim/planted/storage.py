@@ -80,7 +80,7 @@ def show_what_the_disk_refused(patch):
 
 
 def replace_a_newer_configuration(patch):
-    patch.setattr(node, "judge", lambda text, host_text: PublishResult.WRITTEN)
+    patch.setattr(node, "decide_publish", lambda text, host_text: PublishResult.WRITTEN)
 
 
 def publish_nothing_after_a_synchronisation(patch):

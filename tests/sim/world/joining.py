@@ -4,11 +4,11 @@ Node 1 has founded a cluster and has files that must survive. The others are as 
 corosync runs on the sample of its package, and their trees may have been in use.
 """
 
-from pmxcfs.conf.identity import (
+from pmxcfs.conf.cluster_identity import (
     JoinDecision,
     cluster_of,
-    is_to_change,
-    judge,
+    decide_join,
+    is_changing_cluster,
     may_bootstrap,
     tree_cluster,
 )
@@ -101,7 +101,7 @@ class Hosts:
             self._options.corosync_conf.write_bytes(node.host_file or b"")
             load(node.database, self._options)
         node.start()
-        if self._has_cluster(node_id) and not is_to_change(
+        if self._has_cluster(node_id) and not is_changing_cluster(
             tree_cluster(node.running.replica), self._host(node)
         ):
             node.running.driver.publish_corosync_conf()
@@ -173,7 +173,7 @@ class Hosts:
 
     def _is_admitted(self, node):
         running = cluster_of(self.running[node.node_id] or b"")
-        verdict = judge(tree_cluster(node.running.replica), self._host(node), running)
+        verdict = decide_join(tree_cluster(node.running.replica), self._host(node), running)
         if verdict is JoinDecision.RESET:
             node.running.driver.reset_for_join(node.host_file or b"")
         return verdict is not JoinDecision.WAIT

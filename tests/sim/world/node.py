@@ -4,7 +4,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from errno import EBUSY
 
-from pmxcfs.corosync.config_file import PublishResult, judge
+from pmxcfs.corosync.config_file import PublishResult, decide_publish
 from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.node.driver import Driver, Wiring
@@ -302,7 +302,7 @@ class Node:
         """Publisher of the driver: bring the host's corosync.conf up to the tree's."""
         self._pass("publish-before")
         before = self.host_file
-        if judge(text, before) is PublishResult.WRITTEN:
+        if decide_publish(text, before) is PublishResult.WRITTEN:
             self.host_file = text
             self._watcher.on_published(self, before, text)
         self._pass("publish-after")

@@ -2,7 +2,7 @@
 
 import os
 
-from pmxcfs.admin.conf_state import conf_state, look_at_host
+from pmxcfs.admin.conf_state import conf_state, read_host_conf
 from tests.unit.conf.slips import GOOD
 
 TEXT = GOOD.replace("/var/log/corosync/corosync.log", "log")
@@ -16,22 +16,22 @@ def test_what_differs_is_named_and_comments_do_not_count(tmp_path):
         (("debug: off", "token: 5"), ["logging.token: 5, not missing"]),
     ):
         conf.write_text(TEXT.replace(*replacement))
-        state = conf_state(TEXT.encode(), look_at_host(conf, TEXT.encode()), None)
+        state = conf_state(TEXT.encode(), read_host_conf(conf, TEXT.encode()), None)
         assert list(state["differences"])[: len(differences) or None] == differences
 
 
 def test_a_host_without_the_address_that_it_has_there_is_noticed(tmp_path):
     conf = tmp_path / "corosync.conf"
     conf.write_text(TEXT.replace("name: node1", f"name: {os.uname().nodename}"))
-    found = look_at_host(conf, TEXT.encode())
+    found = read_host_conf(conf, TEXT.encode())
     assert found.absent_addresses == ("10.97.0.1",)
     assert not found.is_listed
     conf.write_text(conf.read_text().replace("10.97.0.1", "127.0.0.1"))
-    assert look_at_host(conf, conf.read_bytes()).absent_addresses == ()
+    assert read_host_conf(conf, conf.read_bytes()).absent_addresses == ()
 
 
 def test_a_name_as_the_address_raises_no_alarm(tmp_path):
     conf = tmp_path / "corosync.conf"
     own = TEXT.replace("name: node1", f"name: {os.uname().nodename}")
     conf.write_text(own.replace("10.97.0.", "coro"))
-    assert look_at_host(conf, conf.read_bytes()).absent_addresses == ()
+    assert read_host_conf(conf, conf.read_bytes()).absent_addresses == ()

@@ -12,10 +12,10 @@ from pmxcfs.admin import control
 from pmxcfs.admin.control import (
     CLIENTS_MAX,
     REQUEST_BYTES_MAX,
-    ControlClients,
+    ControlServer,
     RefusedError,
 )
-from pmxcfs.admin.listening import serve_socket
+from pmxcfs.admin.sockets import serve_socket
 
 NOBODY = 65534
 
@@ -67,7 +67,7 @@ WORDS = {
 @pytest.fixture
 async def path(tmp_path, nursery):
     path = tmp_path / "control.sock"
-    await nursery.start(serve_socket, path, os.getgid(), ControlClients(WORDS).serve)
+    await nursery.start(serve_socket, path, os.getgid(), ControlServer(WORDS).serve)
     return path
 
 

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from pmxcfs.admin import listening, metrics_listener
+from pmxcfs.admin import metrics_listener, sockets
 from pmxcfs.admin.metrics_listener import CLIENTS_MAX, MetricsListener
 from pmxcfs.options import LocalAddress
 from tests.support.log_capture import capture_logs
@@ -97,7 +97,7 @@ async def test_slow_clients_keep_others_out_only_until_they_are_gone():
 async def test_an_address_that_is_taken_costs_the_metrics_until_it_is_free(
     monkeypatch,
 ):
-    monkeypatch.setattr(listening, "IDLE_PERIOD_S", 0.01)
+    monkeypatch.setattr(sockets, "IDLE_PERIOD_S", 0.01)
     with socket.socket() as taken, capture_logs() as logs:
         taken.bind((HOST, 0))
         taken.listen()

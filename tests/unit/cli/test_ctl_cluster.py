@@ -10,7 +10,7 @@ from pmxcfs.cli.ctl.cluster import host
 from pmxcfs.cli.ctl.cluster.invitation import Invitation
 from pmxcfs.cli.ctl.command_line import main
 from pmxcfs.conf import editing as conf
-from pmxcfs.conf.text import Host
+from pmxcfs.conf.parser import Host
 from pmxcfs.errors import CommandError
 from tests.golden.command_line import CommandLine
 
@@ -27,13 +27,13 @@ def run(monkeypatch, capsys):
 
 
 def test_a_founded_cluster_is_one_that_corosync_can_work_with():
-    assert conf.flaws(FOUNDED) == []
+    assert conf.new_problems(FOUNDED) == []
 
 
 @pytest.mark.parametrize("text", [FOUNDED, COMMENTED], ids=["as written by us", "with comments"])
 def test_a_host_comes_votes_and_goes_and_the_rest_of_the_text_stays(text):
     invited = conf.with_node(text, "node2", ["10.97.0.2"], is_invited=True)
-    assert conf.flaws(invited) == []
+    assert conf.new_problems(invited) == []
     assert conf.parse(invited).host("node2") == Host("node2", 2, ("10.97.0.2",), 0, is_invited=True)
     joined = conf.with_votes(invited, "node2", 1)
     assert conf.parse(joined).host("node2") == Host("node2", 2, ("10.97.0.2",), 1)

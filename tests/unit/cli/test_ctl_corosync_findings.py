@@ -5,7 +5,7 @@ import pytest
 from pmxcfs.cli.ctl.client import Corosync
 from pmxcfs.cli.ctl.explain.corosync_findings import START_S_MAX
 from pmxcfs.cli.ctl.explain.diagnosis import findings
-from pmxcfs.conf.this_host import lack_of_host
+from pmxcfs.conf.this_host import missing_on_host
 from tests.unit.cli.reports import DEAD, LONELY, NOW_S, WORKS, member, status
 
 SOUND = {
@@ -159,6 +159,6 @@ def test_a_starting_corosync_does_not_promise_quorum():
 
 
 def test_a_host_without_the_key_is_told_to_copy_the_clusters(tmp_path):
-    [lack] = map(str, lack_of_host(b"totem {\n  secauth: on\n}\n", tmp_path))
+    [lack] = map(str, missing_on_host(b"totem {\n  secauth: on\n}\n", tmp_path))
     [cause] = found(DEAD, absent=(1, 2, 3), lack=lack).causes
     assert "copy it from another node; if none has one, run corosync-keygen" in cause.details[0]

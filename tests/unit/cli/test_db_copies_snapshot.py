@@ -132,7 +132,7 @@ def test_a_link_is_followed_and_its_own_daemon_kept_out(state, database, tmp_pat
 
 
 def test_no_daemon_starts_during_restore(state, database, monkeypatch):
-    replace = copies.put_in_place
+    replace = copies.rename_durably
     attempts = []
 
     def start_a_daemon(draft, target):
@@ -144,7 +144,7 @@ def test_no_daemon_starts_during_restore(state, database, monkeypatch):
         attempts.append(target)
         replace(draft, target)
 
-    monkeypatch.setattr(copies, "put_in_place", start_a_daemon)
+    monkeypatch.setattr(copies, "rename_durably", start_a_daemon)
     restore(database, state)
     assert attempts == [state]
 
@@ -156,7 +156,7 @@ def test_a_crash_during_restore_leaves_the_old_database_and_all_of_it(
         raise OSError(5, "crash")
 
     old = load_copy(state, load)
-    monkeypatch.setattr(copies, "put_in_place", crash)
+    monkeypatch.setattr(copies, "rename_durably", crash)
     with pytest.raises(StorageError, match="cannot replace"):
         restore(database, state)
     load(state)

@@ -6,7 +6,7 @@ import pytest
 
 from pmxcfs.conf.likely_mistakes import likely_mistakes
 from pmxcfs.conf.rules import problems
-from pmxcfs.conf.this_host import lack_of_host
+from pmxcfs.conf.this_host import missing_on_host
 from tests.unit.conf.slips import slips
 
 GOOD = (Path(__file__).parents[2] / "golden" / "vectors" / "corosync.conf").read_text()
@@ -139,6 +139,6 @@ def test_a_text_with_many_slips_is_never_refused_in_favour_of_itself(seed, tmp_p
         for step in range(6):
             text = next(slips(text, f"{seed} {start} {step}"))[1]
             data = text.encode()
-            assert problems(data, data) == lack_of_host(data, tmp_path, data) == []
+            assert problems(data, data) == missing_on_host(data, tmp_path, data) == []
             lines = [each.line or 1 for each in (*problems(data), *likely_mistakes(data))]
             assert max(lines, default=1) <= text.count("\n")

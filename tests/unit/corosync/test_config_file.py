@@ -9,10 +9,10 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from pmxcfs.conf.text import version_of
+from pmxcfs.conf.parser import version_of
 from pmxcfs.corosync import config_file as host_config
-from pmxcfs.corosync.config_file import Publisher, PublishResult, judge
-from pmxcfs.process.files import write_whole
+from pmxcfs.corosync.config_file import Publisher, PublishResult, decide_publish
+from pmxcfs.process.files import write_atomically
 from tests.support.log_capture import capture_logs
 
 HOST = os.uname().nodename
@@ -74,7 +74,7 @@ def test_the_version_is_the_one_that_corosync_sees(text, version):
     ],
 )
 def test_the_rules(text, host_text, verdict):
-    assert judge(text, host_text) is verdict
+    assert decide_publish(text, host_text) is verdict
 
 
 def kept_beside(path):
@@ -94,7 +94,7 @@ def reload_with(monkeypatch, tmp_path):
         monkeypatch.setattr(host_config, "RELOAD_COMMAND", command)
 
     monkeypatch.setattr(host_config, "RELOAD_DELAY_S", 0)
-    monkeypatch.setattr(host_config, "PIECES_S_MAX", 0)
+    monkeypatch.setattr(host_config, "CHUNK_PAUSE_S_MAX", 0)
     use("/bin/sh", "-c", f"echo reload >> {tmp_path}/reloads; echo Done.")
     return use
 
@@ -134,7 +134,7 @@ class SlowDisk:
             self.texts.append(text)
             self._token.run_sync_soon(self._has_begun.release)
             assert self.may_go_on.acquire(timeout=20)
-        write_whole(path, text, mode)
+        write_atomically(path, text, mode)
 
     async def begun(self):
         await self._has_begun.acquire()
@@ -143,7 +143,7 @@ class SlowDisk:
 @pytest.fixture
 async def disk(monkeypatch):
     disk = SlowDisk()
-    monkeypatch.setattr(host_config, "write_whole", disk.write)
+    monkeypatch.setattr(host_config, "write_atomically", disk.write)
     return disk
 
 
@@ -218,7 +218,7 @@ async def test_a_newer_text_that_waits_takes_the_reload_along(publisher, host_pa
 
 
 async def test_a_text_that_is_written_in_pieces_is_no_broken_one(publisher, monkeypatch):
-    monkeypatch.setattr(host_config, "PIECES_S_MAX", 1000)
+    monkeypatch.setattr(host_config, "CHUNK_PAUSE_S_MAX", 1000)
     monkeypatch.setattr(host_config, "CALLER_S_MAX", 1000)
     with trio.fail_after(20):  # the program does not wait for its own next piece
         assert await publish(publisher, conf(2)[:50]) == []
@@ -384,7 +384,7 @@ async def test_what_this_host_lacks_keeps_a_text_away_from_it(publisher, host_pa
 async def test_a_text_is_installed_as_soon_as_the_host_has_its_key(
     host_path, tmp_path, monkeypatch, publisher
 ):
-    monkeypatch.setattr(host_config, "LACK_PERIOD_S", 0.01)
+    monkeypatch.setattr(host_config, "RECHECK_PERIOD_S", 0.01)
     host_path.write_bytes(conf(1))
     text = conf(2, "totem {\n  secauth: on\n}")
     await publish(publisher, text)

@@ -11,10 +11,10 @@ from pmxcfs.corosync.handle import (
     Code,
     CorosyncError,
     Handle,
-    ask_in_time,
-    close_in_time,
+    call_with_late_warning,
+    close_with_timeout,
     in_worker,
-    with_notice,
+    request_with_timeout,
 )
 
 
@@ -61,16 +61,16 @@ def handle():
 async def test_a_request_that_is_answered_returns(handle):
     handle.open()
     handle.theirs.send(b"!")
-    assert await ask_in_time(handle, handle.request, "word", within_s=60) == "word"
+    assert await request_with_timeout(handle, handle.request, "word", within_s=60) == "word"
     handle.close()
 
 
 async def test_a_request_that_hangs_is_cut_off_and_its_thread_ends(handle):
     handle.open()
     with pytest.raises(CorosyncError) as caught:
-        await ask_in_time(handle, handle.request, "word", within_s=0.01)
+        await request_with_timeout(handle, handle.request, "word", within_s=0.01)
     assert caught.value.code == Code.TIMEOUT
-    assert await close_in_time(handle, 60)
+    assert await close_with_timeout(handle, 60)
     assert handle.theirs.recv(1) == b""
 
 
@@ -80,12 +80,12 @@ async def test_closing_behind_a_request_that_hangs_cuts_the_connection(handle):
 
         async def wait_for_answer():
             with pytest.raises(CorosyncError):
-                await ask_in_time(handle, handle.request, "word", within_s=60)
+                await request_with_timeout(handle, handle.request, "word", within_s=60)
 
         nursery.start_soon(wait_for_answer)
         await trio.testing.wait_all_tasks_blocked()
         assert await trio.to_thread.run_sync(handle.is_asked.wait, 60)
-        assert not await close_in_time(handle, 0.01)
+        assert not await close_with_timeout(handle, 0.01)
 
 
 def test_cutting_what_is_not_open_is_harmless(handle):
@@ -103,12 +103,12 @@ async def test_who_waits_long_for_a_connection_is_told(handle):
         told.set()
         handle.may_open.set()
 
-    await in_worker(with_notice, handle.open, 0.01, on_late)
+    await in_worker(call_with_late_warning, handle.open, 0.01, on_late)
     assert told.is_set()
     handle.close()
 
 
 async def test_who_is_connected_at_once_is_told_nothing(handle):
-    await in_worker(with_notice, handle.open, 60, pytest.fail)
+    await in_worker(call_with_late_warning, handle.open, 60, pytest.fail)
     assert handle.fd == handle.ours.fileno()
     handle.close()

@@ -7,7 +7,7 @@ import trio
 
 from pmxcfs.corosync import quorum
 from pmxcfs.corosync.handle import Code, CorosyncError
-from pmxcfs.corosync.quorum import Notice, QuorumHandle, QuorumWatch
+from pmxcfs.corosync.quorum import QuorumHandle, QuorumNotification, QuorumWatch
 from pmxcfs.ids import NodeId
 from tests.support.log_capture import capture_logs
 
@@ -25,7 +25,7 @@ class TellingHandle(QuorumHandle):
     def dispatch(self):
         if self.ours.recv(1) == b"":
             raise CorosyncError(Code.LIBRARY, "quorum_dispatch")
-        return [Notice(is_quorate=True, ring=RING)]
+        return [QuorumNotification(is_quorate=True, ring=RING)]
 
     def _initialize(self):
         return 1

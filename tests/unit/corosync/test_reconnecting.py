@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from pmxcfs.corosync.handle import ANSWER_S_MAX, Code, CorosyncError
-from pmxcfs.corosync.reconnecting import CALM_S, GAP_S, ServiceClient, Trouble
+from pmxcfs.corosync.reconnecting import BACKOFF_RESET_S, GAP_S, Outage, ServiceClient
 from tests.support.log_capture import capture_logs
 
 
@@ -105,7 +105,7 @@ async def test_who_leaves_again_and_again_stays_away_for_longer_and_longer(autoj
 async def test_a_long_stay_ends_the_series(autojump_clock):
     """Counted from one leave to the next, of which a second was spent outside."""
     with capture_logs() as lines:
-        assert await _pauses_after_leaving(3, stays_s=CALM_S - 1) == [1.0, 1.0, 1.0]
+        assert await _pauses_after_leaving(3, stays_s=BACKOFF_RESET_S - 1) == [1.0, 1.0, 1.0]
     assert lines == []
 
 
@@ -121,9 +121,9 @@ async def test_the_trouble_is_known_from_its_first_failure_until_it_is_over(monk
     client.note_failure(CorosyncError(2, "cpg_dispatch"))
     told.append(client.trouble)
     assert told == [
-        Trouble(str(CorosyncError(6, "cpg_join")), 100),
+        Outage(str(CorosyncError(6, "cpg_join")), 100),
         None,
-        Trouble(str(CorosyncError(2, "cpg_dispatch")), 200),
+        Outage(str(CorosyncError(2, "cpg_dispatch")), 200),
     ]
 
 

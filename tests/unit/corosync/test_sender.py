@@ -7,7 +7,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from pmxcfs.corosync.handle import Code, CorosyncError
-from pmxcfs.corosync.sender import MESSAGES_UNDER_WAY_MAX, STALL_S_MAX, Sender
+from pmxcfs.corosync.sender import MESSAGES_IN_FLIGHT_MAX, STALL_S_MAX, Sender
 from pmxcfs.log import get_logger
 
 PIECE_BYTES = 100
@@ -40,11 +40,11 @@ class FakeCpg:
         self.may_send_pieces = threading.Event()
         self.may_send_pieces.set()
 
-    def needs_pieces(self, data):
+    def needs_fragmenting(self, data):
         return len(data) > PIECE_BYTES
 
     def multicast_at_once(self, data):
-        if self.needs_pieces(data):
+        if self.needs_fragmenting(data):
             return False
         self._take(data)
         return True
@@ -106,25 +106,25 @@ def numbered(count):
 
 
 async def test_only_so_many_go_out_before_the_first_comes_back(rig):
-    rig.put(*numbered(MESSAGES_UNDER_WAY_MAX + 2))
+    rig.put(*numbered(MESSAGES_IN_FLIGHT_MAX + 2))
     await wait_all_tasks_blocked()
-    assert len(rig.cpg.taken) == MESSAGES_UNDER_WAY_MAX
+    assert len(rig.cpg.taken) == MESSAGES_IN_FLIGHT_MAX
     rig.sender.note_delivered()
     await wait_all_tasks_blocked()
-    assert rig.cpg.taken == numbered(MESSAGES_UNDER_WAY_MAX + 1)
+    assert rig.cpg.taken == numbered(MESSAGES_IN_FLIGHT_MAX + 1)
 
 
 async def test_messages_that_are_too_large_together_are_made_when_they_go_out(rig):
-    still_to_make = iter(numbered(MESSAGES_UNDER_WAY_MAX + 3))
+    still_to_make = iter(numbered(MESSAGES_IN_FLIGHT_MAX + 3))
     rig.sender.put_all(still_to_make)
     rig.put(b"last")
     await wait_all_tasks_blocked()
-    assert len(rig.cpg.taken) == MESSAGES_UNDER_WAY_MAX
+    assert len(rig.cpg.taken) == MESSAGES_IN_FLIGHT_MAX
     assert len(list(still_to_make)) == 2
     for _ in rig.cpg.taken[:2]:
         rig.sender.note_delivered()
     await wait_all_tasks_blocked()
-    assert rig.cpg.taken == [*numbered(MESSAGES_UNDER_WAY_MAX + 1), b"last"]
+    assert rig.cpg.taken == [*numbered(MESSAGES_IN_FLIGHT_MAX + 1), b"last"]
 
 
 async def test_messages_that_wait_go_together_so_that_corosync_finds_many(rig):
@@ -167,13 +167,13 @@ async def test_a_corosync_that_stays_busy_gets_nothing_after_a_while(rig, autoju
 
 
 async def test_progress_makes_the_others_wait_longer(rig, autojump_clock):
-    rig.put(*numbered(MESSAGES_UNDER_WAY_MAX + 2))
+    rig.put(*numbered(MESSAGES_IN_FLIGHT_MAX + 2))
     await trio.sleep(STALL_S_MAX - 1)
     rig.sender.note_delivered()
     await trio.sleep(STALL_S_MAX - 1)
     assert rig.failed == []
     await trio.sleep(2)
-    assert rig.failed == numbered(MESSAGES_UNDER_WAY_MAX + 2)[-1:]
+    assert rig.failed == numbered(MESSAGES_IN_FLIGHT_MAX + 2)[-1:]
 
 
 async def test_a_refused_message_comes_back_and_the_next_goes_out(rig):
@@ -206,12 +206,12 @@ async def test_no_later_message_overtakes_one_of_many_pieces(rig):
 
 
 async def test_what_waits_when_we_leave_comes_back(rig):
-    rig.put(*numbered(MESSAGES_UNDER_WAY_MAX + 2))
+    rig.put(*numbered(MESSAGES_IN_FLIGHT_MAX + 2))
     await wait_all_tasks_blocked()
     rig.sender.close()
     rig.put(b"too late")
     await wait_all_tasks_blocked()
-    assert rig.failed == [*numbered(MESSAGES_UNDER_WAY_MAX + 2)[-2:], b"too late"]
+    assert rig.failed == [*numbered(MESSAGES_IN_FLIGHT_MAX + 2)[-2:], b"too late"]
 
 
 async def test_what_waits_behind_a_message_in_pieces_that_hangs_is_given_back(rig, autojump_clock):

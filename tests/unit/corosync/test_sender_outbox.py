@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pmxcfs.corosync import sender
-from pmxcfs.corosync.sender import TOGETHER_BYTES_MAX, Outbox
+from pmxcfs.corosync.sender import BATCH_BYTES_MAX, Outbox
 
 MESSAGES_MAX, BYTES_MAX = 3, 10
 STEPS = ["put", "put all", "start", "start some", "undo", "deliver", "lose", "take back"]
@@ -30,7 +30,7 @@ class Model:
         return self.under_way[-1]
 
 
-@patch.multiple(sender, MESSAGES_UNDER_WAY_MAX=MESSAGES_MAX, BYTES_UNDER_WAY_MAX=BYTES_MAX)
+@patch.multiple(sender, MESSAGES_IN_FLIGHT_MAX=MESSAGES_MAX, BYTES_IN_FLIGHT_MAX=BYTES_MAX)
 @settings(max_examples=500)
 @given(st.lists(st.tuples(st.sampled_from(STEPS), st.lists(st.integers(1, 12), max_size=4))))
 def test_after_any_history_the_next_message_goes_out_as_soon_as_it_may(history):
@@ -64,12 +64,12 @@ def test_after_any_history_the_next_message_goes_out_as_soon_as_it_may(history):
 
 def test_only_so_many_bytes_go_together():
     outbox = Outbox()
-    large = b"x" * (TOGETHER_BYTES_MAX // 2)
+    large = b"x" * (BATCH_BYTES_MAX // 2)
     outbox.waiting += (large, large, b"3")
     assert outbox.start_some() == [large, large]
 
 
-@patch.object(sender, "MESSAGES_UNDER_WAY_MAX", 1)
+@patch.object(sender, "MESSAGES_IN_FLIGHT_MAX", 1)
 def test_messages_are_made_when_it_is_their_turn_and_only_those_are_given_back():
     outbox = Outbox()
     messages = iter([b"1", b"2", b"3"])

@@ -7,7 +7,7 @@ import pytest
 
 from pmxcfs.errors import OperationError
 from pmxcfs.fuse.attributes import ROOT_ID
-from pmxcfs.fuse.operations import PmxcfsOperations, Wanted
+from pmxcfs.fuse.operations import AttributeChanges, PmxcfsOperations
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.node.driver import Driver, Wiring
 from pmxcfs.node.virtual_files import debug_switch, node_links, read_only
@@ -137,7 +137,7 @@ class Scene:
     async def setattr(self, path, **wanted):
         """Set size, mode, uid, gid or mtime_s."""
         number = path if isinstance(path, int) else await self.find(path)
-        return await self.fs.setattr(number, Wanted(**wanted), CALLER)
+        return await self.fs.setattr(number, AttributeChanges(**wanted), CALLER)
 
 
 class refused:  # noqa: N801  (reads as a word in a with statement)

@@ -10,7 +10,7 @@ import trio.testing
 from pmxcfs._libfuse import ffi, lib
 from pmxcfs.errors import OperationError
 from pmxcfs.fuse import lowlevel, requests
-from pmxcfs.fuse.requests import GRACE_S, LOOK_PERIOD_S, RequestRunner
+from pmxcfs.fuse.requests import CHECK_PERIOD_S, GRACE_S, RequestRunner
 from pmxcfs.loop.coroutines import Future
 from tests.unit.fuse.scene import Scene
 
@@ -123,7 +123,7 @@ async def test_what_waits_for_the_disk_has_a_task_and_can_be_interrupted(kernel,
         kernel.requests.on_interrupt(request, NOBODY)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(kernel.tasks.pop())
-            await trio.sleep(GRACE_S + LOOK_PERIOD_S)
+            await trio.sleep(GRACE_S + CHECK_PERIOD_S)
         assert not kernel.requests.waiting
         assert kernel.answers == {1: answer}
     assert kernel.counted("fsync") == 2
@@ -150,9 +150,9 @@ async def test_callers_are_looked_after_only_while_any_wait(kernel, autojump_clo
         looked_s.clear()
         future = Future[object]()
         kernel.ask(wait(future))
-        await trio.sleep((times + 0.5) * LOOK_PERIOD_S)
+        await trio.sleep((times + 0.5) * CHECK_PERIOD_S)
         future.set(b"text")
-        await trio.sleep(10 * LOOK_PERIOD_S)
+        await trio.sleep(10 * CHECK_PERIOD_S)
         assert len(looked_s) == times
 
 
@@ -169,5 +169,5 @@ async def test_who_is_interrupted_is_let_go_once_he_has_waited_and_wants_out(
     kernel.requests.on_interrupt(1, NOBODY)
     await trio.sleep(GRACE_S / 2)
     assert kernel.answers == {}, "it may be about to be answered"
-    await trio.sleep(GRACE_S / 2 + LOOK_PERIOD_S)
+    await trio.sleep(GRACE_S / 2 + CHECK_PERIOD_S)
     assert kernel.answers == {1: EINTR}

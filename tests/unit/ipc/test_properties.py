@@ -82,7 +82,7 @@ def test_answers_for_all_guests_follow_each_change():
 
 def test_others_have_their_turn_while_many_configurations_are_read(monkeypatch):
     memdb, properties = a_cluster(100), AllProperties()
-    monkeypatch.setattr(module, "PIECE_S", 0.0)
+    monkeypatch.setattr(module, "TIME_SLICE_S", 0.0)
     pauses = 0
     while True:
         try:
@@ -90,6 +90,6 @@ def test_others_have_their_turn_while_many_configurations_are_read(monkeypatch):
             break
         except UnfinishedError:
             pauses += 1
-    assert pauses == 100 // module.LOOK_AT_CLOCK_EVERY
+    assert pauses == 100 // module.GUESTS_PER_CLOCK_CHECK
     assert len(json.loads(text)) == 100
     properties.text(memdb.tree, memdb.guests, [b"name"])  # nothing is new, so at once

@@ -13,9 +13,9 @@ import trio
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.ipc_client import IpcConnection
 
-from pmxcfs.ipc import answering
+from pmxcfs.ipc import daemon_channel
 from pmxcfs.ipc import server as module
-from pmxcfs.ipc.line import REQUEST
+from pmxcfs.ipc.channel import REQUEST
 from pmxcfs.ipc.protocol import encode_response
 from pmxcfs.ipc.server import IpcService
 from tests.fuse.tools import shared_memory_of
@@ -57,7 +57,7 @@ async def test_a_proxy_that_hangs_is_replaced_and_leaves_nothing(nursery, monkey
         await nursery.start(IpcService(NAME, GID, echo).run)
         client = await trio.to_thread.run_sync(IpcConnection, NAME.encode())
         assert shared_memory_of(proxies[0].pid)
-        monkeypatch.setattr(module, "SILENT_PIECE_S", 0.15)
+        monkeypatch.setattr(module, "HEARTBEAT_STEP_S", 0.15)
         os.kill(proxies[0].pid, signal.SIGSTOP)
         await _until(lambda: len(proxies) > 1)
         assert not shared_memory_of(proxies[0].pid)
@@ -168,7 +168,7 @@ async def test_the_proxy_takes_no_module_from_where_it_was_started_and_no_secret
 
 async def test_a_flood_of_requests_leaves_others_their_turn(monkeypatch):
     """However many clients ask at once: who reads /etc/pve must not wait for all of them."""
-    monkeypatch.setattr(answering, "TURN_S", 0.0)
+    monkeypatch.setattr(daemon_channel, "TIME_SLICE_S", 0.0)
     turns = []
     answered = []
 
@@ -182,7 +182,7 @@ async def test_a_flood_of_requests_leaves_others_their_turn(monkeypatch):
             await trio.lowlevel.checkpoint()
 
     ours, theirs = socket.socketpair()
-    line = answering.Answering(ours, answer, lambda: None)
+    line = daemon_channel.DaemonChannel(ours, answer, lambda: None)
     requests = b"".join(REQUEST.pack(0, number, 1, 0, 0, 0) for number in range(1, 51))
     with theirs:
         theirs.sendall(requests)
@@ -206,7 +206,7 @@ async def test_an_unfinished_answer_is_finished_before_the_next_is_begun(nursery
         return encode_response(0, b"") if pieces.count(client.pid) == 3 else None
 
     ours, theirs = socket.socketpair()
-    line = answering.Answering(ours, answer, lambda: None)
+    line = daemon_channel.DaemonChannel(ours, answer, lambda: None)
     with theirs, trio.fail_after(WITHIN_S):
         theirs.sendall(b"".join(REQUEST.pack(0, number, number, 0, 0, 0) for number in (1, 2)))
         nursery.start_soon(line.serve)

@@ -41,7 +41,7 @@ def policies(monkeypatch, prepare=lambda: None):
 
     async def main():
         nonlocal now_s
-        event_loop.plain_calls().raise_priority()
+        event_loop.callback_scheduler().raise_priority()
         seen.append(policy())
         await in_thread(lambda: seen.append(policy()))
         now_s += priority.PRIORITY_S + 1

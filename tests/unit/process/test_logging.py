@@ -13,11 +13,11 @@ from pmxcfs.log import get_logger
 from pmxcfs.process import logging as logs
 from pmxcfs.process.logging import (
     LINES_MAX,
+    MESSAGES_MAX,
     PERIOD_S,
     QUEUE_MAX,
-    SENTENCES_MAX,
     TEXT_MAX,
-    Outlet,
+    LogOutput,
     RepeatLimiter,
     is_journal,
     journal_datagrams,
@@ -147,7 +147,7 @@ def test_what_was_asked_for_and_what_ends_something_is_never_left_out(level):
 def test_the_oldest_count_makes_room_for_other_sentences():
     limited = Limited()
     limited.log(LINES_MAX + 1, "first")
-    for number in range(SENTENCES_MAX):
+    for number in range(MESSAGES_MAX):
         limited.log(1, f"sentence {number}")
     assert sum("first ... repeated 1 times" in line for line in limited.lines) == 1
 
@@ -155,7 +155,7 @@ def test_the_oldest_count_makes_room_for_other_sentences():
 def test_nobody_waits_for_a_log_that_is_closed(monkeypatch):
     """``logging`` flushes once more when the process ends."""
     lines = []
-    limiter = RepeatLimiter([Outlet(lines.append)])
+    limiter = RepeatLimiter([LogOutput(lines.append)])
     limiter.handle(event("last"))
     limiter.close()
     limiter.handle(event("too late"))
@@ -175,7 +175,7 @@ def test_a_place_that_hangs_costs_lines_and_no_time():
         goes_on.wait()
         lines.append(line_of(record))
 
-    outlet = Outlet(write)
+    outlet = LogOutput(write)
     for number in range(QUEUE_MAX + 100):
         outlet.put(event(number=number))
     goes_on.set()
@@ -247,7 +247,7 @@ def test_syslog_gets_one_datagram_a_line_with_priority_and_name(tmp_path, listen
 
 
 def test_a_log_that_was_away_gets_the_next_lines_and_a_count_of_those_it_missed(tmp_path, listen):
-    outlet = Outlet(to_socket(tmp_path / "socket", journal_datagrams))
+    outlet = LogOutput(to_socket(tmp_path / "socket", journal_datagrams))
     outlet.put(event("nobody is there"))
     outlet.flush()
     listener = listen()
@@ -307,6 +307,6 @@ def test_debug_lines_appear_only_while_the_switch_is_on(written):
     logs.configure(debug=False)
     log = get_logger("status")
     log.debug("first")
-    logs.turn_debug(True)
+    logs.set_debug(True)
     log.debug("second")
     assert written().endswith("(on=True)\n[status] debug: second\n")

@@ -31,7 +31,7 @@ def test_an_abstract_socket_is_found():
     name = f"pmxcfs-test-{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
         listener.bind("\0" + name)
-        ServiceManager("@" + name).tell_ending()
+        ServiceManager("@" + name).notify_stopping()
         assert listener.recv(4096) == b"STOPPING=1\n"
 
 
@@ -39,29 +39,29 @@ async def test_a_word_that_a_full_queue_has_refused_is_said_again(manager, autoj
     """Else systemd would end a daemon that works, since it never heard that it is ready."""
     ours = ServiceManager(manager.getsockname(), watchdog_s=60)
     for _ in range(2000):
-        ours.tell_ending()
-    ours.tell_ready("standalone", "/etc/pve")
+        ours.notify_stopping()
+    ours.notify_ready("standalone", "/etc/pve")
     assert not any("READY" in word for word in heard(manager))
     with trio.move_on_after(1):
-        await ours.tell_progress()
+        await ours.ping_watchdog()
     assert heard(manager) == ["READY=1\nSTATUS=standalone, mounted on /etc/pve\nWATCHDOG=1\n"]
 
 
 def test_why_it_ends_is_one_line_of_its_status(manager):
-    ServiceManager(manager.getsockname()).tell_failure("no room\nREADY=1")
+    ServiceManager(manager.getsockname()).notify_failure("no room\nREADY=1")
     assert heard(manager) == ["STATUS=no room READY=1\n"]
 
 
 def test_a_manager_that_takes_nothing_does_not_hold_us_up(manager):
     ours = ServiceManager(manager.getsockname())
     for _ in range(2000):  # more than the socket's queue holds
-        ours.tell_ready("again", "/etc/pve")
+        ours.notify_ready("again", "/etc/pve")
     assert 0 < len(heard(manager)) < 2000
 
 
 def test_a_manager_that_is_gone_is_not_missed(tmp_path):
-    ServiceManager(str(tmp_path / "nobody")).tell_ready("cluster", "/etc/pve")
-    ServiceManager().tell_ready("cluster", "/etc/pve")
+    ServiceManager(str(tmp_path / "nobody")).notify_ready("cluster", "/etc/pve")
+    ServiceManager().notify_ready("cluster", "/etc/pve")
 
 
 def test_our_children_cannot_speak_for_us():

@@ -15,12 +15,12 @@ from pmxcfs.cli.ctl.cluster import host
 from pmxcfs.cli.ctl.cluster.host import CONF, TREE_CONF
 from pmxcfs.cli.output import join_words, notes
 from pmxcfs.conf import editing, running, this_host
-from pmxcfs.conf.consequences import Presence, lack_of_quorum
 from pmxcfs.conf.editing import encode, parse
-from pmxcfs.conf.text import version_of
+from pmxcfs.conf.impact import ClusterView, quorum_shortfall
+from pmxcfs.conf.parser import version_of
 from pmxcfs.errors import CommandError
 from pmxcfs.options import MOUNTPOINT, host_name
-from pmxcfs.process.files import save_in_mount, write_whole
+from pmxcfs.process.files import save_in_mount, write_atomically
 
 LOCK = MOUNTPOINT / "priv/lock/file-corosync_conf"
 """The cluster lock that pvecm also holds while it changes the file."""
@@ -97,8 +97,10 @@ def as_newest(text: str) -> str:
 def put(text: str) -> None:
     """Write a text to the tree; fail if corosync cannot work with it, or the node is read-only."""
     used = this_host.text_in_use(CONF)
-    lacks = this_host.lack_of_host(encode(text), CONF.parent, used)
-    if found := editing.flaws(text, used.decode(errors="surrogateescape")) or [*map(str, lacks)]:
+    lacks = this_host.missing_on_host(encode(text), CONF.parent, used)
+    if found := editing.new_problems(text, used.decode(errors="surrogateescape")) or [
+        *map(str, lacks)
+    ]:
         raise CommandError(f"corosync could not work with this corosync.conf: {'; '.join(found)}")
     try:
         save_in_mount(TREE_CONF, encode(text), "corosync.conf.new")
@@ -189,7 +191,7 @@ def _check_ring(text: str, staying: AbstractSet[int]) -> None:
 
 def _revert(text: str) -> None:
     """Put the old text back in use, on this host first if the tree is read-only until then."""
-    write_whole(CONF, encode(text), 0o644)
+    write_atomically(CONF, encode(text), 0o644)
     if not host.is_writable():
         running.reload()
         host.wait_until_writable(within_s=FOLLOWED_WITHIN_S)
@@ -208,8 +210,10 @@ def take_vote(name: str) -> None:
         if listed_host is None or not listed_host.votes:
             return text
         new = editing.with_votes(text, name, 0)
-        presence = Presence(0, host.ring(), {}, look_at_corosync().device_votes, lambda *_: False)
-        if lack := lack_of_quorum(parse(text), parse(new), presence, set()):
+        presence = ClusterView(
+            0, host.ring(), {}, look_at_corosync().device_votes, lambda *_: False
+        )
+        if lack := quorum_shortfall(parse(text), parse(new), presence, set()):
             raise CommandError(
                 f"without {name} the cluster would become read-only: {lack}. First start the "
                 "hosts that are down, or take them out with pmxcfs-ctl cluster remove NAME"

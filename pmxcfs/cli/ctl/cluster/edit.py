@@ -20,15 +20,22 @@ from pmxcfs.cli.ctl.cluster import changes, host
 from pmxcfs.cli.ctl.cluster.host import CONF, TREE_CONF
 from pmxcfs.cli.ctl.cluster_view import argument
 from pmxcfs.cli.output import join_words, notes, out, printable
-from pmxcfs.conf import consequences, editing, running, this_host
+from pmxcfs.conf import editing, impact, running, this_host
+from pmxcfs.conf.dry_run import dry_run
 from pmxcfs.conf.editing import encode, parse
 from pmxcfs.conf.likely_mistakes import ignored_lines, likely_mistakes
-from pmxcfs.conf.text import Configuration, Host, not_in_use, settings_of, version_of, without_bom
+from pmxcfs.conf.parser import (
+    Configuration,
+    Host,
+    settings_of,
+    version_of,
+    without_bom,
+    without_inherited,
+)
 from pmxcfs.conf.timeouts import risky_timeouts
-from pmxcfs.conf.trial import try_text
 from pmxcfs.errors import CommandError
 from pmxcfs.options import host_name
-from pmxcfs.process.files import write_whole
+from pmxcfs.process.files import write_atomically
 
 EDITOR = "editor"
 """Debian's command for the editor that its user has chosen."""
@@ -143,7 +150,7 @@ def _open_editor(path: Path) -> None:
 def _is_unchanged(before: str, after: str) -> bool:
     """Whether the new text is the same, except perhaps for an older version, as in a template."""
     version = version_of(encode(before))
-    is_older = 0 <= version_of(encode(after)) < version and not editing.flaws(after)
+    is_older = 0 <= version_of(encode(after)) < version and not editing.new_problems(after)
     return version > 0 and before == (editing.with_version(after, version) if is_older else after)
 
 
@@ -170,10 +177,10 @@ def _shown_review(before: str, after: str, request: Request) -> Review:
 def _review(before: str, after: str, *, is_local: bool) -> Review:
     text, used = encode(after), b"" if is_local else this_host.text_in_use(CONF)
     # A text with the same flaw as the one in use is left to the trial, if it can be read at all.
-    flaws = editing.flaws(after, used.decode(errors="surrogateescape"))
+    flaws = editing.new_problems(after, used.decode(errors="surrogateescape"))
     if flaws or not settings_of(text).hosts:
-        return Review(refusals=flaws or editing.flaws(after))
-    if lacks := this_host.lack_of_host(text, CONF.parent, used):
+        return Review(refusals=flaws or editing.new_problems(after))
+    if lacks := this_host.missing_on_host(text, CONF.parent, used):
         return Review(refusals=[*map(str, lacks)])
     new = parse(after)
     if this_host.own_host(new.hosts) is None:
@@ -184,7 +191,7 @@ def _review(before: str, after: str, *, is_local: bool) -> Review:
     review = Review()
     for find in (likely_mistakes, ignored_lines, risky_timeouts):
         review.doubts += map(
-            str, not_in_use(find(text), text, find(encode(before)), encode(before))
+            str, without_inherited(find(text), text, find(encode(before)), encode(before))
         )
     _add_trial(review, after, used.decode(errors="surrogateescape") if old.hosts else "")
     if old.hosts and not review.refusals:
@@ -195,7 +202,7 @@ def _review(before: str, after: str, *, is_local: bool) -> Review:
 
 
 def _add_trial(review: Review, after: str, in_use: str) -> None:
-    trial = try_text(after, in_use)
+    trial = dry_run(after, in_use)
     if trial.obstacle:
         notes.print(f"The text could not be tried with this host's corosync: {trial.obstacle}")
     if trial.failure and trial.is_inherited:
@@ -219,27 +226,27 @@ def _add_consequences(
             return not this_host.has_address(address)
         return this_host.has_address(address) or host.is_silent(address)
 
-    presence = consequences.Presence(
+    presence = impact.ClusterView(
         0 if own is None else own.node_id,
         ring,
         running.down_links(),
         look_at_corosync().device_votes,
         is_unused,
     )
-    if changed := consequences.needs_restart(old, new):
+    if changed := impact.needs_restart(old, new):
         review.restarts.append(f"it reads {join_words(changed)} only at its start")
     if 0 < running.version() < old.version:
         review.restarts.append(f"it has not yet loaded version {old.version} either")
-    lost = consequences.losses(old, new, presence)
+    lost = impact.cut_off_hosts(old, new, presence)
     review.lost = {*lost}
-    review.doubts += [*lost.values(), *consequences.surprises(old, new)]
+    review.doubts += [*lost.values(), *impact.changes_to_confirm(old, new)]
     if not lost:
-        review.doubts += consequences.unused_addresses(old, new, presence)
+        review.doubts += impact.unused_addresses(old, new, presence)
     review.doubts += [
         f"pmxcfs is not running on {name}, so its corosync keeps the old text"
         for name in changes.without_daemon().values()
     ]
-    if lack := consequences.lack_of_quorum(old, new, presence, review.lost):
+    if lack := impact.quorum_shortfall(old, new, presence, review.lost):
         review.dangers.append(f"the cluster would become read-only: {lack}")
 
 
@@ -321,7 +328,7 @@ def _print_restarts(text: str, present: set[int]) -> None:
 def _write_to_host(after: str) -> None:
     """Replace the host's file by a text with the highest version, which no daemon overwrites."""
     text = changes.as_newest(after)
-    write_whole(CONF, encode(text), 0o644)
+    write_atomically(CONF, encode(text), 0o644)
     out.print(f"{CONF} has version {parse(text).version}, on this host only.")
     _print_restarts(text, set())
     out.print(f"    cp {CONF} {TREE_CONF}   # as soon as this node is writable")

@@ -21,10 +21,10 @@ from pmxcfs.cli.join_files import BEFORE_JOIN_PREFIX, GUESTS_TO_JOIN
 from pmxcfs.cli.output import join_words, notes, out, plural
 from pmxcfs.conf import editing, running, this_host
 from pmxcfs.conf.editing import encode, parse
-from pmxcfs.conf.text import Configuration, Host, settings_of
+from pmxcfs.conf.parser import Configuration, Host, settings_of
 from pmxcfs.errors import CommandError
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR, host_name
-from pmxcfs.process.files import write_whole
+from pmxcfs.process.files import write_atomically
 
 KEY_BYTES = 256
 CLOCK_S_MAX = 60
@@ -50,9 +50,9 @@ def create(cluster: str, address: str | None) -> None:
                 f"other hosts cannot reach {address}. Choose another from ip address: "
                 f"pmxcfs-ctl cluster create {shlex.quote(cluster)} --address ADDRESS"
             )
-        if found := editing.flaws(text):
+        if found := editing.new_problems(text):
             raise CommandError("; ".join(found))
-        write_whole(KEY, os.urandom(KEY_BYTES), 0o400)  # without it the text would be refused
+        write_atomically(KEY, os.urandom(KEY_BYTES), 0o400)  # without it the text would be refused
         changes.put(text)
     elif (known := parse(text).value("totem.cluster_name")) != cluster:
         raise CommandError(
@@ -101,8 +101,8 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
         host.systemctl("stop", PMXCFS, COROSYNC)
         kept = _set_database_aside()
         if invitation.key:
-            write_whole(KEY, invitation.key, 0o400)
-        write_whole(CONF, encode(text), 0o644)
+            write_atomically(KEY, invitation.key, 0o400)
+        write_atomically(CONF, encode(text), 0o644)
     host.systemctl("start", COROSYNC, PMXCFS)
     again = (
         f". If the cluster has changed since the invitation: {pings.how_to_invite(cluster, node)}"
@@ -185,7 +185,7 @@ def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> N
     for address in (address for each in others for address in each.addresses):
         if not this_host.resolve(address):
             raise CommandError(f"{node.name} cannot resolve {address}: add it to /etc/hosts")
-    for lack in this_host.lack_of_host(encode(invitation.conf), CONF.parent):
+    for lack in this_host.missing_on_host(encode(invitation.conf), CONF.parent):
         if str(KEY) not in lack.sentence:  # which the invitation brings
             raise CommandError(f"corosync would not start on {node.name}: {lack}")
     if others and all(host.is_silent(address) for each in others for address in each.addresses):
@@ -208,7 +208,7 @@ def _use(text: str) -> None:
     is_used = host.conf_text() == text and running.version() == version
     if is_used and found is not None and found["mode"] == "cluster":
         return
-    write_whole(CONF, encode(text), 0o644)
+    write_atomically(CONF, encode(text), 0o644)
     host.systemctl("restart", COROSYNC, PMXCFS)
 
 
@@ -231,14 +231,14 @@ def _has_begun(invited_to: str, first_text: str) -> bool:
 
 def _is_same_cluster(one: str, other: str) -> bool:
     """Whether two texts describe the same cluster, in whatever version."""
-    from pmxcfs.conf.identity import cluster_of  # other commands start without the tree
+    from pmxcfs.conf.cluster_identity import cluster_of  # other commands start without the tree
 
     first, second = cluster_of(encode(one)), cluster_of(encode(other))
     if first is None or second is None:
         return False
     if first.uuid or second.uuid:
         return first.uuid == second.uuid
-    return first.name == second.name and not first.is_another_than(second)
+    return first.name == second.name and not first.is_different_from(second)
 
 
 def _set_database_aside() -> Path | None:
@@ -267,7 +267,7 @@ def _own_guests() -> dict[Path, bytes]:
 def _keep_guests(guests: dict[Path, bytes]) -> None:
     for path, content in guests.items():
         (GUESTS / path).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_whole(GUESTS / path, content)
+        write_atomically(GUESTS / path, content)
 
 
 def _bring_guests() -> None:

@@ -13,7 +13,7 @@ from collections.abc import Set as AbstractSet
 
 from pmxcfs.cli.ctl.cluster.host import COROSYNC_PORT
 from pmxcfs.cli.output import join_words, notes
-from pmxcfs.conf.text import Configuration, Host, as_number
+from pmxcfs.conf.parser import Configuration, Host, as_number
 from pmxcfs.conf.this_host import interface_addresses, resolve
 from pmxcfs.errors import CommandError
 

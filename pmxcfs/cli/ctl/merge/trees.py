@@ -14,7 +14,7 @@ from pmxcfs.errors import StorageError
 from pmxcfs.merge.files import Versions
 from pmxcfs.merge.plan import MergePlan, Reason, Removals, plan_merge
 from pmxcfs.options import MOUNTPOINT, STATE_DIR
-from pmxcfs.process.files import write_whole
+from pmxcfs.process.files import write_atomically
 from pmxcfs.storage.kept.common_trees import bases_of, branch_of, note_merged, note_of
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.state import Memdb
@@ -194,7 +194,9 @@ class Merger:
     def _save_conflicts(self, plan: MergePlan, directory: Path, vmids: dict[Versions, int]) -> None:
         steps.save_conflicts(plan.conflicts, directory)
         commands = instructions(plan.conflicts, directory, self.mountpoint, vmids)
-        write_whole(directory / "left.txt", (report.text_of(plan.conflicts) + commands).encode())
+        write_atomically(
+            directory / "left.txt", (report.text_of(plan.conflicts) + commands).encode()
+        )
         out.print(commands, end="")
 
     def _offer_removals(self, plan: MergePlan) -> None:

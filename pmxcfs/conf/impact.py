@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
-from pmxcfs.conf.text import Configuration, Host, as_number
+from pmxcfs.conf.parser import Configuration, Host, as_number
 
 _READ_AT_START = (
     *("totem.transport", "totem.cluster_name", "totem.ip_version", "totem.ip_dscp", "totem.netmtu"),
@@ -40,7 +40,7 @@ _DEVICE_AT_START = ("quorum.device.model", "quorum.device.net.")
 
 
 @dataclass(frozen=True, slots=True)
-class Presence:
+class ClusterView:
     """The running cluster, as one node sees it.
 
     Attributes:
@@ -103,7 +103,7 @@ def _links(configuration: Configuration) -> set[int]:
     return {link for host in configuration.hosts for link in host.links}
 
 
-def losses(old: Configuration, new: Configuration, presence: Presence) -> dict[Host, str]:
+def cut_off_hosts(old: Configuration, new: Configuration, presence: ClusterView) -> dict[Host, str]:
     """Return the present hosts that a change would cut off, each with a sentence that says why."""
     found = {}
     for host in old.hosts:
@@ -112,7 +112,7 @@ def losses(old: Configuration, new: Configuration, presence: Presence) -> dict[H
     return found
 
 
-def _why_lost(host: Host, new: Configuration, presence: Presence) -> str | None:
+def _why_lost(host: Host, new: Configuration, presence: ClusterView) -> str | None:
     later = successor(host, new)
     if later is None:
         return f"it is no longer listed (pmxcfs-ctl cluster remove {host.name} does that safely)"
@@ -132,7 +132,9 @@ def _why_lost(host: Host, new: Configuration, presence: Presence) -> str | None:
     return None
 
 
-def unused_addresses(old: Configuration, new: Configuration, presence: Presence) -> Iterator[str]:
+def unused_addresses(
+    old: Configuration, new: Configuration, presence: ClusterView
+) -> Iterator[str]:
     """Yield a sentence for each new address that a running host does not have."""
     for host in old.hosts:
         later = successor(host, new) if host.node_id in presence.ring else None
@@ -141,8 +143,8 @@ def unused_addresses(old: Configuration, new: Configuration, presence: Presence)
                 yield f"{host.name} does not have the address {address}"
 
 
-def lack_of_quorum(
-    old: Configuration, new: Configuration, presence: Presence, lost: AbstractSet[Host]
+def quorum_shortfall(
+    old: Configuration, new: Configuration, presence: ClusterView, lost: AbstractSet[Host]
 ) -> str | None:
     """Return a sentence about the votes that the present nodes would lack; None with quorum."""
     present = [host for host in old.hosts if host.node_id in presence.ring]
@@ -160,7 +162,7 @@ def lack_of_quorum(
     return f"the nodes that are present would have {votes} of {expected} votes, and need {needed}"
 
 
-def surprises(old: Configuration, new: Configuration) -> Iterator[str]:
+def changes_to_confirm(old: Configuration, new: Configuration) -> Iterator[str]:
     """Yield the changes that are legal, but that a person should confirm."""
     if old.is_encrypted and not new.is_encrypted:
         yield "without encryption, anyone in the network can join, and become root on all nodes"

@@ -1,7 +1,7 @@
 """Tries a corosync.conf with this host's real corosync, isolated from the network.
 
 No list of rules is complete: what starts depends on the version of corosync, on the modules of knet
-and of the kernel, and on the host's files. So ``try_text`` runs this module as a program in new
+and of the kernel, and on the host's files. So ``dry_run`` runs this module as a program in new
 namespaces. There it has a copy of the host's addresses on a network without any other host, and an
 empty ``/run``. It starts corosync on the new text, and then has another one reload from the old
 text to the new.
@@ -23,19 +23,25 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from pmxcfs.conf.editing import encode, parse
-from pmxcfs.conf.text import ip_of
-from pmxcfs.conf.this_host import MADE_AT_START, interface_addresses, own_host, path_of, resolve
+from pmxcfs.conf.parser import ip_of
+from pmxcfs.conf.this_host import (
+    CREATED_BY_SYSTEMD,
+    interface_addresses,
+    own_host,
+    path_of,
+    resolve,
+)
 
 READY_S_MAX = 15.0
-TRIAL_S_MAX = 90.0
+DRY_RUN_S_MAX = 90.0
 SETTLING_S = 0.3
 """How long a corosync has to keep running after it became ready."""
 
-_APART = ("unshare", "--net", "--mount", "--ipc", "--pid", "--fork", "--kill-child")
+_UNSHARE = ("unshare", "--net", "--mount", "--ipc", "--pid", "--fork", "--kill-child")
 _SCRATCH = Path("/run")
 _CONF, _LOG, _HOSTS = _SCRATCH / "corosync.conf", _SCRATCH / "stderr", Path("/etc/hosts")
 
-_HARMLESS = """
+_SANDBOX_SETTINGS = """
 logging {
   to_stderr: yes
   to_syslog: no
@@ -55,7 +61,7 @@ _SIOCSIFFLAGS, _SIOCSIFADDR, _SIOCSIFNETMASK, _IFF_UP = 0x8914, 0x8916, 0x891C, 
 
 
 @dataclass(frozen=True, slots=True)
-class Trial:
+class DryRunResult:
     """What corosync did with a text. All is well if none of these fields is set.
 
     Attributes:
@@ -73,7 +79,7 @@ class Trial:
     obstacle: str | None = None
 
 
-def try_text(text: str, in_use: str = "", program: str = "corosync") -> Trial:
+def dry_run(text: str, in_use: str = "", program: str = "corosync") -> DryRunResult:
     """Start corosync on a text, and make another one that runs on ``in_use`` reload it.
 
     The text has to follow the grammar. If ``in_use`` is empty, no reload is tried.
@@ -92,53 +98,57 @@ def try_text(text: str, in_use: str = "", program: str = "corosync") -> Trial:
     }
     try:
         ended = subprocess.run(
-            [*_APART, sys.executable, "-P", "-m", __name__],
+            [*_UNSHARE, sys.executable, "-P", "-m", __name__],
             input=json.dumps(order),
             capture_output=True,
             text=True,
             errors="replace",
-            timeout=TRIAL_S_MAX,
+            timeout=DRY_RUN_S_MAX,
             check=False,
             env={**os.environ, "PATH": f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"},
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        return Trial(obstacle=str(error))
+        return DryRunResult(obstacle=str(error))
     if ended.returncode:
-        return Trial(obstacle=ended.stderr.strip().rpartition("\n")[2] or "it was interrupted")
-    return Trial(**json.loads(ended.stdout))
+        return DryRunResult(
+            obstacle=ended.stderr.strip().rpartition("\n")[2] or "it was interrupted"
+        )
+    return DryRunResult(**json.loads(ended.stdout))
 
 
 # Everything below runs in the new namespaces.
 
 
-def _try_here(program: str, text: str, in_use: str) -> Trial:
+def _run_in_sandbox(program: str, text: str, in_use: str) -> DryRunResult:
     with _corosync(program, text) as corosync:
         is_ready = _becomes_ready(corosync)
         if not is_ready and corosync.poll() is None:
-            return Trial(danger=f"it formed no ring within {READY_S_MAX:.0f} s")
-        failure = None if is_ready else _complaints(corosync)
+            return DryRunResult(danger=f"it formed no ring within {READY_S_MAX:.0f} s")
+        failure = None if is_ready else _logged_errors(corosync)
     if not in_use:
-        return Trial(failure)
+        return DryRunResult(failure)
     with _corosync(program, in_use) as corosync:
         if not _becomes_ready(corosync):
             old, new = (
-                re.sub(r"line \d+", "", each) for each in (_complaints(corosync), failure or "")
+                re.sub(r"line \d+", "", each) for each in (_logged_errors(corosync), failure or "")
             )
-            return Trial(failure, is_inherited=old == new)
+            return DryRunResult(failure, is_inherited=old == new)
         if failure:
-            return Trial(failure)
+            return DryRunResult(failure)
         _LOG.write_bytes(b"")
-        _CONF.write_bytes(_harmless(text))
-        reload = _ask("corosync-cfgtool", "-R")  # that of 3.1.9 ends with 0 after a refusal too
+        _CONF.write_bytes(_sandboxed(text))
+        reload = _run_tool(
+            "corosync-cfgtool", "-R"
+        )  # that of 3.1.9 ends with 0 after a refusal too
         is_reloaded = reload.returncode == 0 and "Done" in reload.stdout
         if not _becomes_ready(corosync):
-            return Trial(danger=f"it did not survive the reload: {_complaints(corosync)}")
-        return Trial(reload_refusal=None if is_reloaded else _complaints(corosync))
+            return DryRunResult(danger=f"it did not survive the reload: {_logged_errors(corosync)}")
+        return DryRunResult(reload_refusal=None if is_reloaded else _logged_errors(corosync))
 
 
 @contextmanager
 def _corosync(program: str, text: str) -> Iterator["subprocess.Popen[bytes]"]:
-    _CONF.write_bytes(_harmless(text))
+    _CONF.write_bytes(_sandboxed(text))
     _LOG.write_bytes(b"")
     with _LOG.open("ab") as log:
         corosync = subprocess.Popen(
@@ -151,39 +161,39 @@ def _corosync(program: str, text: str) -> Iterator["subprocess.Popen[bytes]"]:
         corosync.wait()
 
 
-def _harmless(text: str) -> bytes:
+def _sandboxed(text: str) -> bytes:
     """Rewrite a text so that corosync changes no file of the host, yet fails on missing ones."""
     found, lines = parse(text), text.split("\n")
-    state = path_of(found.value("system.state_dir") or str(MADE_AT_START[1]))
+    state = path_of(found.value("system.state_dir") or str(CREATED_BY_SYSTEMD[1]))
     for section in found.text.everything():
         for setting in section.settings:
             path = state / path_of(setting.value)
-            has_folder = path.parent in MADE_AT_START or path.parent.is_dir()
+            has_folder = path.parent in CREATED_BY_SYSTEMD or path.parent.is_dir()
             if setting.key == "logfile" and has_folder and not path.is_dir():
                 lines[setting.line - 1] = f"logfile: {_SCRATCH}/log"
             elif setting.key == "keyfile":
                 lines[setting.line - 1] = f"keyfile: {bytes(path).decode(errors='surrogateescape')}"
-    if state in MADE_AT_START or state.is_dir():
+    if state in CREATED_BY_SYSTEMD or state.is_dir():
         lines += ["system {", f"state_dir: {_SCRATCH}", "}"]
-    return encode("\n".join(lines) + _HARMLESS)
+    return encode("\n".join(lines) + _SANDBOX_SETTINGS)
 
 
 def _becomes_ready(corosync: "subprocess.Popen[bytes]") -> bool:
     give_up_s = time.monotonic() + READY_S_MAX
     while corosync.poll() is None and time.monotonic() < give_up_s:
-        if "= joined" in _ask("corosync-cmapctl", "runtime.members.").stdout:
+        if "= joined" in _run_tool("corosync-cmapctl", "runtime.members.").stdout:
             time.sleep(SETTLING_S)
             return corosync.poll() is None
         time.sleep(0.05)
     return False
 
 
-def _ask(*command: str) -> "subprocess.CompletedProcess[str]":
+def _run_tool(*command: str) -> "subprocess.CompletedProcess[str]":
     limited = ["timeout", str(READY_S_MAX), *command]
     return subprocess.run(limited, capture_output=True, text=True, errors="replace", check=False)
 
 
-def _complaints(corosync: "subprocess.Popen[bytes]") -> str:
+def _logged_errors(corosync: "subprocess.Popen[bytes]") -> str:
     """Return the errors in corosync's log, or else how it ended."""
     log = _LOG.read_text(errors="replace").replace(f"{_CONF}:", "line ")
     errors = re.findall(r"\b(?:error|crit|alert|emerg) +\[[\w ]+\] (.*)", log)
@@ -194,7 +204,7 @@ def _complaints(corosync: "subprocess.Popen[bytes]") -> str:
     return "; ".join(said[:3]) or end
 
 
-def _furnish(names: str, addresses: Sequence[str]) -> None:
+def _set_up_sandbox(names: str, addresses: Sequence[str]) -> None:
     """Set up the namespaces with their own /run, the host's addresses, and offline name lookup."""
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     for place in (_SCRATCH, "/dev/shm"):
@@ -222,8 +232,8 @@ def _add_address(four: socket.socket, label: bytes, address: str) -> None:
 
 def _main() -> None:
     order = json.load(sys.stdin)
-    _furnish(order["names"], order["addresses"])
-    json.dump(asdict(_try_here(order["program"], order["text"], order["in_use"])), sys.stdout)
+    _set_up_sandbox(order["names"], order["addresses"])
+    json.dump(asdict(_run_in_sandbox(order["program"], order["text"], order["in_use"])), sys.stdout)
 
 
 if __name__ == "__main__":

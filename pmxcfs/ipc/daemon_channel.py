@@ -7,20 +7,20 @@ from time import perf_counter
 
 import trio
 
-from pmxcfs.ipc.line import NO_CONNECTION, REQUEST, RESPONSE, Frame, Line
+from pmxcfs.ipc.channel import NO_CONNECTION, REQUEST, RESPONSE, Channel, Frame
 from pmxcfs.ipc.protocol import Client
 from pmxcfs.loop.event_loop import serve_readable
 
-TURN_S = 0.01
+TIME_SLICE_S = 0.01
 """The time slice for serving clients, after which the mount and other tasks get to run."""
 
 UNSENT_BYTES_MAX = 4 * 1024 * 1024
 """No more requests are processed while this much data is unsent. One response can have 1 MiB."""
 
-Answers = Callable[[Client, bytes], bytes | None]
+Responder = Callable[[Client, bytes], bytes | None]
 
 
-class Answering(Line):
+class DaemonChannel(Channel):
     """Serves the requests of one proxy process.
 
     Args:
@@ -30,7 +30,7 @@ class Answering(Line):
     """
 
     def __init__(
-        self, end: socket.socket, answer: Answers, on_heartbeat: Callable[[], None]
+        self, end: socket.socket, answer: Responder, on_heartbeat: Callable[[], None]
     ) -> None:
         super().__init__(end, REQUEST)
         self._answer = answer
@@ -48,12 +48,12 @@ class Answering(Line):
                 await trio.lowlevel.checkpoint()
                 await self._wait_for_room()
 
-    async def send_on(self) -> None:
+    async def run_sender(self) -> None:
         """Flush the send buffer whenever the socket is writable, until cancelled."""
         while True:
             await self._has_unsent.wait()
             await trio.lowlevel.wait_writable(self.socket)
-            self.send_the_rest()
+            self.flush_unsent()
             if not self._is_full:
                 self._has_room.set()
             if not self.unsent:
@@ -76,7 +76,7 @@ class Answering(Line):
 
     def _answer_all(self) -> bool:
         """Answer queued requests; return false if the send buffer or the time slice runs out."""
-        end_s = perf_counter() + TURN_S
+        end_s = perf_counter() + TIME_SLICE_S
         while self._requests and not self._is_full:
             if not self._answer_next() or perf_counter() >= end_s:
                 break

@@ -16,11 +16,11 @@ from typing import Any
 
 import trio
 
-from pmxcfs.admin.conf_state import look_at_host
-from pmxcfs.admin.control import Answerer, RefusedError, Reply, Request
+from pmxcfs.admin.components import Components
+from pmxcfs.admin.conf_state import read_host_conf
+from pmxcfs.admin.control import RefusedError, Reply, Request, RequestHandler
 from pmxcfs.admin.node_report import KeptTreeReport, NodeReport
-from pmxcfs.admin.parts import Parts
-from pmxcfs.admin.state import Files, node_name, status_report
+from pmxcfs.admin.node_state import DiskSnapshot, node_name, status_report
 from pmxcfs.history.feed import PathChange
 from pmxcfs.ids import NodeId
 from pmxcfs.loop.threads import in_thread
@@ -28,7 +28,7 @@ from pmxcfs.node import virtual_files
 from pmxcfs.node.merge_storage import merged_checksums, nodes_with_unmerged_trees
 from pmxcfs.node.timer import now_s, steady_s
 from pmxcfs.process.files import mount_on
-from pmxcfs.process.logging import is_debug_on, turn_debug
+from pmxcfs.process.logging import is_debug_on, set_debug
 from pmxcfs.process.mountpoint import FOUND_PREFIX
 from pmxcfs.status.values import Table
 from pmxcfs.storage.kept.common_trees import note_of
@@ -53,18 +53,18 @@ METRICS_FRESH_S = 1.0
 """How long the same text of metrics is returned, so that frequent requests cost little."""
 
 
-class Answers:
+class AdminHandlers:
     """Answers the requests to the control socket, the status socket and the metrics listener."""
 
-    def __init__(self, parts: Parts) -> None:
-        self._parts = parts
+    def __init__(self, components: Components) -> None:
+        self._components = components
         # A hanging disk blocks no more threads than this, however often it is queried.
         self._disk_looks = trio.CapacityLimiter(2)
         self._began = now_s(), int(steady_s())
         self._metrics_text = b""
         self._metrics_made_s = -METRICS_FRESH_S
 
-    def all(self) -> dict[str, Answerer]:
+    def all(self) -> dict[str, RequestHandler]:
         """Return the handler of each request of the control socket."""
         return {
             "status": self._status,
@@ -80,9 +80,11 @@ class Answers:
 
     def line(self) -> bytes:
         """Return the line that a client of the status socket reads."""
-        driver, status = self._parts.driver, self._parts.status.node.status
+        driver, status = self._components.driver, self._components.status.node.status
         guarantee = driver.fsyncs.guarantee
-        return virtual_files.status_line(driver.replica, status, self._parts.process, guarantee)
+        return virtual_files.status_line(
+            driver.replica, status, self._components.process, guarantee
+        )
 
     async def metrics(self) -> bytes:
         """Return all metrics in Prometheus' format; they may be a second old."""
@@ -91,7 +93,7 @@ class Answers:
 
             state = await self._state(sees_private=False)
             self._metrics_made_s = trio.current_time()
-            self._metrics_text = metrics.metrics_text(self._parts, state)
+            self._metrics_text = metrics.metrics_text(self._components, state)
         return self._metrics_text
 
     async def _status(self, request: Request) -> Reply:
@@ -99,14 +101,14 @@ class Answers:
 
     async def _unmerged(self, request: Request) -> Reply:
         """Name the nodes with a kept tree to merge. Unlike the status, this queries no member."""
-        replica = self._parts.driver.replica
-        names = [*nodes_with_unmerged_trees(replica, self._parts.status)]
+        replica = self._components.driver.replica
+        names = [*nodes_with_unmerged_trees(replica, self._components.status)]
         is_here = any(not tree["is_merged"] for tree in (await self._files()).lost_trees)
         return {"here": is_here and not replica.is_standalone, "elsewhere": names}
 
     async def _state(self, *, sees_private: bool) -> NodeReport:
         """Query the disk and the other members at the same time, and add what is in memory."""
-        files, answers = Files(), dict[NodeId, bool]()
+        files, answers = DiskSnapshot(), dict[NodeId, bool]()
 
         async def ask_disk() -> None:
             nonlocal files
@@ -114,10 +116,12 @@ class Answers:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask_disk)
-            if (majority := self._parts.driver.fsyncs.majority) is not None:
+            if (majority := self._components.driver.fsyncs.majority) is not None:
                 answers.update(await majority.call_roll())
         present_s = now_s()
-        state = status_report(self._parts, files, answers, present_s, sees_private=sees_private)
+        state = status_report(
+            self._components, files, answers, present_s, sees_private=sees_private
+        )
         for part in (state["quorum"], state["sync"], state["database"], *state["corosync"]):
             if part["since_s"] is not None:
                 part["since_s"] = self._on_present_clock(part["since_s"], present_s)
@@ -136,33 +140,33 @@ class Answers:
             return moment_s
         return moment_s + present_s - began_s - ran_s
 
-    async def _files(self) -> Files:
+    async def _files(self) -> DiskSnapshot:
         """Return the state of the files on disk, or an empty value if the disk hangs or fails."""
-        parts, replica = self._parts, self._parts.driver.replica
+        components, replica = self._components, self._components.driver.replica
         entry = replica.memdb.tree.find(COROSYNC_CONF)
         text = None if entry is None else entry.data
-        look = partial(_look, parts, text, merged_checksums(replica))
+        look = partial(_look, components, text, merged_checksums(replica))
         with trio.move_on_after(DISK_WAIT_S_MAX), suppress(OSError):
             return await in_thread(look, abandon_on_cancel=True, limiter=self._disk_looks)
-        return Files()
+        return DiskSnapshot()
 
     async def _values(self, request: Request) -> Reply:
-        tables = self._parts.status.node.status.tables()
+        tables = self._components.status.node.status.tables()
         return {"values": {name: _keys(table) for name, table in tables.items()}}
 
     async def _debug(self, request: Request) -> Reply:
         if request.arguments:
             if not request.is_root:
                 raise RefusedError("forbidden", "only root may turn debug logging on or off")
-            turn_debug(request.flag("on"))
+            set_debug(request.flag("on"))
         return {"debug": is_debug_on()}
 
     async def _bootstrap(self, request: Request) -> Reply:
         """Make a newcomer stop waiting for absent nodes, which may have the cluster's tree."""
         if not request.is_root:
             raise RefusedError("forbidden", "only root may bootstrap a cluster")
-        may_bootstrap = self._parts.driver.replica.may_bootstrap
-        self._parts.driver.bootstrap()
+        may_bootstrap = self._components.driver.replica.may_bootstrap
+        self._components.driver.bootstrap()
         return {"found": may_bootstrap}
 
     async def _metrics(self, request: Request) -> Reply:
@@ -172,7 +176,7 @@ class Answers:
         """Write all pending changes to the history, and report whether it is complete."""
         if not request.is_root:
             raise RefusedError("forbidden", "only root may use the history")
-        history, driver = self._parts.history, self._parts.driver
+        history, driver = self._components.history, self._components.driver
         if history is None:
             return {"history": None}
         token, written = trio.lowlevel.current_trio_token(), trio.Event()
@@ -181,7 +185,7 @@ class Answers:
             with suppress(trio.RunFinishedError):
                 token.run_sync_soon(written.set)
 
-        self._parts.feed.catch_up()
+        self._components.feed.catch_up()
         history.flush(tell)
         with trio.move_on_after(HISTORY_WAIT_S_MAX):
             await written.wait()
@@ -193,7 +197,7 @@ class Answers:
 
     async def _log(self, request: Request) -> AsyncGenerator[Reply, None]:
         count = request.number("count", virtual_files.LOG_FILE_ENTRIES, LOG_ENTRIES_MAX)
-        log, sent, revision = self._parts.status.node.status.log, set[Any](), -1
+        log, sent, revision = self._components.status.node.status.log, set[Any](), -1
         while True:
             if log.revision != revision:
                 revision = log.revision
@@ -212,7 +216,7 @@ class Answers:
         if is_private(path) and not request.is_root:
             raise RefusedError("forbidden", "only root may watch private paths")
         hides = (lambda path: False) if request.is_root else is_private
-        with self._parts.feed.watch(path, hides) as watcher:
+        with self._components.feed.watch(path, hides) as watcher:
             yield {"watching": request.text("path")}
             while True:
                 changes, missed = await watcher.take()
@@ -224,7 +228,10 @@ class Answers:
                     yield {"missed": missed}
 
     def _change(self, seen: PathChange) -> Reply:
-        replica, membership = self._parts.driver.replica, self._parts.status.node.status.membership
+        replica, membership = (
+            self._components.driver.replica,
+            self._components.status.node.status.membership,
+        )
         author = None if seen.caller is None else seen.caller.author
         return {
             "change": {
@@ -244,12 +251,12 @@ class Answers:
         }
 
 
-def _look(parts: Parts, tree_conf: bytes | None, merged: frozenset[str]) -> Files:
+def _look(components: Components, tree_conf: bytes | None, merged: frozenset[str]) -> DiskSnapshot:
     """Read the state of the database's files without opening it. A hanging disk blocks this."""
-    options, database = parts.options, parts.options.database
+    options, database = components.options, components.options.database
     space = os.statvfs(database.parent)
-    kept = parts.kept_trees.kept()
-    return Files(
+    kept = components.kept_trees.kept()
+    return DiskSnapshot(
         answers=True,
         size_bytes=_size_of(database),
         free_bytes=space.f_bavail * space.f_frsize,
@@ -257,9 +264,9 @@ def _look(parts: Parts, tree_conf: bytes | None, merged: frozenset[str]) -> File
         lost_trees=tuple(_kept_trees(kept, merged)),
         left_out_journals=tuple(map(str, left_out_journals(database))),
         found_below_mount=tuple(map(str, sorted(options.state_dir.glob(f"{FOUND_PREFIX}*")))),
-        restart_flag=parts.ipc.trouble is not None and options.restart_flag.exists(),
+        restart_flag=components.ipc.trouble is not None and options.restart_flag.exists(),
         is_unmounted=mount_on(options.mountpoint) is None,
-        conf=look_at_host(options.corosync_conf, tree_conf),
+        conf=read_host_conf(options.corosync_conf, tree_conf),
     )
 
 

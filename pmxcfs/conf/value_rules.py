@@ -7,7 +7,15 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches
 
-from pmxcfs.conf.text import KEY, Configuration, ConfProblem, Section, Setting, as_number, visible
+from pmxcfs.conf.parser import (
+    KEY,
+    Configuration,
+    ConfProblem,
+    Section,
+    Setting,
+    as_number,
+    excerpt,
+)
 
 LINKS_MAX = 8
 UINT8_MAX, UINT16_MAX, UINT32_MAX, UINT64_MAX = (2**bits - 1 for bits in (8, 16, 32, 64))
@@ -124,7 +132,7 @@ def problems_of_values(configuration: Configuration) -> Iterator[ConfProblem]:
             number = as_number(setting.value)
             if number is None or abs(number + 0.5) > 2**31:
                 sentence = (
-                    f"priority has to be max, min or a number, not `{visible(setting.value)}`"
+                    f"priority has to be max, min or a number, not `{excerpt(setting.value)}`"
                 )
                 yield ConfProblem(setting.line, sentence, "write `priority: max`")
     for link in configuration.links.values():
@@ -145,7 +153,7 @@ def _check_number(setting: Setting, least: int, most: int) -> Iterator[ConfProbl
     if begin is not None and number is None:
         meant = int(begin[1]) * (1000 if is_time and begin[2] else 1)
         remedy = f"write `{setting.key}: {meant}`, and nothing after it"
-    yield ConfProblem(setting.line, f"{sentence}, not `{visible(setting.value)}`", remedy)
+    yield ConfProblem(setting.line, f"{sentence}, not `{excerpt(setting.value)}`", remedy)
 
 
 def _check_word(setting: Setting, known: Sequence[str]) -> Iterator[ConfProblem]:
@@ -153,7 +161,7 @@ def _check_word(setting: Setting, known: Sequence[str]) -> Iterator[ConfProblem]
     if value not in known:
         near = get_close_matches(value.lower(), known, n=1) or known[:1]
         words = ", ".join(known)
-        sentence = f"{setting.key} has to be one of {words}, not `{visible(setting.value)}`"
+        sentence = f"{setting.key} has to be one of {words}, not `{excerpt(setting.value)}`"
         yield ConfProblem(setting.line, sentence, f"write `{setting.key}: {near[0]}`")
 
 

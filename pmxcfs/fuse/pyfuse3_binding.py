@@ -28,10 +28,10 @@ from pyfuse3 import EntryAttributes, FileInfo, RequestContext
 
 from pmxcfs.errors import OperationError
 from pmxcfs.fuse.attributes import BLOCK_SIZE_BYTES, NANOSECONDS, STATFS_NAME_BYTES, InodeId, Stat
-from pmxcfs.fuse.operations import PmxcfsOperations, Wanted
+from pmxcfs.fuse.operations import AttributeChanges, PmxcfsOperations
 from pmxcfs.fuse.read_timeout import ReadTimeout
-from pmxcfs.fuse.requests import GRACE_S, LOOK_PERIOD_S, errno_of, is_being_killed
-from pmxcfs.loop.event_loop import plain_calls
+from pmxcfs.fuse.requests import CHECK_PERIOD_S, GRACE_S, errno_of, is_being_killed
+from pmxcfs.loop.event_loop import callback_scheduler
 from pmxcfs.node.callers import CALLERS_MAX
 from pmxcfs.tree.entry import EntryType
 
@@ -92,7 +92,7 @@ class _Handlers(pyfuse3.Operations):
         self._files: dict[int, _OpenFile] = {}
         self._directory_openers: dict[int, int] = {}
         self._handles = count()
-        self._loop = plain_calls()
+        self._loop = callback_scheduler()
         self._waiting: dict[trio.CancelScope, int] = {}
         self._signalled: set[trio.CancelScope] = set()
         self._is_watching = False
@@ -123,7 +123,7 @@ class _Handlers(pyfuse3.Operations):
     ) -> EntryAttributes:
         async def set_attributes() -> Stat:
             shown = self._fs.inodes.attributes(self._fs.inodes.get(number))
-            wanted = Wanted(
+            wanted = AttributeChanges(
                 mode=attr.st_mode if fields.update_mode else None,
                 uid=attr.st_uid if fields.update_uid else None,
                 gid=attr.st_gid if fields.update_gid else None,
@@ -189,7 +189,9 @@ class _Handlers(pyfuse3.Operations):
 
     async def open(self, number: InodeId, flags: int, ctx: RequestContext) -> FileInfo:
         if flags & os.O_TRUNC:
-            await self._wait("open", self._fs.setattr(number, Wanted(size=0), ctx.pid), ctx.pid)
+            await self._wait(
+                "open", self._fs.setattr(number, AttributeChanges(size=0), ctx.pid), ctx.pid
+            )
         else:
             await self._answer("open", self._fs.inodes.get, number)
         return self._new_handle(number, flags, ctx.pid)
@@ -265,7 +267,7 @@ class _Handlers(pyfuse3.Operations):
         self._loop.raise_priority()
         if not self._is_watching:
             self._is_watching = True
-            self._loop.call_later(LOOK_PERIOD_S, self._keep_priority)
+            self._loop.call_later(CHECK_PERIOD_S, self._keep_priority)
             self._loop.call_later(GRACE_S, self._look)
 
     def _keep_priority(self) -> None:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from pmxcfs.ipc.line import ANSWERS_BYTES_MAX, ANSWERS_MAX, Answers, SharedPage
 from pmxcfs.ipc.protocol import Client, RequestId, encode_response
+from pmxcfs.ipc.response_cache import RESPONSES_BYTES_MAX, RESPONSES_MAX, ResponseCache, SharedPage
 
 ROOT, GROUP = Client(1, 0, 0, 1 << 20), Client(2, 33, 33, 1 << 20)
 MEMBERS = encode_response(RequestId.GET_MEMBERS)[:16]
@@ -14,7 +14,7 @@ class Rig:
 
     def __init__(self):
         self.daemon = SharedPage()
-        self.answers = Answers(SharedPage(self.daemon.fd))
+        self.answers = ResponseCache(SharedPage(self.daemon.fd))
         self.asked = 0
 
     def ask(self, client=ROOT, request=MEMBERS, answer=b""):
@@ -68,12 +68,12 @@ def test_what_changes_while_the_daemon_is_asked_ends_the_answer(rig):
 
 
 def test_answers_are_bounded_in_number_and_size(rig):
-    for number in range(2 * ANSWERS_MAX):
+    for number in range(2 * RESPONSES_MAX):
         rig.ask(request=MEMBERS + b"%d" % number)
-    known = [rig.answers.find(1, ROOT, MEMBERS + b"%d" % n) for n in range(2 * ANSWERS_MAX)]
-    assert len(known) - known.count(None) == ANSWERS_MAX
+    known = [rig.answers.find(1, ROOT, MEMBERS + b"%d" % n) for n in range(2 * RESPONSES_MAX)]
+    assert len(known) - known.count(None) == RESPONSES_MAX
     rig.daemon.advance()
-    large = bytes(ANSWERS_BYTES_MAX // 2)
+    large = bytes(RESPONSES_BYTES_MAX // 2)
     for number in range(3):
         rig.ask(request=MEMBERS + b"%d" % number, answer=large)
     known = [rig.answers.find(1, ROOT, MEMBERS + b"%d" % number) for number in range(3)]

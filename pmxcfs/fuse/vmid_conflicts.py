@@ -16,7 +16,7 @@ PAUSE_S = 5.0
 GUESTS_MAX = 1000
 
 
-class TakenNumbers:
+class VmidConflictLog:
     """Logs VMID conflicts, rate-limited because some programs keep retrying."""
 
     def __init__(self) -> None:

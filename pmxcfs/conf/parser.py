@@ -255,7 +255,7 @@ def settings_of(text: bytes) -> Configuration:
     return found if isinstance(found, Configuration) else _configuration(Section("", 1))
 
 
-def not_in_use(
+def without_inherited(
     found: Iterable[ConfProblem], text: bytes, known: Iterable[ConfProblem], in_use: bytes
 ) -> list[ConfProblem]:
     """Return the problems of a text, except in lines that the text in use has too."""
@@ -345,7 +345,7 @@ def _item(words: str, within: Section, line: int) -> Setting | Section | ConfPro
         if not key and not prefix:  # in a section, only 3.1.10 refuses it
             return ConfProblem(line, "this value has no key", "write `key: value`")
         if not KEY.fullmatch(prefix + key) or not 3 <= len(prefix + key) <= PATH_CHARACTERS_MAX:
-            sentence = f"`{visible(prefix + key)}` cannot be a key"
+            sentence = f"`{excerpt(prefix + key)}` cannot be a key"
             return ConfProblem(
                 line, sentence, "write letters, digits, `_` and `-` before the colon"
             )
@@ -359,10 +359,10 @@ def _item(words: str, within: Section, line: int) -> Setting | Section | ConfPro
     if "}" in words:
         return ConfProblem(line, "there is text beside `}`", "put `}` on a line of its own")
     remedy = "write `name {`, `key: value` or `}`, and `#` before a comment"
-    return ConfProblem(line, f"corosync cannot read `{visible(words)}`", remedy)
+    return ConfProblem(line, f"corosync cannot read `{excerpt(words)}`", remedy)
 
 
-def visible(words: str) -> str:
+def excerpt(words: str) -> str:
     """Return the beginning of a string, escaped so that it is safe to print."""
     shown = words.encode(errors="surrogateescape").decode(errors="backslashreplace")
     return "".join(each if each.isprintable() else repr(each)[1:-1] for each in shown[:60])

@@ -2,8 +2,8 @@
 
 import pytest
 
-from pmxcfs.conf.identity import Cluster, JoinDecision, cluster_of, judge
-from pmxcfs.conf.text import Host
+from pmxcfs.conf.cluster_identity import Cluster, JoinDecision, cluster_of, decide_join
+from pmxcfs.conf.parser import Host
 
 ONE, TWO = Host("node1", 1, ("10.97.0.1",)), Host("node2", 2, ("10.97.0.2",))
 DEMO = Cluster("demo", frozenset({ONE, TWO}))
@@ -23,9 +23,9 @@ MOVED = frozenset({Host("node1", 1, ("10.50.0.1",)), Host("node2", 2, ("10.50.0.
     ids=["another name", "other addresses", "a host more", "a host less", "now with a UUID"],
 )
 def test_a_cluster_that_changes_stays_the_same(later):
-    assert not DEMO.is_another_than(later)
-    assert not later.is_another_than(DEMO)
-    assert judge(DEMO, later, Cluster(later.name, later.hosts)) is JoinDecision.JOIN
+    assert not DEMO.is_different_from(later)
+    assert not later.is_different_from(DEMO)
+    assert decide_join(DEMO, later, Cluster(later.name, later.hosts)) is JoinDecision.JOIN
 
 
 @pytest.mark.parametrize(
@@ -40,20 +40,20 @@ def test_a_cluster_that_changes_stays_the_same(later):
     ids=["Debian's sample", "a sample with a UUID", "no host in common", "made twice", "with UUID"],
 )
 def test_a_tree_of_another_cluster_is_replaced_before_it_meets_others(other):
-    assert judge(other, DEMO, DEMO) is JoinDecision.RESET
-    assert judge(other, other, DEMO) is JoinDecision.WAIT
+    assert decide_join(other, DEMO, DEMO) is JoinDecision.RESET
+    assert decide_join(other, other, DEMO) is JoinDecision.WAIT
 
 
 def test_the_uuid_tells_clusters_of_the_same_name_apart():
     hosts = frozenset({Host("node9", 1, ("10.97.0.9",))})
     ours, theirs = Cluster("demo", DEMO.hosts, uuid="a"), Cluster("demo", hosts, uuid="b")
-    assert ours.is_another_than(theirs)
-    assert not ours.is_another_than(Cluster("new", hosts, uuid="a"))
+    assert ours.is_different_from(theirs)
+    assert not ours.is_different_from(Cluster("new", hosts, uuid="a"))
 
 
 def test_the_sample_cluster_gives_no_quorum_to_the_tree_of_a_real_one():
-    assert judge(DEMO, DEMO, SAMPLE) is JoinDecision.WAIT
-    assert judge(SAMPLE, SAMPLE, SAMPLE) is JoinDecision.JOIN
+    assert decide_join(DEMO, DEMO, SAMPLE) is JoinDecision.WAIT
+    assert decide_join(SAMPLE, SAMPLE, SAMPLE) is JoinDecision.JOIN
 
 
 def test_a_text_without_nodes_describes_no_cluster():

@@ -3,16 +3,16 @@
 import pytest
 
 from pmxcfs.conf import editing
-from pmxcfs.conf.consequences import (
-    Presence,
+from pmxcfs.conf.editing import parse
+from pmxcfs.conf.impact import (
+    ClusterView,
     awaits_restart,
-    lack_of_quorum,
-    losses,
+    changes_to_confirm,
+    cut_off_hosts,
     needs_restart,
-    surprises,
+    quorum_shortfall,
     unused_addresses,
 )
-from pmxcfs.conf.editing import parse
 from tests.unit.conf.slips import GOOD
 
 TWO = editing.without_node(GOOD, "node3")
@@ -23,9 +23,9 @@ ONLY_SECOND = SECOND_LINK.replace("ring0_addr", "# ring0_addr")
 
 
 def is_stopped(old, new, ring=(1, 2), down=None, unused=()):
-    presence = Presence(1, {*ring}, down or {}, 0, lambda _, address: address in unused)
-    lost = losses(parse(old), parse(new), presence).keys()
-    return lack_of_quorum(parse(old), parse(new), presence, lost) is not None
+    presence = ClusterView(1, {*ring}, down or {}, 0, lambda _, address: address in unused)
+    lost = cut_off_hosts(parse(old), parse(new), presence).keys()
+    return quorum_shortfall(parse(old), parse(new), presence, lost) is not None
 
 
 @pytest.mark.parametrize(
@@ -68,14 +68,14 @@ def test_settings_that_a_reload_ignores_are_named():
 
 def test_exchanged_addresses_are_named():
     new = GOOD.replace("0.2", "0.x").replace("0.3", "0.2").replace("0.x", "0.3")
-    assert len([*surprises(parse(GOOD), parse(new))]) == 2
+    assert len([*changes_to_confirm(parse(GOOD), parse(new))]) == 2
 
 
 def test_another_name_and_the_end_of_encryption_are_named():
     secure = GOOD.replace("cipher: none", "cipher: aes256").replace("hash: none", "hash: sha256")
-    found = [*surprises(parse(secure), parse(GOOD.replace("node3", "node33")))]
+    found = [*changes_to_confirm(parse(secure), parse(GOOD.replace("node3", "node33")))]
     assert ["without encryption" in found[0], "listed as node33" in found[1]] == [True, True]
-    assert [*surprises(parse(secure), parse(secure))] == []
+    assert [*changes_to_confirm(parse(secure), parse(secure))] == []
 
 
 def test_a_restart_is_due_while_corosync_has_another_value():
@@ -96,6 +96,6 @@ def test_settings_that_corosync_only_applies_at_its_start_need_a_restart(line):
 
 
 def test_a_mistyped_address_of_a_new_link_is_named():
-    presence = Presence(1, {1, 2}, {}, 0, lambda _, address: address == "10.98.0.2")
+    presence = ClusterView(1, {1, 2}, {}, 0, lambda _, address: address == "10.98.0.2")
     found = unused_addresses(parse(TWO), parse(SECOND_LINK), presence)
     assert [*found] == ["node2 does not have the address 10.98.0.2"]

@@ -6,7 +6,7 @@ from functools import partial
 import trio
 
 from pmxcfs.admin.control import send_line
-from pmxcfs.admin.listening import serve_socket
+from pmxcfs.admin.sockets import serve_socket
 from pmxcfs.node.timer import IDLE_PERIOD_S
 from tests.support.log_capture import capture_logs
 

@@ -9,10 +9,10 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from pmxcfs.corosync import member as group_module
-from pmxcfs.corosync.handle import ANSWER_S_MAX, PIECE, Code, CorosyncError
-from pmxcfs.corosync.member import CpgGroup
-from pmxcfs.corosync.sender import MESSAGES_UNDER_WAY_MAX
+from pmxcfs.corosync import group_member as group_module
+from pmxcfs.corosync.group_member import CpgGroup
+from pmxcfs.corosync.handle import ANSWER_S_MAX, DISPATCH_EVENTS_MAX, Code, CorosyncError
+from pmxcfs.corosync.sender import MESSAGES_IN_FLIGHT_MAX
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication.events import (
     ConfigurationChange,
@@ -95,12 +95,15 @@ class FakeHandle:
     def dispatch(self):
         if self._is_lost:
             raise CorosyncError(Code.LIBRARY, "cpg_dispatch")
-        events, self._events = self._events[:PIECE], self._events[PIECE:]
+        events, self._events = (
+            self._events[:DISPATCH_EVENTS_MAX],
+            self._events[DISPATCH_EVENTS_MAX:],
+        )
         if not self._events:
             self._ours.recv(1)
         return events
 
-    def needs_pieces(self, data):
+    def needs_fragmenting(self, data):
         return False
 
     def multicast_at_once(self, data):
@@ -179,12 +182,12 @@ async def test_in_a_flood_others_have_their_turn_after_each_piece(rig, nursery):
             await trio.lowlevel.checkpoint()
 
     await rig.join()
-    flood = [Delivered(OTHER, b"%d" % number) for number in range(20 * PIECE + 1)]
+    flood = [Delivered(OTHER, b"%d" % number) for number in range(20 * DISPATCH_EVENTS_MAX + 1)]
     nursery.start_soon(do_something_else)
     rig.handle.tell(*flood)
     await rig.heard(2 + len(flood))
     assert rig.events[2:] == flood
-    assert [len(batch) for batch in rig.batches[2:]] == [PIECE] * 20 + [1]
+    assert [len(batch) for batch in rig.batches[2:]] == [DISPATCH_EVENTS_MAX] * 20 + [1]
     assert max(later - earlier for earlier, later in pairwise(seen)) <= 2
 
 
@@ -298,22 +301,22 @@ async def test_nothing_is_sent_once_we_are_about_to_leave(rig):
 
 async def test_only_own_deliveries_make_room_for_own_messages(rig):
     await rig.join()
-    for _ in range(MESSAGES_UNDER_WAY_MAX + 2):
+    for _ in range(MESSAGES_IN_FLIGHT_MAX + 2):
         rig.group.multicast(b"ours")
     await wait_all_tasks_blocked()
     rig.handle.tell(Delivered(OTHER, b"theirs"))
     await rig.heard(3)
     await wait_all_tasks_blocked()
-    assert len(rig.handle.sent) == MESSAGES_UNDER_WAY_MAX
+    assert len(rig.handle.sent) == MESSAGES_IN_FLIGHT_MAX
     rig.handle.tell(Delivered(ME, b"ours"))
     await rig.heard(4)
     await wait_all_tasks_blocked()
-    assert len(rig.handle.sent) == MESSAGES_UNDER_WAY_MAX + 1
+    assert len(rig.handle.sent) == MESSAGES_IN_FLIGHT_MAX + 1
 
 
 async def test_a_new_connection_has_nothing_under_way(rig):
     await rig.join()
-    for _ in range(MESSAGES_UNDER_WAY_MAX + 1):
+    for _ in range(MESSAGES_IN_FLIGHT_MAX + 1):
         rig.group.multicast(b"lost")
     await wait_all_tasks_blocked()
     rig.handle.lose()

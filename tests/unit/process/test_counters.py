@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from pmxcfs.process.counts import BOUNDS_S, BUCKETS, SHORTEST_NS, Durations, RequestCounts
+from pmxcfs.process.counters import BOUNDS_S, BUCKETS, SHORTEST_NS, Durations, RequestCounts
 
 
 @pytest.mark.parametrize(

@@ -11,12 +11,12 @@ from functools import partial
 import trio
 
 from pmxcfs.corosync.cpg import CpgHandle
-from pmxcfs.corosync.handle import ANSWER_S_MAX, CLOSE_S_MAX, CorosyncError, ask_in_time
+from pmxcfs.corosync.handle import ANSWER_S_MAX, CLOSE_S_MAX, CorosyncError, request_with_timeout
 from pmxcfs.corosync.quorum import QuorumWatch
 from pmxcfs.corosync.reconnecting import ServiceClient
 from pmxcfs.corosync.sender import RETRY_S_MAX, Sender
-from pmxcfs.loop.event_loop import PlainCalls, plain_calls, serve_readable
-from pmxcfs.process.counts import MessageCounts
+from pmxcfs.loop.event_loop import CallbackScheduler, callback_scheduler, serve_readable
+from pmxcfs.process.counters import MessageCounts
 from pmxcfs.replication.events import (
     ConfigurationChange,
     Connected,
@@ -133,10 +133,12 @@ class CpgGroup(ServiceClient):
 
     async def _receive(self, handle: CpgHandle, membership: trio.CancelScope) -> None:
         """Forward events until we have left the group; raise CorosyncError on connection loss."""
-        take = partial(self._take, handle, membership, plain_calls())
+        take = partial(self._take, handle, membership, callback_scheduler())
         await serve_readable(handle.fd, take, is_first=True)
 
-    def _take(self, handle: CpgHandle, membership: trio.CancelScope, loop: PlainCalls) -> bool:
+    def _take(
+        self, handle: CpgHandle, membership: trio.CancelScope, loop: CallbackScheduler
+    ) -> bool:
         """Forward new events to the sink. Return false after the event that confirms our leave.
 
         After that, corosync continues to deliver messages, which must not be applied.
@@ -192,7 +194,7 @@ class CpgGroup(ServiceClient):
         began_s, is_logged = trio.current_time(), False
         while True:
             try:
-                return await ask_in_time(handle, request, self._name, within_s=within_s)
+                return await request_with_timeout(handle, request, self._name, within_s=within_s)
             except CorosyncError as error:
                 if not error.is_temporary:
                     raise

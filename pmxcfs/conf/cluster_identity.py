@@ -15,7 +15,7 @@ Source: docs/protocol/replication.md, "Newcomers".
 
 from enum import Enum, auto
 
-from pmxcfs.conf.text import Host, ip_of, is_sample, settings_of
+from pmxcfs.conf.parser import Host, ip_of, is_sample, settings_of
 from pmxcfs.ids import NodeId, value
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.replica import Replica
@@ -45,7 +45,7 @@ class Cluster:
         """The ids of its hosts."""
         return frozenset(NodeId(host.node_id) for host in self.hosts)
 
-    def is_another_than(self, other: "Cluster") -> bool:
+    def is_different_from(self, other: "Cluster") -> bool:
         """Whether these are different clusters, rather than two versions of the same one.
 
         A cluster may change its name, or the addresses of its hosts, but not all at the same time.
@@ -83,7 +83,7 @@ class JoinDecision(Enum):
     """corosync runs on Debian's sample, or in a cluster that neither file belongs to."""
 
 
-def judge(own: Cluster | None, host: Cluster | None, running: Cluster | None) -> JoinDecision:
+def decide_join(own: Cluster | None, host: Cluster | None, running: Cluster | None) -> JoinDecision:
     """Decide whether a node may join the group with its tree.
 
     Args:
@@ -100,16 +100,16 @@ def judge(own: Cluster | None, host: Cluster | None, running: Cluster | None) ->
     is_host_running = host is not None and host.identities == running.identities
     if host is not None and is_host_running:
         running = host  # whose text has the UUID, too
-    if not own.is_another_than(running):
+    if not own.is_different_from(running):
         return JoinDecision.JOIN
     return JoinDecision.RESET if is_host_running else JoinDecision.WAIT
 
 
-def is_to_change(own: Cluster | None, host: Cluster | None) -> bool:
+def is_changing_cluster(own: Cluster | None, host: Cluster | None) -> bool:
     """Whether the host is about to join another cluster, and so keeps its own corosync.conf."""
     if own is None or host is None or len(host.hosts) == 1:
         return False
-    return own.is_another_than(host)
+    return own.is_different_from(host)
 
 
 def tree_cluster(replica: Replica) -> Cluster | None:

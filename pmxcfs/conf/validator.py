@@ -8,9 +8,9 @@ import time
 from errno import EBADMSG
 from pathlib import Path
 
+from pmxcfs.conf.parser import ConfProblem, Host, excerpt, settings_of, without_bom
 from pmxcfs.conf.rules import problems
-from pmxcfs.conf.text import ConfProblem, Host, settings_of, visible, without_bom
-from pmxcfs.conf.this_host import lack_of_host, text_in_use
+from pmxcfs.conf.this_host import missing_on_host, text_in_use
 from pmxcfs.errors import OperationError
 from pmxcfs.ids import value
 from pmxcfs.log import get_logger
@@ -41,7 +41,7 @@ class Refusal:
     is_anothers: bool = False
 
 
-class ConfGate:
+class ConfValidator:
     """Checks each new corosync.conf of the tree.
 
     Attributes:
@@ -75,7 +75,7 @@ class ConfGate:
     def problems_of(self, text: bytes, present: bytes = b"") -> list[ConfProblem]:
         """Return why a text is certain to fail, except for problems that the text in use shares."""
         text, used = without_bom(text), text_in_use(self.host_file) or without_bom(present)
-        return problems(text, used) or lack_of_host(text, self.host_file.parent, used)
+        return problems(text, used) or missing_on_host(text, self.host_file.parent, used)
 
     def check_hosts(self, path: bytes, text: bytes, in_use: int, present: bytes) -> None:
         """Refuse a text that lists other hosts if this one is not in a cluster; see ``check``.
@@ -88,7 +88,7 @@ class ConfGate:
         hosts = settings_of(text).hosts
         if len(hosts) < 2 or any(_is_same(own, host) for own in self._own for host in hosts):
             return
-        names = ", ".join(visible(host.name) for host in hosts)
+        names = ", ".join(excerpt(host.name) for host in hosts)
         sentence = f"this host is not in a cluster, and its files could replace those of {names}"
         remedy = "use pmxcfs-ctl cluster join, or pvecm add on Proxmox VE"
         self._refuse(path, [ConfProblem(None, sentence, remedy)], in_use, is_anothers=True)

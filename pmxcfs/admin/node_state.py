@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import field
 
 from pmxcfs import __version__
+from pmxcfs.admin.components import Components
 from pmxcfs.admin.conf_state import HostConf, conf_state
 from pmxcfs.admin.node_report import (
     ClusterReport,
@@ -24,8 +25,7 @@ from pmxcfs.admin.node_report import (
     TreeReport,
     WaitReport,
 )
-from pmxcfs.admin.parts import Parts
-from pmxcfs.conf.identity import awaited_names, tree_hosts
+from pmxcfs.conf.cluster_identity import awaited_names, tree_hosts
 from pmxcfs.ids import LOCAL_NODE_ID, NodeId, value
 from pmxcfs.node.callers import CALLERS_MAX
 from pmxcfs.node.fsync import fsync_wait_of
@@ -46,7 +46,7 @@ from pmxcfs.tree.newcomer import COROSYNC_CONF
 DATABASE_WAIT_S_NORMAL = 3
 """Changes that do not fit into the journal wait for a healthy database too, but not this long."""
 
-_WAIT_SENTENCES = {
+_WAIT_DESCRIPTIONS = {
     WaitKind.OWN_MESSAGE: "corosync has not yet delivered a write from this node",
     WaitKind.UPDATES: "the leader has not finished sending its updates",
 }
@@ -54,7 +54,7 @@ _WAIT_SENTENCES = {
 
 
 @value(frozen=True, slots=True)
-class Files:
+class DiskSnapshot:
     """The database's files and the disk; see ``node_report.DatabaseReport``.
 
     Attributes:
@@ -77,17 +77,22 @@ class Files:
 
 
 def status_report(
-    parts: Parts, files: Files, answers: Mapping[NodeId, bool], now_s: int, *, sees_private: bool
+    components: Components,
+    files: DiskSnapshot,
+    answers: Mapping[NodeId, bool],
+    now_s: int,
+    *,
+    sees_private: bool,
 ) -> NodeReport:
     """Return the state of this node. Only with ``sees_private`` does it have the names of locks.
 
     ``answers`` says which members have answered a query just now.
     """
-    driver, status, process = parts.driver, parts.status, parts.process
+    driver, status, process = components.driver, components.status, components.process
     driver.read_clocks()
     replica, membership = driver.replica, status.node.status.membership
-    troubles = {} if parts.cluster is None else parts.cluster.troubles()
-    conf = _corosync_conf(parts, files)
+    troubles = {} if components.cluster is None else components.cluster.troubles()
+    conf = _corosync_conf(components, files)
     return {
         "node": replica.node_name,
         "node_id": replica.node_id,
@@ -96,7 +101,7 @@ def status_report(
         "started_s": process.started_at_s,
         "now_s": now_s,
         "mode": "standalone" if replica.is_standalone else "cluster",
-        "writable": _is_writable(parts, files, now_s),
+        "writable": _is_writable(components, files, now_s),
         "quorum": {"quorate": replica.is_quorate, "since_s": replica.quorum_moment.since_s},
         "newcomer": {"waits_for": awaited_names(replica)} if replica.is_newcomer else None,
         "sync": _sync(replica, status),
@@ -106,9 +111,9 @@ def status_report(
         "members": [_member(node, replica, status, answers, now_s) for node in membership.nodes],
         "tree": _tree(replica),
         "guests": Counter(guest.node for guest in replica.memdb.guests),
-        "database": _database(parts, files, now_s),
-        "locks": _locks(parts, now_s, sees_private=sees_private),
-        "waits": [*_waits(parts, now_s)],
+        "database": _database(components, files, now_s),
+        "locks": _locks(components, now_s, sees_private=sees_private),
+        "waits": [*_waits(components, now_s)],
         "queue": {
             "callers": driver.caller_count,
             "callers_max": CALLERS_MAX,
@@ -123,10 +128,10 @@ def status_report(
         "unshared_since": replica.unshared_since,
         "unmerged_elsewhere": nodes_with_unmerged_trees(replica, status),
         "restart_flag": files.restart_flag,
-        "mountpoint": str(parts.options.mountpoint),
-        "forced_local": parts.options.is_local,
+        "mountpoint": str(components.options.mountpoint),
+        "forced_local": components.options.is_local,
         "fsync": driver.fsyncs.guarantee.value,
-        "ipc_trouble": parts.ipc.trouble,
+        "ipc_trouble": components.ipc.trouble,
         "corosync": [
             {
                 "service": name,
@@ -136,35 +141,35 @@ def status_report(
             for name, trouble in troubles.items()
         ],
         "debug": is_debug_on(),
-        "watchers": len(parts.feed),
+        "watchers": len(components.feed),
     }
 
 
-def _is_writable(parts: Parts, files: Files, now_s: int) -> bool:
+def _is_writable(components: Components, files: DiskSnapshot, now_s: int) -> bool:
     """Whether a small write would succeed now, rather than fail or block.
 
     This is the only place that decides it: status, explain, the metrics and the alerts repeat it.
     """
-    replica = parts.driver.replica
+    replica = components.driver.replica
     return (
         replica.refusal is None
         and replica.mode is Mode.SYNCED
-        and not _waits_for_database(parts, now_s)
-        and _stalled_s(parts) is None
-        and parts.driver.caller_count < CALLERS_MAX
+        and not _waits_for_database(components, now_s)
+        and _stalled_s(components) is None
+        and components.driver.caller_count < CALLERS_MAX
         and not files.is_unmounted
     )
 
 
-def _waits_for_database(parts: Parts, now_s: int) -> bool:
-    batch = parts.driver.waiting
+def _waits_for_database(components: Components, now_s: int) -> bool:
+    batch = components.driver.waiting
     return batch is not None and (
         batch.failures > 0 or now_s - batch.since_s >= DATABASE_WAIT_S_NORMAL
     )
 
 
-def _stalled_s(parts: Parts) -> float | None:
-    majority = parts.driver.fsyncs.majority
+def _stalled_s(components: Components) -> float | None:
+    majority = components.driver.fsyncs.majority
     return None if majority is None else majority.stalled_s
 
 
@@ -192,9 +197,9 @@ def _cluster(membership: ClusterMembers, conf: ConfReport) -> ClusterReport | No
     }
 
 
-def _corosync_conf(parts: Parts, files: Files) -> ConfReport:
-    driver = parts.driver
-    tree, refusal = driver.replica.memdb.tree, driver.conf_gate.refusal
+def _corosync_conf(components: Components, files: DiskSnapshot) -> ConfReport:
+    driver = components.driver
+    tree, refusal = driver.replica.memdb.tree, driver.conf_validator.refusal
     entry = tree.find(COROSYNC_CONF)
     text, in_use = (None, 0) if entry is None else (entry.data, entry.version)
     refused: RefusedConf | None = None
@@ -209,7 +214,7 @@ def _corosync_conf(parts: Parts, files: Files) -> ConfReport:
             ],
             "is_anothers": refusal.is_anothers,
         }
-    other_cluster = None if parts.cluster is None else parts.cluster.other_cluster
+    other_cluster = None if components.cluster is None else components.cluster.other_cluster
     return conf_state(text, files.conf, refused, other_cluster)
 
 
@@ -265,14 +270,14 @@ def _tree(replica: Replica) -> TreeReport:
     }
 
 
-def _database(parts: Parts, files: Files, now_s: int) -> DatabaseReport:
-    driver, storage, disk = parts.driver, parts.storage, parts.driver.replica.disk
-    batch = driver.waiting if _waits_for_database(parts, now_s) else None
+def _database(components: Components, files: DiskSnapshot, now_s: int) -> DatabaseReport:
+    driver, storage, disk = components.driver, components.storage, components.driver.replica.disk
+    batch = driver.waiting if _waits_for_database(components, now_s) else None
     state = "waiting" if batch is not None else disk.name.lower()
     reason = batch.error if batch is not None else driver.committer.refusal
     since_s = driver.replica.disk_moment.since_s
     return {
-        "path": str(parts.options.database),
+        "path": str(components.options.database),
         "state": state,
         "since_s": batch.since_s if batch is not None else since_s,
         "reason": None if reason is None or state == "writable" else str(reason),
@@ -282,26 +287,28 @@ def _database(parts: Parts, files: Files, now_s: int) -> DatabaseReport:
         "wal_bytes": storage.journal.size_bytes,
         "free_bytes": files.free_bytes,
         "free_bytes_needed": FREE_BYTES_MIN + 2 * storage.journal.size_bytes,
-        "rescued": None if parts.kept_trees.rescued is None else str(parts.kept_trees.rescued),
-        "was_new_beside_kept_trees": parts.kept_trees.was_new_beside_kept,
+        "rescued": None
+        if components.kept_trees.rescued is None
+        else str(components.kept_trees.rescued),
+        "was_new_beside_kept_trees": components.kept_trees.was_new_beside_kept,
         "behind_because": storage.lasting_trouble,
     }
 
 
-def _locks(parts: Parts, now_s: int, *, sees_private: bool) -> LocksReport:
-    ages = list(parts.driver.replica.memdb.locks.ages(now_s))
-    held = [_lock(path, age_s, parts) for path, age_s in ages if sees_private]
+def _locks(components: Components, now_s: int, *, sees_private: bool) -> LocksReport:
+    ages = list(components.driver.replica.memdb.locks.ages(now_s))
+    held = [_lock(path, age_s, components) for path, age_s in ages if sees_private]
     return {"count": len(ages), "lifetime_s": LOCK_LIFETIME_S, "held": held}
 
 
-def _lock(path: bytes, age_s: int, parts: Parts) -> LockReport:
-    replica, membership = parts.driver.replica, parts.status.node.status.membership
+def _lock(path: bytes, age_s: int, components: Components) -> LockReport:
+    replica, membership = components.driver.replica, components.status.node.status.membership
     entry = replica.memdb.tree.find(path)
     writer = None if entry is None else entry.writer
     holder = node_name(writer, replica, membership)
     text = path.decode(errors="replace")
     process: ProcessReport | None = None
-    taker = parts.feed.authors.lock_holders.get(path)
+    taker = components.feed.authors.lock_holders.get(path)
     if taker is not None and writer == (replica.node_id or LOCAL_NODE_ID):
         process = {"program": taker.program, "pid": taker.pid, "is_running": taker.is_running}
     return {"path": text, "holder": holder, "node_id": writer, "age_s": age_s, "process": process}
@@ -314,19 +321,19 @@ def node_name(node_id: int | None, replica: Replica, membership: ClusterMembers)
     return None if node_id is None else membership.name_of(NodeId(node_id))
 
 
-def _waits(parts: Parts, now_s: int) -> Iterable[WaitReport]:
-    driver, status = parts.driver, parts.status
+def _waits(components: Components, now_s: int) -> Iterable[WaitReport]:
+    driver, status = components.driver, components.status
     groups = (("tree", driver.replica.monitor.waiting), ("status", status.node.waiting))
     for who, waiting in () if driver.replica.is_standalone else groups:
         if waiting is not None:
             yield {
                 "who": who,
                 "kind": waiting.kind.name.lower(),
-                "what": _WAIT_SENTENCES.get(waiting.kind, waiting.kind.value),
+                "what": _WAIT_DESCRIPTIONS.get(waiting.kind, waiting.kind.value),
                 "waits_for": list(waiting.waits_for),
                 "waited_s": round(waiting.waited_s, 1),
             }
-    if (stalled_s := _stalled_s(parts)) is not None:
+    if (stalled_s := _stalled_s(components)) is not None:
         yield {
             "who": "query",
             "kind": "delivery",
@@ -354,7 +361,7 @@ def _waits(parts: Parts, now_s: int) -> Iterable[WaitReport]:
             "waits_for": ["our database"],
             "waited_s": max(0, now_s - driver.waiting.since_s),
         }
-    if (fsync := fsync_wait_of(driver.fsyncs.majority, parts.syncs)) is not None:
+    if (fsync := fsync_wait_of(driver.fsyncs.majority, components.syncs)) is not None:
         yield {
             "who": "fsync",
             "kind": "durability",

@@ -4,12 +4,12 @@ import socket
 
 import pytest
 
-from pmxcfs.ipc.line import BUFFER_BYTES, RESPONSE, Line
+from pmxcfs.ipc.channel import BUFFER_BYTES, RESPONSE, Channel
 
 
 @pytest.fixture
 def ends():
-    one, other = (Line(end, RESPONSE) for end in socket.socketpair())
+    one, other = (Channel(end, RESPONSE) for end in socket.socketpair())
     yield one, other
     one.close()
     other.close()
@@ -24,7 +24,7 @@ def test_frames_come_whole_and_in_order_through_a_line_that_is_full(ends):
     came = []
     while len(came) < len(sizes):
         came += [(number, body) for (number,), body in receiver.receive() or ()]
-        sender.send_the_rest()
+        sender.flush_unsent()
     assert came == [(number, bytes([number]) * size) for number, size in enumerate(sizes)]
     assert receiver.receive() == []
 

@@ -10,11 +10,11 @@ import pytest
 import trio
 import trio.testing
 
-from pmxcfs.admin import answers as answers_module
-from pmxcfs.admin.answers import Answers
+from pmxcfs.admin import handlers as answers_module
+from pmxcfs.admin.components import Components
 from pmxcfs.admin.control import RefusedError, Request
-from pmxcfs.admin.listening import CLIENT_WAIT_S_MAX
-from pmxcfs.admin.parts import Parts
+from pmxcfs.admin.handlers import AdminHandlers
+from pmxcfs.admin.sockets import CLIENT_WAIT_S_MAX
 from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.history.feed import ChangeFeed
 from pmxcfs.ids import NodeId, Pid
@@ -23,7 +23,7 @@ from pmxcfs.node.driver import Driver, Wiring
 from pmxcfs.node.fsync import FsyncWait
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.options import Options
-from pmxcfs.process.logging import is_debug_on, turn_debug
+from pmxcfs.process.logging import is_debug_on, set_debug
 from pmxcfs.replication.fsync.guarantee import Guarantee
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.status_group import StatusNode
@@ -67,8 +67,8 @@ class Node:
         self.status = StatusDriver(StatusNode(ClusterStatus("node1")), lambda: NOW_S)
         options = Options("node1", state_dir=directory, run_dir=directory / "run")
         options.database.write_bytes(b"x" * 4096)
-        turn_debug(False)
-        parts = Parts(
+        set_debug(False)
+        parts = Components(
             options=options,
             process=virtual_files.Process(Pid(42), NOW_S),
             driver=self.driver,
@@ -80,7 +80,7 @@ class Node:
             history=history,
             **dict.fromkeys(("cluster", "syncs", "rrd", "operations", "handlers")),
         )
-        self.answerers = Answers(parts).all()
+        self.answerers = AdminHandlers(parts).all()
 
     async def ask(self, word, *, is_root=True, **arguments):
         request = Request(word, is_root, arguments)

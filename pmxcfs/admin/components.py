@@ -22,7 +22,7 @@ if TYPE_CHECKING:  # it needs corosync's libraries, which a standalone node can 
 
 
 @value(frozen=True, slots=True)
-class Parts:
+class Components:
     """Everything that exists while the database is open. Status and metrics are read from it.
 
     ``cluster`` is None on a standalone node, and ``history`` is None if no history is kept.

@@ -1,0 +1,130 @@
+"""The IPC proxy's cache of the daemon's responses.
+
+Daemon and proxy share a page of memory with a counter, the *generation*. The daemon increments it
+whenever the data behind any response has changed, before it acknowledges that change. Responses
+cached in an older generation are not used.
+
+Source: docs/design.md, "IPC".
+"""
+
+import ctypes
+import fcntl
+import mmap
+import os
+from collections.abc import Mapping
+
+from pmxcfs.ipc.protocol import Client, RequestId
+
+RESPONSES_MAX = 256
+RESPONSES_BYTES_MAX = 8 * 1024 * 1024
+
+_CACHEABLE = (
+    RequestId.GET_VERSION,
+    RequestId.GET_MEMBERS,
+    RequestId.GET_GUESTS,
+    RequestId.GET_STATUS,
+    RequestId.GET_FILE,
+    RequestId.GET_LOG,
+    RequestId.GET_GUEST_PROPERTY,
+    RequestId.GET_GUEST_PROPERTIES,
+)
+"""Requests whose responses may be cached: they change nothing, depend only on the daemon's state
+and the cache key (``CacheKey``), and contain no secret to verify.
+"""
+
+_FIRST_BYTES = {bytes([request]) for request in _CACHEABLE}
+
+_GENERATION, _COUNTS = 0, 8
+"""Offsets in the shared page, in units of 8 bytes; the hit counters have their own cache line."""
+
+_PRIVATE = b"priv"
+"""Every private path contains this. Such files are not cached, as clients may read our memory."""
+
+CacheKey = tuple[bytes, int, int]
+"""The cache key: the request, the client's gid and its buffer size. Apart from these, a response
+only depends on the daemon's state.
+"""
+
+
+class SharedPage:
+    """Shared memory: the daemon writes the generation, and the proxy the cache hit counters.
+
+    Args:
+        fd: the page's descriptor; None creates a new page.
+
+    Attributes:
+        generation: the current generation; only valid in the daemon.
+    """
+
+    def __init__(self, fd: int | None = None) -> None:
+        self.fd = _new_page() if fd is None else fd
+        self.numbers = memoryview(mmap.mmap(self.fd, mmap.PAGESIZE)).cast("Q")
+        self.generation = 0
+
+    def advance(self) -> None:
+        """Start a new generation. Only the daemon calls this; it never trusts the shared page."""
+        self.generation += 1
+        self.numbers[_GENERATION] = self.generation
+
+    def counts(self) -> Mapping[str, int]:
+        """Return the number of cache hits, by request name."""
+        counts = {request.name.lower(): self.numbers[_COUNTS + request] for request in _CACHEABLE}
+        return {name: count for name, count in counts.items() if count}
+
+
+class ResponseCache:
+    """The proxy's cache of the daemon's responses in the current generation."""
+
+    def __init__(self, page: SharedPage) -> None:
+        self._numbers = page.numbers
+        self._generation = 0
+        self._answers: dict[CacheKey, bytes] = {}
+        self._size_bytes = 0
+        self._asked: dict[int, tuple[CacheKey, int]] = {}
+
+    def find(self, number: int, client: Client, request: bytes) -> bytes | None:
+        """Return the cached response to a request; None if the daemon has to answer it."""
+        if request[:1] not in _FIRST_BYTES:
+            return None
+        question = request, client.gid, client.buffer_bytes
+        generation = self._numbers[_GENERATION]
+        if generation == self._generation:
+            answer = self._answers.get(question)
+            if answer is not None:
+                self._numbers[_COUNTS + request[0]] += 1
+                return answer
+        if _PRIVATE not in request:
+            self._asked[number] = question, generation
+        return None
+
+    def keep(self, number: int, answer: bytes) -> None:
+        """Cache a response of the daemon, unless the generation has changed since the request."""
+        question, generation = self._asked.pop(number, (None, 0))
+        if question is None or generation != self._numbers[_GENERATION]:
+            return
+        if generation != self._generation:
+            self._answers.clear()
+            self._size_bytes = 0
+            self._generation = generation
+        size_bytes = len(question[0]) + len(answer)
+        has_room = self._size_bytes + size_bytes <= RESPONSES_BYTES_MAX
+        if has_room and len(self._answers) < RESPONSES_MAX:
+            self._answers[question] = answer
+            self._size_bytes += size_bytes
+
+
+# A Python that was built for an old glibc, such as conda's, has neither these nor os.memfd_create.
+_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
+_F_ADD_SEALS, _F_SEAL_SEAL, _F_SEAL_SHRINK, _F_SEAL_GROW = 1033, 1, 2, 4
+
+
+def _new_page() -> int:
+    libc = ctypes.CDLL(None, use_errno=True)
+    fd: int = libc.memfd_create(b"pmxcfs-ipc", _MFD_CLOEXEC | _MFD_ALLOW_SEALING)
+    if fd < 0:
+        errno = ctypes.get_errno()
+        raise OSError(errno, os.strerror(errno))
+    os.ftruncate(fd, mmap.PAGESIZE)
+    # Otherwise one process could truncate the page, and the other would get SIGBUS.
+    fcntl.fcntl(fd, _F_ADD_SEALS, _F_SEAL_SHRINK | _F_SEAL_GROW | _F_SEAL_SEAL)
+    return fd
