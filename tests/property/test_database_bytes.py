@@ -130,7 +130,7 @@ def test_a_damaged_file_is_refused_or_loads(sound, changes):
 
 @SETTINGS
 @given(changes=patches)
-def test_a_damaged_log_is_refused_or_loads(sound, changes):
+def test_damaged_wal_is_refused_or_loads(sound, changes):
     with files(sound.open_file, patched(sound.log, changes)) as path:
         check_agrees_with_the_daemon(path)
 
@@ -150,7 +150,7 @@ def test_a_truncated_file_is_refused_or_loads(sound, share, is_log):
 @given(content=st.one_of(st.binary(max_size=200), st.binary().map(b"SQLite format 3\0".__add__)))
 @example(b"\0" * 100_000)
 @example(b"SQLite format 3\0" * 10_000)
-def test_any_bytes_are_refused_or_are_a_new_database(content):
+def test_arbitrary_bytes_are_refused_or_open_as_a_new_database(content):
     with files(content) as path:
         check_agrees_with_the_daemon(path)
 
@@ -204,7 +204,7 @@ CREATE TABLE tree (inode INTEGER PRIMARY KEY NOT NULL, parent INTEGER, version I
 @pytest.mark.slow
 @settings(SETTINGS, max_examples=200)
 @given(rows=tables)
-def test_any_rows_are_refused_or_load_and_repair_keeps_their_content(rows):
+def test_arbitrary_rows_are_refused_or_load_and_repair_keeps_their_content(rows):
     with files(b"") as path:
         connection = sqlite3.connect(path)
         connection.execute(LOOSE_TABLE)

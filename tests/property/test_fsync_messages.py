@@ -24,20 +24,20 @@ MESSAGES = st.builds(Message, st.sampled_from(FsyncMessageType), POINTS)
 
 
 @given(MESSAGES)
-def test_a_message_is_read_as_it_was_written(message):
+def test_message_round_trips(message):
     data = message.encode()
     assert len(data) == MESSAGE_BYTES
     assert decode(data) == message
 
 
 @given(st.binary(max_size=2 * MESSAGE_BYTES))
-def test_junk_is_a_protocol_error_and_nothing_else(data):
+def test_junk_raises_only_protocol_error(data):
     with pytest.raises(ProtocolError):
         decode(data)
 
 
 @given(MESSAGES, st.data())
-def test_no_changed_byte_makes_another_message(message, data):
+def test_any_changed_byte_is_detected(message, data):
     changed = bytearray(message.encode())
     place = data.draw(st.integers(0, len(changed) - 1))
     changed[place] ^= data.draw(st.integers(1, 255))
@@ -46,7 +46,7 @@ def test_no_changed_byte_makes_another_message(message, data):
 
 
 @given(MESSAGES, st.data())
-def test_a_part_of_a_message_is_none_and_nor_is_more_than_one(message, data):
+def test_truncated_or_extended_message_is_rejected(message, data):
     encoded = message.encode()
     for wrong in (
         encoded[: data.draw(st.integers(0, len(encoded) - 1))],
@@ -57,12 +57,12 @@ def test_a_part_of_a_message_is_none_and_nor_is_more_than_one(message, data):
 
 
 @given(st.integers(2, 2**16 - 1), st.binary(max_size=100))
-def test_a_later_version_is_recognised_whatever_follows(version, rest):
+def test_newer_version_is_recognised_with_any_payload(version, rest):
     with pytest.raises(NewerProtocolError):
         decode(MAGIC + version.to_bytes(2, "little") + b"\1\0" + rest)
 
 
-def test_the_bytes_of_a_message():
+def test_message_encoding_is_stable():
     point = Point(5, bytes(range(16)))
     assert Message(FsyncMessageType.ASK, point).encode().hex() == (
         "706d7844010001000500000000000000000102030405060708090a0b0c0d0e0feb8df5bd"

@@ -60,11 +60,11 @@ def test_every_request_gets_one_well_formed_response(handlers, data, lie, number
 
 
 @given(pieces=st.lists(PIECES, max_size=9))
-def test_no_path_shows_the_group_a_secret(handlers, pieces):
+def test_no_path_reveals_a_secret_to_www_data(handlers, pieces):
     asked = request(RequestId.GET_FILE, b"".join(pieces) + b"\0")
     assert SECRET not in handlers.answer(GROUP, asked)
 
 
 @given(st.lists(st.from_regex(rb"[a-z][^\x00]{0,20}", fullmatch=True), min_size=1, max_size=255))
-def test_names_are_read_back(names):
+def test_names_round_trip(names):
     assert decode_names(bytes([len(names)]) + b"".join(name + b"\0" for name in names)) == names

@@ -77,7 +77,7 @@ messages = normal_messages | protocol_messages | mutated_messages() | st.binary(
 
 
 @given(st.sampled_from(NORMAL_MODES), st.lists(st.tuples(senders, messages), max_size=5))
-def test_whatever_is_heard_ends_in_a_defined_mode(mode, heard):
+def test_any_received_message_leads_to_a_defined_mode(mode, heard):
     stage = stage_in(mode)
 
     for sender, data in heard:
@@ -90,7 +90,7 @@ def test_whatever_is_heard_ends_in_a_defined_mode(mode, heard):
 
 
 @given(st.sampled_from(NORMAL_MODES), messages)
-def test_whatever_could_not_be_sent_ends_in_a_defined_mode(mode, data):
+def test_any_send_failure_leads_to_a_defined_mode(mode, data):
     stage = stage_in(mode)
 
     stage.step(SendFailed(data))

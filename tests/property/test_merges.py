@@ -161,7 +161,7 @@ def moved_and_set(base, *sides):
 
 
 @pytest.mark.parametrize("removals", [Removals.LEAVE, Removals.TOO])
-def test_each_fact_ends_as_one_side_meant_it_or_is_a_conflict(removals):
+def test_each_setting_matches_one_side_or_is_a_conflict(removals):
     for seed in SEEDS:
         split = Split(seed)
         plan, result = split.merge(removals)
@@ -219,7 +219,7 @@ def test_unrelated_commands_are_all_merged():
     assert count > len(SEEDS) / 4
 
 
-def test_removals_that_are_done_afterwards_give_the_same_result():
+def test_deferred_removals_give_the_same_result():
     for seed in SEEDS[::2]:
         split = Split(seed)
         split.merge(Removals.LEAVE)
@@ -244,7 +244,7 @@ def named_in(plan):
 
 
 @given(base=edits, winner=edits, losers=st.lists(edits, min_size=1, max_size=2))
-def test_after_merging_all_losers_only_named_conflicts_are_missing(base, winner, losers):
+def test_after_merging_all_kept_trees_only_reported_conflicts_are_missing(base, winner, losers):
     common = changed(Tree.new(), base, 1)
     current = changed(common.tree, winner, 2)
     for node_id, loser in enumerate(losers, 3):
@@ -287,7 +287,7 @@ def test_after_merging_all_losers_only_named_conflicts_are_missing(base, winner,
     loser=[("write", b"x", b"5\n")],
 )
 @given(base=edits, received=edits, unreceived=edits, winner=edits, loser=edits)
-def test_between_two_bases_only_those_steps_are_taken_that_the_true_one_gives(
+def test_uncertain_merge_base_yields_only_changes_valid_for_the_true_base(
     base, received, unreceived, winner, loser
 ):
     earliest = changed(Tree.new(), base, 1)

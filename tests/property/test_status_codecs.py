@@ -40,13 +40,13 @@ ENTRIES = st.builds(LogEntry, U32, U32, U64, U64, U32, st.integers(0, 255), RAW,
 
 
 @given(ENTRIES)
-def test_an_entry_reads_as_it_was_written(entry):
+def test_log_entry_round_trips(entry):
     assert len(entry.encode()) == entry.size_bytes
     assert decode_entry(entry.encode()) == entry
 
 
 @given(NAMES, NAMES, NAMES, TEXTS)
-def test_whatever_is_logged_makes_an_entry_that_peers_take(node, ident, tag, text):
+def test_any_logged_message_yields_a_valid_entry(node, ident, tag, text):
     entry = new_entry(
         uid=1, time_s=2, pid=3, priority=4, node=node, ident=ident, tag=tag, text=text
     )
@@ -56,7 +56,7 @@ def test_whatever_is_logged_makes_an_entry_that_peers_take(node, ident, tag, tex
 
 
 @given(NAMES, NAMES, TEXTS)
-def test_whatever_is_logged_is_shown_as_json(ident, tag, text):
+def test_any_local_log_entry_is_rendered_as_json(ident, tag, text):
     status = ClusterStatus("node1")
     status.log.add(priority=6, ident=ident, tag=tag, text=text, pid=1, now_s=NOW_S)
     shown = json.loads(virtual_files.clusterlog_text(status))["data"]
@@ -64,7 +64,7 @@ def test_whatever_is_logged_is_shown_as_json(ident, tag, text):
 
 
 @given(ENTRIES)
-def test_whatever_a_peer_has_logged_is_shown_as_json(entry):
+def test_any_peer_log_entry_is_rendered_as_json(entry):
     status = ClusterStatus("node1")
     status.log.receive(entry.encode(), 1_700_000_000)
     (shown,) = json.loads(virtual_files.clusterlog_text(status))["data"]
@@ -73,14 +73,14 @@ def test_whatever_a_peer_has_logged_is_shown_as_json(entry):
 
 
 @given(st.text('ab \\"#é', max_size=50))
-def test_backslashes_and_quotes_read_as_they_were_logged(text):
+def test_backslashes_and_quotes_survive_logging(text):
     status = ClusterStatus("node1")
     status.log.add(priority=6, ident=b"", tag=b"", text=text.encode(), pid=1, now_s=NOW_S)
     assert json.loads(virtual_files.clusterlog_text(status))["data"][0]["msg"] == text
 
 
 @given(st.text('abc DEF 09.,:;/()[]{}<>!$%&=?#+*~-_|^`@"ä€', max_size=50))
-def test_ordinary_messages_are_shown_byte_for_byte_like_the_references(text):
+def test_ordinary_messages_are_rendered_exactly_like_the_c_daemon(text):
     status = ClusterStatus("node1")
     status.log.add(priority=6, ident=b"", tag=b"", text=text.encode(), pid=1, now_s=NOW_S)
     assert b'"msg": "' + escape_message(
@@ -94,7 +94,7 @@ def test_any_name_is_quoted_as_json(name):
 
 
 @given(st.builds(Update, st.binary(max_size=255).map(lambda key: key.replace(b"\0", b"")), RAW))
-def test_an_update_reads_as_it_was_written(update):
+def test_update_round_trips(update):
     assert decode_update(encode_update(update)[1]) == update
 
 
@@ -138,7 +138,7 @@ def test_a_ring_keeps_the_newest_entries_without_a_gap(lengths):
 
 
 @given(st.lists(st.tuples(st.sampled_from([0, 1, 2]), st.integers(0, 3)), max_size=40))
-def test_merging_loses_nothing_that_fits_and_all_come_to_the_same(writes):
+def test_log_merge_converges_and_keeps_all_entries_that_fit(writes):
     members = [Member(NodeId(number), Pid(1)) for number in (1, 2, 3)]
     logs = [ClusterLog(b"node%d" % member.node_id) for member in members]
     now_s = NOW_S

@@ -90,25 +90,25 @@ def test_an_index_round_trips(index):
 
 
 @given(st.integers(-1, 300), st.binary(max_size=200))
-def test_junk_instead_of_an_operation_is_a_peers_fault(subtype, junk):
+def test_junk_operation_decodes_or_raises_protocol_error(subtype, junk):
     with suppress(ProtocolError):
         encode_operation(decode_operation(subtype, junk))
 
 
 @given(st.integers(1, 8), damaged(OPERATIONS.map(lambda operation: encode_operation(operation)[1])))
-def test_a_damaged_operation_is_read_or_a_peers_fault(subtype, payload):
+def test_damaged_operation_decodes_or_raises_protocol_error(subtype, payload):
     with suppress(ProtocolError):
         encode_operation(decode_operation(subtype, payload))
 
 
 @given(st.one_of(st.binary(max_size=200), damaged(entries().map(encode_update))))
-def test_a_damaged_update_is_read_or_a_peers_fault(payload):
+def test_damaged_update_decodes_or_raises_protocol_error(payload):
     with suppress(ProtocolError):
         encode_update(decode_update(payload))
 
 
 @given(st.one_of(st.binary(max_size=200), damaged(indexes().map(lambda index: index.encode()))))
-def test_a_damaged_index_is_read_as_it_is_or_a_peers_fault(data):
+def test_damaged_index_round_trips_or_raises_protocol_error(data):
     try:
         index = Index.decode(data)
     except ProtocolError:
@@ -117,6 +117,6 @@ def test_a_damaged_index_is_read_as_it_is_or_a_peers_fault(data):
 
 
 @given(st.integers(min_value=9))
-def test_an_unknown_subtype_is_a_peers_fault(subtype):
+def test_unknown_subtype_raises_protocol_error(subtype):
     with pytest.raises(ProtocolError):
         decode_operation(subtype, encode_operation(Create(b"f"))[1])

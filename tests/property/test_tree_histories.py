@@ -66,7 +66,7 @@ def places(guests):
 
 
 @given(HISTORIES)
-def test_the_guest_list_is_what_a_restart_would_find(history):
+def test_guest_list_matches_one_rebuilt_from_the_tree(history):
     memdb = a_memdb()
     for operation in history:
         play(memdb, [operation], writer=1)
@@ -83,7 +83,7 @@ def test_no_guest_is_configured_twice(history):
 
 
 @given(HISTORIES, HISTORIES)
-def test_undoing_restores_tree_guests_and_locks(history, failed):
+def test_rollback_restores_tree_guests_and_locks(history, failed):
     memdb = a_memdb()
     play(memdb, history, writer=1)
     before = (list(memdb.tree.entries()), index_of(memdb.tree), places(memdb.guests))
@@ -94,7 +94,7 @@ def test_undoing_restores_tree_guests_and_locks(history, failed):
 
 
 @given(HISTORIES, HISTORIES, HISTORIES)
-def test_a_member_takes_over_the_sources_tree_and_so_does_its_database(common, sources, own):
+def test_sync_copies_the_leader_tree_to_memory_and_database(common, sources, own):
     source, memdb, database = a_memdb(), a_memdb(), database_in_memory()
     database.commit([Change(None, entry) for entry in memdb.tree.entries() if entry.inode])
     play(source, common, writer=1)

@@ -83,7 +83,7 @@ def cluster(request):
         cluster.lab("down")
 
 
-def test_a_killed_holder_keeps_others_out_until_its_lock_expires(cluster):
+def test_lock_of_killed_holder_blocks_others_until_it_expires(cluster):
     assert cluster.call(1, "die-with-lock", "backup").startswith("held")
     died_s = time.monotonic()
     assert "got lock request timeout" in cluster.call(2, "lock", "backup", "3")
@@ -102,7 +102,7 @@ def test_a_daemon_of_another_node_sees_that_an_observed_file_changed(cluster):
         assert "changed: user:root@pam:1:0::::::" in daemon.stdout.read()
 
 
-def test_guests_move_between_nodes_by_their_own_configuration_classes(cluster):
+def test_guests_move_between_nodes_using_proxmox_config_classes(cluster):
     assert cluster.call(1, "create-guest", "qemu", "100") == "created"
     assert cluster.call(2, "create-guest", "lxc", "101") == "created"
     assert cluster.call(3, "create-guest", "lxc", "100") == "VM 100 already exists on node 'node1'"
@@ -122,7 +122,7 @@ def test_users_and_their_rights_are_the_same_on_all_nodes(cluster):
         assert cluster.program(node, "pveum", "acl", "list", "--output-format", "json") == acl
 
 
-def test_a_node_that_pvecm_adds_or_removes_is_in_the_configuration_of_every_host(
+def test_pvecm_node_changes_reach_the_configuration_of_every_host(
     cluster,
 ):
     assert "node3" in cluster.program(2, "pvecm", "nodes")

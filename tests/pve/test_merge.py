@@ -82,7 +82,7 @@ def run(lab, node, script, status=0):
     return ended.stdout.decode()
 
 
-def test_what_is_certain_is_merged_and_nothing_goes_into_another_guest_or_resource(lab):
+def test_unambiguous_changes_are_merged_and_none_reaches_the_wrong_resource(lab):
     for node in lab.plan.names:
         run(lab, node, PREPARE)
     run(lab, "node1", BEFORE)

@@ -83,7 +83,7 @@ def printed(shell, command):
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_undo_gives_the_state_before_a_command(shell, command):
+def test_undo_restores_the_state_before_a_command(shell, command):
     paths, reader = COMMANDS[command]
     before, read_before = files_of(shell), printed(shell, reader)
     time.sleep(2.1)  # what a session does without such a pause is one action
@@ -107,7 +107,7 @@ def test_undo_gives_the_state_before_a_command(shell, command):
     assert printed(shell, reader) == read_before
 
 
-def test_undo_names_the_volumes_of_a_guest_and_follows_a_disk_move_only_by_force(shell):
+def test_undo_lists_guest_volumes_and_needs_force_after_a_disk_move(shell):
     path = "nodes/node1/qemu-server/200.conf"
 
     def undo_after(command):

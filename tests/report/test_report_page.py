@@ -21,12 +21,12 @@ def soon(page, expected):
     eventually(check, within_s=WITHIN_S)
 
 
-def test_the_page_is_as_wide_as_the_window_and_every_call_has_its_mark(page, report):
+def test_page_fits_the_window_and_plots_every_call(page, report):
     assert page.ask("return document.documentElement.scrollWidth <= innerWidth")
     assert page.marks == len({event.id for event in read_history(report.parent)})
 
 
-def test_a_violations_link_shows_its_moment(page, report):
+def test_violation_link_zooms_to_its_time(page, report):
     t = read_run(report.parent).violations[0].t
     page.find(f'.violations a[href="#t={t:.3f}"]').click()
     soon(page, (t - 5, t + 5))
@@ -35,7 +35,7 @@ def test_a_violations_link_shows_its_moment(page, report):
 @pytest.mark.parametrize(
     ("name", "option"), [("node", "node3"), ("client", "client2"), ("call", "write")]
 )
-def test_a_filter_leaves_the_chosen_calls_and_the_address_keeps_it(page, report, name, option):
+def test_filter_selects_calls_and_is_stored_in_the_url(page, report, name, option):
     history = list(read_history(report.parent))
     meant = {event.id for event in history if getattr(event, name) == option}
     page.choose(name, option)
@@ -49,7 +49,7 @@ def test_dragging_over_a_plot_zooms(page):
     soon(page, (30, 60))
 
 
-def test_pointing_at_a_node_tells_what_it_showed(page):
+def test_node_tooltip_shows_its_observed_state(page):
     page.point("Nodes", 25.0 / 150)
 
     def check():
@@ -66,7 +66,7 @@ def test_on_a_narrow_page_nothing_is_cut_off(chromium, report):
         assert chromium.cut_off() == []
 
 
-def test_the_page_is_light_or_dark(page):
+def test_theme_toggles_between_light_and_dark(page):
     grounds = []
     for _ in range(3):
         grounds.append(page.ask("return getComputedStyle(document.body).backgroundColor"))

@@ -166,7 +166,7 @@ def both_write(sides, loser, winner):
 
 
 @pytest.mark.parametrize("node_count", [3, pytest.param(5, marks=pytest.mark.slow)])
-def test_no_base_is_wrong_in_random_runs_and_most_trees_get_one(node_count, tmp_path):
+def test_merge_base_is_never_wrong_in_random_runs_and_mostly_exact(node_count, tmp_path):
     counts = dict.fromkeys(("exact", "around", "none"), 0)
     for seed in range(8):
         (directory := tmp_path / str(seed)).mkdir()
@@ -194,7 +194,7 @@ def random_history(chance, node_count):
 
 
 @pytest.mark.parametrize("tells_lineage", [True, False], ids=["ours", "as_with_the_c_daemon"])
-def test_after_any_history_what_only_the_loser_of_a_split_has_changed_is_merged(
+def test_changes_of_only_the_losing_side_are_merged_after_any_history(
     tells_lineage, tmp_path, monkeypatch
 ):
     if not tells_lineage:
@@ -226,14 +226,14 @@ def test_after_any_history_what_only_the_loser_of_a_split_has_changed_is_merged(
 
 
 @pytest.mark.parametrize("quiet_s", [0, 5, 130])
-def test_an_earlier_absence_and_a_quiet_time_do_not_change_the_base(quiet_s, tmp_path):
+def test_earlier_absence_and_idle_time_do_not_change_the_merge_base(quiet_s, tmp_path):
     absence = "stop 2; settle; write 1 /old 1; settle; restart 2; settle"
     world = after(tmp_path, 2, f"{absence}; tick {quiet_s}; {both_write('1|2', 1, 2)}")
     assert world.bases.counts == {"exact": 1, "around": 0, "none": 0}
 
 
 @pytest.mark.slow
-def test_the_base_outlives_restarts_and_many_changes(tmp_path):
+def test_merge_base_survives_restarts_and_many_changes(tmp_path):
     many = "; ".join(f"write 1 /f {number}; deliver 1 9" for number in range(600))
     more = "; ".join(f"write 2 /g {number}; deliver 2 9" for number in range(700))
     split = f"partition 1|2; deliver 1 9; deliver 2 9; {many}; {more}"
@@ -241,7 +241,7 @@ def test_the_base_outlives_restarts_and_many_changes(tmp_path):
     assert world.bases.counts == {"exact": 1, "around": 0, "none": 0}
 
 
-def test_the_trees_of_one_side_have_one_branch_and_those_of_a_third_side_another(tmp_path):
+def test_kept_trees_share_a_branch_id_only_within_one_side(tmp_path):
     deliver = ";".join(f"deliver {node} 99" for node in (1, 2, 3, 4) * 4)
     story = ["partition 1|2,3|4", "write 2 /a 1; write 4 /b 1", "stop 3", "write 2 /a 2"]
     story += [*(f"write 1 /c {number}" for number in range(9)), "heal; settle; restart 3; settle"]
@@ -250,14 +250,14 @@ def test_the_trees_of_one_side_have_one_branch_and_those_of_a_third_side_another
     assert None not in branches.values()
 
 
-def test_an_absence_costs_each_node_one_tree_and_none_without_a_change(tmp_path):
+def test_absence_stores_one_common_tree_per_node_and_none_without_changes(tmp_path):
     away = "stop 3; settle; write 1 /a 1; settle; write 2 /b 1; settle; restart 3; settle"
     world = after(tmp_path, 3, f"{away}; stop 3; settle; restart 3; settle")
     assert world.stores == 2
     assert not world.common_trees(NodeId(1))
 
 
-def test_a_node_that_never_writes_shows_in_a_busy_cluster_that_it_has_a_later_tree(tmp_path):
+def test_common_tree_is_dropped_in_a_busy_cluster_even_if_the_node_never_writes(tmp_path):
     away = "stop 3; settle; write 1 /a 1; settle; restart 3; settle"
     world = after(tmp_path, 3, f"{away}; write 1 /a 2; settle; tick 1; settle")
     assert not world.common_trees(NodeId(1))

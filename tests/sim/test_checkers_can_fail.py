@@ -29,10 +29,10 @@ def test_a_planted_bug_is_found(bug):
     assert find(*bug) is not None
 
 
-def test_every_claim_has_a_bug_that_it_finds():
+def test_every_invariant_has_a_planted_bug():
     assert claims_without_a_bug() == []
 
 
-def test_without_a_bug_nothing_is_found_there():
+def test_no_violation_is_found_without_a_planted_bug():
     for number in range(10):
         run(f"planted/{number}", 400, node_count=3)

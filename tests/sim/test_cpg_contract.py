@@ -106,7 +106,7 @@ def group():
     return recorder
 
 
-def test_leavers_and_joiners_come_in_separate_changes(group):
+def test_leaves_and_joins_are_separate_membership_changes(group):
     group.cpg.reform([NODES[:1], NODES[1:]])
     group.cpg.reform([NODES[:2], NODES[2:]])
     group.read_all()
@@ -116,7 +116,7 @@ def test_leavers_and_joiners_come_in_separate_changes(group):
     ]
 
 
-def test_what_a_process_sent_before_it_died_is_still_delivered(group):
+def test_message_sent_before_a_crash_is_still_delivered(group):
     group.send(ONE, b"last words")
     group.kill(ONE)
     group.read_all()
@@ -126,7 +126,7 @@ def test_what_a_process_sent_before_it_died_is_still_delivered(group):
     ]
 
 
-def test_what_waits_goes_out_behind_a_change_that_its_sender_has_read(group):
+def test_queued_message_is_delivered_after_a_membership_change_seen_by_its_sender(group):
     group.cpg.set_busy(ONE.node_id, is_busy=True)
     group.send(ONE, b"waits")
     group.cpg.reform([NODES[:2], NODES[2:]])
@@ -141,7 +141,7 @@ def test_what_waits_goes_out_behind_a_change_that_its_sender_has_read(group):
     group.check(is_settled=True)
 
 
-def test_who_leaves_and_comes_back_is_told_all_from_then_on_and_nothing_of_between(group):
+def test_rejoining_member_receives_only_messages_sent_after_rejoin(group):
     group.cpg.leave(ONE)
     group.read_all()
     group.send(TWO, b"between")

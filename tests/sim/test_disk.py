@@ -9,7 +9,7 @@ from tests.sim import disk_soak
 from tests.sim.planted import disk as planted_disk
 
 
-def test_a_start_has_everything_after_a_kill_or_power_failure_at_any_instant():
+def test_no_data_is_lost_after_a_kill_or_power_failure_at_any_instant():
     assert disk_soak.main(["--seed", "1", "--starts", "200"]) == 0
 
 

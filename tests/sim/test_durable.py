@@ -17,11 +17,11 @@ def world():
 
 @pytest.mark.parametrize("node_count", [3, 4, 5])
 @pytest.mark.parametrize("seed", range(8))
-def test_what_fsync_acknowledged_survives(seed, node_count):
+def test_fsynced_writes_survive(seed, node_count):
     run_durable(f"seeded/{seed}", 400, node_count)
 
 
-def test_the_runs_acknowledge_something():
+def test_seeded_runs_acknowledge_enough_fsyncs():
     assert sum(run_durable(f"seeded/{seed}", 400)["fsyncs acknowledged"] for seed in range(14)) > 40
 
 
@@ -34,7 +34,7 @@ def acknowledge(world, node_id, path, text):
     assert not world.durable(node_id).fsyncs
 
 
-def test_what_was_synced_by_a_majority_outlives_all_power(world):
+def test_write_synced_by_a_majority_survives_cluster_wide_power_loss(world):
     acknowledge(world, ONE, "/a", "v1")
     for node_id in world.nodes:
         world.cut_power(node_id)
@@ -44,7 +44,7 @@ def test_what_was_synced_by_a_majority_outlives_all_power(world):
     assert [world.text(node_id, "/a") for node_id in (TWO, THREE)] == ["v1", "v1"]
 
 
-def test_without_fsync_a_loss_of_all_power_may_take_it(world):
+def test_unsynced_write_may_be_lost_in_cluster_wide_power_loss(world):
     world.write(ONE, "/a", "v1")
     world.settle()
     for node_id in world.nodes:
@@ -75,7 +75,7 @@ def lose_to_a_node_that_was_cut_off(world):
     world.settle()
 
 
-def test_a_node_that_was_cut_off_with_more_under_way_takes_it_away_and_copies_are_kept(world):
+def test_isolated_node_with_higher_version_overrides_fsynced_write_and_trees_are_kept(world):
     """The corner that the source's rule leaves: the longest history wins, whatever is in it."""
     lose_to_a_node_that_was_cut_off(world)
     assert [world.text(node_id, "/a") for node_id in world.nodes] == [None, None, None]
@@ -111,7 +111,7 @@ the fourth comes back, with more changes of its own, and wins: two nodes are no 
 other two are none either, so nobody can have shown it that change."""
 
 
-def test_half_of_a_cluster_still_knows_what_the_other_half_cannot_have_seen():
+def test_fsynced_write_overridden_in_half_of_a_cluster_is_in_kept_trees():
     world = DurableWorld(4)
     for line in HALF_A_CLUSTER_MEETS_WHO_WAS_AWAY.split("\n"):
         if line:

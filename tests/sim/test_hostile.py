@@ -43,7 +43,7 @@ def send_nonsense(cpg, sender, rng):
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_the_tree_is_sound_and_everybody_comes_back(seed):
+def test_hostile_messages_leave_the_tree_consistent_and_all_members_rejoin(seed):
     rng = random.Random(f"hostile/{seed}")
     world, weather = World(3, SOUND), Weather(rng)
     with capture_logs() as lines:
@@ -68,7 +68,7 @@ def test_the_tree_is_sound_and_everybody_comes_back(seed):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_nonsense_in_the_status_group_keeps_nobody_out(seed):
+def test_garbage_in_status_group_excludes_no_member(seed):
     rng, world = random.Random(f"status/{seed}"), StatusWorld()
     world.settle()
     with capture_logs() as lines:

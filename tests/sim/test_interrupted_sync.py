@@ -59,14 +59,14 @@ def _modes(world):
     return [node.running.replica.mode for node in world.nodes.values()]
 
 
-def test_the_story_ends_within_so_many_deliveries():
+def test_uninterrupted_sync_completes_within_the_delivery_budget():
     world = World(3)
     _begin(world, DELIVERIES)
     assert _modes(world) == [Mode.SYNCED] * 3
     assert world.text(NodeId(3), "/d/b") == "v3"
 
 
-def test_the_story_passes_through_an_update():
+def test_uninterrupted_sync_passes_through_all_modes():
     seen = set()
     for deliveries in range(DELIVERIES + 1):
         world = World(3)

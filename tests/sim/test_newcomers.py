@@ -18,7 +18,7 @@ def options(tmp_path):
     return Options(node_name="n", state_dir=tmp_path, corosync_conf=tmp_path / "corosync.conf")
 
 
-def test_a_host_whose_corosync_ran_on_the_sample_takes_the_clusters_tree(options):
+def test_host_that_ran_the_sample_configuration_adopts_the_cluster_tree(options):
     hosts = Hosts(2, options, sample_files=30)
     hosts.list_hosts(FOUNDER, {1, 2})
     hosts.copy_conf(FOUNDER, TWO)
@@ -31,7 +31,7 @@ def test_a_host_whose_corosync_ran_on_the_sample_takes_the_clusters_tree(options
         assert not hosts.has(node_id, b"worthless")
 
 
-def test_a_new_database_is_read_only_until_it_has_met_the_cluster(options):
+def test_new_database_is_read_only_until_its_first_sync(options):
     hosts = Hosts(2, options, sample_files=0)
     hosts.list_hosts(FOUNDER, {1, 2})
     hosts.copy_conf(FOUNDER, TWO)
@@ -59,7 +59,7 @@ def test_two_newcomers_wait_for_the_node_with_the_files(options):
     assert hosts.write(THREE, b"in-time") == 0
 
 
-def test_newcomers_with_quorum_can_begin_without_a_node_that_never_returns(options):
+def test_quorate_newcomers_can_bootstrap_without_a_missing_node(options):
     hosts = Hosts(3, options, sample_files=0)
     hosts.list_hosts(FOUNDER, {1, 2, 3})
     hosts.stop_daemon(FOUNDER)
@@ -74,7 +74,7 @@ def test_newcomers_with_quorum_can_begin_without_a_node_that_never_returns(optio
     assert hosts.write(THREE, b"in-time") == 0
 
 
-def test_a_cluster_of_newcomers_begins_when_all_are_there(options):
+def test_cluster_of_newcomers_is_writable_once_all_are_present(options):
     hosts = Hosts(3, options, sample_files=0)
     hosts.list_hosts(FOUNDER, {1, 2, 3})
     for node_id in (FOUNDER, TWO, THREE):

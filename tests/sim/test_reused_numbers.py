@@ -64,7 +64,7 @@ def world():
     return MountedWorld()
 
 
-async def test_what_is_open_never_touches_the_file_that_has_its_number(world):
+async def test_open_file_never_affects_another_with_the_same_inode_number(world):
     world.isolate(THREE)
     draft = world.make("draft")  # nobody has told it yet that quorum is lost
     world.call(world.fs.write(draft, 0, b"before", False, 0))
@@ -91,7 +91,7 @@ async def test_what_is_open_never_touches_the_file_that_has_its_number(world):
     assert {world.text(node_id, "/draft") for node_id in (ONE, TWO, THREE)} == {None}
 
 
-async def test_a_directory_of_the_same_number_hides_no_other_file(world):
+async def test_directory_with_reused_inode_number_hides_no_other_file(world):
     world.isolate(THREE)
     mine = world.call(world.fs.mkdir(ROOT_ID, b"mine", 0)).number
     conf = world.make("conf", mine)

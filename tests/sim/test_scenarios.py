@@ -28,7 +28,7 @@ def result(world, node_id):
     return world.last_request[node_id].result
 
 
-def test_who_loses_corosync_tells_its_callers_at_once(world):
+def test_losing_corosync_fails_pending_callers_immediately(world):
     world.write(ONE, "/a", "v1")
     world.disconnect(ONE)
     assert result(world, ONE) is not None
@@ -43,7 +43,7 @@ def test_who_loses_corosync_tells_its_callers_at_once(world):
     ("point", "is_made"),
     [("send-before", False), ("send-after", True), ("commit-before", True), ("commit-after", True)],
 )
-def test_a_node_may_die_anywhere_in_a_change(world, point, is_made):
+def test_node_may_crash_at_any_point_of_a_change(world, point, is_made):
     world.doom(ONE, point)
     world.mkdir(ONE, "/d")
     world.settle()
@@ -56,7 +56,7 @@ def test_a_node_may_die_anywhere_in_a_change(world, point, is_made):
     assert found == [is_made] * 3
 
 
-def test_changes_wait_for_a_busy_disk_and_reads_go_on(world):
+def test_busy_disk_delays_changes_but_not_reads(world):
     world.set_disk(ONE, "busy")
     world.ask(ONE, Mkdir(b"d"))
     world.deliver(ONE)
@@ -67,7 +67,7 @@ def test_changes_wait_for_a_busy_disk_and_reads_go_on(world):
     assert result(world, ONE) == 0
 
 
-def test_a_node_whose_disk_breaks_leaves_for_good_and_the_others_go_on(world):
+def test_node_with_failed_disk_leaves_permanently_and_others_continue(world):
     world.set_disk(ONE, "broken")
     world.mkdir(ONE, "/d")
     world.deliver(ONE)
@@ -81,7 +81,7 @@ def test_a_node_whose_disk_breaks_leaves_for_good_and_the_others_go_on(world):
     assert [world.text(node_id, "/b") for node_id in (TWO, THREE)] == ["v3", "v3"]
 
 
-def test_a_draft_renamed_in_the_moment_of_a_cut_has_its_text_everywhere(world):
+def test_temporary_file_renamed_during_a_partition_has_its_content_on_all_nodes(world):
     """What was written to it reached its writer alone, and is undone; the rename reaches all."""
     world.write(THREE, "/file", "v1")
     world.write(THREE, "/draft", "")
@@ -104,7 +104,7 @@ def test_a_draft_renamed_in_the_moment_of_a_cut_has_its_text_everywhere(world):
     assert texts(world, "/file") == ["v2", "v2", "v2"]
 
 
-def test_nodes_that_are_restarted_one_after_the_other_keep_no_trees(world):
+def test_rolling_restart_creates_no_kept_trees(world):
     for number, node_id in enumerate(list(world.nodes) * 2):
         for other in world.nodes:
             world.write(other, "/state", f"of {other}, {number}")

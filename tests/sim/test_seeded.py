@@ -9,18 +9,18 @@ from tests.sim.transcript import Transcript
 
 @pytest.mark.parametrize("node_count", [3, 4, 5])
 @pytest.mark.parametrize("seed", range(20))
-def test_no_claim_is_broken(seed, node_count):
+def test_no_invariant_is_violated(seed, node_count):
     run(f"seeded/{seed}", 600, node_count)
 
 
-def test_the_runs_get_something_done():
+def test_seeded_runs_grant_enough_requests():
     granted = sum(run(f"seeded/{seed}", 600, 3)["requests granted"] for seed in range(10))
     assert granted > 200, "a run in which everything is refused proves nothing"
 
 
 @pytest.mark.parametrize("node_count", [3, 4, 5])
 @pytest.mark.parametrize("seed", range(4))
-def test_no_claim_is_broken_where_corosync_is_busy(seed, node_count):
+def test_no_invariant_is_violated_with_busy_corosync(seed, node_count):
     run(f"busy/{seed}", 600, node_count, is_busy=True)
 
 
@@ -30,7 +30,7 @@ def test_restarts_of_daemons_in_any_order_lose_nothing_and_keep_no_tree(seed, no
     assert run_restarts(f"restarts/{seed}", 500, node_count)["steps"] >= 500
 
 
-def test_a_crash_right_after_a_copy_keeps_no_tree():
+def test_crash_right_after_a_sync_creates_no_kept_tree():
     """The stored record still has the open era of the process that was killed before."""
     lines = (
         *("write 1 /a v1", "deliver 2", "kill 2", "restart 2", "write 3 /b v2"),

@@ -11,11 +11,11 @@ from tests.sim.world.vocabulary import perform
 
 @pytest.mark.parametrize("node_count", [3, 4, 5])
 @pytest.mark.parametrize("seed", range(6))
-def test_all_nodes_show_the_same_status_whatever_fails(seed, node_count):
+def test_all_nodes_show_the_same_status_under_any_fault(seed, node_count):
     assert run_status(f"seeded/{seed}", 250, node_count)["entries logged"] > 0
 
 
-def test_a_parted_cluster_has_all_values_and_one_log_when_it_is_whole_again():
+def test_values_and_log_converge_after_a_partition_heals():
     world = StatusWorld(3)
     for line in (
         "settle",
@@ -38,6 +38,6 @@ def test_a_parted_cluster_has_all_values_and_one_log_when_it_is_whole_again():
         assert len(messages) == 5
 
 
-def test_a_cluster_that_is_not_whole_is_not_settled():
+def test_settled_check_fails_for_an_unsynchronised_cluster():
     with pytest.raises(ViolationError, match="is in mode START"):
         check_settled(StatusWorld(3))

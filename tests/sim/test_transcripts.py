@@ -21,13 +21,13 @@ def _parameter(path):
 
 
 @pytest.mark.parametrize("path", [_parameter(path) for path in TRANSCRIPTS])
-def test_a_recorded_run_goes_well(path):
+def test_recorded_transcript_passes(path):
     text = path.read_text()
     assert text.startswith("# "), "a transcript begins with a paragraph on what it is about"
     parse(text).run()
 
 
-def test_a_run_prints_what_the_nodes_say(capsys):
+def test_run_prints_the_messages_of_the_nodes(capsys):
     main([str(next(path for path in TRANSCRIPTS if path.stem == "the_highest_version_wins"))])
     lines = capsys.readouterr().out.splitlines()
     last = lines[len(lines) - lines[::-1].index("restart 1") :]
@@ -44,24 +44,24 @@ def test_a_run_prints_what_the_nodes_say(capsys):
     assert "    node 1 is SYNCED with members 1,2,3, at version 4" in last
 
 
-def test_a_transcript_is_read_back_as_it_was_written():
+def test_transcript_round_trips():
     transcript = Transcript(3, ("write 1 /a v1", "settle"))
     assert parse(str(transcript)) == transcript
 
 
-def test_a_failing_line_is_named():
+def test_failure_reports_the_transcript_line():
     with pytest.raises(AssertionError) as caught:
         Transcript(3, ("write 1 /a v1", "settle", "expect 2 /a v2")).run()
     assert caught.value.__notes__ == ["step 3: expect 2 /a v2"]
 
 
 @pytest.mark.parametrize("line", ["jump 1", "write 1 /a", "quorum 1 maybe", "deliver 1 2 3"])
-def test_nonsense_is_refused(line):
+def test_invalid_line_is_refused(line):
     with pytest.raises(ValueError, match=line.split()[0]):
         Transcript(3, (line,)).run()
 
 
-def test_a_failing_run_is_shortened_to_what_it_takes():
+def test_failing_transcript_is_minimised():
     lines = ("tick 1", "write 1 /a v1", "verify 2", "settle", "expect 2 /a v2", "tick 5")
     assert shortened(Transcript(3, lines)).lines == (
         "write 1 /a v1",

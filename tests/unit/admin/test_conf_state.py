@@ -8,7 +8,7 @@ from tests.unit.conf.slips import GOOD
 TEXT = GOOD.replace("/var/log/corosync/corosync.log", "log")
 
 
-def test_what_differs_is_named_and_comments_do_not_count(tmp_path):
+def test_differences_are_listed_and_comments_ignored(tmp_path):
     conf = tmp_path / "corosync.conf"
     for replacement, differences in (
         (("totem {", "# by hand\ntotem {"), []),
@@ -20,7 +20,7 @@ def test_what_differs_is_named_and_comments_do_not_count(tmp_path):
         assert list(state["differences"])[: len(differences) or None] == differences
 
 
-def test_a_host_without_the_address_that_it_has_there_is_noticed(tmp_path):
+def test_configured_address_missing_on_the_host_is_detected(tmp_path):
     conf = tmp_path / "corosync.conf"
     conf.write_text(TEXT.replace("name: node1", f"name: {os.uname().nodename}"))
     found = read_host_conf(conf, TEXT.encode())
@@ -30,7 +30,7 @@ def test_a_host_without_the_address_that_it_has_there_is_noticed(tmp_path):
     assert read_host_conf(conf, conf.read_bytes()).absent_addresses == ()
 
 
-def test_a_name_as_the_address_raises_no_alarm(tmp_path):
+def test_hostname_as_ring_address_raises_no_alarm(tmp_path):
     conf = tmp_path / "corosync.conf"
     own = TEXT.replace("name: node1", f"name: {os.uname().nodename}")
     conf.write_text(own.replace("10.97.0.", "coro"))

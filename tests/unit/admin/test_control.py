@@ -83,7 +83,7 @@ async def ask(path, request):
     return [json.loads(each) for each in answer.splitlines()]
 
 
-async def test_a_request_is_answered_and_the_kernel_says_who_asks(path):
+async def test_request_is_answered_with_peer_credentials_from_the_kernel(path):
     [reply] = await ask(path, line("echo", text="hello"))
     assert reply == {"version": 1, "is_root": os.getuid() == 0, "text": "hello"}
 
@@ -108,14 +108,14 @@ async def test_a_request_is_answered_and_the_kernel_says_who_asks(path):
         (b"x" * (REQUEST_BYTES_MAX + 1), "bad-request"),
     ],
 )
-async def test_a_wrong_request_is_told_what_is_wrong(path, request_line, code):
+async def test_invalid_request_gets_an_error_with_the_reason(path, request_line, code):
     [reply] = await ask(path, request_line)
     assert reply["error"]["code"] == code
     assert reply["error"]["sentence"]
     assert (await ask(path, line("echo")))[0]["text"] == ""
 
 
-async def test_a_stream_goes_on_until_the_client_closes(path, autojump_clock):
+async def test_stream_continues_until_the_client_closes(path, autojump_clock):
     async with await trio.open_unix_socket(str(path)) as stream:
         await stream.send_all(line("stream"))
         received = b""
@@ -133,20 +133,20 @@ async def ask_and_close_one_side(path, request):
             return b"".join([chunk async for chunk in stream]).splitlines()
 
 
-async def test_who_closes_its_side_after_the_request_gets_the_whole_log(path):
+async def test_half_closed_client_receives_the_whole_log(path):
     assert len(await ask_and_close_one_side(path, line("log"))) == 2000
 
 
-async def test_who_closes_its_side_no_longer_follows_the_log(path):
+async def test_half_closed_client_stops_following_the_log(path):
     assert len(await ask_and_close_one_side(path, line("log", follow=True))) <= 2000
 
 
-async def test_who_says_nothing_is_let_go(path, autojump_clock):
+async def test_idle_client_is_disconnected(path, autojump_clock):
     assert await ask(path, b"") == []
     assert await ask(path, b'{"requ') == []
 
 
-async def test_who_does_not_read_a_reply_is_let_go(path, autojump_clock):
+async def test_client_that_does_not_read_is_disconnected(path, autojump_clock):
     async with await trio.open_unix_socket(str(path)) as stream:
         await stream.send_all(line("flood"))
         await trio.sleep(control.CLIENT_WAIT_S_MAX + 1)
@@ -156,7 +156,7 @@ async def test_who_does_not_read_a_reply_is_let_go(path, autojump_clock):
     assert received < 10_000_000
 
 
-async def test_too_many_clients_are_refused_and_places_come_back(path):
+async def test_excess_clients_are_refused_until_slots_are_freed(path):
     clients = [await trio.open_unix_socket(str(path)) for _ in range(CLIENTS_MAX)]
     for client in clients:
         await client.send_all(line("stream"))
@@ -175,7 +175,7 @@ def open_to_all(path):
 
 
 @pytest.mark.needs("root")
-async def test_others_never_take_the_places_of_root(path, monkeypatch):
+async def test_other_users_cannot_exhaust_the_slots_of_root(path, monkeypatch):
     monkeypatch.chdir(path.parent)
     open_to_all(path)
     os.seteuid(NOBODY)
@@ -191,7 +191,7 @@ async def test_others_never_take_the_places_of_root(path, monkeypatch):
         await client.aclose()
 
 
-async def test_a_client_that_breaks_off_disturbs_nobody(path):
+async def test_abrupt_disconnect_does_not_affect_other_clients(path):
     for word in ("echo", "stream", "flood"):
         plain = socket.socket(socket.AF_UNIX)
         plain.connect(str(path))

@@ -103,7 +103,7 @@ def node(tmp_path, monkeypatch):
     return Node(tmp_path)
 
 
-async def test_the_state_has_tree_database_and_locks(node):
+async def test_status_includes_tree_database_and_locks(node):
     for path in (b"priv", b"priv/lock", b"priv/lock/one"):
         await node.driver.submit(Mkdir(path))
     state = (await node.ask("status"))["status"]
@@ -118,7 +118,7 @@ async def test_the_state_has_tree_database_and_locks(node):
     assert (lock["path"], lock["holder"], lock["node_id"]) == ("priv/lock/one", "node1", 0)
 
 
-async def test_the_state_counts_the_guests_of_each_host(node):
+async def test_status_counts_guests_per_host(node):
     for path in (b"nodes", b"nodes/a", b"nodes/a/lxc"):
         await node.driver.submit(Mkdir(path))
     for name in (b"100.conf", b"101.conf"):
@@ -126,7 +126,7 @@ async def test_the_state_counts_the_guests_of_each_host(node):
     assert (await node.ask("status"))["status"]["guests"] == {"a": 2}
 
 
-async def test_who_is_not_root_learns_of_locks_only_how_many(node):
+async def test_non_root_user_sees_only_the_number_of_locks(node):
     for path in (b"priv", b"priv/lock", b"priv/lock/secret"):
         await node.driver.submit(Mkdir(path))
     reply = await node.ask("status", is_root=False)
@@ -134,7 +134,7 @@ async def test_who_is_not_root_learns_of_locks_only_how_many(node):
     assert "secret" not in json.dumps(reply)
 
 
-async def test_a_waiting_a_refusing_and_a_failed_database_give_their_reason(node):
+async def test_waiting_refusing_and_failed_database_states_include_a_reason(node):
     node.disk.refusal = TemporaryStorageError("disk is full")
     node.driver.begin(Create(b"late"), lambda result: None)
     state = (await node.ask("status"))["status"]
@@ -150,7 +150,7 @@ async def test_a_waiting_a_refusing_and_a_failed_database_give_their_reason(node
     assert (state["writable"], state["database"]["is_final"]) == (False, True)
 
 
-async def test_a_disk_that_does_not_answer_is_not_waited_for(node, monkeypatch):
+async def test_status_does_not_wait_for_a_hung_disk(node, monkeypatch):
     async def hang(*_, **__):
         await trio.sleep_forever()
 
@@ -161,26 +161,26 @@ async def test_a_disk_that_does_not_answer_is_not_waited_for(node, monkeypatch):
     assert (state["database"]["answers"], state["database"]["size_bytes"]) == (False, None)
 
 
-async def test_the_state_is_told_when_the_directory_of_the_database_is_gone(node, tmp_path):
+async def test_status_works_without_the_database_directory(node, tmp_path):
     shutil.rmtree(tmp_path)
     state = (await node.ask("status"))["status"]
     assert (state["database"]["answers"], state["database"]["size_bytes"]) == (False, None)
 
 
-async def test_a_slow_history_is_reported_before_the_client_is_let_go(tmp_path, autojump_clock):
+async def test_slow_history_is_reported_before_the_client_timeout(tmp_path, autojump_clock):
     node = Node(tmp_path, SimpleNamespace(flush=lambda tell: None, written=0, missed=0))
     with trio.fail_after(CLIENT_WAIT_S_MAX):
         reply = await node.ask("history")
     assert reply["history"]["doubt"] == "its disk is too slow"
 
 
-async def test_kept_trees_are_told(node, tmp_path):
+async def test_status_lists_kept_trees(node, tmp_path):
     (tmp_path / "config.db.lost-20260101T000000").touch()
     state = (await node.ask("status"))["status"]
     assert state["kept_trees"] == (str(tmp_path / "config.db.lost-20260101T000000"),)
 
 
-async def test_the_log_is_told_from_the_oldest_and_followed(node, autojump_clock):
+async def test_log_is_streamed_oldest_first_and_followed(node, autojump_clock):
     for text in (b"one", b"two", b"three"):
         node.log(text)
     request = Request("log", is_root=False, arguments={"count": 2, "follow": True})
@@ -225,7 +225,7 @@ async def test_private_paths_are_watched_by_root_only(node, path):
             await node.ask("watch", is_root=False, path=path)
 
 
-async def test_changes_are_told_with_who_made_them(node):
+async def test_change_events_include_the_originating_node(node):
     request = Request("watch", is_root=False, arguments={"path": ""})
     changes = []
     async with aclosing(node.answerers["watch"](request)) as replies:
@@ -242,7 +242,7 @@ async def test_changes_are_told_with_who_made_them(node):
     assert len(node.feed) == 0
 
 
-async def test_a_change_is_told_with_its_program(node):
+async def test_change_events_include_the_program(node):
     request = Request("watch", is_root=True, arguments={"path": ""})
     async with (
         aclosing(node.answerers["watch"](request)) as replies,
@@ -256,7 +256,7 @@ async def test_a_change_is_told_with_its_program(node):
         nursery.cancel_scope.cancel()
 
 
-async def test_members_are_shown_with_their_answers_and_the_age_of_their_metrics(node, monkeypatch):
+async def test_members_include_responsiveness_and_age_of_metrics(node, monkeypatch):
     monkeypatch.setattr("time.time", lambda: NOW_S + 50)
     names = {1: "node1", 2: "node2"}
     nodes = tuple(ClusterNode(NodeId(number), name) for number, name in names.items())
@@ -269,7 +269,7 @@ async def test_members_are_shown_with_their_answers_and_the_age_of_their_metrics
     assert seen == [("node1", None, None), ("node2", False, 50)]
 
 
-async def test_callers_of_fsync_are_among_what_waits(node):
+async def test_pending_fsyncs_are_listed_in_waits(node):
     node.majority.waiting = FsyncWait(3, ("node2 (id 2)",), 4.25)
     [wait] = (await node.ask("status"))["status"]["waits"]
     assert (wait["who"], wait["callers"]) == ("fsync", 3)

@@ -61,25 +61,25 @@ async def ask(port, *pieces):
         (b"x" * 10_000, b"400"),
     ],
 )
-async def test_other_requests_get_an_answer_too(request_text, status):
+async def test_other_requests_get_the_matching_http_status(request_text, status):
     async with serving() as port:
         assert (await ask(port, request_text)).split()[1] == status
 
 
-async def test_a_request_for_the_head_gets_no_body():
+async def test_head_request_gets_no_body():
     async with serving() as port:
         answer = await ask(port, ASK.replace(b"GET", b"HEAD"))
     assert answer.endswith(b"\r\n\r\n")
 
 
-async def test_a_client_that_says_nothing_is_let_go(monkeypatch):
+async def test_idle_client_is_disconnected(monkeypatch):
     monkeypatch.setattr(metrics_listener, "CLIENT_WAIT_S_MAX", 0.05)
     async with serving() as port:
         assert await ask(port, b"GET /metr") == b""
         assert await ask(port) == b""
 
 
-async def test_slow_clients_keep_others_out_only_until_they_are_gone():
+async def test_slow_clients_block_others_only_until_they_disconnect():
     async with serving() as port:
         slow = [await trio.open_tcp_stream(HOST, port) for _ in range(CLIENTS_MAX)]
         with trio.fail_after(WITHIN_S):
@@ -94,7 +94,7 @@ async def test_slow_clients_keep_others_out_only_until_they_are_gone():
         assert answer.endswith(TEXT)
 
 
-async def test_an_address_that_is_taken_costs_the_metrics_until_it_is_free(
+async def test_listener_retries_while_the_address_is_in_use(
     monkeypatch,
 ):
     monkeypatch.setattr(sockets, "IDLE_PERIOD_S", 0.01)

@@ -26,7 +26,7 @@ async def test_a_leftover_socket_is_replaced_and_ours_is_removed(tmp_path):
     assert not path.exists()
 
 
-async def test_without_room_for_it_the_socket_is_tried_again(tmp_path, nursery, autojump_clock):
+async def test_socket_creation_is_retried_after_a_failure(tmp_path, nursery, autojump_clock):
     place = tmp_path / "run"
     with capture_logs() as logs:
         await nursery.start(
@@ -38,7 +38,7 @@ async def test_without_room_for_it_the_socket_is_tried_again(tmp_path, nursery, 
     assert [line["log_level"] for line in logs] == ["warning", "info"]
 
 
-async def test_a_client_that_does_not_read_is_let_go(tmp_path, nursery, autojump_clock):
+async def test_client_that_does_not_read_is_disconnected(tmp_path, nursery, autojump_clock):
     path = tmp_path / "status.sock"
     await nursery.start(
         serve_socket, path, os.getgid(), partial(send_line, lambda: b"x" * 10_000_000)

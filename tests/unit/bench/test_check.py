@@ -8,7 +8,7 @@ def test_a_ratio_compares_both_daemons_of_one_run():
     assert ratios(figures) == {"alone": {"stat": 1.5}}
 
 
-def test_noise_is_no_falling_behind_and_more_is():
+def test_regression_is_reported_only_beyond_the_noise_margin():
     recorded = {"alone": {"stat": 2.0, "unlink": 1.0}}
     assert fallen_behind({"alone": {"stat": 1.3, "unlink": 5.0}}, recorded) == []
     assert fallen_behind({"alone": {"stat": 1.1, "unlink": 1.0}}, recorded) == [
@@ -16,5 +16,5 @@ def test_noise_is_no_falling_behind_and_more_is():
     ]
 
 
-def test_what_was_not_measured_has_not_fallen_behind():
+def test_unmeasured_benchmark_is_not_a_regression():
     assert fallen_behind({}, {"alone": {"stat": 2.0}}) == []

@@ -17,7 +17,7 @@ def seconds_of_a_sync(disk):
     return time.monotonic() - began_s
 
 
-def test_a_sync_lasts_as_long_as_it_was_last_told(tmp_path):
+def test_sync_takes_the_last_configured_delay(tmp_path):
     disk = SlowDisk(tmp_path, sync_ms=60_000)
     disk.take(300)
     assert 0.3 <= seconds_of_a_sync(disk) < 60

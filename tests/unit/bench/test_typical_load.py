@@ -13,5 +13,5 @@ from pmxcfs.rrd.files import archive_update
         (b"pve-vm-9.0/100", f"86400:vm100:running:0:9:{GUEST_VALUES}"),
     ],
 )
-def test_they_are_written_to_rrd_files(key, text):
+def test_typical_values_are_valid_rrd_updates(key, text):
     assert ":U" not in archive_update(key, text.encode(), 10).text

@@ -26,12 +26,12 @@ def run(monkeypatch, capsys):
     return CommandLine(monkeypatch, capsys, main)
 
 
-def test_a_founded_cluster_is_one_that_corosync_can_work_with():
+def test_new_cluster_has_a_valid_configuration():
     assert conf.new_problems(FOUNDED) == []
 
 
 @pytest.mark.parametrize("text", [FOUNDED, COMMENTED], ids=["as written by us", "with comments"])
-def test_a_host_comes_votes_and_goes_and_the_rest_of_the_text_stays(text):
+def test_adding_and_removing_a_host_preserves_the_rest_of_the_file(text):
     invited = conf.with_node(text, "node2", ["10.97.0.2"], is_invited=True)
     assert conf.new_problems(invited) == []
     assert conf.parse(invited).host("node2") == Host("node2", 2, ("10.97.0.2",), 0, is_invited=True)
@@ -41,19 +41,19 @@ def test_a_host_comes_votes_and_goes_and_the_rest_of_the_text_stays(text):
     assert conf.without_node(joined, "node2") == text
 
 
-def test_a_host_without_a_number_of_votes_gets_one():
+def test_votes_can_be_set_for_a_host_without_quorum_votes():
     text = conf.with_votes(COMMENTED, "node1", 0)
     assert [node.votes for node in conf.parse(text).hosts] == [0]
 
 
-def test_the_version_is_raised_above_both_texts():
+def test_version_is_raised_above_both_configurations():
     assert conf.parse(conf.raise_version(FOUNDED)).version == 2
     assert conf.parse(conf.raise_version(FOUNDED, above=7)).version == 8
     without = FOUNDED.replace("  config_version: 1\n", "")
     assert conf.parse(conf.raise_version(without)).version == 1
 
 
-def test_an_address_is_given_once_and_for_every_link():
+def test_addresses_must_be_unique_and_one_per_link():
     with pytest.raises(conf.ConfError, match=r"node1 already has the address 10\.97\.0\.1"):
         conf.with_node(FOUNDED, "node2", ["10.97.0.1"], is_invited=True)
     with pytest.raises(conf.ConfError, match="the cluster has 1 link:"):
@@ -61,7 +61,7 @@ def test_an_address_is_given_once_and_for_every_link():
 
 
 @pytest.mark.parametrize("name", ["two words", "a\n}", "", "#a"])
-def test_a_name_that_would_break_the_text_is_refused(name):
+def test_name_that_would_break_the_syntax_is_refused(name):
     with pytest.raises(conf.ConfError, match="cannot be the name"):
         conf.with_node(FOUNDED, name, ["10.97.0.2"])
 
@@ -81,25 +81,25 @@ def test_white_space_in_an_invitation_does_not_matter(spoil):
     assert Invitation.decode(spoil(INVITATION.encode())) == INVITATION
 
 
-def test_an_invitation_with_blanks_as_earlier_releases_print_it_is_read():
+def test_invitation_with_spaces_from_earlier_releases_is_accepted():
     first, body, _ = INVITATION.encode().splitlines()
     body = json.dumps(json.loads(body))
     last = f"end of invitation, sha256 {hashlib.sha256(body.encode()).hexdigest()}"
     assert Invitation.decode(f"{first}\r\n  {body}\r\n{last}\r\n") == INVITATION
 
 
-def test_an_invitation_is_read_whatever_a_shell_prints_around_it():
+def test_invitation_is_accepted_with_surrounding_shell_output():
     text = INVITATION.encode()
     assert Invitation.decode(f"Welcome to node1!\n{text}logout\n") == INVITATION
 
 
 @pytest.mark.parametrize("cut", [0, 50, 200, -30])
-def test_a_part_of_an_invitation_is_refused(cut):
+def test_truncated_invitation_is_refused(cut):
     with pytest.raises(CommandError):
         Invitation.decode(INVITATION.encode()[:cut])
 
 
-def test_on_proxmox_ve_its_own_tool_is_named(run, monkeypatch, tmp_path):
+def test_subcommands_refer_to_pvecm_on_proxmox_ve(run, monkeypatch, tmp_path):
     (tmp_path / "pvecm").write_text("#!/bin/sh\n")
     (tmp_path / "pvecm").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))

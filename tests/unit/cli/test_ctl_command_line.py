@@ -74,16 +74,16 @@ def help_of(*arguments):
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_every_command_explains_itself_with_an_example(command):
+def test_help_of_every_subcommand_has_an_example(command):
     assert f"pmxcfs-ctl {command}" in help_of(command).partition("Example")[2]
 
 
 @pytest.mark.parametrize("arguments", [("no-such",), ("status", "x"), ("debug", "maybe")])
-def test_wrong_usage_has_a_status_of_its_own(run, arguments):
+def test_usage_error_exits_with_255(run, arguments):
     assert run(*arguments).status == 255
 
 
-def test_a_node_alone_that_is_well(run, tmp_path):
+def test_status_of_a_healthy_standalone_node(run, tmp_path):
     alone = status(mode="standalone", members=[], cluster=None, corosync=[])
     with daemon(tmp_path, {"status": alone}):
         result = run("status")
@@ -142,7 +142,7 @@ def test_json_has_the_state_and_the_findings(run, tmp_path):
     assert value["findings"] == {"causes": [], "concerns": [], "notices": []}
 
 
-def test_the_log_is_printed_line_by_line_and_harmlessly(run, tmp_path):
+def test_log_is_printed_line_by_line_with_control_characters_escaped(run, tmp_path):
     entry = {
         "uid": 1,
         "time": NOW_S,
@@ -162,7 +162,7 @@ def test_the_log_is_printed_line_by_line_and_harmlessly(run, tmp_path):
     assert lines[0].endswith("node2 pveproxy[7] root@pam warning: half\\x1b]0;title\\x07")
 
 
-def test_watch_prints_changes_and_what_was_missed(run, tmp_path):
+def test_watch_prints_changes_and_the_number_of_missed_ones(run, tmp_path):
     change = {
         "action": "rename",
         "path": "nodes/a",
@@ -183,13 +183,13 @@ def test_watch_prints_changes_and_what_was_missed(run, tmp_path):
     assert "missed 5 changes" in result.err
 
 
-def test_a_refusal_is_told_and_exits_with_1(run, tmp_path):
+def test_refusal_is_printed_and_exits_with_1(run, tmp_path):
     with daemon(tmp_path, {"error": {"code": "forbidden", "sentence": "only root may"}}):
         result = run("debug", "on")
     assert (result.status, result.err) == (1, "pmxcfs-ctl: only root may\n")
 
 
-def test_without_a_daemon_it_says_so_and_exits_with_2(run, tmp_path):
+def test_missing_daemon_is_reported_and_exits_with_2(run, tmp_path):
     result = run("status")
     assert result.status == 2
     assert "pmxcfs is not running on this node" in result.out
@@ -199,7 +199,7 @@ def test_without_a_daemon_it_says_so_and_exits_with_2(run, tmp_path):
     assert value["error"]["code"] == "not-running"
 
 
-def test_a_daemon_that_was_killed_is_told_from_one_that_ended(run, tmp_path):
+def test_killed_daemon_is_distinguished_from_a_stopped_one(run, tmp_path):
     (tmp_path / "run").mkdir()
     with socket.socket(socket.AF_UNIX) as left_over:
         left_over.bind(str(tmp_path / "run/control.sock"))
@@ -209,7 +209,7 @@ def test_a_daemon_that_was_killed_is_told_from_one_that_ended(run, tmp_path):
     assert "process 4194304 in the PID file is gone" in result.out
 
 
-def test_a_daemon_that_hangs_is_told_from_one_that_is_gone(run, tmp_path, monkeypatch):
+def test_hung_daemon_is_distinguished_from_a_missing_one(run, tmp_path, monkeypatch):
     monkeypatch.setattr(client, "ANSWER_WAIT_S_MAX", 0.2)
     (tmp_path / "run").mkdir()
     stopped = subprocess.Popen([sys.executable, "-c", "'pmxcfs'; import time; time.sleep(60)"])
@@ -241,7 +241,7 @@ def test_a_daemon_that_hangs_is_told_from_one_that_is_gone(run, tmp_path, monkey
         (("history", "--state-dir"), "only root may read"),
     ],
 )
-def test_who_may_not_look_hears_that_and_not_of_wrong_usage(tmp_path, arguments, why):
+def test_permission_error_is_not_reported_as_a_usage_error(tmp_path, arguments, why):
     private = tmp_path / "private"
     private.mkdir(mode=0o700)
     tmp_path.chmod(0o755)
@@ -255,14 +255,14 @@ def test_who_may_not_look_hears_that_and_not_of_wrong_usage(tmp_path, arguments,
 
 
 @pytest.mark.parametrize("arguments", [("watch",), ("log", "-f")])
-def test_who_follows_hears_of_the_end_of_the_daemon(run, tmp_path, arguments):
+def test_following_client_reports_daemon_exit(run, tmp_path, arguments):
     with daemon(tmp_path):
         result = run(*arguments)
     assert result.status == 2
     assert "pmxcfs has ended" in result.err
 
 
-def test_an_answer_that_cannot_be_written_is_no_news_of_the_node(tmp_path):
+def test_output_write_error_exits_with_2(tmp_path):
     command = [sys.executable, "-m", "pmxcfs.cli.ctl.command_line", "status"]
     environment = {**os.environ, "PMXCFS_RUN": str(tmp_path / "run")}
     with daemon(tmp_path, {"status": status()}), Path("/dev/full").open("w") as full:
@@ -274,7 +274,7 @@ def test_an_answer_that_cannot_be_written_is_no_news_of_the_node(tmp_path):
 
 
 @pytest.mark.parametrize("arguments", [("members",), ("members", "--json")])
-def test_a_reader_that_has_gone_is_no_news_of_the_node(tmp_path, arguments):
+def test_broken_pipe_exits_silently_with_141(tmp_path, arguments):
     command = [sys.executable, "-m", "pmxcfs.cli.ctl.command_line", *arguments]
     environment = {**os.environ, "PMXCFS_RUN": str(tmp_path / "run")}
     reader, writer = os.pipe()
@@ -286,7 +286,7 @@ def test_a_reader_that_has_gone_is_no_news_of_the_node(tmp_path, arguments):
     assert (result.returncode, result.stderr) == (141, b"")
 
 
-def test_metrics_leave_out_what_the_node_exporter_has_itself(run, tmp_path):
+def test_metrics_omit_families_that_node_exporter_provides(run, tmp_path):
     ours = "# HELP pmxcfs_quorate Quorum.\n# TYPE pmxcfs_quorate gauge\npmxcfs_quorate 1.0\n"
     theirs = [
         f"# HELP {name} x\n# TYPE {name} gauge\n{name} 1.0\n"

@@ -30,7 +30,7 @@ def commands(findings):
     return "\n".join(line for advice in every for line in advice.commands)
 
 
-def test_quorum_is_never_forced_where_the_others_may_have_it():
+def test_forcing_quorum_is_not_advised_if_other_nodes_may_be_quorate():
     cut_off = found(LONELY, absent=(2, 3))
     assert FORCE not in commands(cut_off)
     assert "may be working without this node" in "\n".join(cut_off.causes[0].details)
@@ -48,13 +48,13 @@ def test_a_corosync_that_has_just_started_is_waited_for():
         assert "node1" not in "\n".join(cause.details), "no node is out of its own reach"
 
 
-def test_a_host_with_another_address_is_told_so():
+def test_changed_host_address_is_reported():
     [cause] = found(LONELY, absent=(2, 3), absent_addresses=["10.97.0.3"]).causes
     assert cause.code == "other-address"
     assert "corosync.conf has 10.97.0.3 for this node" in cause.sentence
 
 
-def test_a_device_without_a_vote_says_what_would_follow():
+def test_qdevice_without_a_vote_is_reported_with_its_consequence():
     votes = {"expected": 3, "present": 2, "needed": 2}
     members = [member(1), member(2)]
     state = status(members=members, corosync_conf=SOUND | {"has_device": True})
@@ -65,7 +65,7 @@ def test_a_device_without_a_vote_says_what_would_follow():
     assert findings(state, Corosync("works", 11, votes=votes, device_votes=1)).is_all_well
 
 
-def test_a_refused_text_is_named_with_each_line_and_what_to_write():
+def test_refused_configuration_is_reported_with_lines_and_remedies():
     problem = {"line": 25, "sentence": "nodeid 2 is also used by node2", "remedy": "write 3"}
     refused = {"draft": "corosync.conf.new", "time_s": NOW_S - 60, "problems": [problem]}
     result = found(refused=refused)
@@ -75,25 +75,25 @@ def test_a_refused_text_is_named_with_each_line_and_what_to_write():
     assert notice.details == ("line 25: nodeid 2 is also used by node2; write 3",)
 
 
-def test_a_draft_that_is_gone_is_not_named():
+def test_removed_temporary_file_is_not_mentioned():
     refused = {"draft": "new", "time_s": NOW_S, "problems": [], "has_draft": False}
     assert commands(found(refused=refused)) == "pmxcfs-ctl cluster edit"
 
 
-def test_a_file_with_which_no_corosync_starts_is_not_copied_around():
+def test_copying_is_not_advised_for_a_file_that_corosync_cannot_start_with():
     advice = commands(found(DEAD, absent=(1, 2, 3), host_flaw="line 3: no"))
     assert "cluster edit --local" in advice
     assert "cp " not in advice
 
 
-def test_an_unused_invitation_is_no_missing_node():
+def test_unused_invitation_is_not_a_missing_node():
     invited = member(4, in_ring=False, in_group=False, votes=0, is_invited=True)
     result = findings(status(members=[member(1), member(2), member(3), invited]), WORKS)
     assert result.is_all_well
     assert [notice.code for notice in result.notices] == ["invited"]
 
 
-def test_who_copies_another_clusters_text_is_told_how_to_join_it():
+def test_copied_configuration_of_another_cluster_yields_advice_to_join():
     problem = {"line": None, "sentence": "this host is not in a cluster", "remedy": "join"}
     refused = {"draft": "new", "time_s": NOW_S, "problems": [problem], "is_anothers": True}
     [notice] = found(refused=refused).notices
@@ -101,25 +101,25 @@ def test_who_copies_another_clusters_text_is_told_how_to_join_it():
     assert notice.commands[0].endswith("| pmxcfs-ctl cluster join")
 
 
-def test_a_host_file_that_was_edited_is_named_before_it_is_replaced():
+def test_edited_host_file_is_reported_before_it_is_replaced():
     [concern] = found(differences=["totem.token: 5000, not 1000"]).concerns
     assert concern.code == "corosync-conf-edited"
     assert "totem.token: 5000, not 1000" in concern.details
 
 
-def test_a_text_that_no_host_takes_is_replaced_by_the_sound_one_of_this_host():
+def test_advice_replaces_invalid_tree_configuration_with_the_valid_host_file():
     [concern] = found(tree_config_version=2, tree_flaw="line 3: no").concerns
     assert "line 3: no" in concern.sentence
     assert concern.commands[0].startswith("cp /etc/corosync/corosync.conf /etc/pve/corosync.conf ")
 
 
-def test_a_newer_text_of_the_hosts_goes_into_the_tree_by_one_copy():
+def test_advice_copies_a_newer_host_file_into_the_tree():
     state = status(corosync_conf=SOUND | {"host_config_version": 2}, cluster__config_version=2)
     [concern] = findings(state, WORKS).concerns
     assert concern.commands == ("cp /etc/corosync/corosync.conf /etc/pve/corosync.conf",)
 
 
-def test_debians_sample_is_named():
+def test_debian_sample_configuration_is_reported():
     [concern] = found(tree_config_version=0, is_sample=True).concerns
     assert "Debian's sample" in concern.sentence
     alone = found(tree_config_version=None, is_sample=True)
@@ -128,7 +128,7 @@ def test_debians_sample_is_named():
 
 
 @pytest.mark.parametrize("name", ["$(touch /x)", "-oProxyCommand=touch /x", "a; b"])
-def test_the_name_of_another_node_runs_nothing(name):
+def test_node_names_cannot_inject_shell_commands(name):
     hostile = [member(1), member(2, in_ring=False, name=name, ip=name), member(3, in_ring=False)]
     state = status(members=hostile, writable=False, quorum__quorate=False)
     for corosync in (LONELY, DEAD):
@@ -138,7 +138,7 @@ def test_the_name_of_another_node_runs_nothing(name):
 
 
 @pytest.mark.parametrize("host_version", [1, 2])
-def test_a_corosync_that_never_ran_uses_no_version(host_version):
+def test_corosync_that_never_ran_has_no_version_mismatch(host_version):
     conf = SOUND | {"host_config_version": host_version}
     state = status(writable=False, cluster=None, members=[], corosync_conf=conf)
     result = findings(state, DEAD)
@@ -158,7 +158,7 @@ def test_a_starting_corosync_does_not_promise_quorum():
     assert "if it finds enough" in cause.details[0]
 
 
-def test_a_host_without_the_key_is_told_to_copy_the_clusters(tmp_path):
+def test_missing_authkey_yields_advice_to_copy_it(tmp_path):
     [lack] = map(str, missing_on_host(b"totem {\n  secauth: on\n}\n", tmp_path))
     [cause] = found(DEAD, absent=(1, 2, 3), lack=lack).causes
     assert "copy it from another node; if none has one, run corosync-keygen" in cause.details[0]

@@ -75,7 +75,7 @@ def test_each_fault_has_its_finding(changes, causes, concerns, notices):
     assert found.is_all_well is (causes == concerns == [])
 
 
-def test_a_node_without_quorum_names_who_is_missing_and_the_votes():
+def test_no_quorum_finding_lists_missing_nodes_and_votes():
     cut_off = [member(1), member(2, in_ring=False), member(3, in_ring=False, votes=2)]
     state = status(writable=False, quorum__quorate=False, members=cut_off)
     [cause] = findings(state, LONELY).causes
@@ -88,7 +88,7 @@ def test_a_node_without_quorum_names_who_is_missing_and_the_votes():
     assert "ping -c 3 10.0.0.3" in cause.commands
 
 
-def test_without_the_list_of_nodes_nobody_is_said_to_be_present():
+def test_no_node_is_reported_present_without_the_node_list():
     state = status(writable=False, quorum__quorate=False, members=[])
     [cause] = findings(state, LONELY).causes
     assert "list of nodes was not read yet" in cause.details[-1]
@@ -108,7 +108,7 @@ def test_votes_come_from_the_configuration_when_corosync_cannot_be_asked():
     ],
 )
 @pytest.mark.parametrize("quorate", [True, False])
-def test_a_corosync_that_is_away_is_the_one_cause_whatever_the_daemon_still_believes(
+def test_unavailable_corosync_is_the_only_cause_regardless_of_daemon_state(
     corosync, code, command, quorate
 ):
     state = status(quorum__quorate=quorate, writable=quorate)
@@ -118,7 +118,7 @@ def test_a_corosync_that_is_away_is_the_one_cause_whatever_the_daemon_still_beli
     assert command in cause.commands
 
 
-def test_a_lost_connection_is_told_with_its_reason():
+def test_lost_connection_is_reported_with_its_reason():
     trouble = {"service": "quorum", "trouble": "it broke", "since_s": NOW_S - 3}
     state = status(writable=False, quorum__quorate=False, corosync=[trouble])
     causes = findings(state, Corosync("unknown")).causes
@@ -126,7 +126,7 @@ def test_a_lost_connection_is_told_with_its_reason():
     assert causes[0].details == ("quorum: it broke, for 3 s",)
 
 
-def test_a_daemon_that_looks_around_names_the_daemon_that_it_waits_for():
+def test_startup_wait_reports_the_awaited_daemon():
     state = status(writable=False, quorum__quorate=False, waits=[awaited("arrival")])
     (cause,) = findings(state, WORKS).causes
     assert cause.code == "looking-around"
@@ -134,13 +134,13 @@ def test_a_daemon_that_looks_around_names_the_daemon_that_it_waits_for():
     assert "ssh node3 pmxcfs-ctl status" in cause.commands
 
 
-def test_a_node_with_a_new_database_names_who_may_have_more():
+def test_node_with_new_database_reports_nodes_that_may_have_more_changes():
     members = [member(1), member(2), member(3, was_in_sync=False)]
     (notice,) = findings(status(members=members), WORKS).notices
     assert notice.sentence.startswith("node3 may have changes that are missing here")
 
 
-def test_a_hanging_peer_is_named_with_the_way_to_it():
+def test_hung_peer_is_reported_with_a_command_to_inspect_it():
     state = status(writable=False, waits=[awaited()])
     state["sync"]["mode"] = "start-sync"
     state["members"][2]["awaited"] = True
@@ -158,7 +158,7 @@ def test_a_hanging_peer_is_named_with_the_way_to_it():
         ("failed", "database-failed", "systemctl start pve-cluster"),
     ],
 )
-def test_a_database_that_takes_nothing_says_why(state, code, word):
+def test_unwritable_database_is_reported_with_its_reason(state, code, word):
     value = status(writable=False, database__state=state, database__reason="disk is full")
     value["sync"]["mode"] = {"failed": "error", "refusing": "leave"}.get(state, "synced")
     [cause] = findings(value, WORKS).causes
@@ -167,7 +167,7 @@ def test_a_database_that_takes_nothing_says_why(state, code, word):
     assert any(word in command for command in cause.commands)
 
 
-def test_a_member_whose_database_fails_gets_the_tree_from_the_others():
+def test_advice_for_failed_database_in_a_cluster_is_to_resynchronise():
     [cause] = findings(status(writable=False, database__state="failed"), WORKS).causes
     assert any(
         "'state  *writable' && mkdir -p /root/damaged && mv " in line for line in cause.commands
@@ -175,7 +175,7 @@ def test_a_member_whose_database_fails_gets_the_tree_from_the_others():
     assert not any("repair" in line or "restore" in line for line in cause.commands)
 
 
-def test_who_restarts_alone_after_a_failure_saves_what_is_in_memory_only():
+def test_advice_for_failed_standalone_database_saves_the_in_memory_tree():
     value = status(writable=False, database__state="failed", **ALONE)
     [cause] = findings(value, WORKS).causes
     assert cause.commands.index("cp -r /etc/pve /root/pve-before-restart") < cause.commands.index(
@@ -212,7 +212,7 @@ def test_versions_of_corosync_conf_that_differ_are_a_concern(versions, command):
         ({"tree_config_version": 2, "tree_flaw": "it is UTF-16"}, "not used: it is UTF-16"),
     ],
 )
-def test_a_corosync_conf_that_is_not_used_says_what_it_lacks(conf, words):
+def test_refused_corosync_conf_is_reported_with_its_problem(conf, words):
     conf = conf | {"host_config_version": 1}
     [concern] = findings(status(corosync_conf=conf), WORKS).concerns
     assert concern.code == "corosync-conf-refused"
@@ -220,7 +220,7 @@ def test_a_corosync_conf_that_is_not_used_says_what_it_lacks(conf, words):
     assert "pmxcfs-ctl cluster edit" in concern.commands
 
 
-def test_a_host_file_that_corosync_cannot_read_is_named_with_the_dead_corosync():
+def test_invalid_host_file_is_reported_with_the_dead_corosync():
     conf = {"tree_config_version": 1, "host_config_version": 1, "host_flaw": "its lines end in CR"}
     state = status(corosync_conf=conf, quorum__quorate=False, writable=False)
     [cause] = findings(state, DEAD).causes
@@ -236,14 +236,14 @@ def test_a_host_file_that_corosync_cannot_read_is_named_with_the_dead_corosync()
         ((None, 3600, None), "the clocks of node1 and node2 differ by 1 h 0 min"),
     ],
 )
-def test_a_wrong_clock_is_named_on_every_node(ahead_s, sentence):
+def test_clock_skew_is_reported_on_every_node(ahead_s, sentence):
     nodes = [member(number, clock_ahead_s=s) for number, s in enumerate(ahead_s, start=1)]
     found = findings(status(members=nodes), WORKS).concerns
     assert [concern.sentence for concern in found] == ([] if sentence is None else [sentence])
 
 
 @pytest.mark.parametrize("is_new", [False, True])
-def test_a_host_alone_with_a_new_database_is_told_how_to_have_the_old_tree_back(
+def test_standalone_node_with_new_database_is_advised_to_restore_the_kept_tree(
     is_new,
 ):
     kept = "/var/lib/pve-cluster/config.db.lost-20261122T203000"
@@ -255,12 +255,12 @@ def test_a_host_alone_with_a_new_database_is_told_how_to_have_the_old_tree_back(
     assert not any(command.startswith("rm ") for command in everything)
 
 
-def test_a_node_that_was_taken_out_blames_no_other():
+def test_removed_node_reports_only_that_it_is_not_in_the_cluster():
     state = status(node_id=4, quorum__quorate=False, members=[member(2), member(3)], writable=False)
     assert [cause.code for cause in findings(state, LONELY).causes] == ["not-in-the-cluster"]
 
 
-def test_missing_nodes_are_a_concern_and_so_is_a_margin_of_no_vote():
+def test_missing_nodes_and_zero_vote_margin_are_a_concern():
     state = status(members=[member(1), member(2), member(3, in_ring=False)])
     corosync = Corosync("works", 11, votes={"expected": 3, "present": 2, "needed": 2})
     found = findings(state, corosync)
@@ -280,13 +280,13 @@ def test_missing_nodes_are_a_concern_and_so_is_a_margin_of_no_vote():
         ({}, ""),
     ],
 )
-def test_each_way_of_not_taking_part_has_its_meaning(changes, word):
+def test_each_member_problem_has_a_description(changes, word):
     other = member(2, **changes)
     text = problem_of(other, status(members=[member(1), other]))
     assert (word in text) if word else text == ""
 
 
-def test_who_is_out_of_the_group_does_not_accuse_the_others():
+def test_node_outside_the_group_does_not_blame_its_peers():
     others = [member(2, in_group=False), member(3, in_group=False)]
     state = status(members=[member(1, in_group=False), *others])
     assert [problem_of(other, state) for other in others] == ["", ""]
@@ -303,18 +303,18 @@ def test_guests_of_a_renamed_or_removed_host_are_named(changes):
     assert notice.commands[0] == "ls '/etc/pve/nodes/old name'/*/*.conf"
 
 
-def test_a_node_alone_has_no_quorum_to_miss_and_no_corosync():
+def test_standalone_node_needs_neither_quorum_nor_corosync():
     state = status(mode="standalone", members=[], cluster=None)
     assert findings(state, DEAD).is_all_well
 
 
-def test_quorumtool_is_read_and_half_an_answer_is_none():
+def test_quorumtool_output_is_parsed_and_incomplete_output_ignored():
     text = "Expected votes:   3\nHighest expected: 3\nTotal votes:      2\nQuorum:           2  \n"
     assert votes_in(text) == {"expected": 3, "present": 2, "needed": 2}
     assert votes_in("Cannot initialize QUORUM service\n") is None
 
 
-def test_a_member_that_does_not_answer_while_all_are_in_sync_is_named():
+def test_unresponsive_member_is_reported_while_all_are_in_sync():
     state = status(members=[member(1), member(2), member(3, answers=False)])
     found = findings(state, WORKS)
     assert found.causes == ()
@@ -324,7 +324,7 @@ def test_a_member_that_does_not_answer_while_all_are_in_sync_is_named():
     assert "ssh node3 pmxcfs-ctl status" in concern.commands
 
 
-def test_a_member_that_cannot_be_asked_is_noticed_by_metrics_that_end():
+def test_unqueryable_member_is_reported_when_its_metrics_stop():
     late = [member(1), member(2, answers=None, metrics_age_s=50)]
     [notice] = findings(status(members=late), WORKS).notices
     assert notice.code == "silent"
@@ -340,12 +340,12 @@ def test_a_member_that_cannot_be_asked_is_noticed_by_metrics_that_end():
         {"answers": None, "metrics_age_s": 500, "in_group": False, "in_ring": False},
     ],
 )
-def test_metrics_say_nothing_of_who_answers_or_is_known_to_be_away(changes):
+def test_stale_metrics_are_ignored_for_responsive_or_absent_members(changes):
     state = status(members=[member(1), member(2, **changes)])
     assert findings(state, WORKS).notices == ()
 
 
-def test_callers_who_wait_in_fsync_are_a_concern_once_it_takes_long():
+def test_slow_pending_fsync_is_a_concern():
     wait = {**awaited("fsync", 3.0), "callers": 2}
     [concern] = findings(status(waits=[wait]), WORKS).concerns
     assert concern.sentence.startswith("2 callers of fsync waiting")
@@ -353,7 +353,7 @@ def test_callers_who_wait_in_fsync_are_a_concern_once_it_takes_long():
     assert findings(status(waits=[{**wait, "waited_s": 0.2}]), WORKS).concerns == ()
 
 
-def test_changes_that_the_cluster_lacks_are_a_concern_until_they_are_merged():
+def test_unmerged_changes_are_a_concern_until_merged():
     began_s = int(time.mktime((2026, 1, 2, 12, 4, 0, 0, 0, -1)))
     tree = {"path": "/db.lost-1", "began_s": began_s, "ended_s": began_s + 1620, "is_merged": False}
     found = findings(status(kept_trees=["/db.lost-1"], lost_trees=[tree]), WORKS)

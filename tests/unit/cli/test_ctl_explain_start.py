@@ -37,14 +37,14 @@ def host(tmp_path, monkeypatch):
     return found
 
 
-def test_nothing_is_said_where_a_daemon_would_start(host, database):
+def test_no_obstacle_is_reported_if_the_daemon_would_start(host, database):
     assert list(obstacles(host)) == []
     database.rename(host.database)
     assert list(obstacles(host)) == []
     assert [path.name for path in host.state_dir.iterdir()] == ["config.db"]
 
 
-def test_a_damaged_database_is_repaired_alone_and_replaced_in_a_cluster(host, database):
+def test_advice_for_damaged_database_is_repair_if_standalone_else_resync(host, database):
     content = bytearray(database.read_bytes())
     content[:16] = bytes(16)
     host.database.write_bytes(content)
@@ -65,14 +65,14 @@ def test_a_damaged_database_is_repaired_alone_and_replaced_in_a_cluster(host, da
         ("other", "other.example", []),
     ],
 )
-def test_a_name_without_an_address_is_only_named_if_it_ends_a_start(host, name, address, codes):
+def test_unresolvable_name_is_reported_only_if_it_prevents_startup(host, name, address, codes):
     host.corosync_conf.write_text(
         CLUSTER.replace("198.51.100.7", address).replace("other\n", f"{name}\n")
     )
     assert [each.code for each in obstacles(host)] == codes
 
 
-def test_garbage_is_no_database_and_not_repaired(host):
+def test_repair_is_not_advised_for_a_non_database_file(host):
     host.database.write_bytes(b"garbage\n" * 100)
     [found] = obstacles(host)
     assert found.code == "database-damaged"
@@ -99,7 +99,7 @@ def _open_directory(host):
         (_open_directory, "directory", "users other than root can write"),
     ],
 )
-def test_what_is_in_the_way_is_named_with_a_command(host, spoil, code, words):
+def test_each_startup_obstacle_is_reported_with_a_command(host, spoil, code, words):
     spoil(host)
     [found] = obstacles(host)
     assert found.code == code
@@ -107,14 +107,14 @@ def test_what_is_in_the_way_is_named_with_a_command(host, spoil, code, words):
     assert found.commands
 
 
-def test_another_daemon_is_named(host):
+def test_another_running_daemon_is_reported(host):
     with (host.state_dir / ".pmxcfs.lockfile").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         [found] = obstacles(host)
     assert found.code == "other-daemon"
 
 
-def test_explain_tells_the_last_end_and_the_causes(host, monkeypatch, capsys):
+def test_explain_reports_the_last_exit_and_the_causes(host, monkeypatch, capsys):
     _stray_file(host)
     run = CommandLine(monkeypatch, capsys, main)
     options = [f"--run-dir={host.run_dir}", f"--state-dir={host.state_dir}"]

@@ -84,7 +84,7 @@ def scene(tmp_path, monkeypatch):
     return Scene(tmp_path)
 
 
-def test_a_corosync_conf_that_only_this_node_had_is_named(scene):
+def test_local_corosync_conf_change_is_reported_and_not_merged(scene):
     scene.split([write("corosync.conf", "totem { }\n")], [write(GUEST, "name: x\n")])
     status, output = scene.merge("--yes")
     assert status == 1
@@ -92,7 +92,7 @@ def test_a_corosync_conf_that_only_this_node_had_is_named(scene):
     assert "has all changes" not in output
 
 
-def test_after_one_question_the_cluster_has_what_only_this_node_had(scene):
+def test_local_changes_are_merged_after_one_confirmation(scene):
     old, new = "nodes/one/qemu-server/101.conf", "nodes/two/qemu-server/101.conf"
     scene.split(
         [write(GUEST, "name: x\n"), move(old, new)], [write(old, "meta: ctime=1\nname: b\na: 1")]
@@ -109,7 +109,7 @@ def test_after_one_question_the_cluster_has_what_only_this_node_had(scene):
 
 
 @pytest.mark.parametrize(("options", "answer"), [(("--dry-run",), ""), ((), "n\n"), ((), "")])
-def test_without_a_yes_nothing_happens_and_it_is_offered_again(scene, options, answer):
+def test_unconfirmed_merge_changes_nothing_and_is_offered_again(scene, options, answer):
     scene.split([write("new", "1")], [])
     for _ in range(2):
         status, output = scene.merge(*options, answer=answer)
@@ -147,7 +147,7 @@ def test_a_vmid_used_by_both_sides_comes_with_a_command_that_works(scene):
 
 
 @pytest.mark.parametrize(("options", "stays"), [((), True), (("--removals",), False)])
-def test_what_this_node_had_removed_is_only_removed_if_asked(scene, options, stays):
+def test_local_removals_are_applied_only_on_request(scene, options, stays):
     scene.split([remove("storage.cfg")], [])
     assert scene.merge("--yes", *options)[0] == int(stays)
     assert (scene.mount / "storage.cfg").exists() is stays
@@ -196,13 +196,13 @@ def test_a_damaged_tree_is_not_merged_and_can_be_dismissed(scene, suffix):
     assert not (scene.mount / "new").exists()
 
 
-def test_a_tree_whose_files_were_only_written_again_raises_no_alarm(scene):
+def test_tree_with_only_unchanged_rewrites_raises_no_alarm(scene):
     again = write("storage.cfg", "dir: local\n  path  /var/lib/vz")
     scene.split([again], [write("storage.cfg", "")], paths=(b"storage.cfg",))
     assert note_of(scene.kept).is_merged
 
 
-def test_a_file_that_changes_after_the_comparison_is_left_and_named(scene, monkeypatch):
+def test_file_changed_after_planning_is_skipped_and_reported(scene, monkeypatch):
     scene.split([write("storage.cfg", "this\n"), write("new", "1")], [])
     (scene.mount / "storage.cfg").write_text("just now")
     status, output = scene.merge("--yes")
@@ -220,7 +220,7 @@ def test_a_tree_that_another_node_has_merged_is_not_offered(scene):
     assert scene.merge() == (0, "There is nothing to merge on this node.\n")
 
 
-def test_a_second_tree_of_one_side_is_not_merged_since_the_first_may_have_reverted_a_change(scene):
+def test_second_tree_from_the_same_side_is_not_merged(scene):
     scene.split([write("new", "1")], [])
     (scene.mount / "priv/merged-trees").write_text(f"of-a-later-tree branch={ERA.hex()}\n")
     status, output = scene.merge("--yes")
@@ -250,7 +250,7 @@ def test_without_a_base_both_sides_are_listed_and_nothing_is_merged(scene):
         ),
     ],
 )
-def test_what_prevents_a_merge_is_said_at_once(
+def test_obstacle_to_a_merge_is_reported_immediately(
     scene,
     monkeypatch,
     fault,
@@ -288,7 +288,7 @@ def test_ticket_keys_that_both_sides_rotated_leave_nothing_to_do(scene):
 
 @pytest.mark.parametrize("answer", ["", "n\n"])
 @pytest.mark.parametrize("option", ["--removals", "--dismiss"])
-def test_an_unconfirmed_command_prints_the_one_that_does_not_ask(scene, option, answer):
+def test_unconfirmed_command_prints_its_non_interactive_form(scene, option, answer):
     scene.split([remove("storage.cfg")], [])
     status, output = scene.merge(option, answer=answer)
     assert status == 1
@@ -310,7 +310,7 @@ def test_an_unconfirmed_command_prints_the_one_that_does_not_ask(scene, option, 
         ),
     ],
 )
-def test_what_is_left_comes_with_the_command_that_applies_it(scene, there, here, heading, result):
+def test_unmerged_change_is_listed_with_a_command_to_apply_it(scene, there, here, heading, result):
     scene.split([there], here)
     status, output = scene.merge("--yes")
     assert status == 1

@@ -23,7 +23,7 @@ def lines_on(columns):
         return terminal.read1().decode().splitlines()
 
 
-def test_sentences_are_broken_between_words_and_commands_never():
+def test_prose_is_wrapped_at_words_and_commands_are_never_wrapped():
     empty, *sentences, command = lines_on(80)
     assert empty == ""
     assert len(sentences) == 6

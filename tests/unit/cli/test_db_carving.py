@@ -42,7 +42,7 @@ def rows_with_our_pages(tmp_path, file, log):
 
 
 @pytest.mark.parametrize("frame", range(4, 12))
-def test_a_damaged_log_is_used_as_far_as_sqlite_uses_it(tmp_path, recorded, frame):
+def test_damaged_wal_is_used_as_far_as_sqlite_uses_it(tmp_path, recorded, frame):
     file, content = recorded
     damaged = bytearray(content)
     damaged[32 + frame * FRAME + 2000] ^= 1
@@ -53,7 +53,7 @@ def test_a_damaged_log_is_used_as_far_as_sqlite_uses_it(tmp_path, recorded, fram
     )
 
 
-def test_a_log_that_ends_within_a_commit_has_that_commit_left_out(
+def test_incomplete_last_commit_in_the_wal_is_ignored(
     recorded,
 ):
     _, content = recorded
@@ -61,14 +61,14 @@ def test_a_log_that_ends_within_a_commit_has_that_commit_left_out(
     assert read_log(content[: -FRAME // 2]).ignored_frames > 0
 
 
-def test_frames_of_an_earlier_run_are_no_fault(recorded):
+def test_stale_wal_frames_are_not_an_error(recorded):
     _, content = recorded
     old = content[32 : 32 + FRAME]
     stale = old[:8] + struct.pack(">II", 1, 2) + old[16:]
     assert read_log(content + stale) == read_log(content)
 
 
-def test_a_damaged_header_makes_the_whole_log_unused(recorded):
+def test_damaged_header_invalidates_the_whole_wal(recorded):
     _, content = recorded
     damaged = content[:12] + b"\xff" + content[13:]
     assert "header of the write-ahead log is damaged" in str(read_log(damaged).fault)
@@ -82,5 +82,5 @@ def test_a_damaged_header_makes_the_whole_log_unused(recorded):
         (b"x" * 5000, "has no header"),
     ],
 )
-def test_what_is_no_log_is_named(content, fault):
+def test_invalid_wal_file_is_reported(content, fault):
     assert fault in str(read_log(content).fault)

@@ -25,14 +25,14 @@ def findings(path):
 
 
 @pytest.mark.parametrize(("limit", "value"), [("CONTENT_BYTES_MAX", 6033), ("ENTRIES_MAX", 8)])
-def test_a_tree_above_the_limits_gives_a_warning_and_is_sound(database, monkeypatch, limit, value):
+def test_tree_above_the_limits_is_only_a_warning(database, monkeypatch, limit, value):
     assert findings(database) == []
     monkeypatch.setattr(check, limit, value)
     assert findings(database) == [(Kind.TOO_MUCH, Severity.WARNING)]
     assert examine(database).is_sound
 
 
-def test_a_number_that_is_cut_gives_a_warning_and_stays_what_the_daemon_reads(database, load):
+def test_out_of_range_number_is_a_warning_and_truncated_as_by_the_daemon(database, load):
     sql(database, f"UPDATE tree SET mtime = {2**32 + 5}, type = 264 WHERE name = 'storage.cfg'")
     examination = examine(database)
     assert findings(database) == [(Kind.OUT_OF_RANGE, Severity.WARNING)] * 2
@@ -40,7 +40,7 @@ def test_a_number_that_is_cut_gives_a_warning_and_stays_what_the_daemon_reads(da
     assert examination.tree.find(b"storage.cfg") == load(database).find(b"storage.cfg")
 
 
-def test_a_log_whose_end_is_not_used_gives_a_warning(database, tmp_path):
+def test_ignored_wal_tail_is_a_warning(database, tmp_path):
     connection = apsw.Connection(str(database))
     for number in range(3):
         connection.execute(f"UPDATE tree SET mtime = {number} WHERE name = 'storage.cfg'")
@@ -53,7 +53,7 @@ def test_a_log_whose_end_is_not_used_gives_a_warning(database, tmp_path):
     assert findings(copy) == [(Kind.LOG, Severity.WARNING)]
 
 
-def test_text_as_content_and_a_directory_with_an_empty_blob_are_in_order(database):
+def test_text_content_and_directory_with_empty_blob_are_valid(database):
     sql(database, "UPDATE tree SET data = 'text' WHERE name = 'storage.cfg'")
     sql(database, "UPDATE tree SET data = x'' WHERE name = 'nodes'")
     sql(database, "UPDATE tree SET type = 4 WHERE inode = 0")
@@ -72,7 +72,7 @@ def test_all_problems_of_one_row_are_listed(database):
     }
 
 
-def test_every_ring_is_found_once(database):
+def test_every_cycle_is_reported_once(database):
     sql(database, "INSERT INTO tree VALUES (20, 21, 1, 1, 1, 4, 'a', NULL)")
     sql(database, "INSERT INTO tree VALUES (21, 20, 1, 1, 1, 4, 'b', NULL)")
     sql(database, "INSERT INTO tree VALUES (22, 22, 1, 1, 1, 4, 'c', NULL)")
@@ -86,7 +86,7 @@ def test_every_ring_is_found_once(database):
     ]
 
 
-def test_what_only_the_daemon_finds_is_among_the_problems(database, monkeypatch):
+def test_error_found_only_by_the_daemon_is_listed(database, monkeypatch):
     def refuse(self):
         raise StorageError("something new. List all that is wrong: ...")
 
@@ -110,19 +110,19 @@ def kept(rows):
     return {entry.name: entry.data for entry in tree.entries() if entry.inode}
 
 
-def test_of_two_entries_of_one_name_the_newer_stays():
+def test_newer_entry_wins_for_a_duplicate_name():
     old = Row(8, 0, 2, 1, 1, 8, b"f", b"old")
     new = Row(3, 0, 7, 1, 1, 8, b"f", b"new")
     assert kept([old, new]) == kept([new, old]) == {b"f": b"new"}
 
 
-def test_of_two_entries_of_one_number_the_one_in_use_stays():
+def test_live_entry_wins_for_a_duplicate_inode():
     used = Row(3, 0, 4, 1, 1, 8, b"f", b"used")
     adrift = Row(3, 0, 7, 1, 1, 8, b"f", b"adrift", is_adrift=True)
     assert kept([adrift, used]) == {b"f": b"used"}
 
 
-def test_of_two_guests_with_one_id_the_newer_stays():
+def test_newer_guest_wins_for_a_duplicate_vmid():
     rows = [
         Row(2, 0, 2, 1, 1, 4, b"nodes", None),
         Row(3, 2, 3, 1, 1, 4, b"n1", None),
@@ -134,7 +134,7 @@ def test_of_two_guests_with_one_id_the_newer_stays():
     assert [misfit.entry.data for misfit in placed([ROOT, *rows]).misfits] == [b"old"]
 
 
-def test_a_directory_that_loses_its_place_takes_its_entries_along():
+def test_displaced_directory_is_set_aside_with_its_entries():
     rows = [
         Row(2, 0, 2, 1, 1, 4, b"d", None),
         Row(3, 0, 7, 1, 1, 4, b"d", None),
@@ -147,7 +147,7 @@ def test_a_directory_that_loses_its_place_takes_its_entries_along():
     assert (misfit.entry.inode, [entry.name for entry in misfit.below]) == (2, [b"in-2"])
 
 
-def test_faults_below_a_directory_that_is_set_aside_are_named_and_lose_nothing():
+def test_faults_below_a_displaced_directory_are_reported_without_data_loss():
     rows = [
         Row(2, 7, 2, 1, 1, 4, b"d", b"odd"),
         Row(3, 2, 3, 1, 1, 8, b"f", b"half", missing_bytes=5),
@@ -157,12 +157,12 @@ def test_faults_below_a_directory_that_is_set_aside_are_named_and_lose_nothing()
     assert reasons[b"half"] == "lacks the last 5 bytes of its content"
 
 
-def test_the_version_of_a_tree_without_one_is_the_highest_of_any_row():
+def test_missing_tree_version_defaults_to_the_highest_row_version():
     rows = [Row(5, 77, 30, 1, 1, 8, b"lost", b""), Row(6, 0, 20, 1, 1, 8, b"f", b"")]
     assert placed(rows).tree.root.version == 30
 
 
-def test_an_impossible_number_does_not_use_up_the_versions():
+def test_out_of_range_number_does_not_exhaust_the_version_counter():
     rows = [
         ROOT,
         Row(2**62 + 1, 0, 5, 1, 1, 8, b"f", b"x"),
@@ -183,5 +183,5 @@ def test_an_impossible_number_does_not_use_up_the_versions():
         (b"it's", "it's"),
     ],
 )
-def test_a_name_is_shown_without_harm_to_the_terminal(name, shown):
+def test_control_characters_in_names_are_escaped(name, shown):
     assert printable(name) == shown

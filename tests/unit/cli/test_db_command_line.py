@@ -28,7 +28,7 @@ COMMANDS = (
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_every_command_explains_itself_with_an_example(run, command):
+def test_help_of_every_subcommand_has_an_example(run, command):
     result = run(command, "--help")
     assert result.status == 0
     assert f"pmxcfs-db {command} " in result.out.partition("Example")[2]
@@ -37,11 +37,11 @@ def test_every_command_explains_itself_with_an_example(run, command):
 @pytest.mark.parametrize(
     "arguments", [(), ("no-such-command",), ("check",), ("check", "a", "b"), ("check", "--wrong")]
 )
-def test_wrong_usage_has_a_status_of_its_own(run, arguments):
+def test_usage_error_exits_with_255(run, arguments):
     assert run(*arguments).status == 255
 
 
-def test_check_says_what_a_sound_database_holds(run, database):
+def test_check_summarises_an_intact_database(run, database):
     result = run("check", database)
     assert result.status == 0
     assert result.out == f"{database}: sound (version 13, 9 entries, 6034 bytes)\n"
@@ -69,7 +69,7 @@ def test_dump_prints_a_line_for_every_entry(run, database):
     ]
 
 
-def test_dump_names_nodes_and_has_the_time_of_this_machine(run, make_tree, tmp_path):
+def test_dump_shows_node_names_and_local_time(run, make_tree, tmp_path):
     conf = b"nodelist {\n  node {\n    name: pve1\n    nodeid: 1\n  }\n}\n"
     build(make_tree({b"corosync.conf": conf}, 1_700_000_000), tmp_path / "named.db")
     line = run("dump", tmp_path / "named.db").out.splitlines()[2]
@@ -86,7 +86,7 @@ def test_dump_prints_json_with_or_without_content(run, database):
     assert all("content_base64" not in entry for entry in without)
 
 
-def test_a_reader_who_leaves_early_is_no_error_message(database):
+def test_broken_pipe_prints_no_traceback(database):
     command = f"{sys.executable} -m pmxcfs.cli.db.command_line dump {database} | head -n 1"
     result = subprocess.run(
         ["sh", "-c", command], capture_output=True, text=True, check=True, timeout=60
@@ -124,12 +124,12 @@ def loaded_with(module, *names):
     return set(result.stdout.split())
 
 
-def test_the_daemon_does_not_load_what_only_the_tools_and_prometheus_need():
+def test_daemon_does_not_import_cli_or_prometheus_modules():
     assert loaded_with("pmxcfs.daemon", "typer", "pmxcfs.cli", "prometheus_client") == set()
 
 
 @pytest.mark.parametrize(("tool", "unneeded"), [("ctl", "pmxcfs.storage"), ("db", "pmxcfs.tree")])
-def test_a_tool_starts_without_the_event_loop_and_what_few_of_its_commands_need(tool, unneeded):
+def test_tools_do_not_import_the_event_loop_or_rarely_used_modules(tool, unneeded):
     module = f"pmxcfs.cli.{tool}.command_line"
     assert loaded_with(module, "trio", "structlog", unneeded) == set()
 
@@ -142,7 +142,7 @@ def test_a_tool_starts_without_the_event_loop_and_what_few_of_its_commands_need(
     ],
 )
 @pytest.mark.parametrize("kind", ["missing", "garbage", "empty", "directory"])
-def test_what_is_no_database_ends_with_2_and_one_sentence(run, database, tmp_path, arguments, kind):
+def test_non_database_file_exits_with_2_and_a_short_error(run, database, tmp_path, arguments, kind):
     wrong = tmp_path / "wrong.db"
     match kind:
         case "garbage":
@@ -160,7 +160,7 @@ def test_what_is_no_database_ends_with_2_and_one_sentence(run, database, tmp_pat
     assert not (tmp_path / "old").exists()
 
 
-def test_a_copy_without_its_log_is_suspected_and_not_restored(run, tmp_path):
+def test_copy_without_its_wal_is_flagged_and_not_restored(run, tmp_path):
     copied = tmp_path / "copied.db"
     build(Tree.new(), copied)
     result = run("check", copied)
@@ -170,7 +170,7 @@ def test_a_copy_without_its_log_is_suspected_and_not_restored(run, tmp_path):
     assert not (tmp_path / "config.db").exists()
 
 
-def test_an_empty_tree_with_its_log_is_sound(run, tmp_path):
+def test_empty_tree_with_its_wal_is_valid(run, tmp_path):
     build(Tree.new(), tmp_path / "new.db")
     (tmp_path / "new.db-wal").touch()
     assert run("check", tmp_path / "new.db").status == 0

@@ -103,7 +103,7 @@ def state_of(path):
     }
 
 
-def test_a_database_in_use_is_copied_with_what_is_only_in_its_log(path, owner):
+def test_copy_of_a_database_in_use_includes_its_wal(path, owner):
     owner.add("one")
     owner.add("two")
     before = state_of(path)
@@ -112,7 +112,7 @@ def test_a_database_in_use_is_copied_with_what_is_only_in_its_log(path, owner):
     assert state_of(path) == before
 
 
-def test_its_owner_goes_on_as_if_nothing_had_been(path, owner):
+def test_copying_does_not_disturb_the_writing_process(path, owner):
     owner.add("before")
     names_in(path)
     owner.add("after")
@@ -123,7 +123,7 @@ def test_its_owner_goes_on_as_if_nothing_had_been(path, owner):
     assert names_in(path) == {b"before", b"after"}
 
 
-def test_a_database_whose_owner_crashed_keeps_its_log(path):
+def test_copying_a_crashed_database_preserves_its_wal(path):
     with Owner(path, "with locks") as owner:
         owner.add("one")
         owner.tell("die")
@@ -133,7 +133,7 @@ def test_a_database_whose_owner_crashed_keeps_its_log(path):
     assert state_of(path) == before
 
 
-def test_a_copy_from_another_host_needs_only_the_file_and_its_log(path, tmp_path):
+def test_copy_from_another_host_needs_only_database_and_wal(path, tmp_path):
     with Owner(path, "with locks") as owner:
         owner.add("one")
         owner.tell("die")
@@ -176,7 +176,7 @@ def test_a_database_that_is_written_meanwhile_is_copied_again(database, tmp_path
     assert (tmp_path / "copy.db").read_bytes() == database.read_bytes()
 
 
-def test_a_file_that_may_change_without_a_new_time_is_too_young(database, tmp_path, monkeypatch):
+def test_file_with_too_recent_mtime_is_treated_as_still_changing(database, tmp_path, monkeypatch):
     monkeypatch.setattr(copies, "PAUSE_S", 3600)
     monkeypatch.setattr("time.sleep", lambda seconds: None)
     with pytest.raises(StorageError, match="keeps changing"):
@@ -184,7 +184,7 @@ def test_a_file_that_may_change_without_a_new_time_is_too_young(database, tmp_pa
 
 
 @pytest.mark.parametrize(("name", "reason"), [("missing", "No such file"), (".", "directory")])
-def test_what_cannot_be_copied_is_named(tmp_path, name, reason):
+def test_copy_failure_is_reported_with_its_reason(tmp_path, name, reason):
     with pytest.raises(StorageError, match=f"cannot copy .*{reason}"):
         copy_database(tmp_path / name, tmp_path / "copy.db")
 
@@ -197,7 +197,7 @@ def no_time(monkeypatch):
 
 
 @pytest.mark.usefixtures("no_time")
-def test_a_database_that_is_written_all_the_time_is_copied_under_its_owners_locks(
+def test_constantly_written_database_is_copied_using_sqlite_locks(
     path,
 ):
     with Owner(path, "with locks") as owner:
@@ -208,7 +208,7 @@ def test_a_database_that_is_written_all_the_time_is_copied_under_its_owners_lock
 
 
 @pytest.mark.usefixtures("no_time")
-def test_an_owner_without_locks_that_writes_all_the_time_is_no_guess(path):
+def test_constantly_written_database_without_locks_is_refused(path):
     with Owner(path, "forked") as owner:
         owner.add("one")
         with pytest.raises(StorageError, match="keeps changing; stop the daemon"):
@@ -228,7 +228,7 @@ def test_a_snapshot_without_room_for_the_last_changes_is_an_error(tmp_path, monk
     assert not (tmp_path / "copy.db").exists()
 
 
-def test_a_restored_database_is_not_given_the_changes_of_the_old_one(tmp_path):
+def test_old_journal_is_not_applied_to_a_restored_database(tmp_path):
     for name in ("old.db", "new.db"):
         Database.open(tmp_path / name, 5).close()
     journal = tmp_path / f"old.db{SUFFIX}"

@@ -14,7 +14,7 @@ def no_links(source, target):
 
 
 @pytest.mark.parametrize("has_links", [True, False])
-def test_a_file_gets_its_name(tmp_path, monkeypatch, has_links):
+def test_publish_renames_the_file_to_its_target(tmp_path, monkeypatch, has_links):
     if not has_links:
         monkeypatch.setattr(os, "link", no_links)
     (tmp_path / "draft").write_text("new")
@@ -23,7 +23,7 @@ def test_a_file_gets_its_name(tmp_path, monkeypatch, has_links):
 
 
 @pytest.mark.parametrize("has_links", [True, False])
-def test_a_name_that_was_taken_meanwhile_stays(tmp_path, monkeypatch, has_links):
+def test_publish_does_not_overwrite_a_target_created_meanwhile(tmp_path, monkeypatch, has_links):
     if not has_links:
         monkeypatch.setattr(os, "link", no_links)
     (tmp_path / "draft").write_text("new")
@@ -33,7 +33,7 @@ def test_a_name_that_was_taken_meanwhile_stays(tmp_path, monkeypatch, has_links)
     assert (tmp_path / "target").read_text() == "mine"
 
 
-def test_a_draft_is_private_and_leaves_nothing(tmp_path):
+def test_temporary_file_is_private_and_cleaned_up(tmp_path):
     with draft_for(tmp_path / "target") as draft:
         draft.touch()
         assert draft.parent.stat().st_mode & 0o777 == 0o700
@@ -41,7 +41,7 @@ def test_a_draft_is_private_and_leaves_nothing(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_place_that_is_not_there_is_named(tmp_path):
+def test_missing_target_directory_is_reported(tmp_path):
     with (
         pytest.raises(StorageError, match=r"cannot write beside .*: No such file"),
         draft_for(tmp_path / "none" / "target"),

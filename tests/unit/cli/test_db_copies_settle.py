@@ -24,14 +24,14 @@ def names_in(path):
     return names
 
 
-def test_it_is_in_the_database_then(path):
+def test_settle_writes_the_journal_into_the_database(path):
     assert settle(path) == 1
     assert names_in(path) == {b"a"}
     assert [file.name for file in path.parent.glob("config.db*")] == ["config.db"]
     assert settle(path) == 0
 
 
-def test_without_its_database_it_stays(path):
+def test_journal_without_its_database_is_left_in_place(path):
     path.unlink()
     with pytest.raises(StorageError, match="there is no "):
         settle(path)

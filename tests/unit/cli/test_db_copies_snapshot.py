@@ -49,7 +49,7 @@ def state(tmp_path, tree):
     return path
 
 
-def test_a_snapshot_is_one_file_with_what_was_in_the_log(state, tmp_path, load):
+def test_snapshot_is_one_file_that_includes_the_wal(state, tmp_path, load):
     before = names_beside(state)
     written = take_snapshot(state, tmp_path / "copy.db")
     assert written == tmp_path / "copy.db"
@@ -73,7 +73,7 @@ def test_a_snapshot_overwrites_nothing(state, tmp_path, taken):
     assert (tmp_path / taken).read_text() == "mine"
 
 
-def test_restore_keeps_the_old_database_with_its_log(state, database, load):
+def test_restore_keeps_the_old_database_with_its_wal(state, database, load):
     old = state.read_bytes(), state.with_name("config.db-wal").read_bytes()
     kept = restore(database, state)
     assert kept == state.with_name(kept_name(state))
@@ -84,7 +84,7 @@ def test_restore_keeps_the_old_database_with_its_log(state, database, load):
     assert load(kept).find(b"in-the-log")
 
 
-def test_the_mark_of_unshared_changes_goes_with_the_database_it_is_about(state, database):
+def test_unshared_marker_moves_with_the_replaced_database(state, database):
     state.with_name("config.db.unshared").write_text("12\n")
     kept = restore(database, state)
     assert kept is not None
@@ -92,13 +92,13 @@ def test_the_mark_of_unshared_changes_goes_with_the_database_it_is_about(state, 
     assert kept.with_name(kept.name + ".unshared").read_text() == "12\n"
 
 
-def test_restore_where_nothing_was(tmp_path, database):
+def test_restore_into_an_empty_directory(tmp_path, database):
     (tmp_path / "new").mkdir()
     assert restore(database, tmp_path / "new" / "config.db") is None
     assert names_beside(tmp_path / "new" / "x") == {"config.db", LOCK_NAME}
 
 
-def test_restore_keeps_a_log_without_its_database_out_of_the_way(state, database, load):
+def test_restore_moves_an_orphaned_wal_aside(state, database, load):
     state.unlink()
     restore(database, state)
     assert not state.with_name("config.db-wal").exists()
@@ -116,7 +116,7 @@ def test_restore_refuses_while_a_daemon_runs(state, database):
     assert names_beside(state) >= {"config.db", "config.db-wal"}
 
 
-def test_a_link_is_followed_and_its_own_daemon_kept_out(state, database, tmp_path, load):
+def test_restore_follows_a_symlink_and_respects_the_lock_beside_it(state, database, tmp_path, load):
     """The daemon's lock is in its state directory, wherever the database is."""
     link = tmp_path / "state-with-link" / "config.db"
     link.parent.mkdir()
@@ -149,9 +149,7 @@ def test_no_daemon_starts_during_restore(state, database, monkeypatch):
     assert attempts == [state]
 
 
-def test_a_crash_during_restore_leaves_the_old_database_and_all_of_it(
-    state, database, monkeypatch, load
-):
+def test_crash_during_restore_keeps_the_complete_old_database(state, database, monkeypatch, load):
     def crash(draft, target):
         raise OSError(5, "crash")
 
@@ -168,7 +166,7 @@ def load_copy(path, load):
     return index_of(load(copy))
 
 
-def test_the_command_refuses_to_restore_what_is_damaged(run, state, database):
+def test_restore_refuses_a_damaged_database(run, state, database):
     connection = apsw.Connection(str(database))
     connection.execute("DELETE FROM tree WHERE inode = 0")
     connection.close()
@@ -179,14 +177,14 @@ def test_the_command_refuses_to_restore_what_is_damaged(run, state, database):
     assert state.read_bytes() == before
 
 
-def test_the_commands_say_where_everything_is(run, state, tmp_path):
+def test_snapshot_and_restore_print_the_resulting_paths(run, state, tmp_path):
     assert run("snapshot", state, tmp_path / "copy.db").out.startswith(f"{tmp_path}/copy.db is")
     result = run("restore", tmp_path / "copy.db", state)
     assert result.status == 0
     assert f"the old one is kept as {state.parent}/{kept_name(state)}" in result.out
 
 
-def test_a_snapshot_of_a_damaged_database_says_so(run, database, tmp_path):
+def test_snapshot_of_a_damaged_database_reports_the_damage(run, database, tmp_path):
     connection = apsw.Connection(str(database))
     connection.execute("UPDATE tree SET name = '' WHERE name = 'storage.cfg'")
     connection.close()

@@ -23,13 +23,13 @@ def test_a_tree_is_written_as_it_is(tree, tmp_path):
         assert entry.inode == 0 or path.stat().st_mtime == NOW_S
 
 
-def test_one_directory_is_written_without_the_way_to_it(tree, tmp_path):
+def test_subdirectory_is_extracted_without_its_parents(tree, tmp_path):
     list(extract(tree, b"nodes/n1", tmp_path / "out"))
     assert (tmp_path / "out/qemu-server/100.conf").read_bytes() == b"memory: 512\n"
     assert [path.name for path in (tmp_path / "out").iterdir()] == ["qemu-server"]
 
 
-def test_one_file_joins_others(tree, tmp_path):
+def test_single_file_is_extracted_into_a_non_empty_directory(tree, tmp_path):
     (tmp_path / "other").touch()
     assert list(extract(tree, b"storage.cfg", tmp_path)) == [tmp_path / "storage.cfg"]
 
@@ -39,9 +39,7 @@ def test_one_file_joins_others(tree, tmp_path):
     ("owner", "mode", "is_taken"),
     [(65534, 0o700, False), (0, 0o777, False), (0, 0o1777, True), (0, 0o755, True)],
 )
-def test_nothing_is_written_where_somebody_else_could_exchange_it(
-    tree, tmp_path, owner, mode, is_taken
-):
+def test_target_directory_writable_by_others_is_refused(tree, tmp_path, owner, mode, is_taken):
     target = tmp_path / "pve"
     target.mkdir()
     target.chmod(mode)
@@ -53,7 +51,7 @@ def test_nothing_is_written_where_somebody_else_could_exchange_it(
         list(extract(tree, b"storage.cfg", target))
 
 
-def test_a_file_replaces_none_and_follows_no_link(tree, tmp_path):
+def test_extract_neither_overwrites_nor_follows_symlinks(tree, tmp_path):
     (tmp_path / "elsewhere").write_text("mine")
     (tmp_path / "storage.cfg").symlink_to(tmp_path / "elsewhere")
     with pytest.raises(StorageError, match=r"storage.cfg: File exists"):
@@ -61,14 +59,14 @@ def test_a_file_replaces_none_and_follows_no_link(tree, tmp_path):
     assert (tmp_path / "elsewhere").read_text() == "mine"
 
 
-def test_a_directory_goes_only_into_an_empty_one(tree, tmp_path):
+def test_directory_is_only_extracted_into_an_empty_target(tree, tmp_path):
     (tmp_path / "other").touch()
     with pytest.raises(StorageError, match="is not empty"):
         list(extract(tree, b"", tmp_path))
     assert [path.name for path in tmp_path.iterdir()] == ["other"]
 
 
-def test_what_is_not_there_is_named(tree, tmp_path):
+def test_missing_path_is_reported(tree, tmp_path):
     with pytest.raises(StorageError, match=r"there is no 'a/b'"):
         list(extract(tree, b"a/b", tmp_path))
 
@@ -80,13 +78,13 @@ def test_a_size_without_content_becomes_zeros(tree, tmp_path):
     assert (tmp_path / "f").read_bytes() == bytes(5)
 
 
-def test_a_name_too_long_for_this_disk_is_named(make_tree, tmp_path):
+def test_name_too_long_for_the_target_is_reported(make_tree, tmp_path):
     with pytest.raises(StorageError, match="File name too long"):
         list(extract(make_tree({b"x" * 300: b""}), b"", tmp_path / "out"))
 
 
 @pytest.mark.parametrize("path", ["storage.cfg", "/storage.cfg", "/etc/pve/storage.cfg"])
-def test_the_command_takes_paths_as_people_write_them(run, database, tmp_path, path):
+def test_command_accepts_common_path_spellings(run, database, tmp_path, path):
     result = run("extract", database, tmp_path / "out", path)
     assert (result.status, result.out) == (0, f"1 file in {tmp_path}/out\n")
     assert (tmp_path / "out/storage.cfg").exists()

@@ -22,12 +22,12 @@ def paths_and_contents(tree):
     return {tree.path_of(entry.inode): (entry.is_directory, entry.data) for entry in tree.entries()}
 
 
-def test_everything_has_one_time_and_no_writer(source):
+def test_imported_entries_have_one_mtime_and_no_writer(source):
     entries = list(read_directory(source, NOW_S)[0].entries())
     assert {(entry.mtime, entry.writer) for entry in entries} == {(NOW_S, 0)}
 
 
-def test_versions_are_those_of_the_operations_in_the_order_of_the_names(tmp_path):
+def test_versions_are_assigned_in_name_order(tmp_path):
     for name in ("b", "a"):
         (tmp_path / name).write_text(name)
     tree = read_directory(tmp_path, NOW_S)[0]
@@ -38,7 +38,7 @@ def test_versions_are_those_of_the_operations_in_the_order_of_the_names(tmp_path
     ]
 
 
-def test_what_the_daemon_provides_is_left_out(source):
+def test_virtual_files_are_skipped(source):
     for name in (".version", ".members", "lxc"):
         (source / name).write_text("{}")
     (source / "local").symlink_to("nodes/n1")
@@ -72,13 +72,13 @@ def test_a_file_of_1_mib_fits(tmp_path):
     assert len(read_directory(tmp_path, NOW_S)[0]) == 2
 
 
-def test_more_than_a_tree_can_hold_is_refused(source, monkeypatch):
+def test_content_above_the_tree_limit_is_refused(source, monkeypatch):
     monkeypatch.setattr(directories, "CONTENT_BYTES_MAX", 100)
     with pytest.raises(StorageError, match="more than 100 bytes"):
         read_directory(source, NOW_S)
 
 
-def test_the_command_makes_a_sound_database(run, source, tmp_path, load, tree):
+def test_import_creates_a_valid_database(run, source, tmp_path, load, tree):
     result = run("import", source, tmp_path / "new.db")
     assert result.status == 0, result.err
     assert examine(tmp_path / "new.db").problems == []

@@ -29,9 +29,7 @@ def listed(run, database, *options):
     return {item["paths"][0].rpartition("/")[2]: item for item in json.loads(result.out)}
 
 
-def test_clean_removes_only_what_was_merged_or_has_nothing_that_the_tree_lacks(
-    run, database, make_tree
-):
+def test_clean_removes_only_merged_or_redundant_trees(run, database, make_tree):
     part, other = make_tree({b"empty": b""}), make_tree({b"storage.cfg": b"other"})
     contained, unmerged, merged = (keep(database, tree, 1) for tree in (part, other, other))
     note_merged(merged, note_of(merged))
@@ -51,14 +49,14 @@ def test_clean_removes_only_what_was_merged_or_has_nothing_that_the_tree_lacks(
     }
 
 
-def test_beside_a_damaged_database_no_tree_is_spare(run, database, tree):
+def test_no_kept_tree_is_removable_beside_a_damaged_database(run, database, tree):
     kept = keep(database, tree, 1)
     note_merged(kept, note_of(kept))
     database.write_bytes(b"damaged")
     assert listed(run, database)[kept.name]["need"] == "review"
 
 
-def test_a_draft_of_a_running_daemon_is_needed(run, database):
+def test_temporary_file_of_a_running_daemon_is_needed(run, database):
     database.with_name("config.db.lost-new").touch()
     with claim_database(database):
         assert listed(run, database)["config.db.lost-new"]["need"] == "needed"
@@ -76,7 +74,7 @@ def test_a_replaced_database_is_removed_by_name_with_its_logs(
 
 
 @pytest.mark.parametrize("name", ["config.db", "config.db-redo", "notes.txt", "..", "missing"])
-def test_nothing_is_removed_if_one_name_may_not_be(run, database, name):
+def test_nothing_is_removed_if_any_named_file_is_not_removable(run, database, name):
     crash_after(database, Create(b"a"))
     for other in ("notes.txt", "config.db-wal.5"):
         database.with_name(other).touch()
@@ -85,7 +83,7 @@ def test_nothing_is_removed_if_one_name_may_not_be(run, database, name):
     assert set(database.parent.iterdir()) == before
 
 
-def test_a_journal_that_was_left_out_is_listed_with_its_changes(run, database, tree):
+def test_unapplied_journal_is_listed_with_its_changes(run, database, tree):
     crash_after(database, Create(b"a"), Create(b"b"), brought=[Create(b"stored")])
     database.unlink()
     Database.open(database, 5).close()
@@ -115,7 +113,7 @@ def test_check_warns_that_a_copy_by_sqlite_lacks_the_journal(run, database, how)
 @pytest.mark.parametrize(
     "name", ["before-join-20260101T000000", "guests-to-join", "new.db.lost+found"]
 )
-def test_directories_of_join_and_repair_are_ours_and_never_cleaned(run, database, name):
+def test_join_and_repair_directories_are_recognised_and_never_cleaned(run, database, name):
     database.with_name(name).mkdir()
     assert listed(run, database, "--clean")[name]["need"] == "review"
     assert database.with_name(name).exists()

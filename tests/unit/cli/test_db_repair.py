@@ -23,7 +23,7 @@ def files_in(side):
     }
 
 
-def test_equal_and_impossible_names_all_get_a_file(tmp_path):
+def test_duplicate_and_invalid_names_are_all_saved(tmp_path):
     names = [b"same", b"same", b"../x", b"", b"n" * 300, b"plain.cfg", "\u20ac".encode() * 99]
     found = Examination([Row(4, 1, 3, 1, 9, 4, b"d", None)])
     for inode, name in enumerate(names, 5):
@@ -42,13 +42,13 @@ def test_equal_and_impossible_names_all_get_a_file(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["side"]
 
 
-def test_two_entries_of_one_number_both_get_a_file(tmp_path):
+def test_entries_with_the_same_inode_are_both_saved(tmp_path):
     misfits = [Misfit(file(4, 0, b"f", data), "is one too many") for data in (b"1", b"2")]
     save(misfits, [], tmp_path / "side")
     assert files_in(tmp_path / "side") == {"4-f": b"1", "4-f-2": b"2"}
 
 
-def test_the_report_has_what_a_file_cannot_show(tmp_path):
+def test_report_lists_metadata_and_lost_pages(tmp_path):
     misfit = Misfit(file(4, 2, b"\xff", b"x"), "is lost")
     save([misfit], [(17, b"page"), (18, b"")], tmp_path / "side")
     lines = (tmp_path / "side/report.json").read_text().splitlines()
@@ -72,7 +72,7 @@ def test_the_report_has_what_a_file_cannot_show(tmp_path):
     assert (tmp_path / "side/page-17.bin").read_bytes() == b"page"
 
 
-def test_nothing_is_added_to_what_was_kept_before(tmp_path):
+def test_existing_salvage_directory_is_refused(tmp_path):
     (tmp_path / "side").mkdir()
     with pytest.raises(StorageError, match="side exists; nothing is overwritten"):
         save([], [], tmp_path / "side")

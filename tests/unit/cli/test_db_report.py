@@ -12,7 +12,7 @@ def test_equal_trees_have_no_difference(tree):
     assert list(compare(tree, tree)) == []
 
 
-def test_each_manner_of_difference_is_told(make_tree):
+def test_each_kind_of_difference_is_reported(make_tree):
     first = make_tree({b"same": b"1", b"gone": b"1", b"text": b"a\nb\n", b"d": None})
     second = make_tree({b"same": b"1", b"text": b"a\nc\n", b"new": b"1", b"d": b"file"})
     found = [(difference.path, difference.manner) for difference in compare(first, second)]
@@ -25,7 +25,7 @@ def test_each_manner_of_difference_is_told(make_tree):
     ]
 
 
-def test_texts_are_compared_line_by_line(make_tree):
+def test_text_files_are_compared_line_by_line(make_tree):
     (difference,) = (
         difference
         for difference in compare(
@@ -44,7 +44,7 @@ def test_texts_are_compared_line_by_line(make_tree):
 
 
 @pytest.mark.parametrize("content", [b"\xff\xfe", b"a\0b"])
-def test_what_is_no_text_is_not_shown(make_tree, content):
+def test_binary_content_has_no_line_diff(make_tree, content):
     (difference,) = (
         difference
         for difference in compare(make_tree({b"f": b"text"}), make_tree({b"f": content}))
@@ -60,7 +60,7 @@ def other(make_tree, tmp_path):
     return tmp_path / "other.db"
 
 
-def test_the_status_says_whether_there_is_a_difference(run, database, other):
+def test_exit_status_indicates_whether_trees_differ(run, database, other):
     assert run("diff", database, database).status == 0
     assert run("diff", database, other).status == 1
     assert run("diff", database, other.with_name("none")).status == 2
@@ -86,7 +86,7 @@ def test_metadata_can_be_left_out(run, database, make_tree, tmp_path):
     assert run("diff", "--only-content", five, six).status == 0
 
 
-def test_json_has_one_object_a_path(run, database, other):
+def test_json_has_one_object_per_path(run, database, other):
     differences = json.loads(run("diff", "--json", database, other).out)
     assert {
         "path": "added",

@@ -30,7 +30,7 @@ def at(text):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ZONES)
-def test_a_time_means_what_it_means_to_systemd(zone, name):
+def test_times_are_parsed_like_systemd(zone, name):
     assert shutil.which("systemd-analyze"), "make setup installs it"
     zone(name)
     for text in (
@@ -71,7 +71,7 @@ def test_a_time_means_what_it_means_to_systemd(zone, name):
         ("2026-10-25T02:45+02", "02:30", "2026-10-25T02:30+02"),
     ],
 )
-def test_a_time_is_read_as_people_in_paris_mean_it(zone, now, text, meant):
+def test_time_is_interpreted_in_the_local_time_zone(zone, now, text, meant):
     zone("Europe/Paris")
     assert moment_ms(text, at(now)) == at(meant) * 1000
 
@@ -89,14 +89,14 @@ def test_a_time_is_read_as_people_in_paris_mean_it(zone, now, text, meant):
         ("2026-02-30", "cannot use '2026-02-30': day "),
     ],
 )
-def test_what_is_ambiguous_or_impossible_is_refused_with_the_reason(zone, text, reason):
+def test_ambiguous_or_invalid_time_is_refused_with_the_reason(zone, text, reason):
     zone("Europe/Paris")
     with pytest.raises(ValueError, match=reason):
         moment_ms(text, at("2026-10-25T12:00+01"))
 
 
 @pytest.mark.parametrize("name", ZONES)
-def test_a_printed_moment_can_be_typed(zone, name):
+def test_printed_time_round_trips(zone, name):
     zone(name)
     for hour in range(0, 366 * 24, 7):
         time_ms = 1_767_225_600_123 + hour * 3_600_000

@@ -22,7 +22,7 @@ MOVED = frozenset({Host("node1", 1, ("10.50.0.1",)), Host("node2", 2, ("10.50.0.
     ],
     ids=["another name", "other addresses", "a host more", "a host less", "now with a UUID"],
 )
-def test_a_cluster_that_changes_stays_the_same(later):
+def test_cluster_identity_survives_configuration_changes(later):
     assert not DEMO.is_different_from(later)
     assert not later.is_different_from(DEMO)
     assert decide_join(DEMO, later, Cluster(later.name, later.hosts)) is JoinDecision.JOIN
@@ -39,12 +39,12 @@ def test_a_cluster_that_changes_stays_the_same(later):
     ],
     ids=["Debian's sample", "a sample with a UUID", "no host in common", "made twice", "with UUID"],
 )
-def test_a_tree_of_another_cluster_is_replaced_before_it_meets_others(other):
+def test_tree_of_another_cluster_is_reset_before_joining(other):
     assert decide_join(other, DEMO, DEMO) is JoinDecision.RESET
     assert decide_join(other, other, DEMO) is JoinDecision.WAIT
 
 
-def test_the_uuid_tells_clusters_of_the_same_name_apart():
+def test_uuid_distinguishes_clusters_with_the_same_name():
     hosts = frozenset({Host("node9", 1, ("10.97.0.9",))})
     ours, theirs = Cluster("demo", DEMO.hosts, uuid="a"), Cluster("demo", hosts, uuid="b")
     assert ours.is_different_from(theirs)
@@ -56,6 +56,6 @@ def test_the_sample_cluster_gives_no_quorum_to_the_tree_of_a_real_one():
     assert decide_join(SAMPLE, SAMPLE, SAMPLE) is JoinDecision.JOIN
 
 
-def test_a_text_without_nodes_describes_no_cluster():
+def test_configuration_without_nodes_describes_no_cluster():
     assert cluster_of(b"totem {\n  version: 2\n}\n") is None
     assert cluster_of(b"totem {") is None

@@ -38,18 +38,18 @@ def is_stopped(old, new, ring=(1, 2), down=None, unused=()):
     ],
     ids=["another nodeid", "two hosts that are not up", "a running host less", "another link"],
 )
-def test_what_stops_a_cluster_of_two_is_found(new):
+def test_change_that_stops_a_two_node_cluster_is_detected(new):
     assert is_stopped(TWO, new)
 
 
-def test_a_cluster_goes_on_while_a_majority_stays():
+def test_change_that_keeps_a_majority_does_not_stop_the_cluster():
     assert not is_stopped(TWO, GOOD)
     assert not is_stopped(GOOD, TWO)
     assert not is_stopped(GOOD, GOOD.replace("nodeid: 2", "nodeid: 7"), ring=(1, 2, 3))
     assert not is_stopped(TWO, TWO.replace("name: node2", "name: renamed"))
 
 
-def test_a_link_can_go_once_another_is_connected():
+def test_link_can_be_removed_once_another_is_connected():
     assert is_stopped(SECOND_LINK, ONLY_SECOND, down={2: {1}})
     assert not is_stopped(SECOND_LINK, ONLY_SECOND, down={2: {0}})
 
@@ -66,19 +66,19 @@ def test_settings_that_a_reload_ignores_are_named():
     assert needs_restart(parse(TWO), parse(TWO.replace("transport: knet", "token: 5000"))) == []
 
 
-def test_exchanged_addresses_are_named():
+def test_swapped_addresses_are_reported():
     new = GOOD.replace("0.2", "0.x").replace("0.3", "0.2").replace("0.x", "0.3")
     assert len([*changes_to_confirm(parse(GOOD), parse(new))]) == 2
 
 
-def test_another_name_and_the_end_of_encryption_are_named():
+def test_node_rename_and_disabled_encryption_are_reported():
     secure = GOOD.replace("cipher: none", "cipher: aes256").replace("hash: none", "hash: sha256")
     found = [*changes_to_confirm(parse(secure), parse(GOOD.replace("node3", "node33")))]
     assert ["without encryption" in found[0], "listed as node33" in found[1]] == [True, True]
     assert [*changes_to_confirm(parse(secure), parse(secure))] == []
 
 
-def test_a_restart_is_due_while_corosync_has_another_value():
+def test_restart_is_needed_while_the_running_value_differs():
     running = {"totem.cluster_name": "hG", "totem.ip_version": "ipv4"}
     running["system.move_to_root_cgroup"] = "no"
     assert awaits_restart(parse(GOOD), running) == []

@@ -28,7 +28,7 @@ from tests.unit.conf.slips import GOOD
         ("secauth", "secauth", None),
     ],
 )
-def test_a_legal_line_is_accepted_and_named(old, new, words):
+def test_valid_but_suspicious_line_is_accepted_and_reported(old, new, words):
     text = GOOD.replace(old, new, 1).encode()
     assert problems(text) == []
     assert [words in str(mistake) for mistake in likely_mistakes(text) if words] == (
@@ -47,7 +47,7 @@ def test_a_legal_line_is_accepted_and_named(old, new, words):
         ("secauth", "a_key_of_a_newer_version", "unless a newer corosync"),
     ],
 )
-def test_a_line_without_effect_is_named_but_no_mistake(old, new, words):
+def test_line_without_effect_is_reported_but_not_as_a_mistake(old, new, words):
     text = GOOD.replace(old, new, 1).encode()
     assert (problems(text), likely_mistakes(text)) == ([], [])
     [ignored] = ignored_lines(text)

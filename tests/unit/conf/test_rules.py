@@ -47,7 +47,7 @@ def changed(*replacements):
         GOOD.replace("10.97.0.", "10g-pve"),
     ],
 )
-def test_what_corosync_can_work_with_has_no_problem(text):
+def test_valid_configuration_has_no_problems(text):
     assert list(map(str, problems(text.encode()))) == []
 
 
@@ -87,7 +87,7 @@ def test_what_corosync_can_work_with_has_no_problem(text):
         (("debug: off\n}", "debug: off"), "logging {", "section `logging` has no end"),
     ],
 )
-def test_a_slip_is_named_with_its_line_and_what_to_write(replacement, place, words):
+def test_mistake_is_reported_with_its_line_and_remedy(replacement, place, words):
     text = changed(replacement)
     found = problems(text.encode())
     assert words in str(found[0])
@@ -106,11 +106,11 @@ def test_a_slip_is_named_with_its_line_and_what_to_write(replacement, place, wor
         (GOOD.replace("  version", "\u00a0 version").encode(), "cannot be a key"),
     ],
 )
-def test_what_is_no_text_for_corosync_is_named(text, words):
+def test_unparsable_content_is_reported(text, words):
     assert words in str(problems(text)[0])
 
 
-def test_a_problem_of_the_text_in_use_is_no_reason_to_refuse_and_hides_no_other():
+def test_preexisting_problem_is_tolerated_and_hides_no_new_one():
     in_use = changed(("system {", "system {\n  priority: high"))
     grown = in_use.replace("totem {", "# one line more\ntotem {").replace("node3", "node4")
     assert problems(grown.encode()) != []
@@ -119,7 +119,7 @@ def test_a_problem_of_the_text_in_use_is_no_reason_to_refuse_and_hides_no_other(
         assert len(problems(grown.replace(old, new).encode(), in_use.encode())) == 1
 
 
-def test_the_remedy_for_addresses_of_another_family_leads_to_a_sound_text():
+def test_remedy_for_wrong_address_family_gives_a_valid_configuration():
     [one] = problems(changed(("10.97.0.3", "fd00::3")).encode())
     assert "ip_version: " not in one.remedy, "which would make the other addresses wrong"
     text = GOOD.replace("10.97.0.", "fd00::")
@@ -127,13 +127,13 @@ def test_the_remedy_for_addresses_of_another_family_leads_to_a_sound_text():
     assert problems(text.replace("ip_version: ipv4", remedy).encode()) == []
 
 
-def test_a_huge_list_is_refused_without_a_look_at_each_node():
+def test_huge_node_list_is_refused_without_checking_each_node():
     text = changed(("nodelist {", "nodelist {" + "\nnode {\nname: a\n}" * 50_000))
     assert "list at most 384" in str(problems(text.encode())[0])
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_text_with_many_slips_is_never_refused_in_favour_of_itself(seed, tmp_path):
+def test_configuration_with_many_mistakes_is_accepted_if_already_in_use(seed, tmp_path):
     for start in range(20):
         text = changed(("provider: corosync_votequorum", DEVICE), *SECOND_LINKS)
         for step in range(6):

@@ -24,7 +24,7 @@ Expected votes:   3
         ("", 0),  # corosync-qdevice has never run
     ],
 )
-def test_it_is_asked_for_where_there_is_a_device(tmp_path, monkeypatch, row, votes):
+def test_votes_are_queried_only_if_a_qdevice_is_configured(tmp_path, monkeypatch, row, votes):
     conf = tmp_path / "corosync.conf"
     monkeypatch.setattr(running, "QUORUMTOOL", ("echo", PRINTED + row))
     assert running.device_votes(conf) is None

@@ -36,5 +36,5 @@ def test_a_risky_timeout_is_accepted_and_named_with_its_line(lines, words):
     "lines",
     ["", "token: 1000", "token: 10000\nconsensus: 13000", "token_coefficient: 125", "join: 60"],
 )
-def test_usual_timeouts_raise_no_question(lines):
+def test_usual_timeouts_are_not_reported(lines):
     assert risky_timeouts(with_totem(lines)) == []

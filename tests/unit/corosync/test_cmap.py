@@ -15,7 +15,7 @@ def nodes(keys):
     return [(node.node_id, node.name) for node in info.nodes]
 
 
-def test_the_whole_description():
+def test_cluster_info_has_name_version_and_nodes():
     info = cluster_info(
         {
             **NAMED,
@@ -41,7 +41,7 @@ def test_the_whole_description():
     ],
     ids=["no name", "name and address", "no id or name", "one id twice", "another order"],
 )
-def test_nodes_with_an_id_are_listed_in_its_order(keys, found):
+def test_nodes_with_an_id_are_listed_in_id_order(keys, found):
     assert nodes(keys) == found
 
 
@@ -50,13 +50,13 @@ def test_a_missing_version_is_zero():
     assert info.config_version == 0
 
 
-def test_a_ring_takes_corosyncs_own_timeouts_to_go_on_without_a_node():
+def test_ring_timeout_is_token_plus_consensus():
     timeouts = {"runtime.config.totem.token": 14_050, "runtime.config.totem.consensus": 16_860}
     info = cluster_info({"totem.cluster_name": "testing", **timeouts})
     assert info.ring_s == 30.91
 
 
-def test_without_a_cluster_name_there_is_no_description():
+def test_no_cluster_info_without_a_cluster_name():
     assert cluster_info({"totem.config_version": 3}) is None
 
 
@@ -71,14 +71,14 @@ def other_votes(*node_votes, **quorum):
     return info.other_votes
 
 
-def test_a_quorum_device_has_votes_that_no_node_has():
+def test_qdevice_votes_count_as_other_votes():
     assert other_votes(1, 1) == 0
     assert other_votes(1, 1, device__model="net", device__votes=1) == 1
     assert other_votes(1, 1, 1, device__model="net") == 2
     assert other_votes(1, 1, device__votes=1) == 0, "without a model there is no device"
 
 
-def test_expected_votes_count_if_they_are_more_than_there_are():
+def test_expected_votes_count_only_above_the_configured_total():
     assert other_votes(1, 1, 1, expected_votes=5) == 2
     assert other_votes(1, 1, 1, expected_votes=2) == 0
     assert other_votes(2, 1, 1, expected_votes=4) == 0

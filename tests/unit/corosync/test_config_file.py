@@ -50,7 +50,7 @@ def conf(version, extra="", host=HOST):
         (b"\xef\xbb\xbf" + conf(7), 7),
     ],
 )
-def test_the_version_is_the_one_that_corosync_sees(text, version):
+def test_version_is_parsed_like_corosync(text, version):
     assert version_of(text) == version
 
 
@@ -73,7 +73,7 @@ def test_the_version_is_the_one_that_corosync_sees(text, version):
         (b"totem {\n  version: 2\n  config_version: 3\n}", conf(2), PublishResult.BROKEN),
     ],
 )
-def test_the_rules(text, host_text, verdict):
+def test_verdict_for_each_pair_of_tree_and_host_configuration(text, host_text, verdict):
     assert decide_publish(text, host_text) is verdict
 
 
@@ -158,7 +158,7 @@ async def disk(monkeypatch):
         (conf(1), conf(2, host="other"), True, False, 1, "does not list this host"),
     ],
 )
-async def test_corosync_reloads_once_and_only_for_a_new_text_of_ours(
+async def test_corosync_reloads_once_and_only_for_a_new_local_change(
     publisher, host_path, host_text, text, notify, is_written, reload_count, words
 ):
     if host_text is not None:
@@ -170,7 +170,7 @@ async def test_corosync_reloads_once_and_only_for_a_new_text_of_ours(
     assert "reload" not in str([line["event"] for line in lines])
 
 
-async def test_a_start_waits_until_the_text_is_written_but_not_for_the_reload(
+async def test_startup_waits_for_the_write_but_not_for_the_reload(
     nursery, host_path, disk, monkeypatch
 ):
     monkeypatch.setattr(host_config, "RELOAD_DELAY_S", 1000)
@@ -189,9 +189,7 @@ async def test_a_start_waits_until_the_text_is_written_but_not_for_the_reload(
     assert (host_path.read_bytes(), reloads(host_path)) == (conf(2), 0)
 
 
-async def test_while_one_is_written_the_newest_takes_the_place_of_those_that_wait(
-    publisher, host_path, disk
-):
+async def test_pending_versions_are_coalesced_during_a_write(publisher, host_path, disk):
     publisher.put(conf(1), notify=False)
     await disk.begun()
     for version, notify in ((2, True), (3, False), (4, False)):
@@ -203,7 +201,7 @@ async def test_while_one_is_written_the_newest_takes_the_place_of_those_that_wai
 
 
 @pytest.mark.parametrize("last", [conf(3), conf(3, "nonsense")])
-async def test_a_newer_text_that_waits_takes_the_reload_along(publisher, host_path, disk, last):
+async def test_pending_newer_version_inherits_the_reload(publisher, host_path, disk, last):
     host_path.write_bytes(conf(1))
     publisher.put(conf(2), notify=True)
     await disk.begun()
@@ -217,7 +215,7 @@ async def test_a_newer_text_that_waits_takes_the_reload_along(publisher, host_pa
     assert reloads(host_path) == 1
 
 
-async def test_a_text_that_is_written_in_pieces_is_no_broken_one(publisher, monkeypatch):
+async def test_configuration_written_in_chunks_is_not_reported_as_invalid(publisher, monkeypatch):
     monkeypatch.setattr(host_config, "CHUNK_PAUSE_S_MAX", 1000)
     monkeypatch.setattr(host_config, "CALLER_S_MAX", 1000)
     with trio.fail_after(20):  # the program does not wait for its own next piece
@@ -229,7 +227,7 @@ async def test_a_text_that_is_written_in_pieces_is_no_broken_one(publisher, monk
 @pytest.mark.parametrize(
     ("notify", "takes_s", "waited_s"), [(True, 3, 3), (False, 3, 0), (True, 999, 10)]
 )
-async def test_a_caller_waits_for_a_reload_only_and_not_for_ever(
+async def test_caller_waits_only_for_a_reload_and_with_a_timeout(
     autojump_clock, publisher, host_path, monkeypatch, notify, takes_s, waited_s
 ):
     async def without_thread(call, *arguments):  # during which the clock would jump
@@ -244,7 +242,7 @@ async def test_a_caller_waits_for_a_reload_only_and_not_for_ever(
     assert trio.current_time() == waited_s
 
 
-async def test_what_somebody_has_written_on_the_host_is_kept_beside_it(publisher, host_path):
+async def test_manually_edited_host_file_is_backed_up(publisher, host_path):
     by_hand = conf(1, "# by hand")
     host_path.write_bytes(by_hand)
     lines = await publish(publisher, conf(1))
@@ -266,9 +264,7 @@ async def stop_while_writing(host_path, disk):
         disk.may_go_on.release()
 
 
-async def test_corosync_reloads_though_the_daemon_is_stopped_in_that_moment(
-    host_path, disk, monkeypatch
-):
+async def test_corosync_is_reloaded_even_during_daemon_shutdown(host_path, disk, monkeypatch):
     """The next start would find the same text on the host, and nothing to do."""
     monkeypatch.setattr(host_config, "RELOAD_DELAY_S", 0.3)
     await stop_while_writing(host_path, disk)
@@ -276,7 +272,7 @@ async def test_corosync_reloads_though_the_daemon_is_stopped_in_that_moment(
 
 
 @pytest.mark.needs("root")
-async def test_the_file_is_roots_and_everybody_may_read_it(publisher, host_path):
+async def test_host_file_is_owned_by_root_and_world_readable(publisher, host_path):
     old_mask = os.umask(0o027)
     try:
         await publish(publisher, conf(1), notify=False)
@@ -331,7 +327,7 @@ async def test_a_reload_that_fails_is_logged(publisher, host_path, reload_with, 
     assert host_path.read_bytes() == conf(2)
 
 
-async def test_a_reload_that_hangs_is_ended(publisher, host_path, reload_with, monkeypatch):
+async def test_hung_reload_times_out(publisher, host_path, reload_with, monkeypatch):
     host_path.write_bytes(conf(1))
     monkeypatch.setattr(host_config, "RELOAD_S_MAX", 0.1)
     reload_with("/bin/sleep", "1000")
@@ -339,7 +335,7 @@ async def test_a_reload_that_hangs_is_ended(publisher, host_path, reload_with, m
     assert last["event"] == "corosync did not reload in time"
 
 
-async def test_a_reload_that_hangs_does_not_hold_up_the_end(
+async def test_hung_reload_does_not_delay_shutdown(
     host_path, disk, reload_with, tmp_path, monkeypatch
 ):
     lasts = tmp_path / "lasts"
@@ -353,20 +349,22 @@ async def test_a_reload_that_hangs_does_not_hold_up_the_end(
     assert host_path.read_bytes() == conf(2)
 
 
-async def test_a_byte_order_mark_is_dropped_on_the_way_to_the_host(publisher, host_path):
+async def test_byte_order_mark_is_stripped_from_the_host_file(publisher, host_path):
     text = b"\xef\xbb\xbf" + conf(3)
     await publish(publisher, text, notify=False)
     assert host_path.read_bytes() == conf(3)
     assert await publish(publisher, text, notify=False) == [], "it is not written again"
 
 
-async def test_a_text_in_another_encoding_is_refused_with_that_reason(publisher, host_path):
+async def test_utf_16_configuration_is_refused_with_that_reason(publisher, host_path):
     [line] = await publish(publisher, conf(3).decode().encode("utf-16"))
     assert "UTF-16" in line["reason"]
     assert not host_path.exists()
 
 
-async def test_what_this_host_lacks_keeps_a_text_away_from_it(publisher, host_path, tmp_path):
+async def test_configuration_is_not_installed_while_the_host_lacks_a_prerequisite(
+    publisher, host_path, tmp_path
+):
     host_path.write_bytes(conf(1))
     for text, lack in (
         (conf(2, f"logging {{\n  logfile: {tmp_path}/nowhere/log\n}}"), "cannot write its log"),
@@ -381,7 +379,7 @@ async def test_what_this_host_lacks_keeps_a_text_away_from_it(publisher, host_pa
     assert (host_path.read_bytes(), reloads(host_path)) == (text, 1)
 
 
-async def test_a_text_is_installed_as_soon_as_the_host_has_its_key(
+async def test_configuration_is_installed_once_the_host_has_the_authkey(
     host_path, tmp_path, monkeypatch, publisher
 ):
     monkeypatch.setattr(host_config, "RECHECK_PERIOD_S", 0.01)

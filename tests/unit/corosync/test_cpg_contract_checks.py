@@ -67,7 +67,7 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("name", BROKEN)
-def test_a_broken_promise_is_found(name):
+def test_contract_violation_is_detected(name):
     logs, complaint = BROKEN[name]
     sent = {**SENT, **{me: _own(log, me) for me, log in logs.items()}}
     with pytest.raises(AssertionError, match=re.escape(complaint)):
@@ -75,12 +75,12 @@ def test_a_broken_promise_is_found(name):
 
 
 @pytest.mark.parametrize("got", ["a1 a3", "a1 a2", "a2 a1 a3", "a1 a2 a3 a3"])
-def test_own_messages_lost_moved_or_repeated_are_found(got):
+def test_lost_reordered_or_duplicated_own_messages_are_detected(got):
     with pytest.raises(AssertionError, match="sent 3"):
         check_contract({A: [change(A), *messages(got)]}, SENT, is_settled=True)
 
 
-def test_of_a_member_that_was_cut_off_only_the_end_may_be_missing():
+def test_isolated_member_may_only_miss_its_last_messages():
     check_contract({A: [change(A), *messages("a1 a2")]}, SENT, is_settled=False)
     with pytest.raises(AssertionError, match="sent 3"):
         check_contract({A: [change(A), *messages("a1 a3")]}, SENT, is_settled=False)

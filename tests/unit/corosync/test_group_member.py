@@ -173,7 +173,7 @@ async def rig(world, nursery):
     return rig
 
 
-async def test_in_a_flood_others_have_their_turn_after_each_piece(rig, nursery):
+async def test_message_flood_yields_to_other_tasks_after_each_batch(rig, nursery):
     seen = []
 
     async def do_something_else():
@@ -191,7 +191,7 @@ async def test_in_a_flood_others_have_their_turn_after_each_piece(rig, nursery):
     assert max(later - earlier for earlier, later in pairwise(seen)) <= 2
 
 
-async def test_quorum_is_heard_before_what_the_group_tells(world, nursery):
+async def test_quorum_is_polled_before_group_events_are_delivered(world, nursery):
     order = []
 
     class Quorum:
@@ -213,7 +213,7 @@ async def test_a_join_is_repeated_while_corosync_is_busy(rig):
     assert rig.world.calls == ["open", "join", "join", "join", "join"]
 
 
-async def test_who_waits_long_for_the_ring_to_form_says_so_once_and_goes_on(rig, clock):
+async def test_long_wait_for_the_ring_warns_once_and_keeps_retrying(rig, clock):
     await rig.join()
     seconds = round(ANSWER_S_MAX) + 2
     rig.world.failures["leave"] = [Code.TRY_AGAIN] * seconds
@@ -235,7 +235,7 @@ async def test_a_refused_join_is_tried_again_over_a_new_connection(rig):
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
-async def test_only_who_leaves_others_stays_away_for_longer_each_time(rig, is_alone):
+async def test_rejoin_backoff_applies_only_if_the_member_was_not_alone(rig, is_alone):
     """A node that is cut off for a moment, again and again, costs nobody a synchronisation."""
     with capture_logs() as lines:
         for number in (1, 2):
@@ -250,7 +250,7 @@ async def test_only_who_leaves_others_stays_away_for_longer_each_time(rig, is_al
     assert any("left the group again" in line["event"] for line in lines) is not is_alone
 
 
-async def test_what_corosync_goes_on_to_tell_one_that_has_left_is_not_heard(rig):
+async def test_messages_delivered_after_leaving_are_ignored(rig):
     await rig.join()
     rig.group.leave(for_good=False)
     await rig.requested("leave")
@@ -259,7 +259,7 @@ async def test_what_corosync_goes_on_to_tell_one_that_has_left_is_not_heard(rig)
     assert rig.group.traffic.delivered == 0
 
 
-async def test_who_leaves_for_good_while_corosync_is_away_does_not_join(world, clock, monkeypatch):
+async def test_permanent_leave_while_corosync_is_down_prevents_joining(world, clock, monkeypatch):
     monkeypatch.setattr("pmxcfs.corosync.reconnecting.ABSENT_S", 0.5)
     rig = Rig(world)
     world.failures["open"] = [Code.LIBRARY]
@@ -274,7 +274,7 @@ async def test_who_leaves_for_good_while_corosync_is_away_does_not_join(world, c
     assert world.calls == ["open", "close"]
 
 
-async def test_a_leave_in_answer_to_the_change_without_us_is_not_remembered(rig):
+async def test_leave_requested_in_response_to_own_removal_is_discarded(rig):
     def react(events):
         if WITHOUT_US in events:
             rig.group.leave(for_good=False)
@@ -299,7 +299,7 @@ async def test_nothing_is_sent_once_we_are_about_to_leave(rig):
     assert rig.handle.sent == []
 
 
-async def test_only_own_deliveries_make_room_for_own_messages(rig):
+async def test_only_own_deliveries_free_the_send_window(rig):
     await rig.join()
     for _ in range(MESSAGES_IN_FLIGHT_MAX + 2):
         rig.group.multicast(b"ours")
@@ -314,7 +314,7 @@ async def test_only_own_deliveries_make_room_for_own_messages(rig):
     assert len(rig.handle.sent) == MESSAGES_IN_FLIGHT_MAX + 1
 
 
-async def test_a_new_connection_has_nothing_under_way(rig):
+async def test_new_connection_resets_the_send_window(rig):
     await rig.join()
     for _ in range(MESSAGES_IN_FLIGHT_MAX + 1):
         rig.group.multicast(b"lost")
@@ -337,7 +337,7 @@ async def test_nothing_is_sent_before_the_group_lists_us(rig):
     assert rig.handle.sent == []
 
 
-async def test_a_change_from_before_we_joined_does_not_mean_that_we_left(rig):
+async def test_membership_change_from_before_our_join_is_not_a_leave(rig):
     await rig.requested("join")
     rig.handle.tell(ConfigurationChange((OTHER,)))
     await rig.heard(2)
@@ -347,7 +347,7 @@ async def test_a_change_from_before_we_joined_does_not_mean_that_we_left(rig):
     assert rig.events == [Connected(ME), ConfigurationChange((OTHER,)), TOGETHER]
 
 
-async def test_an_answer_to_the_first_change_is_sent(rig):
+async def test_message_sent_in_response_to_the_first_membership_change_goes_out(rig):
     rig.react = lambda events: rig.group.multicast(b"hello") if ALONE in events else None
     await rig.join()
     await wait_all_tasks_blocked()
@@ -364,7 +364,7 @@ async def test_nothing_is_sent_by_a_member_that_was_asked_to_leave_before_it_was
     assert rig.handle.sent == []
 
 
-async def test_an_error_of_the_sink_ends_the_group(world):
+async def test_exception_in_the_event_sink_stops_the_group(world):
     rig = Rig(world)
 
     def fail(events):

@@ -10,13 +10,13 @@ from pmxcfs.corosync.cpg import CpgHandle
 from pmxcfs.corosync.handle import Code, CorosyncError, check
 
 
-def test_success_is_one():
+def test_only_code_1_means_success():
     check(1, "cpg_join")
     with pytest.raises(CorosyncError):
         check(0, "cpg_join")
 
 
-def test_an_error_says_what_failed_and_why():
+def test_error_message_has_the_call_and_the_reason():
     assert str(CorosyncError(6, "join")) == "join failed: 6 (TRY_AGAIN, corosync is busy)"
     assert str(CorosyncError(77, "join")) == "join failed: 77", "it has no name"
 
@@ -60,7 +60,7 @@ def test_a_group_name_that_is_too_long_is_a_programming_error(handle):
         handle.join(b"x" * 129)
 
 
-def test_messages_are_sent_for_the_agreed_order_in_one_piece(handle, monkeypatch):
+def test_messages_are_sent_whole_with_agreed_ordering(handle, monkeypatch):
     """With the number of it that the reference's calls were recorded with."""
     calls = []
 
@@ -77,12 +77,12 @@ def test_messages_are_sent_for_the_agreed_order_in_one_piece(handle, monkeypatch
 @pytest.mark.parametrize(
     ("code", "is_lost"), [(6, False), (10, False), (16, False), (2, True), (9, True)]
 )
-def test_only_a_lost_connection_ends_listening(handle, code, is_lost, monkeypatch):
+def test_dispatch_raises_only_for_a_lost_connection(handle, code, is_lost, monkeypatch):
     fake = SimpleNamespace(pmxcfs_dispatch=lambda dispatch, handle_id, count: code)
     monkeypatch.setattr("pmxcfs.corosync.handle.lib", fake)
     with pytest.raises(CorosyncError) if is_lost else nullcontext():
         assert handle.dispatch() == []
 
 
-def test_closing_what_was_never_open_is_harmless():
+def test_closing_an_unopened_handle_is_harmless():
     CpgHandle().close()

@@ -65,7 +65,7 @@ async def test_a_request_that_is_answered_returns(handle):
     handle.close()
 
 
-async def test_a_request_that_hangs_is_cut_off_and_its_thread_ends(handle):
+async def test_hung_request_times_out_and_its_thread_exits(handle):
     handle.open()
     with pytest.raises(CorosyncError) as caught:
         await request_with_timeout(handle, handle.request, "word", within_s=0.01)
@@ -74,7 +74,7 @@ async def test_a_request_that_hangs_is_cut_off_and_its_thread_ends(handle):
     assert handle.theirs.recv(1) == b""
 
 
-async def test_closing_behind_a_request_that_hangs_cuts_the_connection(handle):
+async def test_close_during_a_hung_request_aborts_the_connection(handle):
     handle.open()
     async with trio.open_nursery() as nursery:
 
@@ -88,14 +88,14 @@ async def test_closing_behind_a_request_that_hangs_cuts_the_connection(handle):
         assert not await close_with_timeout(handle, 0.01)
 
 
-def test_cutting_what_is_not_open_is_harmless(handle):
+def test_aborting_an_unopened_handle_is_harmless(handle):
     handle.cut()
     handle.open()
     handle.close()
     handle.cut()
 
 
-async def test_who_waits_long_for_a_connection_is_told(handle):
+async def test_slow_connect_triggers_a_notice(handle):
     told = threading.Event()
     handle.may_open.clear()
 
@@ -108,7 +108,7 @@ async def test_who_waits_long_for_a_connection_is_told(handle):
     handle.close()
 
 
-async def test_who_is_connected_at_once_is_told_nothing(handle):
+async def test_fast_connect_triggers_no_notice(handle):
     await in_worker(call_with_late_warning, handle.open, 60, pytest.fail)
     assert handle.fd == handle.ours.fileno()
     handle.close()

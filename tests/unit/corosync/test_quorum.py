@@ -70,7 +70,7 @@ def told():
     return Told()
 
 
-async def test_our_end_is_no_loss_of_quorum(handle, told):
+async def test_shutdown_is_not_reported_as_quorum_loss(handle, told):
     with capture_logs() as logs:
         async with trio.open_nursery() as nursery:
             told.start(nursery)
@@ -94,7 +94,7 @@ async def test_the_loss_of_corosync_is_a_loss_of_quorum(handle, told):
     assert "node lost quorum" in [entry["event"] for entry in logs]
 
 
-async def test_who_cannot_wait_for_our_turn_has_us_look(handle):
+async def test_quorum_can_be_polled_synchronously(handle):
     """The group's messages come by another way, and may be sooner than the word of quorum."""
     listens, rings = trio.Event(), list[frozenset[NodeId]]()
     watch = QuorumWatch(lambda quorate: listens.set(), on_ring=rings.append)

@@ -43,7 +43,7 @@ async def test_the_first_attempt_comes_at_once(autojump_clock):
 
 
 @pytest.mark.parametrize(("is_there", "gap_s"), [(True, 6.0), (False, 0.5)])
-async def test_a_failing_service_is_tried_every_six_seconds_and_an_absent_one_at_once(
+async def test_failing_service_is_retried_every_six_seconds_and_absent_one_sooner(
     autojump_clock, is_there, gap_s
 ):
     client = make()
@@ -79,7 +79,7 @@ async def test_only_the_first_failure_of_a_series_is_logged():
 
 
 @pytest.mark.parametrize(("absent_s", "levels"), [(5, []), (60, ["warning", "info"])])
-async def test_a_corosync_that_starts_soon_is_worth_no_warning(autojump_clock, absent_s, levels):
+async def test_short_absence_of_corosync_logs_no_warning(autojump_clock, absent_s, levels):
     client = make()
     with capture_logs() as lines:
         for _ in range(absent_s):
@@ -89,11 +89,11 @@ async def test_a_corosync_that_starts_soon_is_worth_no_warning(autojump_clock, a
     assert [line["log_level"] for line in lines] == levels
 
 
-async def test_who_leaves_once_is_back_after_a_second(autojump_clock):
+async def test_first_leave_rejoins_after_one_second(autojump_clock):
     assert await _pauses_after_leaving(1, stays_s=60) == [1.0]
 
 
-async def test_who_leaves_again_and_again_stays_away_for_longer_and_longer(autojump_clock):
+async def test_repeated_leaves_back_off_exponentially(autojump_clock):
     with capture_logs() as lines:
         pauses_s = await _pauses_after_leaving(7, stays_s=60)
     assert pauses_s == [1.0, 6.0, 12.0, 24.0, 48.0, 60.0, 60.0]
@@ -102,14 +102,14 @@ async def test_who_leaves_again_and_again_stays_away_for_longer_and_longer(autoj
     assert {line["event"] for line in lines} == {"left the group again, waiting before rejoining"}
 
 
-async def test_a_long_stay_ends_the_series(autojump_clock):
+async def test_long_membership_resets_the_backoff(autojump_clock):
     """Counted from one leave to the next, of which a second was spent outside."""
     with capture_logs() as lines:
         assert await _pauses_after_leaving(3, stays_s=BACKOFF_RESET_S - 1) == [1.0, 1.0, 1.0]
     assert lines == []
 
 
-async def test_the_trouble_is_known_from_its_first_failure_until_it_is_over(monkeypatch):
+async def test_error_is_reported_from_first_failure_until_recovery(monkeypatch):
     client, clock = make(), [100.5]
     monkeypatch.setattr("time.time", lambda: clock[0])
     client.note_failure(CorosyncError(2, "cpg_initialize"))
@@ -127,7 +127,7 @@ async def test_the_trouble_is_known_from_its_first_failure_until_it_is_over(monk
     ]
 
 
-def test_a_corosync_that_lets_nobody_connect_is_named_with_how_long_it_took():
+def test_connect_timeout_is_logged_with_the_time_waited():
     client = make()
     with capture_logs() as lines:
         client.note_silence()
@@ -150,7 +150,7 @@ async def _pauses_after_leaving(times, stays_s):
     return pauses_s
 
 
-async def test_a_pause_counts_from_the_leave_that_earned_it(autojump_clock):
+async def test_backoff_is_measured_from_the_leave_that_caused_it(autojump_clock):
     client = make()
     for _ in range(5):
         await client.turn()

@@ -105,7 +105,7 @@ def numbered(count):
     return [b"m%d" % number for number in range(count)]
 
 
-async def test_only_so_many_go_out_before_the_first_comes_back(rig):
+async def test_messages_in_flight_are_limited(rig):
     rig.put(*numbered(MESSAGES_IN_FLIGHT_MAX + 2))
     await wait_all_tasks_blocked()
     assert len(rig.cpg.taken) == MESSAGES_IN_FLIGHT_MAX
@@ -114,7 +114,7 @@ async def test_only_so_many_go_out_before_the_first_comes_back(rig):
     assert rig.cpg.taken == numbered(MESSAGES_IN_FLIGHT_MAX + 1)
 
 
-async def test_messages_that_are_too_large_together_are_made_when_they_go_out(rig):
+async def test_large_batch_is_generated_lazily(rig):
     still_to_make = iter(numbered(MESSAGES_IN_FLIGHT_MAX + 3))
     rig.sender.put_all(still_to_make)
     rig.put(b"last")
@@ -127,14 +127,14 @@ async def test_messages_that_are_too_large_together_are_made_when_they_go_out(ri
     assert rig.cpg.taken == [*numbered(MESSAGES_IN_FLIGHT_MAX + 1), b"last"]
 
 
-async def test_messages_that_wait_go_together_so_that_corosync_finds_many(rig):
+async def test_queued_messages_are_sent_in_one_batch(rig):
     rig.sender.put_all(iter(numbered(100)))
     await wait_all_tasks_blocked()
     assert rig.cpg.taken == numbered(100)
     assert rig.cpg.together == [100]
 
 
-async def test_who_is_no_member_makes_none_of_them(rig):
+async def test_closed_sender_does_not_consume_a_batch(rig):
     rig.sender.close()
     still_to_make = iter(numbered(3))
     rig.sender.put_all(still_to_make)
@@ -143,7 +143,7 @@ async def test_who_is_no_member_makes_none_of_them(rig):
     assert len(list(still_to_make)) == 3
 
 
-async def test_a_busy_corosync_is_asked_again_until_it_takes_the_message(rig, autojump_clock):
+async def test_send_is_retried_while_corosync_is_busy(rig, autojump_clock):
     rig.cpg.refusals = [Code.TRY_AGAIN, Code.BUSY, Code.INTERRUPT] * 7
     rig.put(b"patient", b"next")
     await trio.sleep(5)
@@ -151,7 +151,7 @@ async def test_a_busy_corosync_is_asked_again_until_it_takes_the_message(rig, au
     assert rig.failed == []
 
 
-async def test_a_corosync_that_stays_busy_gets_nothing_after_a_while(rig, autojump_clock):
+async def test_messages_fail_if_corosync_stays_busy_until_the_timeout(rig, autojump_clock):
     rig.cpg.refusals = [Code.TRY_AGAIN] * 10_000
     rig.put(b"one", b"two")
     await trio.sleep(STALL_S_MAX - 0.5)
@@ -166,7 +166,7 @@ async def test_a_corosync_that_stays_busy_gets_nothing_after_a_while(rig, autoju
     assert rig.cpg.taken == [b"three"]
 
 
-async def test_progress_makes_the_others_wait_longer(rig, autojump_clock):
+async def test_delivery_progress_resets_the_stall_timeout(rig, autojump_clock):
     rig.put(*numbered(MESSAGES_IN_FLIGHT_MAX + 2))
     await trio.sleep(STALL_S_MAX - 1)
     rig.sender.note_delivered()
@@ -176,7 +176,7 @@ async def test_progress_makes_the_others_wait_longer(rig, autojump_clock):
     assert rig.failed == numbered(MESSAGES_IN_FLIGHT_MAX + 2)[-1:]
 
 
-async def test_a_refused_message_comes_back_and_the_next_goes_out(rig):
+async def test_refused_message_is_reported_as_failed_and_the_next_is_sent(rig):
     rig.cpg.refusals = [Code.INVALID_PARAM]
     rig.put(b"bad", b"good")
     await wait_all_tasks_blocked()
@@ -184,7 +184,7 @@ async def test_a_refused_message_comes_back_and_the_next_goes_out(rig):
 
 
 @pytest.mark.parametrize("refusals", [[], [Code.TRY_AGAIN]])
-async def test_a_message_of_many_pieces_keeps_its_place(rig, refusals):
+async def test_fragmented_message_keeps_its_order(rig, refusals):
     large = b"x" * (PIECE_BYTES + 1)
     rig.put(b"before")
     await wait_all_tasks_blocked()
@@ -194,7 +194,7 @@ async def test_a_message_of_many_pieces_keeps_its_place(rig, refusals):
     assert rig.cpg.taken == [b"before", large, b"after"]
 
 
-async def test_no_later_message_overtakes_one_of_many_pieces(rig):
+async def test_no_later_message_overtakes_a_fragmented_one(rig):
     large = b"x" * (PIECE_BYTES + 1)
     rig.cpg.may_send_pieces.clear()
     rig.put(large)
@@ -205,7 +205,7 @@ async def test_no_later_message_overtakes_one_of_many_pieces(rig):
     assert rig.cpg.taken == [large, b"after"]
 
 
-async def test_what_waits_when_we_leave_comes_back(rig):
+async def test_queued_messages_fail_on_leave(rig):
     rig.put(*numbered(MESSAGES_IN_FLIGHT_MAX + 2))
     await wait_all_tasks_blocked()
     rig.sender.close()
@@ -214,7 +214,7 @@ async def test_what_waits_when_we_leave_comes_back(rig):
     assert rig.failed == [*numbered(MESSAGES_IN_FLIGHT_MAX + 2)[-2:], b"too late"]
 
 
-async def test_what_waits_behind_a_message_in_pieces_that_hangs_is_given_back(rig, autojump_clock):
+async def test_messages_behind_a_stalled_fragmented_one_fail_after_the_timeout(rig, autojump_clock):
     large = b"x" * (PIECE_BYTES + 1)
     rig.cpg.may_send_pieces.clear()
     rig.put(large, b"behind")
@@ -225,7 +225,7 @@ async def test_what_waits_behind_a_message_in_pieces_that_hangs_is_given_back(ri
     await rig.cpg.bell.until(lambda: rig.cpg.taken == [large])
 
 
-async def test_a_message_in_pieces_that_fails_after_we_left_is_not_tried_again(rig):
+async def test_fragmented_message_that_fails_after_leave_is_not_retried(rig):
     large = b"x" * (PIECE_BYTES + 1)
     rig.cpg.may_send_pieces.clear()
     rig.cpg.refusals = [Code.TRY_AGAIN]
@@ -237,7 +237,7 @@ async def test_a_message_in_pieces_that_fails_after_we_left_is_not_tried_again(r
     assert rig.cpg.taken == []
 
 
-async def test_putting_never_reports_a_failure_by_itself(rig):
+async def test_put_never_reports_failure_synchronously(rig):
     rig.sender.close()
     rig.put(b"too late")
     assert rig.failed == []
@@ -245,7 +245,7 @@ async def test_putting_never_reports_a_failure_by_itself(rig):
     assert rig.failed == [b"too late"]
 
 
-async def test_a_message_whose_turn_it_is_goes_out_at_once(rig):
+async def test_message_is_sent_immediately_if_the_queue_is_empty(rig):
     rig.put(b"now")
     assert rig.cpg.taken == [b"now"]
 

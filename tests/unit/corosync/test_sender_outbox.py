@@ -62,7 +62,7 @@ def test_after_any_history_the_next_message_goes_out_as_soon_as_it_may(history):
         assert bool(outbox.waiting and outbox.has_room) == model.may_start()
 
 
-def test_only_so_many_bytes_go_together():
+def test_batch_size_in_bytes_is_limited():
     outbox = Outbox()
     large = b"x" * (BATCH_BYTES_MAX // 2)
     outbox.waiting += (large, large, b"3")
@@ -70,7 +70,7 @@ def test_only_so_many_bytes_go_together():
 
 
 @patch.object(sender, "MESSAGES_IN_FLIGHT_MAX", 1)
-def test_messages_are_made_when_it_is_their_turn_and_only_those_are_given_back():
+def test_messages_are_generated_lazily_and_only_generated_ones_are_returned():
     outbox = Outbox()
     messages = iter([b"1", b"2", b"3"])
     outbox.put_all(messages)

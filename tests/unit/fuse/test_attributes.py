@@ -8,7 +8,7 @@ from pmxcfs.tree.tree import Tree
 from tests.unit.fuse.scene import Scene
 
 
-async def test_a_mode_is_that_of_the_path_also_after_a_way_back_to_the_same_directory():
+async def test_mode_follows_the_path_after_the_parent_is_renamed():
     scene = Scene()
     await scene.make("d/f", b"")
     number = await scene.find("d/f")
@@ -30,7 +30,7 @@ async def test_no_inode_is_free_beyond_the_limit(monkeypatch):
     assert scene.fs.statfs().inodes_free == 0
 
 
-async def test_the_root_shows_neither_time_nor_quorum():
+async def test_root_attributes_are_independent_of_mtime_and_quorum():
     scene = Scene()
     await scene.make("f", b"")
     scene.set_quorate(False)

@@ -23,21 +23,21 @@ def names(scene, number):
     return [name for name, *_ in listing.names]
 
 
-async def test_a_write_through_an_id_keeps_it(scene):
+async def test_own_write_keeps_the_inode_id(scene):
     number = await scene.find("f")
     await scene.write(number, 0, b"own")
     await scene.setattr(number, size=2)
     assert await scene.find("f") == number
 
 
-async def test_a_change_just_before_the_kernels_own_write_is_not_taken_for_that(scene):
+async def test_remote_change_racing_with_own_write_still_replaces_the_inode_id(scene):
     number = await scene.find("f")
     scene.before_next_delivery(Write(b"f", 3, b" and theirs"))
     await scene.write(number, 0, b"own")
     assert await scene.find("f") != number
 
 
-async def test_an_id_is_given_up_if_its_write_has_reached_another_file(scene):
+async def test_inode_id_is_retired_if_its_write_reached_another_file(scene):
     """Changes go by path. The kernel has cached the bytes for the file that is the backup now."""
     number = await scene.find("f")
     scene.before_next_delivery(Rename(b"f", b"f~"), Create(b"f"))
@@ -46,7 +46,7 @@ async def test_an_id_is_given_up_if_its_write_has_reached_another_file(scene):
     assert await scene.find("f~") != number
 
 
-async def test_what_others_move_before_a_change_is_decided_is_changed_at_its_new_place(scene):
+async def test_change_racing_with_a_rename_is_applied_at_the_new_path(scene):
     """A guest that is migrated while its configuration is being written."""
     number = await scene.find("f")
     scene.before_next_delivery(Rename(b"f", b"g"))
@@ -64,7 +64,7 @@ async def test_a_write_that_loses_the_race_with_a_removal_is_not_lost_for_the_wr
     assert scene.fs.read(number, 0, 100) == b"older"
 
 
-async def test_a_removed_file_still_takes_changes_but_nobody_else_sees_them(scene):
+async def test_unlinked_open_file_is_writable_without_replication(scene):
     number = await scene.find("f")
     await scene.others(Delete(b"f"))
     await scene.write(number, 5, b"xyz")
@@ -77,7 +77,7 @@ async def test_a_removed_file_still_takes_changes_but_nobody_else_sees_them(scen
         await scene.write(number, FILE_SIZE_BYTES_MAX, b"x")
 
 
-async def test_a_removed_file_is_kept_until_the_kernel_has_forgotten_every_answer(scene):
+async def test_unlinked_file_is_kept_until_its_lookup_count_is_zero(scene):
     number, _ = await scene.find("f"), await scene.find("f")
     await scene.others(Delete(b"f"))
     scene.fs.inodes.forget(number, 1)
@@ -87,7 +87,7 @@ async def test_a_removed_file_is_kept_until_the_kernel_has_forgotten_every_answe
         scene.fs.read(number, 0, 9)
 
 
-async def test_the_files_that_were_removed_last_are_kept_within_a_bound(scene, monkeypatch):
+async def test_memory_for_unlinked_files_is_bounded(scene, monkeypatch):
     monkeypatch.setattr(inodes, "ORPHANS_BYTES_MAX", 10)
     numbers = []
     for name in "abc":
@@ -107,7 +107,7 @@ async def test_an_open_file_follows_a_synchronisation_that_has_it_at_the_same_pa
 
 
 @pytest.mark.parametrize(("mine", "theirs"), [("draft", "theirs"), ("a/conf", "b/conf")])
-async def test_an_open_file_never_touches_another_that_has_got_its_inode_number(mine, theirs):
+async def test_open_file_never_affects_another_with_the_same_inode_number(mine, theirs):
     """Nodes that are cut off from each other give the same numbers to different entries."""
     scene = Scene()
     await scene.make(mine, b"mine")
@@ -120,7 +120,7 @@ async def test_an_open_file_never_touches_another_that_has_got_its_inode_number(
     assert scene.fs.read(await scene.find(theirs), 0, 9) == scene.content(theirs) == b"kept!"
 
 
-async def test_a_directory_that_has_gone_has_no_names_and_takes_none(scene):
+async def test_removed_directory_is_empty_and_refuses_new_entries(scene):
     await scene.make("d")
     number = await scene.find("d")
     handle = scene.fs.opendir(number)
@@ -130,7 +130,7 @@ async def test_a_directory_that_has_gone_has_no_names_and_takes_none(scene):
     assert scene.fs.readdir(handle, 0)[1].names == []
 
 
-async def test_a_name_that_the_kernel_does_not_take_spoils_no_listing(scene):
+async def test_overlong_name_is_omitted_from_the_listing(scene):
     """Databases and members may have some."""
     long, longest = b"l" * (NAME_BYTES_MAX + 1), b"b" * NAME_BYTES_MAX
     await scene.others(Mkdir(b"d"), Create(b"d/" + long), Create(b"d/" + longest))
@@ -144,7 +144,7 @@ async def test_the_root_shows_virtual_objects_first_and_once(scene):
     )
 
 
-async def test_a_status_file_gets_a_new_id_with_a_new_text_and_the_old_one_keeps_its_own(scene):
+async def test_status_file_gets_a_new_inode_id_for_new_content(scene):
     first = await scene.find(".version")
     assert await scene.find(".version") == first
     scene.version_text = b"version 2"

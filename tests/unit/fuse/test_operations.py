@@ -18,7 +18,7 @@ from tests.support.log_capture import capture_logs
 from tests.unit.fuse.scene import CALLER, Scene, refused
 
 
-async def test_every_change_becomes_one_operation_with_the_path_of_the_moment():
+async def test_every_change_becomes_one_operation_with_the_current_path():
     scene = Scene()
     fs = scene.fs
     directory = (await fs.mkdir(ROOT_ID, b"d", CALLER)).number
@@ -50,7 +50,7 @@ async def test_an_empty_file_grows_by_a_write_of_zeros():
     assert scene.content("f") == b"\0\0\0"
 
 
-async def test_a_file_with_a_size_and_no_data_reads_as_zeros_and_is_mended_by_truncation():
+async def test_file_with_size_but_no_data_reads_as_zeros_and_is_fixed_by_truncation():
     """Such a file is there for a moment only, until our own answer to it has come back."""
     scene = Scene()
     await scene.make("f", b"")
@@ -71,7 +71,7 @@ async def test_a_rename_onto_itself_is_not_sent():
     assert scene.content("f") == b"text"
 
 
-async def test_who_wants_a_taken_vm_id_finds_in_the_log_where_the_guest_is():
+async def test_vmid_in_use_is_logged_with_the_location_of_its_guest():
     scene = Scene()
     await scene.make("nodes/a/qemu-server/100.conf", b"")
     await scene.make("nodes/a/lxc/101.conf", b"")
@@ -87,7 +87,7 @@ async def test_who_wants_a_taken_vm_id_finds_in_the_log_where_the_guest_is():
     ]
 
 
-async def test_a_file_that_exists_is_no_taken_vm_id():
+async def test_existing_file_is_not_logged_as_a_vmid_in_use():
     scene = Scene()
     await scene.make("nodes/a/qemu-server/100.conf", b"")
     with capture_logs() as logs, refused(EEXIST):
@@ -105,7 +105,7 @@ def follow_with(scene, *changes):
     scene.driver.before_answer = make
 
 
-async def test_what_another_node_has_removed_by_the_time_we_hear_of_it_was_made_nevertheless():
+async def test_create_succeeds_despite_immediate_remote_removal():
     scene = Scene()
     follow_with(scene, Delete(b"f"))
     made = await scene.create(ROOT_ID, b"f")
@@ -118,7 +118,7 @@ async def test_what_another_node_has_removed_by_the_time_we_hear_of_it_was_made_
     assert (await scene.fs.mkdir(ROOT_ID, b"d", CALLER)).name_timeout_s == 0
 
 
-async def test_what_another_node_has_moved_by_the_time_we_hear_of_it_is_followed():
+async def test_created_file_follows_an_immediate_remote_rename():
     scene = Scene()
     follow_with(scene, Rename(b"f", b"g"))
     made = await scene.create(ROOT_ID, b"f")
@@ -130,7 +130,7 @@ async def test_what_another_node_has_moved_by_the_time_we_hear_of_it_is_followed
         await scene.lookup(ROOT_ID, b"f")
 
 
-async def test_the_root_takes_any_time_and_shows_none():
+async def test_setting_mtime_of_the_root_is_accepted_and_ignored():
     """Who restores a whole tree, as rsync and tar do, sets its time in the end."""
     scene = Scene()
     assert (await scene.setattr(ROOT_ID, mtime_s=1)).mtime_s == 0
@@ -156,7 +156,7 @@ async def test_fsync_fails_at_once_after_a_refused_write_and_only_then(how):
         await scene.fs.fsync(number)
 
 
-async def test_a_write_that_is_taken_makes_up_for_a_refused_one():
+async def test_successful_write_clears_the_error_of_a_refused_one():
     scene = Scene()
     await scene.make("f", b"text")
     number = await scene.find("f")

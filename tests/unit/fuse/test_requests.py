@@ -72,13 +72,13 @@ async def test_a_refusal_is_answered_with_its_errno(kernel):
     assert kernel.operations.requests.errors == {("lookup", ENOENT): 1}
 
 
-async def test_a_defect_of_ours_costs_one_caller_an_eio(kernel):
+async def test_internal_error_returns_eio_to_one_caller_only(kernel):
     kernel.ask(give(ZeroDivisionError()), "rename")
     assert kernel.answers == {1: EIO}
     assert kernel.operations.requests.errors == {("rename", EIO): 1}
 
 
-async def test_an_answer_that_cannot_be_given_is_an_eio(kernel):
+async def test_failing_reply_returns_eio(kernel):
     def fail(request, result):
         raise OverflowError
 
@@ -87,7 +87,7 @@ async def test_an_answer_that_cannot_be_given_is_an_eio(kernel):
     assert kernel.operations.requests.errors == {("statfs", EIO): 1}
 
 
-async def test_a_callback_that_fails_leaves_nobody_without_an_answer(kernel, monkeypatch):
+async def test_failing_callback_still_replies_with_eio(kernel, monkeypatch):
     monkeypatch.setattr(kernel.operations, "fsync", None)  # it cannot be called
     lowlevel.answer_with(kernel.requests)
     lib.pmxcfs_on_fsync(ffi.NULL, 2)
@@ -103,7 +103,7 @@ async def wait(future):
     ("result", "answer", "errors"),
     [(b"text", b"text", {}), (OperationError(ENOENT), ENOENT, {("read", ENOENT): 1})],
 )
-async def test_who_waits_is_counted_once_it_is_answered(kernel, result, answer, errors):
+async def test_deferred_request_is_counted_when_answered(kernel, result, answer, errors):
     future = Future[object]()
     kernel.ask(wait(future))
     assert kernel.told_to_wait == [1]
@@ -114,7 +114,7 @@ async def test_who_waits_is_counted_once_it_is_answered(kernel, result, answer, 
     assert kernel.operations.requests.errors == errors
 
 
-async def test_what_waits_for_the_disk_has_a_task_and_can_be_interrupted(kernel, autojump_clock):
+async def test_fsync_request_runs_in_a_task_and_can_be_interrupted(kernel, autojump_clock):
     request = 1
     for work, answer in ((lambda: give(None), None), (trio.sleep_forever, EINTR)):
         handler = work()
@@ -130,7 +130,7 @@ async def test_what_waits_for_the_disk_has_a_task_and_can_be_interrupted(kernel,
     assert kernel.operations.requests.errors == {("fsync", EINTR): 1}
 
 
-async def test_who_still_waits_at_the_end_of_the_mount_is_answered(kernel):
+async def test_pending_request_gets_eintr_at_unmount(kernel):
     handler = trio.sleep_forever()  # noqa: ASYNC105
     kernel.requests.run_in_task(1, "fsync", kernel.answers.__setitem__, handler)
     async with trio.open_nursery() as nursery:
@@ -141,7 +141,9 @@ async def test_who_still_waits_at_the_end_of_the_mount_is_answered(kernel):
     assert not kernel.requests.waiting
 
 
-async def test_callers_are_looked_after_only_while_any_wait(kernel, autojump_clock, monkeypatch):
+async def test_timeout_checks_run_only_while_requests_are_pending(
+    kernel, autojump_clock, monkeypatch
+):
     looked_s = []
     monkeypatch.setattr(
         kernel.operations, "end_overdue", lambda: looked_s.append(trio.current_time())
@@ -156,7 +158,7 @@ async def test_callers_are_looked_after_only_while_any_wait(kernel, autojump_clo
         assert len(looked_s) == times
 
 
-async def test_who_is_interrupted_is_let_go_once_he_has_waited_and_wants_out(
+async def test_interrupted_request_gets_eintr_after_grace_period_if_caller_is_killed(
     kernel, autojump_clock, monkeypatch
 ):
     is_being_killed = False

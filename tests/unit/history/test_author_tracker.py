@@ -30,7 +30,7 @@ UPID = "task UPID:pve1:000A1B2C:00D4E5F6:66A7B8C9"
         ("", "name"),
     ],
 )
-def test_the_program_is_named_without_what_may_be_a_secret(line, program):
+def test_program_name_excludes_arguments_that_may_be_secret(line, program):
     raw = line.replace(" ", "\0").encode() + b"\0"
     assert program_of(raw, "name") == (program, None)
 

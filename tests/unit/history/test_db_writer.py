@@ -26,7 +26,7 @@ def on_disk(node):
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
-def test_large_files_push_out_their_own_revisions_first(small, is_removed):
+def test_large_files_evict_their_own_revisions_first(small, is_removed):
     for text in (b"removed", b"old", b"new"):
         small.save(GUEST if text == b"removed" else b"user.cfg", text)
         small.pause()

@@ -47,7 +47,7 @@ async def told(watcher):
     return [(change.action, change.path, change.target) for change in changes]
 
 
-async def test_each_operation_has_its_word_and_its_path(node):
+async def test_each_operation_maps_to_an_action_and_a_path(node):
     with node.feed.watch(b"", sees_all) as watcher:
         node.do(Mkdir(b"d"), Create(b"d/f"), Write(b"d/f", 0, b"four"))
         node.do(SetMtime(b"d/f", 7), Rename(b"d/f", b"g"), Delete(b"g"), Delete(b"d"))
@@ -62,21 +62,21 @@ async def test_each_operation_has_its_word_and_its_path(node):
         ]
 
 
-async def test_a_change_names_writer_version_size_and_our_time(node):
+async def test_change_has_writer_version_size_and_local_time(node):
     with node.feed.watch(b"", sees_all) as watcher:
         node.do(Create(b"f"), Write(b"f", 0, b"four"), writer=3)
         [_, seen], _ = await watcher.take()
     assert seen == PathChange(*("write", b"f", None, 4, 3, 3, NOW_S), is_sync=False)
 
 
-async def test_what_is_deleted_with_its_directory_in_one_batch_keeps_its_path(node):
+async def test_entries_deleted_with_their_directory_keep_their_paths(node):
     node.do(Mkdir(b"a"), Mkdir(b"a/b"), Create(b"a/b/c"))
     with node.feed.watch(b"", sees_all) as watcher:
         node.do(Delete(b"a/b/c"), Delete(b"a/b"), Delete(b"a"))
         assert [path for _, path, _ in await told(watcher)] == [b"a/b/c", b"a/b", b"a"]
 
 
-async def test_a_watcher_is_told_of_its_part_of_the_tree_only(node):
+async def test_watcher_receives_only_changes_in_its_subtree(node):
     node.do(Mkdir(b"a"), Mkdir(b"ab"))
     with node.feed.watch(b"a", sees_all) as watcher:
         node.do(Create(b"ab/no"), Create(b"a/yes"), Rename(b"a/yes", b"ab/gone"), Delete(b"a"))
@@ -99,7 +99,7 @@ async def test_hidden_paths_are_never_named_and_moves_show_their_visible_side(no
         ]
 
 
-async def test_a_slow_watcher_is_told_how_much_it_missed_and_nobody_waits(node):
+async def test_slow_watcher_gets_a_missed_count_and_blocks_no_writer(node):
     with node.feed.watch(b"", sees_all) as watcher:
         for number in range(QUEUE_MAX + 10):
             node.do(Create(b"f%d" % number))
@@ -118,13 +118,13 @@ async def test_a_synchronisation_is_marked_and_its_deletions_have_no_writer(node
     assert (seen.is_sync, seen.writer, seen.path) == (True, None, b"old")
 
 
-def test_who_stopped_watching_is_forgotten(node):
+def test_closed_watcher_is_unregistered(node):
     with node.feed.watch(b"", sees_all):
         assert len(node.feed) == 1
     assert len(node.feed) == 0
 
 
-async def test_a_burst_reaches_the_history_and_the_other_nodes_a_moment_later(node, autojump_clock):
+async def test_burst_is_forwarded_to_history_and_peers_in_one_delayed_batch(node, autojump_clock):
     recorded, sent = [], []
     history = SimpleNamespace(put=recorded.extend, notes=[])
     feed = ChangeFeed(lambda: node.memdb.tree, lambda: NOW_S, history)

@@ -42,7 +42,7 @@ def after(node, command):
 @pytest.mark.parametrize("step_s", [0, 0.5])
 @pytest.mark.parametrize("scope", [b"d", b"d/f"])
 @pytest.mark.parametrize("way", WAYS_TO_SAVE)
-def test_it_makes_no_difference_how_a_file_was_saved(node, way, scope, step_s):
+def test_undo_result_is_independent_of_the_save_method(node, way, scope, step_s):
     node.save(b"d/f", b"good")
     moment = node.pause()
     for operation in WAYS_TO_SAVE[way]:
@@ -101,7 +101,7 @@ def test_an_older_action_is_not_undone_in_place_of_a_changed_certificate(node):
     assert after(node, choices(node, "nodes/a")[0]) == wanted
 
 
-def test_all_named_paths_go_back_to_the_same_moment(node):
+def test_all_named_paths_revert_to_the_same_time(node):
     saves(node, b"altered", b"good")
     saves(node, b"rewritten", b"old", b"wanted")
     saves(node, b"untouched", b"old", b"wanted")
@@ -132,14 +132,14 @@ def test_appending_to_a_file_that_another_session_wrote_is_an_action_of_its_own(
     assert node.undone(b"f") == {b"f": b"good"}
 
 
-def test_overlapping_actions_of_two_people_are_a_choice(node):
+def test_overlapping_actions_of_two_users_offer_a_choice(node):
     for node.author, text in ((ANN, b"1"), (BOB, b"2"), (ANN, b"3")):
         node.save(b"user.cfg", text)
     assert node.undone(b"user.cfg") is Ambiguity.OVERLAPS
     assert after(node, choices(node, "user.cfg")[1])[b"user.cfg"] == b"2"
 
 
-def test_the_change_before_a_backup_is_offered_and_its_lock_never_comes_back(node):
+def test_change_before_a_backup_is_offered_and_the_backup_lock_is_never_restored(node):
     saves(node, GUEST, b"memory: 1\n", b"memory: 2\n")
     node.author = TASK
     node.save(GUEST, b"lock: backup\nmemory: 2\n")
@@ -149,7 +149,7 @@ def test_the_change_before_a_backup_is_offered_and_its_lock_never_comes_back(nod
     assert node.undone(GUEST, since=during_backup) == {GUEST: b"memory: 2\n"}
 
 
-def test_a_path_that_one_action_created_and_removed_comes_back_by_its_name(node):
+def test_path_created_and_removed_in_one_action_is_restored_when_named(node):
     moment = node.pause()
     node.save(b"d/f", b"text")
     node.do(Delete(b"d/f"), Delete(b"d"))
@@ -160,7 +160,7 @@ def test_a_path_that_one_action_created_and_removed_comes_back_by_its_name(node)
     assert after(node, printed_commands(said)[-1]) == {b"d": None, b"d/f": b"text"}
 
 
-def test_removing_old_files_together_with_a_file_just_created_is_a_choice(node):
+def test_removing_old_and_just_created_files_together_offers_a_choice(node):
     saves(node, b"d/old", b"text")
     node.save(b"d/new", b"text")
     before_removal = node.files()
@@ -168,7 +168,7 @@ def test_removing_old_files_together_with_a_file_just_created_is_a_choice(node):
     assert after(node, choices(node, "d")[1]) == before_removal
 
 
-def test_the_scratch_file_of_a_script_does_not_come_back(node):
+def test_scratch_file_of_a_script_is_not_restored(node):
     saves(node, b"d/f", b"good")
     node.save(b"d/copy", b"good")
     node.save(b"d/f", b"bad")
@@ -177,7 +177,7 @@ def test_the_scratch_file_of_a_script_does_not_come_back(node):
 
 
 @pytest.mark.parametrize("scope", [b"d", b"d/f"])
-def test_a_new_file_that_was_saved_again_is_a_choice(node, scope):
+def test_new_file_that_was_saved_again_offers_a_choice(node, scope):
     node.do(Mkdir(b"d"))
     node.pause()
     node.save(b"d/f", b"good")
@@ -228,7 +228,7 @@ def test_history_lists_the_changes_since_a_moment(node):
 
 
 @pytest.mark.parametrize("option", ["", "--dry-run"])
-def test_an_action_that_only_created_a_file_is_a_choice(node, option):
+def test_action_that_only_created_a_file_offers_a_choice(node, option):
     saves(node, b"d/f", b"good")
     wanted = node.files()
     node.do(Delete(b"d/f"))
@@ -246,7 +246,7 @@ def test_every_command_that_is_offered_for_a_renamed_file_renames_it_back(node):
 
 
 @pytest.mark.parametrize("scope", [GUEST.decode(), "nodes"])
-def test_a_renumbered_guest_does_not_come_back_as_a_second_owner_of_its_disk(node, scope):
+def test_guest_with_changed_vmid_is_not_restored_as_second_owner_of_its_disk(node, scope):
     saves(node, GUEST, b"scsi0: local:vm-100-disk-0\n")
     wanted = node.files()
     node.do(Rename(GUEST, GUEST.replace(b"100", b"101")))
@@ -261,7 +261,7 @@ def test_a_pattern_that_the_shell_cannot_expand_matches_removed_files(node):
     assert node.run("undo --yes d/*.cfg")[0] == 1
 
 
-def test_a_file_whose_name_looks_like_a_pattern_stands_for_itself(node):
+def test_file_name_that_looks_like_a_pattern_is_matched_literally(node):
     for text in (b"good", b"bad"):
         node.pause()
         node.save(b"f*", text)

@@ -35,7 +35,7 @@ def test_a_large_file_that_is_written_in_pieces_makes_no_gap(node):
     assert "missed" not in {row[0] for row in rows}
 
 
-def test_locks_and_the_states_of_ha_are_not_recorded(node):
+def test_locks_and_ha_status_files_are_not_recorded(node):
     node.do(Mkdir(b"priv"), Mkdir(b"priv/lock"), Mkdir(b"ha"), Mkdir(b"nodes"), Mkdir(b"nodes/a"))
     before = listed(node)
     node.do(
@@ -46,14 +46,14 @@ def test_locks_and_the_states_of_ha_are_not_recorded(node):
     assert listed(node) == before
 
 
-def test_the_writes_of_two_people_are_never_shown_as_those_of_one(node):
+def test_writes_of_two_users_are_separate_revisions(node):
     node.do(Create(b"f"), Write(b"f", 0, b"a"))
     node.author = BOB
     node.do(Write(b"f", 1, b"b"))
     assert [row.author.account for row in node.revisions()] == ["ann", "bob"]
 
 
-def test_one_revision_is_not_given_to_either_of_two_people_who_are_announced_late(node):
+def test_revision_with_two_late_announced_authors_has_no_author(node):
     commits = [node.apply(operation) for operation in (Create(b"f"), Write(b"f", 0, b"b"))]
     node.recorder.put(commits)
     node.flush()
@@ -61,7 +61,7 @@ def test_one_revision_is_not_given_to_either_of_two_people_who_are_announced_lat
     assert [row.author.account for row in node.revisions()] == [None]
 
 
-def test_an_author_who_is_announced_late_is_added_to_that_change_alone(node):
+def test_late_announced_author_is_added_to_that_change_only(node):
     commits = [node.apply(Mkdir(name)) for name in (b"a", b"b")]
     node.recorder.put(commits)
     node.flush()
@@ -214,7 +214,7 @@ def test_a_clean_restart_makes_no_gap(node):
     assert [row.action for row in node.revisions()] == ["create", "touch"]
 
 
-def test_a_change_that_arrives_late_took_place_at_some_time_before(node):
+def test_state_before_a_late_delivered_change_is_unknown(node):
     node.save(b"f", b"old")
     node.pause()
     commit = node.apply(Delete(b"f"))

@@ -48,7 +48,7 @@ def test_new_files_are_only_removed_on_request(node):
     assert not node.files()
 
 
-def test_a_renamed_file_is_only_removed_if_it_goes_back(node):
+def test_renamed_file_is_only_removed_if_its_old_path_is_restored(node):
     node.save(b"priv/key", b"secret")
     moment, before = node.pause(), node.files()
     node.do(Rename(b"priv/key", b"priv/old"))
@@ -143,7 +143,7 @@ def test_an_edit_of_a_disk_line_is_undone_like_any_other(node):
     assert "uses scsi0 (local:vm-100-disk-0) again" in said
 
 
-def test_after_a_rollback_each_disk_is_said_to_stay_rolled_back(node):
+def test_undo_of_a_snapshot_rollback_warns_that_disks_stay_rolled_back(node):
     node.save(HERE, b"memory: 2\n" + OLD + SNAPSHOT)
     moment = node.pause()
     by_a_task(node, b"lock: rollback\n" + OLD + SNAPSHOT, OLD + SNAPSHOT)
@@ -151,7 +151,7 @@ def test_after_a_rollback_each_disk_is_said_to_stay_rolled_back(node):
     assert "scsi0 (local:vm-100-disk-0) stays rolled back" in said
 
 
-def test_a_destroyed_guest_comes_back_with_a_warning_for_each_disk_and_snapshot(node):
+def test_destroyed_guest_is_restored_with_a_warning_for_each_disk_and_snapshot(node):
     text = b"ide2: local:iso/a.iso,media=cdrom\nunused0: nfs:100/b.raw\n" + OLD + SNAPSHOT
     node.save(HERE, text)
     node.pause()
@@ -187,7 +187,7 @@ def test_the_configuration_of_a_guest_whose_vmid_was_reused_can_be_printed(node)
     assert override(node, refused(node, moment, HERE.decode())) == OLD.decode()
 
 
-def test_a_swap_file_only_comes_back_on_request(node):
+def test_swap_file_is_only_restored_on_request(node):
     node.save(b"d/.f.swp", b"swap")
     moment = node.pause()
     node.do(Delete(b"d/.f.swp"))

@@ -15,7 +15,7 @@ def ends():
     other.close()
 
 
-def test_frames_come_whole_and_in_order_through_a_line_that_is_full(ends):
+def test_frames_arrive_whole_and_in_order_through_a_full_socket(ends):
     sender, receiver = ends
     sizes = [0, 1, BUFFER_BYTES - RESPONSE.size, BUFFER_BYTES, 3 * BUFFER_BYTES, 5, 0, 70_000] * 3
     for number, size in enumerate(sizes):
@@ -29,7 +29,7 @@ def test_frames_come_whole_and_in_order_through_a_line_that_is_full(ends):
     assert receiver.receive() == []
 
 
-def test_who_receives_learns_that_the_other_end_is_closed(ends):
+def test_receiver_detects_a_closed_peer(ends):
     one, other = ends
     one.send(RESPONSE.pack(2, 1), b"hi")
     one.close()

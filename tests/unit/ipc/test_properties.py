@@ -45,7 +45,7 @@ def test_a_large_configuration_is_read_too():
 
 
 @pytest.mark.parametrize("value", [b'"', b"\\", b"\t", b"\xff", b"\xc3\xa4", b"\x7f"])
-def test_the_text_is_json_whatever_the_value(value):
+def test_response_is_valid_json_for_any_value(value):
     assert list(json.loads(properties_text(100, [(b"a", value)])))
 
 
@@ -80,7 +80,7 @@ def test_answers_for_all_guests_follow_each_change():
     assert names_of_all(properties, memdb) == {100: "new", 102: "moved"}
 
 
-def test_others_have_their_turn_while_many_configurations_are_read(monkeypatch):
+def test_reading_many_configurations_yields_to_other_tasks(monkeypatch):
     memdb, properties = a_cluster(100), AllProperties()
     monkeypatch.setattr(module, "TIME_SLICE_S", 0.0)
     pauses = 0

@@ -31,14 +31,14 @@ def rig():
     return Rig()
 
 
-def test_an_answer_is_repeated_until_something_changes(rig):
+def test_response_is_cached_until_the_generation_changes(rig):
     assert [rig.ask() for _ in range(3)] == [b"1"] * 3
     rig.daemon.advance()
     assert [rig.ask() for _ in range(3)] == [b"2"] * 3
     assert rig.daemon.counts() == {"get_members": 4}
 
 
-def test_who_may_see_less_gets_an_answer_of_his_own(rig):
+def test_responses_are_cached_per_privilege_and_buffer_size(rig):
     assert [rig.ask(client) for client in (ROOT, GROUP, ROOT, GROUP)] == [b"1", b"2", b"1", b"2"]
     assert rig.ask(ROOT._replace(buffer_bytes=4096)) == b"3", "the first may be too long for it"
 
@@ -55,19 +55,19 @@ def test_who_may_see_less_gets_an_answer_of_his_own(rig):
         (99, b""),  # a request that somebody adds
     ],
 )
-def test_changes_secrets_and_what_depends_on_the_time_reach_the_daemon(rig, request_id, payload):
+def test_writes_secrets_and_time_dependent_requests_are_not_cached(rig, request_id, payload):
     request = encode_response(request_id)[:16] + payload
     assert [rig.ask(request=request) for _ in range(2)] == [b"1", b"2"]
 
 
-def test_what_changes_while_the_daemon_is_asked_ends_the_answer(rig):
+def test_response_is_not_cached_if_the_generation_changed_meanwhile(rig):
     assert rig.answers.find(7, ROOT, MEMBERS) is None
     rig.daemon.advance()
     rig.answers.keep(7, b"from before")
     assert rig.answers.find(7, ROOT, MEMBERS) is None
 
 
-def test_answers_are_bounded_in_number_and_size(rig):
+def test_cache_is_bounded_in_entries_and_bytes(rig):
     for number in range(2 * RESPONSES_MAX):
         rig.ask(request=MEMBERS + b"%d" % number)
     known = [rig.answers.find(1, ROOT, MEMBERS + b"%d" % n) for n in range(2 * RESPONSES_MAX)]

@@ -41,7 +41,7 @@ def ask(count, payload):
     connection.close()
 
 
-async def test_signs_of_life_and_responses_do_not_mix(nursery, monkeypatch):
+async def test_pings_do_not_interleave_with_responses(nursery, monkeypatch):
     monkeypatch.setattr(module, "PING_PERIOD_S", 0.0001)
     with capture_logs() as logs, trio.fail_after(WITHIN_S):
         await nursery.start(IpcService(NAME, GID, echo).run)
@@ -50,7 +50,7 @@ async def test_signs_of_life_and_responses_do_not_mix(nursery, monkeypatch):
     assert logs == []
 
 
-async def test_a_proxy_that_hangs_is_replaced_and_leaves_nothing(nursery, monkeypatch):
+async def test_hung_proxy_is_replaced_and_cleaned_up(nursery, monkeypatch):
     proxies = _count_proxies(monkeypatch)
     monkeypatch.setattr(module, "PING_PERIOD_S", 0.01)
     with capture_logs() as logs, trio.fail_after(WITHIN_S):
@@ -70,7 +70,7 @@ async def test_a_proxy_that_hangs_is_replaced_and_leaves_nothing(nursery, monkey
     ]
 
 
-async def test_a_failure_of_the_service_is_not_the_end_of_the_daemon(nursery, monkeypatch):
+async def test_service_failure_does_not_stop_the_daemon(nursery, monkeypatch):
     defects = [ValueError("on purpose")]
 
     def answer(client, request):
@@ -90,7 +90,7 @@ async def test_a_failure_of_the_service_is_not_the_end_of_the_daemon(nursery, mo
     assert logs[0]["event"] == "the IPC service failed, restarting it"
 
 
-async def test_without_descriptors_who_connects_waits_and_the_proxy_is_idle(nursery, monkeypatch):
+async def test_proxy_out_of_descriptors_stays_idle_while_clients_wait(nursery, monkeypatch):
     proxies = _count_proxies(monkeypatch)
 
     def crowd():
@@ -149,7 +149,7 @@ def _count_proxies(monkeypatch):
     return proxies
 
 
-async def test_the_proxy_takes_no_module_from_where_it_was_started_and_no_secret(
+async def test_proxy_inherits_neither_working_directory_modules_nor_secrets(
     nursery, monkeypatch, tmp_path
 ):
     proxies = _count_proxies(monkeypatch)
@@ -166,7 +166,7 @@ async def test_the_proxy_takes_no_module_from_where_it_was_started_and_no_secret
     assert b"A_PASSWORD" not in environment
 
 
-async def test_a_flood_of_requests_leaves_others_their_turn(monkeypatch):
+async def test_request_flood_does_not_starve_other_tasks(monkeypatch):
     """However many clients ask at once: who reads /etc/pve must not wait for all of them."""
     monkeypatch.setattr(daemon_channel, "TIME_SLICE_S", 0.0)
     turns = []
@@ -197,7 +197,7 @@ async def test_a_flood_of_requests_leaves_others_their_turn(monkeypatch):
     assert len(set(answered)) > 1, "others had their turns in between"
 
 
-async def test_an_unfinished_answer_is_finished_before_the_next_is_begun(nursery):
+async def test_partial_response_is_completed_before_the_next_begins(nursery):
     """Otherwise many questions drop what was read for each other, and none ends."""
     pieces = []
 
