@@ -34,8 +34,8 @@ COMPILED = (
 
 COLD = {
     # Startup, maintenance, and code run in threads: if compiled, it would starve the event loop.
-    *("database", "former", "leftovers", "opening", "storage_care"),
-    *("common_trees", "trees", "past_file"),
+    *("database", "legacy_logs", "crash_recovery", "schema", "storage_lifecycle"),
+    *("merge_bases", "trees", "past_file"),
     *("config_file", "mount", "pyfuse3_binding", "read_timeout", "mountpoint", "installation"),
     *("boost", "instance", "logging", "start_checks", "systemd"),
     "proxy",  # runs as a program
@@ -43,15 +43,16 @@ COLD = {
 }
 """Modules of those packages off the write path. Omitting them saves a third of the compile time."""
 
-HOT_IN_HISTORY = (
-    "author_messages",
-    "author_tracker",
-    "coalescing",
-    "db_rows",
-    "feed",
-    "process_identity",
+HOT_ELSEWHERE = (
+    "history/author_messages",
+    "history/author_tracker",
+    "history/coalescing",
+    "history/db_rows",
+    "history/feed",
+    "history/process_identity",
+    "merge/divergence",
 )
-"""The history modules that are on the write path and do not block on the disk."""
+"""The modules of other packages that are on the write path and do not block on the disk."""
 
 
 def missing() -> list[str]:
@@ -99,7 +100,7 @@ def hot_modules() -> list[str]:
         for room in COMPILED
         for path in sorted(Path("pmxcfs", room).rglob("*.py"))
         if path.stem not in COLD and is_taken(path)
-    ] + [f"pmxcfs/history/{name}.py" for name in HOT_IN_HISTORY]
+    ] + [f"pmxcfs/{name}.py" for name in HOT_ELSEWHERE]
 
 
 def compiled() -> list[Extension]:

@@ -41,9 +41,9 @@ from pmxcfs.loop import event_loop
 from pmxcfs.node import virtual_files
 from pmxcfs.node.driver import Driver, MergeEffect, Wiring
 from pmxcfs.node.fsync import SharedSync
-from pmxcfs.node.merge_storage import run_merge_storage
+from pmxcfs.node.kept_trees import run_kept_trees
 from pmxcfs.node.status_driver import StatusDriver
-from pmxcfs.node.storage_care import OpenStorage, open_storage, run_storage
+from pmxcfs.node.storage_lifecycle import OpenStorage, open_storage, run_storage
 from pmxcfs.node.timer import count_repetitions, now_s, steady_s
 from pmxcfs.options import MOUNTPOINT, Options
 from pmxcfs.process import boost, instance, start_checks, systemd
@@ -56,7 +56,7 @@ from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.rrd.writer import RrdWriter
 from pmxcfs.status.state import ClusterStatus
 from pmxcfs.tree import tree
-from pmxcfs.tree.newcomer import has_corosync_conf
+from pmxcfs.tree.join_placeholder import has_corosync_conf
 
 if TYPE_CHECKING:
     from pmxcfs.node.cluster import ClusterConnection
@@ -141,7 +141,7 @@ async def _build_and_serve(
         known = status.node.status
         async with (
             run_storage(stored, driver, syncs),
-            run_merge_storage(driver, status, stored.kept_trees) as store_for_merge,
+            run_kept_trees(driver, status, stored.kept_trees) as store_for_merge,
         ):
             with (
                 _run_rrd_writer(rrd),
@@ -279,13 +279,15 @@ async def _serve(
             moves_files_to=options.state_dir if options.mountpoint == MOUNTPOINT else None,
         ) as mount,
         _handle_signals(mount, supervisor),
-        nullcontext() if components.cluster is None else components.cluster.take_part(is_served),
+        nullcontext()
+        if components.cluster is None
+        else components.cluster.stay_connected(is_served),
         trio.open_nursery() as services,
     ):
         ended = trio.Event()
         services.start_soon(_answer, mount, ended)  # while the others start
         services.start_soon(count_repetitions)
-        services.start_soon(components.status.tell_others_soon)
+        services.start_soon(components.status.send_in_batches)
         services.start_soon(supervisor.ping_watchdog)
         await services.start(
             components.ipc.run
@@ -328,7 +330,7 @@ async def _first_synchronisation(replica: Replica) -> None:
     Scripts write right after ``systemctl restart``. This does not wait for absent daemons.
     """
     with trio.move_on_after(FIRST_SYNCHRONISATION_S_MAX):
-        while replica.arrival.awaited and replica.mode is not Mode.SYNCED:  # noqa: ASYNC110
+        while replica.startup_wait.awaited and replica.mode is not Mode.SYNCED:  # noqa: ASYNC110
             await trio.sleep(FIRST_SYNCHRONISATION_POLL_S)
 
 

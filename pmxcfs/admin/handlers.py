@@ -25,16 +25,16 @@ from pmxcfs.history.feed import PathChange
 from pmxcfs.ids import NodeId
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.node import virtual_files
-from pmxcfs.node.merge_storage import merged_checksums, nodes_with_unmerged_trees
+from pmxcfs.node.kept_trees import merged_checksums, nodes_with_unmerged_trees
 from pmxcfs.node.timer import now_s, steady_s
 from pmxcfs.process.files import mount_on
 from pmxcfs.process.logging import is_debug_on, set_debug
 from pmxcfs.process.mountpoint import FOUND_PREFIX
 from pmxcfs.status.values import Table
-from pmxcfs.storage.kept.common_trees import note_of
-from pmxcfs.storage.leftovers import left_out_journals
+from pmxcfs.storage.crash_recovery import left_out_journals
+from pmxcfs.storage.kept.merge_bases import note_of
 from pmxcfs.tree.entry import is_private
-from pmxcfs.tree.newcomer import COROSYNC_CONF
+from pmxcfs.tree.paths import COROSYNC_CONF
 
 DISK_WAIT_S_MAX = 1.0
 """How long to wait for the sizes of files. After that the disk counts as not responding."""
@@ -117,7 +117,7 @@ class AdminHandlers:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask_disk)
             if (majority := self._components.driver.fsyncs.majority) is not None:
-                answers.update(await majority.call_roll())
+                answers.update(await majority.ping_members())
         present_s = now_s()
         state = status_report(
             self._components, files, answers, present_s, sees_private=sees_private

@@ -29,7 +29,7 @@ from pmxcfs.conf.cluster_identity import awaited_names, tree_hosts
 from pmxcfs.ids import LOCAL_NODE_ID, NodeId, value
 from pmxcfs.node.callers import CALLERS_MAX
 from pmxcfs.node.fsync import fsync_wait_of
-from pmxcfs.node.merge_storage import nodes_with_unmerged_trees
+from pmxcfs.node.kept_trees import nodes_with_unmerged_trees
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.virtual_files import sync_word
 from pmxcfs.process.logging import is_debug_on
@@ -38,10 +38,10 @@ from pmxcfs.replication.machine import WaitKind
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.status.state import ClusterMembers, ClusterNode
-from pmxcfs.storage.room import FREE_BYTES_MIN
+from pmxcfs.storage.disk_space import FREE_BYTES_MIN
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
 from pmxcfs.tree.locks import LOCK_LIFETIME_S
-from pmxcfs.tree.newcomer import COROSYNC_CONF
+from pmxcfs.tree.paths import COROSYNC_CONF
 
 DATABASE_WAIT_S_NORMAL = 3
 """Changes that do not fit into the journal wait for a healthy database too, but not this long."""
@@ -102,7 +102,10 @@ def status_report(
         "now_s": now_s,
         "mode": "standalone" if replica.is_standalone else "cluster",
         "writable": _is_writable(components, files, now_s),
-        "quorum": {"quorate": replica.is_quorate, "since_s": replica.quorum_moment.since_s},
+        "quorum": {
+            "quorate": replica.is_quorate_and_ready,
+            "since_s": replica.quorum_change.since_s,
+        },
         "newcomer": {"waits_for": awaited_names(replica)} if replica.is_newcomer else None,
         "sync": _sync(replica, status),
         "cluster": _cluster(membership, conf),
@@ -176,9 +179,9 @@ def _stalled_s(components: Components) -> float | None:
 def _sync(replica: Replica, status: StatusDriver) -> SyncReport:
     return {
         "mode": sync_word(replica.mode),
-        "since_s": replica.sync_moment.since_s,
+        "since_s": replica.sync_change.since_s,
         "stuck": replica.monitor.is_stuck,
-        "leader": replica.source,
+        "leader": replica.leader,
         "status_group": None if replica.is_standalone else sync_word(status.node.mode),
     }
 
@@ -275,7 +278,7 @@ def _database(components: Components, files: DiskSnapshot, now_s: int) -> Databa
     batch = driver.waiting if _waits_for_database(components, now_s) else None
     state = "waiting" if batch is not None else disk.name.lower()
     reason = batch.error if batch is not None else driver.committer.refusal
-    since_s = driver.replica.disk_moment.since_s
+    since_s = driver.replica.disk_change.since_s
     return {
         "path": str(components.options.database),
         "state": state,
@@ -291,7 +294,7 @@ def _database(components: Components, files: DiskSnapshot, now_s: int) -> Databa
         if components.kept_trees.rescued is None
         else str(components.kept_trees.rescued),
         "was_new_beside_kept_trees": components.kept_trees.was_new_beside_kept,
-        "behind_because": storage.lasting_trouble,
+        "behind_because": storage.persistent_error,
     }
 
 
@@ -341,7 +344,7 @@ def _waits(components: Components, now_s: int) -> Iterable[WaitReport]:
             "waits_for": ["corosync"],
             "waited_s": round(stalled_s, 1),
         }
-    arrival = driver.replica.arrival
+    arrival = driver.replica.startup_wait
     if arrival.awaited:
         membership = status.node.status.membership
         others = sorted(arrival.awaited - {driver.replica.node_id})

@@ -5,7 +5,7 @@ from winning, in whatever order its corosync and its daemon are configured and s
 
 - A new database that takes over the host's corosync.conf begins as a newcomer's. Such a tree loses
   against every other, and is read-only until its node has synchronised with a node that is not new,
-        or with all listed hosts. See ``pmxcfs.tree.newcomer``.
+        or with all listed hosts. See ``pmxcfs.tree.join_placeholder``.
 - Before the node joins the group, its tree is compared with what corosync runs. If that names other
   hosts, and the tree is another cluster's, it is kept beside the database, and replaced by a
   newcomer's.
@@ -19,7 +19,7 @@ from pmxcfs.conf.parser import Host, ip_of, is_sample, settings_of
 from pmxcfs.ids import NodeId, value
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.replica import Replica
-from pmxcfs.tree.newcomer import COROSYNC_CONF
+from pmxcfs.tree.paths import COROSYNC_CONF
 
 
 @value(frozen=True, slots=True)

@@ -92,10 +92,10 @@ class CpgGroup(ServiceClient):
         """Send lazily generated messages; failures are not reported."""
         self._sender.put_all(messages)
 
-    def leave(self, *, for_good: bool) -> None:
-        """Leave, and rejoin unless ``for_good``; never blocks. Unsent messages fail."""
-        self._is_gone_for_good |= for_good
-        costs_others = not (for_good or self._is_alone)
+    def leave(self, *, permanently: bool) -> None:
+        """Leave, and rejoin unless ``permanently``; never blocks. Unsent messages fail."""
+        self._is_gone_for_good |= permanently
+        costs_others = not (permanently or self._is_alone)
         if costs_others and not self._leave_asked.is_set():
             self.note_left()
         self._sender.close()
@@ -180,7 +180,7 @@ class CpgGroup(ServiceClient):
 
     async def _leave_when_asked(self, handle: CpgHandle) -> None:
         await self._leave_asked.wait()
-        self._log.info("leaving the group", for_good=self._is_gone_for_good)
+        self._log.info("leaving the group", permanently=self._is_gone_for_good)
         await self._request(handle, handle.leave, CLOSE_S_MAX)
 
     async def _request(

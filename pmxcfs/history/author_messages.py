@@ -12,8 +12,8 @@ import trio
 from pmxcfs.history.access_log import REQUEST_S_MAX, web_user
 from pmxcfs.history.author_lookup import Author
 from pmxcfs.history.author_tracker import Caller
-from pmxcfs.history.coalescing import Applied, Key
-from pmxcfs.history.recorder import Note
+from pmxcfs.history.coalescing import AppliedCommit, Key
+from pmxcfs.history.recorder import AuthorNote
 from pmxcfs.log import get_logger
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.replication.events import Delivered, GroupEvent
@@ -24,35 +24,35 @@ log = get_logger("main")
 AUTHORS_GROUP: Final = b"pmxcfs_authors_v1\0"
 
 
-class Announcer:
+class AuthorAnnouncer:
     """Announces authors; ``record`` gets those of all nodes, and must not block.
 
     Attributes:
         multicast: sends a message to the group, once this node is in a cluster.
     """
 
-    def __init__(self, record: Callable[[Note], None]) -> None:
+    def __init__(self, record: Callable[[AuthorNote], None]) -> None:
         self.multicast: Callable[[bytes], None] = lambda message: None
         self._record = record
-        self._untold: dict[Caller, list[Key]] = {}
+        self._unannounced: dict[Caller, list[Key]] = {}
 
-    def add(self, commit: Applied, caller: Caller) -> None:
-        """Note who has asked for a change, for the next message."""
+    def add(self, commit: AppliedCommit, caller: Caller) -> None:
+        """Record who has asked for a change, for the next message."""
         entry = (commit.changes[0].after or commit.changes[0].before) if commit.changes else None
         if entry is not None and not entry.name.startswith(STATE_NAMES):
-            self._untold.setdefault(caller, []).append(commit.key)
+            self._unannounced.setdefault(caller, []).append(commit.key)
 
     def announce(self) -> bool:
         """Send the authors whose lookup has finished; return whether none are left."""
-        known = [caller for caller in self._untold if caller.is_known]
-        notes = [(caller.author, self._untold.pop(caller)) for caller in known]
+        known = [caller for caller in self._unannounced if caller.is_known]
+        notes = [(caller.author, self._unannounced.pop(caller)) for caller in known]
         self._send(notes)
         for note in notes:
             if note[0].is_web:
                 trio.lowlevel.spawn_system_task(self._guess, note)
-        return not self._untold
+        return not self._unannounced
 
-    def hear(self, events: Sequence[GroupEvent]) -> None:
+    def receive(self, events: Sequence[GroupEvent]) -> None:
         """Record the authors in the messages that the group has delivered."""
         for event in events:
             if isinstance(event, Delivered):
@@ -62,14 +62,14 @@ class Announcer:
                 except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
                     log.debug("ignored a message about authors", sender=event.sender.node_id)
 
-    def _send(self, notes: list[Note]) -> None:
+    def _send(self, notes: list[AuthorNote]) -> None:
         for note in notes:
             self._record(note)
         if notes:
             told = [[author, [key[1:] for key in keys]] for author, keys in notes]
             self.multicast(json.dumps({"authors": told}, separators=(",", ":")).encode())
 
-    async def _guess(self, note: Note) -> None:
+    async def _guess(self, note: AuthorNote) -> None:
         """Announce a worker's changes again, once the web server has logged their request."""
         author, keys = note
         await trio.sleep(REQUEST_S_MAX)
@@ -78,9 +78,9 @@ class Announcer:
             self._send([(author._replace(guess=guess), keys)])
 
 
-def decode(sender: int, message: bytes) -> list[Note]:
+def decode(sender: int, message: bytes) -> list[AuthorNote]:
     """Parse a message. A node can only name the authors of its own changes."""
-    notes: list[Note] = []
+    notes: list[AuthorNote] = []
     for fields, changes in json.loads(message)["authors"]:
         author = Author(*fields[: len(Author._fields)])
         words = author._replace(login=None)

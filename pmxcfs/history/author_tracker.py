@@ -77,7 +77,7 @@ class LockHolder:
         return is_running(self._processes, self.pid, self._caller.identity or ())
 
 
-class Authors:
+class AuthorTracker:
     """The callers of pending changes. They are only tracked while ``are_wanted`` is set.
 
     Attributes:

@@ -11,7 +11,7 @@ from typing import Final
 from pmxcfs.history.author_lookup import Author
 from pmxcfs.replication.events import Commit
 from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, Inode
-from pmxcfs.tree.paths import is_draft, is_program_state, is_recorded
+from pmxcfs.tree.paths import is_ha_state, is_recorded, is_temporary_file
 
 PAUSE_S: Final = 0.05
 """A file that is left alone for this long has a finished state."""
@@ -26,7 +26,7 @@ _CHANGE_BYTES: Final = 400
 _STAMP: Final = Struct("<QIII")
 
 
-class Applied:
+class AppliedCommit:
     """The part of a commit that the history needs. It is small, since a burst queues thousands.
 
     Attributes:
@@ -75,7 +75,7 @@ class Step:
         self.since_s = self.time_s = 0.0
 
 
-class Steps:
+class StepCoalescer:
     """A copy of the tree that follows its commits, and the steps that are not stored yet.
 
     Attributes:
@@ -100,7 +100,7 @@ class Steps:
         self._steps, self._unfinished = {}, {}
         return steps
 
-    def add(self, commit: Applied) -> None:
+    def add(self, commit: AppliedCommit) -> None:
         """Apply a commit to the copy of the tree. Unless it is a synchronisation, add its steps."""
         key, time_s, changes = commit.key, commit.time_s, commit.changes
         if not commit.is_copy:
@@ -202,7 +202,7 @@ class Steps:
             # Renamed or removed right after its creation: a temporary file leaves no revision.
             assert before is not None, "the earlier step has made it"
             is_beside = replaced is not None and replaced.parent == before.parent
-            if is_beside or is_draft(old) or (after is None and not before.size):
+            if is_beside or is_temporary_file(old) or (after is None and not before.size):
                 del self._steps[earlier]
                 old = b""
         if not new:
@@ -222,7 +222,7 @@ class Steps:
     def _removed_state(self, entry: Entry) -> bytes:
         """Return the path of a removed status file of HA, which is restored with its directory."""
         path = path_of(entry, self.entries.get)
-        return path if path.endswith(b"_status") and is_program_state(path) else b""
+        return path if path.endswith(b"_status") and is_ha_state(path) else b""
 
 
 def stamp_of(entry: Entry) -> bytes:

@@ -23,7 +23,7 @@ from pmxcfs.history.coalescing import LATE_S, Step, stamp_of
 from pmxcfs.history.db_reader import CLOCK_TOLERANCE_MS, FORMAT, UNKNOWN_DIGEST, connect
 from pmxcfs.history.db_rows import Rows
 from pmxcfs.log import get_logger
-from pmxcfs.storage.room import guard_mapping
+from pmxcfs.storage.disk_space import guard_against_sigbus
 from pmxcfs.tree.entry import Entry
 
 log = get_logger("main")
@@ -301,7 +301,7 @@ class HistoryStore:
     def _has_room(self, size_bytes: int = 0) -> bool:
         space = os.statvfs(self._path.parent)
         try:
-            guard_mapping(self._path.parent, size_bytes)
+            guard_against_sigbus(self._path.parent, size_bytes)
         except FullDiskError:
             return False
         return space.f_bavail * space.f_frsize >= FREE_BYTES_MIN + size_bytes

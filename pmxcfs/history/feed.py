@@ -10,9 +10,9 @@ from typing import Final, NamedTuple
 
 import trio
 
-from pmxcfs.history.author_messages import Announcer
-from pmxcfs.history.author_tracker import Authors, Caller
-from pmxcfs.history.coalescing import Applied, action_of, path_of
+from pmxcfs.history.author_messages import AuthorAnnouncer
+from pmxcfs.history.author_tracker import AuthorTracker, Caller
+from pmxcfs.history.coalescing import AppliedCommit, action_of, path_of
 from pmxcfs.history.recorder import HistoryRecorder
 from pmxcfs.loop.event_loop import CallbackScheduler, callback_scheduler
 from pmxcfs.replication.events import ChangesDropped, Commit, Effect, KeepTree
@@ -23,10 +23,10 @@ from pmxcfs.tree.tree import Tree
 QUEUE_MAX: Final = 1024
 """How many changes wait for one watcher."""
 
-KEPT_S: Final = 0.05
+BATCH_DELAY_S: Final = 0.05
 """The history and the other nodes hear of a change this much later, when nobody waits for it."""
 
-KEPT_MAX: Final = 64
+BATCH_MAX: Final = 64
 
 
 class PathChange(NamedTuple):
@@ -105,12 +105,12 @@ class ChangeFeed:
     def __init__(
         self, tree: Callable[[], Tree], clock: Callable[[], float], history: HistoryRecorder | None
     ) -> None:
-        self.authors = Authors()
+        self.authors = AuthorTracker()
         self.authors.are_wanted = history is not None
-        self.announcer = None if history is None else Announcer(history.notes.append)
+        self.announcer = None if history is None else AuthorAnnouncer(history.notes.append)
         self._tree, self._clock, self._history = tree, clock, history
         self._watchers: list[Watcher] = []
-        self._kept: list[Applied] = []
+        self._batch: list[AppliedCommit] = []
         self._is_timed = False
         self._loop: CallbackScheduler | None = None
 
@@ -136,7 +136,7 @@ class ChangeFeed:
             return
         now_s = self._clock()
         commits = [
-            (Applied(one, now_s), self.authors.take(one.ticket))
+            (AppliedCommit(one, now_s), self.authors.take(one.ticket))
             for one in effects
             if isinstance(one, Commit)
         ]
@@ -148,17 +148,17 @@ class ChangeFeed:
             for commit, caller in commits:
                 if commit.is_copy:
                     commit.fork_version = _fork_version(effects)
-                self._kept.append(commit)
+                self._batch.append(commit)
                 if caller is not None:
                     self.announcer.add(commit, caller)
-            if len(self._kept) >= KEPT_MAX:
+            if len(self._batch) >= BATCH_MAX:
                 self._record()
             if not self._is_timed:
                 self._is_timed = True
                 self._loop = (
                     self._loop or callback_scheduler()
                 )  # looking it up runs uncompiled code
-                self._loop.call_later(KEPT_S, self._on_time)
+                self._loop.call_later(BATCH_DELAY_S, self._on_time)
 
     def catch_up(self) -> bool:
         """Pass all pending commits to the history; return whether their authors are announced."""
@@ -166,14 +166,14 @@ class ChangeFeed:
         return self.announcer is None or self.announcer.announce()
 
     def _record(self) -> None:
-        if self._kept and self._history is not None:
-            self._history.put(self._kept)
-            self._kept = []
+        if self._batch and self._history is not None:
+            self._history.put(self._batch)
+            self._batch = []
 
     def _on_time(self) -> None:
         self._is_timed = not self.catch_up()
         if self._is_timed:
-            callback_scheduler().call_later(KEPT_S, self._on_time)
+            callback_scheduler().call_later(BATCH_DELAY_S, self._on_time)
 
 
 def _fork_version(effects: Sequence[Effect]) -> int | None:
@@ -185,7 +185,9 @@ def _fork_version(effects: Sequence[Effect]) -> int | None:
     return 0 if any(isinstance(effect, ChangesDropped) for effect in effects) else None
 
 
-def _with_paths(commits: list[tuple[Applied, Caller | None]], tree: Tree) -> Iterator[PathChange]:
+def _with_paths(
+    commits: list[tuple[AppliedCommit, Caller | None]], tree: Tree
+) -> Iterator[PathChange]:
     """Yield the changes with their paths, also those in directories that are gone."""
     gone = {change.inode: change.before for commit, _ in commits for change in commit.changes}
 

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from pmxcfs.tree.guest_text import DISK, settings_of
+from pmxcfs.tree.guest_config import DISK, settings_of
 
 _DISK_LINE = re.compile(rb"^(" + DISK + rb") *(.*)", re.MULTILINE)
 _SNAPSHOT = re.compile(rb"^\[(?!PENDING|pve:|special:)(.*)\]", re.MULTILINE)

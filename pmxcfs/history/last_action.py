@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from pmxcfs.history.db_reader import Revision
 from pmxcfs.history.timeline import ABSENT, EMPTY, PAUSE_MS, Before, Timeline, Transition
-from pmxcfs.tree.paths import is_draft, is_program_state, is_swap_file
+from pmxcfs.tree.paths import is_ha_state, is_swap_file, is_temporary_file
 
 
 class Ambiguity(Enum):
@@ -84,7 +84,7 @@ def start_of_last_action(
         goal
         for goal in goals
         if not goal.is_unchanged
-        if goal.path in scopes or not (is_swap_file(goal.path) or is_program_state(goal.path))
+        if goal.path in scopes or not (is_swap_file(goal.path) or is_ha_state(goal.path))
     ]
     step = last_step(timeline, action, scopes)
     short_lived = {goal.path for goal in goals if goal.state is ABSENT and goal.is_unchanged}
@@ -94,7 +94,7 @@ def start_of_last_action(
     if step and not is_exact:
         only_created = all(goal.state is ABSENT for goal in changed)
         # Its final removals have hit both older files and its own, so those were no scratch files.
-        removed_old_and_new = any(not is_draft(path) for path in short_lived) and any(
+        removed_old_and_new = any(not is_temporary_file(path) for path in short_lived) and any(
             goal.undone[-1].after is ABSENT and goal.undone[-1].revision >= step for goal in changed
         )
         if only_created or removed_old_and_new:
@@ -117,7 +117,7 @@ def last_step(timeline: Timeline, action: Action, scopes: Collection[bytes]) -> 
     for goal in timeline.goals(scopes, Before(start.number)):
         is_own = goal.path in written
         has_content = goal.state is not ABSENT and (goal.state != EMPTY or start.action == "delete")
-        if is_own and has_content and not goal.is_unchanged and not is_draft(goal.path):
+        if is_own and has_content and not goal.is_unchanged and not is_temporary_file(goal.path):
             return start
     return None
 

@@ -10,7 +10,7 @@ from operator import attrgetter
 from pathlib import Path
 
 from pmxcfs.history.author_lookup import Author
-from pmxcfs.history.coalescing import PAUSE_S, Applied, Key, Step, Steps
+from pmxcfs.history.coalescing import PAUSE_S, AppliedCommit, Key, Step, StepCoalescer
 from pmxcfs.history.db_reader import CLOCK_TOLERANCE_MS
 from pmxcfs.history.db_writer import DAMAGES, WRITE_ERRORS, HistoryStore, set_aside
 from pmxcfs.log import get_logger
@@ -33,7 +33,7 @@ QUEUE_BYTES_MAX = 96 * 2**20
 REMEMBERED_MAX = 20_000
 """How many changes wait for their authors, and how many authors for their changes."""
 
-Note = tuple[Author, list[Key]]
+AuthorNote = tuple[Author, list[Key]]
 """An author, and exactly the changes that they have made."""
 
 
@@ -55,13 +55,13 @@ class HistoryRecorder:
     def __init__(
         self, path: Path, open_store: Callable[[], HistoryStore], entries: Iterable[Entry]
     ) -> None:
-        self.notes: deque[Note] = deque(maxlen=REMEMBERED_MAX)
+        self.notes: deque[AuthorNote] = deque(maxlen=REMEMBERED_MAX)
         self.written = self.missed = 0
         self.trouble = ""
         self._path, self._open_store = path, open_store
         self._store: HistoryStore | None = None
-        self._steps = Steps(entries)
-        self._former: list[Entry] | None = list(self._steps.entries.values())
+        self._steps = StepCoalescer(entries)
+        self._before_gap: list[Entry] | None = list(self._steps.entries.values())
         """During a gap, the entries from before it; else None."""
         self._fork_version: int | None = None
         """During a gap in which this node's changes were dropped, a version from before them."""
@@ -74,7 +74,7 @@ class HistoryRecorder:
         self._in_sync_s: float | None = None
         self._revisions: dict[Key, tuple[int, list[Key]]] = {}
         self._late: list[tuple[int, list[Key]]] = []
-        self._queue: list[Applied] = []
+        self._queue: list[AppliedCommit] = []
         self._queued_bytes = 0
         self._flushes: list[Callable[[], object]] = []
         self._is_stopping = False
@@ -100,7 +100,7 @@ class HistoryRecorder:
         """Record at the stop that this node had all changes of the cluster up to a time."""
         self._in_sync_s = time_s
 
-    def put(self, commits: list[Applied]) -> None:
+    def put(self, commits: list[AppliedCommit]) -> None:
         """Queue commits; never blocks."""
         with self._work:
             was_idle = not self._queue
@@ -109,7 +109,7 @@ class HistoryRecorder:
             if self._queued_bytes > QUEUE_BYTES_MAX:
                 self.missed += len(self._queue)
                 changes = combine_changes(each for one in self._queue for each in one.changes)
-                copy = Applied(Commit(tuple(changes), is_copy=True), commits[-1].time_s)
+                copy = AppliedCommit(Commit(tuple(changes), is_copy=True), commits[-1].time_s)
                 copy.version = next((one.version for one in self._queue[::-1] if one.version), 0)
                 forks = (one.fork_version for one in self._queue if one.fork_version is not None)
                 copy.fork_version = min(forks, default=None)
@@ -160,11 +160,11 @@ class HistoryRecorder:
             self._steps.authors.update(dict.fromkeys(keys, author))
             self._late += [self._revisions[key] for key in keys if key in self._revisions]
 
-    def _follow(self, commits: list[Applied]) -> None:
+    def _follow(self, commits: list[AppliedCommit]) -> None:
         for is_copy, some in groupby(commits, attrgetter("is_copy")):
             if is_copy:
                 self._write(is_forced=True)
-                self._former = self._former or list(self._steps.entries.values())
+                self._before_gap = self._before_gap or list(self._steps.entries.values())
             for commit in some:
                 self._steps.add(commit)
                 if commit.fork_version is not None and self._fork_version is None:
@@ -185,12 +185,12 @@ class HistoryRecorder:
             if self._stored_until_s is not None:
                 store.limit_times(self._stored_until_s)
                 self._stored_until_s = None
-            if self._former is not None:
-                self._end_gap(store, self._former)
+            if self._before_gap is not None:
+                self._end_gap(store, self._before_gap)
                 self.missed += len(steps)
             elif steps or self._late or is_forced:
                 self._append(store, steps, version)
-            self._former, self._fork_version, steps = None, None, []
+            self._before_gap, self._fork_version, steps = None, None, []
             store.keep_within_limits()
         except WRITE_ERRORS as error:
             self.missed += len(steps)
@@ -198,9 +198,9 @@ class HistoryRecorder:
                 with suppress(*WRITE_ERRORS):
                     self._store.close()
             self._store, self._revisions, self._late = None, {}, []
-            if self._former is None:
+            if self._before_gap is None:
                 lost = (step.before for step in steps if step.before is not None)
-                self._former = [*self._steps.entries.values(), *lost]
+                self._before_gap = [*self._steps.entries.values(), *lost]
             is_first, self.trouble = not self.trouble, str(error)
             if isinstance(error, DAMAGES):
                 set_aside(self._path, error)

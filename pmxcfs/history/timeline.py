@@ -17,7 +17,7 @@ from itertools import takewhile
 from typing import Final, NamedTuple
 
 from pmxcfs.history.db_reader import UNKNOWN_DIGEST, Revision
-from pmxcfs.tree.guest_text import lock_of
+from pmxcfs.tree.guest_config import lock_of
 from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.paths import is_swap_file
 
@@ -161,7 +161,7 @@ class Timeline:
             found.update(ordered[start:end], [scope] if scope in self.paths else [])
         return sorted(found)
 
-    def other_places(self, path: bytes) -> list[bytes]:
+    def other_paths_of_guest(self, path: bytes) -> list[bytes]:
         """Return the other changed paths of a guest's VMID; none if the path is not a guest's."""
         guest = parse_guest_path(path)
         return [each for each in self._places[guest.vmid] if each != path] if guest else []

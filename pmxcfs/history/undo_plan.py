@@ -31,10 +31,9 @@ from pmxcfs.history.timeline import (
     To,
     Transition,
 )
-from pmxcfs.tree.guest_text import UUID, lock_of
+from pmxcfs.tree.guest_config import UUID, lock_of
 from pmxcfs.tree.guests import parse_guest_path
-from pmxcfs.tree.newcomer import COROSYNC_CONF
-from pmxcfs.tree.paths import is_credential, is_program_state, is_swap_file
+from pmxcfs.tree.paths import COROSYNC_CONF, is_credential, is_ha_state, is_swap_file
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +121,7 @@ class Planner:
         # First each path by itself, then what depends on the steps of other paths.
         for path, goal in goals.items():
             step = UndoStep(goal, *self._look_at(path))
-            is_live_state = step.present is not ABSENT and is_program_state(path)  # HA rewrote it
+            is_live_state = step.present is not ABSENT and is_ha_state(path)  # HA rewrote it
             if step.present != goal.state and not is_live_state:
                 steps[path] = step
                 step.refusal = self._check(step, request, is_named=path in named)
@@ -234,7 +233,7 @@ class Planner:
         goal, guest = step.goal, parse_guest_path(step.goal.path)
         if guest is None or ABSENT not in (goal.state, step.present):
             return None
-        others = self.timeline.other_places(goal.path)
+        others = self.timeline.other_paths_of_guest(goal.path)
         changes = self._guest_changes(goal)
         if step.present is ABSENT:
             for other in others:
@@ -277,7 +276,7 @@ class Planner:
 
     def _guest_changes(self, goal: Goal) -> list[Transition]:
         """Return the changes of a VMID on all nodes, from the first that a goal undoes."""
-        places = [goal.path, *self.timeline.other_places(goal.path)]
+        places = [goal.path, *self.timeline.other_paths_of_guest(goal.path)]
         changes = in_order(each for path in places for each in self.timeline.paths[path])
         return [each for each in changes if each.revision.number >= goal.undone[0].revision.number]
 

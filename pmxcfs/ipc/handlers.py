@@ -114,7 +114,9 @@ class Handlers:
 
     def _get_members(self, client: Client, payload: bytes) -> bytes:
         protocol.check_empty(payload)
-        return virtual_files.members_text(self._status, is_quorate=self._replica.is_quorate)
+        return virtual_files.members_text(
+            self._status, is_quorate=self._replica.is_quorate_and_ready
+        )
 
     def _get_guests(self, client: Client, payload: bytes) -> bytes:
         protocol.check_empty(payload)

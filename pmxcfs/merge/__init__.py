@@ -23,12 +23,13 @@ Modules:
 - ``files.py``: the files of the three trees side by side, also if the base is not known exactly
 - ``parts.py``: parts, and files with sections
 - ``settings.py``: which settings of one section or user are independent
-- ``names.py``: what the parts of each file define, name, claim and hold
-- ``users.py``, ``flat.py``, ``guests.py``: ``user.cfg``, files with one entry per line, and guests
+- ``references.py``: what the parts of each file define, name, claim and hold
+- ``user_cfg.py``, ``line_formats.py``, ``guests.py``: ``user.cfg``, files with one entry per line,
+  and guests
 - ``text.py``: line-based merges and diffs
 - ``paths.py``: files that are never merged, or only together
 
-Outside this package, ``replication/past.py`` finds the version at which two trees diverged,
-``storage/kept/`` stores trees and bases, ``node/merge_storage.py`` notifies the other nodes, and
-``cli/ctl/merge/`` is the command. The rules and their tests are in docs/protocol/merge.md.
+Outside this package, ``replication/divergence/past.py`` finds the version at which two trees
+diverged, ``storage/kept/`` stores trees and bases, ``node/kept_trees.py`` notifies the other nodes,
+and ``cli/ctl/merge/`` is the command. The rules and their tests are in docs/protocol/merge.md.
 """

@@ -7,8 +7,8 @@ same path. A file that the kept tree has renamed is recognised by its inode numb
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
+from pmxcfs.merge.divergence import contradicts, last_proven
 from pmxcfs.merge.paths import is_merged
-from pmxcfs.tree.divergence import contradicts, last_proven
 from pmxcfs.tree.entry import ROOT_INODE, Entry, is_lock_path
 from pmxcfs.tree.guests import GuestPath, parse_guest_path
 from pmxcfs.tree.tree import Tree

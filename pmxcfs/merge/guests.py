@@ -5,7 +5,7 @@ from typing import Final
 
 from pmxcfs.merge.files import File
 from pmxcfs.merge.text import changed_lines
-from pmxcfs.tree.guest_text import DISK, UUID, lock_of, settings_of
+from pmxcfs.tree.guest_config import DISK, UUID, lock_of, settings_of
 
 _IDENTITIES: Final = (
     UUID,

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from pmxcfs.merge.names import DEFINED_IN, Thing, claims_in, names_in
+from pmxcfs.merge.references import DEFINED_IN, Thing, claims_in, names_in
 from pmxcfs.merge.settings import settings_to_take
 
 

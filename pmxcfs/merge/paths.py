@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-from pmxcfs.tree.paths import is_draft, is_program_state
+from pmxcfs.tree.paths import is_ha_state, is_temporary_file
 
 MERGED_TREES: Final = b"priv/merged-trees"
 """The file with the checksums of merged trees, since several nodes may keep the same tree."""
@@ -17,7 +17,7 @@ _KEY: Final = re.compile(rb"(.*?)\.(key|pem|crt|pub|csr)(\.old)?", re.DOTALL)
 
 def is_merged(path: bytes) -> bool:
     """Whether a path is merged. Locks, temporary files and the state of HA are not."""
-    return not (_NEVER.fullmatch(path) or is_program_state(path) or is_draft(path))
+    return not (_NEVER.fullmatch(path) or is_ha_state(path) or is_temporary_file(path))
 
 
 def pair_of(path: bytes) -> bytes | None:

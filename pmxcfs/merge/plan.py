@@ -9,15 +9,15 @@ from itertools import zip_longest
 from typing import Final
 
 from pmxcfs.merge.files import File, ThreeTrees, Versions
-from pmxcfs.merge.flat import AUTHORIZED_KEYS, KNOWN_HOSTS, OPTIONS, SECRETS
 from pmxcfs.merge.guests import fits_any_node, is_locked, is_same_guest
-from pmxcfs.merge.names import GUEST, Thing, held_by, names_and_claims, spellings
+from pmxcfs.merge.line_formats import AUTHORIZED_KEYS, KNOWN_HOSTS, OPTIONS, SECRETS
 from pmxcfs.merge.parts import SECTIONS, Format, Part, adds_nothing, has_sections
 from pmxcfs.merge.paths import MERGED_TREES, TICKET_KEY, is_merged, pair_of
+from pmxcfs.merge.references import GUEST, Thing, held_by, names_and_claims, spellings
 from pmxcfs.merge.text import merged_text
-from pmxcfs.merge.users import USERS
+from pmxcfs.merge.user_cfg import USERS
 from pmxcfs.tree.entry import split
-from pmxcfs.tree.newcomer import COROSYNC_CONF
+from pmxcfs.tree.paths import COROSYNC_CONF
 from pmxcfs.tree.tree import Tree
 
 _FORMATS: Final = {
@@ -241,7 +241,7 @@ def plan_merge(
     )
 
 
-def says_the_same(path: bytes, content: bytes, base: bytes) -> bool:
+def is_equivalent(path: bytes, content: bytes, base: bytes) -> bool:
     """Whether a file means the same as its base, although its lists may be reordered."""
     form = _format_of(path, content)
     new, old = (form.parse(path, each) if form else None for each in (content, base))
@@ -290,7 +290,7 @@ def _by_parts(versions: Versions, trees: ThreeTrees) -> _FilePlan | None:
             else:
                 difference.is_step = not adds_nothing(difference.combined, now)
         differences.append(difference)
-    is_only_ours = current == base and not (base and says_the_same(path, contents[1], contents[0]))
+    is_only_ours = current == base and not (base and is_equivalent(path, contents[1], contents[0]))
     return _FilePlan(versions, differences, kept if is_only_ours else current, form, theirs)
 
 

@@ -27,7 +27,7 @@ WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
 Begin = Callable[[Operation, Callable[[int], None]], object]
 
 
-class OwnerlessLocks:
+class OrphanedLocks:
     """The orphaned locks that this node has to remove, because their owners got an error.
 
     Args:
@@ -42,7 +42,7 @@ class OwnerlessLocks:
         self._begin = begin
         self.kept: dict[bytes, Entry] = {}
 
-    def on_result_for_nobody(self, operation: Operation) -> Callable[[int], None] | None:
+    def on_abandoned_result(self, operation: Operation) -> Callable[[int], None] | None:
         """Return a callback for the result of a change whose caller has stopped waiting.
 
         It removes the lock that the change may have created. None if the change takes no lock.

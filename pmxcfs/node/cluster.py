@@ -16,14 +16,14 @@ from pmxcfs.corosync.config_file import Publisher
 from pmxcfs.corosync.group_member import DCDB_GROUP, DURABLE_GROUP, KVSTORE_GROUP, CpgGroup
 from pmxcfs.corosync.quorum import QuorumWatch
 from pmxcfs.corosync.reconnecting import Outage
-from pmxcfs.history.author_messages import AUTHORS_GROUP, Announcer
+from pmxcfs.history.author_messages import AUTHORS_GROUP, AuthorAnnouncer
 from pmxcfs.ids import NodeId
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.node.admission import Admission
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.status_driver import StatusDriver
-from pmxcfs.node.timer import Ticker, verify_now_and_then
-from pmxcfs.replication.monitor import NodesNamed, RingSeen
+from pmxcfs.node.timer import Ticker, verify_periodically
+from pmxcfs.replication.monitor import NodeListChanged, RingChanged
 from pmxcfs.replication.replica import QuorumChanged
 from pmxcfs.status.state import ClusterInfo
 
@@ -50,7 +50,11 @@ class ClusterConnection:
     """
 
     def __init__(
-        self, driver: Driver, status: StatusDriver, corosync_conf: Path, announcer: Announcer | None
+        self,
+        driver: Driver,
+        status: StatusDriver,
+        corosync_conf: Path,
+        announcer: AuthorAnnouncer | None,
     ) -> None:
         self._driver = driver
         self._status = status
@@ -70,10 +74,10 @@ class ClusterConnection:
         }
         if fsyncs is not None:
             self.groups["durable"] = new_group(DURABLE_GROUP, fsyncs.feed)
-            fsyncs.on_roll_call = status.send_time
+            fsyncs.on_ping = status.send_time
         self._all_groups = [*self.groups.values()]
         if announcer is not None:
-            self._all_groups.append(CpgGroup(AUTHORS_GROUP, announcer.hear))
+            self._all_groups.append(CpgGroup(AUTHORS_GROUP, announcer.receive))
             announcer.multicast = self._all_groups[-1].multicast
 
     @property
@@ -87,14 +91,14 @@ class ClusterConnection:
         return {"quorum": self._quorum.trouble, "cmap": self._nodes.trouble, **of_groups}
 
     @asynccontextmanager
-    async def take_part(self, is_served: trio.Event) -> AsyncIterator[None]:
+    async def stay_connected(self, is_served: trio.Event) -> AsyncIterator[None]:
         """Stay connected to the cluster for the duration of the block.
 
         The groups are joined only once ``is_served`` signals that the mount and all services are
         up, because each join costs CPU time on all members, at corosync's scheduling priority.
         """
         async with trio.open_nursery() as nursery:
-            if not self._admission.is_to_change():
+            if not self._admission.is_changing_cluster():
                 self._driver.publish_corosync_conf()
             nursery.start_soon(self.publisher.run)
             # systemd starts corosync right after pmxcfs, and only if the file exists.
@@ -105,7 +109,7 @@ class ClusterConnection:
                     nursery.start_soon(part.run)
             for group in self._all_groups:
                 nursery.start_soon(_join_after, is_served, group.run)
-            nursery.start_soon(verify_now_and_then, self._driver.feed)
+            nursery.start_soon(verify_periodically, self._driver.feed)
             nursery.start_soon(_watch_device, self._status, self._corosync_conf)
             yield
             self._driver.replica.on_stopping()
@@ -118,12 +122,12 @@ class ClusterConnection:
         self.timer.speed_up()
 
     def _learn_ring(self, node_ids: frozenset[NodeId]) -> None:
-        self._driver.feed([RingSeen(node_ids)])
-        self._status.feed([RingSeen(node_ids)])
+        self._driver.feed([RingChanged(node_ids)])
+        self._status.feed([RingChanged(node_ids)])
         self.timer.speed_up()
 
     def _learn_nodes(self, info: ClusterInfo) -> None:
-        names = NodesNamed({node.node_id: node.name for node in info.nodes}, info.ring_s)
+        names = NodeListChanged({node.node_id: node.name for node in info.nodes}, info.ring_s)
         self._driver.feed([names])
         self._status.feed([names])
         self._status.learn_nodes(info)

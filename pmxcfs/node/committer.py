@@ -103,7 +103,7 @@ class Committer:
         try:
             if self.waiting is not None:
                 self._write(self.waiting.effects, self.waiting.changes)
-                return self._brought_back()
+                return self._reapply_waiting()
             if self._replica.disk is DiskState.REFUSING:
                 self._storage.probe()
                 return self._recovered()
@@ -174,7 +174,7 @@ class Committer:
             self._storage.store_past(record)
             self._past_record = record
 
-    def _brought_back(self) -> list[Effect]:
+    def _reapply_waiting(self) -> list[Effect]:
         """Reapply the waiting batch in memory, now that it is stored, and return its effects."""
         batch, self.waiting = self.waiting, None
         assert batch is not None

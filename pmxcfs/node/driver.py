@@ -21,7 +21,7 @@ from pmxcfs.errors import OperationError, StorageError
 from pmxcfs.ids import LOCAL_NODE_ID, Member, Pid, value
 from pmxcfs.log import get_logger
 from pmxcfs.loop.coroutines import Future
-from pmxcfs.node.callers import CALLERS_MAX, WAITING_BYTES_MAX, OwnerlessLocks
+from pmxcfs.node.callers import CALLERS_MAX, WAITING_BYTES_MAX, OrphanedLocks
 from pmxcfs.node.committer import Batch, Committer
 from pmxcfs.node.fsync import Fsyncs
 from pmxcfs.replication.core import Mode
@@ -64,8 +64,8 @@ class Group(Protocol):
     def multicast_all(self, messages: Iterator[bytes]) -> None:
         """Send messages that are created lazily, one at a time; failures are not reported."""
 
-    def leave(self, *, for_good: bool) -> None:
-        """Leave, and rejoin unless ``for_good``; never blocks."""
+    def leave(self, *, permanently: bool) -> None:
+        """Leave, and rejoin unless ``permanently``; never blocks."""
 
 
 class KernelCache(Protocol):
@@ -162,7 +162,7 @@ class Driver:
         self.caller_count = 0
         self._callers_bytes = 0
         self._callers: dict[Ticket, Callable[[int], None]] = {}
-        self._ownerless = OwnerlessLocks(replica, self.begin)
+        self._orphaned = OrphanedLocks(replica, self.begin)
         self._awaited: deque[tuple[float, Future[int | None]]] = deque()
         self._inbox: list[Event | _Request] = []
         self._queued_bytes = 0
@@ -211,9 +211,9 @@ class Driver:
         """
         self._callers.pop(ticket, None)
         if self._withdraw(ticket):
-            self._ownerless.note_not_removed(operation)
+            self._orphaned.note_not_removed(operation)
             return -EBUSY
-        on_result = self._ownerless.on_result_for_nobody(operation)
+        on_result = self._orphaned.on_abandoned_result(operation)
         if on_result is not None:
             self._callers[ticket] = on_result
         return -EIO
@@ -253,7 +253,7 @@ class Driver:
             result = self._log_and_give_up(ticket, operation)
         if result < 0:
             if result == -EBUSY:
-                self._ownerless.note_not_removed(operation)
+                self._orphaned.note_not_removed(operation)
             raise OperationError(-result)
         self._has_granted = True
         publisher = self.wiring.publisher
@@ -357,8 +357,8 @@ class Driver:
                 self._perform(committer.commit(effects))
         finally:
             self._is_pumping = False
-        if self._ownerless.kept and self.is_settled and self.replica.refusal is None:
-            self._ownerless.remove()
+        if self._orphaned.kept and self.is_settled and self.replica.refusal is None:
+            self._orphaned.remove()
         if has_events and self.fsyncs.majority is not None:
             self.fsyncs.majority.on_progress()
 
@@ -389,11 +389,11 @@ class Driver:
                 assert group is not None, "a standalone node must not send anything"
                 group.multicast(effect.data)
             else:
-                self._perform_seldom(effect)
+                self._perform_rare(effect)
         if has_changes and wiring.on_commit is not None:
             wiring.on_commit(effects)
 
-    def _perform_seldom(self, effect: Effect) -> None:
+    def _perform_rare(self, effect: Effect) -> None:
         wiring = self.wiring
         match effect:
             case InvalidateAll():
@@ -402,14 +402,14 @@ class Driver:
             case MulticastAll(messages):
                 assert wiring.group is not None, "a standalone node must not send anything"
                 wiring.group.multicast_all(messages)
-            case LeaveGroup(for_good):
+            case LeaveGroup(permanently):
                 if wiring.group is not None:
-                    wiring.group.leave(for_good=for_good)
+                    wiring.group.leave(permanently=permanently)
             case PublishCorosyncConf(text, notify):
                 if wiring.publisher is not None:
                     wiring.publisher.put(text, notify=notify)
             case RemoveLock(path, entry):
-                self._ownerless.kept[path] = entry
+                self._orphaned.kept[path] = entry
             case ChangesDropped():
                 self.fsyncs.dropped_at_s = trio.current_time() if self._has_granted else None
             case KeepTree() | StoreCommonTree() | DropCommonTrees() | StorePast():

@@ -44,10 +44,10 @@ if TYPE_CHECKING:  # the driver makes its Fsyncs
 
 log = get_logger("dcdb")
 
-QUIET_S = 10.0
+LOG_PERIOD_S = 10.0
 """When many callers give up, at most one line is logged in this time."""
 
-ROLL_WAIT_S_MAX = 1.0
+PING_WAIT_S_MAX = 1.0
 """How long members may take to answer a roll call (ping). It normally takes milliseconds. At most
 one is sent in this time, since all members have to answer it.
 """
@@ -64,7 +64,7 @@ SYNC_WAIT_S_MAX = 60
 """How long callers wait for the disk. After that the result is unknown."""
 
 
-class _Turn:
+class _SharedCall:
     """One sync, shared by all callers that asked before it began."""
 
     __slots__ = ("done", "error")
@@ -89,7 +89,7 @@ class SharedSync:
         self.durations = Durations()
         self.waiting: dict[object, float] = {}
         self._sync = sync
-        self._next = _Turn()
+        self._next = _SharedCall()
         self._wanted = trio.Event()
 
     async def wait(self) -> None:
@@ -99,32 +99,32 @@ class SharedSync:
             TemporaryStorageError: the disk takes too long.
             StorageError: the sync failed.
         """
-        turn, caller = self._next, object()
+        call, caller = self._next, object()
         self._wanted.set()
         self.waiting[caller] = trio.current_time()
         try:
-            with trio.move_on_after(SYNC_WAIT_S_MAX) as patience:
-                await turn.done.wait()
+            with trio.move_on_after(SYNC_WAIT_S_MAX) as timeout:
+                await call.done.wait()
         finally:
             del self.waiting[caller]
-        if patience.cancelled_caught:
+        if timeout.cancelled_caught:
             log.warning("the disk did not finish a sync in time", waited_s=SYNC_WAIT_S_MAX)
             raise TemporaryStorageError("the disk does not answer")
-        if turn.error is not None:
-            raise turn.error
+        if call.error is not None:
+            raise call.error
 
     async def run(self) -> None:
         """Sync whenever callers are waiting, until cancelled."""
         while True:
             await self._wanted.wait()
-            turn, self._next, self._wanted = self._next, _Turn(), trio.Event()
+            call, self._next, self._wanted = self._next, _SharedCall(), trio.Event()
             began_ns = perf_counter_ns()
             try:
                 await in_thread(self._sync, abandon_on_cancel=True)
             except StorageError as error:
-                turn.error = error
+                call.error = error
             self.durations.note(perf_counter_ns() - began_ns)
-            turn.done.set()
+            call.done.set()
 
 
 @value(frozen=True, slots=True)
@@ -140,39 +140,39 @@ class FsyncDriver:
     """Drives the fsync protocol of one node, with its group, its disk and its local callers.
 
     Args:
-        sync_here: returns when all earlier commits are durable on this node; raises OperationError
-            if they may not be.
+        sync_local_disk: returns when all earlier commits are durable on this node; raises
+            OperationError if they may not be.
         multicast: sends to the group. Its events go to ``feed``, but never from within this call.
         wait_s_max: how long a caller waits for others.
 
     Attributes:
         waits: how long callers waited, their own disk included.
         results: the number of calls that were ``done``, ``gave_up``, or ``failed``.
-        on_roll_call: called when a roll call (ping) arrives, before it is answered.
+        on_ping: called when a roll call (ping) arrives, before it is answered.
     """
 
     def __init__(
         self,
         node: FsyncProtocol,
-        sync_here: Callable[[], Awaitable[None]],
+        sync_local_disk: Callable[[], Awaitable[None]],
         multicast: Callable[[bytes], None],
         wait_s_max: float = FSYNC_WAIT_S,
     ) -> None:
         self.waits = Durations()
         self.results = Counter({"done": 0, "gave_up": 0, "failed": 0})
         self._node = node
-        self._sync_here = sync_here
+        self._sync_local_disk = sync_local_disk
         self._wait_s_max = wait_s_max
         self._multicast = multicast
         self._tickets = itertools.count(1)
         self._callers: dict[Ticket, _Caller] = {}
         self._sync_wanted = trio.Event()
-        self._said_at_s = -QUIET_S
-        self._called_at_s = -ROLL_WAIT_S_MAX
-        self._roll_changed = trio.Event()
+        self._logged_at_s = -LOG_PERIOD_S
+        self._pinged_at_s = -PING_WAIT_S_MAX
+        self._ping_changed = trio.Event()
         self._silent = 0
-        self._unheard_since_s: float | None = None
-        self.on_roll_call: Callable[[], None] | None = None
+        self._undelivered_since_s: float | None = None
+        self.on_ping: Callable[[], None] | None = None
 
     @property
     def guarantee(self) -> Guarantee:
@@ -187,9 +187,9 @@ class FsyncDriver:
     @property
     def stalled_s(self) -> float | None:
         """How long corosync has delivered nothing since a roll call; None if it is not stalled."""
-        if self._unheard_since_s is None:
+        if self._undelivered_since_s is None:
             return None
-        waited_s = trio.current_time() - self._unheard_since_s
+        waited_s = trio.current_time() - self._undelivered_since_s
         return waited_s if waited_s >= STALL_S else None
 
     @property
@@ -203,7 +203,7 @@ class FsyncDriver:
         if not self._callers:
             return None
         ticket, caller = next(iter(self._callers.items()))
-        whom = self._node.missing_nodes(ticket) if caller.is_here else ["our disk"]
+        whom = self._node.missing_nodes(ticket) if caller.is_on_disk else ["our disk"]
         return FsyncWait(len(self._callers), tuple(whom), trio.current_time() - caller.began_s)
 
     def feed(self, events: Iterable[GroupEvent | TimePassed]) -> None:
@@ -213,11 +213,11 @@ class FsyncDriver:
                 self._perform(self._node.pass_time(event.passed_s))
                 continue
             if not isinstance(event, SendFailed):
-                self._unheard_since_s = None
-            if self.on_roll_call is not None and _is_roll_call(event):
-                self.on_roll_call()
+                self._undelivered_since_s = None
+            if self.on_ping is not None and _is_ping(event):
+                self.on_ping()
             self._perform(self._node.step(event))
-        changed, self._roll_changed = self._roll_changed, trio.Event()
+        changed, self._ping_changed = self._ping_changed, trio.Event()
         changed.set()
 
     def learn_nodes(self, info: ClusterInfo) -> None:
@@ -254,65 +254,67 @@ class FsyncDriver:
         self._perform(self._node.ask(ticket))
         sync_point = self._node.sync_point()
         try:
-            await self._sync_here()
+            await self._sync_local_disk()
         except OperationError:
             self.results["failed"] += 1
             raise
-        caller.is_here = True
+        caller.is_on_disk = True
         self._perform(self._node.note_synced(sync_point, ticket))
         with trio.move_on_at(caller.began_s + self._wait_s_max):
             await caller.woken.wait()
         if caller.result is None:
             self.results["gave_up"] += 1
-            self._say_gave_up(ticket)
+            self._log_timeout(ticket)
         else:
             self.results["failed" if caller.result else "done"] += 1
         if caller.result != 0:
             raise OperationError(EIO)
 
-    async def call_roll(self) -> Mapping[NodeId, bool]:
+    async def ping_members(self) -> Mapping[NodeId, bool]:
         """Ping all members of the group; return which of them have answered.
 
         Empty if this node is not a member, or corosync does not deliver the ping. In the latter
         case it waits until ``stalled_s`` can report the stall.
         """
-        if self._is_call_over:
-            self._call()
+        if self._is_ping_over:
+            self._send_ping()
         await self._wait_for_answers()
-        if (since_s := self._unheard_since_s) is not None:
+        if (since_s := self._undelivered_since_s) is not None:
             with trio.move_on_at(since_s + STALL_S + _ROUNDING_S):
-                while self._unheard_since_s is not None:
-                    await self._roll_changed.wait()
-            if self._unheard_since_s is None:  # the others have only just received the ping
-                self._called_at_s = trio.current_time()
+                while self._undelivered_since_s is not None:
+                    await self._ping_changed.wait()
+            if self._undelivered_since_s is None:  # the others have only just received the ping
+                self._pinged_at_s = trio.current_time()
                 await self._wait_for_answers()
-        return self._node.roll.answers
+        return self._node.ping.answers
 
     async def _wait_for_answers(self) -> None:
-        with trio.move_on_at(self._called_at_s + ROLL_WAIT_S_MAX):
-            while not self._node.roll.is_complete:
-                await self._roll_changed.wait()
+        with trio.move_on_at(self._pinged_at_s + PING_WAIT_S_MAX):
+            while not self._node.ping.is_complete:
+                await self._ping_changed.wait()
 
     def count_silent(self) -> int:
         """Return how many members did not answer the last ping, and send another; never waits.
 
         This is for metrics, which are polled. The first result is always zero.
         """
-        if self._is_call_over or self._node.roll.is_complete:
-            self._silent = sum(not is_here for is_here in self._node.roll.answers.values())
-        if self._is_call_over:
-            self._call()
+        if self._is_ping_over or self._node.ping.is_complete:
+            self._silent = sum(
+                not has_answered for has_answered in self._node.ping.answers.values()
+            )
+        if self._is_ping_over:
+            self._send_ping()
         return self._silent
 
     @property
-    def _is_call_over(self) -> bool:
-        return trio.current_time() - self._called_at_s >= ROLL_WAIT_S_MAX
+    def _is_ping_over(self) -> bool:
+        return trio.current_time() - self._pinged_at_s >= PING_WAIT_S_MAX
 
-    def _call(self) -> None:
-        self._called_at_s = trio.current_time()
-        effects = self._node.call_roll()
-        if effects and self._unheard_since_s is None:
-            self._unheard_since_s = self._called_at_s
+    def _send_ping(self) -> None:
+        self._pinged_at_s = trio.current_time()
+        effects = self._node.ping_members()
+        if effects and self._undelivered_since_s is None:
+            self._undelivered_since_s = self._pinged_at_s
         self._perform(effects)
 
     async def run(self) -> None:
@@ -322,7 +324,7 @@ class FsyncDriver:
             self._sync_wanted = trio.Event()
             sync_point = self._node.sync_point()
             try:
-                await self._sync_here()
+                await self._sync_local_disk()
             except OperationError:
                 continue  # it was logged already, and the others ask again
             self._sync_wanted = trio.Event()  # the protocol asks again if this sync was too early
@@ -338,10 +340,10 @@ class FsyncDriver:
                 case SyncDisk():
                     self._sync_wanted.set()
 
-    def _say_gave_up(self, ticket: Ticket) -> None:
+    def _log_timeout(self, ticket: Ticket) -> None:
         now_s = trio.current_time()
-        if now_s - self._said_at_s >= QUIET_S:
-            self._said_at_s = now_s
+        if now_s - self._logged_at_s >= LOG_PERIOD_S:
+            self._logged_at_s = now_s
             log.warning(
                 "fsync gave up waiting for a majority of the nodes to store the changes",
                 waits_for=self._node.missing_nodes(ticket),
@@ -350,7 +352,7 @@ class FsyncDriver:
             )
 
 
-def _is_roll_call(event: GroupEvent) -> bool:
+def _is_ping(event: GroupEvent) -> bool:
     with suppress(ProtocolError):  # the protocol logs it
         return isinstance(event, Delivered) and decode(event.data).type is FsyncMessageType.CALL
     return False
@@ -359,11 +361,11 @@ def _is_roll_call(event: GroupEvent) -> bool:
 class _Caller:
     """A task that waits in ``fsync``."""
 
-    __slots__ = ("began_s", "is_here", "result", "woken")
+    __slots__ = ("began_s", "is_on_disk", "result", "woken")
 
     def __init__(self, began_s: float) -> None:
         self.began_s = began_s
-        self.is_here = False
+        self.is_on_disk = False
         self.result: int | None = None
         self.woken = trio.Event()
 
@@ -400,7 +402,9 @@ class Fsyncs:
                 lambda: driver.is_settled,
                 lambda: {member.node_id for member in replica.members},
             )
-            self.majority = FsyncDriver(node, self._wait_here, self._multicast, wait_s_max)
+            self.majority = FsyncDriver(
+                node, self._wait_for_local_disk, self._multicast, wait_s_max
+            )
 
     @property
     def guarantee(self) -> Guarantee:
@@ -421,7 +425,7 @@ class Fsyncs:
             log.warning("fsync fails once: a synchronisation has dropped acknowledged changes")
             raise OperationError(EIO)
         if self.majority is None:
-            await self._wait_here()
+            await self._wait_for_local_disk()
         else:
             if self._driver.wiring.on_fsync_wait is not None:
                 self._driver.wiring.on_fsync_wait()
@@ -432,7 +436,7 @@ class Fsyncs:
         assert group is not None, "the protocol only sends after it has heard of its group"
         group.multicast(data)
 
-    async def _wait_here(self) -> None:
+    async def _wait_for_local_disk(self) -> None:
         """Return once this node's disk has all changes; raise OperationError if it has failed."""
         try:
             await self._sync_disk()

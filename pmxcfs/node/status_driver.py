@@ -17,7 +17,7 @@ from pmxcfs.rrd.writer import RrdWriter
 from pmxcfs.status.state import ClusterInfo
 from pmxcfs.status.values import METRICS_PREFIX
 
-TELL_S = 0.02
+BATCH_DELAY_S = 0.02
 """How long published values are batched before they are sent. Tools publish many values at once,
 and corosync sends them together for the cost of one message.
 """
@@ -52,7 +52,7 @@ class StatusDriver:
         for event in events:
             # Other events may end the membership for which the unsent messages were made.
             if not isinstance(event, Delivered):
-                self.tell_others()
+                self.send_pending()
             self._perform(self.node.step(event, self._clock()))
         self._note_change()
 
@@ -62,7 +62,7 @@ class StatusDriver:
         self._note_change()
 
     def publish(self, key: bytes, value: bytes) -> None:
-        """Set a value of this node; an empty one removes it. ``tell_others`` sends it.
+        """Set a value of this node; an empty one removes it. ``send_pending`` sends it.
 
         Raises:
             OperationError: EFBIG if the value is too long, ENOMEM if it does not fit its key.
@@ -70,7 +70,7 @@ class StatusDriver:
         self._keep_unsent(self.node.publish(key, value, self._clock()))
 
     def log(self, *, priority: int, ident: bytes, tag: bytes, text: bytes, pid: int) -> None:
-        """Add an entry to the cluster log, as ``StatusNode.log``; ``tell_others`` sends it."""
+        """Add an entry to the cluster log, as ``StatusNode.log``; ``send_pending`` sends it."""
         now_s = self._clock()
         self._keep_unsent(
             self.node.log(priority=priority, ident=ident, tag=tag, text=text, pid=pid, now_s=now_s)
@@ -84,30 +84,30 @@ class StatusDriver:
         address = self.node.status.own_address()
         if address is not None and self.node.mode is Mode.SYNCED:
             self.publish(address.key, address.value)
-            self.tell_others()
+            self.send_pending()
 
-    def tell_others(self) -> None:
+    def send_pending(self) -> None:
         """Send new values and log entries to the other nodes; never blocks."""
         if self._unsent:
             effects, self._unsent = self._unsent, []
             self._perform(effects)
 
-    async def tell_others_soon(self) -> None:
-        """Send new values and log entries in batches, ``TELL_S`` after the first, until cancelled.
+    async def send_in_batches(self) -> None:
+        """Send new values and log entries in batches (see ``BATCH_DELAY_S``), until cancelled.
 
         No local caller waits for that. Anything still unsent at cancellation is flushed.
         """
         self._loop = callback_scheduler()  # waking a task costs more than sending the values
-        self.tell_others()
+        self.send_pending()
         try:
             await trio.sleep_forever()
         finally:
             self._loop = None
-            self.tell_others()
+            self.send_pending()
 
     def _keep_unsent(self, effects: Sequence[Effect]) -> None:
         if effects and not self._unsent and self._loop is not None:
-            self._loop.call_later(TELL_S, self.tell_others)
+            self._loop.call_later(BATCH_DELAY_S, self.send_pending)
         self._unsent += effects
         self._note_change()
 
@@ -124,9 +124,9 @@ class StatusDriver:
                         self._recorder.put(key, update.value.partition(b"\0")[0])
                 case Multicast(data):
                     assert self.wiring.group is not None, "a standalone node must not send anything"
-                    self.tell_others()  # earlier messages first
+                    self.send_pending()  # earlier messages first
                     self.wiring.group.multicast(data)
-                case LeaveGroup(for_good):
+                case LeaveGroup(permanently):
                     assert self.wiring.group is not None, "a standalone node must not send anything"
-                    self.tell_others()
-                    self.wiring.group.leave(for_good=for_good)
+                    self.send_pending()
+                    self.wiring.group.leave(permanently=permanently)

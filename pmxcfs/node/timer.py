@@ -84,7 +84,7 @@ class Ticker:
             listener.feed([TimePassed(passed_s)])
 
 
-async def verify_now_and_then(tell: Callable[[Sequence[VerifyDue]], None]) -> None:
+async def verify_periodically(tell: Callable[[Sequence[VerifyDue]], None]) -> None:
     """Make the members compare their trees once an hour, until cancelled."""
     while True:
         await trio.sleep(VERIFY_PERIOD_S)

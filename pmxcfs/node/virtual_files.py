@@ -157,14 +157,14 @@ def status_line(
         "version": __version__,
         "pid": process.pid,
         "mode": "standalone" if replica.is_standalone else "cluster",
-        "quorate": replica.is_quorate,
+        "quorate": replica.is_quorate_and_ready,
         "sync": sync_word(replica.mode),
         "members": [
             {"node_id": member.node_id, "pid": member.pid, "name": name_of(member.node_id)}
             for member in replica.members
         ],
         "awaiting": sorted(member.node_id for member in replica.awaiting),
-        "leader": replica.source,
+        "leader": replica.leader,
         "database_failed": replica.has_failed,
         "fsync": guarantee.value,
         "tree_version": replica.memdb.tree.root.version,
@@ -287,7 +287,7 @@ def status_files(
     return [
         *node_links(replica.node_name),
         lasting(b".version", lambda: version_text(replica, status, process)),
-        lasting(b".members", lambda: members_text(status, is_quorate=replica.is_quorate)),
+        lasting(b".members", lambda: members_text(status, is_quorate=replica.is_quorate_and_ready)),
         lasting(b".vmlist", lambda: vmlist_text(replica)),
         lasting(b".clusterlog", lambda: clusterlog_text(status)),
         read_only(b".rrd", lambda: rrd_text(status, now_s())),

@@ -27,7 +27,7 @@ from pmxcfs.tree.tree import Tree
 
 log = get_logger("dcdb")
 
-Moment = tuple[int, int]
+LogicalTime = tuple[int, int]
 """A logical timestamp: this node's era number, and a tree version within that era."""
 
 
@@ -37,7 +37,7 @@ class _Claim:
 
     Attributes:
         entry: the entry that it has created.
-        moment: an ECHO sent at or after this moment decides it; None until one is sent.
+        echo_at: an ECHO sent at or after this moment decides it; None until one is sent.
         is_contested: whether the membership has changed since, so that the entry may be gone.
         is_lost: whether its ECHO may never be delivered.
     """
@@ -45,7 +45,7 @@ class _Claim:
     path: bytes
     entry: Entry
     era: int
-    moment: Moment | None = None
+    echo_at: LogicalTime | None = None
     is_contested: bool = False
     is_lost: bool = False
 
@@ -87,20 +87,20 @@ class Claims:
             if not (isinstance(effect, Answer) and effect.ticket in pending)
         ]
 
-    def begin_waiting(self, now: Moment) -> bool:
+    def begin_waiting(self, now: LogicalTime) -> bool:
         """Assign the next ECHO to claims that have none in this era; return whether to send one."""
         is_due = False
         for claim in self.pending.values():
-            if claim.moment is None or claim.era != now[0]:
+            if claim.echo_at is None or claim.era != now[0]:
                 claim.is_contested |= claim.era != now[0]
-                claim.era, claim.moment, is_due = now[0], now, True
+                claim.era, claim.echo_at, is_due = now[0], now, True
         return is_due
 
-    def answer(self, echoed: Moment, tree: Tree) -> list[Effect]:
+    def answer(self, echoed: LogicalTime, tree: Tree) -> list[Effect]:
         """Answer the claims that an ECHO of the current era has decided."""
         effects: list[Effect] = []
         for ticket, claim in list(self.pending.items()):
-            if claim.moment is None or claim.moment > echoed:
+            if claim.echo_at is None or claim.echo_at > echoed:
                 continue
             del self.pending[ticket]
             if claim.is_contested and tree.find(claim.path) != claim.entry:
@@ -112,7 +112,7 @@ class Claims:
     def note_send_failed(self) -> None:
         """Note that a message was not sent, which may have been an ECHO."""
         for claim in self.pending.values():
-            claim.is_lost |= claim.moment is not None
+            claim.is_lost |= claim.echo_at is not None
 
     def fail(self, *, is_cut_off: bool) -> list[Effect]:
         """Fail the claims whose ECHO may be lost, or all claims if this node is cut off."""

@@ -256,7 +256,7 @@ class Core:
 
     Attributes:
         members: empty before the first configuration change.
-        source: the leader of the last synchronisation, whose state all others copied.
+        leader: the leader of the last synchronisation, whose state all others copied.
         agreement: identifies that synchronisation and state.
         steps: how many events of the protocol were processed.
         epoch: the current one; None before the first configuration change.
@@ -273,7 +273,7 @@ class Core:
         self.mode = Mode.START
         self.me: Member | None = None
         self.members = GroupMembers(())
-        self.source: Member | None = None
+        self.leader: Member | None = None
         self.agreement = b""
         self.steps = 0
         self.chain = chain
@@ -303,7 +303,7 @@ class Core:
         self.chain.end()
         self.application.drop_sync()
         self.effects += self.callers.fail_all(errno)
-        self.effects.append(LeaveGroup(for_good=mode.is_final))
+        self.effects.append(LeaveGroup(permanently=mode.is_final))
 
     def become_synced(self, effects: Sequence[Effect], now_s: int) -> None:
         """Enter SYNCED, after the ``effects`` that led to it."""

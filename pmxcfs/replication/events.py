@@ -9,7 +9,7 @@ from typing import Final, NewType
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import Member, NodeId, value
-from pmxcfs.tree.divergence import Fork, Undo
+from pmxcfs.merge.divergence import Fork, Undo
 from pmxcfs.tree.entry import Change, Entry
 from pmxcfs.tree.state import AppliedMessage
 
@@ -101,9 +101,9 @@ class Answer(Effect):
 
 @value(frozen=True, slots=True)
 class LeaveGroup(Effect):
-    """Leave the group; rejoin afterwards unless ``for_good``."""
+    """Leave the group; rejoin afterwards unless ``permanently``."""
 
-    for_good: bool
+    permanently: bool
 
 
 @value(slots=True, unsafe_hash=True)
@@ -261,13 +261,13 @@ class Comparison:
 
     Attributes:
         synced: the members that have the leader's state.
-        source: the leader, whose state all others copy; None in the status group.
+        leader: the leader, whose state all others copy; None in the status group.
         updates: if this member is the leader, the payloads of the UPDATE messages to send, in
             order. UPDATE_COMPLETE follows, even if there are none.
     """
 
     synced: frozenset[Member]
-    source: Member | None = None
+    leader: Member | None = None
     updates: Iterable[bytes] | None = None
     effects: tuple[Effect, ...] = ()
 
@@ -309,7 +309,7 @@ class Application:
         """
         raise NotImplementedError
 
-    def hear_remark(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
+    def on_extension(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
         """Process an extension message (see ``wire.py``) in any mode; ignore an invalid one."""
         return ()
 

@@ -37,7 +37,7 @@ class WaitKind(Enum):
     RETURN = "left the group: we rejoin it when the database can be used"
     START = "nobody has started the synchronisation"
     STATES = "members have not sent their state"
-    UPDATES = "the source has not finished its updates"
+    UPDATES = "the leader has not finished its updates"
     OWN_MESSAGE = "our own message has not come back: leaving the group to rejoin it"
 
 
@@ -113,7 +113,7 @@ class Machine:
                 starters = [each for each in members.all if each.node_id == members.coordinator_id]
                 return Wait(WaitKind.START, tuple(sorted(starters)), core.steps)
             case Mode.UPDATE:
-                return Wait(WaitKind.UPDATES, (core.source,) if core.source else (), core.steps)
+                return Wait(WaitKind.UPDATES, (core.leader,) if core.leader else (), core.steps)
             case Mode.SYNCED:
                 oldest = core.callers.oldest
                 return None if oldest is None else Wait(WaitKind.OWN_MESSAGE, steps=oldest)
@@ -161,11 +161,11 @@ class Machine:
             if version != core.protocol_version:
                 self._receive_other_version(sender, version)
             elif kind != MessageType.NORMAL or count < 0:  # -1: too short for any header
-                remark = wire.remark_in(data) if kind > MessageType.VERIFY else None
-                if remark is None:
+                extension = wire.extension_payload(data) if kind > MessageType.VERIFY else None
+                if extension is None:
                     self._receive_state(sender, data, now_s)
                 else:
-                    core.effects += core.application.hear_remark(sender, kind, remark)
+                    core.effects += core.application.on_extension(sender, kind, extension)
             else:
                 if core.repeated and sender == core.me:
                     core.repeated.discard(count)
@@ -202,7 +202,7 @@ class Machine:
         self._reset(me)
         self.core.steps += 1
         if self.mode.is_final:
-            self.core.effects.append(LeaveGroup(for_good=True))
+            self.core.effects.append(LeaveGroup(permanently=True))
         else:
             self.core.mode = Mode.START
 

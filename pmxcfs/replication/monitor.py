@@ -148,7 +148,7 @@ class StaleMembers:
         """Whether a member is silent, and its node not in the ring."""
         return any(member.node_id not in self.ring for member in self.silent_s)
 
-    def hear(self, member: Member) -> bool:
+    def receive(self, member: Member) -> bool:
         """Note a message from a member; return whether that member was considered stale."""
         if member not in self.silent_s:
             return False  # all stale ones are among them
@@ -191,7 +191,7 @@ class StaleMembers:
             )
 
 
-class Moment:
+class LastChange:
     """Remembers a ``value`` and the time ``since_s`` of its last change (None until it is set)."""
 
     def __init__(self) -> None:
@@ -220,30 +220,30 @@ class QuorumDelay:
         self._waited_s = 0.0
         self._has_clock = False
         self._is_over = False
-        self._has_parted = False
+        self._have_members_left = False
 
     def take(self, event: GroupEvent, *, needs_quorum: bool) -> bool:
         """Queue an event if it has to wait for quorum; return true if it can be processed now."""
         if isinstance(event, Connected | Disconnected):
             self.events.clear()  # the connection to which they belong is gone
-            self._waited_s, self._is_over, self._has_parted = 0.0, False, False
+            self._waited_s, self._is_over, self._have_members_left = 0.0, False, False
             return True
         if isinstance(event, ConfigurationChange):
             self._note_members(event)
         if (self._is_over and not self.events) or not self._has_clock:
             return True
-        if not self.events and (self._has_parted or not needs_quorum):
+        if not self.events and (self._have_members_left or not needs_quorum):
             return True
         self.events.append(event)
         return False
 
     def _note_members(self, change: ConfigurationChange) -> None:
         if change.joined:
-            self._has_parted = False
+            self._have_members_left = False
             if not self.events:  # they may have brought quorum, which is reported later
                 self._waited_s, self._is_over = 0.0, False
         elif change.left:
-            self._has_parted = True
+            self._have_members_left = True
             self._is_over |= bool(self.events)  # what follows was delivered without them
 
     def pass_time(self, passed_s: float) -> None:
@@ -261,7 +261,7 @@ class QuorumDelay:
             yield self.events.popleft()
 
 
-UNHEARD_S_MAX = 20.0
+SILENT_MEMBER_S_MAX = 20.0
 """A member that is silent for this long either hangs, or does not know that we have joined."""
 
 _SILENCES = (WaitKind.START, WaitKind.STATES)
@@ -279,21 +279,21 @@ class TimePassed:
 
 
 @value(frozen=True, slots=True)
-class RingSeen:
+class RingChanged:
     """The quorum service reports the nodes in the ring; none while it is unavailable."""
 
     node_ids: frozenset[NodeId]
 
 
 @value(frozen=True, slots=True)
-class NodesNamed:
+class NodeListChanged:
     """The configured names of the nodes, and how long corosync needs to drop a dead node."""
 
     names: Mapping[NodeId, str]
     ring_s: float = 0.0
 
 
-WatchEvent = TimePassed | RingSeen | NodesNamed
+MonitorEvent = TimePassed | RingChanged | NodeListChanged
 
 
 class Monitor:
@@ -323,7 +323,7 @@ class Monitor:
         self._effects: list[Effect] = []
 
     @property
-    def is_calm(self) -> bool:
+    def allows_fast_path(self) -> bool:
         """Whether the fast path applies: no member is silent, and no event is queued."""
         return not (self._stale.silent_s or self._delay.events)
 
@@ -375,7 +375,9 @@ class Monitor:
         """The nodes in the ring, according to the last report."""
         return self._stale.ring
 
-    def step(self, event: GroupEvent | WatchEvent, now_s: int, *, is_quorate: bool) -> list[Effect]:
+    def step(
+        self, event: GroupEvent | MonitorEvent, now_s: int, *, is_quorate: bool
+    ) -> list[Effect]:
         """Process an event, unless it is delayed, and all delayed events that are due."""
         machine = self._machine
         effects: list[Effect] = []
@@ -393,14 +395,14 @@ class Monitor:
         noticed, self._effects = self._effects, []
         return effects + noticed
 
-    def _learn(self, event: WatchEvent) -> None:
+    def _learn(self, event: MonitorEvent) -> None:
         match event:
             case TimePassed(passed_s):
                 self._delay.pass_time(passed_s)
                 self._look(passed_s)
-            case RingSeen(node_ids):
+            case RingChanged(node_ids):
                 self._stale.ring = node_ids
-            case NodesNamed(names, ring_s):
+            case NodeListChanged(names, ring_s):
                 self._stalls.names = names
                 self._stalls.own_message_s_max = max(OWN_MESSAGE_S_MAX, ring_s + RING_SLACK_S)
 
@@ -424,7 +426,7 @@ class Monitor:
 
         Source: docs/protocol/replication.md, "What corosync does not report".
         """
-        if self._has_rejoined or self._stalls.waited_s(wait) < UNHEARD_S_MAX:
+        if self._has_rejoined or self._stalls.waited_s(wait) < SILENT_MEMBER_S_MAX:
             return
         self._has_rejoined = True
         reason = "members are silent, and may not know that we are here"
@@ -433,7 +435,7 @@ class Monitor:
     def _without_stale(self, event: GroupEvent) -> GroupEvent:
         """Return an event without stale members."""
         if isinstance(event, Delivered):
-            if self._stale.hear(event.sender):
+            if self._stale.receive(event.sender):
                 self._effects += self._machine.leave(
                     f"{event.sender} counted as stale, but has sent a message"
                 )

@@ -12,6 +12,7 @@ from pmxcfs.errors import WITHOUT_QUORUM, OperationError
 from pmxcfs.ids import Member, NodeId, value
 from pmxcfs.log import get_logger
 from pmxcfs.replication.core import MessageChain, Mode
+from pmxcfs.replication.divergence.past import Past
 from pmxcfs.replication.events import (
     Answer,
     ConfigurationChange,
@@ -26,18 +27,17 @@ from pmxcfs.replication.events import (
 )
 from pmxcfs.replication.machine import Machine
 from pmxcfs.replication.monitor import (
-    Moment,
+    LastChange,
     Monitor,
-    NodesNamed,
+    MonitorEvent,
+    NodeListChanged,
     TimePassed,
-    WatchEvent,
 )
-from pmxcfs.replication.past import Past
 from pmxcfs.replication.tree_group import TREE_PROTOCOL_VERSION, DiskState, TreeApplication
 from pmxcfs.tree.entry import is_lock_path
 from pmxcfs.tree.index import entry_checksum
-from pmxcfs.tree.limits import ROOMY_BYTES, check_room
-from pmxcfs.tree.newcomer import COROSYNC_CONF, is_newcomers
+from pmxcfs.tree.join_placeholder import is_placeholder
+from pmxcfs.tree.limits import ANY_WRITE_FITS_BYTES, check_limits
 from pmxcfs.tree.operations import (
     Create,
     Delete,
@@ -47,6 +47,7 @@ from pmxcfs.tree.operations import (
     UnlockRequest,
     encode_operation,
 )
+from pmxcfs.tree.paths import COROSYNC_CONF
 from pmxcfs.tree.state import Memdb
 
 log = get_logger("dcdb")
@@ -65,7 +66,7 @@ class VerifyDue:
 
 
 HandledEvent = GroupEvent | QuorumChanged | VerifyDue
-Event = HandledEvent | WatchEvent
+Event = HandledEvent | MonitorEvent
 
 
 class Replica:
@@ -81,11 +82,11 @@ class Replica:
         monitor: knows what the group waits for.
         is_newcomer: whether this node has never been in sync with its cluster. Then it refuses
             changes as if it had no quorum.
-        arrival: whether this daemon has synchronised with the others since it gained quorum. Until
-            then it refuses changes in the same way.
-        quorum_moment: when quorum was won or lost.
-        sync_moment: when the mode last changed.
-        disk_moment: when the disk last failed or recovered.
+        startup_wait: whether this daemon has synchronised with the others since it gained quorum.
+            Until then it refuses changes in the same way.
+        quorum_change: when quorum was won or lost.
+        sync_change: when the mode last changed.
+        disk_change: when the disk last failed or recovered.
     """
 
     def __init__(
@@ -100,19 +101,19 @@ class Replica:
         self.memdb = memdb
         self.node_name = node_name
         self.is_standalone = standalone
-        self.quorum_moment = Moment()
-        self.sync_moment = Moment()
-        self.disk_moment = Moment()
+        self.quorum_change = LastChange()
+        self.sync_change = LastChange()
+        self.disk_change = LastChange()
         chain = MessageChain()
         is_in_cluster = not standalone or memdb.tree.find(COROSYNC_CONF) is not None
         past = Past(memdb.tree, past_record, unshared_since) if is_in_cluster else None
         self.application = TreeApplication(memdb, chain, past)
-        self.arrival = self.application.arrival
-        self.arrival.is_complete = standalone
+        self.startup_wait = self.application.startup_wait
+        self.startup_wait.is_complete = standalone
         self._claims = self.application.claims
         self.application.is_quorate = standalone
         self.application.is_standalone = standalone
-        self.is_newcomer = not standalone and is_newcomers(memdb.tree)
+        self.is_newcomer = not standalone and is_placeholder(memdb.tree)
         self._machine = Machine(
             self.application,
             protocol_version=TREE_PROTOCOL_VERSION,
@@ -124,17 +125,17 @@ class Replica:
             self._machine, self._react, domain="dcdb", consequence="changes are refused"
         )
         self._held: deque[tuple[Ticket, Operation]] = deque()
-        self._was_quorate = standalone
+        self._was_ready = standalone
         self._is_stopping = False
 
     @property
-    def is_quorate(self) -> bool:
+    def is_quorate_and_ready(self) -> bool:
         """Whether the node counts as quorate for writes; always true on a standalone node.
 
         This is stricter than corosync's quorum: it is also false for a newcomer, and while the
-        daemon waits for the others (see ``Arrival``).
+        daemon waits for the others (see ``StartupWait``).
         """
-        return self.arrival.is_complete and not self.is_newcomer
+        return self.startup_wait.is_complete and not self.is_newcomer
 
     @property
     def disk(self) -> DiskState:
@@ -174,7 +175,7 @@ class Replica:
     @property
     def needs_time(self) -> bool:
         """Whether a timeout is running, so that ``TimePassed`` is needed frequently."""
-        return self.monitor.needs_time or bool(self.arrival.awaited or self._claims.pending)
+        return self.monitor.needs_time or bool(self.startup_wait.awaited or self._claims.pending)
 
     @property
     def node_id(self) -> NodeId | None:
@@ -188,17 +189,17 @@ class Replica:
         application, mode = self.application, self._core.mode
         if application.disk is not DiskState.WRITABLE or mode is Mode.ERROR:
             return EIO
-        if not self.is_quorate:
+        if not self.is_quorate_and_ready:
             return WITHOUT_QUORUM
         if mode is not Mode.SYNCED and (mode is Mode.VERSION_ERROR or self.monitor.is_stuck):
             return EBUSY
         return None
 
     @property
-    def source(self) -> NodeId | None:
+    def leader(self) -> NodeId | None:
         """The leader of the last synchronisation, whose tree all members copied."""
-        source = self.application.source
-        return None if source is None or not self.members else source.node_id
+        leader = self.application.leader
+        return None if leader is None or not self.members else leader.node_id
 
     @property
     def unshared_since(self) -> int | None:
@@ -235,11 +236,11 @@ class Replica:
     def step(self, event: Event, now_s: int) -> list[Effect]:
         """Process an event and return the effects."""
         application, monitor = self.application, self.monitor
-        if isinstance(event, Delivered) and application.is_quorate and monitor.is_calm:
+        if isinstance(event, Delivered) and application.is_quorate and monitor.allows_fast_path:
             # The fast path: an ordinary message needs no check by the monitor.
             effects = self._machine.on_message(event.sender, event.data, now_s)
-            is_settled = self._core.mode is Mode.SYNCED and self.sync_moment.value is Mode.SYNCED
-            if is_settled and self.is_quorate:
+            is_settled = self._core.mode is Mode.SYNCED and self.sync_change.value is Mode.SYNCED
+            if is_settled and self.is_quorate_and_ready:
                 if self._claims.pending:
                     effects = self._follow_claims(effects, now_s)
                 return self._send_held(effects, now_s) if self._held else effects
@@ -247,10 +248,10 @@ class Replica:
             effects = self._react(event, now_s)
             effects += monitor.catch_up(now_s, is_quorate=application.is_quorate)
         else:
-            if isinstance(event, NodesNamed) and application.past is not None:
+            if isinstance(event, NodeListChanged) and application.past is not None:
                 application.past.cluster_size = len(event.names)
             elif isinstance(event, TimePassed):
-                self.arrival.pass_time(event.passed_s)
+                self.startup_wait.pass_time(event.passed_s)
             effects = monitor.step(event, now_s, is_quorate=application.is_quorate)
             if (
                 isinstance(event, TimePassed)
@@ -347,28 +348,28 @@ class Replica:
 
     def _finish(self, effects: list[Effect], now_s: int) -> list[Effect]:
         """Update derived state after an event, and send queued operations."""
-        if self.is_newcomer and not is_newcomers(self.memdb.tree):
+        if self.is_newcomer and not is_placeholder(self.memdb.tree):
             self.is_newcomer = False
-        effects = [*effects, *self._follow_arrival(now_s)]
-        if self.is_quorate != self._was_quorate:  # the modes of all files change
-            self._was_quorate = self.is_quorate
+        effects = [*effects, *self._update_startup_wait(now_s)]
+        if self.is_quorate_and_ready != self._was_ready:  # the modes of all files change
+            self._was_ready = self.is_quorate_and_ready
             effects = [*effects, InvalidateAll()]
         if self._claims.pending:
             effects = self._follow_claims(effects, now_s)
-        self.quorum_moment.note(self.is_quorate, now_s)
-        self.sync_moment.note(self.mode, now_s)
-        self.disk_moment.note(self.disk, now_s)
+        self.quorum_change.note(self.is_quorate_and_ready, now_s)
+        self.sync_change.note(self.mode, now_s)
+        self.disk_change.note(self.disk, now_s)
         return self._send_held(effects, now_s)
 
-    def _follow_arrival(self, now_s: int) -> list[Effect]:
+    def _update_startup_wait(self, now_s: int) -> list[Effect]:
         """Decide whether this daemon still waits for the others, and announce any change."""
         core = self._core
         in_sync = core.members.all if core.mode is Mode.SYNCED else frozenset()
         absent = self.monitor.ring.difference(member.node_id for member in in_sync)
         peers = [member for member in in_sync if member != core.me]
-        self.arrival.follow(absent, peers, is_quorate=self.application.is_quorate)
+        self.startup_wait.follow(absent, peers, is_quorate=self.application.is_quorate)
         is_in_group = core.mode is not Mode.START and not core.mode.is_error
-        return self.application.announce_arrival(now_s) if is_in_group else []
+        return self.application.announce_waiting(now_s) if is_in_group else []
 
     def _follow_claims(self, effects: list[Effect], now_s: int) -> list[Effect]:
         """Hold back the answers to claims, and send the ECHO that decides them, or fail them."""
@@ -405,9 +406,9 @@ class Replica:
         if (reverted.files or reverted.rewrites) and self._relies_on_reverted(operation, now_s):
             return [Answer(ticket, -EIO)]
         tree = self.memdb.tree
-        if tree.content_size_bytes > ROOMY_BYTES or isinstance(operation, (Create, Mkdir)):
+        if tree.content_size_bytes > ANY_WRITE_FITS_BYTES or isinstance(operation, (Create, Mkdir)):
             try:
-                check_room(tree, operation)
+                check_limits(tree, operation)
             except OperationError as error:
                 return [Answer(ticket, -error.errno)]
         if isinstance(operation, SetMtime) and not operation.mtime:

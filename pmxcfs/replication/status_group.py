@@ -25,7 +25,7 @@ from pmxcfs.replication.events import (
     Ticket,
 )
 from pmxcfs.replication.machine import Machine
-from pmxcfs.replication.monitor import CurrentWait, Monitor, WatchEvent
+from pmxcfs.replication.monitor import CurrentWait, Monitor, MonitorEvent
 from pmxcfs.status.log_entry import LogEntry
 from pmxcfs.status.state import ClusterStatus, is_metrics
 from pmxcfs.status.values import StatusSubtype, Update, decode_update, encode_log, encode_update
@@ -110,7 +110,7 @@ class StatusApplication(Application):
         return ()
 
 
-StatusEvent = GroupEvent | WatchEvent
+StatusEvent = GroupEvent | MonitorEvent
 
 UNSENT_ENTRIES_MAX = 256
 """How many unsent log entries are queued. Older ones are sent in the next synchronisation."""

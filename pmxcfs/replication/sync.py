@@ -248,12 +248,12 @@ class Synchronisation:
         if members.awaiting:
             return
         comparison = core.application.compare_states(dict(sorted(members.states.items())))
-        members.synced, core.source = comparison.synced, comparison.source
+        members.synced, core.leader = comparison.synced, comparison.leader
         core.agreement = _name_of_epoch(core)
-        if comparison.source is not None:
-            core.agreement += sha256(members.states[comparison.source]).digest()
+        if comparison.leader is not None:
+            core.agreement += sha256(members.states[comparison.leader]).digest()
         behind = sorted(members.all - members.synced)
-        core.log.debug("received all states", leader=comparison.source, behind=behind)
+        core.log.debug("received all states", leader=comparison.leader, behind=behind)
         if comparison.updates is not None:
             core.multicast_all(MessageType.UPDATE, comparison.updates, now_s)
             core.multicast(MessageType.UPDATE_COMPLETE, b"", now_s)
@@ -358,7 +358,7 @@ def _by_number(one: Member, other: Member) -> int:
 _BY_NUMBER = cmp_to_key(_by_number)
 
 
-def choose_source(index_of: Mapping[Member, Index]) -> Member:
+def choose_leader(index_of: Mapping[Member, Index]) -> Member:
     """Choose the leader, whose tree all others will copy, from the index that each member sent.
 
     The highest version wins, then the latest mtime of the root, then the lowest member. All members

@@ -12,9 +12,10 @@ from pmxcfs.errors import ProtocolError, StorageError
 from pmxcfs.ids import Member, NodeId
 from pmxcfs.log import get_logger
 from pmxcfs.replication import wire
-from pmxcfs.replication.arrival import Arrival
 from pmxcfs.replication.claims import Claims
 from pmxcfs.replication.core import MessageChain
+from pmxcfs.replication.divergence.lineage import encode_lineage
+from pmxcfs.replication.divergence.past import Past
 from pmxcfs.replication.events import (
     Application,
     Commit,
@@ -29,14 +30,13 @@ from pmxcfs.replication.events import (
     Send,
     Ticket,
 )
-from pmxcfs.replication.lineage import encode_lineage
-from pmxcfs.replication.past import Past
-from pmxcfs.replication.sync import choose_source
-from pmxcfs.tree.divergence import RevertedFiles
+from pmxcfs.replication.reverted_files import RevertedFiles
+from pmxcfs.replication.startup_wait import StartupWait
+from pmxcfs.replication.sync import choose_leader
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.index import Index, TreeUpdate, catch_up, differing_inodes, index_of, tree_checksum
-from pmxcfs.tree.limits import Gauge
-from pmxcfs.tree.newcomer import COROSYNC_CONF, reset_for_join
+from pmxcfs.tree.join_placeholder import reset_for_join
+from pmxcfs.tree.limits import LimitWarnings
 from pmxcfs.tree.operations import (
     Create,
     Operation,
@@ -47,6 +47,7 @@ from pmxcfs.tree.operations import (
     encode_operation,
     encode_update,
 )
+from pmxcfs.tree.paths import COROSYNC_CONF
 from pmxcfs.tree.state import AppliedMessage, Memdb
 
 log = get_logger("dcdb")
@@ -70,7 +71,7 @@ class TreeApplication(Application):
     Attributes:
         is_standalone: whether there is no group, so that no synchronisation ever comes.
         past: the tree's ancestry, for detecting divergence; None on a host that is in no cluster.
-        arrival: whether this daemon still waits for the others, and which of them wait too.
+        startup_wait: whether this daemon still waits for the others, and which of them wait too.
         claims: the claims of local callers that wait for an ECHO.
         applied: the number of applied operations of all nodes.
         applied_bytes: the bytes that they wrote.
@@ -81,26 +82,26 @@ class TreeApplication(Application):
     def __init__(self, memdb: Memdb, chain: MessageChain, past: Past | None = None) -> None:
         self.memdb = memdb
         self.past = past
-        self.arrival = Arrival()
+        self.startup_wait = StartupWait()
         self._has_announced_waiting = False
         self.claims = Claims()
         self._chain = chain
         self._echoed = (0, 0)
-        self._has_unshown_copy = False
+        self._has_unannounced_copy = False
         self.is_standalone = False
         self.applied = 0
         self.applied_bytes = 0
         self.is_quorate = False
         self.disk = DiskState.WRITABLE
         self.me: Member | None = None
-        self.source: Member | None = None
+        self.leader: Member | None = None
         self._winners: frozenset[NodeId] = frozenset()
         self._members: frozenset[Member] = frozenset()
-        self._source_index: Index | None = None
+        self._leader_index: Index | None = None
         self._updates = TreeUpdate()
-        self._gauge = Gauge()
+        self._limit_warnings = LimitWarnings()
         self.reverted = RevertedFiles()
-        self._gauge.check(memdb.tree)
+        self._limit_warnings.check(memdb.tree)
 
     def deliver(
         self,
@@ -136,7 +137,7 @@ class TreeApplication(Application):
                 past.note_change(outcome.changes, tree.root.version)
                 if not is_own:  # the token has passed the others since our last change
                     past.absences.confirm(tree.root.version)
-                    effects += past.note_shown(sender.node_id)
+                    effects += past.note_caught_up(sender.node_id)
             message = AppliedMessage(
                 root.version, root.writer, root.mtime, sender.node_id, time_s, subtype, payload
             )
@@ -147,7 +148,7 @@ class TreeApplication(Application):
                     effects += self._truncate_message(operation)
             is_as_full = tree.content_size_bytes == content_size_bytes
             if not (is_as_full and isinstance(operation, (Write, SetMtime))):
-                self._gauge.check(tree)
+                self._limit_warnings.check(tree)
             if is_own and not self.is_standalone:
                 is_broken, writes = self.reverted.note_own(operation, outcome.changes)
                 if writes:
@@ -182,8 +183,8 @@ class TreeApplication(Application):
     def echo(self, now_s: int) -> Multicast:
         """Return an ECHO. Its delivery proves that corosync's token has since passed all nodes."""
         self._echoed = (self._chain.era, self.memdb.tree.root.version)
-        self._has_unshown_copy = False
-        return _remark(wire.MessageType.ECHO, wire.encode_echo(*self._echoed), now_s)
+        self._has_unannounced_copy = False
+        return _extension(wire.MessageType.ECHO, wire.encode_echo(*self._echoed), now_s)
 
     @property
     def lacks_echo(self) -> bool:
@@ -193,34 +194,34 @@ class TreeApplication(Application):
         """
         version = self.memdb.tree.root.version
         is_unconfirmed = self.past is not None and self.past.absences.is_unconfirmed(version)
-        is_due = is_unconfirmed or self._has_unshown_copy
+        is_due = is_unconfirmed or self._has_unannounced_copy
         return is_due and self._echoed != (self._chain.era, version)
 
-    def announce_arrival(self, now_s: int, *, is_new_group: bool = False) -> list[Effect]:
+    def announce_waiting(self, now_s: int, *, is_new_group: bool = False) -> list[Effect]:
         """Return a WAITING message if this daemon has begun or ceased to wait for the others.
 
         It is repeated for a new group, whose members may not have received the last one.
         """
-        is_waiting = not self.arrival.is_complete
+        is_waiting = not self.startup_wait.is_complete
         if is_waiting == self._has_announced_waiting and not (is_waiting and is_new_group):
             return []
         self._has_announced_waiting = is_waiting
         if len(self._members) < 2:
             return []
-        return [_remark(wire.MessageType.WAITING, bytes([is_waiting]), now_s)]
+        return [_extension(wire.MessageType.WAITING, bytes([is_waiting]), now_s)]
 
-    def hear_remark(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
+    def on_extension(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
         """Process an extension message. Ignore a malformed one, as other daemons ignore all."""
         past, chain = self.past, self._chain
         if past is None:
             return ()
         if kind == wire.MessageType.LINEAGE and sender != self.me:
-            past.hear(sender.node_id, payload)
+            past.receive(sender.node_id, payload)
         elif kind == wire.MessageType.WAITING:
-            self.arrival.hear(sender, is_waiting=payload != b"\0")
+            self.startup_wait.receive(sender, is_waiting=payload != b"\0")
         elif kind == wire.MessageType.ECHO and chain.is_open:
             if sender != self.me:  # it is only sent in SYNCED
-                return past.note_shown(sender.node_id)
+                return past.note_caught_up(sender.node_id)
             with suppress(ProtocolError):
                 era, version = wire.decode_echo(payload)
                 if era == chain.era and self.is_quorate:
@@ -239,22 +240,22 @@ class TreeApplication(Application):
             ProtocolError: a member sent something that is not an index.
         """
         index_by_member = {member: Index.decode(blob) for member, blob in states.items()}
-        source = choose_source(index_by_member)
-        index = index_by_member[source]
-        self.source, self._source_index = source, index
-        synced = frozenset(member for member, blob in states.items() if blob == states[source])
+        leader = choose_leader(index_by_member)
+        index = index_by_member[leader]
+        self.leader, self._leader_index = leader, index
+        synced = frozenset(member for member, blob in states.items() if blob == states[leader])
         self._winners = _nodes_of(synced)
         log.info(
             "states compared",
-            leader=source.node_id,
+            leader=leader.node_id,
             version=index.version,
             behind=sorted(member.node_id for member in states.keys() - synced),
         )
-        if source != self.me:
-            return Comparison(synced=synced, source=source, updates=None)
+        if leader != self.me:
+            return Comparison(synced=synced, leader=leader, updates=None)
         others = [index_by_member[member] for member in states if member not in synced]
         wanted = [self.memdb.tree.get(inode) for inode in differing_inodes(index, others)]
-        return Comparison(synced=synced, source=source, updates=_updates_of(wanted))
+        return Comparison(synced=synced, leader=leader, updates=_updates_of(wanted))
 
     def collect_update(self, payload: bytes) -> None:
         """Store an entry from the leader until the commit.
@@ -275,9 +276,9 @@ class TreeApplication(Application):
             ProtocolError: the received updates do not produce the leader's tree.
             StorageError: it is a tree that our next start would refuse; nothing has changed.
         """
-        if self._source_index is None:
+        if self._leader_index is None:
             raise ProtocolError("UPDATE_COMPLETE came although no update had begun")
-        tree, changes = catch_up(self.memdb.tree, self._source_index, self._updates.entries)
+        tree, changes = catch_up(self.memdb.tree, self._leader_index, self._updates.entries)
         ours = self.memdb.tree
         log.info("copied the tree of another node", changed=len(changes), version=tree.root.version)
         try:
@@ -286,15 +287,15 @@ class TreeApplication(Application):
             log.critical(
                 "the tree to copy is invalid, keeping ours: remove the invalid entry on another "
                 "node, then restart this one",
-                leader=self.source.node_id if self.source is not None else None,
+                leader=self.leader.node_id if self.leader is not None else None,
                 error=str(error),
             )
             raise
-        self._gauge.check(self.memdb.tree)
+        self._limit_warnings.check(self.memdb.tree)
         self.reverted.begin(tree, changes, self.memdb.locks.steady_s(now_s))
         keeping: Sequence[Effect] = ()
         if self.past is not None and self.me is not None:
-            self._has_unshown_copy = True
+            self._has_unannounced_copy = True
             keeping = self.past.note_copy(ours, tree, self._winners, self.me.node_id, now_s)
         return [
             *keeping,
@@ -322,7 +323,7 @@ class TreeApplication(Application):
 
     def drop_sync(self) -> None:
         """Delete the states and updates of a finished or interrupted synchronisation."""
-        self._source_index = None
+        self._leader_index = None
         self._updates = TreeUpdate()
         self.reverted.end()
 
@@ -333,13 +334,13 @@ class TreeApplication(Application):
     def on_members(self, members: frozenset[Member], now_s: int) -> Sequence[Effect]:
         """Handle a membership change: send WAITING and LINEAGE as needed, ahead of our STATE."""
         self._members = members
-        self.arrival.waiting_members &= members
-        effects = self.announce_arrival(now_s, is_new_group=True)
+        self.startup_wait.waiting_members &= members
+        effects = self.announce_waiting(now_s, is_new_group=True)
         if len(members) == 1:  # it has nobody to copy from
-            self.source = next(iter(members))
+            self.leader = next(iter(members))
         elif self.past is not None and self.past.lineage.eras:
             lineage = encode_lineage(self.past.lineage)
-            effects.append(_remark(wire.MessageType.LINEAGE, lineage, now_s))
+            effects.append(_extension(wire.MessageType.LINEAGE, lineage, now_s))
         return effects
 
     def on_agreed(self, now_s: int) -> Sequence[Effect]:
@@ -365,8 +366,8 @@ class TreeApplication(Application):
         return self.me is not None and self.me.node_id == min(self._members).node_id
 
 
-def _remark(kind: wire.MessageType, payload: bytes, now_s: int) -> Multicast:
-    return Multicast(wire.encode_remark(kind, TREE_PROTOCOL_VERSION, now_s, payload))
+def _extension(kind: wire.MessageType, payload: bytes, now_s: int) -> Multicast:
+    return Multicast(wire.encode_extension(kind, TREE_PROTOCOL_VERSION, now_s, payload))
 
 
 def _nodes_of(members: Iterable[Member]) -> frozenset[NodeId]:

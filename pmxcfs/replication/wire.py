@@ -4,7 +4,7 @@ Every message starts with the base header, 16 bytes, little-endian: type u16, su
 version u32, time u32 (UNIX seconds at the sender), reserved u32. A NORMAL message continues with
 its sender's message count (u64), any other with an epoch (16 bytes); then comes the payload.
 
-An *extension message* (``remark`` in the code) is one that only this daemon understands. Its epoch
+An *extension message* is one that only this daemon understands. Its epoch
 is all zeros, which no synchronisation uses, so the C daemon and earlier releases drop it silently.
 Decoders raise ProtocolError if a header is truncated, or a payload has the wrong size.
 
@@ -95,12 +95,14 @@ def encode_normal(subtype: int, protocol_version: int, time_s: int, count: int) 
     return _NORMAL.pack(0, subtype, protocol_version, time_s & _U32_MAX, count)
 
 
-def encode_remark(kind: MessageType, protocol_version: int, time_s: int, payload: bytes) -> bytes:
+def encode_extension(
+    kind: MessageType, protocol_version: int, time_s: int, payload: bytes
+) -> bytes:
     """Encode an extension message."""
     return _STATE.pack(int(kind), 0, protocol_version, time_s & _U32_MAX, 0, 0, 0, 0) + payload
 
 
-def remark_in(data: bytes) -> bytes | None:
+def extension_payload(data: bytes) -> bytes | None:
     """Return the payload of an extension message; None for any other protocol message."""
     return data[_STATE.size :] if data.startswith(_NO_EPOCH, _BASE_BYTES) else None
 

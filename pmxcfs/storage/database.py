@@ -24,10 +24,10 @@ from pmxcfs.errors import (
     TemporaryStorageError,
 )
 from pmxcfs.process.start_checks import repair_advice
-from pmxcfs.storage import opening
-from pmxcfs.storage.leftovers import set_aside_foreign_logs
-from pmxcfs.storage.opening import ROOT_NAME, Row, columns_of, examine, kind_of, signed, tree_of
-from pmxcfs.storage.room import check_room, guard_mapping
+from pmxcfs.storage import schema
+from pmxcfs.storage.crash_recovery import set_aside_foreign_logs
+from pmxcfs.storage.disk_space import check_free_space, guard_against_sigbus
+from pmxcfs.storage.schema import ROOT_NAME, Row, columns_of, examine, kind_of, signed, tree_of
 from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, EntryType
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
@@ -67,18 +67,18 @@ class Database:
     ) -> None:
         self._connection = connection
         self._path = path
-        self._left_as: os.stat_result | None = None
+        self._last_stat: os.stat_result | None = None
         self._found: Tree | None = None
         self._has_cluster = False
         self._is_writable = True
         self.mark = int(connection.pragma("user_version"))
-        self._execute(opening.CREATE_TABLE)
+        self._execute(schema.CREATE_TABLE)
         rows = "SELECT 1 FROM tree WHERE inode != 0 OR version > 1 LIMIT 1"
         self.was_new = not connection.execute(rows).fetchall()
         self._is_pristine = not connection.execute("SELECT 1 FROM tree LIMIT 1").fetchall()
         if self._is_pristine:
             row = (ROOT_INODE, ROOT_INODE, 1, 0, now_s, EntryType.FILE, ROOT_NAME, None)
-            self._execute(opening.INSERT, row)
+            self._execute(schema.INSERT, row)
 
     @classmethod
     def open(cls, path: Path, now_s: int, *, has_cluster: bool = False) -> "Database":
@@ -111,7 +111,7 @@ class Database:
 
     @classmethod
     def _open(cls, path: Path, now_s: int, has_cluster: bool, *, is_writable: bool) -> "Database":
-        connect = _connect if is_writable else opening.connect_without_writing
+        connect = _connect if is_writable else schema.connect_without_writing
         with _connection_to(path, connect) as connection:
             found = examine(connection, partial(connect, path))
             if is_writable:
@@ -119,7 +119,7 @@ class Database:
             database = cls(connection, now_s, path)
             database._found, database._has_cluster = found, has_cluster
             database._is_writable = is_writable
-            database._left_as = path.stat()
+            database._last_stat = path.stat()
         return database
 
     def load(self) -> Tree:
@@ -160,7 +160,7 @@ class Database:
         """
         self._found = None
         pending = list(changes)
-        self._reach(2 * sum(map(_size_bytes, pending)))  # for the log, then for the file
+        self._prepare_write(2 * sum(map(_size_bytes, pending)))  # for the log, then for the file
         try:
             self._execute("BEGIN IMMEDIATE")
             for change in pending:
@@ -198,13 +198,13 @@ class Database:
             TemporaryStorageError: another process is reading, or the disk is full.
             StorageError: the disk has failed.
         """
-        self._reach(self._log_bytes())
+        self._prepare_write(self._log_bytes())
         try:
             self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
         except apsw.Error as error:
             raise self._error_of(error) from error
-        if self._left_as is not None:
-            self._left_as = self._path.stat()
+        if self._last_stat is not None:
+            self._last_stat = self._path.stat()
 
     def check(self) -> None:
         """Check that the file is still in place, and was not overwritten.
@@ -214,7 +214,7 @@ class Database:
             ReplacedDatabaseError: there is another database in its place.
             StorageError: it is gone.
         """
-        if (before := self._left_as) is None:
+        if (before := self._last_stat) is None:
             return
         try:
             now = self._path.stat()
@@ -225,11 +225,11 @@ class Database:
             raise ReplacedDatabaseError(f"{self._path} was replaced while in use")
         if (now.st_size, now.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
             self._check_content()
-            self._left_as = now
+            self._last_stat = now
 
     def _check_content(self) -> None:
         """Re-read the file on a new connection: SQLite does not notice that it was overwritten."""
-        connect = _connect if self._is_writable else opening.connect_without_writing
+        connect = _connect if self._is_writable else schema.connect_without_writing
         try:
             with closing(connect(self._path)) as other:
                 found = examine(other, partial(connect, self._path))
@@ -241,32 +241,32 @@ class Database:
         except apsw.Error as error:
             raise TemporaryStorageError(f"cannot read {self._path}: {error}") from error
 
-    def give_up_file(self) -> None:
+    def abandon_file(self) -> None:
         """Make ``close`` skip the checkpoint, e.g. because another program replaced the file."""
-        self._left_as = None
+        self._last_stat = None
         if self._is_writable:
             self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
 
     def close(self) -> None:
         """Close the database. SQLite removes its logs unless another process is reading it."""
-        if self._is_writable and self._left_as is not None:
+        if self._is_writable and self._last_stat is not None:
             try:
-                self._reach(self._log_bytes())
+                self._prepare_write(self._log_bytes())
                 with suppress(apsw.Error):  # the log stays, and the next start merges it
                     self._connection.wal_checkpoint()
             except FullDiskError:
-                self.give_up_file()
+                self.abandon_file()
         self._connection.close(True)
 
-    def _reach(self, size_bytes: int) -> None:
+    def _prepare_write(self, size_bytes: int) -> None:
         """Check for disk space and reopen a read-only connection; raise StorageError on failure."""
-        if self._left_as is not None:
-            guard_mapping(self._path.parent, size_bytes)
+        if self._last_stat is not None:
+            guard_against_sigbus(self._path.parent, size_bytes)
         if not self._is_writable:
-            check_room(self._path.parent)
+            check_free_space(self._path.parent)
             self._connection.close(True)  # first, since closing drops all locks of this process
             with _connection_to(self._path, _connect) as connection:
-                opening.harden(connection)
+                schema.harden(connection)
                 prepare(connection)
             self._connection, self._is_writable = connection, True
 
@@ -280,15 +280,15 @@ class Database:
         before, after = change.before, change.after
         if after is None:
             if before is not None:
-                self._change_row(opening.DELETE, (signed(change.inode),))
+                self._change_row(schema.DELETE, (signed(change.inode),))
         elif before is None:
             self._execute(
-                opening.INSERT, (signed(after.inode), *columns_of(after), after.data or None)
+                schema.INSERT, (signed(after.inode), *columns_of(after), after.data or None)
             )
         else:
-            self._change_row(opening.UPDATE, (*columns_of(after), signed(after.inode)))
+            self._change_row(schema.UPDATE, (*columns_of(after), signed(after.inode)))
             if before.data is not after.data and before.data != after.data:
-                self._change_row(opening.UPDATE_DATA, (after.data or None, signed(after.inode)))
+                self._change_row(schema.UPDATE_DATA, (after.data or None, signed(after.inode)))
 
     def _change_row(self, statement: str, values: Row) -> None:
         self._execute(statement, values)
@@ -316,7 +316,7 @@ def _make_private(path: Path) -> None:
 
 
 def _connect(path: Path) -> apsw.Connection:
-    guard_mapping(path.parent)
+    guard_against_sigbus(path.parent)
     return apsw.Connection(str(path))
 
 
@@ -336,7 +336,7 @@ def _connection_to(
             connection.close(True)
         if isinstance(error, (*_SIGNS_OF_DAMAGE, DamagedDatabaseError)):
             raise DamagedDatabaseError(str(error)) from error
-        check_room(path.parent)  # SQLite reports a file that it could not create in many ways
+        check_free_space(path.parent)  # SQLite reports a file that it could not create in many ways
         raise kind_of(error, system_errno)(str(error)) from error
 
 
@@ -379,7 +379,7 @@ def prepare(connection: apsw.Connection) -> None:
         # With a rollback journal the table is on disk when this returns. If it were created later,
         # in the write-ahead log, a power failure could leave a file without a table, which is
         # refused at the next start.
-        connection.execute(opening.CREATE_TABLE)
+        connection.execute(schema.CREATE_TABLE)
     mode = connection.pragma("journal_mode", "wal")
     if mode != "wal":
         raise StorageError(f"it has the journal mode {mode!r} and cannot use a write-ahead log")

@@ -72,7 +72,7 @@ def halves_in(content: bytes) -> list[Half]:
     return sorted((half for half in found if half is not None), key=lambda half: half.number)
 
 
-def is_ours(halves: Sequence[Half], mark: int) -> bool:
+def belongs_to_mark(halves: Sequence[Half], mark: int) -> bool:
     """Whether the journal was written for a database with this mark."""
     if not halves:
         return True

@@ -35,7 +35,7 @@ BEHIND_S_MAX = 60.0
 
 RETRY_S = 1.0
 
-FAILURES_UNSAID_MAX = 10
+FAILURES_UNLOGGED_MAX = 10
 
 
 @dataclass(slots=True)
@@ -101,9 +101,11 @@ class Writer:
         raise self.trouble or TemporaryStorageError("the database is being written")
 
     @property
-    def lasting_trouble(self) -> str | None:
+    def persistent_error(self) -> str | None:
         """The error, if database writes have been failing for a while; otherwise None."""
-        return str(self.trouble) if self.trouble and self._failures > FAILURES_UNSAID_MAX else None
+        return (
+            str(self.trouble) if self.trouble and self._failures > FAILURES_UNLOGGED_MAX else None
+        )
 
     def withdraw(self) -> None:
         """Drop the changes that wait, because their callers were refused."""
@@ -127,7 +129,7 @@ class Writer:
         self._kept_trees.past.sync()
         self.journal.sync()
 
-    def look_soon(self) -> None:
+    def check_soon(self) -> None:
         """Schedule an immediate check of the files, because another program has changed one."""
         self._wanted.set()
         self._urgent.set()
@@ -182,10 +184,10 @@ class Writer:
             if not self._behind:
                 return
 
-    def give_up_file(self) -> None:
+    def abandon_file(self) -> None:
         """Stop writing, because the database was removed or replaced. Its tree has been kept."""
         self._has_given_up = True
-        self._database.give_up_file()
+        self._database.abandon_file()
 
     def close(self) -> None:
         """Write everything and remove the journal, or leave that to the next start."""
@@ -276,20 +278,20 @@ class Writer:
     def _end(self) -> None:
         """Finish a transaction: let the journal drop the changes that the database now has."""
         self._transaction = None
-        if self._failures > FAILURES_UNSAID_MAX:
+        if self._failures > FAILURES_UNLOGGED_MAX:
             log.warning("the database can be written again, and has all changes")
         self._failures, self.trouble = 0, None
         if self.journal.is_open and not self.journal.was_in_place:
             log.warning("the journal was removed: creating a new one")
             self.journal.is_open = False
-            self.look_soon()
+            self.check_soon()
         else:
             self.journal.release()
 
     def _note_trouble(self, error: TemporaryStorageError) -> None:
         self.trouble = error
         self._failures += 1
-        if self._failures == FAILURES_UNSAID_MAX + 1:
+        if self._failures == FAILURES_UNLOGGED_MAX + 1:
             log.warning(
                 "cannot write to the database: changes stay in the journal until that works again",
                 error=str(error),

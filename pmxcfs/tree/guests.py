@@ -62,7 +62,7 @@ def parse_guest_path(path: bytes) -> GuestPath | None:
     return GuestPath(vmid, node.decode(), kind)
 
 
-def is_place_of_guests(path: bytes) -> bool:
+def is_guest_directory(path: bytes) -> bool:
     """Whether this is a guest configuration directory: ``nodes/NODE/qemu-server|lxc|openvz``."""
     if not path.startswith(BELOW_NODES):
         return False

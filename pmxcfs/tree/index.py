@@ -151,18 +151,18 @@ class TreeUpdate:
         self._size_bytes += _ENTRY_OVERHEAD_BYTES + len(payload)
         if self._size_bytes > UPDATES_BYTES_MAX:
             raise ProtocolError(
-                f"after {len(self.entries)} updates the source's tree exceeds every limit"
+                f"after {len(self.entries)} updates the leader's tree exceeds every limit"
             )
         self.entries.append(decode_update(payload))
 
 
-def differing_inodes(source: Index, others: Iterable[Index]) -> list[Inode]:
+def differing_inodes(leader: Index, others: Iterable[Index]) -> list[Inode]:
     """Return the sorted inodes of the leader that are missing or different on another member."""
     differing: set[Inode] = set()
     for index in others:
         theirs = _ENTRY.iter_unpack(index.digests)
         held = next(theirs, None)
-        for wanted in _ENTRY.iter_unpack(source.digests):
+        for wanted in _ENTRY.iter_unpack(leader.digests):
             while held is not None and held[0] < wanted[0]:
                 held = next(theirs, None)
             if held != wanted:
@@ -171,7 +171,7 @@ def differing_inodes(source: Index, others: Iterable[Index]) -> list[Inode]:
 
 
 def catch_up(
-    tree: Tree, source: Index, updates: Sequence[Entry]
+    tree: Tree, leader: Index, updates: Sequence[Entry]
 ) -> tuple[Tree, tuple[Change, ...]]:
     """Build the leader's tree from ours and the updates; return it with the changes.
 
@@ -183,25 +183,25 @@ def catch_up(
     Source: docs/protocol/replication.md, "Synchronisation".
     """
     try:
-        result = Tree.from_entries(_entries_of(tree, source, updates))
+        result = Tree.from_entries(_entries_of(tree, leader, updates))
     except StorageError as error:
-        raise ProtocolError(f"the source's tree is unsound: {error}") from error
+        raise ProtocolError(f"the leader's tree is unsound: {error}") from error
     result.digests = tree.digests
     result.undigested = tree.undigested.union([entry.inode for entry in updates])
-    if index_of(result) != source:
-        raise ProtocolError("our tree with the updates does not match the source's index")
+    if index_of(result) != leader:
+        raise ProtocolError("our tree with the updates does not match the leader's index")
     return result, _differences(tree, result)
 
 
-def _entries_of(tree: Tree, source: Index, updates: Sequence[Entry]) -> Iterable[Entry]:
-    digest_of = dict(_ENTRY.iter_unpack(source.digests))
+def _entries_of(tree: Tree, leader: Index, updates: Sequence[Entry]) -> Iterable[Entry]:
+    digest_of = dict(_ENTRY.iter_unpack(leader.digests))
     entries = {entry.inode: entry for entry in tree.entries() if entry.inode in digest_of}
     for entry in updates:
-        entries[entry.inode] = _as_the_source_has_it(entry, digest_of.get(entry.inode))
+        entries[entry.inode] = _as_on_the_leader(entry, digest_of.get(entry.inode))
     return entries.values()
 
 
-def _as_the_source_has_it(entry: Entry, digest: Digest | None) -> Entry:
+def _as_on_the_leader(entry: Entry, digest: Digest | None) -> Entry:
     """Return the entry as the leader has it: without zeros if it has a size but no content."""
     if entry.size and digest is not None and not any(entry.data):
         hollow = replace(entry, data=b"")

@@ -29,7 +29,7 @@ NAME_BYTES_MAX: Final = 1024
 """The longest name that FUSE supports in every kernel. If other nodes create longer ones, these are
 not listed: in older kernels they would make the whole listing fail with EIO."""
 
-ROOMY_BYTES: Final = CONTENT_BYTES_MAX - FILE_SIZE_BYTES_MAX
+ANY_WRITE_FITS_BYTES: Final = CONTENT_BYTES_MAX - FILE_SIZE_BYTES_MAX
 """While the tree has no more content than this, any single write fits."""
 
 _LEVELS_PERCENT = (80, 100)
@@ -37,7 +37,7 @@ _SILENCE_PERCENT = 5
 """How far usage must fall below a level before the level is reported again."""
 
 
-def check_room(tree: Tree, operation: Operation) -> None:
+def check_limits(tree: Tree, operation: Operation) -> None:
     """Refuse an operation with ENOSPC if it would exceed a limit of the tree.
 
     Concurrent changes of other nodes are not considered.
@@ -68,7 +68,7 @@ def _is_temporary(tree: Tree, operation: Create | Mkdir) -> bool:
     )
 
 
-class Gauge:
+class LimitWarnings:
     """Warns when the tree approaches a size limit, once per threshold."""
 
     def __init__(self) -> None:

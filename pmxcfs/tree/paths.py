@@ -9,7 +9,9 @@ from typing import Final
 
 from pmxcfs.tree.entry import is_lock_path, is_private
 
-_DRAFT: Final = re.compile(
+COROSYNC_CONF: Final = b"corosync.conf"
+
+_TEMPORARY_FILE: Final = re.compile(
     rb".*(\.(tmp|undo|merge)\.[0-9]+|\.sw[a-px]|~|\.dpkg-(new|tmp))|sed(?![a-z]{6})[A-Za-z0-9]{6}",
     re.DOTALL,
 )
@@ -21,7 +23,7 @@ _CREDENTIAL: Final = re.compile(
 )
 
 STATE_NAMES: Final = (b"lrm_status", b"manager_status", b"crm_commands")
-"""The prefixes of the names of all files for which ``is_program_state`` holds."""
+"""The prefixes of the names of all files for which ``is_ha_state`` holds."""
 
 
 def is_within(path: bytes, scope: bytes) -> bool:
@@ -36,9 +38,9 @@ def is_secret(path: bytes, content: bytes = b"") -> bool:
     return is_key or is_private(path)
 
 
-def is_draft(path: bytes) -> bool:
+def is_temporary_file(path: bytes) -> bool:
     """Whether this is a temporary file, by the names that editors and tools use while saving."""
-    return _DRAFT.fullmatch(path.rpartition(b"/")[2]) is not None
+    return _TEMPORARY_FILE.fullmatch(path.rpartition(b"/")[2]) is not None
 
 
 def is_swap_file(path: bytes) -> bool:
@@ -46,14 +48,14 @@ def is_swap_file(path: bytes) -> bool:
     return path[-4:-1] == b".sw" and path.rpartition(b"/")[2].startswith(b".")
 
 
-def is_program_state(path: bytes) -> bool:
+def is_ha_state(path: bytes) -> bool:
     """Whether this file holds HA state or commands, or is a temporary file for such a file."""
     return _STATE.fullmatch(path) is not None
 
 
 def is_recorded(path: bytes) -> bool:
     """Whether changes to this path are recorded in the history."""
-    return not is_lock_path(path) and not is_program_state(path)
+    return not is_lock_path(path) and not is_ha_state(path)
 
 
 def is_credential(path: bytes) -> bool:

@@ -174,7 +174,7 @@ class AppliedMessage:
         return (self.version + 1, self.writer, self.time) == (root.version, root.writer, root.mtime)
 
 
-def apply_again(
+def replay_messages(
     memdb: Memdb, messages: Iterable[AppliedMessage], now_s: int
 ) -> Iterator[Sequence[Change]]:
     """Replay messages on the tree they were first applied to; yield the changes of each.

@@ -263,8 +263,8 @@ class GroupProcess:
         self.process.order(do="traffic")
         return self.process.await_line("traffic")["retries"]
 
-    def leave(self, *, for_good):
-        self.process.order(do="leave", for_good=for_good)
+    def leave(self, *, permanently):
+        self.process.order(do="leave", permanently=permanently)
 
     def kill(self):
         """Kill the process as kill -9 does."""

@@ -5,7 +5,7 @@ It runs inside a node, where corosync's sockets and shared memory are. One JSON 
 Orders:
 
 * ``{"do": "send", "messages": [TEXT...]}``: multicast each; ``"pad": N`` makes them N bytes.
-* ``{"do": "leave", "for_good": BOOL}``.
+* ``{"do": "leave", "permanently": BOOL}``.
 * ``{"do": "lag"}``: say how late the loop's clock has been at worst since the last such order.
 * ``{"do": "traffic"}``: say how many messages were sent, and how often corosync was too busy.
 * ``{"do": "cancel"}``: cancel the group's task and say how long it took to end.
@@ -79,7 +79,7 @@ class _Process:
                     self._group.multicast(text.encode().ljust(order.get("pad", 0), b"."))
                 _say(done="send")
             case "leave":
-                self._group.leave(for_good=order["for_good"])
+                self._group.leave(permanently=order["permanently"])
             case "lag":
                 _say(lag_s=self._lag_s)
                 self._lag_s = 0.0

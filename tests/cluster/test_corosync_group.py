@@ -48,7 +48,7 @@ def test_a_group_that_starts_before_corosync_is_joined_later(corosyncs):
 
 
 def test_leaving_member_is_notified_and_rejoins(member):
-    member.leave(for_good=False)
+    member.leave(permanently=False)
     member.wait_for(lambda events: kinds(events).count(Connected) == 2, "connected again")
     member.await_members(member.me)
     assert kinds(member.events) == [
@@ -61,7 +61,7 @@ def test_leaving_member_is_notified_and_rejoins(member):
 
 
 def test_member_does_not_rejoin_after_permanent_leave(member):
-    member.leave(for_good=True)
+    member.leave(permanently=True)
     member.wait_for(lambda events: Disconnected in kinds(events), "disconnected")
     member.send("unheard", 1)
     member.wait_for(lambda events: kinds(events)[-1] is SendFailed, "a refusal")

@@ -100,7 +100,7 @@ def test_leave_notification_is_the_last_event_of_a_member(members):
     one, two, three = members
     three.send("last-words", 50)
     three.await_delivered(50)
-    three.leave(for_good=True)
+    three.leave(permanently=True)
     three.wait_for(lambda events: three.me not in three.members, "a change without us")
     for member in (one, two):
         member.await_members(one.me, two.me)
@@ -161,7 +161,7 @@ def test_rejoining_member_receives_only_messages_sent_after_rejoin(members):
     one, two, three = members
     three.send("before", 20)
     three.await_delivered(20)
-    three.leave(for_good=False)
+    three.leave(permanently=False)
     for member in (one, two):
         member.await_members(one.me, two.me)
         member.send(f"between-{member.me.node_id}", 10)

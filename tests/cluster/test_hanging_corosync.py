@@ -24,7 +24,7 @@ def test_messages_unread_by_stopped_corosync_are_never_delivered(corosyncs):
         try:
             member.send("never", 50)
             member.process.await_line("done")
-            member.leave(for_good=False)
+            member.leave(permanently=False)
             member.wait_for(lambda events: Disconnected() in events, "disconnected")
         finally:
             corosyncs.resume(1)
@@ -43,7 +43,7 @@ def test_blocked_fragmented_message_does_not_prevent_leaving(corosyncs):
         try:
             member.send("large", 2, pad=3_000_000)
             member.process.await_line("done")
-            member.leave(for_good=False)
+            member.leave(permanently=False)
             member.wait_for(lambda events: Disconnected() in events, "disconnected")
         finally:
             corosyncs.resume(1)

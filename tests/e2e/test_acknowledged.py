@@ -8,7 +8,7 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Capability, Service
 from pmxcfs_lab.runs.scenario import BY_NAME
 
-from pmxcfs.replication.arrival import LOOK_AROUND_S_MAX
+from pmxcfs.replication.startup_wait import STARTUP_WAIT_S_MAX
 
 from .nodes import end, errno_of_create, exists, read, wait_for_quorum, wait_for_text, write
 from .runs import lab_command
@@ -51,7 +51,7 @@ def test_two_node_cluster_with_one_daemon_down_is_writable_after_ten_seconds(mak
     began_s = time.monotonic()
     lab.start("node1", DAEMON)
     wait_for_quorum(lab, "node1", expected=True)
-    assert time.monotonic() - began_s > LOOK_AROUND_S_MAX
+    assert time.monotonic() - began_s > STARTUP_WAIT_S_MAX
     lab.run("node1", "mkdir", "-p", "/etc/pve/priv/lock/usable")
 
 

@@ -9,7 +9,7 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Service
 
 from pmxcfs.options import FSYNC_WAIT_S
-from pmxcfs.replication.fsync.guarantee import FEW_S_MAX
+from pmxcfs.replication.fsync.guarantee import FALLBACK_DELAY_S
 
 from .nodes import PYTHON, stopped
 
@@ -201,7 +201,7 @@ def test_fsync_falls_back_to_local_disk_after_long_absence_of_peers(lab, nodes):
         lab.stop(name, [Service.PMXCFS])
     word, took_s = save(nodes["node1"], "alone")
     assert word == "done"
-    assert took_s > FEW_S_MAX - 2 * SLACK_S
+    assert took_s > FALLBACK_DELAY_S - 2 * SLACK_S
     wait_for_promise(nodes["node1"], "this node")
     word, took_s = save(nodes["node1"], "alone-again")
     assert (word, took_s < SLACK_S) == ("done", True)

@@ -35,8 +35,8 @@ class LoopbackGroup:
     def multicast(self, data):
         self._sink((Delivered(self._me, data),))
 
-    def leave(self, *, for_good):
-        if not for_good:
+    def leave(self, *, permanently):
+        if not permanently:
             self.start()
 
 

@@ -41,16 +41,16 @@ def test_invalid_configuration_is_refused_and_keeps_the_valid_one(
     assert "nodeid 2 is also used by node node2" in "".join(daemon.complaints)
 
 
-@pytest.mark.parametrize("is_draft", [True, False], ids=["by mv", "in place"])
+@pytest.mark.parametrize("is_temporary_file", [True, False], ids=["by mv", "in place"])
 def test_standalone_host_refuses_the_node_list_of_an_existing_cluster(
-    new_daemon, binding, is_draft
+    new_daemon, binding, is_temporary_file
 ):
     daemon = new_daemon()
     daemon.start()
     conf, draft = daemon.mountpoint / "corosync.conf", daemon.mountpoint / "corosync.conf.new"
 
     def put(text):
-        if is_draft:
+        if is_temporary_file:
             draft.write_text(text)
             draft.rename(conf)
         else:

@@ -63,7 +63,7 @@ class HeldGroup(Group):
         self._held.append(data)
         self.asked.set()
 
-    def leave(self, *, for_good):
+    def leave(self, *, permanently):
         raise AssertionError("this node leaves nothing")
 
     def deliver(self):

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from pmxcfs.cli.db.findings import Kind, Severity
 from pmxcfs.storage.database import Database
-from pmxcfs.storage.opening import CREATE_TABLE
+from pmxcfs.storage.schema import CREATE_TABLE
 from pmxcfs.tree.operations import Create, Mkdir, Write
 from pmxcfs.tree.state import Memdb
 

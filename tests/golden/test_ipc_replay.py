@@ -47,7 +47,7 @@ class Silence:
     def multicast(self, data):
         pass
 
-    def leave(self, *, for_good):
+    def leave(self, *, permanently):
         raise AssertionError("no request makes us leave")
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from pmxcfs.cli.ctl.merge.trees import Merger
 from pmxcfs.cli.db.directories import extract
-from pmxcfs.node.storage_care import open_storage
+from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.options import Options
 from pmxcfs.storage.database import write_database
 from pmxcfs.tree.tree import Tree

@@ -13,9 +13,9 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from pmxcfs.errors import TemporaryStorageError
-from pmxcfs.node import storage_care
+from pmxcfs.node import storage_lifecycle
 from pmxcfs.node.committer import Committer
-from pmxcfs.node.storage_care import open_storage
+from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.options import Options
 from pmxcfs.replication.events import (
     Commit,
@@ -127,7 +127,7 @@ class Daemon:
             for module, name, value in (
                 (writer, "in_thread", self._in_thread),
                 (writer, "monotonic", trio.current_time),
-                (storage_care, "now_s", lambda: self._time_s),
+                (storage_lifecycle, "now_s", lambda: self._time_s),
                 (Journal, "turn", self._marking(Journal.turn, "updating")),
                 (Journal, "release", self._marking(Journal.release, "updated")),
             ):
@@ -205,7 +205,7 @@ class Daemon:
             self._stored.storage.journal.sync()
             self._recorder.mark(f"synced {latest}")
         elif choice < 0.25:
-            self._stored.storage.look_soon()
+            self._stored.storage.check_soon()
         elif choice < 0.35:
             self._synchronise()
         else:

@@ -21,7 +21,7 @@ from zlib import crc32
 
 from pmxcfs.cli.db.copies import take_snapshot
 from pmxcfs.errors import FullDiskError, StorageError
-from pmxcfs.node.storage_care import open_storage
+from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.storage import database, journal
 from pmxcfs.storage.database import Database
 from tests.sim.disk_daemon import Daemon, Past, options_for, state_of
@@ -212,7 +212,9 @@ class World:
         """Start without room for SQLite's files, and then with it."""
         self.starts += 1
         cause = f"{cut.kind} ({_files_in(self._state)}) and a start on a full disk"
-        with patch.object(database, "guard_mapping", side_effect=FullDiskError("the disk is full")):
+        with patch.object(
+            database, "guard_against_sigbus", side_effect=FullDiskError("the disk is full")
+        ):
             try:
                 with capture_logs(), open_storage(options_for(self._state)) as stored:
                     found = state_of(stored.memdb.tree)

@@ -14,10 +14,10 @@ import pytest
 from pmxcfs.ids import NodeId
 from pmxcfs.merge.paths import is_merged
 from pmxcfs.merge.plan import Removals, plan_merge
-from pmxcfs.node.merge_storage import do_job
+from pmxcfs.node.kept_trees import do_job
+from pmxcfs.replication.divergence.past import Past
 from pmxcfs.replication.events import KeepTree, StoreCommonTree
-from pmxcfs.replication.past import Past
-from pmxcfs.storage.kept.common_trees import PER_NODE_MAX, bases_of, branch_of
+from pmxcfs.storage.kept.merge_bases import PER_NODE_MAX, bases_of, branch_of
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.tree import Tree
 from tests.sim.checkers.checker import Checker
@@ -142,8 +142,8 @@ class StoringWorld(World):
 @pytest.fixture(autouse=True)
 def _without_syncs_and_sqlite(monkeypatch):
     monkeypatch.setattr("pmxcfs.storage.kept.trees.write_database", write)
-    monkeypatch.setattr("pmxcfs.storage.kept.common_trees.write_database", write)
-    monkeypatch.setattr("pmxcfs.storage.kept.common_trees.read_database", read)
+    monkeypatch.setattr("pmxcfs.storage.kept.merge_bases.write_database", write)
+    monkeypatch.setattr("pmxcfs.storage.kept.merge_bases.read_database", read)
     monkeypatch.setattr("os.fsync", lambda descriptor: None)
 
 
@@ -198,7 +198,7 @@ def test_changes_of_only_the_losing_side_are_merged_after_any_history(
     tells_lineage, tmp_path, monkeypatch
 ):
     if not tells_lineage:
-        monkeypatch.setattr(Past, "hear", lambda *_: None)
+        monkeypatch.setattr(Past, "receive", lambda *_: None)
         # A node that has only copied changes leaves it to their maker to keep them then.
         monkeypatch.setattr(KeepsWhatItDrops, "on_committed", lambda *_: None)
     for seed in range(int(os.environ.get("SEEDS", "10"))):

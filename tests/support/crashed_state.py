@@ -3,7 +3,7 @@
 import os
 import signal
 
-from pmxcfs.node.storage_care import open_journal
+from pmxcfs.node.storage_lifecycle import open_journal
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import encode_operation

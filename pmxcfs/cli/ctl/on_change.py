@@ -20,7 +20,7 @@ from pmxcfs.cli.ctl.client import Value
 from pmxcfs.cli.output import notes, printable
 from pmxcfs.errors import CommandError
 from pmxcfs.process.files import mount_on
-from pmxcfs.tree.paths import is_draft, is_recorded, is_within
+from pmxcfs.tree.paths import is_recorded, is_temporary_file, is_within
 
 QUIET_S: Final = 1.0
 """No message says that a file was closed, so a save counts as finished after this pause."""
@@ -52,7 +52,7 @@ class WatchedFiles:
         if path in self._scopes:
             return True
         is_below = any(is_within(path, scope) for scope in self._scopes)
-        return is_below and is_recorded(path) and not is_draft(path)
+        return is_below and is_recorded(path) and not is_temporary_file(path)
 
     def absolute(self, path: bytes) -> bytes:
         """Return the absolute path of a path in the tree."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeAlias
 
-from pmxcfs.storage.opening import signed
+from pmxcfs.storage.schema import signed
 
 Checksum: TypeAlias = tuple[int, int]
 

@@ -18,9 +18,9 @@ from pmxcfs.cli.db.placement import place
 from pmxcfs.cli.output import moment, plural
 from pmxcfs.errors import StorageError
 from pmxcfs.process.start_checks import repair_advice
-from pmxcfs.storage import opening
+from pmxcfs.storage import schema
+from pmxcfs.storage.crash_recovery import has_foreign_log, mark_in
 from pmxcfs.storage.database import Database
-from pmxcfs.storage.leftovers import has_foreign_log, mark_in
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
 from pmxcfs.tree.tree import Tree
 
@@ -107,14 +107,14 @@ def _read_rows(found: Examination, copy: Path) -> None:
     _check_header(found, image, copy.stat().st_size)
     try:
         with private_connection(copy) as connection:
-            kind, faults = Kind.SCHEMA, opening.schema_faults(connection)
+            kind, faults = Kind.SCHEMA, schema.schema_faults(connection)
             if not faults:
-                kind, faults = Kind.CORRUPT, opening.page_faults(connection, PAGE_FAULTS_MAX)
+                kind, faults = Kind.CORRUPT, schema.page_faults(connection, PAGE_FAULTS_MAX)
             for fault in faults:
                 found.note(kind, fault)
             if not found.is_refused and (page_count := connection.pragma("page_count")):
-                found.rows = [Row(*values) for values in connection.execute(opening.SELECT)]
-                if not found.rows and page_count > opening.pages_without_rows(image.page_size):
+                found.rows = [Row(*values) for values in connection.execute(schema.SELECT)]
+                if not found.rows and page_count > schema.pages_without_rows(image.page_size):
                     found.note(Kind.NO_ROWS, "its table is empty, but had rows")
                 elif not found.rows:
                     sentence = "its table is empty; the daemon treats it as a new database"

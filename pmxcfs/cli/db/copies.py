@@ -28,11 +28,11 @@ from pmxcfs.errors import DamagedDatabaseError, StorageError
 from pmxcfs.options import resolve_link
 from pmxcfs.process.files import rename_durably, sync
 from pmxcfs.process.instance import StartError, claim_database
-from pmxcfs.storage import opening
+from pmxcfs.storage import schema
+from pmxcfs.storage.crash_recovery import apply_journal, has_foreign_log, read_log
 from pmxcfs.storage.database import Database, write_database
-from pmxcfs.storage.former import BASE_SUFFIX
 from pmxcfs.storage.journal import SUFFIX
-from pmxcfs.storage.leftovers import apply_journal, has_foreign_log, read_log
+from pmxcfs.storage.legacy_logs import BASE_SUFFIX
 from pmxcfs.tree.tree import Tree
 
 LOGS = ("-wal", "-journal")
@@ -322,8 +322,8 @@ def _connection(path: Path | str, flags: int) -> Iterator[apsw.Connection]:
     try:
         connection = apsw.Connection(str(path), flags)
         try:
-            connection.set_busy_timeout(opening.BUSY_TIMEOUT_MS)
-            opening.harden(connection)
+            connection.set_busy_timeout(schema.BUSY_TIMEOUT_MS)
+            schema.harden(connection)
             yield connection
         finally:
             connection.close(True)

@@ -22,8 +22,8 @@ from pmxcfs.errors import StorageError
 from pmxcfs.options import DATABASE_NAME, HISTORY_NAME, LOCK_NAME, resolve_link
 from pmxcfs.process.instance import daemon_of
 from pmxcfs.process.mountpoint import FOUND_PREFIX, abbreviate_names
-from pmxcfs.storage.kept.common_trees import note_of
-from pmxcfs.storage.leftovers import PATHS_LOGGED_MAX, messages_of, paths_of
+from pmxcfs.storage.crash_recovery import PATHS_LOGGED_MAX, messages_of, paths_of
+from pmxcfs.storage.kept.merge_bases import note_of
 from pmxcfs.tree.tree import Tree
 
 _COMPANION = re.compile(

@@ -10,9 +10,9 @@ from dataclasses import replace
 
 from pmxcfs.cli.db.findings import Examination, Kind, Misfit, Row, Severity, Stored, entry_label
 from pmxcfs.cli.output import printable
-from pmxcfs.storage.opening import ROOT_NAME
+from pmxcfs.storage.schema import ROOT_NAME
 from pmxcfs.tree.entry import ROOT_INODE, Entry, EntryType, Inode
-from pmxcfs.tree.guests import is_place_of_guests, parse_guest_path
+from pmxcfs.tree.guests import is_guest_directory, parse_guest_path
 from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
 from pmxcfs.tree.tree import Tree
 
@@ -285,7 +285,7 @@ def _check_guests(found: Examination) -> None:
         if entry.is_directory:
             continue
         path = tree.path_of(entry.inode)
-        if is_place_of_guests(path):
+        if is_guest_directory(path):
             reason = "is a file, where only a directory can be"
             set_aside(Kind.FILE_AS_GUEST_DIRECTORY, entry, reason)
         elif guest := parse_guest_path(path):

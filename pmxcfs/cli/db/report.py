@@ -15,7 +15,7 @@ from pmxcfs.cli.output import moment, out, printable
 from pmxcfs.conf.parser import excerpt, settings_of
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.index import tree_checksum
-from pmxcfs.tree.newcomer import COROSYNC_CONF
+from pmxcfs.tree.paths import COROSYNC_CONF
 from pmxcfs.tree.tree import Tree
 
 FIELDS = ("inode", "version", "writer", "mtime")

@@ -15,7 +15,7 @@ until a program calls ``fsync``. Like all of ``replication``, this package does 
 - ``protocol.py``: these steps, and how a synchronisation affects waiting callers
 - ``messages.py``: their encoding
 - ``guarantee.py``: the votes, and when this node's disk has to be enough
-- ``roll_call.py``: CALL and HERE, the ping by which ``pmxcfs-ctl status`` finds hung daemons
+- ``ping.py``: CALL and HERE, the ping by which ``pmxcfs-ctl status`` finds hung daemons
 
 Source: docs/protocol/replication.md, "Fsync group".
 """

@@ -19,7 +19,7 @@ from pmxcfs.log import get_logger
 
 log = get_logger("dcdb")
 
-FEW_S_MAX = 5.0
+FALLBACK_DELAY_S = 5.0
 """The delay before falling back to the local disk. A daemon restarts within seconds."""
 
 
@@ -70,20 +70,20 @@ class Guarantees:
         self.votes = Votes()
         self.present: frozenset[NodeId] = frozenset()
         self.is_quorate = False
-        self._few_s = 0.0
-        self._said = Guarantee.MAJORITY
+        self._minority_s = 0.0
+        self._logged = Guarantee.MAJORITY
 
     @property
     def now(self) -> Guarantee:
         """What a successful ``fsync`` currently means."""
         if self.votes.are_majority(self.present):
             return Guarantee.MAJORITY
-        return Guarantee.THIS_NODE if self._few_s >= FEW_S_MAX else Guarantee.NOTHING
+        return Guarantee.THIS_NODE if self._minority_s >= FALLBACK_DELAY_S else Guarantee.NOTHING
 
     @property
     def is_changing(self) -> bool:
         """Whether too few nodes are present, but the fallback delay has not elapsed yet."""
-        return self._are_too_few and self._few_s < FEW_S_MAX
+        return self._are_too_few and self._minority_s < FALLBACK_DELAY_S
 
     def learn_quorum(self, is_quorate: bool) -> None:
         """Process a change of quorum; without quorum the guarantee is never reduced."""
@@ -92,22 +92,22 @@ class Guarantees:
 
     def pass_time(self, passed_s: float) -> None:
         """Process the passing of time, and log a changed guarantee."""
-        self._few_s = self._few_s + passed_s if self._are_too_few else 0.0
-        if self.now is not Guarantee.NOTHING and self.now is not self._said:
-            self._say()
+        self._minority_s = self._minority_s + passed_s if self._are_too_few else 0.0
+        if self.now is not Guarantee.NOTHING and self.now is not self._logged:
+            self._log_guarantee()
 
     @property
     def _are_too_few(self) -> bool:
         is_known = self.is_quorate and bool(self.present) and self.votes.expected > 0
         return is_known and not self.votes.are_majority(self.present)
 
-    def _say(self) -> None:
-        self._said = self.now
+    def _log_guarantee(self) -> None:
+        self._logged = self.now
         nodes = {
             "present": sorted(self.present),
             "missing": sorted(self.votes.of.keys() - self.present),
         }
-        if self._said is Guarantee.MAJORITY:
+        if self._logged is Guarantee.MAJORITY:
             log.info("fsync waits for a majority of the nodes again", **nodes)
         else:
             log.warning(

@@ -36,7 +36,7 @@ from pmxcfs.replication.fsync.messages import (
     NewerProtocolError,
     decode,
 )
-from pmxcfs.replication.fsync.roll_call import RollCall
+from pmxcfs.replication.fsync.ping import Ping
 
 log = get_logger("dcdb")
 
@@ -48,13 +48,13 @@ class PendingFsync:
     Attributes:
         replacements: how often the tree had been replaced when it was called.
         position: the last message whose changes have to be on disk; None until the chain is open.
-        is_here: whether the local disk has been synced for this call.
+        is_on_disk: whether the local disk has been synced for this call.
     """
 
     replacements: int
     era: int = 0
     position: int | None = None
-    is_here: bool = False
+    is_on_disk: bool = False
 
 
 ASK_PERIOD_S = 0.9
@@ -86,7 +86,7 @@ class FsyncProtocol:
             group, but stays in the fsync group. ``fsync`` does not wait for it.
 
     Attributes:
-        roll: which members answered the last roll call (ping).
+        ping: which members answered the last roll call (ping).
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class FsyncProtocol:
         is_settled: Callable[[], bool],
         tree_nodes: Callable[[], AbstractSet[NodeId]] = frozenset,
     ) -> None:
-        self.roll = RollCall()
+        self.ping = Ping()
         self._chain = chain
         self._is_settled = is_settled
         self._tree_nodes = tree_nodes
@@ -151,9 +151,9 @@ class FsyncProtocol:
         self._waiters[ticket] = PendingFsync(self._chain.replacements)
         return self.advance()
 
-    def call_roll(self) -> list[Effect]:
-        """Ping all members; ``roll`` collects the replies."""
-        call = self.roll.call(self._me, self._members)
+    def ping_members(self) -> list[Effect]:
+        """Ping all members; ``ping`` collects the replies."""
+        call = self.ping.call(self._me, self._members)
         return [] if call is None else [Multicast(call)]
 
     def withdraw(self, ticket: Ticket) -> None:
@@ -162,7 +162,7 @@ class FsyncProtocol:
 
     def sync_point(self) -> SyncPoint | None:
         """Return the point that a disk sync starting now will cover; None if that is unknown."""
-        if not self._is_here():
+        if not self._has_all_messages():
             return None
         return SyncPoint(self._chain.era, self._chain.position)
 
@@ -175,7 +175,7 @@ class FsyncProtocol:
         """
         waiter = None if ticket is None else self._waiters.get(ticket)
         if waiter is not None:
-            waiter.is_here = True
+            waiter.is_on_disk = True
         self._begin_era()
         if sync_point is not None and sync_point.era == self._era:
             self._own = max(self._own, sync_point.position)
@@ -213,13 +213,13 @@ class FsyncProtocol:
                 self._receive(sender, data)
             case SendFailed():
                 pass  # ASK is retried, which also repeats the replies
-        answers: list[Effect] = [Multicast(answer) for answer in self.roll.answers_owed()]
+        answers: list[Effect] = [Multicast(answer) for answer in self.ping.take_replies()]
         return answers + self.advance()
 
     def advance(self) -> list[Effect]:
         """Answer callers, sync the disk or ask the group, as needed after the chain has grown."""
         self._note_present()
-        if not self._is_here():
+        if not self._has_all_messages():
             return self._answer_local()
         self._begin_era()
         effects = self._assign_positions()
@@ -230,7 +230,7 @@ class FsyncProtocol:
         effects += self._ask_others()
         return effects
 
-    def _is_here(self) -> bool:
+    def _has_all_messages(self) -> bool:
         """Whether the group is in sync, and local storage has all messages of the chain."""
         return self._chain.is_open and self._is_settled()
 
@@ -266,7 +266,7 @@ class FsyncProtocol:
         self._note_present()
         self._asks = {member: point for member, point in self._asks.items() if member in members}
         self._warned_about &= self._members
-        self.roll.keep(self._members)
+        self.ping.keep(self._members)
 
     def _note_present(self) -> None:
         here = frozenset(member.node_id for member in self._members)
@@ -281,7 +281,7 @@ class FsyncProtocol:
             self._warn_of(sender, error)
             return
         if message.type in (FsyncMessageType.CALL, FsyncMessageType.HERE):
-            self.roll.hear(sender, self._me, message)
+            self.ping.receive(sender, self._me, message)
         elif sender == self._me:
             return
         elif message.type is FsyncMessageType.ASK:
@@ -324,7 +324,9 @@ class FsyncProtocol:
         """Answer callers for whom this node's disk is enough."""
         if self.guarantee is not Guarantee.THIS_NODE:
             return []
-        return self._answer([ticket for ticket, each in self._waiters.items() if each.is_here], 0)
+        return self._answer(
+            [ticket for ticket, each in self._waiters.items() if each.is_on_disk], 0
+        )
 
     def _answer(self, tickets: list[Ticket], result: int) -> list[Effect]:
         for ticket in tickets:
@@ -339,7 +341,7 @@ class FsyncProtocol:
         due = {member: point for member, point in self._asks.items() if self._chain.holds(point)}
         wanted = [point.position for point in due.values()]
         for waiter in self._waiters.values():
-            if waiter.is_here and waiter.position is not None:
+            if waiter.is_on_disk and waiter.position is not None:
                 wanted.append(waiter.position)
         effects: list[Effect] = []
         if any(position > self._own for position in wanted):

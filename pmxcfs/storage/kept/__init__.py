@@ -20,7 +20,8 @@ three-way merge (``pmxcfs-ctl merge``).
 1. Nodes leave. ``Past.end_era`` records the version at which they left, and ``PastFile`` persists
    that with the lineage.
 2. At the next change, ``Past.begin_era`` requests a common tree for them, which
-   ``CommonTreeFiles.store`` writes. It is deleted once they have caught up (``Past.note_shown``).
+   ``CommonTreeFiles.store`` writes. It is deleted once they have caught up
+   (``Past.note_caught_up``).
 3. The nodes reconnect and exchange their lineages. On a node whose tree loses, ``Past.note_copy``
    finds the fork, and returns a ``KeepTree`` effect if changes would be lost.
 4. ``KeptTrees.keep`` saves the tree before the winning tree is written to the database.
@@ -30,10 +31,10 @@ three-way merge (``pmxcfs-ctl merge``).
 
 **Finding the fork** (no I/O):
 
-- ``replication/past.py``: decides whether a tree is kept, and where it diverged
-- ``replication/lineage.py``: eras, and the fork of two lineages
-- ``replication/absences.py``: the version at which each absent node left
-- ``tree/divergence.py``: compares two trees, and rewinds a tree with undo records
+- ``replication/divergence/past.py``: decides whether a tree is kept, and where it diverged
+- ``replication/divergence/lineage.py``: eras, and the fork of two lineages
+- ``replication/divergence/absences.py``: the version at which each absent node left
+- ``merge/divergence.py``: compares two trees, and rewinds a tree with undo records
 - ``replication/tree_group.py``, ``replication/replica.py``: call ``Past`` for messages and events
 - ``replication/events.py``: ``Loss``, and the effects ``KeepTree``, ``StoreCommonTree``,
   ``DropCommonTrees`` and ``StorePast``
@@ -41,11 +42,11 @@ three-way merge (``pmxcfs-ctl merge``).
 **Storing the files:**
 
 - ``storage/kept/trees.py``: writes, lists and prunes kept trees
-- ``storage/kept/common_trees.py``: common trees, merge bases, and the metadata of kept trees
+- ``storage/kept/merge_bases.py``: common trees, merge bases, and the metadata of kept trees
 - ``storage/kept/past_file.py``: ``config.db.past``, the persisted state of ``Past``
 - ``node/committer.py``, ``storage/writer.py``: order these writes relative to the commit
-- ``node/merge_storage.py``: writes common trees in the background, and announces unmerged trees
-- ``node/storage_care.py``: keeps the in-memory tree if the database fails
+- ``node/kept_trees.py``: writes common trees in the background, and announces unmerged trees
+- ``node/storage_lifecycle.py``: keeps the in-memory tree if the database fails
 - ``node/admission.py``: has the tree kept and reset if it belongs to another cluster
 - ``node/driver.py``, ``daemon.py``: route the effects, and connect these parts
 

@@ -18,7 +18,7 @@ from pmxcfs.log import get_logger
 from pmxcfs.process.files import rename_durably
 from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.storage.database import write_database
-from pmxcfs.storage.kept.common_trees import (
+from pmxcfs.storage.kept.merge_bases import (
     CommonTreeFiles,
     note_lost,
     note_of,
@@ -26,7 +26,7 @@ from pmxcfs.storage.kept.common_trees import (
     remove_tree,
 )
 from pmxcfs.storage.kept.past_file import PastFile
-from pmxcfs.storage.opening import kind_of
+from pmxcfs.storage.schema import kind_of
 from pmxcfs.tree.entry import Entry
 
 log = get_logger("database")
@@ -94,7 +94,7 @@ class KeptTrees:
             command=restore,
         )
 
-    def remind(self) -> None:
+    def warn_if_any(self) -> None:
         """Log that there are kept trees beside a new database."""
         if kept := self.kept():
             self.was_new_beside_kept = True
@@ -106,19 +106,19 @@ class KeptTrees:
 
     def _keep(self, entries: Sequence[Entry], now_s: int, loss: Loss | None = None) -> Path:
         path = self._free_path(now_s)
-        draft = self._directory / f"{self._prefix}new"  # a crash leaves one at most
+        temporary = self._directory / f"{self._prefix}new"  # a crash leaves one at most
         try:
             self._directory.mkdir(0o750, exist_ok=True)  # it may have been removed as well
-            remove_tree(draft)
-            write_database(draft, entries)
+            remove_tree(temporary)
+            write_database(temporary, entries)
             if loss is not None:  # first, since a tree without a note raises no alarm
                 note_lost(path, entries, loss)
                 self.common.complete(path, entries, loss)
-            rename_durably(draft, path)
+            rename_durably(temporary, path)
             self._drop_old(path)
         except (OSError, StorageError) as error:
             with suppress(OSError):
-                remove_tree(draft)
+                remove_tree(temporary)
             raise kind_of(error)(f"cannot save the tree as {path}: {error}") from error
         return path
 

@@ -1,9 +1,10 @@
 """Bugs that lose what was acknowledged, each with the claim that finds it."""
 
 from pmxcfs.node.committer import Committer
-from pmxcfs.replication import arrival, claims, lineage, past
+from pmxcfs.replication import claims, startup_wait
 from pmxcfs.replication.claims import Claims
-from pmxcfs.replication.past import Past
+from pmxcfs.replication.divergence import lineage, past
+from pmxcfs.replication.divergence.past import Past
 from pmxcfs.tree.operations import Mkdir
 from tests.sim.checkers.claims import ClaimsReachAll
 from tests.sim.checkers.losses import KeepsWhatItDrops
@@ -12,15 +13,15 @@ from tests.sim.restarts import RestartsLoseNothing
 
 def look_around_for_no_time(patch):
     """What the reference does: a daemon is writable as soon as corosync has quorum."""
-    patch.setattr(arrival, "LOOK_AROUND_S_MAX", 0.0)
+    patch.setattr(startup_wait, "STARTUP_WAIT_S_MAX", 0.0)
 
 
 def look_around_for_too_short_a_time(patch):
-    patch.setattr(arrival, "LOOK_AROUND_S_MAX", 3.0)
+    patch.setattr(startup_wait, "STARTUP_WAIT_S_MAX", 3.0)
 
 
 def take_every_member_for_writable(patch):
-    patch.setattr(arrival.Arrival, "hear", lambda self, member, *, is_waiting: None)
+    patch.setattr(startup_wait.StartupWait, "receive", lambda self, member, *, is_waiting: None)
 
 
 def wait_for_no_token(patch):
@@ -55,7 +56,7 @@ def trust_the_end_of_an_era(patch):
 
 
 def tell_no_lineage(patch):
-    patch.setattr(Past, "hear", lambda self, node_id, lineage: None)
+    patch.setattr(Past, "receive", lambda self, node_id, lineage: None)
 
 
 BUGS = [

@@ -8,7 +8,7 @@ import sys
 import pytest
 import trio
 
-from pmxcfs.storage import leftovers
+from pmxcfs.storage import crash_recovery
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.journal import Journal
 from pmxcfs.storage.writer import Writer
@@ -36,7 +36,7 @@ def sync_no_journal(patch):
 
 
 def apply_logs_of_another_database(patch):
-    patch.setattr(leftovers, "has_foreign_log", lambda database: False)
+    patch.setattr(crash_recovery, "has_foreign_log", lambda database: False)
 
 
 def drop_a_half_before_the_checkpoint(patch):

@@ -10,7 +10,7 @@ def tell_without_a_sync(patch):
     advance = FsyncProtocol.advance
 
     def believe_oneself(self):
-        if self._is_here():
+        if self._has_all_messages():
             self._begin_era()
             self._own = self._chain.position
         return advance(self)

@@ -34,14 +34,14 @@ def follow_the_lowest(patch):
     def lowest(index_of):
         return min(index_of)
 
-    patch.setattr(tree_group, "choose_source", lowest)
+    patch.setattr(tree_group, "choose_leader", lowest)
 
 
 def follow_the_oldest(patch):
     def oldest(index_of):
         return min(sorted(index_of), key=lambda member: index_of[member].version)
 
-    patch.setattr(tree_group, "choose_source", oldest)
+    patch.setattr(tree_group, "choose_leader", oldest)
 
 
 def compare_nothing(patch):

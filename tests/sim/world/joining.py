@@ -13,9 +13,9 @@ from pmxcfs.conf.cluster_identity import (
     tree_cluster,
 )
 from pmxcfs.ids import NodeId
-from pmxcfs.node.storage_care import load
-from pmxcfs.tree.newcomer import COROSYNC_CONF
+from pmxcfs.node.storage_lifecycle import load
 from pmxcfs.tree.operations import Create, Write
+from pmxcfs.tree.paths import COROSYNC_CONF
 from pmxcfs.tree.state import Memdb
 from tests.sim.checkers.together import Checkers
 from tests.sim.world.cpg import KEEP_ALL, SimulatedCpg

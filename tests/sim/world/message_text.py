@@ -70,8 +70,8 @@ def texts_of(effects):
                 yield f"answer {ticket}: {text_of_result(result)}"
             case events.RemoveLock(path):
                 yield f"remove the lock {path.decode()}"
-            case events.LeaveGroup(for_good):
-                yield "leave for good" if for_good else "leave"
+            case events.LeaveGroup(permanently):
+                yield "leave for good" if permanently else "leave"
             case events.Commit(changes):
                 kind = "copy" if effect.is_copy else "own" if effect.is_own else "other"
                 yield f"commit {_text_of_changes(changes)} ({kind})"

@@ -14,7 +14,7 @@ from pmxcfs.replication.events import (
     Disconnected,
     SendFailed,
 )
-from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX, NodesNamed, RingSeen, TimePassed
+from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX, NodeListChanged, RingChanged, TimePassed
 from pmxcfs.replication.replica import Event, QuorumChanged, Replica, VerifyDue
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.replication.wire import MessageType
@@ -265,7 +265,7 @@ class Node:
         ring = self._cpg.ring_of(self.node_id)
         if ring != self.running.ring_news:
             self.running.ring_news = ring
-            self.running.driver.feed([RingSeen(ring)])
+            self.running.driver.feed([RingChanged(ring)])
 
     def tell_quorum(self, is_quorate):
         """Hear from corosync's quorum service."""
@@ -275,7 +275,7 @@ class Node:
     def learn_names(self, node_ids):
         """Hear from corosync's configuration which nodes the cluster has."""
         names = {node_id: f"node{node_id}" for node_id in node_ids}
-        self.running.driver.feed([NodesNamed(names)])
+        self.running.driver.feed([NodeListChanged(names)])
 
     def pass_time(self, seconds):
         """Let the process notice that time has gone by, and callers lose patience."""
@@ -395,11 +395,11 @@ class Node:
         for data in messages:
             self.multicast(data)
 
-    def leave(self, *, for_good):
+    def leave(self, *, permanently):
         """Group of the driver: leave, and come back later unless for good."""
         self._pass("leave-before")
         process = self.running
-        process.is_gone_for_good |= for_good
+        process.is_gone_for_good |= permanently
         process.replica.is_listening = False
         if process.is_joined:
             self._cpg.leave(process.member)

@@ -193,8 +193,8 @@ class StatusWorld:
             match effect:
                 case Multicast(data):
                     self.cpg.multicast(process.me, data)
-                case LeaveGroup(for_good):
-                    process.is_gone_for_good |= for_good
+                case LeaveGroup(permanently):
+                    process.is_gone_for_good |= permanently
                     if process.is_joined:
                         self.cpg.leave(process.me)
                 case _:

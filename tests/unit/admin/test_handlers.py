@@ -47,7 +47,7 @@ class Majority:
     def on_progress(self):
         pass
 
-    async def call_roll(self):
+    async def ping_members(self):
         return {NodeId(2): False}
 
 
@@ -57,7 +57,7 @@ class Node:
     def __init__(self, directory, history=None):
         self.disk = Disk()
         self.disk.journal = SimpleNamespace(size_bytes=0)
-        self.disk.lasting_trouble = None
+        self.disk.persistent_error = None
         replica = Replica(Memdb(Tree.new(), NOW_S), node_name="node1", standalone=True)
         self.driver = Driver(replica, self.disk, lambda: NOW_S, lambda: NOW_S)
         self.feed = ChangeFeed(lambda: replica.memdb.tree, lambda: NOW_S, None)

@@ -13,11 +13,11 @@ from pmxcfs.cli.ctl.merge import steps
 from pmxcfs.cli.db.directories import extract
 from pmxcfs.errors import CommandError
 from pmxcfs.ids import NodeId
+from pmxcfs.merge.divergence import Fork
 from pmxcfs.replication.events import KeepTree, Loss, StoreCommonTree
 from pmxcfs.storage.database import write_database
-from pmxcfs.storage.kept.common_trees import CommonTreeFiles, note_of
+from pmxcfs.storage.kept.merge_bases import CommonTreeFiles, note_of
 from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.tree.divergence import Fork
 from tests.unit.merge.scene import base, copied, move, remove, write
 
 OTHER = frozenset({NodeId(2)})

@@ -10,7 +10,7 @@ from pmxcfs.cli.db.copies import build, restore
 from pmxcfs.process.instance import claim_database
 from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.storage.database import Database
-from pmxcfs.storage.kept.common_trees import note_merged, note_of
+from pmxcfs.storage.kept.merge_bases import note_merged, note_of
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create
 from tests.support.crashed_state import crash_after

@@ -218,7 +218,7 @@ async def test_long_wait_for_the_ring_warns_once_and_keeps_retrying(rig, clock):
     seconds = round(ANSWER_S_MAX) + 2
     rig.world.failures["leave"] = [Code.TRY_AGAIN] * seconds
     with capture_logs() as lines:
-        rig.group.leave(for_good=False)
+        rig.group.leave(permanently=False)
         for number in range(1, seconds + 1):
             await rig.requested("leave", number)
             clock.jump(1)  # each request is answered in time
@@ -242,7 +242,7 @@ async def test_rejoin_backoff_applies_only_if_the_member_was_not_alone(rig, is_a
             await rig.requested("join", number)
             rig.handle.tell(ALONE if is_alone else TOGETHER)
             await wait_all_tasks_blocked(cushion=0.01)
-            rig.group.leave(for_good=False)
+            rig.group.leave(permanently=False)
             await rig.requested("leave", number)
             rig.handle.tell(WITHOUT_US)
             if number == 1:
@@ -252,7 +252,7 @@ async def test_rejoin_backoff_applies_only_if_the_member_was_not_alone(rig, is_a
 
 async def test_messages_delivered_after_leaving_are_ignored(rig):
     await rig.join()
-    rig.group.leave(for_good=False)
+    rig.group.leave(permanently=False)
     await rig.requested("leave")
     rig.handle.tell(WITHOUT_US, Delivered(OTHER, b"between"), Delivered(OTHER, b"us"))
     assert (await rig.heard(5))[2:] == [WITHOUT_US, Disconnected(), Connected(ME)]
@@ -267,7 +267,7 @@ async def test_permanent_leave_while_corosync_is_down_prevents_joining(world, cl
         nursery.start_soon(rig.group.run)
         await rig.requested("close")
         await wait_all_tasks_blocked(cushion=0.01)
-        rig.group.leave(for_good=True)
+        rig.group.leave(permanently=True)
         clock.jump(60)
         await wait_all_tasks_blocked(cushion=0.01)
         nursery.cancel_scope.cancel()
@@ -277,7 +277,7 @@ async def test_permanent_leave_while_corosync_is_down_prevents_joining(world, cl
 async def test_leave_requested_in_response_to_own_removal_is_discarded(rig):
     def react(events):
         if WITHOUT_US in events:
-            rig.group.leave(for_good=False)
+            rig.group.leave(permanently=False)
 
     await rig.join()
     rig.react = react
@@ -293,7 +293,7 @@ async def test_leave_requested_in_response_to_own_removal_is_discarded(rig):
 
 async def test_nothing_is_sent_once_we_are_about_to_leave(rig):
     await rig.join()
-    rig.group.leave(for_good=False)
+    rig.group.leave(permanently=False)
     rig.group.multicast(b"too late")
     await rig.world.until(lambda: SendFailed(b"too late") in rig.events)
     assert rig.handle.sent == []
@@ -356,7 +356,7 @@ async def test_message_sent_in_response_to_the_first_membership_change_goes_out(
 
 async def test_nothing_is_sent_by_a_member_that_was_asked_to_leave_before_it_was_listed(rig):
     await rig.requested("join")
-    rig.group.leave(for_good=False)
+    rig.group.leave(permanently=False)
     rig.handle.tell(ALONE)
     await rig.world.until(lambda: ALONE in rig.events)
     rig.group.multicast(b"unwanted")

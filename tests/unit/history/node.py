@@ -15,7 +15,7 @@ from pmxcfs.cli.ctl.history import mount, revisions, undo
 from pmxcfs.errors import CommandError
 from pmxcfs.history import db_reader, recorder
 from pmxcfs.history.author_lookup import Author
-from pmxcfs.history.coalescing import Applied
+from pmxcfs.history.coalescing import AppliedCommit
 from pmxcfs.history.db_reader import History
 from pmxcfs.history.db_writer import HistoryStore
 from pmxcfs.history.last_action import Ambiguity, actions_on, start_of_last_action
@@ -92,7 +92,7 @@ class Node:
         outcome = self.memdb.apply(operation, 2, now_s, now_s)
         assert outcome.result >= 0, operation
         message = AppliedMessage(version, 0, 0, 2, now_s, 0, b"")
-        return Applied(Commit(outcome.changes, message=message), self.clock.time())
+        return AppliedCommit(Commit(outcome.changes, message=message), self.clock.time())
 
     def do(self, *operations):
         for commit in map(self.apply, operations):

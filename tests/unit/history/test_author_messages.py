@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.history.author_messages import Announcer
+from pmxcfs.history.author_messages import AuthorAnnouncer
 from pmxcfs.history.author_tracker import Caller
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication.events import Delivered
@@ -15,14 +15,14 @@ SENDER = Member(NodeId(2), Pid(7))
 async def test_one_message_covers_all_changes_of_a_process_except_ha_status(node):
     sent, heard, caller = [], [], Caller(iter([ANN]))
     await caller.wait()
-    announcer = Announcer(lambda note: None)
+    announcer = AuthorAnnouncer(lambda note: None)
     announcer.multicast = sent.append
     commits = [node.apply(Create(b"f%d" % number)) for number in range(100)]
     for commit in (*commits, node.apply(Create(b"lrm_status.tmp.1"))):
         announcer.add(commit, caller)
     assert announcer.announce()
     [message] = sent
-    Announcer(heard.append).hear([Delivered(SENDER, message)])
+    AuthorAnnouncer(heard.append).receive([Delivered(SENDER, message)])
     assert heard == [(ANN, [commit.key for commit in commits])]
 
 
@@ -32,5 +32,5 @@ async def test_one_message_covers_all_changes_of_a_process_except_ha_status(node
 )
 def test_a_malformed_message_is_ignored(message):
     heard = []
-    Announcer(heard.append).hear([Delivered(SENDER, message)])
+    AuthorAnnouncer(heard.append).receive([Delivered(SENDER, message)])
     assert not heard

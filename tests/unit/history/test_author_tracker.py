@@ -5,7 +5,7 @@ import os
 import pytest
 
 from pmxcfs.history.author_lookup import NO_LOGIN, program_of
-from pmxcfs.history.author_tracker import Authors
+from pmxcfs.history.author_tracker import AuthorTracker
 from pmxcfs.replication.events import Ticket
 
 UPID = "task UPID:pve1:000A1B2C:00D4E5F6:66A7B8C9"
@@ -59,7 +59,7 @@ class Processes:
 
     def __init__(self, directory):
         self.directory = directory
-        self.authors = Authors(str(directory))
+        self.authors = AuthorTracker(str(directory))
 
     def add(self, number, name, line, parent=1, owner=0):
         """Add one; without a line, its memory is locked, and who reads the line waits."""

@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from pmxcfs.history import recorder
-from pmxcfs.history.coalescing import Applied
+from pmxcfs.history.coalescing import AppliedCommit
 from pmxcfs.history.last_action import Ambiguity
 from pmxcfs.replication.events import Commit
 from pmxcfs.tree.entry import Change, combine_changes
@@ -75,7 +75,7 @@ def by_a_synchronisation(node, change, monkeypatch):
         each for operation in change for each in node.apply(operation).changes
     )
     copy = Commit((*changes, Change(root, node.memdb.tree.root)), is_copy=True)
-    node.recorder.put([Applied(copy, node.now_s)])
+    node.recorder.put([AppliedCommit(copy, node.now_s)])
 
 
 def by_a_daemon_that_is_killed(node, change, monkeypatch):
@@ -175,7 +175,7 @@ def test_after_losing_a_partition_the_winners_earlier_changes_are_not_reverted(n
     node.do(Write(b"ours", 0, b"lost"))
     ours, node.memdb = node.memdb.tree, winner
     changes = (Change(ours.get(each.inode), each) for each in winner.tree.entries())
-    copy = Applied(Commit(tuple(changes), is_copy=True), node.now_s + 1)
+    copy = AppliedCommit(Commit(tuple(changes), is_copy=True), node.now_s + 1)
     copy.fork_version = common if is_reported else None
     node.pause(2)
     node.recorder.put([copy])

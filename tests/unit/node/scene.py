@@ -27,8 +27,8 @@ class Outbox:
     def multicast_all(self, messages):
         self.sent += messages
 
-    def leave(self, *, for_good):
-        self.left_for_good.append(for_good)
+    def leave(self, *, permanently):
+        self.left_for_good.append(permanently)
 
 
 def standalone(disk, clock=lambda: NOW_S, steady_clock=None):

@@ -109,7 +109,7 @@ def test_effects_without_changes_do_not_touch_the_disk(scene):
 
 def test_of_a_refused_batch_callers_get_eio_and_only_a_departure_is_left(scene):
     scene.disk.refusal["commit"] = BROKEN
-    leaving = LeaveGroup(for_good=True)
+    leaving = LeaveGroup(permanently=True)
     refused = [Answer(Ticket(1), -EIO), leaving]
     assert list(scene.committer.commit(scene.effects(leaving)))[:2] == refused
     assert scene.replica.disk is DiskState.FAILED

@@ -8,7 +8,7 @@ import trio.testing
 
 from pmxcfs.errors import OperationError
 from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.node.fsync import ROLL_WAIT_S_MAX, FsyncDriver, FsyncWait
+from pmxcfs.node.fsync import PING_WAIT_S_MAX, FsyncDriver, FsyncWait
 from pmxcfs.replication.core import MessageChain
 from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered
 from pmxcfs.replication.fsync.messages import FsyncMessageType, Message, decode
@@ -159,12 +159,12 @@ async def test_who_does_not_answer_a_roll_call_costs_a_second_and_is_named(
 ):
     nursery.start_soon(_answer_later, scene, TWO)
     began_s = trio.current_time()
-    assert await scene.driver.call_roll() == {1: True, 2: True, 3: False}
-    assert trio.current_time() - began_s == pytest.approx(ROLL_WAIT_S_MAX)
+    assert await scene.driver.ping_members() == {1: True, 2: True, 3: False}
+    assert trio.current_time() - began_s == pytest.approx(PING_WAIT_S_MAX)
 
 
 async def _answer_later(scene, *members):
-    await trio.sleep(ROLL_WAIT_S_MAX / 2)
+    await trio.sleep(PING_WAIT_S_MAX / 2)
     answer_roll(scene, *members)
 
 
@@ -172,7 +172,7 @@ async def test_however_many_want_to_know_there_is_one_call_a_second(autojump_clo
     answers = []
 
     async def ask():
-        answers.append(await scene.driver.call_roll())
+        answers.append(await scene.driver.ping_members())
 
     for _ in range(50):
         nursery.start_soon(ask)
@@ -184,20 +184,20 @@ async def test_however_many_want_to_know_there_is_one_call_a_second(autojump_clo
     assert answers == [{1: True, 2: True, 3: True}] * 51
     calls = [message for message in scene.sent if message.type is FsyncMessageType.CALL]
     assert len(calls) == 1
-    await trio.sleep(ROLL_WAIT_S_MAX)
+    await trio.sleep(PING_WAIT_S_MAX)
     assert scene.driver.count_silent() == 0
     assert sum(message.type is FsyncMessageType.CALL for message in scene.sent) == 2
 
 
 async def test_a_roll_call_that_corosync_does_not_carry_names_nobody(autojump_clock, scene):
-    assert await scene.driver.call_roll() == {}
+    assert await scene.driver.ping_members() == {}
 
 
 async def test_silent_members_are_counted_from_the_call_before(autojump_clock, scene):
     assert scene.driver.count_silent() == 0
     answer_roll(scene, TWO)
     assert scene.driver.count_silent() == 0, "node 3 still has time"
-    await trio.sleep(ROLL_WAIT_S_MAX)
+    await trio.sleep(PING_WAIT_S_MAX)
     assert scene.driver.count_silent() == 1
     answer_roll(scene, TWO, THREE)
     assert scene.driver.count_silent() == 0

@@ -47,7 +47,7 @@ def test_own_metrics_are_handed_on_to_be_kept_and_refused_ones_are_not():
     assert archive.kept == []
     driver.publish(b"rrd/pve2-vm/1", b"1:2\0cut\0")
     driver.publish(b"kv/x", b"1")
-    driver.tell_others()
+    driver.send_pending()
     assert archive.kept == [(b"pve2-vm/1", b"1:2")]
 
 
@@ -55,7 +55,7 @@ async def test_what_clients_change_is_told_soon_and_at_the_end(autojump_clock):
     archive = Archive()
     driver = StatusDriver(StatusNode(ClusterStatus("node1")), lambda: NOW_S, archive)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(driver.tell_others_soon)
+        nursery.start_soon(driver.send_in_batches)
         for number in range(3):
             driver.publish(b"rrd/pve2-vm/1", b"%d\0" % number)
             assert len(archive.kept) == number
@@ -75,8 +75,8 @@ class Recorder:
     def multicast(self, data):
         self.sent.append(data)
 
-    def leave(self, *, for_good):
-        self.left.append(for_good)
+    def leave(self, *, permanently):
+        self.left.append(permanently)
 
 
 def test_the_driver_sends_and_leaves_as_told():
@@ -87,7 +87,7 @@ def test_the_driver_sends_and_leaves_as_told():
     assert len(group.sent) == 1
     driver.publish(b"kv/x", b"1")
     driver.log(priority=6, ident=b"root", tag=b"t", text=b"hi", pid=1)
-    driver.tell_others()
+    driver.send_pending()
     assert len(group.sent) == 3
     driver.feed([Delivered(TWO, NormalHeader(1, 1, NOW_S, 1).encode())])
     assert group.left == [True], "somebody speaks a newer protocol"

@@ -4,7 +4,7 @@ import pytest
 import trio
 import trio.testing
 
-from pmxcfs.node.timer import IDLE_PERIOD_S, PERIOD_S, STEP_S_MAX, Ticker, verify_now_and_then
+from pmxcfs.node.timer import IDLE_PERIOD_S, PERIOD_S, STEP_S_MAX, Ticker, verify_periodically
 from pmxcfs.replication.replica import VerifyDue
 
 
@@ -73,5 +73,5 @@ async def test_once_an_hour_it_is_time_to_compare_the_trees(autojump_clock):
 
     began_s = trio.current_time()
     with trio.move_on_after(3 * 3600 + 1):
-        await verify_now_and_then(note)
+        await verify_periodically(note)
     assert due_s == pytest.approx([3600, 7200, 10800])

@@ -53,9 +53,9 @@ class FsyncPlayer:
         if line.startswith("who"):
             yield ", ".join(self.machine.missing_nodes(events.Ticket(int(line.split()[1]))))
         if line == "call" or "HERE" in line or "CALL" in line:
-            answers = self.machine.roll.answers
+            answers = self.machine.ping.answers
             here = [str(node_id) for node_id, is_here in sorted(answers.items()) if is_here]
-            end = "complete" if self.machine.roll.is_complete else "incomplete"
+            end = "complete" if self.machine.ping.is_complete else "incomplete"
             yield f"answers of {' '.join(here) or 'nobody'} ({len(answers)} were called): {end}"
         if self.machine.guarantee is not self._guarantee:
             self._guarantee = self.machine.guarantee
@@ -117,7 +117,7 @@ class FsyncPlayer:
             case "unsent":
                 return machine.step(events.SendFailed(b""))
             case "call":
-                return machine.call_roll()
+                return machine.ping_members()
         return []
 
     def _change(self, words):

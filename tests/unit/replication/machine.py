@@ -58,7 +58,7 @@ class MachinePlayer:
             yield f"ask {', '.join(calls)}"
         yield from self._texts(effects)
         before, self._state = self._state, self._describe_state()
-        if self._state != before and LeaveGroup(for_good=False) not in effects:
+        if self._state != before and LeaveGroup(permanently=False) not in effects:
             yield f"now {self._state}"
 
     def _do(self, line):
@@ -153,8 +153,8 @@ class MachinePlayer:
             match effect:
                 case Answer(ticket, result):
                     yield f"answer {ticket}: {text_of_result(result)}"
-                case LeaveGroup(for_good):
-                    yield "leave for good" if for_good else "leave"
+                case LeaveGroup(permanently):
+                    yield "leave for good" if permanently else "leave"
                 case stage.Said(word):
                     yield f"do {word}"
                 case _:

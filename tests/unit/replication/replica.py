@@ -37,7 +37,7 @@ from pmxcfs.replication.events import (
     StorePast,
     Ticket,
 )
-from pmxcfs.replication.monitor import NodesNamed, RingSeen, TimePassed
+from pmxcfs.replication.monitor import NodeListChanged, RingChanged, TimePassed
 from pmxcfs.replication.replica import QuorumChanged, Replica, VerifyDue
 from pmxcfs.replication.tree_group import TREE_PROTOCOL_VERSION
 from pmxcfs.replication.wire import MessageType
@@ -122,7 +122,12 @@ class ReplicaPlayer:
         self.others = Memdb(Tree.new(), START_S)
         self.replica = Replica(Memdb(Tree.new(), self.now_s), node_name="node", standalone=False)
         names = {NodeId(number): f"node{number}" for number in range(1, int(size or 3) + 1)}
-        for event in (NodesNamed(names), TimePassed(0.5), QuorumChanged(True), Connected(self.me)):
+        for event in (
+            NodeListChanged(names),
+            TimePassed(0.5),
+            QuorumChanged(True),
+            Connected(self.me),
+        ):
             self._step(event)
         self._change_members([self.me.node_id, *map(int, others.split())])
         self._agree()
@@ -138,7 +143,7 @@ class ReplicaPlayer:
                 return self._agree(is_interrupted=bool(words))
             case "waiting":
                 kind, payload = MessageType.WAITING, bytes([words[1] == "yes"])
-                remark = wire.encode_remark(kind, TREE_PROTOCOL_VERSION, self.now_s, payload)
+                remark = wire.encode_extension(kind, TREE_PROTOCOL_VERSION, self.now_s, payload)
                 return self._deliver(member(int(words[0])), remark)
             case "back":
                 return self._deliver(self.me, self.sent.pop(0)) if words else self._come_back()
@@ -167,7 +172,7 @@ class ReplicaPlayer:
             case "quorum":
                 return self._step(QuorumChanged(words == ["on"]))
             case "ring":
-                return self._step(RingSeen(frozenset(NodeId(int(word)) for word in words)))
+                return self._step(RingChanged(frozenset(NodeId(int(word)) for word in words)))
             case "connect":
                 return self._step(Connected(self.me))
             case "disconnect":

@@ -4,7 +4,7 @@ from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication.core import Mode, Point
 from pmxcfs.replication.events import LeaveGroup
 from pmxcfs.replication.fsync.messages import FsyncMessageType, Message
-from pmxcfs.replication.fsync.roll_call import RollCall
+from pmxcfs.replication.fsync.ping import Ping
 from pmxcfs.replication.wire import MessageType
 from tests.unit.replication.stage import HIGH, LOW, ME, normal, protocol, stage_in
 
@@ -24,11 +24,11 @@ def test_who_would_have_to_hold_more_than_64_mib_leaves():
     assert [stage.hears(LOW, LARGE) for _ in range(60)] == [[]] * 60
     stage.members(LOW, ME, HIGH)
     assert [stage.hears(HIGH, LARGE) for _ in range(63)] == [[]] * 63
-    assert stage.hears(HIGH, LARGE) == [LeaveGroup(for_good=False)]
+    assert stage.hears(HIGH, LARGE) == [LeaveGroup(permanently=False)]
 
 
 def test_a_flood_of_calls_is_answered_within_a_bound():
-    roll, caller = RollCall(), Member(NodeId(2), Pid(22))
+    roll, caller = Ping(), Member(NodeId(2), Pid(22))
     for number in range(1000):
-        roll.hear(caller, LOW, Message(FsyncMessageType.CALL, Point(number, bytes(16))))
-    assert len(roll.answers_owed()) == 64
+        roll.receive(caller, LOW, Message(FsyncMessageType.CALL, Point(number, bytes(16))))
+    assert len(roll.take_replies()) == 64

@@ -4,16 +4,16 @@ import pytest
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import NodeId
-from pmxcfs.replication.events import KeepTree
-from pmxcfs.replication.lineage import (
+from pmxcfs.merge.divergence import Fork
+from pmxcfs.replication.divergence.lineage import (
     ERAS_MAX,
     FINGERPRINTS_MAX,
     Era,
     decode_lineage,
     encode_lineage,
 )
-from pmxcfs.replication.past import Past
-from pmxcfs.tree.divergence import Fork
+from pmxcfs.replication.divergence.past import Past
+from pmxcfs.replication.events import KeepTree
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
@@ -65,7 +65,7 @@ class Side:
     def lose_to(self, winner, *, is_told, winners=OTHER):
         """Return what is known of the loss; None if the tree is not kept."""
         if is_told:
-            self.past.hear(NodeId(2), encode_lineage(winner.past.lineage))
+            self.past.receive(NodeId(2), encode_lineage(winner.past.lineage))
         effects = self.past.note_copy(self.memdb.tree, winner.memdb.tree, winners, NodeId(1), 0)
         return next((each.loss for each in effects if isinstance(each, KeepTree)), None)
 

@@ -67,7 +67,7 @@ def test_a_withdrawn_change_is_never_sent():
 
 def test_it_is_known_since_when_quorum_sync_and_disk_are_as_they_are():
     replica = after("with 2", "wait 1", "quorum off", "wait 1", "disk failed", "wait 1").replica
-    moments = replica.quorum_moment, replica.sync_moment, replica.disk_moment
+    moments = replica.quorum_change, replica.sync_change, replica.disk_change
     assert [moment.since_s for moment in moments] == [START_S + 1, START_S + 2, START_S + 2]
     assert replica.mode is Mode.ERROR
 
@@ -76,7 +76,7 @@ def test_it_is_known_who_is_waited_for_whose_tree_all_copied_and_what_was_applie
     player = after("with 2", "create f", "write f text", "ring 1", "quorum off", "2: create g")
     replica = player.replica
     assert (replica.refusal, replica.monitor.delayed) == (WITHOUT_QUORUM, 1)
-    assert (replica.source, replica.monitor.waiting, replica.monitor.culprits) == (1, None, [])
+    assert (replica.leader, replica.monitor.waiting, replica.monitor.culprits) == (1, None, [])
     assert (
         replica.application.applied,
         replica.application.applied_bytes,
@@ -91,8 +91,8 @@ def test_it_is_known_who_is_waited_for_whose_tree_all_copied_and_what_was_applie
     )
     assert (len(replica.members), replica.monitor.ring, len(replica.awaiting)) == (3, {1}, 3)
     list(player.play("disconnect"))
-    assert (replica.source, replica.monitor.culprits) == (None, ["corosync"])
-    assert after("2 with 1", "members 2").replica.source == 2
+    assert (replica.leader, replica.monitor.culprits) == (None, ["corosync"])
+    assert after("2 with 1", "members 2").replica.leader == 2
 
 
 @pytest.mark.parametrize("change", ["2: write f ", "apart: write f "])

@@ -13,7 +13,7 @@ from pmxcfs.replication.events import (
     LeaveGroup,
     Multicast,
 )
-from pmxcfs.replication.monitor import SILENCE_S_MAX, RingSeen, TimePassed
+from pmxcfs.replication.monitor import SILENCE_S_MAX, RingChanged, TimePassed
 from pmxcfs.replication.status_group import RecordMetrics, StatusNode
 from pmxcfs.status.state import ClusterStatus
 from tests.sim.world.status_cluster import StatusWorld
@@ -115,10 +115,10 @@ def test_a_value_that_must_wait_for_a_repeated_message_is_sent_after_it():
 def test_metrics_are_recorded_and_a_member_that_does_not_exist_is_left_out():
     node, one = StatusNode(ClusterStatus("node1")), member(1)
     members = ConfigurationChange((one, member(3)), joined=(one,))
-    for event in (Connected(one), members, RingSeen(frozenset({ONE}))):
+    for event in (Connected(one), members, RingChanged(frozenset({ONE}))):
         node.step(event, 0)
     assert [type(effect) for effect in node.publish(b"rrd/k", b"1:2\0", 0)] == [RecordMetrics]
-    assert LeaveGroup(for_good=False) in node.step(TimePassed(SILENCE_S_MAX), 0)
+    assert LeaveGroup(permanently=False) in node.step(TimePassed(SILENCE_S_MAX), 0)
     for event in (Disconnected(), Connected(one), members):
         node.step(event, 0)
     assert node.mode is Mode.SYNCED

@@ -9,7 +9,7 @@ import apsw
 import pytest
 
 from pmxcfs.errors import ReplacedDatabaseError, StorageError, TemporaryStorageError
-from pmxcfs.storage import opening
+from pmxcfs.storage import schema
 from pmxcfs.storage.database import Database, prepare, write_database
 from pmxcfs.tree.entry import Change, Entry, EntryType, Inode
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
@@ -158,7 +158,7 @@ def test_pages_that_cannot_be_looked_at_are_no_sound_ones(path, monkeypatch):
     def fail(connection):
         raise apsw.IOError("disk I/O error")
 
-    monkeypatch.setattr(opening, "page_faults", fail)
+    monkeypatch.setattr(schema, "page_faults", fail)
     with pytest.raises(StorageError, match=r"cannot use .*config.db: disk I/O error"):
         Database.open(path, NOW_S)
 
@@ -299,7 +299,7 @@ def test_a_small_change_writes_little(path, database):
 
 def test_a_database_that_is_there_keeps_its_page_size(path, database):
     old = path.with_name("old.db")
-    sql(old, "PRAGMA page_size = 4096", opening.CREATE_TABLE)
+    sql(old, "PRAGMA page_size = 4096", schema.CREATE_TABLE)
     opened = Database.open(old, NOW_S)
     change(opened, Memdb(opened.load(), 0), Create(b"f"))
     opened.close()
@@ -351,7 +351,7 @@ def test_a_file_that_was_written_over_is_noticed_but_a_touched_one_is_sound(path
     path.write_bytes(other.read_bytes())
     with pytest.raises(ReplacedDatabaseError, match="was overwritten while in use"):
         database.check()
-    database.give_up_file()
+    database.abandon_file()
     database.close()
     assert path.read_bytes() == other.read_bytes()
 

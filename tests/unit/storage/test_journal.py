@@ -5,7 +5,7 @@ import os
 import pytest
 
 from pmxcfs.errors import StorageError
-from pmxcfs.storage.journal import HALF_BYTES, Journal, halves_in, is_ours, messages_after
+from pmxcfs.storage.journal import HALF_BYTES, Journal, belongs_to_mark, halves_in, messages_after
 from pmxcfs.tree.state import AppliedMessage
 
 
@@ -74,7 +74,7 @@ def test_if_the_database_falls_behind_it_takes_nothing_and_loses_nothing(scene):
     assert not scene.journal.append([message(3)])
     assert scene.lacking == [1, 2]
     scene.mark = mark
-    assert is_ours(scene.halves, mark)
+    assert belongs_to_mark(scene.halves, mark)
     assert scene.lacking == []
     scene.release()
     assert scene.journal.append([message(4)])
@@ -123,9 +123,9 @@ def test_records_of_an_earlier_use_are_never_returned(scene):
 def test_the_mark_of_another_database_is_not_ours(scene):
     scene.take_all()
     scene.journal.append([message(1)])
-    assert is_ours(scene.halves, scene.mark)
-    assert not is_ours(scene.halves, scene.mark - 2)
-    assert not is_ours(scene.halves, 0)
+    assert belongs_to_mark(scene.halves, scene.mark)
+    assert not belongs_to_mark(scene.halves, scene.mark - 2)
+    assert not belongs_to_mark(scene.halves, 0)
 
 
 def test_a_removed_file_is_noticed_and_created_again(scene):

@@ -5,7 +5,7 @@ from errno import EIO
 
 import trio
 
-from pmxcfs.node.storage_care import open_storage
+from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.options import Options
 from pmxcfs.tree.entry import ROOT_INODE, Change
 
@@ -21,7 +21,7 @@ async def test_a_journal_that_cannot_go_on_ends_the_changes_and_not_the_daemon(
     with open_storage(Options("node1", state_dir=tmp_path)) as stored:
         root = stored.memdb.tree.get(ROOT_INODE)
         stored.storage.note([Change(root, root)])
-        stored.storage.look_soon()
+        stored.storage.check_soon()
         with monkeypatch.context() as broken, trio.fail_after(20):
             broken.setattr(os, "pwrite", fail)
             await stored.storage.run(lambda: None, failures.append)

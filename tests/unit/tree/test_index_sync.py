@@ -1,4 +1,4 @@
-"""Whose tree wins, what is sent, and that a member ends with exactly the source's tree."""
+"""Whose tree wins, what is sent, and that a member ends with exactly the leader's tree."""
 
 from dataclasses import replace
 
@@ -6,7 +6,7 @@ import pytest
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.replication.sync import choose_source
+from pmxcfs.replication.sync import choose_leader
 from pmxcfs.tree import index as index_module
 from pmxcfs.tree.entry import ROOT_INODE, Entry, EntryType, Inode
 from pmxcfs.tree.index import (
@@ -42,7 +42,7 @@ def an_index(version, mtime=0):
 
 
 @pytest.mark.parametrize(
-    ("indexes", "source"),
+    ("indexes", "leader"),
     [
         ({1: an_index(5), 2: an_index(7), 3: an_index(6)}, 2),
         ({1: an_index(5, 10), 2: an_index(5, 11)}, 2),
@@ -54,19 +54,19 @@ def an_index(version, mtime=0):
     ],
 )
 def test_the_source_has_the_highest_version_then_the_latest_mtime_then_the_lowest_id(
-    indexes, source
+    indexes, leader
 ):
     sent = {member(node): index for node, index in indexes.items()}
-    assert choose_source(sent) == member(source)
+    assert choose_leader(sent) == member(leader)
 
 
-def test_of_two_processes_on_one_node_the_lower_pid_is_the_source():
-    assert choose_source({member(1, 9): an_index(1), member(1, 3): an_index(1)}) == member(1, 3)
+def test_of_two_processes_on_one_node_the_lower_pid_is_the_leader():
+    assert choose_leader({member(1, 9): an_index(1), member(1, 3): an_index(1)}) == member(1, 3)
 
 
-def test_without_an_index_there_is_no_source():
+def test_without_an_index_there_is_no_leader():
     with pytest.raises(ValueError, match="empty"):
-        choose_source({})
+        choose_leader({})
 
 
 def a_pair():
@@ -90,18 +90,18 @@ def changed(memdb):
         do(memdb, operation)
 
 
-def updates_from(source, *others):
-    """Return what the source sends, through the wire's form."""
-    inodes = differing_inodes(index_of(source.tree), [index_of(tree) for tree in others])
-    entries = [source.tree.get(inode) for inode in inodes]
+def updates_from(leader, *others):
+    """Return what the leader sends, through the wire's form."""
+    inodes = differing_inodes(index_of(leader.tree), [index_of(tree) for tree in others])
+    entries = [leader.tree.get(inode) for inode in inodes]
     return [decode_update(encode_update(entry)) for entry in entries if entry is not None]
 
 
 def test_the_changes_of_a_sync_are_what_differs_and_no_more():
-    source, member_ = a_pair()
-    changed(source)
+    leader, member_ = a_pair()
+    changed(leader)
     tree, changes = catch_up(
-        member_.tree, index_of(source.tree), updates_from(source, member_.tree, Tree.new())
+        member_.tree, index_of(leader.tree), updates_from(leader, member_.tree, Tree.new())
     )
     assert all(change.before != change.after for change in changes)
     assert {change.inode for change in changes[:-1]} == {
@@ -116,24 +116,24 @@ def test_changes_come_by_ascending_inode_and_the_root_last():
     root = replace(Tree.new().root, version=2000)
     inodes = [Inode(number) for number in (64, 2, 1000, 9)]
     files = [Entry(n, ROOT_INODE, n, 1, 1, EntryType.FILE, b"f%d" % n) for n in inodes]
-    source = Tree.from_entries([root, *files])
-    _, changes = catch_up(Tree.new(), index_of(source), [root, *files])
+    leader = Tree.from_entries([root, *files])
+    _, changes = catch_up(Tree.new(), index_of(leader), [root, *files])
     assert [change.inode for change in changes] == [2, 9, 64, 1000, ROOT_INODE]
 
 
 def test_a_member_hashes_only_what_a_sync_changed(monkeypatch):
     paths = [f"file{number}" for number in range(50)]
-    source, member_ = a_memdb(*paths), a_memdb(*paths)
+    leader, member_ = a_memdb(*paths), a_memdb(*paths)
     index_of(member_.tree)
-    do(source, Write(b"file7", 0, b"x"))
-    do(source, Delete(b"file8"))
+    do(leader, Write(b"file7", 0, b"x"))
+    do(leader, Delete(b"file8"))
     hashed = []
 
     def noting(entry):
         hashed.append(entry.name)
         return index_digest(entry)
 
-    index, updates = index_of(source.tree), updates_from(source, member_.tree)
+    index, updates = index_of(leader.tree), updates_from(leader, member_.tree)
     monkeypatch.setattr(index_module, "index_digest", noting)
     tree, _ = catch_up(member_.tree, index, updates)
     assert hashed == [b"", b"file7"]
@@ -142,26 +142,26 @@ def test_a_member_hashes_only_what_a_sync_changed(monkeypatch):
 
 
 def test_content_where_the_sources_file_has_none_is_refused():
-    source, member_ = a_pair()
-    do(source, Write(b"file", 5, b"", truncate=True))
-    *others, hollow = updates_from(source, member_.tree)
+    leader, member_ = a_pair()
+    do(leader, Write(b"file", 5, b"", truncate=True))
+    *others, hollow = updates_from(leader, member_.tree)
     for data in (b"false", b"\0\0\0\0e"):
-        with pytest.raises(ProtocolError, match="source's index"):
-            catch_up(member_.tree, index_of(source.tree), [*others, replace(hollow, data=data)])
+        with pytest.raises(ProtocolError, match="leader's index"):
+            catch_up(member_.tree, index_of(leader.tree), [*others, replace(hollow, data=data)])
 
 
 def test_a_file_with_a_size_and_no_content_survives_the_sync():
-    source, member_ = a_pair()
-    do(source, Write(b"file", 5, b"", truncate=True))
-    put(source, "old", bytes(5))
-    tree, _ = catch_up(member_.tree, index_of(source.tree), updates_from(source, member_.tree))
-    assert list(tree.entries()) == list(source.tree.entries())
+    leader, member_ = a_pair()
+    do(leader, Write(b"file", 5, b"", truncate=True))
+    put(leader, "old", bytes(5))
+    tree, _ = catch_up(member_.tree, index_of(leader.tree), updates_from(leader, member_.tree))
+    assert list(tree.entries()) == list(leader.tree.entries())
 
 
 def faulty_updates():
-    source, member_ = a_pair()
-    changed(source)
-    good = updates_from(source, member_.tree)
+    leader, member_ = a_pair()
+    changed(leader)
+    good = updates_from(leader, member_.tree)
     foreign = replace(good[-1], inode=type(good[-1].inode)(99))
     return [
         good[:-1],
@@ -176,25 +176,25 @@ def faulty_updates():
 
 @pytest.mark.parametrize("updates", faulty_updates(), ids=range(7))
 def test_updates_that_do_not_make_up_the_sources_tree_are_refused(updates):
-    source, member_ = a_pair()
-    changed(source)
+    leader, member_ = a_pair()
+    changed(leader)
     before = list(member_.tree.entries())
     with pytest.raises(ProtocolError):
-        catch_up(member_.tree, index_of(source.tree), updates)
+        catch_up(member_.tree, index_of(leader.tree), updates)
     assert list(member_.tree.entries()) == before
 
 
 def test_taking_over_a_tree_derives_guests_locks_and_counters_anew():
-    source = a_memdb(
+    leader = a_memdb(
         "nodes/", "nodes/a/", "nodes/a/lxc/", "nodes/a/lxc/7.conf", "priv/", "priv/lock/"
     )
-    do(source, Mkdir(b"priv/lock/x"))
+    do(leader, Mkdir(b"priv/lock/x"))
     memdb = Memdb(Tree.new(), now_s=0)
-    memdb.replace(source.tree, now_s=50)
+    memdb.replace(leader.tree, now_s=50)
     assert [guest.vmid for guest in memdb.guests] == [7]
     assert b"priv/lock/x" in memdb.locks
     assert memdb.counters.count_of[b"user.cfg"] == 2
-    assert memdb.tree is source.tree
+    assert memdb.tree is leader.tree
 
 
 def test_undoing_and_redoing_derive_guests_locks_and_counters_anew():
@@ -228,7 +228,7 @@ def test_a_source_may_send_four_times_what_a_tree_may_have_and_no_byte_more(
     for inode in (1, 2, 3):
         updates.collect(an_update(inode))
     with pytest.raises(
-        ProtocolError, match=r"^after 3 updates the source's tree exceeds every limit"
+        ProtocolError, match=r"^after 3 updates the leader's tree exceeds every limit"
     ):
         updates.collect(an_update(4))
     assert [entry.inode for entry in updates.entries] == [1, 2, 3]

@@ -11,7 +11,7 @@ from pmxcfs.replication.core import MessageChain
 from pmxcfs.replication.tree_group import TreeApplication
 from pmxcfs.tree import limits
 from pmxcfs.tree.entry import Inode
-from pmxcfs.tree.limits import CONTENT_BYTES_MAX, Gauge, check_room
+from pmxcfs.tree.limits import CONTENT_BYTES_MAX, LimitWarnings, check_limits
 from pmxcfs.tree.operations import (
     Create,
     Delete,
@@ -40,7 +40,7 @@ def tree_with(content_bytes):
 
 def refused(tree, operation):
     try:
-        check_room(tree, operation)
+        check_limits(tree, operation)
     except OperationError as refusal:
         return refusal.errno == ENOSPC
     return False
@@ -130,7 +130,7 @@ def levels(gauge, tree):
 
 def test_a_level_is_told_at_the_very_entry_that_reaches_it(small, monkeypatch):
     monkeypatch.setattr(limits, "ENTRIES_MAX", 1000)
-    gauge = Gauge()
+    gauge = LimitWarnings()
     told = {}
     for count in (799, 800, 999, 1000):
         monkeypatch.setattr(Tree, "__len__", lambda self, count=count: count)
@@ -144,7 +144,7 @@ def test_a_level_is_told_at_the_very_entry_that_reaches_it(small, monkeypatch):
 
 
 def test_a_level_is_told_at_the_very_byte_that_reaches_it(small):
-    gauge = Gauge()
+    gauge = LimitWarnings()
     told = {}
     for size in (792, 799, 800, 999, 1000):
         small.content_size_bytes = size
@@ -159,18 +159,18 @@ def test_a_level_is_told_at_the_very_byte_that_reaches_it(small):
 
 
 def test_each_level_is_told_once_until_it_was_left_for_good(small):
-    gauge = Gauge()
+    gauge = LimitWarnings()
     told = []
     for content_bytes in (790, 800, 990, 999, 1000, 1001, 960, 1000, 950, 1000, 760, 800, 750, 800):
         small.content_size_bytes = content_bytes
         told.append([percent for _, percent, _, _ in levels(gauge, small)])
-    assert {of for of, *_ in levels(Gauge(), small)} == {"bytes of content"}
+    assert {of for of, *_ in levels(LimitWarnings(), small)} == {"bytes of content"}
     assert told == [[], [80], [], [], [100], [], [], [], [], [100], [], [], [], [80]]
 
 
 def test_a_level_of_entries_is_told_by_its_name(monkeypatch):
     monkeypatch.setattr(limits, "ENTRIES_MAX", 2)
-    assert levels(Gauge(), a_memdb("f").tree) == [("entries", 100, 2, 2)]
+    assert levels(LimitWarnings(), a_memdb("f").tree) == [("entries", 100, 2, 2)]
 
 
 def test_a_change_that_reaches_a_level_is_logged_whoever_made_it(

@@ -26,7 +26,7 @@ from pmxcfs.history.last_action import Ambiguity, actions_on, start_of_last_acti
 from pmxcfs.history.timeline import ABSENT, DIRECTORY, Before, Since, Target, Timeline, To
 from pmxcfs.history.undo_plan import Cause, Planner, Request, UndoStep
 from pmxcfs.options import MOUNTPOINT, STATE_DIR, host_name
-from pmxcfs.tree.paths import is_draft, is_recorded
+from pmxcfs.tree.paths import is_recorded, is_temporary_file
 
 
 def undo(
@@ -174,7 +174,7 @@ def _expanded(scope: bytes, timeline: Timeline, mount: Mount) -> list[bytes]:
     matches = [
         path
         for path in timeline.paths
-        if len(names := path.split(b"/")) == len(patterns) and not is_draft(path)
+        if len(names := path.split(b"/")) == len(patterns) and not is_temporary_file(path)
         if all(
             fnmatchcase(name, pattern) and name.startswith(b".") == pattern.startswith(b".")
             for name, pattern in zip(names, patterns, strict=True)

@@ -15,7 +15,7 @@ from pmxcfs.history.last_action import Action, actions_on, last_step
 from pmxcfs.history.timeline import ABSENT, DIRECTORY, EMPTY, Before, Since, To
 from pmxcfs.history.undo_plan import Cause, Planner, Request, UndoStep
 from pmxcfs.options import MOUNTPOINT, STATE_DIR, host_name
-from pmxcfs.tree.paths import is_draft, is_secret
+from pmxcfs.tree.paths import is_secret, is_temporary_file
 
 SHOWN_MAX = 20
 """How many diffs are printed, and how many paths in a note."""
@@ -120,7 +120,11 @@ class Report:
         others, first = [], action.first
         for path, changes in timeline.paths.items():
             own = [change for change in changes if change.action == number]
-            if own and own[0].before != own[-1].after and not (path in included or is_draft(path)):
+            if (
+                own
+                and own[0].before != own[-1].after
+                and not (path in included or is_temporary_file(path))
+            ):
                 others.append(path)
                 first = min(first, own[0].revision)
         if others:
@@ -150,7 +154,10 @@ class Report:
     def _with_other_places(self, request: Request) -> list[bytes]:
         """Return the named paths, and those that named guests have had on other nodes."""
         paths = request.paths
-        return [*paths, *(other for path in paths for other in self._timeline.other_places(path))]
+        return [
+            *paths,
+            *(other for path in paths for other in self._timeline.other_paths_of_guest(path)),
+        ]
 
     def _back_to(self, revision: Revision, request: Request) -> str:
         """Return the command that goes back to just before a revision."""
@@ -251,7 +258,7 @@ class Report:
             goal
             for goal in self._timeline.goals(request.paths, request.target)
             if goal.state is ABSENT and goal.undone[-1].revision.action == "delete"
-            if goal.is_unchanged and not is_draft(goal.path)
+            if goal.is_unchanged and not is_temporary_file(goal.path)
         ]
         for goal in goals[:SHOWN_MAX]:
             echo(f"skip     {printable(goal.path)}: it was created and removed since")
@@ -271,7 +278,7 @@ class Report:
 def _described(action: Action) -> str:
     """Return when an action was made, by whom, and which paths it changed."""
     paths = list(dict.fromkeys(change.path for change in action.changes))
-    names = _some([path for path in paths if not is_draft(path)] or paths, at_most=3)
+    names = _some([path for path in paths if not is_temporary_file(path)] or paths, at_most=3)
     if action.last.is_sync:
         period, other = _period(action.first), _other_node(action.last)
         return f"{period}, while this node was not recording ({other} may know it): {names}"

@@ -9,7 +9,7 @@ from pmxcfs.cli.output import join_words, out, period, plural, printable
 from pmxcfs.merge.files import File
 from pmxcfs.merge.plan import Conflict, MergeChange, MergePlan, Reason
 from pmxcfs.merge.text import changed_lines, is_text, unified_diff
-from pmxcfs.storage.kept.common_trees import Note, has_older_base
+from pmxcfs.storage.kept.merge_bases import Note, has_older_base
 from pmxcfs.tree.paths import is_secret
 
 SHOWN_MAX = 6

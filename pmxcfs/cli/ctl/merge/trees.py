@@ -15,7 +15,7 @@ from pmxcfs.merge.files import Versions
 from pmxcfs.merge.plan import MergePlan, Reason, Removals, plan_merge
 from pmxcfs.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import write_atomically
-from pmxcfs.storage.kept.common_trees import bases_of, branch_of, note_merged, note_of
+from pmxcfs.storage.kept.merge_bases import bases_of, branch_of, note_merged, note_of
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree

@@ -8,7 +8,7 @@ import pytest
 from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.storage.database import Database
-from pmxcfs.storage.kept.common_trees import note_merged, note_of
+from pmxcfs.storage.kept.merge_bases import note_merged, note_of
 from pmxcfs.storage.kept.trees import KEPT_MAX, KeptTrees
 from pmxcfs.tree.index import tree_checksum
 from pmxcfs.tree.operations import Create, Mkdir, Write
@@ -110,10 +110,10 @@ def test_what_cannot_be_rescued_is_to_be_copied_from_the_mount(trees, monkeypatc
 
 def test_a_new_database_beside_kept_trees_is_spoken_of(trees, tmp_path):
     with capture_logs() as lines:
-        trees.remind()
+        trees.warn_if_any()
         assert lines == []
         trees.keep(KeepTree(tuple(a_tree().entries()), NOW_S))
-        trees.remind()
+        trees.warn_if_any()
     assert lines[-1]["newest"] == str(tmp_path / NAME)
 
 

@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 
 from pmxcfs.errors import StorageError
-from pmxcfs.node.storage_care import load
+from pmxcfs.node.storage_lifecycle import load
 from pmxcfs.options import Options
 from pmxcfs.process.instance import StartError
 from pmxcfs.storage.database import Database
+from pmxcfs.tree.join_placeholder import has_corosync_conf
 from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
-from pmxcfs.tree.newcomer import has_corosync_conf
 from pmxcfs.tree.operations import Create, Mkdir
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree

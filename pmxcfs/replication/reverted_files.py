@@ -1,10 +1,4 @@
-"""Detects changes that a synchronisation drops, and protects programs that rely on them.
-
-The tree with the highest version wins a synchronisation. A node that only missed changes loses
-nothing, but one that made its own changes does. ``replication/past.py`` finds the version at which
-the two trees diverged. This module compares the trees themselves, to check that version and to
-find the dropped changes. ``RevertedFiles`` handles saves that were in progress at that time.
-"""
+"""Protects a save that was in progress while a synchronisation rolled back its earlier writes."""
 
 from collections import deque
 from collections.abc import Iterable, Sequence
@@ -12,116 +6,9 @@ from typing import Final
 
 from pmxcfs.ids import value
 from pmxcfs.tree.apply import overlaid
-from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, EntryType, Inode
+from pmxcfs.tree.entry import Change, Entry, EntryType, Inode
 from pmxcfs.tree.operations import Operation, Rename, SetMtime, Write
 from pmxcfs.tree.tree import Tree
-
-
-@value(frozen=True, slots=True)
-class Fork:
-    """The version at which two trees diverged, as a range if it is not known exactly.
-
-    Attributes:
-        certain: the lower bound: up to this version the trees were identical.
-        possible: the upper bound: after this version they differed.
-    """
-
-    certain: int
-    possible: int
-
-
-def lost_paths(ours: Tree, theirs: Tree, fork: Fork) -> list[bytes]:
-    """Return the paths that we have changed since the fork, and that differ in their tree.
-
-    These are entries that we have created, written or moved, and those that we have removed. It is
-    no loss if their tree has the same content there, or a new file where we removed an old one.
-    """
-    lost: list[bytes] = []
-    if fork.certain >= ours.root.version:
-        return lost
-    # Entries that we have created, written or moved since the fork.
-    for entry in ours.entries():
-        if entry.version > fork.certain and entry.inode != ROOT_INODE:
-            path = ours.path_of(entry.inode)
-            there = theirs.find(path)
-            if there is None or (there.type, there.data) != (entry.type, entry.data):
-                lost.append(path)
-    # Entries that may predate the fork, and that we have removed or moved away since.
-    for entry in theirs.entries():
-        mine = ours.get(entry.inode)
-        is_touched = mine is None or mine.version > fork.certain
-        if is_touched and ROOT_INODE < entry.inode <= fork.possible:
-            path = theirs.path_of(entry.inode)
-            if ours.find(path) is None:
-                lost.append(path)
-    return lost
-
-
-def last_proven(ours: Tree, theirs: Tree, at_most: int) -> int:
-    """Return the last version that both trees provably had in common; 0 if there is none.
-
-    The proof is an entry that is identical in both trees, including the version of its last change.
-    """
-    proven = 0
-    for entry in ours.entries():
-        is_later = proven < entry.version <= at_most and entry.inode != ROOT_INODE
-        if is_later and theirs.get(entry.inode) == entry:
-            proven = entry.version
-    return proven
-
-
-def contradicts(ours: Tree, theirs: Tree) -> bool:
-    """Whether the trees prove that theirs does not descend from ours.
-
-    Each entry carries the tree version of its last change, and its inode number is the version at
-    which it was created. So if their tree descends from ours, whatever it has from versions up to
-    ours must be in our tree as well.
-    """
-    reached = ours.root.version
-    return any(
-        _contradicts(ours.get(entry.inode), entry, reached)
-        for entry in theirs.entries()
-        if entry.inode <= reached
-    )
-
-
-def _contradicts(mine: Entry | None, theirs: Entry, reached: int) -> bool:
-    """Whether their entry, created at or before our version ``reached``, contradicts our tree."""
-    if mine is None or mine.type is not theirs.type:
-        return True
-    return mine != theirs and theirs.version <= max(reached, mine.version)
-
-
-@value(frozen=True, slots=True)
-class Undo:
-    """An undo record: an inode's entry before the change to ``version``; None if it was new."""
-
-    version: int
-    inode: Inode
-    before: Entry | None
-
-
-def undos_of(steps: Iterable[tuple[int, Sequence[Change]]]) -> tuple[Undo, ...]:
-    """Return the undo records for operations, each given as its version and its changes."""
-    return tuple(
-        Undo(version, change.inode, change.before)
-        for version, changes in steps
-        for change in changes
-    )
-
-
-def rewound(entries: Iterable[Entry], undos: Sequence[Undo], version: int) -> tuple[Entry, ...]:
-    """Return a tree's entries at an earlier version. The undo records must reach back to it."""
-    by_inode = {entry.inode: entry for entry in entries}
-    for undo in reversed(undos):
-        if undo.version <= version:
-            break
-        if undo.before is None:
-            del by_inode[undo.inode]
-        else:
-            by_inode[undo.inode] = undo.before
-    return tuple(by_inode.values())
-
 
 STEP_S_MAX: Final = 60
 """How long a reverted file is remembered. By then its program has made its next call."""

@@ -3,7 +3,7 @@
 import pytest
 
 from pmxcfs.errors import StorageError
-from pmxcfs.storage.opening import columns_of, entry_of, signed
+from pmxcfs.storage.schema import columns_of, entry_of, signed
 from pmxcfs.tree.entry import Entry, EntryType, Inode
 
 

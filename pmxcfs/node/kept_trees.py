@@ -21,14 +21,16 @@ from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.replication.events import DropCommonTrees, KeepTree, StoreCommonTree, StorePast
 from pmxcfs.replication.replica import Replica
 from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.tree.newcomer import has_corosync_conf
+from pmxcfs.tree.join_placeholder import has_corosync_conf
 
-NEWS = b"this node has changes that the cluster does not have: run pmxcfs-ctl merge on it"
+UNMERGED_LOG_TEXT = (
+    b"this node has changes that the cluster does not have: run pmxcfs-ctl merge on it"
+)
 
 UNMERGED_KEY = b"kv/pmxcfs-unmerged"
 PUBLISHED_MAX = 100
 
-LOOK_PERIOD_S = 2.0
+CHECK_PERIOD_S = 2.0
 """How often a node checks whether somebody has dismissed or removed its unmerged trees."""
 
 LAST_JOBS_S_MAX = 10.0
@@ -36,7 +38,7 @@ LAST_JOBS_S_MAX = 10.0
 
 
 @asynccontextmanager
-async def run_merge_storage(
+async def run_kept_trees(
     driver: Driver, status: StatusDriver, kept_trees: KeptTrees
 ) -> AsyncIterator[Callable[[MergeEffect], None]]:
     """Yield a function that queues a ``MergeEffect``; publish which kept trees are unmerged."""
@@ -57,7 +59,7 @@ async def run_merge_storage(
         published = [] if replica.is_standalone else await publish([])
         while True:
             job = None
-            with trio.move_on_after(LOOK_PERIOD_S if published else math.inf):
+            with trio.move_on_after(CHECK_PERIOD_S if published else math.inf):
                 try:
                     job = await take.receive()
                 except trio.EndOfChannel:
@@ -69,7 +71,11 @@ async def run_merge_storage(
                 published = await publish(published)
             if is_loss and published:
                 status.log(
-                    priority=LOG_WARNING, ident=b"root", tag=b"pmxcfs", text=NEWS, pid=os.getpid()
+                    priority=LOG_WARNING,
+                    ident=b"root",
+                    tag=b"pmxcfs",
+                    text=UNMERGED_LOG_TEXT,
+                    pid=os.getpid(),
                 )
 
     def store(effect: MergeEffect) -> None:

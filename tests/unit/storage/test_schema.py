@@ -3,7 +3,7 @@
 import apsw
 import pytest
 
-from pmxcfs.storage import opening
+from pmxcfs.storage import schema
 from pmxcfs.storage.database import Database
 
 
@@ -13,7 +13,7 @@ def connection(tmp_path):
     opened.execute("CREATE TABLE t (x)")
     opened.execute("CREATE VIEW v AS SELECT 1")
     opened.execute("CREATE TRIGGER g AFTER INSERT ON t BEGIN DELETE FROM t; END")
-    opening.harden(opened)
+    schema.harden(opened)
     return opened
 
 
@@ -42,7 +42,7 @@ def test_statistics_of_the_table_are_in_order(tmp_path):
     Database.open(tmp_path / "x.db", 0).close()
     connection = apsw.Connection(str(tmp_path / "x.db"))
     connection.execute("ANALYZE")
-    assert opening.schema_faults(connection) == []
+    assert schema.schema_faults(connection) == []
     connection.close()
     Database.open(tmp_path / "x.db", 0).close()
 
@@ -53,7 +53,7 @@ def test_a_declaration_may_be_spelled_otherwise(tmp_path):
         'create table "tree"(inode integer primary key, parent INTEGER, version INTEGER, '
         "writer INTEGER, mtime INTEGER, type INTEGER, name text not null, data blob)"
     )
-    assert opening.schema_faults(connection) == []
+    assert schema.schema_faults(connection) == []
     connection.close()
 
 
@@ -61,8 +61,8 @@ def test_a_declaration_may_be_spelled_otherwise(tmp_path):
 def test_an_empty_table_takes_no_more_pages_than_are_said(tmp_path, page_bytes):
     connection = apsw.Connection(str(tmp_path / "x.db"))
     connection.pragma("page_size", page_bytes)
-    connection.execute(opening.CREATE_TABLE)
-    assert connection.pragma("page_count") == opening.pages_without_rows(page_bytes)
+    connection.execute(schema.CREATE_TABLE)
+    assert connection.pragma("page_count") == schema.pages_without_rows(page_bytes)
     connection.close()
 
 
@@ -77,4 +77,4 @@ class _EndsTheSearch:
 
 def test_damage_that_ends_the_search_at_once_is_an_error():
     with pytest.raises(apsw.CorruptError):
-        opening.page_faults(_EndsTheSearch())
+        schema.page_faults(_EndsTheSearch())

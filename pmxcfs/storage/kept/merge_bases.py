@@ -29,11 +29,11 @@ from typing import Final
 from pmxcfs.errors import ProtocolError, StorageError
 from pmxcfs.ids import NodeId, value
 from pmxcfs.log import get_logger
-from pmxcfs.merge.plan import says_the_same
+from pmxcfs.merge.divergence import Fork, Undo, rewound
+from pmxcfs.merge.plan import is_equivalent
 from pmxcfs.process.files import write_atomically
 from pmxcfs.replication.events import Loss, StoreCommonTree
 from pmxcfs.storage.database import read_database, write_database
-from pmxcfs.tree.divergence import Fork, Undo, rewound
 from pmxcfs.tree.entry import ROOT_INODE, Entry, Inode
 from pmxcfs.tree.index import tree_checksum
 from pmxcfs.tree.operations import decode_update, encode_update
@@ -45,7 +45,7 @@ BASE: Final = "-base"
 CERTAIN: Final = "-certain"
 NOTE: Final = "-note"
 FORK: Final = "-fork"
-_COMMON_DRAFT: Final = ".common-new"
+_COMMON_TEMPORARY: Final = ".common-new"
 _OTHERS: Final = "others"
 _STORED: Final = re.compile(r"([0-9]+)-([0-9a-z+]+)")
 _UNDO: Final = Struct("<QQI")
@@ -150,10 +150,10 @@ class CommonTreeFiles:
             for stored, owners in self._stored():
                 if stored >= version:  # it contains changes that this node no longer has
                     self._remove(stored, owners)
-            draft = self._free_draft(_COMMON_DRAFT)
-            write_database(draft, common.entries)
+            temporary = self._temporary_path(_COMMON_TEMPORARY)
+            write_database(temporary, common.entries)
             write_atomically(self._undo_path(version), _encode_undos(common.era, common.undos))
-            draft.rename(self._path(version, names))
+            temporary.rename(self._path(version, names))
             for name in names:
                 versions = sorted(stored for stored, owners in self._stored() if name in owners)
                 self._delete({name}, versions[1 : 1 - PER_NODE_MAX])
@@ -171,7 +171,7 @@ class CommonTreeFiles:
             everybody = {name for _, owners in stored for name in owners}
             names = everybody if are_all else {str(node_id) for node_id in nodes}
             self._delete(names, [version for version, _ in stored])
-            self._free_draft(_COMMON_DRAFT)
+            self._temporary_path(_COMMON_TEMPORARY)
 
     def complete(self, kept: Path, entries: Sequence[Entry], loss: Loss) -> None:
         """Store the merge base of a kept tree; mark the tree as merged if it equals the base."""
@@ -188,9 +188,9 @@ class CommonTreeFiles:
                 # No stored tree covers the fork, not even one from an earlier release.
                 return
             for base, suffix in zip(bases, (CERTAIN, BASE)[-len(bases) :], strict=True):
-                draft = self._free_draft(".lost-base-new")
-                write_database(draft, base)
-                draft.rename(_beside(kept, suffix))
+                temporary = self._temporary_path(".lost-base-new")
+                write_database(temporary, base)
+                temporary.rename(_beside(kept, suffix))
             times = [entry.mtime for entry in entries if entry.version > fork.certain]
             is_idle = len(bases) == 1 and _are_unchanged(loss.paths, bases[0], entries)
             _write_note(kept, replace(note, began_s=min(times, default=None), is_merged=is_idle))
@@ -235,11 +235,11 @@ class CommonTreeFiles:
         self._path(version, owners).unlink()
         self._undo_path(version).unlink(missing_ok=True)
 
-    def _free_draft(self, suffix: str) -> Path:
+    def _temporary_path(self, suffix: str) -> Path:
         """Return a temporary database path, after removing the leftovers of a killed process."""
-        draft = _beside(self._database, suffix)
-        remove_tree(draft)
-        return draft
+        temporary = _beside(self._database, suffix)
+        remove_tree(temporary)
+        return temporary
 
     def _undo_path(self, version: int) -> Path:
         return _beside(self._database, f".common-{version}.undo")
@@ -269,7 +269,7 @@ def _are_unchanged(paths: Sequence[bytes], base: Iterable[Entry], kept: Iterable
         old, new = before.find(path), after.find(path)
         if old is None or new is None or old.type is not new.type:
             return False
-        if not says_the_same(path, new.data, old.data):
+        if not is_equivalent(path, new.data, old.data):
             return False
     return bool(paths)
 

@@ -16,7 +16,7 @@ from typing import Final
 
 from pmxcfs.merge.files import File
 from pmxcfs.merge.text import changed_lines
-from pmxcfs.tree.guest_text import DISK
+from pmxcfs.tree.guest_config import DISK
 
 Thing = tuple[str, bytes]
 """A kind and a name, such as ``("user", b"ann@pve")``."""

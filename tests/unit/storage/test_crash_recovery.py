@@ -11,7 +11,7 @@ import pytest
 
 from pmxcfs.cli.db.check import examine
 from pmxcfs.cli.db.copies import take_snapshot
-from pmxcfs.node.storage_care import open_journal
+from pmxcfs.node.storage_lifecycle import open_journal
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create, Delete, Rename, Write

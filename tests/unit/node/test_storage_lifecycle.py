@@ -8,10 +8,10 @@ import pytest
 import trio
 
 from pmxcfs.errors import OperationError
-from pmxcfs.node import committer, storage_care
+from pmxcfs.node import committer, storage_lifecycle
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import SharedSync
-from pmxcfs.node.storage_care import OpenStorage, open_journal, open_storage, run_storage
+from pmxcfs.node.storage_lifecycle import OpenStorage, open_journal, open_storage, run_storage
 from pmxcfs.options import Options
 from pmxcfs.replication.events import KeepTree
 from pmxcfs.replication.replica import Replica
@@ -144,7 +144,7 @@ async def test_a_backup_written_over_the_database_stays_as_it_is(scene, tmp_path
 
 
 async def test_a_lost_tree_is_kept_as_soon_as_there_is_room(scene, monkeypatch):
-    monkeypatch.setattr(storage_care, "RETRY_PERIOD_S", 0.01)
+    monkeypatch.setattr(storage_lifecycle, "RETRY_PERIOD_S", 0.01)
     attempts = []
 
     def write(path, entries):

@@ -22,8 +22,18 @@ from typing import Final
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import NodeId
 from pmxcfs.log import get_logger
+from pmxcfs.merge.divergence import Fork, contradicts, last_proven, lost_paths, rewound, undos_of
 from pmxcfs.merge.paths import is_merged
-from pmxcfs.replication.absences import OTHERS, Absences
+from pmxcfs.replication.divergence.absences import OTHERS, Absences
+from pmxcfs.replication.divergence.lineage import (
+    RECENT_ERAS,
+    Era,
+    Lineage,
+    decode_lineage,
+    encode_lineage,
+    fork_of,
+    until,
+)
 from pmxcfs.replication.events import (
     ChangesDropped,
     DropCommonTrees,
@@ -33,24 +43,15 @@ from pmxcfs.replication.events import (
     StoreCommonTree,
     StorePast,
 )
-from pmxcfs.replication.lineage import (
-    RECENT_ERAS,
-    Era,
-    Lineage,
-    decode_lineage,
-    encode_lineage,
-    fork_of,
-    until,
-)
-from pmxcfs.tree.divergence import Fork, contradicts, last_proven, lost_paths, rewound, undos_of
 from pmxcfs.tree.entry import Change, is_lock_path
-from pmxcfs.tree.newcomer import COROSYNC_CONF, is_newcomers
+from pmxcfs.tree.join_placeholder import is_placeholder
+from pmxcfs.tree.paths import COROSYNC_CONF
 from pmxcfs.tree.tree import Tree
 
 log = get_logger("dcdb")
 
-STEPS_MAX: Final = 512
-STEPS_BYTES_MAX: Final = 2 * 1024 * 1024
+UNDO_LOG_MAX: Final = 512
+UNDO_LOG_BYTES_MAX: Final = 2 * 1024 * 1024
 """Limits of the undo log used to rebuild a merge base: operations, and bytes of old content."""
 
 LOST_PATHS_LOGGED_MAX: Final = 20
@@ -62,12 +63,12 @@ class Past:
     The methods are called in this cycle:
 
     1. ``end_era`` at a membership change.
-    2. ``hear`` for each LINEAGE message of the following synchronisation.
+    2. ``receive`` for each LINEAGE message of the following synchronisation.
     3. ``note_copy`` if the leader's tree replaces ours.
     4. ``note_agreement`` when the synchronisation is complete.
     5. ``begin_era`` at the first change after it, and ``note_change`` for every change.
 
-    ``note_shown`` is called whenever another node proves that it has our tree.
+    ``note_caught_up`` is called whenever another node proves that it has our tree.
 
     Args:
         record: the last record of ``StorePast``; empty if there is none.
@@ -89,28 +90,28 @@ class Past:
             left = {OTHERS: Fork(min(shared, lineage.version), lineage.version)}
         self.absences = Absences(left, lineage.version)
         # The undo log: version and changes of the latest operations, oldest first.
-        self._steps: deque[tuple[int, Sequence[Change]]] = deque()
-        self._steps_bytes = 0
+        self._undo_log: deque[tuple[int, Sequence[Change]]] = deque()
+        self._undo_log_bytes = 0
         # The encoded lineages received in the current synchronisation.
-        self._heard: dict[NodeId, bytes] = {}
+        self._received_lineages: dict[NodeId, bytes] = {}
         # The nodes in sync that have proved that they have our tree.
-        self._shown: set[NodeId] = set()
+        self._caught_up: set[NodeId] = set()
 
     @property
     def unshared_since(self) -> int | None:
         """The version of the first change that may exist only on this node, or None."""
         shared = max(fork.certain for fork in self.absences.left.values())
-        is_shared = self.absences.together or self.cluster_size == 1
+        is_shared = self.absences.in_sync or self.cluster_size == 1
         return None if is_shared or shared >= self.lineage.version else shared + 1
 
     @property
     def _knows_all(self) -> bool:
         """Whether every node has been in sync with this one. In the count, OTHERS stands for us."""
-        return len(self.absences.together | self.absences.left.keys()) >= self.cluster_size > 0
+        return len(self.absences.in_sync | self.absences.left.keys()) >= self.cluster_size > 0
 
     def has_met(self, node_id: NodeId) -> bool:
         """Whether a node was in sync with this one since the database was created or restored."""
-        return self._has_met_all or node_id in self.absences.together | self.absences.left.keys()
+        return self._has_met_all or node_id in self.absences.in_sync | self.absences.left.keys()
 
     def record(self) -> StorePast:
         """Return the effect that persists this state for the next process."""
@@ -118,7 +119,7 @@ class Past:
         facts = {
             "has_met_all": self._has_met_all,
             "is_open": self.lineage.current is not None,
-            "together": sorted(self.absences.together),
+            "together": sorted(self.absences.in_sync),
             "left": [[node, at.certain, at.possible] for node, at in self.absences.left.items()],
         }
         return StorePast(json.dumps(facts).encode() + b"\n" + encode_lineage(self.lineage))
@@ -134,31 +135,33 @@ class Past:
         effects: list[Effect] = [self.record()]
         # Nodes that left at an older version were handled when an earlier era began.
         gone = {node for node, fork in absences.left.items() if fork.possible == version}
-        gone -= absences.together
+        gone -= absences.in_sync
         if self._knows_all:
             # No unknown node remains for the placeholder to stand for.
             gone.discard(OTHERS)
         # If the whole cluster is in sync, no node can diverge from this version.
-        if gone and len(absences.together) + 1 != self.cluster_size:
+        if gone and len(absences.in_sync) + 1 != self.cluster_size:
             entries = rewound(tree.entries(), undos_of([(version + 1, changes)]), version)
-            effects.append(StoreCommonTree(frozenset(gone), entries, undos_of(self._steps), name))
+            effects.append(
+                StoreCommonTree(frozenset(gone), entries, undos_of(self._undo_log), name)
+            )
         return effects
 
     def note_change(self, changes: Sequence[Change], version: int) -> None:
         """Record the changes of one operation, and the version that they have led to."""
         self.lineage.note(changes, version)
-        steps = self._steps
-        steps.append((version, changes))
-        self._steps_bytes += _replaced_bytes(changes)
-        while len(steps) > STEPS_MAX or self._steps_bytes > STEPS_BYTES_MAX:
-            self._steps_bytes -= _replaced_bytes(steps.popleft()[1])
+        undo_log = self._undo_log
+        undo_log.append((version, changes))
+        self._undo_log_bytes += _replaced_bytes(changes)
+        while len(undo_log) > UNDO_LOG_MAX or self._undo_log_bytes > UNDO_LOG_BYTES_MAX:
+            self._undo_log_bytes -= _replaced_bytes(undo_log.popleft()[1])
 
-    def note_shown(self, node_id: NodeId) -> Sequence[Effect]:
+    def note_caught_up(self, node_id: NodeId) -> Sequence[Effect]:
         """Record that a node has proved that it has our tree; drop its common trees."""
-        if node_id in self._shown or node_id not in self.absences.together:
+        if node_id in self._caught_up or node_id not in self.absences.in_sync:
             return ()
-        self._shown.add(node_id)
-        are_all = len(self._shown) + 1 >= self.cluster_size > 0
+        self._caught_up.add(node_id)
+        are_all = len(self._caught_up) + 1 >= self.cluster_size > 0
         if are_all:
             # The whole cluster has our tree, so no fork can lie in the old eras.
             del self.lineage.eras[:-RECENT_ERAS]
@@ -172,27 +175,27 @@ class Past:
                 then keeps running, and delivers to the others everything that it delivered to us.
             saw_end: whether this node has applied all messages delivered so far.
         """
-        if self.lineage.current is None and not self.absences.together:
+        if self.lineage.current is None and not self.absences.in_sync:
             # No change in this era and no node in sync: the stored record is still current.
             return []
         self.lineage.end(saw_end=saw_end)
         if others is not None:
             self.absences.note_members(others, self.lineage.version)
-            self._shown &= others
+            self._caught_up &= others
         return [self.record()]
 
-    def hear(self, node_id: NodeId, lineage: bytes) -> None:
+    def receive(self, node_id: NodeId, lineage: bytes) -> None:
         """Store the lineage that another member has sent, until the synchronisation is over."""
-        self._heard[node_id] = lineage
+        self._received_lineages[node_id] = lineage
 
     def note_agreement(
         self, others: AbstractSet[NodeId], equal: AbstractSet[NodeId]
     ) -> list[Effect]:
         """Record that ``others`` have our tree or are copying it; ``equal`` ones already had it."""
-        self.lineage.take(self._heard_of(self.lineage))
-        self._heard.clear()
+        self.lineage.take(self._received_eras_of(self.lineage))
+        self._received_lineages.clear()
         self.absences.note_agreement(others)
-        drops = [effect for node_id in sorted(equal) for effect in self.note_shown(node_id)]
+        drops = [effect for node_id in sorted(equal) for effect in self.note_caught_up(node_id)]
         return [self.record(), *drops]
 
     def note_copy(
@@ -202,9 +205,9 @@ class Past:
 
         Three estimates of the fork are used:
 
-        - ``told``: what the two lineages say.
-        - ``doubt``: the range used to find lost changes. Any change after ``doubt.certain`` may be
-          missing from the winning tree.
+        - ``by_lineage``: what the two lineages say.
+        - ``at_risk``: the range used to find lost changes. Any change after ``at_risk.certain`` may
+          be missing from the winning tree.
         - ``fork``: the range from which the merge base is built; None if there is no reliable one.
 
         Returns:
@@ -212,24 +215,28 @@ class Past:
         """
         # The winning tree's lineage. It has no eras if no winner has sent any (a C daemon).
         lineage = Lineage(theirs)
-        lineage.take(self._heard_of(lineage))
+        lineage.take(self._received_eras_of(lineage))
         version = ours.root.version
-        told, is_complete = fork_of(self.lineage.eras, lineage.eras, version)
+        by_lineage, is_complete = fork_of(self.lineage.eras, lineage.eras, version)
         # The lineages say that we have only missed changes, but the trees disprove it: a database
         # was edited by hand, so the lineages are useless.
-        if told.certain == version and contradicts(ours, theirs):
-            told, is_complete = Fork(0, version), False
+        if by_lineage.certain == version and contradicts(ours, theirs):
+            by_lineage, is_complete = Fork(0, version), False
         if is_complete:
             # The lineages cover both trees. If they give only a range, entries that are identical
             # in both trees can raise its lower bound.
-            proven = last_proven(ours, theirs, told.possible) if told.certain < told.possible else 0
-            doubt = Fork(max(told.certain, proven), told.possible)
-            fork: Fork | None = doubt
+            proven = (
+                last_proven(ours, theirs, by_lineage.possible)
+                if by_lineage.certain < by_lineage.possible
+                else 0
+            )
+            at_risk = Fork(max(by_lineage.certain, proven), by_lineage.possible)
+            fork: Fork | None = at_risk
         else:
             # A lineage is missing or has a gap.
-            fork, doubt = self._estimate(ours, theirs, told, winners, me)
+            fork, at_risk = self._estimate(ours, theirs, by_lineage, winners, me)
         # A newcomer's tree has nothing to lose.
-        lost = [] if is_newcomers(ours) else lost_paths(ours, theirs, doubt)
+        lost = [] if is_placeholder(ours) else lost_paths(ours, theirs, at_risk)
         # The stored record may still have an open era of a process that was killed. After another
         # crash, the copied changes would count as part of that era. So close it before the copy.
         effects: list[Effect] = [self.record()]
@@ -244,78 +251,80 @@ class Past:
                 winners=sorted(winners),
                 our_version=version,
                 version=theirs.root.version,
-                parted_at=doubt.certain,
+                diverged_at=at_risk.certain,
                 entries=len(lost),
                 paths=[path.decode(errors="replace") for path in lost[:LOST_PATHS_LOGGED_MAX]],
             )
             eras = frozenset(era.name for era in self.lineage.eras)
-            undos = undos_of(self._steps)
-            parted_at = (fork or doubt).certain
+            undos = undos_of(self._undo_log)
+            diverged_at = (fork or at_risk).certain
             # Our first era after the fork identifies this side of the partition.
-            branch = next((era.name for era in self.lineage.eras if era.ended_at > parted_at), b"")
+            branch = next(
+                (era.name for era in self.lineage.eras if era.ended_at > diverged_at), b""
+            )
             loss = Loss(winners, theirs.root.version, fork, undos, eras, tuple(lost), branch)
             effects.append(KeepTree(tuple(ours.entries()), now_s, loss))
         # Adopt the winner's lineage. Our eras up to the fork are part of it too.
-        lineage.take(until(self.lineage.eras, told.certain))
+        lineage.take(until(self.lineage.eras, by_lineage.certain))
         self.lineage = lineage
         self.absences.note_copy(lineage.version)
         # The undo log belongs to the replaced tree.
-        self._steps.clear()
-        self._steps_bytes = 0
+        self._undo_log.clear()
+        self._undo_log_bytes = 0
         return effects
 
     def _estimate(
-        self, ours: Tree, theirs: Tree, told: Fork, winners: frozenset[NodeId], me: NodeId
+        self, ours: Tree, theirs: Tree, by_lineage: Fork, winners: frozenset[NodeId], me: NodeId
     ) -> tuple[Fork | None, Fork]:
         """Estimate the fork from incomplete lineages, the trees, and when the winners left.
 
         Returns:
-            ``fork`` and ``doubt`` as in ``note_copy``: the range for the merge base, or None if
+            ``fork`` and ``at_risk`` as in ``note_copy``: the range for the merge base, or None if
             there is no reliable one; and the range used to find lost changes.
         """
         version = ours.root.version
         # The lower bound from hard evidence: the lineages, or an entry identical in both trees.
-        proven = max(told.certain, last_proven(ours, theirs, told.possible))
+        proven = max(by_lineage.certain, last_proven(ours, theirs, by_lineage.possible))
         # The best guess: the winners still have what they had when they left. It is limited to the
         # range that the evidence allows; an upper bound outside that range is ignored.
         left = self.absences.fork_with(winners, version)
-        certain = max(proven, min(left.certain, told.possible))
-        is_consistent = certain <= left.possible <= told.possible
-        likely = Fork(certain, left.possible if is_consistent else told.possible)
+        certain = max(proven, min(left.certain, by_lineage.possible))
+        is_consistent = certain <= left.possible <= by_lineage.possible
+        likely = Fork(certain, left.possible if is_consistent else by_lineage.possible)
         # If we copied a tree while the winners were away, it may have changes that they never had.
         # So a merge base needs a lower bound that is proven, or that they were seen to have.
         is_seen = certain <= max(proven, self.absences.seen_with(winners))
         base = likely if is_seen and certain < version else None
-        if told.possible < version or contradicts(ours, theirs):
+        if by_lineage.possible < version or contradicts(ours, theirs):
             # Case 1: the lineages or the trees prove a divergence. Do not rely on the guess to find
             # lost changes: everything after the proven version may be lost.
-            return base, Fork(proven, told.possible)
+            return base, Fork(proven, by_lineage.possible)
         # No divergence is proven. But a winner that had our changes may have dropped them by
         # copying the tree of one that did not, so also check from the lowest version of any winner.
         least = min(self.absences.fork_with({node}, version).certain for node in winners)
-        doubt = Fork(max(proven, least), likely.possible)
-        if doubt.certain < certain:
-            for path in filter(_is_worth_keeping, lost_paths(ours, theirs, doubt)):
+        at_risk = Fork(max(proven, least), likely.possible)
+        if at_risk.certain < certain:
+            for path in filter(_is_worth_keeping, lost_paths(ours, theirs, at_risk)):
                 entry = ours.find(path)
                 if entry is not None and entry.writer == me and entry.version <= certain:
                     # Case 2: this node wrote a file that some winner may have missed, and it
                     # differs in the winning tree. The write may have been dropped, or it may have
                     # been overwritten on purpose, so no merge base is reliable.
-                    return None, doubt
+                    return None, at_risk
         # Case 3: nothing contradicts the guess.
         return base, likely
 
-    def _heard_of(self, lineage: Lineage) -> Iterable[Era]:
+    def _received_eras_of(self, lineage: Lineage) -> Iterable[Era]:
         """Return the eras that other members have sent for the tree with this lineage."""
         eras: list[Era] = []
-        for data in self._heard.values():
+        for data in self._received_lineages.values():
             try:
-                head, told = decode_lineage(data)
+                head, by_lineage = decode_lineage(data)
             except ProtocolError:
                 continue
             # Skip the lineages of members with a different tree.
             if head == (lineage.version, lineage.fingerprint):
-                eras += told
+                eras += by_lineage
         return eras
 
 

@@ -6,13 +6,13 @@ import pytest
 import trio
 
 from pmxcfs.ids import NodeId
-from pmxcfs.node import merge_storage
-from pmxcfs.node.merge_storage import run_merge_storage
+from pmxcfs.merge.divergence import Fork
+from pmxcfs.node import kept_trees
+from pmxcfs.node.kept_trees import run_kept_trees
 from pmxcfs.replication.events import KeepTree, Loss, StoreCommonTree
 from pmxcfs.replication.replica import Replica
-from pmxcfs.storage.kept.common_trees import note_merged, note_of
+from pmxcfs.storage.kept.merge_bases import note_merged, note_of
 from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.tree.divergence import Fork
 from tests.unit.tree.scene import a_memdb
 
 WINNER, ERA = frozenset({NodeId(2)}), b"12345678"
@@ -45,7 +45,7 @@ def trees(tmp_path):
 
 async def test_all_is_stored_before_the_end_and_the_cluster_log_tells_of_it(tmp_path, trees):
     parts = Parts()
-    async with run_merge_storage(parts, parts, trees) as store:
+    async with run_kept_trees(parts, parts, trees) as store:
         trees.keep(LOSING)
         store(StoreCommonTree(WINNER, tuple(COMMON.entries()), (), ERA))
         store(LOSING)
@@ -59,11 +59,11 @@ async def test_all_is_stored_before_the_end_and_the_cluster_log_tells_of_it(tmp_
 async def test_a_tree_that_an_earlier_process_has_kept_is_published_until_it_is_dismissed(
     trees, monkeypatch
 ):
-    monkeypatch.setattr(merge_storage, "LOOK_PERIOD_S", 0.01)
+    monkeypatch.setattr(kept_trees, "CHECK_PERIOD_S", 0.01)
     parts = Parts()
     trees.keep(LOSING)
     (kept,) = trees.kept()
-    async with run_merge_storage(parts, parts, trees):
+    async with run_kept_trees(parts, parts, trees):
         checksum = note_of(kept).checksum
         assert await parts.values.receive() == f"{os.getpid()} {checksum}\0".encode()
         note_merged(kept, note_of(kept))

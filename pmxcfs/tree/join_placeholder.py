@@ -12,9 +12,9 @@ from typing import Final
 
 from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, EntryType, Inode
 from pmxcfs.tree.index import catch_up, index_of
+from pmxcfs.tree.paths import COROSYNC_CONF
 from pmxcfs.tree.tree import Tree
 
-COROSYNC_CONF: Final = b"corosync.conf"
 _VERSION: Final = 2
 """The version after creating the first file; writing to it leads to the next one."""
 
@@ -25,7 +25,7 @@ def has_corosync_conf(tree: Tree) -> bool:
     return entry is not None and not entry.is_directory
 
 
-def is_newcomers(tree: Tree) -> bool:
+def is_placeholder(tree: Tree) -> bool:
     """Whether this is a newcomer's tree: never synchronised with a cluster, and never changed."""
     root = tree.root
     return root.mtime == 0 and root.version == _VERSION and tree.find(COROSYNC_CONF) is not None

@@ -25,7 +25,7 @@ _STATFS_WORDS_MAX = 32
 _libc = ctypes.CDLL(None)
 
 
-def check_room(directory: Path, size_bytes: int = 0) -> None:
+def check_free_space(directory: Path, size_bytes: int = 0) -> None:
     """Raise FullDiskError unless the disk has ``size_bytes`` plus ``FREE_BYTES_MIN`` free.
 
     It briefly allocates that space, because the free space that a file system reports says nothing
@@ -40,9 +40,9 @@ def check_room(directory: Path, size_bytes: int = 0) -> None:
             raise FullDiskError(f"the disk is full ({error.strerror})") from error
 
 
-def guard_mapping(directory: Path, size_bytes: int = 0) -> None:
+def guard_against_sigbus(directory: Path, size_bytes: int = 0) -> None:
     """Raise FullDiskError if a full disk could cause SIGBUS (on btrfs, or with small blocks)."""
     found = (ctypes.c_ulong * _STATFS_WORDS_MAX)()
     _libc.statfs(os.fsencode(directory), found)
     if found[0] == _BTRFS or found[1] < _PAGE_BYTES:
-        check_room(directory, size_bytes)
+        check_free_space(directory, size_bytes)

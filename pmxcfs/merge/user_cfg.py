@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from itertools import zip_longest
 from typing import Final
 
-from pmxcfs.merge.names import GUEST, Thing
 from pmxcfs.merge.parts import Format, Part
+from pmxcfs.merge.references import GUEST, Thing
 from pmxcfs.merge.settings import settings_to_take
 
 _BLOCKS: Final = ((b"user", b"token"), (b"group",), (b"pool",), (b"role",), (b"acl",))

@@ -20,32 +20,32 @@ UNANSWERED_MAX = 64
 """How many answers may wait to be sent; there are never more members than this."""
 
 
-class RollCall:
+class Ping:
     """Tracks who has answered our last roll call, and whose calls we still have to answer."""
 
     def __init__(self) -> None:
         self._number = 0
         self._call: Point | None = None
-        self._has_come_back = False
+        self._was_delivered = False
         self._called: frozenset[Member] = frozenset()
         self._here: set[Member] = set()
-        self._owed: list[Point] = []
+        self._replies_due: list[Point] = []
 
     @property
     def is_complete(self) -> bool:
         """Whether all called members have answered, or none was called."""
-        return self._call is None or (self._has_come_back and self._called <= self._here)
+        return self._call is None or (self._was_delivered and self._called <= self._here)
 
     @property
     def answers(self) -> dict[NodeId, bool]:
         """Return which of the called nodes have answered; empty if that is unknown."""
-        if not self._has_come_back:
+        if not self._was_delivered:
             return {}
         return {member.node_id: member in self._here for member in self._called}
 
     def call(self, me: Member | None, members: Collection[Member]) -> bytes | None:
         """Start a roll call and return its CALL message; None if we are not a member."""
-        self._has_come_back = False
+        self._was_delivered = False
         if me is None or me not in members:
             self._call = None
             return None
@@ -54,23 +54,23 @@ class RollCall:
         self._called, self._here = frozenset(members), {me}
         return Message(FsyncMessageType.CALL, self._call).encode()
 
-    def hear(self, sender: Member, me: Member | None, message: Message) -> None:
+    def receive(self, sender: Member, me: Member | None, message: Message) -> None:
         """Process a CALL message, or a HERE that replies to our own call."""
         if message.type is FsyncMessageType.HERE:
             if message.point == self._call:
                 self._here.add(sender)
         elif sender == me:
-            self._has_come_back |= message.point == self._call
-        elif len(self._owed) < UNANSWERED_MAX:
-            self._owed.append(message.point)
+            self._was_delivered |= message.point == self._call
+        elif len(self._replies_due) < UNANSWERED_MAX:
+            self._replies_due.append(message.point)
 
     def keep(self, members: Collection[Member]) -> None:
         """Stop waiting for members that have left."""
         self._called = self._called.intersection(members)
         if not self._called:
-            self._call, self._has_come_back = None, False
+            self._call, self._was_delivered = None, False
 
-    def answers_owed(self) -> list[bytes]:
+    def take_replies(self) -> list[bytes]:
         """Return and clear the pending replies to other members' calls."""
-        owed, self._owed = self._owed, []
+        owed, self._replies_due = self._replies_due, []
         return [Message(FsyncMessageType.HERE, point).encode() for point in owed]

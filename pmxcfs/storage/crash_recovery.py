@@ -19,11 +19,17 @@ from pmxcfs.errors import ProtocolError
 from pmxcfs.log import get_logger
 from pmxcfs.process.files import write_atomically
 from pmxcfs.process.mountpoint import abbreviate_names
-from pmxcfs.storage import former
-from pmxcfs.storage.journal import SUFFIX, halves_in, is_ours, messages_after, unstored_messages
+from pmxcfs.storage import legacy_logs
+from pmxcfs.storage.journal import (
+    SUFFIX,
+    belongs_to_mark,
+    halves_in,
+    messages_after,
+    unstored_messages,
+)
 from pmxcfs.tree.entry import Change
 from pmxcfs.tree.operations import Rename, decode_operation
-from pmxcfs.tree.state import AppliedMessage, Memdb, apply_again
+from pmxcfs.tree.state import AppliedMessage, Memdb, replay_messages
 
 log = get_logger("database")
 
@@ -64,8 +70,8 @@ def has_foreign_log(database: Path) -> bool:
     if marks and mark not in marks:
         return True
     if not halves:
-        return former.has_foreign_log(database)
-    return not is_ours(halves, mark)
+        return legacy_logs.has_foreign_log(database)
+    return not belongs_to_mark(halves, mark)
 
 
 def _log_of(database: Path) -> bytes:
@@ -121,7 +127,7 @@ def left_out_journals(database: Path) -> list[Path]:
 def messages_of(journal: bytes) -> list[AppliedMessage]:
     """Return the messages of a journal that its own database may have lacked."""
     halves = halves_in(journal)
-    return unstored_messages(halves) if halves else former.messages_in(journal)
+    return unstored_messages(halves) if halves else legacy_logs.messages_in(journal)
 
 
 def paths_of(messages: Iterable[AppliedMessage]) -> list[bytes]:
@@ -157,13 +163,13 @@ class Replay:
 def apply_journal(content: bytes, memdb: Memdb, mark: int, now_s: int) -> Replay:
     """Apply the messages of a journal that a database with this mark and tree lacks."""
     halves = halves_in(content)
-    messages = messages_after(halves, mark) if halves else former.messages_in(content)
+    messages = messages_after(halves, mark) if halves else legacy_logs.messages_in(content)
     replayed, root = Replay([], 0, ()), memdb.tree.root
     if messages and messages[0].version == root.version == 1:
         # As it was in memory: see ``Database.load``
         memdb.tree.put(root.touched(messages[0].root_mtime))
     try:
-        for each in apply_again(memdb, messages, now_s):
+        for each in replay_messages(memdb, messages, now_s):
             replayed.count += 1
             replayed.changes += each
     except ProtocolError as error:
@@ -171,7 +177,7 @@ def apply_journal(content: bytes, memdb: Memdb, mark: int, now_s: int) -> Replay
     left_out = messages[replayed.count :]
     if left_out and not left_out[-1].has_led_to(root):  # else the database has them already
         # Old records of earlier releases can reappear after a power failure.
-        replayed.left_out = left_out if halves or former.is_of_this_boot(content) else ()
+        replayed.left_out = left_out if halves or legacy_logs.is_of_this_boot(content) else ()
     return replayed
 
 

@@ -3,9 +3,10 @@
 import pytest
 
 from pmxcfs.ids import NodeId
+from pmxcfs.merge.divergence import Fork, undos_of
 from pmxcfs.replication.events import Loss, StoreCommonTree
 from pmxcfs.storage.database import read_database, write_database
-from pmxcfs.storage.kept.common_trees import (
+from pmxcfs.storage.kept.merge_bases import (
     PER_NODE_MAX,
     CommonTreeFiles,
     bases_of,
@@ -13,7 +14,6 @@ from pmxcfs.storage.kept.common_trees import (
     note_merged,
     note_of,
 )
-from pmxcfs.tree.divergence import Fork, undos_of
 from pmxcfs.tree.operations import Create
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree

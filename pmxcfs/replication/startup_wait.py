@@ -21,11 +21,11 @@ from pmxcfs.log import get_logger
 
 log = get_logger("dcdb")
 
-LOOK_AROUND_S_MAX: Final = 10.0
+STARTUP_WAIT_S_MAX: Final = 10.0
 """How long a daemon waits for the others. A broken daemon must not block the whole cluster."""
 
 
-class Arrival:
+class StartupWait:
     """Decides when a daemon that has quorum may accept changes.
 
     Attributes:
@@ -46,7 +46,7 @@ class Arrival:
         if self.awaited:
             self.waited_s += passed_s
 
-    def hear(self, member: Member, *, is_waiting: bool) -> None:
+    def receive(self, member: Member, *, is_waiting: bool) -> None:
         """Process a WAITING message, in which a member announces whether it is waiting."""
         if is_waiting:
             self.waiting_members.add(member)
@@ -70,7 +70,7 @@ class Arrival:
             return
         has_writable_peer = not self.waiting_members.issuperset(peers)
         if absent and not has_writable_peer:
-            if self.waited_s < LOOK_AROUND_S_MAX:
+            if self.waited_s < STARTUP_WAIT_S_MAX:
                 self.awaited = absent
                 return
             log.warning(

@@ -19,16 +19,17 @@ from pmxcfs.options import Options
 from pmxcfs.process.files import DirectoryWatch
 from pmxcfs.process.instance import StartError
 from pmxcfs.replication.tree_group import DiskState
+from pmxcfs.storage.crash_recovery import last_number, replay
 from pmxcfs.storage.database import Database
-from pmxcfs.storage.former import BASE_SUFFIX
 from pmxcfs.storage.journal import SUFFIX, Journal
 from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.storage.leftovers import last_number, replay
+from pmxcfs.storage.legacy_logs import BASE_SUFFIX
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Change
+from pmxcfs.tree.join_placeholder import has_corosync_conf, reset_for_join
 from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
-from pmxcfs.tree.newcomer import COROSYNC_CONF, has_corosync_conf, reset_for_join
 from pmxcfs.tree.operations import Create, Write
+from pmxcfs.tree.paths import COROSYNC_CONF
 from pmxcfs.tree.state import Memdb
 
 log = get_logger("database")
@@ -71,7 +72,7 @@ def open_storage(options: Options) -> Iterator[OpenStorage]:
                         "its -wal; stop the daemon and restore a whole copy",
                         path=str(path),
                     )
-                kept_trees.remind()
+                kept_trees.warn_if_any()
             if database.was_new or not has_corosync_conf(memdb.tree):
                 kept_trees.past.remove()  # it describes another database or a former cluster
             yield OpenStorage(database, storage, memdb, kept_trees, path)
@@ -185,7 +186,7 @@ async def _watch(
     try:
         while True:
             await watch.wait()
-            stored.storage.look_soon()
+            stored.storage.check_soon()
     finally:
         watch.close()
 
@@ -213,4 +214,4 @@ async def _keep(stored: OpenStorage, driver: Driver) -> None:
         entries = tuple(driver.replica.memdb.tree.entries())
         await in_thread(stored.kept_trees.rescue, entries, now_s())
     if await _failure_of(stored) and stored.kept_trees.rescued is not None:
-        stored.storage.give_up_file()
+        stored.storage.abandon_file()
