@@ -1,11 +1,11 @@
-"""What every level of the tests shares: naming a capability that a test needs.
+"""Configuration for all test levels: required capabilities, markers and time limits.
 
-``@pytest.mark.needs("fuse")`` skips a test where the machine lacks the capability. A run that
-promises it (``--require=root,fuse,corosync``, as ``make test`` does) fails instead, and so does
-every other skip in such a run: nothing may hide behind one.
+``@pytest.mark.needs("fuse")`` skips a test if the machine lacks the capability. A run that requires
+the capability (``--require=root,fuse,corosync``, as in ``make test``) fails instead. In such a run,
+any skip that ``needs`` does not explain is a failure too.
 
-``make test`` runs what is marked ``everyday``, ``make test-all`` the rest. Tests that need nothing
-but a processor have that mark by themselves, unless they are marked ``slow``.
+``make test`` runs the tests that are marked ``everyday``, and ``make test-all`` runs the rest.
+In-process tests get that marker automatically, unless they are marked ``slow``.
 """
 
 import os
@@ -17,21 +17,22 @@ from pathlib import Path
 import pytest
 
 from tests.property.seeding import SEED, configure_hypothesis
+from tests.support import time_limits
 from tests.support.cgroups import parent_of_limits
 
 configure_hypothesis()
 
 IN_PROCESS = {"unit", "property", "golden", "sim"}
-"""The levels that need nothing but a processor."""
+"""The test levels that need no mount, no corosync and no root."""
 
 CLUSTERS = {"cluster", "e2e"}
-"""Those that run several corosyncs."""
+"""The test levels that run several corosync processes."""
 
 LACKS_KEY = pytest.StashKey[bool]()
-"""Set on a test that was skipped because the machine lacks what nobody promised."""
+"""Set on a test that was skipped for a missing capability that the run does not require."""
 
 REQUIRED_KEY = pytest.StashKey[frozenset[str]]()
-"""What this run promises."""
+"""The capabilities that this run requires (``--require``)."""
 
 
 def _is_root():
@@ -63,7 +64,7 @@ def _can_limit_processes():
 
 
 def _mounts(kind):
-    """Whether a file system of this kind can be made in a file, and mounted."""
+    """Whether a file system of this kind can be created in a file and mounted."""
     if not (_is_root() and shutil.which(f"mkfs.{kind}") and Path("/dev/loop-control").exists()):
         return False
     is_loaded = kind in Path("/proc/filesystems").read_text().split()
@@ -111,37 +112,40 @@ def pytest_addoption(parser):
         "--require",
         default="",
         metavar="NAMES",
-        help=f"capabilities this run promises, joined by commas ({', '.join(PROBES)}); "
-        "a test that would skip fails",
+        help=f"capabilities that this run requires, separated by commas ({', '.join(PROBES)}); "
+        "a test fails instead of being skipped",
     )
 
 
 def pytest_configure(config):
+    config.pluginmanager.register(time_limits)
     config.addinivalue_line(
         "markers", f"needs(*names): skip without these capabilities ({', '.join(PROBES)})"
     )
     config.addinivalue_line("markers", "unmounts: a test that unmounts a daemon from outside")
-    config.addinivalue_line("markers", "everyday: a test with a mount or a cluster for `make test`")
-    config.addinivalue_line("markers", "slow: a test for `make test-all` that needs neither")
+    config.addinivalue_line("markers", "everyday: a mount or cluster test that `make test` runs")
+    config.addinivalue_line("markers", "slow: an in-process test that only `make test-all` runs")
     required = frozenset(filter(None, config.getoption("--require").split(",")))
     if unknown := sorted(required - PROBES.keys()):
         raise pytest.UsageError(f"--require: unknown capability {', '.join(unknown)}")
     config.stash[REQUIRED_KEY] = required
 
 
-@pytest.hookimpl(tryfirst=True)  # before -m chooses
+@pytest.hookimpl(tryfirst=True)  # before -m selects tests
 def pytest_collection_modifyitems(items):
-    """Mark what is quick for every day; keep mounts together, and clusters, for several workers.
+    """Add the ``everyday`` marker, the time limit and the pytest-xdist group to each test.
 
-    One after the other they have the processors that their time limits count on.
+    Mount tests share one worker, as do cluster tests. In parallel they would compete for CPU time
+    and miss their deadlines.
     """
     here = Path(__file__).parent
     for item in items:
         level = item.path.relative_to(here).parts[0]
+        time_limits.set_limit(item, level)
         if level in IN_PROCESS and item.get_closest_marker("slow") is None:
             item.add_marker("everyday")
         if level not in IN_PROCESS:
-            # A node that starts copies all mounts of the host, and would keep this one.
+            # A starting lab node copies the host's mount table, which would keep this mount alive.
             is_copied = item.get_closest_marker("unmounts") is not None
             group = "clusters" if level in CLUSTERS or is_copied else level
             item.add_marker(pytest.mark.xdist_group(group))
@@ -164,7 +168,7 @@ def pytest_runtest_setup(item):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item, call):
-    """Fail a skip in a run that promises something, unless ``needs`` explains it."""
+    """With ``--require``, turn a skip into a failure unless ``needs`` explains it."""
     report = yield
     is_explained = LACKS_KEY in item.stash or hasattr(report, "wasxfail")
     if report.skipped and not is_explained and item.config.stash[REQUIRED_KEY]:
@@ -178,7 +182,7 @@ def pytest_runtest_makereport(item, call):
 def pytest_make_collect_report(
     collector,
 ):
-    """Fail a module that skips itself as a whole in a run that promises something."""
+    """With ``--require``, turn a module-level skip into a failure."""
     report = yield
     if report.skipped and collector.config.stash[REQUIRED_KEY]:
         report.outcome = "failed"
@@ -188,5 +192,5 @@ def pytest_make_collect_report(
 
 @pytest.fixture(scope="session", params=["lowlevel", "pyfuse3"])
 def binding(request):
-    """Run a test once with each binding to the kernel. These are the tests of the mount."""
+    """Run a mount test once with each FUSE binding."""
     return request.param
