@@ -1,14 +1,14 @@
-"""The operator's commands ``pmxcfs-db`` and ``pmxcfs-ctl``. The daemon imports none of it."""
+"""The command-line tools ``pmxcfs-db`` and ``pmxcfs-ctl``. The daemon does not import them."""
 
 import os
 from contextlib import suppress
 
 
 def _leave_dead_directory() -> None:
-    """Enter the working directory again if a restart has replaced the mount that it is in.
+    """Re-enter the working directory if it is in a mount that a daemon restart has replaced.
 
-    Libraries ask for its path when they are imported. Without a new mount the program continues
-    where nothing can be created by a relative name.
+    Libraries call ``getcwd`` at import time, which fails in a dead mount. If there is no new mount,
+    the program continues in /proc, where relative paths cannot create files.
     """
     try:
         os.getcwd()  # noqa: PTH109

@@ -1,4 +1,4 @@
-"""Prints a login message if a node has changes that the cluster lacks, and otherwise nothing.
+"""Prints a warning at login if any node has unmerged changes from a network partition.
 
 pam_motd runs it for every login, also for those of scripts. So it imports little, and waits only
 briefly: ``python -m pmxcfs.cli.motd [RUN_DIR]``.

@@ -1,4 +1,4 @@
-"""The tools' common options and output: results on standard output, remarks on standard error."""
+"""Common options and formatting of the tools. Results go to stdout, diagnostics to stderr."""
 
 import codecs
 import io
@@ -21,7 +21,7 @@ _WIDTH_WITHOUT_TERMINAL = 1000
 
 
 def _escape_unencodable(error: UnicodeError) -> tuple[str | bytes, int]:
-    """Write undecodable bytes as they came, and escape characters that the locale lacks."""
+    """Pass undecodable bytes through, and escape characters that the locale cannot encode."""
     try:
         return codecs.lookup_error("surrogateescape")(error)
     except UnicodeError:
@@ -85,7 +85,7 @@ def print_sentence(text: str, style: str = "", indent: str = "") -> None:
 
 
 def version_option(program: str) -> Any:  # noqa: ANN401  # typer does not say what its options are
-    """Return the option ``--version`` of a program with several commands."""
+    """Return the ``--version`` option for a program with subcommands."""
 
     def show(is_wanted: bool) -> None:
         if is_wanted:
@@ -97,7 +97,7 @@ def version_option(program: str) -> Any:  # noqa: ANN401  # typer does not say w
 
 
 def new_program(name: str, about: str) -> typer.Typer:
-    """Return a new program that has ``--help`` and ``--version``, but no commands yet."""
+    """Return a Typer application that has ``--help`` and ``--version``, but no subcommands."""
     app = typer.Typer(
         name=name,
         help=about,
@@ -124,7 +124,7 @@ def printable(name: bytes) -> str:
 
 
 def shell_word(name: bytes) -> str:
-    """Return a name as a word for the shell, which is safe to print on a terminal too."""
+    """Quote a name for the shell, and escape its control characters for the terminal."""
     text = name.decode(errors="surrogateescape")
     if text.isprintable():
         return shlex.quote(text)
@@ -132,7 +132,7 @@ def shell_word(name: bytes) -> str:
 
 
 def command_with(*options: str) -> str:
-    """Return the running command with more options, for a refusal that they override."""
+    """Return the current command line with extra options, to suggest in an error message."""
     program, *words = sys.argv
     end = words.index("--") if "--" in words else len(words)
     line = [Path(program).name, *words[:end], *options, *words[end:]]
@@ -148,7 +148,7 @@ def _escape(letter: str) -> str:
 
 
 def moment(time_s: float) -> str:
-    """Format a time (UNIX seconds) as people read it, in the time zone of this machine."""
+    """Format a UNIX timestamp as local date and time."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(time_s))
 
 
@@ -188,12 +188,12 @@ def percent(used: int, limit: int) -> int:
 
 
 def plural(count: int, noun: str) -> str:
-    """Return a count with its noun."""
+    """Return a count followed by a noun in singular or plural, such as "2 files"."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def join_words(items: Sequence[str], conjunction: str = "and") -> str:
-    """Return a list as text, with a conjunction before the last item."""
+    """Join items into an English list, such as "a, b and c"."""
     if not items:
         return "nobody"
     return items[0] if len(items) == 1 else f"{', '.join(items[:-1])} {conjunction} {items[-1]}"

@@ -76,7 +76,7 @@ class Mixture:
     def _found(self, lab):
         """Begin without the others, for whom new nodes wait."""
         done = lab.exec(self.first[0], "pmxcfs-ctl", "cluster", "create", "--anew")
-        assert b"begins with the files" in done.stdout, done
+        assert b"starts with the files" in done.stdout, done
 
 
 OURS = Mixture()

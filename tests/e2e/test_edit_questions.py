@@ -33,7 +33,7 @@ def edit(lab, script, options="", environment=""):
     ("script", "words", "option"),
     [
         ("/cluster_name/a token: 300000", "HA fences", "--yes"),
-        ("/cluster_name/a link_mode: active", "reads link_mode only at its start", "--yes"),
+        ("/cluster_name/a link_mode: active", "reads link_mode only at startup", "--yes"),
         ("s/fd00:97::2/fd00:97::22/", "does not have the address fd00:97::22", "--force"),
     ],
 )
@@ -47,7 +47,7 @@ def test_printed_override_command_works_in_any_locale(lab):
     status, said = edit(lab, "/cluster_name/a consensus: 2000\\n# café", environment=ASCII)
     assert (status, "caf\\xe9" in said) == (1, True), said
     cook = Cook(lab)
-    assert b"corosync uses version" in cook.run("node1", said.partition("To agree: ")[2])
+    assert b"corosync uses version" in cook.run("node1", said.partition("To confirm: ")[2])
     assert "# café" in cook.run("node2", "cat /etc/corosync/corosync.conf").decode()
 
 

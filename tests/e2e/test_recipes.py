@@ -163,7 +163,7 @@ def test_restored_node_does_not_join_the_sample_cluster_and_gives_advice(spare):
     )
     assert b"cluster create" not in cook.shell("node1", "pmxcfs-ctl explain").stdout
     assert not judge(spare)[0]["node1"][-1]["written"]
-    for command in advised_commands(cook, "node1", conditions=["no other node is left"]):
+    for command in advised_commands(cook, "node1", conditions=["no other node exists"]):
         cook.run("node1", command)
     carry_out(cook, replace(LAST_COPY, steps=LAST_COPY.steps[-2:]))
 

@@ -174,7 +174,7 @@ def test_undo_to_a_time_before_the_history_restores_only_removed_files(tmp_path)
         daemon.start("--local")
         shell(ctl, "rm removed; echo new >changed; echo new >made")
         said = ctl.run("undo", "--yes", "--exact", "--since", "yesterday", status=1).stdout
-        assert "as far as it reaches: pmxcfs-ctl undo --since '2" in said
+        assert "start of the history: pmxcfs-ctl undo --since '2" in said
         texts = [(ctl.mount / name).read_text() for name in ("removed", "changed", "made")]
         assert texts == ["old\n", "new\n", "new\n"]
     finally:

@@ -1,7 +1,8 @@
-"""Queries the daemon and corosync for ``pmxcfs-ctl``, and finds out why one does not answer.
+"""Queries the daemon and corosync for ``pmxcfs-ctl``, and diagnoses why they do not answer.
 
-The daemon is queried over its control socket. Corosync is queried by a process of its own, which
-cannot block us: the daemon notices a hanging corosync only when it needs it.
+The daemon is queried over its control socket. Corosync is queried directly, since the daemon only
+notices a hanging corosync when it uses it. That query runs in a subprocess, so it cannot block this
+program.
 """
 
 import json
@@ -24,7 +25,7 @@ from pmxcfs.errors import CommandError, ExitStatus
 from pmxcfs.options import COROSYNC_CONF, Options
 
 ANSWER_WAIT_S_MAX = 5.0
-"""How long to wait for the daemon. It gives the disk one second, and corosync three."""
+"""The timeout for a response. The daemon itself waits 1 s for the disk, and 3 s for corosync."""
 
 
 SYSTEMD = Path("/run/systemd/system")
@@ -32,14 +33,14 @@ LOGS = "journalctl -u pve-cluster -n 50"
 
 
 _STATES = {
-    "D": "it waits for a disk or for the kernel",
+    "D": "it is blocked on a disk or in the kernel",
     "T": "it is stopped (SIGSTOP); kill -CONT resumes it",
     "t": "a debugger has stopped it",
-    "Z": "it has ended, but its parent has not noticed",
+    "Z": "it is a zombie: it has exited, but its parent has not reaped it",
 }
 
 _ENDS = {
-    ExitStatus.CLEAN: "it was stopped, and ended cleanly",
+    ExitStatus.CLEAN: "it was stopped, and exited cleanly",
     ExitStatus.USAGE: "it rejected its options: see DAEMON_OPTS in /etc/default/pmxcfs",
     ExitStatus.DAMAGED_DATABASE: "it found its database damaged",
     ExitStatus.FAILURE: "it failed; the reason is in its log",
@@ -63,14 +64,14 @@ class UnreachableError(Exception):
 
 
 def ask(run_dir: Path, word: str, **arguments: object) -> Value:
-    """Send a request and return its only answer; raise the same errors as ``follow``."""
+    """Send a request and return its single response; raise the same errors as ``follow``."""
     for answer in follow(run_dir, word, is_endless=False, **arguments):
         return answer
     raise UnreachableError(_hanging(run_dir, "it closed the connection without an answer"))
 
 
 def status_of(run_dir: Path) -> NodeReport:
-    """Return what the daemon reports of itself; raise the same errors as ``follow``."""
+    """Return the daemon's status report; raise the same errors as ``follow``."""
     report: NodeReport = ask(run_dir, "status")["status"]
     return report
 
@@ -78,11 +79,11 @@ def status_of(run_dir: Path) -> NodeReport:
 def follow(
     run_dir: Path, word: str, *, is_endless: bool = True, **arguments: object
 ) -> Iterator[Value]:
-    """Send a request and yield the answers. They have no time limit if ``is_endless``.
+    """Send a request and yield the responses, without a timeout if ``is_endless``.
 
     Raises:
-        UnreachableError: nobody answers.
-        CommandError: the daemon refuses.
+        UnreachableError: the daemon does not answer.
+        CommandError: the daemon rejects the request.
     """
     if _state_of(_pid_in(run_dir)) == "T":
         raise UnreachableError(_hanging(run_dir, "a stopped process cannot answer"))
@@ -108,13 +109,16 @@ def _answer_in(line: bytes) -> Value:
         answer: Value = json.loads(line)
         error = answer.get("error")
     except (ValueError, AttributeError):
-        raise CommandError("the answer is not from pmxcfs, or was cut off") from None
+        raise CommandError(
+            "the response on the control socket is truncated, or is not from pmxcfs"
+        ) from None
     if error is not None:
         raise CommandError(str(error.get("sentence")))
     return answer
 
 
 def _hanging(run_dir: Path, sentence: str) -> Advice:
+    """Return the advice for a daemon that is running but does not answer."""
     pid = _pid_in(run_dir)
     state = _state_of(pid)
     details = [sentence]
@@ -132,6 +136,7 @@ def _hanging(run_dir: Path, sentence: str) -> Advice:
 
 
 def _unreachable(run_dir: Path, error: OSError) -> Advice:
+    """Return the advice for a failed connection to the control socket."""
     if isinstance(error, PermissionError):
         sentence = "permission denied: only root and the group www-data may query pmxcfs"
         return Advice("not-allowed", sentence, (), ("sudo pmxcfs-ctl status",))
@@ -166,8 +171,8 @@ def _unreachable(run_dir: Path, error: OSError) -> Advice:
 
 
 def obstacles(options: Options) -> Iterator[Advice]:
-    """Yield everything that would prevent a start now, in the order of the daemon's checks."""
-    # Here, since they bring SQLite and the event loop along.
+    """Yield every problem that would prevent a start, in the order of the daemon's checks."""
+    # Imported late, because they load SQLite and the event loop.
     from pmxcfs.cli.db.check import damage_of
     from pmxcfs.process import start_checks
 
@@ -183,12 +188,12 @@ def obstacles(options: Options) -> Iterator[Advice]:
     own = next((host for host in hosts if host.name == options.node_name), None)
     if own is not None and (own.is_loopback or ip_of(own.address) is None):
         yield from start_checks.check_address(options.node_name)
-    if not others:  # whose mount it may be
+    if not others:  # otherwise the mount may belong to that other daemon
         yield from start_checks.check_mount(options.mountpoint, options.pid_file)
 
 
 def last_end() -> str | None:
-    """Return how the last daemon ended according to systemd; None if that is unknown."""
+    """Return how the last daemon exited according to systemd; None if that is unknown."""
     if not SYSTEMD.is_dir():
         return None
     names = "Result,ExecMainStatus,ExecMainExitTimestamp,StatusText"
@@ -202,18 +207,18 @@ def last_end() -> str | None:
         how = f"it was killed by signal {status}"
     if how is None:
         known = {str(int(end)): words for end, words in _ENDS.items()}
-        how = known.get(status, f"it ended with status {status}")
+        how = known.get(status, f"it exited with status {status}")
     said = shown.get("StatusText")
-    return f"last end, {ended}: {how}" + (f" ({said})" if said and status != "0" else "")
+    return f"last exit, {ended}: {how}" + (f" ({said})" if said and status != "0" else "")
 
 
 def _last_end(run_dir: Path, pid: int | None) -> str:
-    """Return how the last daemon ended, judging by the files that it has left."""
+    """Return how the last daemon exited, judging by the files that it left behind."""
     if pid is not None:
         return f"process {pid} in the PID file is gone: it was killed or crashed"
     flag = run_dir / "cfs-restart-flag"
     if flag.exists() and not flag.stat().st_size:  # that of a running daemon is not empty
-        return "the last daemon was stopped, and ended cleanly"
+        return "the last daemon was stopped, and exited cleanly"
     return f"there is no {_pid_file(run_dir)}: the last daemon failed, or none has run since boot"
 
 
@@ -224,7 +229,7 @@ class Corosync:
     Attributes:
         state: works, dead, hangs, or unknown if it could not be queried.
         pid: its process; None if there is none, or several.
-        is_stopped: whether somebody has sent it SIGSTOP.
+        is_stopped: whether its process is stopped by SIGSTOP.
         votes: the expected, present and needed votes, if it reports them.
         device_votes: the votes that the quorum device gives at the moment.
         age_s: how long its process has been running.
@@ -257,7 +262,7 @@ def look_at_corosync() -> Corosync:
 
 
 def _unread() -> tuple[str, ...]:
-    """Return the settings of the host's file that differ from those corosync was started with."""
+    """Return the settings in the host's corosync.conf that need a restart to take effect."""
     used = running.settings("totem.", "system.")
     return (*awaits_restart(settings_of(text_in_use(COROSYNC_CONF)), used),) if used else ()
 

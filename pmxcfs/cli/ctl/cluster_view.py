@@ -1,4 +1,4 @@
-"""Describes quorum and the other nodes in an operator's words."""
+"""Describes the quorum and the state of each node, for ``status`` and ``explain``."""
 
 import shlex
 
@@ -6,11 +6,13 @@ from pmxcfs.admin.node_report import MemberReport, NodeReport
 from pmxcfs.cli.ctl.client import Corosync
 from pmxcfs.cli.output import duration, plural
 
-UNREACHABLE = "corosync cannot reach it: the node or its corosync is down, or the network is cut"
+UNREACHABLE = (
+    "corosync cannot reach it: the node or its corosync is down, or the network is partitioned"
+)
 
 
 def since(moment_s: int | None, status: NodeReport) -> str:
-    """Return how long something has lasted, by the daemon's own clock."""
+    """Format the time elapsed since a timestamp, measured by the daemon's clock."""
     if moment_s is None:
         return f"since the start {duration(status['now_s'] - status['started_s'])} ago"
     return f"for {duration(status['now_s'] - moment_s)}"
@@ -29,12 +31,12 @@ def votes(status: NodeReport, corosync: Corosync) -> tuple[int, int, int]:
 
 
 def sees_the_group(status: NodeReport) -> bool:
-    """Whether this node is in the tree's group, and so knows its members."""
+    """Whether this node is in the tree's process group, and so knows the group's members."""
     return any(member["is_this_node"] and member["in_group"] for member in status["members"])
 
 
 def is_only_invited(member: MemberReport) -> bool:
-    """Whether a listed host has not used its invitation, and so is not missing."""
+    """Whether a host was invited but has not joined yet, and so does not count as missing."""
     return member.get("is_invited", False) and not member["in_ring"]
 
 
@@ -44,20 +46,21 @@ def addresses_of(member: MemberReport) -> list[str]:
 
 
 def problem_of(member: MemberReport, status: NodeReport) -> str:
-    """Return why a configured node is not in all groups; empty if it is."""
+    """Return why a configured node is not fully taking part; empty if it has no problem."""
     if member["is_this_node"]:
-        return "" if member["in_group"] else "not in the group: see pmxcfs-ctl explain"
+        return "" if member["in_group"] else "not in the process group: see pmxcfs-ctl explain"
     if is_only_invited(member):
         return ""
     if not any(other["in_ring"] for other in status["members"]):
         return "unknown: this node gets no information from its own corosync"
     if member["in_ring"] and not sees_the_group(status):
-        return "" if member["in_status_group"] else "unknown: this node is not in the group"
+        return "" if member["in_status_group"] else "unknown: this node is not in the process group"
     if not member["in_ring"]:
         return UNREACHABLE
     if not member["in_group"]:
         return (
-            "corosync reaches it, but its pmxcfs is not running, is starting, or has left the group"
+            "corosync reaches it, but its pmxcfs is not running, is starting, or has left the "
+            "process group"
         )
     if member["awaited"]:
         return "its pmxcfs has not sent its state: it hangs, or its machine is overloaded"

@@ -1,4 +1,4 @@
-"""The command line of ``pmxcfs-ctl``: its commands, its help, and its exit status."""
+"""The command line of ``pmxcfs-ctl``: its subcommands, help and exit statuses."""
 
 import json
 import sys
@@ -40,24 +40,24 @@ EXIT_UNREACHABLE = 2
 EXIT_USAGE = 255
 EXIT_NO_READER = 141
 
-ABOUT = """Show the state of the running pmxcfs, why it is read-only, and what changes.
+ABOUT = """Inspect pmxcfs, undo and merge changes, and manage the cluster.
 
 The daemon is queried over a socket in its run directory, never through the mount. It answers from
-memory: also without quorum, when corosync or the mount hangs, and with a full disk. Corosync is
-queried too, for three seconds at most. If pmxcfs is not running, explain does the checks of a start
-and says what prevents it.
+memory, even without quorum, with a full disk, or when corosync or the mount hangs. Corosync is
+queried too, for three seconds at most. If pmxcfs is not running, explain runs the startup checks
+and reports what prevents a start.
 
 Root may query everything. Members of the group www-data do not see the names of locks and private
 paths.
 
 \b
 Exit status:
-    0  ok, or done
-    1  something needs attention: see pmxcfs-ctl explain; or the daemon refused
+    0  success
+    1  something needs attention (see pmxcfs-ctl explain), or the request failed
     2  pmxcfs is not running or does not answer; or the output cannot be written
-  130  interrupted while following
-  141  the reader of the output has gone, as with head
-  255  wrong usage
+  130  interrupted with Ctrl-C
+  141  the output pipe was closed, for example by head
+  255  usage error
 
 \b
 Examples:
@@ -85,10 +85,10 @@ class DebugSetting(Enum):
 
 @app.command()
 def status(as_json: AsJson = False, run_dir: RunDir = RUN_DIR) -> None:
-    """Show the state of this node on one screen.
+    """Show a summary of this node's state.
 
-    It shows whether the node is writable, quorum, synchronisation, the sizes of tree and database,
-    who holds which lock, who is waiting for whom, and every node of the cluster.
+    The summary covers whether the node is writable, quorum, synchronisation, the sizes of the tree
+    and the database, locks and their holders, pending operations, and all nodes of the cluster.
 
     \b
     Examples:
@@ -112,13 +112,12 @@ def explain(
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
 ) -> None:
-    """Say why pmxcfs is read-only or does not start.
+    """Explain why pmxcfs is read-only or does not start.
 
-    Each cause comes with details and with the commands to run next. So does everything else that
-    needs attention.
+    Each cause, and any other problem, is listed with details and the commands to run next.
 
-    If pmxcfs is not running, the checks of a start are done here, without starting it; for these,
-    name the daemon's --state-dir and --mountpoint if they are not the usual ones.
+    If pmxcfs is not running, its startup checks are run without starting it. Pass the daemon's
+    --state-dir and --mountpoint if they differ from the defaults.
 
     \b
     Examples:
@@ -146,7 +145,7 @@ def explain(
 def members(as_json: AsJson = False, run_dir: RunDir = RUN_DIR) -> None:
     """List the nodes of the cluster.
 
-    If one of them does not take part, its status says why.
+    If a node does not take part in replication, the status column gives the reason.
 
     \b
     Example:
@@ -167,15 +166,16 @@ def log(
         bool, typer.Option("--follow", "-f", help="Keep printing new entries.")
     ] = False,
     count: Annotated[
-        int, typer.Option("--lines", "-n", min=0, max=10_000, help="How many old entries to show.")
+        int,
+        typer.Option("--lines", "-n", min=0, max=10_000, help="Number of past entries to show."),
     ] = 50,
     as_json: AsJson = False,
     run_dir: RunDir = RUN_DIR,
 ) -> None:
     """Print the cluster log, which all nodes share.
 
-    The oldest entry comes first. With --json each entry is a line, in the form that .clusterlog
-    has.
+    The oldest entry comes first. With --json each entry is printed on one line, in the format of
+    .clusterlog.
 
     \b
     Examples:
@@ -216,7 +216,7 @@ def metrics(run_dir: RunDir = RUN_DIR) -> None:
 def list_values(as_json: AsJson = False, run_dir: RunDir = RUN_DIR) -> None:
     """List the status values that nodes publish.
 
-    Each is shown with its version and size.
+    Each value is shown with its version and size.
 
     \b
     Example:
@@ -257,6 +257,7 @@ for _command in (revisions.history, revisions.show, revisions.diff, undo.undo, m
 
 
 def _look(run_dir: Path) -> tuple[NodeView, Corosync, Findings]:
+    """Query the daemon and corosync; return their states and the diagnosis."""
     report = status_of(run_dir)
     looked_up = {
         "mounted": mount_on(Path(report["mountpoint"])) is not None,
@@ -279,7 +280,7 @@ def _has_own_mount(state: NodeReport) -> bool:
 
 
 def _explain_start(advice: Advice, options: Options, *, as_json: bool) -> None:
-    """Print that no daemon runs, how the last one ended, and what would prevent a start."""
+    """Print that no daemon is running, how the last one exited, and what prevents a start."""
     if (ended := last_end()) is not None:
         advice = replace(advice, details=(*advice.details[:1], ended))
     found = list(obstacles(options))
@@ -291,7 +292,7 @@ def _explain_start(advice: Advice, options: Options, *, as_json: bool) -> None:
         start = Advice("start", "then start it:", (), advice.commands[1:])
         rendering.show_advice(start, rendering.DOUBTFUL)
     else:
-        sentence = "the checks of a start find nothing that would prevent it"
+        sentence = "the startup checks found nothing that would prevent a start"
         rendering.show_advice(replace(advice, details=(*advice.details, sentence)), rendering.BAD)
 
 
@@ -302,7 +303,7 @@ def _print_json(value: object) -> None:
 
 
 def _report_end() -> NoReturn:
-    notes.print("pmxcfs has ended or closed the connection; see pmxcfs-ctl status")
+    notes.print("pmxcfs has exited or closed the connection; see pmxcfs-ctl status")
     raise typer.Exit(EXIT_UNREACHABLE)
 
 
@@ -332,7 +333,7 @@ def main() -> None:
         sys.exit(EXIT_DEGRADED)
     except OSError as error:
         sys.stdout = None
-        notes.print(f"pmxcfs-ctl: cannot write: {error.strerror}")
+        notes.print(f"pmxcfs-ctl: cannot write the output: {error.strerror}")
         sys.exit(EXIT_UNREACHABLE)
 
 

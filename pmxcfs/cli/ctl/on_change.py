@@ -23,10 +23,10 @@ from pmxcfs.process.files import mount_on
 from pmxcfs.tree.paths import is_recorded, is_temporary_file, is_within
 
 QUIET_S: Final = 1.0
-"""No message says that a file was closed, so a save counts as finished after this pause."""
+"""The debounce time. Closing a file is not replicated, so a save ends after this pause."""
 
 DELAY_S_MAX: Final = 10.0
-"""How long an emptied file, or changes that never pause, can delay the command."""
+"""The longest that a truncated file, or continuous changes, can delay the command."""
 
 DISCONNECTED: Final[Value] = {"disconnected": True}
 """The event that stands for the loss of the connection to the daemon."""
@@ -48,7 +48,7 @@ class WatchedFiles:
         self._mountpoint = mountpoint
 
     def includes(self, path: bytes) -> bool:
-        """Whether a path is watched. Temporary files, locks and HA status must be named."""
+        """Whether a path is watched. Temporary files, locks and HA status only are if named."""
         if path in self._scopes:
             return True
         is_below = any(is_within(path, scope) for scope in self._scopes)
@@ -89,7 +89,7 @@ class WatchedFiles:
 
 
 class PendingChanges:
-    """Collects in a thread which watched files may have changed.
+    """Collects, in a background thread, the watched files that may have changed.
 
     It starts out disconnected. The daemon's first event then makes all files pending.
     """
@@ -109,7 +109,7 @@ class PendingChanges:
         return self._is_connected and self._paths == set()
 
     def wait(self, timeout_s: float | None = None) -> None:
-        """Wait until the daemon is connected and a file is pending; raise if it has refused."""
+        """Block until connected and a file is pending; re-raise the event thread's error."""
         with self._changed:
             self._changed.wait_for(
                 lambda: self._error is not None or (self._is_connected and not self.is_empty),
@@ -166,7 +166,7 @@ def run_on_changes(
     files = WatchedFiles(scopes, mountpoint)
     pending = PendingChanges(events, files)
     known: dict[bytes, bytes] = {}
-    unhandled: Checksums = {}  # for files that have changed since: at the last successful run
+    unhandled: Checksums = {}  # checksums at the last successful run, of files changed since
     must_run = True
     while True:
         changes = _next_changes(files, pending, known)
@@ -186,7 +186,7 @@ def run_on_changes(
 def _next_changes(
     files: WatchedFiles, pending: PendingChanges, known: Mapping[bytes, bytes]
 ) -> Checksums:
-    """Wait for events and then for a pause; return the checksums that differ from the known."""
+    """Wait for events and a quiet period; return the checksums that differ from ``known``."""
     pending.wait()
     deadline_s = time.monotonic() + DELAY_S_MAX
     changes: Checksums = {}

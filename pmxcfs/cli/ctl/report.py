@@ -1,4 +1,4 @@
-"""Prints the output of ``pmxcfs-ctl`` for people: status, findings and log entries."""
+"""Prints the human-readable output of ``status``, ``explain``, ``members`` and ``log``."""
 
 from collections.abc import Iterator, Sequence
 
@@ -71,7 +71,7 @@ def show_status(status: NodeReport, corosync: Corosync, found: Findings) -> None
 
 
 def show_members(status: NodeReport) -> None:
-    """Print a table of the configured nodes, with the reason if one does not take part."""
+    """Print a table of the configured nodes, with the problem of each node that has one."""
     table = Table(box=None, pad_edge=False, header_style=QUIET)
     for name in ("id", "node", "address", "votes", "ring", "pmxcfs", "status"):
         table.add_column(name, no_wrap=name != "status")
@@ -97,13 +97,13 @@ def _meaning(member: MemberReport, problem: str, status: NodeReport) -> Text:
         return Text("invited, has not joined yet", QUIET)
     if member["is_this_node"] or member["answers"]:
         return Text("ok", GOOD)
-    # A query that has not come back to ourselves says nothing of the others.
+    # Silence only means something if corosync has delivered the query, to this node too.
     is_deaf = _has_asked(status)
     return Text("no fault seen; cannot be queried" if is_deaf else "no fault seen", QUIET)
 
 
 def _has_asked(status: NodeReport) -> bool:
-    """Whether the members were queried just now. In that case this node has answered too."""
+    """Whether corosync delivered the status query to the members: this node has answered it."""
     return any(member["is_this_node"] and member["answers"] for member in status["members"])
 
 
@@ -270,7 +270,9 @@ def _waits(status: NodeReport) -> list[Text]:
         for wait in status["waits"]
     ]
     if queue["callers"]:
-        lines.append(Text(f"{plural(queue['callers'], 'caller')} for their changes", DOUBTFUL))
+        lines.append(
+            Text(f"{plural(queue['callers'], 'caller')} waiting for their writes", DOUBTFUL)
+        )
     if queue["behind_database"]:
         lines.append(Text(f"{plural(queue['behind_database'], 'event')} for the database"))
     if queue["for_quorum"]:

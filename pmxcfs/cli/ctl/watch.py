@@ -49,18 +49,19 @@ def watch(
     run_dir: RunDir = RUN_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
 ) -> None:
-    """Print changes on any node as they happen, or run a command.
+    """Print changes from all nodes as they happen, or run a command on each.
 
     Each line has the time at which this node applied the change, the tree's version after it, the
     node that made it, the operation, the path and the file's size. [sync] marks changes that came
-    with a synchronisation. For changes of this node it ends with the person and the program. Slow
-    readers delay nobody: changes that do not fit into the queue are counted as missed. Only root
-    sees private paths (priv, nodes/NAME/priv).
+    with a synchronisation. For changes of this node the line ends with the user and the program. A
+    slow reader does not block writes: changes that do not fit into the queue are counted as missed.
+    Only root sees private paths (priv, nodes/NAME/priv).
 
     With --run COMMAND [ARGUMENT]..., the command runs once at the start, and again whenever the
     content of the files has changed, also while pmxcfs was restarting. It runs without a shell,
     after a second without changes, and gets the changed paths as lines on standard input. Runs
-    never overlap. Temporary files, locks and the status files of HA only count if they are named.
+    never overlap. Temporary files, locks and the status files of HA are only watched if they are
+    given as a PATH.
 
     \b
     Examples:
@@ -72,7 +73,7 @@ def watch(
     scopes = [revisions.inner_path(path, mountpoint) for path in paths or [""]]
     if not runs:
         _print_changes(_events(run_dir, scopes, reconnects=reconnects), scopes, as_json=as_json)
-        notes.print("pmxcfs has ended or closed the connection; see pmxcfs-ctl status")
+        notes.print("pmxcfs has exited or closed the connection; see pmxcfs-ctl status")
         raise typer.Exit(EXIT_UNREACHABLE)
     if not paths or not context.meta["command"]:
         raise typer.BadParameter("--run needs a PATH before it and a COMMAND after it")
@@ -85,7 +86,7 @@ def watch(
 
 
 def _events(run_dir: Path, scopes: Sequence[bytes], *, reconnects: bool) -> Iterator[Value]:
-    """Yield the daemon's events for the scopes, and ``DISCONNECTED`` at the start of each outage.
+    """Yield the daemon's events for these paths, and ``DISCONNECTED`` when an outage begins.
 
     Raises:
         UnreachableError: permission is denied; without ``reconnects``, any other reason too.
@@ -127,7 +128,7 @@ def _print_changes(events: Iterator[Value], scopes: Sequence[bytes], *, as_json:
         elif "missed" in event:
             notes.print(f"missed {event['missed']} changes: they came faster than they were read")
         elif event is DISCONNECTED:
-            notes.print("waiting for pmxcfs; pmxcfs-ctl history has the changes that are missed")
+            notes.print("waiting for pmxcfs; pmxcfs-ctl history lists any changes missed meanwhile")
         else:
             names = ", ".join(printable(scope) or "the whole tree" for scope in scopes)
             notes.print(f"watching {names}; stop with Ctrl-C")

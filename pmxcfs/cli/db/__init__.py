@@ -1,1 +1,1 @@
-"""``pmxcfs-db``: works on a database without its daemon."""
+"""``pmxcfs-db``: checks, copies and repairs config.db files without the daemon."""

@@ -1,8 +1,8 @@
 """Recovers rows from the pages of a damaged database, without SQLite.
 
-SQLite stops at the first damaged page. Here every page is read on its own: first those that the
-tree of pages leads to, then leaves that nothing refers to any more. The write-ahead log is read up
-to where SQLite would stop. Nothing that the file declares is executed.
+SQLite stops at the first damaged page. Here every page is read on its own: first those that are
+reachable in the B-tree, then unreferenced leaves. The write-ahead log is read up to where SQLite
+would stop. No SQL from the file's schema is executed.
 
 Source: https://www.sqlite.org/fileformat2.html.
 """
@@ -25,7 +25,7 @@ _U32 = 0xFFFFFFFF
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """The committed pages by number, and the number of frames that were left out.
+    """A parsed write-ahead log: its committed pages, and the number of ignored frames.
 
     ``page_count`` is the length of the database after the last commit, 0 without any.
     """
@@ -44,11 +44,13 @@ def read_log(content: bytes) -> Log:
         return Log(fault=f"the write-ahead log has only {len(content)} bytes")
     magic, _, page_size, _, salt1, salt2, *expected = _HEADER.unpack_from(content)
     if magic not in _MAGIC or not is_page_size(page_size):
-        return Log(fault="the write-ahead log has no header, so nothing of it is used")
+        return Log(fault="the write-ahead log has no header, so the whole log is ignored")
     order = _MAGIC[magic]
     running = _checksum(order, (0, 0), content[: _HEADER.size - 8])
     if running != tuple(expected):
-        return Log(fault="the header of the write-ahead log is damaged, so nothing of it is used")
+        return Log(
+            fault="the header of the write-ahead log is damaged, so the whole log is ignored"
+        )
     return _read_frames(content, page_size, order, (salt1, salt2), running)
 
 
@@ -104,12 +106,12 @@ UTF8 = (0, 1)
 """The offset of the text encoding in the header, and its last two bits for UTF-8."""
 
 _AT_PAGE_SIZE, _AT_RESERVED, _AT_PAGE_COUNT, _AT_FREE = 16, 20, 28, 32
-# The count of pages holds only if the change that it was written with is the last one.
+# The page count is only valid if the change counter equals the "version-valid-for" number.
 _AT_CHANGES, _AT_VALID_FOR = 24, 92
 
 
 class Image:
-    """All pages of a database.
+    """The pages of a database file, overlaid with those of its write-ahead log.
 
     Attributes:
         page_size: in bytes, from the header or the log; the likeliest size if they are damaged.
@@ -199,12 +201,12 @@ _CELL_BYTES_MIN = 4
 
 
 class DamagedError(Exception):
-    """The bytes at some place are not a valid cell."""
+    """The bytes at an offset of a page are not a valid cell."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """One row: its number, its values, and its place in the page.
+    """A cell of a B-tree leaf: the rowid and values of one row, and its offsets in the page.
 
     ``overflow`` are the pages that hold the rest of a long row. The last value is cut short if
     ``missing_bytes`` of it could not be read.
@@ -333,8 +335,8 @@ _FREE_BYTES_MIN = 4
 class CarvedTable:
     """The rows of a table, and the numbers of the damaged pages.
 
-    ``adrift`` are rows in places that nothing refers to: a damaged page has cut them off, or they
-    were deleted. None of them has the number of a row in ``rows``.
+    ``adrift`` are unreferenced rows: they were deleted, or their parent page is damaged. None of
+    them has the rowid of a row in ``rows``.
     """
 
     rows: tuple[Cell, ...]
@@ -370,7 +372,7 @@ def _roots(image: Image, schema: Sequence[Record]) -> tuple[int, list[int]]:
 
 
 class _Carver:
-    """A search through an image. ``seen`` are the pages that are known to belong to something."""
+    """Collects rows from the pages of an image. ``seen`` has the pages already accounted for."""
 
     def __init__(self, image: Image, seen: set[int]) -> None:
         self.rows: list[Cell] = []
@@ -380,7 +382,7 @@ class _Carver:
         self.seen = seen
 
     def follow(self, root: int) -> None:
-        """Read the leaves below a page."""
+        """Read all leaves of the B-tree below a root page."""
         waiting = [root]
         while waiting:
             number = waiting.pop()
@@ -444,7 +446,7 @@ class _Carver:
                 self.damaged.add(number)
 
     def _places_beyond(self, number: int) -> Iterator[int]:
-        """Yield the offsets of cells that a leaf lists, but does not count."""
+        """Yield the offsets in a leaf's cell pointer array that lie beyond its cell count."""
         page, start = self._image.page(number), _start_of(number)
         if self._kind(number) != _LEAF:
             return

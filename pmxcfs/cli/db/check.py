@@ -1,7 +1,7 @@
-"""Reads a database, even a damaged one, and checks it as a file. ``placement`` checks its rows.
+"""Reads a possibly damaged database, and checks the file. ``placement`` checks its rows.
 
-SQLite reads a sound file. As soon as SQLite or the declarations are suspect, the pages are read
-directly, since a query might end early, run for ever, or return something made up.
+An undamaged file is read with SQLite. If its pages or its schema are suspect, the pages are parsed
+directly, since a query might end early, never end, or return wrong rows.
 """
 
 import shlex
@@ -29,7 +29,7 @@ PROBLEMS_SHOWN_MAX = 3
 
 _AT_LOG_MODE = 18
 _WITHOUT_LOG = b"\1"
-"""Source: SQLite's file format, "File format version numbers"."""
+"""The header byte of a database that is not in WAL mode. Source: SQLite's file format."""
 
 
 def examine(database: Path, *, is_complete: bool = False) -> Examination:
@@ -70,12 +70,12 @@ def sound_tree_of(database: Path) -> Tree:
 
 
 def damage_of(database: Path, *, other: str | None) -> Iterator[Advice]:
-    """Yield why the daemon refuses a database, if it does, and what to do.
+    """Yield advice if the daemon would refuse to start with this database.
 
     ``other`` is the name of another node that may have the tree, if there is one.
     """
     if not database.exists():
-        return  # a start makes one
+        return  # the daemon creates it at startup
     name = shlex.quote(str(database))
     try:
         examination = examine(database)
@@ -129,7 +129,7 @@ def _read_rows(found: Examination, copy: Path) -> None:
 def _check_header(found: Examination, image: Image, size: int) -> None:
     first = image.page(1)
     if size == 0:
-        sentence = "it is empty; the daemon would make a new database of it"
+        sentence = "it is empty; the daemon would initialise it as a new database"
         found.note(Kind.NO_ROWS, sentence, Severity.WRONG)
     elif not first.startswith(MAGIC):
         found.note(Kind.NOT_A_DATABASE, "it does not begin like an SQLite database")
@@ -180,10 +180,11 @@ def _check_limits(found: Examination) -> None:
 
 
 def _doubtful_origin(copy: Path) -> str | None:
-    """Return how another program may have copied a running daemon's database, if it seems so.
+    """Return the start of a warning if this looks like an incomplete copy of a live database.
 
-    A private copy loses its mark when it gets the changes of the journal. A dump has no mark at
-    all, but a database that is made from one has no write-ahead log, unlike any of a daemon.
+    A journal mark that is still set means that the journal was not copied: replaying it clears the
+    mark. A database restored from an SQL dump has no mark, but unlike a daemon's it is not in WAL
+    mode.
     """
     if mark_in(copy):
         return "it was copied from a running or crashed daemon without its journal, so it"
@@ -193,7 +194,7 @@ def _doubtful_origin(copy: Path) -> str | None:
 
 
 def _load_like_the_daemon(found: Examination, copy: Path) -> None:
-    """Make sure that whatever the daemon refuses is among the problems."""
+    """Load the copy with the daemon's code, and report any error that the checks missed."""
     try:
         with closing(Database.open(copy, now_s=0)) as database:
             database.load_memdb(now_s=0)
@@ -202,7 +203,7 @@ def _load_like_the_daemon(found: Examination, copy: Path) -> None:
 
 
 def _check_log(found: Examination, database: Path, *, is_complete: bool) -> None:
-    """Detect another database's log, and a missing one: a young node has all its data there."""
+    """Detect a foreign or missing write-ahead log. A new node has all its data in that log."""
     log = database.with_name(f"{database.name}-wal")
     with suppress(OSError):  # the daemon may just have removed a file
         if has_foreign_log(database):

@@ -1,6 +1,6 @@
-"""The command line of ``pmxcfs-db``: its commands, its help, and its exit status.
+"""The command line of ``pmxcfs-db``: its subcommands, help and exit statuses.
 
-Each command imports what it needs, so that help and completions come at once.
+Each subcommand imports its modules lazily, so that help and shell completion are fast.
 """
 
 import json
@@ -44,16 +44,16 @@ DB is any config.db: of a running daemon, of a crashed one, or copied from anoth
 with its config.db-wal. Only restore and settle change a database. All other commands read a private
 copy below $TMPDIR; not even SQLite's -wal and -shm files are touched.
 
-dump, diff and extract also read damaged databases: they show what repair would make of them.
+dump, diff and extract also read damaged databases: they show the tree that repair would write.
 
 \b
 Exit status:
-    0  done; the database is sound; no difference
+    0  success; the database is sound (undamaged); no difference
     1  check found a problem; diff found a difference; snapshot copied a damaged
        database; repair was not confirmed
     2  failed: nothing can be read, the target exists, the daemon is running
-  255  wrong usage
-  128 + N  ended by signal N
+  255  usage error
+  128 + N  terminated by signal N
 
 \b
 Examples:
@@ -75,8 +75,8 @@ def check(database: DatabaseArgument, as_json: AsJson = False) -> None:
     """List every problem of a database.
 
     Each line has a severity, a class and an explanation. "refused": the daemon does not start.
-    "wrong": it starts, but this should not be there. "warning": allowed, but worth a look. The exit
-    status is 1 if anything is refused or wrong.
+    "wrong": it starts, but the database is inconsistent. "warning": allowed, but worth a look. The
+    exit status is 1 if anything is refused or wrong.
 
     \b
     What is checked:
@@ -84,7 +84,7 @@ def check(database: DatabaseArgument, as_json: AsJson = False) -> None:
       schema  the expected table and nothing else
       rows    types, names, sizes, versions
       tree    version row, parents, cycles, duplicate names
-      guests  duplicate VM ids, files in place of guest directories
+      guests  duplicate VMIDs, files in place of guest directories
       limits  128 MiB and 262144 entries
 
     \b
@@ -102,7 +102,7 @@ def check(database: DatabaseArgument, as_json: AsJson = False) -> None:
         report.show_findings(database, examination)
         if examination.is_refused and examination.is_readable:
             name = shell_word(bytes(database))
-            notes.print(f"The daemon refuses it. Repair: pmxcfs-db repair {name} NEW")
+            notes.print(f"The daemon refuses to start with it. Repair: pmxcfs-db repair {name} NEW")
     if not examination.is_readable:
         raise StorageError(f"nothing in {database} is readable")
     if not examination.is_sound:
@@ -169,7 +169,10 @@ def extract(
 def diff(
     first: Annotated[Path, typer.Argument(metavar="A", help="A config.db.", callback=resolve_link)],
     second: Annotated[
-        Path, typer.Argument(metavar="B", help="Another one.", callback=resolve_link)
+        Path,
+        typer.Argument(
+            metavar="B", help="The config.db to compare it with.", callback=resolve_link
+        ),
     ],
     as_json: AsJson = False,
     only_content: Annotated[
@@ -183,7 +186,7 @@ def diff(
     """Show the differences between two databases.
 
     "+": only B has the path. "-": only A has it. "M": the content differs. "m": only inode,
-    version, writer or time differ. A unified diff follows for texts. The exit status is 1 if
+    version, writer or time differ. A unified diff follows for text files. The exit status is 1 if
     anything differs.
 
     \b
@@ -235,7 +238,8 @@ def snapshot(
 @app.command()
 def restore(
     source: Annotated[
-        Path, typer.Argument(metavar="SNAPSHOT", help="A sound database.", callback=resolve_link)
+        Path,
+        typer.Argument(metavar="SNAPSHOT", help="An undamaged database.", callback=resolve_link),
     ],
     database: Annotated[Path, typer.Argument(metavar="DB", help="The database to replace.")],
 ) -> None:
@@ -265,18 +269,18 @@ def restore(
         )
         way = f"pmxcfs-db repair {old} {new} && pmxcfs-db restore {new} {target}"
         raise StorageError(
-            f"{source} is not sound, and was not restored. "
+            f"{source} is damaged, and was not restored. "
             + (f"Repair it first: {way}" if examination.is_readable else "Use another copy")
         )
     kept = restore_snapshot(source, database)
     out.print(f"{database} is a copy of {source} now")
     if kept is not None:
-        out.print(f"the old one is kept as {kept}")
+        out.print(f"the old database is kept as {kept}")
 
 
 @app.command()
 def settle(database: Annotated[Path, typer.Argument(metavar="DB", help="A config.db.")]) -> None:
-    """Apply a crashed daemon's journal.
+    """Replay a crashed daemon's journal into its database.
 
     Changes that are only in DB-redo are written to DB. pmxcfs does this itself when it starts. Run
     it before the C daemon takes over the database, which does not read DB-redo; removing the
@@ -306,20 +310,20 @@ def repair(
         bool, typer.Option("--dry-run", help="Only show what would be done.")
     ] = False,
 ) -> None:
-    """Make a sound database from a damaged one.
+    """Write a repaired copy of a damaged database.
 
-    In a cluster, do not repair while another node has a sound database: move the damaged one away
-    and start pmxcfs, which copies the tree of the others.
+    In a cluster, do not repair while another node has an undamaged database: move the damaged one
+    away and start pmxcfs, which copies the tree of the others.
 
-    DB is not changed. You see what will be done, and confirm it; then NEW is written. Entries that
+    DB is not changed. The plan is shown for confirmation, and then NEW is written. Entries that
     do not fit into the new tree are saved in the directory NEW.lost+found: as files whose names
     begin with the inode number, and with the reasons in report.json.
 
-    Of two entries with the same name, number or VM id, the one with the higher version stays.
-    Entries without a directory, with an impossible name or over 1 MiB are set aside. Damaged pages
+    Of two entries with the same name, inode number or VMID, the one with the higher version stays.
+    Entries without a directory, with an invalid name or over 1 MiB are set aside. Damaged pages
     are recovered as far as they can be read.
 
-    After a loss the new tree has the time 0: at equal versions another node's tree wins.
+    If data was lost, the new tree gets mtime 0, so another node's tree of the same version wins.
 
     \b
     Examples:
@@ -344,7 +348,9 @@ def repair(
         notes.print(f"Nothing was written. To confirm: {command_with('--yes')}")
         raise typer.Exit(EXIT_DIFFERENT)
     side = perform_repair(examination, target)
-    out.print(f"{target} is written" + (f", and the rest to {side}" if side else ""))
+    out.print(
+        f"{target} is written" + (f"; entries that did not fit are in {side}" if side else "")
+    )
     _check_written(target)
 
 
@@ -355,12 +361,12 @@ def import_directory(
     ],
     database: Annotated[Path, typer.Argument(metavar="DB", help="The new database.")],
 ) -> None:
-    """Make a new database from a directory tree.
+    """Create a database from a directory tree.
 
-    All files and directories are imported, with the present time and writer 0. The files and links
+    All files and directories are imported, with the current time and writer 0. The files and links
     that the daemon provides itself are left out: .members, .version, .vmlist, .clusterlog, .rrd,
     .debug, local, qemu-server, lxc and openvz. If anything else cannot be in a tree (links, files
-    over 1 MiB, duplicate VM ids), it is listed, and nothing is written.
+    over 1 MiB, duplicate VMIDs), it is listed, and nothing is written.
 
     \b
     Examples:
@@ -439,9 +445,9 @@ def files(
         out.print(f"{word:8} {shown}  ({bytes_text(item.size_bytes)})")
         print_sentence(item.purpose, indent=" " * 9)
     if is_cleaning and not gone:
-        notes.print("Nothing is spare, so nothing was removed.")
+        notes.print("There are no spare files, so nothing was removed.")
     elif any(item.need is Need.SPARE and item not in gone for item in items):
-        notes.print("To remove what is spare, add --clean.")
+        notes.print("To remove the spare files, add --clean.")
 
 
 def _examine_readable(database: Path) -> "Examination":
@@ -456,7 +462,7 @@ def _examine_readable(database: Path) -> "Examination":
 
 
 def _tree_of(database: Path) -> "Tree":
-    """Return the tree of a database. If it is damaged, say so, and return the repaired tree."""
+    """Return the tree of a database; if it is damaged, warn and return the repaired tree."""
     from pmxcfs.cli.db.repair import repaired_tree
 
     examination = _examine_readable(database)
@@ -464,13 +470,13 @@ def _tree_of(database: Path) -> "Tree":
         return examination.tree
     notes.print(
         f"{database} has {plural(len(examination.problems), 'problem')}, see pmxcfs-db check; "
-        "this is what repair would make of it"
+        "using the tree that a repair would produce"
     )
     return repaired_tree(examination)
 
 
 def _check_written(database: Path) -> None:
-    """Check a database that was just written, and end with its problems if it has any."""
+    """Check a database that was just written; if it has problems, print them and exit."""
     from pmxcfs.cli.db import report
     from pmxcfs.cli.db.check import examine
 
@@ -487,7 +493,7 @@ def main() -> None:
     try:
         app()
     except SystemExit as end:
-        # Only a wrong command line ends typer with 2; what fails here raises something else.
+        # Typer only exits with 2 for a usage error. Our own failures raise other exceptions.
         sys.exit(EXIT_USAGE if end.code == EXIT_FAILURE else end.code)
     except (StorageError, OSError) as error:
         notes.print(f"pmxcfs-db: {error}")

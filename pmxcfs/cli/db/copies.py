@@ -44,7 +44,7 @@ LOGS_AND_INDEX = (*LOGS, "-shm", SUFFIX, BASE_SUFFIX)
 TRIES = 100
 
 PAUSE_S = 0.05
-"""Files younger than this may be changed again without a new time stamp."""
+"""The timestamp granularity: a file this recent can change again without a new mtime."""
 
 _FLOCK = struct.Struct("hh4xqqi4x")
 
@@ -55,7 +55,7 @@ _WITHOUT_LINKS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
 
 _MODE = 0o600
 
-_RECORDS = (".past", ".unshared")  # they say what other nodes have of a database
+_RECORDS = (".past", ".unshared")  # which changes other nodes may lack
 
 
 @contextmanager
@@ -110,7 +110,7 @@ def take_snapshot(database: Path, target: Path) -> Path:
 
 
 def restore(snapshot: Path, database: Path) -> Path | None:
-    """Replace a database by a copy; return the new path of the old one, if there was one.
+    """Replace a database with a snapshot; return where the old one is kept, if there was one.
 
     The old one keeps its log, under its new name. A crash meanwhile leaves the old database in
     place. It may then lack its last changes, but the kept one has them.
@@ -121,8 +121,8 @@ def restore(snapshot: Path, database: Path) -> Path | None:
         _copy_as_one_file(snapshot, draft)
         try:
             kept = _keep(database)
-            # From here to the end the old database is without its log: a new database beside an
-            # old log would be worse, SQLite would write the one into the other.
+            # Remove the old logs first. The old database then briefly lacks them, but the other
+            # order is worse: SQLite would replay an old log into the new database.
             for ending in (*LOGS_AND_INDEX, *_RECORDS):
                 _beside(database, ending).unlink(missing_ok=True)
             rename_durably(draft, database)
@@ -132,7 +132,7 @@ def restore(snapshot: Path, database: Path) -> Path | None:
 
 
 def settle(database: Path) -> int:
-    """Write a crashed daemon's journal to its database; return the number of changes.
+    """Replay a crashed daemon's journal into its database; return the number of changes.
 
     Raises:
         StorageError: the daemon is running, or the database cannot be written or has changed since
@@ -169,7 +169,7 @@ def build(tree: Tree, target: Path) -> None:
 
 
 def publish(finished: Path, target: Path) -> None:
-    """Give a finished file its final name; raise StorageError if that is taken."""
+    """Sync a temporary file and rename it; raise StorageError if the target exists."""
     try:
         sync(finished)
         _name(finished, target)
@@ -182,7 +182,7 @@ def publish(finished: Path, target: Path) -> None:
 
 @contextmanager
 def draft_for(target: Path) -> Iterator[Path]:
-    """Yield a path for a draft, in a temporary directory on the target's file system."""
+    """Yield the path for a temporary file, in a directory on the target's file system."""
     try:
         directory = tempfile.TemporaryDirectory(
             prefix=".pmxcfs-db-", dir=target.parent, ignore_cleanup_errors=True
@@ -307,7 +307,7 @@ def _name(finished: Path, target: Path) -> None:
 
 
 def _keep(database: Path) -> Path | None:
-    """Keep a database, its logs and its records under a dated name, as hard links."""
+    """Hard-link a database, its logs and its sidecar files under a timestamped name."""
     kept = database.with_name(f"{database.name}.{_now()}")
     endings = ("", *LOGS, SUFFIX, *_RECORDS)
     present = [ending for ending in endings if _beside(database, ending).exists()]

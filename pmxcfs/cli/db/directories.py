@@ -25,10 +25,10 @@ VIRTUAL_LINKS = frozenset({b"local", b"lxc", b"openvz", b"qemu-server"})
 
 
 def read_directory(source: Path, now_s: int) -> tuple[Tree, list[bytes]]:
-    """Build a tree from a directory; return it, and the names that the daemon provides itself.
+    """Build a tree from a directory; return it, and the skipped virtual files and links.
 
-    Everything gets the same time and writer 0. Names are taken in their order, so that equal
-    directories give equal trees. The daemon's files in the top directory are left out.
+    All entries get the same mtime and writer 0. Names are imported in sorted order, so that equal
+    directories give equal trees.
 
     Raises:
         StorageError: some files cannot be in a tree; the message lists all of them.
@@ -105,7 +105,7 @@ def extract(tree: Tree, path: bytes, target: Path) -> Iterator[Path]:
     try:
         target.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
         if not _is_ours_alone(target):
-            raise StorageError(f"others could change what is in {target}; name a new directory")
+            raise StorageError(f"other users can write to {target}; name a new directory")
         if not top.is_directory:
             yield write_file(top, target / os.fsdecode(top.name))
             return
@@ -119,6 +119,7 @@ def extract(tree: Tree, path: bytes, target: Path) -> Iterator[Path]:
 
 
 def _is_ours_alone(directory: Path) -> bool:
+    """Whether this user owns a directory, and other users cannot replace files in it."""
     state = directory.stat()
     is_open = state.st_mode & 0o022 and not state.st_mode & stat.S_ISVTX
     return state.st_uid == os.geteuid() and not is_open

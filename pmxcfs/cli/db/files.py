@@ -1,7 +1,7 @@
 """The files beside a database: what each is for, and whether it is still needed.
 
 Age is never a reason to remove one. A file is spare only if it has nothing that the tree lacks, or
-if somebody has merged it.
+if it was merged.
 """
 
 import re
@@ -29,7 +29,7 @@ from pmxcfs.tree.tree import Tree
 _COMPANION = re.compile(
     r"(.+)(-wal|-shm|-journal|-redo|-base|-certain|-fork|-note|(?<=Z)\.(?:unshared|past))"
 )
-"""Matches a file that belongs to another one, whose name is the first group."""
+"""Matches a sidecar file, such as a write-ahead log. Group 1 is the name of its main file."""
 
 
 class Need(StrEnum):
@@ -43,7 +43,7 @@ class Need(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A file or directory, followed in ``paths`` by the files that belong to it.
+    """A file or directory beside the database. ``paths`` has it first, then its sidecar files.
 
     ``kind`` names it for programs, and ``purpose`` explains it to people.
     """
@@ -72,13 +72,13 @@ def items_beside(database: Path) -> list[Item]:
 
 
 def item_called(name: str, items: list[Item]) -> Item:
-    """Return the item that somebody wants to remove, or raise StorageError."""
+    """Return the item that ``--remove`` names; raise StorageError if it may not be removed."""
     for item in items:
         if Path(name) in (item.paths[0], Path(item.paths[0].name)):
             if item.need in (Need.NEEDED, Need.FOREIGN):
                 way = f"If you are sure: rm -r {shlex.quote(str(item.paths[0]))}"
                 if item.need is Need.NEEDED:
-                    way = "pmxcfs-db files --clean removes what is spare."
+                    way = "pmxcfs-db files --clean removes the spare files."
                 raise StorageError(
                     f"{name} is {item.need}, so nothing was removed. {item.purpose} {way}"
                 )
@@ -86,8 +86,8 @@ def item_called(name: str, items: list[Item]) -> Item:
         if any(Path(name) in (path, Path(path.name)) for path in item.paths):
             owner = item.paths[0].name
             raise StorageError(
-                f"{name} belongs to {owner}, so nothing was removed. It is only removed with that: "
-                f"pmxcfs-db files --remove {shlex.quote(owner)}"
+                f"{name} belongs to {owner}, so nothing was removed. To remove both: pmxcfs-db "
+                f"files --remove {shlex.quote(owner)}"
             )
     raise StorageError(f"pmxcfs-db files does not list {name}, so nothing was removed")
 
@@ -114,7 +114,9 @@ class _Judge:
             if re.fullmatch(pattern, path.name):
                 need, purpose = verdict if isinstance(verdict, tuple) else verdict(path)
                 return Item(paths, size_bytes, kind, need, purpose)
-        return Item(paths, size_bytes, "unknown", Need.FOREIGN, "It does not belong to pmxcfs.")
+        return Item(
+            paths, size_bytes, "unknown", Need.FOREIGN, "This file does not belong to pmxcfs."
+        )
 
     def _kinds(self) -> Iterator[tuple[str, str, _Verdict | Callable[[Path], _Verdict]]]:
         """Yield each kind, the pattern of its names, and its verdict or a function for it."""
@@ -122,13 +124,19 @@ class _Judge:
         needed = {
             "database": (f"{name}|{re.escape(self._link.name)}", "The tree of /etc/pve."),
             "log": (f"{name}-(wal|shm|journal|redo|base)", "A log whose database is missing."),
-            "lock": (re.escape(LOCK_NAME), "It prevents the start of a second daemon."),
+            "lock": (
+                re.escape(LOCK_NAME),
+                "The lock file that prevents the start of a second daemon.",
+            ),
             "history": (history, "The history for pmxcfs-ctl undo. It limits its own size."),
-            "unshared": (rf"{name}\.unshared", "It notes that other nodes may lack some changes."),
-            "past": (rf"{name}\.past", "It records which changes other nodes may lack."),
+            "unshared": (
+                rf"{name}\.unshared",
+                "A marker that other nodes may lack some of this node's changes.",
+            ),
+            "past": (rf"{name}\.past", "The record of which changes other nodes may lack."),
             "common-tree": (
                 rf"{name}\.common-\d+[-.].+",
-                "The base for a merge with the absent nodes. It is removed when they return.",
+                "The merge base for nodes that are offline. It is removed when they return.",
             ),
         }
         for kind, (pattern, purpose) in needed.items():
@@ -147,7 +155,7 @@ class _Judge:
             ),
             "lost-and-found": (
                 f".+{re.escape(SIDE_DIRECTORY_ENDING)}",
-                "What pmxcfs-db repair could not put into the repaired database.",
+                "Entries that pmxcfs-db repair could not put into the repaired database.",
             ),
             "conflicts": (rf"{name}\.merge-.+", "Both versions of files that were not merged."),
             "replaced-database": (
@@ -158,7 +166,10 @@ class _Judge:
                 rf"{name}-wal\.\d+",
                 "SQLite's log of a database that was replaced or removed after a crash.",
             ),
-            "unusable-history": (rf"{history}\..+", "A history that was set aside."),
+            "unusable-history": (
+                rf"{history}\..+",
+                "An unusable change history that was moved aside.",
+            ),
             "workshop": (r"\.pmxcfs-db-.+", "Temporary files of a running or killed pmxcfs-db."),
         }
         for kind, (pattern, purpose) in to_review.items():
@@ -167,11 +178,15 @@ class _Judge:
 
     def _judge_draft(self, path: Path) -> _Verdict:
         if daemon_of(self._database) is not None:
-            return Need.NEEDED, "A file that the daemon may be writing."
-        return Need.SPARE, "A file that a daemon did not finish."
+            return Need.NEEDED, "A temporary file that the daemon may be writing."
+        return Need.SPARE, "A temporary file that an earlier daemon did not finish."
 
     def _judge_kept_tree(self, path: Path) -> _Verdict:
-        what, note, kept = "A tree that this node would have lost.", note_of(path), _tree_in(path)
+        what, note, kept = (
+            "A kept tree: a copy of this node's tree before it was replaced or lost.",
+            note_of(path),
+            _tree_in(path),
+        )
         if self._tree is None or kept is None:
             return Need.REVIEW, f"{what} It cannot be compared, see pmxcfs-db check."
         if note is not None and note.is_merged:
@@ -182,7 +197,7 @@ class _Judge:
             if difference.manner in (Manner.REMOVED, Manner.CHANGED)
         ]
         if not lacking:
-            return Need.SPARE, f"{what} The present tree has everything that is in it."
+            return Need.SPARE, f"{what} The current tree has everything that is in it."
         command = shlex.join(["pmxcfs-db", "diff", str(path), str(self._database)])
         if note is not None and not note.is_rescued:
             command = "pmxcfs-ctl merge"

@@ -1,4 +1,4 @@
-"""What an examination finds in a database: rows, problems, and the tree that can be saved."""
+"""The result of a database check: its rows, its problems, and the tree that can be recovered."""
 
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -17,9 +17,9 @@ class Severity(StrEnum):
     REFUSED = "refused"
     """The daemon refuses to start with this database."""
     WRONG = "wrong"
-    """The daemon starts, but the database should not contain this."""
+    """The daemon starts, but the database is inconsistent."""
     WARNING = "warning"
-    """This is allowed, but somebody should look at it."""
+    """The database is valid, but an operator should review this."""
 
 
 class Kind(StrEnum):
@@ -58,7 +58,7 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class DatabaseProblem:
-    """A problem; ``inode`` is the affected row, None for the whole file."""
+    """A problem in a database; ``inode`` is the affected row, or None for the whole file."""
 
     kind: Kind
     severity: Severity
@@ -70,7 +70,8 @@ class DatabaseProblem:
 class Row:
     """A row exactly as it is stored.
 
-    It is adrift if no page refers to it. Of its content, ``missing_bytes`` could not be read.
+    ``is_adrift`` means that the B-tree does not refer to it. ``missing_bytes`` is the length of the
+    content that could not be read.
     """
 
     inode: Stored
@@ -87,7 +88,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Misfit:
-    """An entry that does not fit into the tree, with everything below it, and the reason.
+    """An entry that a repair leaves out of the tree, with its descendants and the reason.
 
     ``reason`` ends a sentence that begins with the entry. The entries in ``below`` have no fault of
     their own, so their names are valid and unique.
@@ -100,12 +101,12 @@ class Misfit:
 
 @dataclass(slots=True)
 class Examination:
-    """All problems of a database, and what a repair would make of it. Each check adds to it.
+    """The result of checking a database: its problems, and the plan for a repair.
 
     Attributes:
         problems: those of the file first, then those of the rows, by inode.
         lost_pages: the bytes of damaged pages, by number; empty for a page that is not in the file.
-        tree: the sound tree that is closest to the rows. Of a sound database it is the whole tree.
+        tree: the valid tree that is closest to the rows; the whole tree if there is no damage.
         misfits: the entries that are left out of that tree.
         amendments: all other differences between the rows and that tree, as sentences.
     """
@@ -139,7 +140,7 @@ class Examination:
 
     @property
     def is_refused(self) -> bool:
-        """Whether the daemon refuses to start with it."""
+        """Whether the daemon refuses to start with this database."""
         return any(problem.severity is Severity.REFUSED for problem in self.problems)
 
     @property

@@ -1,4 +1,4 @@
-"""Checks the rows of a database, and builds the sound tree that is closest to them.
+"""Checks the rows of a database, and builds the valid tree that is closest to them.
 
 Each rule both reports its problem and decides what a repair does about it: it corrects a value, or
 sets the entry aside with everything below it. So ``check`` and ``repair`` cannot disagree.
@@ -17,7 +17,7 @@ from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
 from pmxcfs.tree.tree import Tree
 
 NOWHERE = Inode(2**64 - 1)
-"""The parent of an entry whose row names none."""
+"""The placeholder parent of an entry whose row has no valid parent."""
 
 VERSION_MAX = 2**63 - 1
 """SQLite's largest number; the version of a tree can't be larger."""
@@ -30,7 +30,7 @@ _LIMITS = {"writer": _U32, "mtime": _U32, "type": _U8}
 
 
 def place(found: Examination) -> None:
-    """Add the problems of the rows to an examination, and give it its tree and its misfits."""
+    """Check the rows, and fill in the problems, the recovered tree and the rejected entries."""
     placer = _Placer(found)
     placer.check_names()
     placer.check_parents()
@@ -40,11 +40,11 @@ def place(found: Examination) -> None:
 
 
 class _Placer:
-    """The entries of all rows, one for each inode number, and why some of them cannot stay."""
+    """Builds a tree from rows. Holds one entry per inode, and the reasons for rejecting some."""
 
     def __init__(self, found: Examination) -> None:
         self._found = found
-        self._entries: dict[Inode, Entry] = {}  # of two rivals, the one that stays comes first
+        self._entries: dict[Inode, Entry] = {}  # by rank, so of two duplicates the winner is first
         self._reasons: dict[Inode, str] = {}
         self._missing: list[Entry] = []  # substitutes for directories without a row
         parents = {row.parent for row in found.rows}
@@ -94,11 +94,16 @@ class _Placer:
             value, limit = getattr(row, column), _LIMITS.get(column)
             if not isinstance(value, int):
                 shown, taken = _shown(value), getattr(entry, column)
-                self._note(Kind.WRONG_TYPE, entry, f"has no number as its {column}, but {shown}")
+                self._note(
+                    Kind.WRONG_TYPE, entry, f"has {shown} as its {column}, which is not a number"
+                )
                 if column not in ("parent", "type"):
                     self._amend(entry, f"gets {taken} as its {column} instead of {shown}")
             elif limit is not None and not 0 <= value <= limit:
-                reason = f"has {value} as its {column}, of which {limit:#x} is used"
+                reason = (
+                    f"has {value} as its {column}, which is out of range: only the bits "
+                    f"{limit:#x} are used"
+                )
                 self._note(Kind.OUT_OF_RANGE, entry, reason, Severity.WARNING)
 
     def _check_entry(self, row: Row, entry: Entry) -> None:
@@ -120,7 +125,9 @@ class _Placer:
         if max(entry.inode, entry.version) > INODE_MAX:
             self._reasons.setdefault(entry.inode, "has an invalid inode number")
         if entry.size > FILE_SIZE_BYTES_MAX:
-            reason = f"has {entry.size} bytes, more than the {FILE_SIZE_BYTES_MAX} of a file"
+            reason = (
+                f"has {entry.size} bytes, more than the limit of {FILE_SIZE_BYTES_MAX} for a file"
+            )
             self._set_aside(Kind.OVERSIZED, entry, reason, Severity.WRONG)
 
     def check_names(self) -> None:
@@ -146,7 +153,9 @@ class _Placer:
                 self._set_aside(Kind.FILE_AS_PARENT, entry, reason)
         for inode, (first, *others) in orphans.items():
             more = f" and {len(others)} more" if others else ""
-            sentence = f"inode {inode} is missing, the directory of {entry_label(first)}{more}"
+            sentence = (
+                f"inode {inode} is missing, the parent directory of {entry_label(first)}{more}"
+            )
             self._found.note(Kind.MISSING_PARENT, sentence, inode=inode)
             top = Entry(inode, NOWHERE, 0, 0, 0, EntryType.DIRECTORY, b"missing-directory")
             self._missing.append(top)
@@ -187,7 +196,7 @@ class _Placer:
                 tree.put(replace(entry, version=root.version))
 
     def _new_root(self, placed: list[Entry]) -> Entry:
-        """Return the root. If its version does not fit, it gets the highest one of any row."""
+        """Return the root. If its version is invalid or too low, use the highest of any row."""
         found, row = self._found, self._root
         stored = row.version if row else 0
         version = stored if 0 < stored <= VERSION_MAX else 1
@@ -267,9 +276,9 @@ def _below(top: Inode, children: Mapping[Inode, list[Entry]]) -> Iterator[Entry]
 
 
 def _check_guests(found: Examination) -> None:
-    """Take the files out of the tree that break the rules for guests.
+    """Remove the files that break the rules for guests, such as duplicate VMIDs.
 
-    Of several configurations with one id the one with the highest version stays.
+    Of several configurations with one VMID, the one with the highest version stays.
 
     Source: docs/protocol/filesystem.md, "Guest list".
     """
@@ -293,7 +302,7 @@ def _check_guests(found: Examination) -> None:
             if winner is not entry:
                 other = printable(tree.path_of(winner.inode))
                 versions = f"version {winner.version} against {entry.version}"
-                reason = f"has the VM id of '{other}', which is newer ({versions})"
+                reason = f"has the VMID of '{other}', which is newer ({versions})"
                 set_aside(Kind.DUPLICATE_VMID, entry, reason)
 
 

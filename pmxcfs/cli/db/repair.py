@@ -1,4 +1,4 @@
-"""Writes the sound tree of a damaged database to a new file.
+"""Writes the tree recovered from a damaged database to a new file.
 
 Entries that have no place in the tree go to a directory beside the new database, and so do pages
 that could not be read. Nothing is deleted.
@@ -30,8 +30,8 @@ _NAME_BYTES_KEPT = 100
 def repaired_tree(examination: Examination) -> Tree:
     """Return the tree that a repair writes.
 
-    After a loss the time of the tree is set to 0: should the database meet another node that is at
-    the same version, the other one's tree wins.
+    If data was lost or corrected, the root's mtime is set to 0. In a synchronisation, another
+    node's tree of the same version then wins.
     """
     tree = Tree.from_entries(examination.tree.entries())
     if examination.has_losses or examination.amendments:
@@ -58,9 +58,9 @@ def side_directory_of(target: Path) -> Path:
 def save(misfits: Iterable[Misfit], pages: Iterable[tuple[int, bytes]], side: Path) -> None:
     """Write everything that a repair leaves out to a new directory.
 
-    Each misfit is named after its inode, so that nothing can get lost among equal or impossible
-    names; what is below keeps its name where it can. ``report.json`` has a line for every entry,
-    with its fields, the reason, and its file.
+    Each entry is named after its inode, so that duplicate or invalid names lose nothing. Its
+    descendants keep their names where possible. ``report.json`` has a line for every entry, with
+    its fields, the reason, and its file.
     """
     try:
         side.mkdir(mode=DIRECTORY_MODE)

@@ -25,7 +25,7 @@ _STYLES = {Severity.REFUSED: "bold red", Severity.WRONG: "red", Severity.WARNING
 
 
 class Manner(StrEnum):
-    """The kind of a difference."""
+    """The kind of difference between two entries with the same path."""
 
     ADDED = "added"
     REMOVED = "removed"
@@ -85,7 +85,7 @@ def text_difference(difference: Difference) -> list[str] | None:
 
 
 def show_findings(database: Path, examination: Examination) -> None:
-    """Print each problem on a line, then what to do."""
+    """Print one line for each problem, and then the verdict on the database."""
     for problem in examination.problems:
         out.print(f"{problem.severity:8}", style=_STYLES[problem.severity], end=" ")
         out.print(f"{problem.kind}: {problem.sentence}")
@@ -142,7 +142,7 @@ _SIGNS = {Manner.ADDED: "+", Manner.REMOVED: "-", Manner.CHANGED: "M", Manner.ME
 
 
 def show_differences(differences: Sequence[Difference], *, with_content: bool) -> None:
-    """Print the differences between two trees, with a unified diff for texts."""
+    """Print the differences between two trees, with a unified diff for text files."""
     for difference in differences:
         path = "/" + printable(difference.path)
         fields = ", ".join(

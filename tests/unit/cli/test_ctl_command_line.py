@@ -259,7 +259,7 @@ def test_following_client_reports_daemon_exit(run, tmp_path, arguments):
     with daemon(tmp_path):
         result = run(*arguments)
     assert result.status == 2
-    assert "pmxcfs has ended" in result.err
+    assert "pmxcfs has exited" in result.err
 
 
 def test_output_write_error_exits_with_2(tmp_path):

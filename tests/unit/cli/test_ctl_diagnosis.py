@@ -84,14 +84,14 @@ def test_no_quorum_finding_lists_missing_nodes_and_votes():
     text = "\n".join(cause.details)
     assert "node2 (id 2, 1 vote): corosync cannot reach it" in text
     assert "node3 (id 3, 2 votes)" in text
-    assert "becomes writable with 1 more vote of node2 or node3" in text
+    assert "becomes writable with 1 more vote from node2 or node3" in text
     assert "ping -c 3 10.0.0.3" in cause.commands
 
 
 def test_no_node_is_reported_present_without_the_node_list():
     state = status(writable=False, quorum__quorate=False, members=[])
     [cause] = findings(state, LONELY).causes
-    assert "list of nodes was not read yet" in cause.details[-1]
+    assert "node list has not been read yet" in cause.details[-1]
 
 
 def test_votes_come_from_the_configuration_when_corosync_cannot_be_asked():
@@ -319,7 +319,7 @@ def test_unresponsive_member_is_reported_while_all_are_in_sync():
     found = findings(state, WORKS)
     assert found.causes == ()
     [concern] = found.concerns
-    assert concern.sentence == "not all nodes take part: node3"
+    assert concern.sentence == "some nodes do not take part in replication: node3"
     assert "its pmxcfs does not answer: it hangs" in concern.details[0]
     assert "ssh node3 pmxcfs-ctl status" in concern.commands
 
@@ -377,9 +377,9 @@ def test_a_failed_database_gets_one_set_of_commands(tmp_path):
 
 def test_changes_that_wait_for_the_disk_come_with_a_remedy():
     [cause] = findings(status(writable=False, database__state="waiting"), WORKS).causes
-    assert "end the program that locks the database" in cause.details[-1]
+    assert "stop the program that locks the database" in cause.details[-1]
 
 
 def test_a_daemon_outside_the_group_may_be_running():
     members = [member(1), member(2), member(3, in_group=False)]
-    assert "has left the group" in problem_of(members[2], status(members=members))
+    assert "has left the process group" in problem_of(members[2], status(members=members))

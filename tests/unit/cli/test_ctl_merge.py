@@ -207,7 +207,7 @@ def test_file_changed_after_planning_is_skipped_and_reported(scene, monkeypatch)
     (scene.mount / "storage.cfg").write_text("just now")
     status, output = scene.merge("--yes")
     assert status == 1
-    assert "not merged: storage.cfg: somebody has changed it in the meantime" in output
+    assert "not merged: storage.cfg: it was changed after the merge was planned" in output
     assert (scene.text("storage.cfg"), scene.text("new")) == ("just now", "1")
     assert not (note_of(scene.kept) or pytest.fail("no note")).is_merged
 
@@ -292,7 +292,7 @@ def test_unconfirmed_command_prints_its_non_interactive_form(scene, option, answ
     scene.split([remove("storage.cfg")], [])
     status, output = scene.merge(option, answer=answer)
     assert status == 1
-    assert scene.follow(output, "without a question:", answer="") == 0
+    assert scene.follow(output, "without confirmation:", answer="") == 0
     assert (scene.mount / "storage.cfg").exists() is (option == "--dismiss")
 
 

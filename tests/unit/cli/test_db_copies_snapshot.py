@@ -181,7 +181,7 @@ def test_snapshot_and_restore_print_the_resulting_paths(run, state, tmp_path):
     assert run("snapshot", state, tmp_path / "copy.db").out.startswith(f"{tmp_path}/copy.db is")
     result = run("restore", tmp_path / "copy.db", state)
     assert result.status == 0
-    assert f"the old one is kept as {state.parent}/{kept_name(state)}" in result.out
+    assert f"the old database is kept as {state.parent}/{kept_name(state)}" in result.out
 
 
 def test_snapshot_of_a_damaged_database_reports_the_damage(run, database, tmp_path):

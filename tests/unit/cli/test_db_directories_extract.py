@@ -47,7 +47,7 @@ def test_target_directory_writable_by_others_is_refused(tree, tmp_path, owner, m
     if is_taken:
         assert list(extract(tree, b"storage.cfg", target))
         return
-    with pytest.raises(StorageError, match="others could change"):
+    with pytest.raises(StorageError, match="other users can write"):
         list(extract(tree, b"storage.cfg", target))
 
 

@@ -1,4 +1,4 @@
-"""Changes the cluster's corosync.conf in the tree, and waits until corosync uses it."""
+"""Updates the cluster's corosync.conf under a lock, waits for the reload, and rolls back."""
 
 import errno
 import fcntl
@@ -26,7 +26,7 @@ LOCK = MOUNTPOINT / "priv/lock/file-corosync_conf"
 """The cluster lock that pvecm also holds while it changes the file."""
 
 OWN_LOCK = Path("/run/pmxcfs-ctl-cluster.lock")
-"""Commands on one host take turns by locking this file. It names the last cluster lock taken."""
+"""The file lock that serialises commands on this host. It records the last cluster lock taken."""
 
 LOCKED_WITHIN_S = 130.0
 """How long to wait for the lock: a little longer than a dead host's lock takes to expire."""
@@ -55,11 +55,11 @@ def present() -> str:
 
 
 def change(edit: Callable[[str], str], *, is_followed: bool = True) -> str:
-    """Change the cluster's corosync.conf, wait until corosync uses it, and return the new text.
+    """Edit the cluster's corosync.conf, wait until corosync loads it, and return its content.
 
     Args:
-        edit: returns the new text for the present one. If that is the same, this node does not
-            have to be writable. The version is raised here.
+        edit: maps the current content to the new one, without incrementing the version. If it
+            changes nothing, this node does not have to be writable.
         is_followed: whether to wait for corosync.
     """
     text = present()
@@ -78,24 +78,24 @@ def change(edit: Callable[[str], str], *, is_followed: bool = True) -> str:
 
 
 def _require_loaded(text: str) -> None:
-    """Fail if corosync could not load this text, because it would not load the next one either."""
+    """Fail if corosync cannot reload the current file, as the next one would fail too."""
     version = parse(text).version
     if 0 < running.version() < version and not running.reload():
         raise CommandError(
-            f"nothing was changed, because corosync on {host_name()} cannot load version {version} "
-            "of corosync.conf while it runs: restart it on all nodes first, with systemctl restart "
-            "corosync"
+            f"nothing was changed, because corosync on {host_name()} cannot load version "
+            f"{version} of corosync.conf without a restart: restart it on all nodes first, with "
+            "systemctl restart corosync"
         )
 
 
 def as_newest(text: str) -> str:
-    """Return a text with a version above the tree's and the host's."""
+    """Return the configuration with a config_version above the tree's and the host's."""
     versions = (version_of(encode(each)) for each in (tree_text(), host.conf_text()))
     return editing.raise_version(text, above=max(versions))
 
 
 def put(text: str) -> None:
-    """Write a text to the tree; fail if corosync cannot work with it, or the node is read-only."""
+    """Write corosync.conf to the tree; fail if it is invalid, or the node is read-only."""
     used = this_host.text_in_use(CONF)
     lacks = this_host.missing_on_host(encode(text), CONF.parent, used)
     if found := editing.new_problems(text, used.decode(errors="surrogateescape")) or [
@@ -120,7 +120,7 @@ def without_daemon() -> dict[int, str]:
 
 
 def wait_until_on_host(text: str) -> None:
-    """Wait until the daemon has written a text, or a later one, to the host's file."""
+    """Wait until the daemon has written this version, or a later one, to /etc/corosync."""
     version = parse(text).version
     host.wait_until(
         lambda: version_of(encode(host.conf_text())) >= version,
@@ -131,7 +131,7 @@ def wait_until_on_host(text: str) -> None:
 
 
 def follow(text: str) -> None:
-    """Wait until all present nodes use a text; fail with the names of those that do not."""
+    """Wait until all online nodes have loaded this version; fail with those that have not."""
     version, names = parse(text).version, {each.node_id: each.name for each in parse(text).hosts}
     began_s = reloaded_s = time.monotonic()
     excused, is_refused = without_daemon(), False
@@ -155,42 +155,45 @@ def follow(text: str) -> None:
 
 
 def follow_or_revert(text: str, before: str, staying: AbstractSet[int]) -> None:
-    """Wait until corosync uses a new text. If it does not, or loses nodes, restore the old one.
+    """Wait until corosync loads a new configuration; roll back if it fails or loses nodes.
 
     The caller holds the lock.
 
     Args:
-        before: the old text, which corosync has used until now.
+        before: the configuration that corosync has used until now.
         staying: the ids of the nodes that have to be present afterwards.
     """
     try:
         follow(text)
         _check_ring(text, staying)
     except CommandError as failure:
-        notes.print(f"{failure}. Putting the old text back ...")
+        notes.print(f"{failure}. Rolling back ...")
         try:
             _revert(editing.raise_version(before, above=parse(text).version))
         except CommandError as error:
             raise CommandError(
-                f"the old text could not be put back on all nodes: {error}. This host has it in "
-                f"{CONF}: copy that to the other hosts, and restart corosync on all of them"
+                f"the old configuration could not be restored on all nodes: {error}. This host "
+                f"has it in {CONF}: copy that to the other hosts, and restart corosync on all of "
+                "them"
             ) from None
-        raise CommandError("the change was reverted: corosync uses the old text again") from None
+        raise CommandError(
+            "the change was reverted: corosync uses the old configuration again"
+        ) from None
 
 
 def _check_ring(text: str, staying: AbstractSet[int]) -> None:
-    """Fail if the new text has cut off nodes. A change only returns once corosync has noticed."""
+    """Fail if nodes were cut off. A test write blocks until corosync has noticed that."""
     try:
         os.utime(TREE_CONF)
     except OSError:
-        raise CommandError(f"{host_name()} became read-only with the new text") from None
+        raise CommandError(f"{host_name()} became read-only with the new configuration") from None
     gone = staying - host.ring()
     if names := [each.name for each in parse(text).hosts if each.node_id in gone]:
-        raise CommandError(f"corosync lost {join_words(names)} with the new text")
+        raise CommandError(f"corosync lost {join_words(names)} with the new configuration")
 
 
 def _revert(text: str) -> None:
-    """Put the old text back in use, on this host first if the tree is read-only until then."""
+    """Restore the old configuration, on this host first in case the tree is read-only."""
     write_atomically(CONF, encode(text), 0o644)
     if not host.is_writable():
         running.reload()
@@ -200,7 +203,7 @@ def _revert(text: str) -> None:
 
 
 def take_vote(name: str) -> None:
-    """Take away the vote of a node that is about to leave; fail if the quorum depends on it.
+    """Set the votes of a leaving node to 0; fail if the cluster would lose quorum.
 
     The others would otherwise go on counting that vote.
     """
@@ -225,7 +228,7 @@ def take_vote(name: str) -> None:
 
 
 def wait_until_parted() -> None:
-    """Wait until the others have dropped this host, which is no longer in the list.
+    """Wait until the other nodes have dropped this host, after its removal from the node list.
 
     This host's file does not change, so its daemon does not make corosync reload. That has to be
     done here: a reload on one node makes all nodes read their files.
@@ -241,16 +244,16 @@ def wait_until_parted() -> None:
     host.wait_until(
         has_parted,
         "the other nodes to drop this host",
-        "see pmxcfs-ctl status there, then type the command again",
+        "see pmxcfs-ctl status there, then run the command again",
     )
 
 
 @contextmanager
 def hold_lock() -> Iterator[None]:
-    """Keep others from changing corosync.conf during the block, for two minutes at most.
+    """Hold the cluster lock for corosync.conf. It expires after two minutes.
 
-    A lock that an earlier verb on this host could not release, because it was killed or the node
-    became read-only, is taken over at once.
+    A lock that an earlier subcommand on this host could not release, because it was killed or the
+    node became read-only, is taken over at once.
     """
     with OWN_LOCK.open("a+") as own:
         fcntl.flock(own, fcntl.LOCK_EX)
@@ -285,7 +288,7 @@ def _take_lock() -> bool:
         LOCK.mkdir()
     except FileExistsError:
         with suppress(OSError):
-            os.utime(LOCK, (0, 0))  # asks for its release, if its owner is gone
+            os.utime(LOCK, (0, 0))  # releases the lock if it has expired
         found = host.status()
         if found is not None and host.refuses_changes(found):
             raise _refusal(PermissionError(errno.EACCES, "")) from None

@@ -41,12 +41,14 @@ def create(
     ] = None,
     is_anew: Annotated[
         bool,
-        typer.Option("--anew", help="Let a new node stop waiting for the cluster's files."),
+        typer.Option(
+            "--anew", help="On a new node: stop waiting for the cluster's files, and use its own."
+        ),
     ] = False,
 ) -> None:
     """Make this host the first node of a cluster.
 
-    It keeps its files. corosync is configured, gets a new key, and is restarted.
+    The host keeps its files. corosync is configured, gets a new key, and is restarted.
 
     \b
     Example:
@@ -56,7 +58,7 @@ def create(
     host.refuse_on_proxmox("pvecm create")
     if is_anew:
         was_new = ask(RUN_DIR, "found")["found"]
-        out.print("The cluster begins with the files of this node." if was_new else _NOT_NEW)
+        out.print("The cluster starts with the files of this node." if was_new else _NOT_NEW)
         return
     if not name:
         raise CommandError("give the cluster a name: pmxcfs-ctl cluster create NAME")
@@ -80,11 +82,11 @@ def invite(
         bool, typer.Option("--show", help="Print the invitation even on a terminal.")
     ] = False,
 ) -> None:
-    """Print what a new host needs to join.
+    """Print an invitation with which a new host can join.
 
-    The host is added to the list without a vote, so an invitation that nobody uses does no harm.
-    For a host that is listed already, such as one to replace, nothing is changed. The invitation
-    contains the cluster's key: anyone who has it can become root on all nodes.
+    The host is added to the node list without a vote, so an unused invitation does not affect
+    quorum. For a host that is listed already, such as one to replace, nothing is changed. The
+    invitation contains the cluster's key: anyone who has it can become root on all nodes.
 
     \b
     Example, on the new host:
@@ -99,13 +101,16 @@ def invite(
 def join(
     is_agreed: IsAgreed = False,
     is_forced: Annotated[
-        bool, typer.Option("--force", help="Do not check first which nodes reach this host.")
+        bool,
+        typer.Option(
+            "--force", help="Skip the check that the cluster's nodes can reach this host."
+        ),
     ] = False,
 ) -> None:
     """Make this host join a cluster, with an invitation from standard input.
 
-    The cluster's files replace those of this host, which are kept beside the database. Its own
-    guests are brought along. Several hosts can join at the same time.
+    The cluster's files replace those of this host, which are kept beside the database. The host's
+    own guests are copied into the cluster. Several hosts can join at the same time.
 
     \b
     Example:
@@ -129,14 +134,16 @@ def edit(
     file: Annotated[
         Path | None,
         typer.Option(
-            "--file", metavar="FILE", help="Take the new text from FILE, or - for standard input."
+            "--file",
+            metavar="FILE",
+            help="Read the new configuration from FILE (- for standard input).",
         ),
     ] = None,
     is_dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only check; exit with 1 if it would refuse or ask.")
+        bool, typer.Option("--dry-run", help="Only validate; exit with 1 on errors or warnings.")
     ] = False,
     is_forced: Annotated[
-        bool, typer.Option("--force", help="Use it even if the cluster loses its quorum.")
+        bool, typer.Option("--force", help="Apply it even if the cluster would lose quorum.")
     ] = False,
     is_local: Annotated[
         bool, typer.Option("--local", help="Edit this host's file, if no node is writable.")
@@ -144,10 +151,10 @@ def edit(
 ) -> None:
     """Edit the cluster's corosync.conf.
 
-    You edit a copy, and see the difference. This host's corosync is started on the new text in a
-    network of its own, and the text is compared with the nodes that are present. You are asked
-    about likely mistakes, risky timeouts and restarts. Then the version is raised, and all nodes
-    reload. If that fails, the old text is put back.
+    You edit a copy, and see the diff. The new configuration is tested with this host's corosync in
+    an isolated network namespace, and checked against the nodes that are online. You are asked to
+    confirm likely mistakes, risky timeouts and restarts. Then config_version is incremented, and
+    all nodes reload. If that fails, the change is rolled back.
 
     \b
     Examples:
@@ -163,7 +170,7 @@ def remove(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The host's name.")],
     is_agreed: IsAgreed = False,
 ) -> None:
-    """Take a host out of the cluster, or take back its invitation.
+    """Remove a host from the cluster, or revoke its invitation.
 
     Run it on a node that stays. If the host still runs, use pmxcfs-ctl cluster leave there.
 
@@ -178,9 +185,9 @@ def remove(
 
 @app.command()
 def leave(is_agreed: IsAgreed = False) -> None:
-    """Take this host out of its cluster.
+    """Remove this host from its cluster.
 
-    It works alone afterwards, with a copy of all files.
+    The host runs standalone afterwards, with a copy of all files.
 
     \b
     Example:

@@ -1,7 +1,8 @@
-"""``cluster edit``: lets a person or a script change corosync.conf without stopping the cluster.
+"""``cluster edit``: changes corosync.conf safely, while the cluster keeps running.
 
-A new text is reviewed in three steps: by the rules, by this host's real corosync, and against the
-nodes that are present. Only then is it published, and it is reverted if corosync does not follow.
+A new configuration is validated in three steps: by static rules, by a trial run of this host's
+corosync, and against the nodes that are online. Only then is it published. It is rolled back if
+corosync does not load it.
 """
 
 import difflib
@@ -43,7 +44,7 @@ EDITOR = "editor"
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """The options of ``cluster edit``, which its help explains."""
+    """The options of ``cluster edit``; see its ``--help``."""
 
     file: Path | None
     is_dry_run: bool
@@ -54,14 +55,14 @@ class Request:
 
 @dataclass(slots=True)
 class Review:
-    """The objections to a new text, as sentences for the operator.
+    """The errors and warnings about a new corosync.conf, as sentences for the operator.
 
     Attributes:
-        refusals: why it cannot be used.
-        dangers: why it may stop the cluster. ``--yes`` does not answer these.
-        doubts: what a person should confirm.
-        restarts: what only takes effect when corosync is restarted.
-        lost: the present hosts that it would cut off.
+        refusals: errors, which rule the configuration out.
+        dangers: why it may stop the cluster. ``--yes`` does not override these.
+        doubts: warnings that the operator has to confirm.
+        restarts: the reasons why corosync has to be restarted.
+        lost: the online hosts that the configuration would cut off.
     """
 
     refusals: list[str] = field(default_factory=list)
@@ -72,13 +73,13 @@ class Review:
 
 
 def edit(request: Request) -> None:
-    """Get a new text from an editor or a file, review it, and put it in use."""
+    """Read a new corosync.conf from an editor or a file, validate it, and apply it."""
     before = _present(request)
     if request.file is not None and str(request.file) != "-" and _is_stored(request.file):
         after = _text_in(request.file)
         _carry_out(before, after, _shown_review(before, after, request), request, request.file)
         return
-    # What comes from an editor or a pipe is saved, so that a refusal can name a file to use.
+    # Input from an editor or a pipe is saved, so that an error can name a file for --file.
     draft = Path(tempfile.mkdtemp(prefix="pmxcfs-"), "corosync.conf")
     draft.write_bytes(encode(before))
     is_kept = False
@@ -98,7 +99,7 @@ def edit(request: Request) -> None:
         is_kept = is_kept and request.is_dry_run and request.file is None
     finally:
         if is_kept:
-            notes.print(f"Your text is kept in {draft}, which --file can read.")
+            notes.print(f"Your configuration is kept in {draft}, which --file can read.")
         else:
             shutil.rmtree(draft.parent)
 
@@ -109,7 +110,7 @@ def _is_stored(path: Path) -> bool:
 
 
 def _present(request: Request) -> str:
-    """Return the text to edit. Fail now, before the editor opens, if it could not be saved."""
+    """Return the corosync.conf to edit; fail before the editor opens if it cannot be saved."""
     if request.is_local:
         if not (text := host.conf_text()):
             raise CommandError(f"this host has no {CONF}")
@@ -144,18 +145,18 @@ def _open_editor(path: Path) -> None:
         reason = getattr(error, "strerror", error)
         raise CommandError(f"cannot run `{program}`: {reason}. Set EDITOR, or use --file") from None
     if status:
-        raise CommandError(f"`{program}` ended with status {status}, so nothing was changed")
+        raise CommandError(f"`{program}` exited with status {status}, so nothing was changed")
 
 
 def _is_unchanged(before: str, after: str) -> bool:
-    """Whether the new text is the same, except perhaps for an older version, as in a template."""
+    """Whether the configuration is unchanged, apart from a lower version as in a template."""
     version = version_of(encode(before))
     is_older = 0 <= version_of(encode(after)) < version and not editing.new_problems(after)
     return version > 0 and before == (editing.with_version(after, version) if is_older else after)
 
 
 def _shown_review(before: str, after: str, request: Request) -> Review:
-    """Print the difference, review the new text, and print the objections."""
+    """Print the diff, validate the new configuration, and print its errors and warnings."""
     if _is_unchanged(before, after) and not (request.is_dry_run or request.is_local):
         return Review()
     old, new = before.splitlines(), after.splitlines()
@@ -176,7 +177,7 @@ def _shown_review(before: str, after: str, request: Request) -> Review:
 
 def _review(before: str, after: str, *, is_local: bool) -> Review:
     text, used = encode(after), b"" if is_local else this_host.text_in_use(CONF)
-    # A text with the same flaw as the one in use is left to the trial, if it can be read at all.
+    # An error that the configuration in use shares is left to the trial run, if the file parses.
     flaws = editing.new_problems(after, used.decode(errors="surrogateescape"))
     if flaws or not settings_of(text).hosts:
         return Review(refusals=flaws or editing.new_problems(after))
@@ -185,7 +186,7 @@ def _review(before: str, after: str, *, is_local: bool) -> Review:
     new = parse(after)
     if this_host.own_host(new.hosts) is None:
         way = "pmxcfs-ctl cluster leave takes it out of the cluster"
-        return Review(refusals=[f"this host, {host_name()}, is not in the list; {way}"])
+        return Review(refusals=[f"this host, {host_name()}, is not in the node list; {way}"])
     ring = set() if is_local else host.ring()
     old = settings_of(used if ring else b"")
     review = Review()
@@ -202,15 +203,20 @@ def _review(before: str, after: str, *, is_local: bool) -> Review:
 
 
 def _add_trial(review: Review, after: str, in_use: str) -> None:
+    """Run this host's corosync with the new configuration, and add the result to the review."""
     trial = dry_run(after, in_use)
     if trial.obstacle:
-        notes.print(f"The text could not be tried with this host's corosync: {trial.obstacle}")
+        notes.print(
+            f"The configuration could not be tested with this host's corosync: {trial.obstacle}"
+        )
     if trial.failure and trial.is_inherited:
-        review.doubts.append(f"corosync does not start with the old text either: {trial.failure}")
+        review.doubts.append(
+            f"corosync does not start with the old configuration either: {trial.failure}"
+        )
     elif trial.failure:
         review.refusals.append(f"this host's corosync does not start with it: {trial.failure}")
     if trial.danger:
-        review.dangers.append(f"this host's corosync was tried with it, and {trial.danger}")
+        review.dangers.append(f"this host's corosync was tested with it, and {trial.danger}")
     if trial.reload_refusal:
         review.restarts.append(f'it refuses the reload with "{trial.reload_refusal}"')
 
@@ -218,6 +224,7 @@ def _add_trial(review: Review, after: str, in_use: str) -> None:
 def _add_consequences(
     review: Review, old: Configuration, new: Configuration, ring: set[int]
 ) -> None:
+    """Add the effects on the running cluster: restarts, lost nodes and loss of quorum."""
     own = this_host.own_host(old.hosts)
 
     @cache
@@ -234,7 +241,7 @@ def _add_consequences(
         is_unused,
     )
     if changed := impact.needs_restart(old, new):
-        review.restarts.append(f"it reads {join_words(changed)} only at its start")
+        review.restarts.append(f"it reads {join_words(changed)} only at startup")
     if 0 < running.version() < old.version:
         review.restarts.append(f"it has not yet loaded version {old.version} either")
     lost = impact.cut_off_hosts(old, new, presence)
@@ -243,7 +250,7 @@ def _add_consequences(
     if not lost:
         review.doubts += impact.unused_addresses(old, new, presence)
     review.doubts += [
-        f"pmxcfs is not running on {name}, so its corosync keeps the old text"
+        f"pmxcfs is not running on {name}, so its corosync keeps the old configuration"
         for name in changes.without_daemon().values()
     ]
     if lack := impact.quorum_shortfall(old, new, presence, review.lost):
@@ -251,7 +258,7 @@ def _add_consequences(
 
 
 def _carry_out(before: str, after: str, review: Review, request: Request, file: Path) -> None:
-    """Put a reviewed text in use, or fail with the command that would. ``file`` has the text."""
+    """Apply a validated configuration, or fail with the command to retry it from ``file``."""
     local = ["--local"] if request.is_local else []
     command = shlex.join(["pmxcfs-ctl", "cluster", "edit", *local, "--file", str(file)])
     is_agreed = request.is_agreed or request.is_forced
@@ -262,7 +269,7 @@ def _carry_out(before: str, after: str, review: Review, request: Request, file: 
             raise CommandError(f"this may stop the cluster. To use it anyway: {command} --force")
         if (review.doubts or review.restarts) and not is_agreed:
             raise CommandError(f"there are warnings. To use it anyway: {command} --yes")
-        out.print("The text can be used. Nothing was changed, as this is a dry run.")
+        out.print("The configuration can be used. Nothing was changed, as this is a dry run.")
         return
     if _is_unchanged(before, after):
         out.print("nothing was changed")
@@ -271,7 +278,7 @@ def _carry_out(before: str, after: str, review: Review, request: Request, file: 
         if request.is_agreed or not host.confirms("This may stop the cluster. Use it anyway?"):
             raise CommandError(f"nothing was changed. To use it anyway: {command} --force")
     elif review.doubts or review.restarts:
-        host.agree("Use this text?", is_agreed=is_agreed, override=f"{command} --yes")
+        host.agree("Use this configuration?", is_agreed=is_agreed, override=f"{command} --yes")
     if request.is_local:
         _write_to_host(after)
     else:
@@ -279,13 +286,14 @@ def _carry_out(before: str, after: str, review: Review, request: Request, file: 
 
 
 def _publish(before: str, after: str, review: Review) -> None:
+    """Write the configuration to the cluster, and roll it back if a reload fails."""
     with changes.hold_lock():
         if changes.present() != before:
             raise CommandError("somebody else has changed corosync.conf meanwhile: edit it again")
         used, ring = host.conf_text(), host.ring()
         text = changes.as_newest(after)
         changes.put(text)
-        if review.restarts or review.dangers:  # corosync is not expected to follow
+        if review.restarts or review.dangers:  # a reload is not expected to succeed
             changes.wait_until_on_host(text)
             out.print(f"{TREE_CONF} has version {parse(text).version}.")
             if review.restarts:
@@ -299,7 +307,7 @@ def _publish(before: str, after: str, review: Review) -> None:
     if unread := look_at_corosync().awaits_restart:
         out.print(f"It still has to be restarted on all nodes, for {join_words(unread)}.")
     if absent := _absent(text, staying):
-        out.print("A host that is away needs the new file before its corosync can join again:")
+        out.print("Each offline host needs the new file before its corosync can join again:")
         for each in absent:
             out.print(f"    scp {CONF} {argument(each.name)}:{CONF.parent}/")
 
@@ -314,7 +322,7 @@ def _absent(text: str, present: set[int]) -> list[Host]:
 
 
 def _print_restarts(text: str, present: set[int]) -> None:
-    """Print the commands that restart corosync on all hosts, so that it uses the new text."""
+    """Print the commands that restart corosync on all hosts with the new configuration."""
     out.print("To use it, run these commands. Nodes may be read-only until the last has restarted:")
     for each in _absent(text, present):
         out.print(f"    scp {CONF} {argument(each.name)}:{CONF.parent}/")
@@ -326,7 +334,7 @@ def _print_restarts(text: str, present: set[int]) -> None:
 
 
 def _write_to_host(after: str) -> None:
-    """Replace the host's file by a text with the highest version, which no daemon overwrites."""
+    """Replace only the host's corosync.conf, with a higher version so that pmxcfs keeps it."""
     text = changes.as_newest(after)
     write_atomically(CONF, encode(text), 0o644)
     out.print(f"{CONF} has version {parse(text).version}, on this host only.")

@@ -1,4 +1,4 @@
-"""Acts on this host for the cluster commands: services, addresses, and questions to the user."""
+"""Host operations for the cluster subcommands: services, addresses, waits and prompts."""
 
 import errno
 import os
@@ -30,7 +30,7 @@ POLL_S = 0.1
 COROSYNC_PORT, DISCARD_PORT = 5405, 9
 ARP_TABLE, ARP_INCOMPLETE = Path("/proc/net/arp"), "0x0"
 IPV6_RECVERR = 25
-"""Source: ipv6(7)."""
+"""The socket option that reports ICMPv6 errors to the sender. Source: ipv6(7)."""
 
 ARP_S_MAX = 3.5
 """How long ARP or neighbour discovery may take. Linux asks three times, once a second."""
@@ -74,7 +74,7 @@ def own_address() -> str:
 
 
 def is_silent(address: str) -> bool:
-    """Whether an address has no route, or is in this host's network and no host there has it.
+    """Whether an address has no route, or is on the local network and nobody answers for it.
 
     Firewalls may drop pings and connections, but no network works without ARP or neighbour
     discovery. When in doubt, this returns false.
@@ -132,7 +132,7 @@ def systemctl(verb: str, *units: str) -> None:
 
 
 def status() -> NodeReport | None:
-    """Return what the daemon reports of itself; None if it does not answer."""
+    """Return the daemon's status report; None if the daemon does not answer."""
     with suppress(UnreachableError, CommandError):
         return status_of(RUN_DIR)
     return None
@@ -144,7 +144,7 @@ def ring() -> set[int]:
 
 
 def present_members() -> list[MemberReport]:
-    """Return the nodes that this host's corosync reaches, or none if the daemon is silent."""
+    """Return the nodes that this host's corosync reaches; empty if the daemon does not answer."""
     found = status()
     return [] if found is None else [each for each in found["members"] if each["in_ring"]]
 
@@ -171,7 +171,7 @@ def start_if_stopped() -> None:
 def wait_until(
     is_true: Callable[[], bool], what: str, advice: str, *, within_s: float = SETTLED_WITHIN_S
 ) -> None:
-    """Wait until ``is_true()``, and say so if it takes long. Fail with ``advice`` on a timeout.
+    """Poll until ``is_true()``, with a progress note after 3 s; on timeout fail with ``advice``.
 
     ``what`` completes the phrase "waiting for".
     """
@@ -180,7 +180,7 @@ def wait_until(
         waited_s = time.monotonic() - began_s
         if waited_s > within_s:
             raise CommandError(
-                f"{host_name()} waited {within_s:.0f} s for {what}, and gives up: {advice}"
+                f"{host_name()} timed out after {within_s:.0f} s waiting for {what}: {advice}"
             )
         if waited_s > 3 and not is_announced:
             is_announced = True
@@ -243,6 +243,6 @@ def agree(question: str, *, is_agreed: bool, override: str | None = None) -> Non
     answer = is_agreed or confirms(question)
     if answer is None:
         command = override or command_with("--yes")
-        raise CommandError(f"{question} There is no terminal to ask on. To agree: {command}")
+        raise CommandError(f"{question} There is no terminal to ask on. To confirm: {command}")
     if not answer:
         raise CommandError("nothing was changed")

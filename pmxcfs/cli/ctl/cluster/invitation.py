@@ -15,14 +15,14 @@ _LAST = "end of invitation, sha256 "
 
 @dataclass(frozen=True, slots=True)
 class Invitation:
-    """What a host needs to join.
+    """The data that a new host needs to join a cluster.
 
     Attributes:
         node: the name of the host that is invited.
         made_s: when it was made, by the member's clock.
         conf: the cluster's corosync.conf.
         key: corosync's key; empty if the cluster does not encrypt.
-        guests: the VM ids that are in use in the cluster.
+        guests: the VMIDs that are in use in the cluster.
     """
 
     node: str

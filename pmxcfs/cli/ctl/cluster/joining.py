@@ -1,7 +1,6 @@
-"""Creates a cluster on this host, or makes this host join or leave one.
+"""``cluster create``, ``cluster join`` and ``cluster leave``, which run on the affected host.
 
-Each step looks for what an earlier attempt has done, so that it can be repeated after any
-interruption.
+Each step is idempotent, so that a subcommand can be run again after any interruption.
 """
 
 import os
@@ -52,7 +51,7 @@ def create(cluster: str, address: str | None) -> None:
             )
         if found := editing.new_problems(text):
             raise CommandError("; ".join(found))
-        write_atomically(KEY, os.urandom(KEY_BYTES), 0o400)  # without it the text would be refused
+        write_atomically(KEY, os.urandom(KEY_BYTES), 0o400)  # else corosync.conf is refused
         changes.put(text)
     elif (known := parse(text).value("totem.cluster_name")) != cluster:
         raise CommandError(
@@ -78,7 +77,7 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
     _check_host(invitation, cluster, node)
     name, kept = cluster.value("totem.cluster_name"), None
     # A corosync with an older version than the others' exits, but one with version 0 does not. It
-    # gets the cluster's present text with the tree.
+    # then gets the cluster's current corosync.conf with the tree.
     text = editing.with_version(invitation.conf, 0)
     if not _has_begun(invitation.conf, text):
         own = {} if _is_same_cluster(host.conf_text(), text) else _own_guests()
@@ -92,7 +91,9 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
         question = f"Add this host, {me}, to the cluster {name}?"
         question += f" The cluster's files will replace those in {MOUNTPOINT}."
         if own:
-            question += f" {plural(len(own), 'guest')} of this host will be brought along."
+            question += (
+                f" {plural(len(own), 'guest')} of this host will be copied into the cluster."
+            )
         override = f"{pings.how_to_invite(cluster, node)} --yes{' --force' if is_forced else ''}"
         host.agree(question, is_agreed=is_agreed, override=override)
         if not is_forced:
@@ -131,10 +132,10 @@ def _refuse_member_of_another(invited_to: str) -> None:
 def leave(*, is_agreed: bool) -> None:
     """Leave the cluster. This host then runs standalone, with a copy of all files."""
     me, found = host_name(), host.status()
-    if found is not None and found["forced_local"]:  # an interrupted attempt has left it
+    if found is not None and found["forced_local"]:  # left by an interrupted attempt
         with suppress(ProcessLookupError):
             os.kill(found["pid"], signal.SIGTERM)
-        host.wait_until(lambda: not host.is_mounted(), "pmxcfs to end", "see ps -C pmxcfs")
+        host.wait_until(lambda: not host.is_mounted(), "pmxcfs to exit", "see ps -C pmxcfs")
     host.start_if_stopped()
     text = changes.present() if TREE_CONF.exists() else ""
     if not text:
@@ -152,7 +153,7 @@ def leave(*, is_agreed: bool) -> None:
 
 
 def _part_from_others(text: str, me: str, *, is_agreed: bool) -> None:
-    """Take this host out of the list, and wait until the others have read that."""
+    """Remove this host from the node list, and wait until the other nodes have reloaded it."""
     is_listed = parse(text).host(me) is not None and len(parse(text).hosts) > 1
     found = host.status()
     if is_listed and found is not None and found["quorum"]["quorate"]:
@@ -163,7 +164,7 @@ def _part_from_others(text: str, me: str, *, is_agreed: bool) -> None:
     elif is_listed:
         question = f"Without quorum {me} cannot tell the others that it is leaving. Continue?"
         host.agree(question, is_agreed=is_agreed)
-        notes.print(f"type this on one of the others: pmxcfs-ctl cluster remove {me}")
+        notes.print(f"run this on one of the other nodes: pmxcfs-ctl cluster remove {me}")
         return
     changes.wait_until_parted()
 
@@ -186,7 +187,7 @@ def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> N
         if not this_host.resolve(address):
             raise CommandError(f"{node.name} cannot resolve {address}: add it to /etc/hosts")
     for lack in this_host.missing_on_host(encode(invitation.conf), CONF.parent):
-        if str(KEY) not in lack.sentence:  # which the invitation brings
+        if str(KEY) not in lack.sentence:  # the invitation contains the key
             raise CommandError(f"corosync would not start on {node.name}: {lack}")
     if others and all(host.is_silent(address) for each in others for address in each.addresses):
         names = ", ".join(f"{each.name} ({' '.join(each.addresses)})" for each in others)
@@ -202,7 +203,7 @@ def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> N
 
 
 def _use(text: str) -> None:
-    """Restart corosync and the daemon with a corosync.conf, unless they already use it."""
+    """Restart corosync and the daemon with this corosync.conf, unless they already use it."""
     found = host.status()
     version = parse(text).version
     is_used = host.conf_text() == text and running.version() == version
@@ -230,7 +231,7 @@ def _has_begun(invited_to: str, first_text: str) -> bool:
 
 
 def _is_same_cluster(one: str, other: str) -> bool:
-    """Whether two texts describe the same cluster, in whatever version."""
+    """Whether two versions of corosync.conf describe the same cluster."""
     from pmxcfs.conf.cluster_identity import cluster_of  # other commands start without the tree
 
     first, second = cluster_of(encode(one)), cluster_of(encode(other))
@@ -276,7 +277,10 @@ def _bring_guests() -> None:
     for path in sorted(GUESTS.glob("*/*.conf")):
         target, content = home / path.relative_to(GUESTS), path.read_bytes()
         if target.exists() and target.read_bytes() != content:
-            notes.print(f"the cluster has another {target}: this host's is kept in {path}")
+            notes.print(
+                f"the cluster already has a different {target}: this host's version is kept in "
+                f"{path}"
+            )
             continue
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_bytes(content)
@@ -290,7 +294,7 @@ def _remove_conf_from_tree() -> None:
     program = shutil.which("pmxcfs")
     if program is None:
         raise CommandError("the program pmxcfs is not in the PATH")
-    silent = subprocess.DEVNULL  # its log says that it works alone, as it is to
+    silent = subprocess.DEVNULL  # hide the expected warning about local mode
     daemon = subprocess.Popen([program, "-l", "-f"], stdin=silent, stdout=silent, stderr=silent)
     try:
         host.wait_until(

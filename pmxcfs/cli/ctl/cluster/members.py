@@ -1,4 +1,4 @@
-"""Invites and removes hosts, from a node that stays in the cluster."""
+"""``cluster invite`` and ``cluster remove``, which run on a node that stays in the cluster."""
 
 import shlex
 import sys
@@ -22,9 +22,9 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
     """Add a host without a vote, and print its invitation."""
     if sys.stdout.isatty() and not is_shown:
         raise CommandError(
-            "the invitation has the cluster's key, which is not shown on a terminal. Pipe it: "
-            f"{command_with()} | ssh {shlex.quote(name)} pmxcfs-ctl cluster join --yes\n"
-            f"To show it anyway: {command_with('--show')}"
+            "the invitation contains the cluster's key, so it is not shown on a terminal. Pipe "
+            f"it: {command_with()} | ssh {shlex.quote(name)} pmxcfs-ctl cluster join --yes\nTo "
+            f"show it anyway: {command_with('--show')}"
         )
 
     def add(text: str) -> str:
@@ -41,7 +41,7 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
         return text
 
     if name == host_name():
-        raise CommandError(f"{name} cannot invite itself: type this on a node of the cluster")
+        raise CommandError(f"{name} cannot invite itself: run this on a node of the cluster")
     try:
         text = changes.change(add)
     except ConfError as error:
@@ -61,11 +61,11 @@ def _check_addresses(addresses: list[str]) -> None:
     """Refuse a name that does not resolve, because no corosync would start with it."""
     for address in addresses:
         if not resolve(address):
-            raise ConfError(f"`{address}` is neither an IP address nor a name that it can resolve")
+            raise ConfError(f"`{address}` is neither an IP address nor a resolvable host name")
 
 
 def remove(name: str, *, is_agreed: bool) -> None:
-    """Remove a host from the cluster, or take back its invitation."""
+    """Remove a host from the cluster, or revoke its invitation."""
     if name == host_name():
         raise CommandError("a host cannot remove itself: use pmxcfs-ctl cluster leave")
     if parse(changes.present()).host(name) is None:
@@ -86,7 +86,7 @@ def remove(name: str, *, is_agreed: bool) -> None:
 
 
 def _offer_new_key(removed: str) -> None:
-    """Say how to replace the key, which a removed host still has."""
+    """Print the commands that replace the authkey, which the removed host still has."""
     text = changes.present()
     if not parse(text).is_encrypted:
         return
@@ -103,15 +103,15 @@ def _offer_new_key(removed: str) -> None:
 
 
 def _win_quorum(name: str, *, is_agreed: bool) -> None:
-    """Give the remaining hosts quorum, after asking whether the removed one is really off."""
+    """Force quorum for the remaining nodes, once the operator confirms that the host is off."""
     votes = look_at_corosync().votes
     if votes is None:
         raise CommandError(f"corosync is not running on {host_name()}: pmxcfs-ctl explain says why")
     command = ("corosync-quorumtool", "-e", str(votes["present"]))
     host.agree(
         f"{host_name()} has no quorum: it has {votes['present']} of {votes['expected']} votes. "
-        f"`{' '.join(command)}` lets it decide alone. If {name} still runs, changes on one of the "
-        f"two sides will be lost. Is {name} switched off?",
+        f"`{' '.join(command)}` forces quorum. If {name} still runs, changes on one of the two "
+        f"sides will be lost. Is {name} switched off?",
         is_agreed=is_agreed,
     )
     running.run_tool(*command)

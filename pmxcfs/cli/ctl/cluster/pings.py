@@ -1,8 +1,8 @@
 """Listens for corosync's pings on a new host, to see whether its invitation is still valid.
 
-Every running corosync pings all hosts of its list. So before a host starts its own, it can hear
-which nodes are up, and whether the network lets them through. That matters: a corosync that does
-not know some member of the ring never gets in, and stalls the ring each time it tries.
+Every running corosync pings all hosts in its node list. So before a host starts corosync, it can
+detect which nodes are up, and whether a firewall blocks them. This matters because a corosync whose
+node list lacks a member of the ring can never join, and stalls the ring at each attempt.
 """
 
 import socket
@@ -29,7 +29,7 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
     do not know the later ones until they have joined.
 
     Raises:
-        CommandError: no node pings this host, or one does that the invitation does not list.
+        CommandError: no node pings this host, or a node that the invitation does not list pings it.
     """
     others = [each for each in cluster.hosts if each != own]
     earlier = {each for each in others if each.is_invited and each.node_id < own.node_id}
@@ -43,10 +43,9 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
             ports = join_words([str(_port_of(cluster, link)) for link in own.links])
             raise CommandError(
                 f"no packet from the cluster's corosync reaches {own.name}. Open UDP port {ports} "
-                "between all "
-                f"hosts, and check that corosync runs on {others[0].name}. If the invitation was "
-                f"taken back, get a new one: {how_to_invite(cluster, own)}\n"
-                f"To skip this check: {how_to_invite(cluster, own)} --force"
+                f"between all hosts, and check that corosync runs on {others[0].name}. If the "
+                f"invitation was revoked, get a new one: {how_to_invite(cluster, own)}\nTo skip "
+                f"this check: {how_to_invite(cluster, own)} --force"
             )
         if strangers := sorted(callers - known.keys()):
             raise CommandError(
@@ -95,7 +94,7 @@ def _callers(cluster: Configuration, own: Host, silent_s_max: float) -> Abstract
 
 
 def _listen(address: str, port: int, silent_s_max: float) -> set[str]:
-    """Return the senders to a port, once one repeats. The raw socket does not disturb corosync."""
+    """Return the addresses that send to a port. The raw socket does not disturb corosync."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     counts = Counter[str]()
     give_up_s = time.monotonic() + silent_s_max

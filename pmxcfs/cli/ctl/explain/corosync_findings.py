@@ -1,4 +1,4 @@
-"""Finds out why corosync keeps a node read-only, and what is wrong with its configuration."""
+"""Diagnoses corosync: why a node has no quorum, and what is wrong with corosync.conf."""
 
 import re
 import shlex
@@ -25,14 +25,14 @@ KEY = "/etc/corosync/authkey"
 LOGS = "journalctl -u corosync -n 50"
 
 START_S_MAX = 15.0
-"""How long corosync may look for the other nodes after its start."""
+"""The grace period after corosync's start, in which it is still discovering other nodes."""
 
 
-# Why changes are refused or wait.
+# Causes: why writes are refused or blocked.
 
 
 def causes_in_corosync(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
-    """Yield why corosync gives this node no quorum, starting with the root cause."""
+    """Yield the reasons why this node has no quorum, starting with the root cause."""
     if status["mode"] != "cluster":
         return
     troubles = [
@@ -72,14 +72,14 @@ def causes_in_corosync(status: NodeReport, corosync: Corosync) -> Iterator[Advic
 
 
 def _check_newcomer(status: NodeReport) -> Advice | None:
-    """Return what a newcomer waits for; None for other nodes, or if corosync has no ring yet."""
+    """Explain a new node's wait for its first sync; None if it is not new, or has no ring."""
     newcomer = status.get("newcomer")
     if newcomer is None or not any(member["in_ring"] for member in status["members"]):
         return None
     names = [str(name) for name in newcomer["waits_for"]]
     listed_names = {member["name"] for member in status["members"]}
     if not names:
-        return Advice("newcomer", "this node is about to take over the cluster's files", (), ())
+        return Advice("newcomer", "this node is about to receive the cluster's files", (), ())
     is_outdated = not listed_names.issuperset([*names, str(status["node"])])
     running = [
         "corosync runs with another configuration, which has only "
@@ -90,7 +90,7 @@ def _check_newcomer(status: NodeReport) -> Advice | None:
         f"this node is new in its cluster, and waits for the files of {join_words(names)}",
         (
             *(running if is_outdated else []),
-            "it becomes writable as soon as it meets a node that has the cluster's files",
+            "it becomes writable as soon as it reaches a node that has the cluster's files",
         ),
         (
             *(["systemctl restart corosync"] if is_outdated else []),
@@ -101,7 +101,7 @@ def _check_newcomer(status: NodeReport) -> Advice | None:
 
 
 def _check_other_cluster(status: NodeReport) -> Advice:
-    """Explain why a node stays out of the cluster that corosync runs, such as Debian's sample."""
+    """Explain that corosync runs another cluster than the tree's, such as Debian's sample."""
     conf = _conf(status)
     details = ["the node stays read-only, because the other nodes would not get its changes"]
     commands = [*_supply_commands(status), "systemctl restart corosync"]
@@ -114,7 +114,7 @@ def _check_other_cluster(status: NodeReport) -> Advice:
             "pmxcfs-ctl cluster leave   # or to use these files without a cluster",
         ]
     name = conf.get("tree_cluster")
-    owner = f'the cluster "{name}"' if name else "another one"
+    owner = f'the cluster "{name}"' if name else "another cluster"
     return Advice(
         "other-cluster",
         f'corosync runs the cluster "{conf["other_cluster"]}", but the files of this node belong '
@@ -125,12 +125,12 @@ def _check_other_cluster(status: NodeReport) -> Advice:
 
 
 def _supply_commands(status: NodeReport) -> list[str]:
-    """Return the commands that give this host corosync's key, if that is what it lacks."""
+    """Return the commands that install corosync's authkey on this host, if it is missing."""
     if f"no key in {KEY}" not in (_conf(status).get("lack") or ""):
         return []
     peers = _conf(status).get("peers", ())
-    copying = [f"scp {argument(name)}:{KEY} {KEY}   # if {name} is left" for name in peers[:1]]
-    return [*copying, "corosync-keygen   # only if no other node is left"]
+    copying = [f"scp {argument(name)}:{KEY} {KEY}   # if {name} still exists" for name in peers[:1]]
+    return [*copying, "corosync-keygen   # only if no other node exists"]
 
 
 def _conf(status: NodeReport) -> ConfReport:
@@ -149,7 +149,7 @@ def _check_dead(status: NodeReport, troubles: list[str]) -> Advice:
     broken = [f"corosync cannot work with {HOST_CONF}: {flaw}"] if flaw else []
     tree, host, _ = _versions(status)
     is_tree_sound = tree and not conf.get("tree_flaw") and not conf.get("lack")
-    correcting = f"{EDIT} --local   # tries the file with corosync, and lets you correct it"
+    correcting = f"{EDIT} --local   # tests the file with corosync, and lets you correct it"
     if not flaw:
         commands = [
             LOGS,
@@ -177,7 +177,7 @@ def _check_dead(status: NodeReport, troubles: list[str]) -> Advice:
 
 
 def _check_hanging(corosync: Corosync, troubles: list[str]) -> Advice:
-    details = ["corosync is running, but does not answer: changes wait, then fail with EIO"]
+    details = ["corosync is running, but does not answer: writes block, then fail with EIO"]
     details += ["its process is stopped (SIGSTOP)"] if corosync.is_stopped else []
     commands = [f"kill -CONT {corosync.pid}"] if corosync.is_stopped else []
     return Advice(
@@ -202,13 +202,13 @@ def _check_other_address(addresses: Sequence[str], status: NodeReport) -> Advice
         ),
         (
             "ip -brief address",
-            f"ip address add {argument(old)}/PREFIX dev INTERFACE   # its old address again",
+            f"ip address add {argument(old)}/PREFIX dev INTERFACE   # restores the old address",
             "systemctl restart corosync",
             *(
-                f"ssh -t {argument(other['name'])} {EDIT}   # or the new one"
+                f"ssh -t {argument(other['name'])} {EDIT}   # or configure the new address"
                 for other in _others(status)[:1]
             ),
-            f"{EDIT} --local   # the new one, if no node is writable",
+            f"{EDIT} --local   # the same, if no node is writable",
         ),
     )
 
@@ -228,7 +228,7 @@ def _check_removal(status: NodeReport) -> Advice:
         (
             f"cat {TREE_CONF}",
             *(on_node(each, "pmxcfs-ctl status") for each in _others(status)[:1]),
-            "pmxcfs-ctl cluster leave   # to use this host alone",
+            "pmxcfs-ctl cluster leave   # to run this host standalone",
         ),
     )
 
@@ -253,8 +253,8 @@ def _check_quorum(status: NodeReport, corosync: Corosync) -> Advice:
     elif absent:
         commands.append(
             f"corosync-quorumtool -e {max(1, present)}   # only if "
-            f"{join_words([str(member['name']) for member in absent])} cannot come back by itself: "
-            "if both sides are writable, changes are lost"
+            f"{join_words([str(member['name']) for member in absent])} cannot come back: if both "
+            "sides are writable, changes are lost"
         )
     return Advice(
         "no-quorum",
@@ -264,10 +264,11 @@ def _check_quorum(status: NodeReport, corosync: Corosync) -> Advice:
     )
 
 
-_NO_LIST = "corosync's list of nodes was not read yet: try again in a few seconds"
+_NO_LIST = "corosync's node list has not been read yet: try again in a few seconds"
 
 
 def _what_restores_quorum(present: int, needed: int, absent: list[MemberReport]) -> str:
+    """Return a sentence that says which nodes are needed to regain quorum."""
     lacking = needed - present
     if lacking <= 0:
         return "enough votes are present: quorum is about to return, or wait_for_all is set"
@@ -277,10 +278,10 @@ def _what_restores_quorum(present: int, needed: int, absent: list[MemberReport])
     if sum(member["votes"] for member in absent) == lacking:
         return f"the node becomes writable when it reaches {join_words(names)} again"
     votes_wanted = plural(lacking, "more vote")
-    return f"the node becomes writable with {votes_wanted} of {join_words(names, 'or')}"
+    return f"the node becomes writable with {votes_wanted} from {join_words(names, 'or')}"
 
 
-# What needs attention although the node is writable.
+# Concerns: problems of a node that is still writable.
 
 
 def concerns_with_corosync(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
@@ -291,7 +292,7 @@ def concerns_with_corosync(status: NodeReport, corosync: Corosync) -> Iterator[A
     if status["quorum"]["quorate"] and conf.get("absent_addresses"):
         yield _check_other_address(conf["absent_addresses"], status)
     if _is_removed(status) or conf.get("other_cluster") is not None:
-        return  # a cause says why the files differ
+        return  # already reported as a cause
     if conf.get("doubts") and not conf.get("tree_flaw"):
         yield Advice(
             "corosync-conf-doubtful",
@@ -309,7 +310,7 @@ def concerns_with_corosync(status: NodeReport, corosync: Corosync) -> Iterator[A
     elif conf.get("tree_flaw") or not tree:
         yield _check_unusable(status)
     elif conf.get("lack") and corosync.state == "dead":
-        return  # the cause names it
+        return  # already reported as a cause
     elif conf.get("lack"):
         yield Advice(
             "corosync-conf-lack",
@@ -327,8 +328,8 @@ def concerns_with_corosync(status: NodeReport, corosync: Corosync) -> Iterator[A
     elif corosync.awaits_restart:
         yield Advice(
             "corosync-conf",
-            f"corosync has to be restarted: it reads {join_words(corosync.awaits_restart)} only at "
-            "its start",
+            f"corosync has to be restarted: it reads {join_words(corosync.awaits_restart)} only "
+            "at startup",
             ("nodes may be read-only until the last one has restarted",),
             ("systemctl restart corosync   # on all nodes",),
         )
@@ -376,7 +377,9 @@ def _check_unusable(status: NodeReport) -> Advice:
     conf = _conf(status)
     flaw = conf.get("tree_flaw") or "it has no config_version"
     is_sound = conf.get("host_config_version") and not conf.get("host_flaw")
-    restoring = [f"cp {HOST_CONF} {TREE_CONF}   # what the hosts use"] if is_sound else []
+    restoring = (
+        [f"cp {HOST_CONF} {TREE_CONF}   # restores the file that the hosts use"] if is_sound else []
+    )
     return Advice(
         "corosync-conf-refused",
         f"corosync.conf in /etc/pve is not used: {flaw}",
@@ -394,7 +397,7 @@ def _check_newer_host(status: NodeReport) -> Advice:
         (
             *([] if used is None else [f"corosync uses version {used}"]),
             *_conf(status).get("differences", ()),
-            "the newer one belongs in /etc/pve, from where all hosts get it",
+            "copy the newer file to /etc/pve, which distributes it to all hosts",
         ),
         (f"cp {HOST_CONF} {TREE_CONF}",),
     )
@@ -406,13 +409,13 @@ def _check_refused_reload(tree: int, host: int, used: int) -> Advice:
         "corosync is not using the current corosync.conf",
         (
             f"/etc/pve has version {tree}, this host {host}, and corosync uses {used}",
-            "while it runs, corosync refuses some changes, such as another address for a link in "
-            "use: they need its restart on all nodes",
+            "corosync cannot reload some changes, such as a new address for a link in use: they "
+            "need a restart of corosync on all nodes",
         ),
         (
             "corosync-cfgtool -R",
-            f"{LOGS}   # if that fails, it says why",
-            "systemctl restart corosync   # if it says so: on one node after the other",
+            f"{LOGS}   # shows why, if the reload fails",
+            "systemctl restart corosync   # if the log asks for it: one node at a time",
         ),
     )
 
@@ -420,7 +423,7 @@ def _check_refused_reload(tree: int, host: int, used: int) -> Advice:
 def _check_edited_host(status: NodeReport) -> Advice:
     return Advice(
         "corosync-conf-edited",
-        f"{HOST_CONF} was edited on this host: it is not the cluster's",
+        f"{HOST_CONF} was edited on this host, and differs from the cluster's",
         (
             *_conf(status)["differences"],
             "the next start of pmxcfs replaces it, and keeps a copy beside it",
@@ -451,14 +454,18 @@ def _check_missing_conf(status: NodeReport) -> Advice:
         return Advice(
             "corosync-conf-missing",
             "there is no corosync.conf in /etc/pve",
-            ("after a restart of pmxcfs this node would work alone, without the others' changes",),
+            (
+                "after a restart of pmxcfs this node would run standalone, without the other "
+                "nodes' changes",
+            ),
             (restore,),
         )
     return Advice(
         "corosync-conf-missing",
-        "this node works alone, although its host has a corosync.conf",
+        "this node runs standalone, although its host has a corosync.conf",
         (
-            "there is none in /etc/pve: other nodes do not get the changes that are made here",
+            "/etc/pve has no corosync.conf, so other nodes do not get the changes that are made "
+            "here",
             "when it rejoins the cluster, the tree with more changes wins; the other one is kept "
             "beside the database",
         ),
@@ -470,10 +477,11 @@ def _check_missing_conf(status: NodeReport) -> Advice:
     )
 
 
-# What is worth knowing, and no fault.
+# Notices: information that does not indicate a fault.
 
 
 def _check_anothers(refused: RefusedConf, status: NodeReport) -> Advice:
+    """Report that the corosync.conf of another cluster was refused."""
     ago = duration(status["now_s"] - refused["time_s"])
     me = argument(status["node"])
     return Advice(
@@ -482,13 +490,14 @@ def _check_anothers(refused: RefusedConf, status: NodeReport) -> Advice:
         tuple(str(each["sentence"]) for each in refused["problems"]),
         (
             f"ssh MEMBER pmxcfs-ctl cluster invite {me} ADDRESS | pmxcfs-ctl cluster join",
-            "pmxcfs-ctl cluster create NAME   # to begin a new cluster with the files of this host",
+            "pmxcfs-ctl cluster create NAME   # to create a new cluster with the files of this "
+            "host",
         ),
     )
 
 
 def notices_of_corosync_conf(status: NodeReport) -> Iterator[Advice]:
-    """Yield refused and replaced texts, lines without effect, and unused invitations."""
+    """Yield notices of refused or replaced files, ignored lines, timeouts and invitations."""
     conf = _conf(status)
     if conf.get("is_sample") and conf.get("tree_config_version") is None:
         yield _check_sample()
@@ -520,8 +529,8 @@ def notices_of_corosync_conf(status: NodeReport) -> Iterator[Advice]:
         yield Advice(
             "invited",
             f"{member['name']} was invited, and has not joined yet",
-            ("it has no vote until then, so the cluster does not miss it",),
-            (f"pmxcfs-ctl cluster remove {argument(member['name'])}   # to take that back",),
+            ("it has no vote until then, so it does not affect quorum",),
+            (f"pmxcfs-ctl cluster remove {argument(member['name'])}   # to revoke the invitation",),
         )
     if conf.get("replaced"):
         kept = str(conf["replaced"][-1])

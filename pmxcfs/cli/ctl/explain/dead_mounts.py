@@ -1,4 +1,4 @@
-"""Finds the services and containers that still have the mount of a daemon that has ended.
+"""Finds services and containers that still use the dead mount of an earlier daemon.
 
 A bind mount refers to one FUSE connection. It stays dead after a restart of the daemon, and every
 access fails with ENOTCONN. Only root can look into other mount namespaces.
@@ -30,7 +30,7 @@ _HOLDERS: Final = (
     (r"/libpod-([0-9a-f]{12})", "container {}", "podman restart {}"),
     (r"/system\.slice/(?:[^/]+\.slice/)*([^/]+\.service)", "{}", "systemctl restart {}"),
 )
-"""The control group of a process, the name of its owner, and the command that restarts that."""
+"""A cgroup pattern, the name of the matching service or container, and its restart command."""
 
 
 def dead_mounts(mountpoint: Path) -> Iterator[Advice]:
@@ -94,6 +94,7 @@ def _fuse_mounts(process: Path) -> Iterator[tuple[bytes, bytes]]:
 
 
 def _is_dead(path: bytes) -> bool:
+    """Whether accessing a mount fails with ENOTCONN. A mount that hangs does not count."""
     errors: list[int | None] = []
 
     def probe() -> None:

@@ -1,7 +1,7 @@
-"""Finds out why a node is read-only, what else needs attention, and which commands fix it.
+"""Diagnoses why a node is read-only, what else needs attention, and which commands fix it.
 
-The input is what the daemon reports of itself (``status --json``) and what corosync reports. Each
-finding is in an operator's words, with the commands to run next.
+The input is the daemon's status report (``status --json``) and corosync's state. Each finding is
+an ``Advice``: a description for the operator, with the commands to run next.
 """
 
 import shlex
@@ -34,13 +34,13 @@ SHARED_MEMORY_BYTES_MIN = 4 * 1024 * 1024
 """The free space that /dev/shm needs. Each IPC client takes about three buffers of 1 MiB."""
 
 WAIT_S_NORMAL = 2.0
-"""A step of a synchronisation, or a local change, takes less than this."""
+"""A synchronisation step or a write is reported as slow if it takes this long."""
 
 METRICS_AGE_S_NORMAL = 45
-"""Older metrics are suspicious, because pvestatd sends new ones every 10 s."""
+"""Metrics older than this are reported as stale. pvestatd sends new ones every 10 s."""
 
 CLOCK_S_NORMAL = 60
-"""How far clocks may differ. Messages can be late by seconds, and locks expire after 120 s."""
+"""The tolerated clock skew. Messages can be late by seconds, and locks expire after 120 s."""
 
 _STRAY_FILES = (
     "files written there now are not in the cluster: the next start moves them aside, and "
@@ -53,9 +53,9 @@ class Findings:
     """All findings about a node.
 
     Attributes:
-        causes: why changes are refused or wait; empty if the node is writable.
-        concerns: what needs attention although the node is writable.
-        notices: what is worth knowing, although it is not a fault.
+        causes: why writes are refused or blocked; empty if the node is writable.
+        concerns: problems that need attention, but do not make the node read-only.
+        notices: information that does not indicate a fault.
     """
 
     causes: tuple[Advice, ...]
@@ -78,13 +78,13 @@ def findings(status: NodeView, corosync: Corosync) -> Findings:
     if is_writable(status, corosync):
         return Findings((), (*causes, *concerns), notices)
     if not causes:
-        sentence = "changes were refused a moment ago, but the reason has gone away"
+        sentence = "writes were refused a moment ago, but the cause has cleared"
         causes.append(Advice("unknown", sentence, (), ("pmxcfs-ctl status", LOGS)))
     return Findings(tuple(causes), concerns, notices)
 
 
 def is_writable(status: NodeView, corosync: Corosync) -> bool:
-    """Return the daemon's own verdict, unless the host shows a fault that it cannot see yet."""
+    """Whether the daemon reports itself as writable, and its mount and corosync work too."""
     lacks_corosync = status["mode"] == "cluster" and corosync.state in ("dead", "hangs")
     return status["writable"] and status["mounted"] and not lacks_corosync
 
@@ -96,7 +96,7 @@ def _wait_sentence(wait: WaitReport) -> str:
 
 
 def _commands_for(wait: WaitReport | None, status: NodeReport) -> tuple[str, ...]:
-    """Return the commands to run on the members that are waited for."""
+    """Return the commands that diagnose the members which this node is waiting for."""
     awaited = [] if wait is None else [str(each) for each in wait["waits_for"]]
     slow = [
         member
@@ -107,7 +107,7 @@ def _commands_for(wait: WaitReport | None, status: NodeReport) -> tuple[str, ...
     return (*(on_node(each, "pmxcfs-ctl status") for each in slow), *restarts, LOGS)
 
 
-# Why changes are refused or wait.
+# Causes: why writes are refused or blocked.
 
 
 def _check_mount(status: NodeView) -> Iterator[Advice]:
@@ -117,7 +117,8 @@ def _check_mount(status: NodeView) -> Iterator[Advice]:
     if status.get("mount_is_hidden"):
         yield Advice(
             "mount-hidden",
-            f"only pmxcfs itself sees its files on {place}, as it has a mount namespace of its own",
+            f"the mount on {place} is only visible to pmxcfs, which runs in a private mount "
+            "namespace",
             (
                 "settings like PrivateTmp=, ProtectHome= and ProtectSystem= cause that",
                 _STRAY_FILES,
@@ -131,14 +132,14 @@ def _check_mount(status: NodeView) -> Iterator[Advice]:
         return
     yield Advice(
         "not-mounted",
-        f"nothing is mounted on {place}: somebody has unmounted it",
+        f"nothing is mounted on {place}: it was unmounted while pmxcfs was running",
         (_STRAY_FILES,),
         ("systemctl restart pve-cluster",),
     )
 
 
 def _check_arrival(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
-    """Name the daemons that this one waits for, although corosync has quorum."""
+    """Report that this daemon waits for other daemons, although corosync has quorum."""
     wait = next((each for each in status["waits"] if each["who"] == "arrival"), None)
     if wait is None or status.get("newcomer") or corosync.state in ("dead", "hangs"):
         return
@@ -164,23 +165,30 @@ def _check_sync(status: NodeReport, *, is_cut_off: bool) -> Iterator[Advice]:
         if not is_cut_off:
             yield from _check_delivery(status, wait)
     elif mode in ("start-sync", "update"):
-        sentence = "the nodes are synchronising their trees: changes wait, and get EBUSY after 10 s"
+        sentence = (
+            "the nodes are synchronising their trees: writes block, and fail with EBUSY after 10 s"
+        )
         yield Advice("not-synced", sentence, waited, _commands_for(wait, status))
     elif mode == "start" and not is_cut_off:
-        sentence = "this node is not in the group yet: changes wait until it has joined"
+        sentence = "this node is not in the process group yet: writes block until it has joined"
         yield Advice("joining", sentence, waited, ("corosync-cpgtool", LOGS))
     elif mode == "leave" and database == "writable":
-        sentence = "this node is leaving the group, and will rejoin by itself to catch up"
+        sentence = (
+            "this node is leaving the process group, and will rejoin automatically to resynchronise"
+        )
         yield Advice("leaving", sentence, waited, (LOGS,))
     elif mode == "version-error":
         yield Advice(
             "version",
-            "another member uses a newer protocol: this node stays out until it is upgraded",
+            "another member uses a newer protocol: this node cannot join until it is upgraded",
             (),
             (LOGS, "apt update && apt full-upgrade", "systemctl restart pve-cluster"),
         )
     elif mode == "error" and database != "failed":
-        sentence = "this node could not copy the others' tree, and stays out until a restart"
+        sentence = (
+            "this node could not copy the tree from the other nodes, and cannot rejoin until "
+            "pmxcfs is restarted"
+        )
         yield Advice("out", sentence, (), (LOGS, "systemctl restart pve-cluster"))
 
 
@@ -202,7 +210,7 @@ def _check_database(status: NodeReport) -> Iterator[Advice]:
     database = status["database"]
     if database["state"] == "writable":
         return
-    # An error may end with commands for readers of the log. Those below fit the cluster's state.
+    # Strip the generic commands that the error ends with: those below fit the cluster's state.
     path, reason = database["path"], (database["reason"] or "").partition(". List all problems")[0]
     began = since(database["since_s"], status)
     space = (f"df -h {path}", f"fuser -v {path}")
@@ -211,13 +219,13 @@ def _check_database(status: NodeReport) -> Iterator[Advice]:
     if database["state"] == "failed":
         yield _check_failure(status, began, details)
     elif database["state"] == "waiting":
-        sentence = f"changes wait for the disk, {began}; after a minute they get EIO"
+        sentence = f"writes are blocked on the disk, {began}; after a minute they fail with EIO"
         yield Advice("database-waits", sentence, (*details, _remedy_sentence(database)), space)
     else:
         retries = f"pmxcfs retries every second; after a full disk it needs {least} of free space"
         yield Advice(
             "database-refuses",
-            f"the database cannot be written, {began}: changes get EIO until it can",
+            f"the database cannot be written, {began}: writes fail with EIO until it recovers",
             (*details, f"{retries}; no restart needed"),
             space,
         )
@@ -233,7 +241,10 @@ def _check_failure(status: NodeReport, began: str, details: tuple[str, ...]) -> 
         absent = [str(each["name"]) for each in status["members"] if not each["in_ring"]]
         kept = "without a database this node copies the tree of the others"
         if absent:
-            kept += f"; start {join_words(absent)} first, which may have changes that these lack"
+            kept += (
+                f"; start {join_words(absent)} first, which may have changes that the running "
+                "nodes lack"
+            )
         writable = on_node(others[0], "pmxcfs-ctl status | grep 'state  *writable'")
         aside = f"mkdir -p /root/damaged && mv --backup=numbered {path}* /root/damaged/"
         replacing = [f"{writable} && {aside}"]
@@ -243,13 +254,13 @@ def _check_failure(status: NodeReport, began: str, details: tuple[str, ...]) -> 
         replacing = [
             f"pmxcfs-db check {path}",
             "pmxcfs-db import /root/pve-before-restart /root/pve-before-restart.db",
-            f"pmxcfs-db restore /root/pve-before-restart.db {path}   # unless the check is sound",
+            f"pmxcfs-db restore /root/pve-before-restart.db {path}   # if the check finds damage",
         ]
     else:
         kept = f"the tree as it was in memory is saved in {rescued}"
         replacing = [
             f"pmxcfs-db check {path}",
-            f"pmxcfs-db restore {rescued} {path}   # unless the check is sound",
+            f"pmxcfs-db restore {rescued} {path}   # if the check finds damage",
         ]
     return Advice(
         "database-failed",
@@ -271,17 +282,17 @@ def _free_sentence(database: DatabaseReport) -> str:
 
 def _remedy_sentence(database: DatabaseReport) -> str:
     least = bytes_text(database["free_bytes_needed"])
-    return f"free {least} if the disk is full, or end the program that locks the database"
+    return f"free {least} if the disk is full, or stop the program that locks the database"
 
 
 def _check_callers(status: NodeReport) -> Iterator[Advice]:
     queue = status["queue"]
     if queue["callers"] >= queue["callers_max"]:
-        sentence = f"{queue['callers']} changes are waiting: more get EBUSY"
+        sentence = f"{queue['callers']} writes are queued: further writes fail with EBUSY"
         yield Advice("busy", sentence, (), (LOGS,))
 
 
-# What needs attention although the node is writable.
+# Concerns: problems of a node that is still writable.
 
 
 def _concerns(status: NodeView, corosync: Corosync) -> Iterator[Advice]:
@@ -300,7 +311,7 @@ def _concerns(status: NodeView, corosync: Corosync) -> Iterator[Advice]:
 
 def _check_members(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
     if not status["quorum"]["quorate"] or not sees_the_group(status):
-        return  # then there is a cause, which says what is missing
+        return  # already reported as a cause
     missing = [member for member in status["members"] if problem_of(member, status)]
     if not missing:
         return
@@ -310,14 +321,15 @@ def _check_members(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
         details.append("if one more vote is lost, the cluster becomes read-only")
     yield Advice(
         "members-missing",
-        f"not all nodes take part: {join_words([str(member['name']) for member in missing])}",
+        "some nodes do not take part in replication: "
+        f"{join_words([str(member['name']) for member in missing])}",
         tuple(details),
         tuple(on_node(member, "pmxcfs-ctl status") for member in missing),
     )
 
 
 def _check_clocks(status: NodeReport) -> Iterator[Advice]:
-    """Name the node whose clock is wrong: the one that differs from the most others."""
+    """Report clock skew, and blame the node whose clock differs from the most others."""
     ahead_s = {
         member["name"]: member.get("clock_ahead_s") or 0
         for member in status["members"]
@@ -350,6 +362,7 @@ def _check_clocks(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_room(status: NodeReport) -> Iterator[Advice]:
+    """Report a tree near its limits, and a database disk that is full or slow."""
     tree, database = status["tree"], status["database"]
     for of, used, limit in (
         ("entries", tree["entries"], tree["entries_max"]),
@@ -394,7 +407,7 @@ def _check_fsync(status: NodeReport) -> Iterator[Advice]:
 
 
 def _lists_other_cluster(status: NodeReport) -> bool:
-    """Whether the members are those of a cluster that this node's files do not belong to."""
+    """Whether corosync's node list is of another cluster than the one in this node's tree."""
     return status.get("corosync_conf", {}).get("other_cluster") is not None
 
 
@@ -417,7 +430,7 @@ def _check_new_database(status: NodeReport) -> Iterator[Advice]:
         yield Advice(
             "new-database",
             "pmxcfs started with a new database, and an earlier tree is kept beside it",
-            ("restore keeps the new one too, with the changes made since then",),
+            ("pmxcfs-db restore keeps the new database too, with the changes made since then",),
             (
                 "systemctl stop pve-cluster",
                 f"pmxcfs-db restore {kept[-1]} {path}",
@@ -427,12 +440,12 @@ def _check_new_database(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
-    """Report changes that this node, or another, has lost in a synchronisation."""
+    """Report unmerged changes in the kept trees of this node and of other nodes."""
     for name in status.get("unmerged_elsewhere", ()):
         yield Advice(
             "unmerged-elsewhere",
             f"{name} has changes that the cluster does not have: run pmxcfs-ctl merge there",
-            ("its tree lost a synchronisation, and is kept on that node",),
+            ("a synchronisation replaced its tree, and a copy is kept on that node",),
             (f"ssh -t {argument(name)} pmxcfs-ctl merge",),
         )
     trees = [tree for tree in status.get("lost_trees", ()) if not tree["is_merged"]]
@@ -463,7 +476,7 @@ def _check_ipc(status: NodeView) -> Iterator[Advice]:
         )
 
 
-# What is worth knowing, and no fault.
+# Notices: information that does not indicate a fault.
 
 
 def _notices(status: NodeReport) -> Iterator[Advice]:
@@ -479,8 +492,8 @@ def _notices(status: NodeReport) -> Iterator[Advice]:
     if kept:
         yield Advice(
             "kept-trees",
-            f"{plural(len(kept), 'older tree')} kept beside the database; remove what "
-            "you no longer need",
+            f"{plural(len(kept), 'older tree')} kept beside the database; remove those that you "
+            "no longer need",
             tuple(kept),
             (f"pmxcfs-db diff {kept[-1]} {status['database']['path']}", "pmxcfs-db files"),
         )
@@ -499,7 +512,7 @@ def _notices(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_strangers(status: NodeReport) -> Iterator[Advice]:
-    """Say that a node with a new database may have forgotten changes which it had confirmed."""
+    """Report that a node with a new database may have lost changes that it acknowledged."""
     names = [str(each["name"]) for each in status["members"] if not each.get("was_in_sync", True)]
     if names and status["mode"] == "cluster" and status["writable"]:
         yield Advice(
@@ -511,26 +524,27 @@ def _check_strangers(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_set_aside(status: NodeReport) -> Iterator[Advice]:
-    """Report files and journals that a start has set aside instead of adding them to the tree."""
+    """Report journals, and files hidden by the mount, that were moved aside at startup."""
     if journals := status.get("left_out_journals"):
         yield Advice(
             "left-out-journal",
-            "the last changes before a crash were left out, because the database was changed or "
-            "replaced before the next start",
+            "the last changes before a crash were not replayed from the journal, because the "
+            "database was changed or replaced before the next start",
             tuple(journals),
-            ("pmxcfs-db files   # names the changed paths",),
+            ("pmxcfs-db files   # lists the changed paths",),
         )
     if directories := status.get("found_below_mount"):
         yield Advice(
             "found-below-mount",
-            "files were written while nothing was mounted: copy back what belongs in the tree",
+            "files were written while nothing was mounted: copy those that you need back to "
+            "/etc/pve",
             tuple(directories),
-            ("pmxcfs-db files   # names those that the tree lacks",),
+            ("pmxcfs-db files   # lists the files that /etc/pve lacks",),
         )
 
 
 def _check_stray_guests(status: NodeReport) -> Iterator[Advice]:
-    """Name guests of hosts that were renamed or removed."""
+    """Report guests that belong to hosts which were renamed or removed."""
     nodes = [status["node"], *(member["name"] for member in status["members"])]
     if status["mode"] == "cluster" and (len(nodes) == 1 or _lists_other_cluster(status)):
         return  # the list of nodes was not read
@@ -550,7 +564,7 @@ def _check_stray_guests(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_silent(status: NodeReport) -> Iterator[Advice]:
-    """Name nodes that cannot be queried, such as C daemons, and whose metrics have stopped."""
+    """Report nodes that cannot be queried, such as C daemons, and whose metrics are stale."""
     for member in status["members"]:
         age_s, is_asked = member["metrics_age_s"], member["answers"] is not None
         if not member["in_group"] or is_asked or age_s is None or age_s < METRICS_AGE_S_NORMAL:

@@ -1,4 +1,4 @@
-"""Finds cluster locks whose holders have died, and says how to free them."""
+"""Finds cluster locks whose holders have died, and gives the commands to release them."""
 
 import shlex
 from collections.abc import Iterator
@@ -9,7 +9,7 @@ from pmxcfs.cli.ctl.cluster_view import argument
 from pmxcfs.cli.output import duration
 
 AGE_S_NORMAL = 10
-"""Proxmox's tools wait this long for a lock, and then give up."""
+"""The age at which a lock is reported. Proxmox's tools time out after waiting this long."""
 
 
 def holder_of(lock: LockReport) -> str:
@@ -22,14 +22,14 @@ def holder_of(lock: LockReport) -> str:
 
 
 def concerns_with_locks(status: NodeReport) -> Iterator[Advice]:
-    """Yield the locks of dead programs that still block others."""
+    """Yield a warning for each unexpired lock whose holder has died."""
     for lock in _removable_locks(status):
         if _is_dead(lock) and lock["age_s"] <= status["locks"]["lifetime_s"]:
             yield _check_dead(lock, status)
 
 
 def notices_of_locks(status: NodeReport) -> Iterator[Advice]:
-    """Yield expired locks of dead programs, and old locks whose holders this node cannot see."""
+    """Yield notices for expired locks of dead programs, and old locks with unknown holders."""
     for lock in _removable_locks(status):
         if _is_dead(lock) and lock["age_s"] > status["locks"]["lifetime_s"]:
             yield _check_dead(lock, status)

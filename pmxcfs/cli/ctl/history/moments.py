@@ -1,4 +1,4 @@
-"""Reads the times that ``journalctl --since`` takes, and plain durations; see systemd.time(7)."""
+"""Parses times in the syntax of ``journalctl --since``, and durations; see systemd.time(7)."""
 
 import re
 import time
@@ -33,7 +33,7 @@ _HALF_DAY_S = 43_200
 
 
 def moment_ms(text: str, now_s: float) -> int:
-    """Return a moment of the past in UNIX milliseconds.
+    """Parse a time in the past into UNIX milliseconds.
 
     Raises:
         ValueError: the text is not a time, is ambiguous, or lies in the future.
@@ -54,7 +54,7 @@ def moment_ms(text: str, now_s: float) -> int:
 
 
 def spelled(time_ms: int) -> str:
-    """Return a moment with its time zone, in a form that ``moment_ms`` reads back exactly."""
+    """Format a time with its time zone, so that ``moment_ms`` parses it back exactly."""
     local = time.localtime(time_ms // 1000)
     fraction = f".{time_ms % 1000:03}" if time_ms % 1000 else ""
     return time.strftime(f"%Y-%m-%d %H:%M:%S{fraction} %Z", local)
@@ -98,10 +98,10 @@ def _on_calendar(found: re.Match[str], now_s: float) -> float:
     if name and zone is None:
         times = {each for each in times if time.localtime(each).tm_zone == name.upper()}
     if not times:
-        raise ValueError("the clocks never showed it, because of daylight saving time")
+        raise ValueError("that local time does not exist, because of daylight saving time")
     if len(past := [each for each in times if each <= now_s]) > 1:
         choices = " or ".join(repr(spelled(int(each) * 1000)) for each in sorted(past))
-        raise ValueError(f"the clocks showed it twice: write {choices}")
+        raise ValueError(f"that local time occurred twice: write {choices}")
     return min(times) + second % 1
 
 

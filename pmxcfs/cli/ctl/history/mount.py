@@ -1,4 +1,4 @@
-"""Reads the present state from the mount, and writes the steps of an undo to it."""
+"""Applies the steps of an undo through the mount, and reads the current state of files."""
 
 import os
 import sys
@@ -16,10 +16,10 @@ from pmxcfs.process.files import mount_on, save_in_mount
 
 
 class Mount:
-    """The mounted tree.
+    """Reads and changes files through the mounted file system.
 
     Raises:
-        CommandError: nothing is mounted there.
+        CommandError: nothing is mounted on the mount point.
     """
 
     def __init__(self, mountpoint: Path) -> None:
@@ -31,7 +31,7 @@ class Mount:
         self._mountpoint = mountpoint
 
     def look_at(self, path: bytes) -> tuple[State, bytes]:
-        """Return what is at a path now, and its content."""
+        """Return the current state of a path (digest, directory or absent), and its content."""
         try:
             text = (self._mountpoint / os.fsdecode(path)).read_bytes()
         except IsADirectoryError:
@@ -43,7 +43,7 @@ class Mount:
         return sha256(text).digest(), text
 
     def carry_out(self, steps: Sequence[UndoStep]) -> int:
-        """Restore first, and remove only if all of that succeeded; return how many steps failed."""
+        """Apply all steps, removals last; return the number of steps that failed."""
         with suppress(OSError):
             Path("/proc/self/comm").write_text(UNDO_NAME)
         removals = [step for step in steps if _removes(step)]
@@ -52,7 +52,7 @@ class Mount:
         for count, step in enumerate((*others, *reversed(removals)), 1):
             try:
                 if failures and step.goal.state is ABSENT and step.present is not DIRECTORY:
-                    raise CommandError("nothing is removed after a failure")  # noqa: TRY301
+                    raise CommandError("removals are skipped because an earlier step failed")  # noqa: TRY301
                 self._take(step)
             except (OSError, CommandError) as error:
                 reason = error.strerror if isinstance(error, OSError) else str(error)
@@ -65,13 +65,13 @@ class Mount:
         return failures
 
     def _take(self, step: UndoStep) -> None:
-        """Carry out a step, unless somebody has changed the path meanwhile."""
+        """Apply one step; raise CommandError if the path has changed since it was planned."""
         path, wanted = step.goal.path, step.goal.state
         place, present = self._mountpoint / os.fsdecode(path), self.look_at(path)[0]
         if present == wanted:
             return
         if present != step.present:
-            raise CommandError("somebody has changed it just now")
+            raise CommandError("it was changed after the undo was planned")
         if wanted is ABSENT or step.changes_type:
             (place.rmdir if present is DIRECTORY else place.unlink)()
         if wanted is DIRECTORY:

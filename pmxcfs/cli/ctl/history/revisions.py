@@ -1,6 +1,6 @@
 """``pmxcfs-ctl history``, ``show`` and ``diff``: earlier versions of files, and who made them.
 
-They read the file beside the database, so they work without a running daemon too; only root can.
+They read history.db directly, so they need root, but work without a running daemon.
 """
 
 import difflib
@@ -46,7 +46,7 @@ from pmxcfs.options import HISTORY_NAME, MOUNTPOINT, STATE_DIR, host_name
 from pmxcfs.tree.paths import is_secret
 
 FileArgument = Annotated[
-    str, typer.Argument(metavar="PATH", help="A file, below the mount or as in the tree.")
+    str, typer.Argument(metavar="PATH", help="A file: absolute, or relative to the mount.")
 ]
 
 TIME_HELP = "10min, 14:30, yesterday, '2026-12-24 14:30 UTC', or any time that journalctl takes."
@@ -56,7 +56,7 @@ _LINKS = ("local", "qemu-server", "lxc", "openvz")
 
 def history(
     path: Annotated[
-        str, typer.Argument(metavar="PATH", help="A file, or a directory and all below it.")
+        str, typer.Argument(metavar="PATH", help="A file, or a directory (recursive).")
     ] = "",
     count: Annotated[
         int | None,
@@ -65,7 +65,7 @@ def history(
             "-n",
             min=1,
             max=100_000,
-            help="How many changes to show. Default: 50, or all with --since.",
+            help="Number of changes to show. Default: 50, or all with --since.",
         ),
     ] = None,
     since: Annotated[
@@ -76,11 +76,11 @@ def history(
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
 ) -> None:
-    """List recorded changes and who made them, the latest last.
+    """List recorded changes and their authors, oldest first.
 
-    A line has the time, the revision, the node, the operation, the path, the person and the
-    program. For a single file, show, diff and undo take these revisions. Each node numbers its
-    revisions itself, so use them on the node that has printed them.
+    Each line shows the time, revision number, node, operation, path, user and program. The
+    subcommands show, diff and undo accept these revision numbers. The numbers are local to each
+    node, so use them on the node that printed them.
 
     \b
     Examples:
@@ -110,8 +110,8 @@ def history(
     unnamed = {row.node for row in rows if row.node and row.author.program is None}
     if others := sorted(printable(node.encode()) for node in unnamed - {host_name()}):
         notes.print(
-            f"Where no program is named, run this on {join_words(others)}. A node does not learn "
-            "the authors of changes made while it was offline, or by the C daemon."
+            f"To see the missing authors, run this command on {join_words(others)}. A node does "
+            "not learn the authors of changes made while it was offline, or by the C daemon."
         )
 
 
@@ -122,7 +122,9 @@ def show(
     ] = None,
     before: Annotated[
         int | None,
-        typer.Option("--before", metavar="REVISION", help="Print what this revision replaced."),
+        typer.Option(
+            "--before", metavar="REVISION", help="Print the content before this revision."
+        ),
     ] = None,
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
@@ -136,7 +138,9 @@ def show(
       pmxcfs-ctl show nodes/pve1/qemu-server/100.conf 4711
     """
     if revision is not None and before is not None:
-        raise typer.BadParameter("leave out REVISION", param_hint="--before")
+        raise typer.BadParameter(
+            "cannot be combined with the argument REVISION", param_hint="--before"
+        )
     with open_history(state_dir) as (found, _):
         inner = inner_path(path, mountpoint, found)
         timeline = Timeline(found.revisions(inner), found.content)
@@ -180,7 +184,7 @@ def diff(
 
 
 def parse_since(text: str) -> int:
-    """Return the moment that ``--since`` gives, in UNIX milliseconds."""
+    """Parse the value of ``--since`` into UNIX milliseconds."""
     try:
         return moment_ms(text, time.time())
     except ValueError as error:
@@ -188,15 +192,15 @@ def parse_since(text: str) -> int:
 
 
 def inner_path(path: str, mountpoint: Path, found: History | None = None) -> bytes:
-    """Return the path in the tree, given one in the mount or one that starts at the tree's root.
+    """Convert a path from the command line into a path relative to the root of the tree.
 
-    Only names are compared, and the mount's own links are followed by their names: the mount may
-    not be there, or hang. A relative path starts at the working directory if that leads into the
-    mount, unless the history only knows it from the root.
+    The conversion is lexical, also for the mount's symbolic links, because the mount may be absent
+    or hang. A relative path is resolved against the working directory if the result is in the
+    mount, unless the history only has records for it relative to the root.
     """
     try:
         here = Path.cwd()
-    except OSError:  # somebody has just removed it
+    except OSError:  # the working directory was removed
         here = Path(os.environ.get("PWD", "/"))
     place, top = (Path(os.path.normpath(here / each)) for each in (path, mountpoint))
     from_root = _followed(Path(os.path.normpath(f"/{path.lstrip('/')}")).parts[1:])
@@ -213,10 +217,10 @@ def inner_path(path: str, mountpoint: Path, found: History | None = None) -> byt
 
 @contextmanager
 def open_history(state_dir: Path) -> Iterator[tuple[History, bool]]:
-    """Open the history; yield it, and whether it has the latest changes. If not, say why.
+    """Open history.db; yield it and whether it is up to date. Print a warning if it is not.
 
     Raises:
-        CommandError: there is none, or it cannot be read.
+        CommandError: the history does not exist, or cannot be read.
     """
     path = state_dir / HISTORY_NAME
     try:
@@ -244,7 +248,7 @@ def change_of(timeline: Timeline, path: bytes, number: int | None) -> Transition
     """Return the change of a file in a revision, by default in its last one.
 
     Raises:
-        CommandError: there is none.
+        CommandError: the file has no such revision.
     """
     changes = timeline.paths.get(path)
     if not changes:
@@ -273,7 +277,7 @@ def print_diff(path: bytes, old: bytes, new: bytes) -> None:
 
 
 def watched_line(change: Mapping[str, Any]) -> str:
-    """Return the line of a change that has just been made; waits for the web server's log."""
+    """Format a change for ``watch``. Waits briefly for the web user in the access log."""
     author = Author(change.get("program"), change.get("login"), change.get("user"))
     while author.is_web and not author.guess and time.time() < change["time_s"] + REQUEST_S_MAX + 1:
         time.sleep(0.1)
@@ -282,28 +286,31 @@ def watched_line(change: Mapping[str, Any]) -> str:
 
 
 def author_of(person: str | None, program: str | None) -> str:
-    """Return the person and the program behind a change, as far as both are known."""
+    """Format the user and the program that made a change, omitting unknown parts."""
     words = [printable(word.encode(errors="replace")) for word in (person, program) if word]
     return f"{words[0]} ({words[1]})" if len(words) > 1 else "".join(words)
 
 
 def _before_last_change(timeline: Timeline, path: bytes) -> State:
-    """Return the state of a file before the last action that left it with another content."""
+    """Return the state of a file before the last action that changed its content."""
     present = timeline.paths[path][-1].after
     for action in reversed(actions_on(timeline, [path])):
         for start in (action.first, last_step(timeline, action, [path])):
             goals = timeline.goals([path], Before(start.number)) if start else []
             state = next((goal.state for goal in goals if goal.path == path), present)
-            # For a file that the action has created, its last step says more than the whole.
+            # If the action created the file, the diff of its last step is more informative.
             is_whole_file = state is ABSENT and last_step(timeline, action, [path])
             if state != present and not is_whole_file:
                 if action.first.is_sync:
-                    notes.print("This is all that changed in a gap, perhaps in several actions.")
+                    notes.print(
+                        "This diff covers a gap in the history, and may combine several actions."
+                    )
                 return state
     return present
 
 
 def _public_content(found: History, path: bytes, state: State) -> bytes:
+    """Return the content for a state; raise CommandError if it is secret or was not kept."""
     if state is DIRECTORY:
         raise CommandError(f"{printable(path)} is a directory: name a file")
     content = b"" if state is ABSENT or is_secret(path) else None
@@ -317,7 +324,7 @@ def _public_content(found: History, path: bytes, state: State) -> bytes:
 
 
 def _change_line(change: Mapping[str, Any], number: int) -> str:
-    """Return the line of a change that is given as in JSON, with its revision or tree version."""
+    """Format a change, given in its JSON form, with its revision or tree version."""
     node = change["node"] or ("-" if change["node_id"] is None else f"id {change['node_id']}")
     names = printable(change["path"].encode())
     if change["target"] is not None:
@@ -367,6 +374,7 @@ def _is_known(found: History, path: bytes) -> bool:
 
 
 def _followed(names: tuple[str, ...]) -> bytes:
+    """Join path components, and resolve the mount's symbolic links such as ``local``."""
     if names and names[0] in _LINKS:
         names = ("nodes", host_name(), *(names[1:] if names[0] == "local" else names))
     return os.fsencode("/".join(names))

@@ -35,14 +35,14 @@ def undo(
     ] = None,
     since: Annotated[
         str | None,
-        typer.Option("--since", metavar="TIME", help=f"Go back to this moment: {TIME_HELP}"),
+        typer.Option("--since", metavar="TIME", help=f"Roll back to this time: {TIME_HELP}"),
     ] = None,
     before: Annotated[
         int | None,
         typer.Option(
             "--before",
             metavar="REVISION",
-            help="Go back to just before this revision, as history lists it on this node.",
+            help="Roll back to just before this revision, as listed by history on this node.",
         ),
     ] = None,
     to: Annotated[
@@ -53,16 +53,20 @@ def undo(
         bool,
         typer.Option(
             "--exact",
-            help="Also remove what was created in the meantime. If the last action was an undo, "
-            "revert it.",
+            help=(
+                "Also remove files that were created since then. If the last action was an undo, "
+                "revert it."
+            ),
         ),
     ] = False,
     is_forced: Annotated[
         bool,
         typer.Option(
             "--force",
-            help="Also point a named guest at another volume than Proxmox VE has given it, and "
-            "overwrite a change that the history lacks.",
+            help=(
+                "Restore a named guest even if that changes a volume assigned by Proxmox VE, and "
+                "overwrite changes that are not in the history."
+            ),
         ),
     ] = False,
     is_dry_run: Annotated[
@@ -74,18 +78,19 @@ def undo(
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
 ) -> None:
-    """Undo the last action, or go back to an earlier moment.
+    """Undo the last action, or roll back to an earlier time.
 
-    Without --since, --before or --to, all named paths go back to the moment before the latest
-    action on any of them. An action is one task of Proxmox VE, or all that one login session did
-    without a pause of 2 seconds. If that has more than one meaning, as after another undo, nothing
-    is changed: the last actions are listed, each with the command that goes back to before it.
+    Without --since, --before or --to, all given paths are rolled back to just before the latest
+    action on any of them. An action is one Proxmox VE task, or the changes of one login session
+    without a pause of 2 seconds. If the last action is ambiguous, for example after another undo,
+    nothing is changed: the last actions are listed, each with the command that rolls back to before
+    it.
 
-    You first see what will be done, and confirm it. Whatever is left as it is gets a line with the
-    reason, and the command that overrides it. Disks and snapshots of guests are never restored.
+    The plan is shown for confirmation first. Each skipped path is listed with the reason, and with
+    the command that overrides it. Disks and snapshots of guests are never restored.
 
-    The exit status is 1 if you have to choose, if anything is left other than new files in a
-    directory, or if the history does not know that state. An undo needs quorum.
+    The exit status is 1 if you have to choose an action, if anything is skipped other than new
+    files in a directory, or if the history does not cover the target state. An undo needs quorum.
 
     \b
     Examples:
@@ -131,7 +136,7 @@ def undo(
             question = f"{plural(len(doable), 'change')} in {mountpoint}: continue?"
             typer.confirm(question, err=True, abort=True)
         except typer.Abort:
-            echo(f"\nTo do this without being asked: {report.command(request, is_agreed=True)}")
+            echo(f"\nTo run this without confirmation: {report.command(request, is_agreed=True)}")
             raise
     if failures := mount.carry_out(doable):
         echo(f"To try again: {report.command(request)}")
@@ -143,7 +148,9 @@ def undo(
     elif doable:
         echo(f"{plural(len(doable), 'change')} made")
     else:
-        echo("nothing was changed" if steps else "nothing to undo: it is as it was")
+        echo(
+            "nothing was changed" if steps else "nothing to undo: the files already have that state"
+        )
 
 
 def _given_target(
@@ -211,10 +218,10 @@ def _check_recorded(
 def _last_action(
     timeline: Timeline, request: Request, report: Report, *, is_current: bool
 ) -> Request:
-    """Return the request that goes back to before the last action.
+    """Return the request that rolls back to just before the last action.
 
     Raises:
-        CommandError: there is more than one meaning. The choices have been printed.
+        CommandError: the last action is ambiguous. The choices have been printed.
     """
     scopes = request.paths
     actions = actions_on(timeline, scopes)

@@ -1,4 +1,4 @@
-"""Prints the plan of an undo, and a complete command for everything that it does not do."""
+"""Prints the plan of an undo, with an override command for each path that it skips."""
 
 import os
 from collections.abc import Iterable, Sequence
@@ -18,7 +18,7 @@ from pmxcfs.options import MOUNTPOINT, STATE_DIR, host_name
 from pmxcfs.tree.paths import is_secret, is_temporary_file
 
 SHOWN_MAX = 20
-"""How many diffs are printed, and how many paths in a note."""
+"""The maximum number of diffs that are printed, and of paths listed in one message."""
 
 ACTIONS_MAX = 5
 """How many actions are offered to choose from."""
@@ -28,7 +28,7 @@ _INDENT = " " * 9
 
 
 class Report:
-    """Prints for one run of ``undo``. Its commands repeat the ``--yes`` and the directories."""
+    """The output of one ``undo``. Suggested commands inherit ``--yes`` and directory options."""
 
     def __init__(
         self, planner: Planner, state_dir: Path, mountpoint: Path, *, is_agreed: bool
@@ -43,7 +43,7 @@ class Report:
         ]
 
     def command(self, request: Request, *, is_agreed: bool = False) -> str:
-        """Return the command line of a request. It means the same whenever it is run."""
+        """Return the command line for a request, with an absolute time or revision."""
         match request.target:
             case Since(moment_ms):
                 options = [f"--since '{spelled(moment_ms)}'"]
@@ -62,7 +62,7 @@ class Report:
     # The target
 
     def target(self, request: Request, steady_ms: int) -> bool:
-        """Print where the undo goes back to; return whether this node knows all changes since.
+        """Print the rollback target; return whether the history is complete since then.
 
         ``steady_ms`` is the time since which the daemon's clock has run without a jump ahead.
         """
@@ -78,38 +78,43 @@ class Report:
                 echo(f"Changes in a gap that ended at {spelled(gap.time_ms)} are unknown.")
             else:
                 echo(
-                    f"That moment lies in a gap of this node's history ({_period(gap)}). Files "
-                    "that were created and removed during it cannot be listed."
+                    f"That time lies in a gap of this node's history ({_period(gap)}). Files that "
+                    "were created and removed during it cannot be listed."
                 )
         is_too_early = isinstance(target, Since) and target.moment_ms < timeline.begins_ms
         if is_too_early:
-            echo("This node's history begins later, so only removed files come back.")
+            echo("This node's history begins after that time, so only removed files are restored.")
             earliest = replace(request, target=Since(timeline.begins_ms))
-            self._offer("to go back as far as it reaches", self.command(earliest))
+            self._offer("to go back to the start of the history", self.command(earliest))
         is_known = not (gaps or is_too_early)
         corrected = timeline.last_corrected
         moment_ms = target.moment_ms if isinstance(target, Since) else 0
         if corrected and corrected.time_ms < moment_ms <= corrected.recorded_ms:
             echo(
                 f"This node's clock was set back after revision {corrected.number}, so all "
-                "revisions up to that one count as older than this moment."
+                "revisions up to that one count as older than the given time."
             )
             if moment_ms < steady_ms:
                 is_known = False
                 echo("That may be wrong, because the clock may have been set forward again since.")
                 self._offer("to find a revision for --before", self._line("history", [], []))
         if not is_known and isinstance(target, Since):
-            self._offer("another node may know that moment; run there", self.command(request))
+            self._offer(
+                "another node's history may cover that time; run there", self.command(request)
+            )
         return is_known
 
     # The last action
 
     def last_action(self, action: Action, request: Request) -> None:
-        """Print which action is undone, and how to include what belongs to it."""
+        """Print the action to undo, and the command that includes its other paths."""
         timeline = self._timeline
         echo(f"The last action: {_described(action)}")
         if any(change.revision.author.session is None for change in action.changes):
-            echo("Its author is unknown, so the action is all that its node did without a pause.")
+            echo(
+                "Its author is unknown, so all changes that its node made without a pause count "
+                "as one action."
+            )
         untouched = [path for path in request.paths if not timeline.goals([path], request.target)]
         if untouched:
             echo(f"It did not change {_some(untouched)}.")
@@ -138,7 +143,7 @@ class Report:
                 self._offer("to see what else has changed since", self._line("history", [], []))
 
     def choices(self, request: Request) -> None:
-        """List the last actions, each with the command that goes back to before it."""
+        """List the last actions, each with the command that rolls back to before it."""
         timeline, paths = self._timeline, request.paths
         actions = actions_on(timeline, self._with_other_places(request))
         echo("The last actions, latest first, with the commands that go back to before them:")
@@ -152,7 +157,7 @@ class Report:
             echo(f"\nFor earlier ones: {self._line('history', [], paths[:1])}")
 
     def _with_other_places(self, request: Request) -> list[bytes]:
-        """Return the named paths, and those that named guests have had on other nodes."""
+        """Return the requested paths, plus the paths that those guests had on other nodes."""
         paths = request.paths
         return [
             *paths,
@@ -160,7 +165,7 @@ class Report:
         ]
 
     def _back_to(self, revision: Revision, request: Request) -> str:
-        """Return the command that goes back to just before a revision."""
+        """Return the command that rolls back to just before a revision."""
         request = replace(request, target=self._timeline.just_before(revision, request.paths))
         steps = self._planner.plan(request)
         causes = {step.refusal and step.refusal.cause for step in steps}
@@ -175,7 +180,7 @@ class Report:
     # The plan
 
     def plan(self, steps: Sequence[UndoStep], request: Request) -> None:
-        """Print the steps, and the paths that existed only after the target."""
+        """Print the steps, and the paths that were created and removed after the target."""
         for step in steps:
             path, wanted, undone, _ = step.goal
             name = printable(path) + "/" * (DIRECTORY in (wanted, step.present))
@@ -194,6 +199,7 @@ class Report:
         self._short_lived(request)
 
     def _details(self, step: UndoStep, *, is_alone: bool) -> None:
+        """Print the diff of a step, and mention intermediate revisions that it skips."""
         path, wanted, undone, _ = step.goal
         between = [
             change.revision.number
@@ -216,12 +222,13 @@ class Report:
             print_diff(path, step.text, step.content)
 
     def _way_out(self, step: UndoStep, request: Request) -> None:
-        """Print the command that overrides a refusal, or else another way to get there."""
+        """Print the command that overrides a refused step, or else an alternative to it."""
         assert step.refusal is not None
         cause, (path, _, undone, gap) = step.refusal.cause, step.goal
         if gap is not None:
             echo(
-                f"{_INDENT}It changed at some time {_period(gap)}; {_other_node(gap)} may know it."
+                f"{_INDENT}It changed at some time {_period(gap)}; {_other_node(gap)} may have "
+                "recorded it."
             )
         if override := self._planner.override(step, request):
             purposes = {
@@ -254,6 +261,7 @@ class Report:
             self._offer("to move it back, if it is not running", move)
 
     def _short_lived(self, request: Request) -> None:
+        """List the files that were created and removed after the target, which are skipped."""
         goals = [
             goal
             for goal in self._timeline.goals(request.paths, request.target)
@@ -281,7 +289,9 @@ def _described(action: Action) -> str:
     names = _some([path for path in paths if not is_temporary_file(path)] or paths, at_most=3)
     if action.last.is_sync:
         period, other = _period(action.first), _other_node(action.last)
-        return f"{period}, while this node was not recording ({other} may know it): {names}"
+        return (
+            f"{period}, while this node was not recording ({other} may have recorded it): {names}"
+        )
     return f"{moment(action.first.time_ms / 1000)} {_by(action.last)}".rstrip() + f": {names}"
 
 

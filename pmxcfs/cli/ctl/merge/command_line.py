@@ -31,9 +31,9 @@ def merge(
 ) -> None:
     """Recover the changes that this node lost after a network partition.
 
-    If both sides of a partition (split brain) were changed, one tree wins as a whole, and the other
-    nodes keep a copy of theirs. This command shows a diff of what it would apply from that copy,
-    and asks once.
+    If both sides of a partition (split brain) were changed, one side's tree replaces the other's,
+    and the losing nodes keep a copy of theirs. This command shows the changes that it would apply
+    from that copy as a diff, and asks for confirmation.
 
     Changes that only this node made are applied. Files such as storage.cfg, user.cfg and
     datacenter.cfg are merged by section, user and setting. Anything uncertain is a conflict, such
@@ -43,7 +43,7 @@ def merge(
     Files that this node removed stay, unless you add --removals, now or later. corosync.conf, locks
     and the state of HA are never merged.
 
-    The exit status is 1 if anything is left: a conflict, a removal, or with --dry-run a change.
+    The exit status is 1 if a conflict or a removal remains, or if --dry-run finds a change.
 
     \b
     Examples:

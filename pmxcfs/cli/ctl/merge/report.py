@@ -13,7 +13,7 @@ from pmxcfs.storage.kept.merge_bases import Note, has_older_base
 from pmxcfs.tree.paths import is_secret
 
 SHOWN_MAX = 6
-"""How many changed lines of a conflict are printed, and how many parts of a change."""
+"""The maximum number of diff lines printed per conflict, and of section names per change."""
 
 _PUBLIC_KEYS = (b"priv/authorized_keys", b"priv/known_hosts")
 """Private files that hold no secrets. The operator should see who is given access."""
@@ -29,7 +29,7 @@ class Tally:
     has_finished_any: bool = False
 
     def add(self, merged: int, left: int, directory: Path | None = None) -> None:
-        """Count the result of one tree."""
+        """Add the result of one kept tree to the totals."""
         self.merged += merged
         self.left += left
         if left and directory is not None:
@@ -61,8 +61,8 @@ def show_plan(plan: MergePlan, path: Path, note: Note | None) -> None:
         out.print(f"The cluster does not have all changes that this node made{_when(note)}.")
     if plan.changes and has_older_base(path):
         out.print(
-            "An earlier release has kept this tree, and may have chosen too old a base for it. "
-            "Check that the changes below were made during the partition."
+            "An earlier release has kept this tree, and its merge base may be too old. Check "
+            "that the changes below were made during the partition."
         )
     changes = [line for each in plan.changes if each.after for line in _change_lines(each)]
     directories = [f"{printable(each)}/: new directory" for each in plan.directories]
@@ -87,7 +87,7 @@ def show_plan(plan: MergePlan, path: Path, note: Note | None) -> None:
 
 
 def text_of(conflicts: Iterable[Conflict]) -> str:
-    """Return the summary that is saved as a file: each conflict, with this node's changes."""
+    """Return the summary for ``left.txt``: each conflict, with this node's changes."""
     return "".join(f"{line}\n" for line in _conflict_lines(conflicts, None))
 
 

@@ -29,10 +29,10 @@ _KEYS: Final = (
 def instructions(
     conflicts: Sequence[Conflict], directory: Path, mountpoint: Path, vmids: Mapping[Versions, int]
 ) -> str:
-    """Return the commands under their headings.
+    """Return the shell commands that resolve the conflicts, grouped under headings.
 
     Args:
-        conflicts: those of one kept tree.
+        conflicts: the conflicts of one kept tree.
         directory: where their versions were saved.
         mountpoint: where the cluster's files are.
         vmids: a free VMID for each new guest whose VMID the cluster has used too.
@@ -63,7 +63,7 @@ def instructions(
 
 
 def path_word(path: Path) -> str:
-    """Return a path as a word for the shell."""
+    """Quote a path for the shell."""
     return shell_word(os.fsencode(path))
 
 

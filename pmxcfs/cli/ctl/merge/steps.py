@@ -23,7 +23,7 @@ SIDES: Final = ("before", "this-node", "cluster")
 
 
 def carry_out(plan: MergePlan, mountpoint: Path) -> list[tuple[MergeChange, str]]:
-    """Make the changes, and return those that could not be made, each with the reason.
+    """Apply the planned changes; return those that failed, each with the reason.
 
     Changes that succeeded are not reverted, so a second merge only does the rest. Guests come
     first, because other files may refer to them.
@@ -73,10 +73,11 @@ def _lock_of(change: MergeChange, mountpoint: Path) -> Iterator[None]:
 
 
 def _make(before: File | None, after: File | None, mountpoint: Path) -> None:
+    """Create, change, move or remove a file; raise OSError if it changed since the plan."""
     expected = {} if after is None else dict.fromkeys([after.path])
     expected |= {} if before is None else {before.path: before.content}
     if any(_content_at(_place(path, mountpoint)) != text for path, text in expected.items()):
-        raise OSError("somebody has changed it in the meantime")
+        raise OSError("it was changed after the merge was planned")
     kinds = {file.guest.kind for file in (before, after) if file and file.guest}
     if before is not None and (after is None or len(kinds) > 1):
         _place(before.path, mountpoint).unlink()
@@ -111,7 +112,7 @@ def save_conflicts(conflicts: Iterable[Conflict], directory: Path) -> None:
             if file is None:
                 continue
             place = _place(file.path, directory / side)
-            if file is versions.current or not place.exists():  # somebody may have edited it
+            if file is versions.current or not place.exists():  # keep the operator's edits
                 place.parent.mkdir(parents=True, exist_ok=True)
                 place.write_bytes(file.content)
 
@@ -123,13 +124,13 @@ def merged_trees(mountpoint: Path) -> dict[str, list[str]]:
 
 
 def free_vmids(guests: set[int], mountpoint: Path) -> Iterator[int]:
-    """Return the VMIDs that none of these guests has, and that no other merge has proposed."""
+    """Yield the VMIDs that are not in ``guests``, and that no other merge has proposed."""
     proposed = {number for numbers in merged_trees(mountpoint).values() for number in numbers}
     return (each for each in count(VMID_MIN) if each not in guests and str(each) not in proposed)
 
 
 def remember(checksum: str, branch: str | None, numbers: Iterable[int], mountpoint: Path) -> None:
-    """Tell all nodes that a tree was merged, and which VMIDs were proposed for its guests.
+    """Record in the cluster that a tree was merged, and the VMIDs proposed for its guests.
 
     Raises:
         OSError: the node is read-only.

@@ -21,12 +21,12 @@ from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 
 _OFFER = "removals-offered"
-"""Marks the directories of the last merge that skipped removals, which can be made later."""
+"""A marker file in a conflict directory: ``--removals`` can still apply skipped removals."""
 
 
 @dataclass(slots=True)
 class Merger:
-    """One run of the command.
+    """One run of ``pmxcfs-ctl merge``.
 
     Attributes:
         is_agreed: whether to merge without asking.
@@ -48,7 +48,7 @@ class Merger:
         return " ".join(words)
 
     def merge(self, *, with_removals: bool) -> bool:
-        """Merge the kept trees one by one, the oldest first; return whether nothing is left.
+        """Merge all kept trees, oldest first; return whether everything was merged.
 
         Raises:
             StorageError: the cluster's tree cannot be read.
@@ -71,7 +71,7 @@ class Merger:
         return all(results)
 
     def dismiss(self) -> bool:
-        """Clear the warnings about kept trees without merging them; return whether none is left."""
+        """Mark the kept trees as handled without merging them; return whether all were."""
         paths = list(self._unmerged())
         for path in paths:
             report.show_tree(path, note_of(path))
@@ -90,6 +90,7 @@ class Merger:
         return True
 
     def _unmerged(self) -> Iterator[Path]:
+        """Yield the kept trees that neither this node nor another one has merged."""
         merged = steps.merged_trees(self.mountpoint)
         for path in KeptTrees(self.database).kept():
             note = note_of(path)
@@ -99,7 +100,7 @@ class Merger:
                 note_merged(path, note)  # another node with the same tree has merged it
 
     def _merge(self, path: Path, removals: Removals) -> bool:
-        """Show what the cluster lacks of a tree, ask, and merge; return whether nothing is left."""
+        """Plan, confirm and apply the merge of one kept tree; return whether it is complete."""
         options = () if removals is Removals.LEAVE else ("--removals",)
         try:
             kept = sound_tree_of(path)
@@ -146,7 +147,7 @@ class Merger:
         return not plan.conflicts
 
     def _bases(self, path: Path, removals: Removals) -> list[Tree]:
-        """Return the candidates for the merge base of a kept tree, or say why there is none."""
+        """Return the possible merge bases of a kept tree; print why if there are none."""
         merged = steps.merged_trees(self.mountpoint).values()
         if removals is not Removals.ONLY and any(branch_of(path) in words for words in merged):
             # The cluster now has changes of this side, so the stored base is no longer valid.
@@ -175,14 +176,14 @@ class Merger:
         self._tally.has_finished_any = True
 
     def _save_without_base(self, path: Path, plan: MergePlan) -> bool:
-        """Save all files that differ. The tree stays on offer, as another node may have a base."""
+        """Save all files that differ. The tree stays unmerged: another node may have a base."""
         directory = _directory_of(path)
         if self.is_dry_run:
             report.show_command("To save all versions of these files:", self.command("--yes"))
         else:
             self._save_conflicts(plan, directory, {})
             question = "Have you copied all that you need? This tree will not be shown again."
-            if not self.is_agreed and self._ask(question, "--dismiss"):  # --yes has read nothing
+            if not self.is_agreed and self._ask(question, "--dismiss"):  # --yes must not dismiss
                 note_merged(path, note_of(path))
                 return True
             report.show_command(
@@ -204,14 +205,14 @@ class Merger:
             report.show_command("To apply this node's removals too:", self.command("--removals"))
 
     def _ask(self, question: str, *options: str) -> bool:
-        """Ask for confirmation. Without one, print the command that does not ask."""
+        """Ask for confirmation. If it is not given, print the command with ``--yes``."""
         is_confirmed = False
         try:
             is_confirmed = typer.confirm(question, err=True)  # raises at the end of the input
         finally:
             if not is_confirmed:
                 report.show_command(
-                    "To go ahead without a question:", self.command(*options, "--yes")
+                    "To run this without confirmation:", self.command(*options, "--yes")
                 )
         return is_confirmed
 
