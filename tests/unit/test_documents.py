@@ -18,7 +18,7 @@ DOCUMENTS = [
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)
-def test_links_lead_somewhere(document):
+def test_documents_have_no_dead_links(document):
     assert list(dead_links(document)) == []
 
 
@@ -26,7 +26,7 @@ def test_links_lead_somewhere(document):
     ("document", "folder"),
     [("docs/architecture.md", "pmxcfs"), ("lab/README.md", "lab/pmxcfs_lab")],
 )
-def test_files_to_change_exist(document, folder):
+def test_files_listed_in_where_to_change_what_exist(document, folder):
     text = (REPOSITORY / document).read_text().partition("## Where to change what")[2]
     named = set(re.findall(r"`([\w/]+(?:\.py|/))`", text.partition("\n## ")[0]))
     named.discard(f"{Path(folder).name}/")
@@ -34,7 +34,7 @@ def test_files_to_change_exist(document, folder):
     assert {name for name in named if not (REPOSITORY / folder / name).exists()} == set()
 
 
-def test_links_of_packaged_documents_lead_to_others_of_the_package(tmp_path):
+def test_packaged_documents_link_only_to_packaged_files(tmp_path):
     for name in (REPOSITORY / "packaging/debian/docs").read_text().split():
         copy = shutil.copytree if (REPOSITORY / name).is_dir() else shutil.copy
         copy(REPOSITORY / name, tmp_path / name)

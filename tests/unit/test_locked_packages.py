@@ -49,7 +49,7 @@ def test_every_package_is_pinned_to_one_version_with_hashes(name):
 
 
 @pytest.mark.parametrize(("name", "with_dev"), [("daemon", False), ("development", True)])
-def test_what_is_pinned_is_what_the_project_asks_for(name, with_dev):
+def test_pinned_versions_satisfy_the_project_requirements(name, with_dev):
     versions = pinned(name)
     for requirement in wanted(with_dev=with_dev):
         version = versions.get(canonicalize_name(requirement.name))
@@ -67,7 +67,7 @@ def test_each_declared_minimum_is_the_version_that_test_versions_runs():
 
 
 @pytest.mark.parametrize("name", ["daemon", "build"])
-def test_nodes_get_what_the_tests_ran_with(name):
+def test_node_packages_have_the_versions_used_in_tests(name):
     tested = pinned("development")
     for package, version in pinned(name).items():
         assert tested.get(package, version) == version, package

@@ -23,9 +23,9 @@ def run(body):
     )
 
 
-def test_a_child_that_ends_well_without_being_ready_is_a_failure():
+def test_child_that_exits_with_0_before_being_ready_is_a_failure():
     assert run("sys.exit(0)").returncode == 255
 
 
-def test_a_child_that_dies_without_a_word_is_a_failure_too():
+def test_child_killed_by_a_signal_is_a_failure():
     assert run("os.kill(os.getpid(), 9)").returncode == 255

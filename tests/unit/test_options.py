@@ -7,7 +7,7 @@ import pytest
 from pmxcfs.options import parse
 
 
-def test_the_paths_default_to_the_references():
+def test_default_paths_match_the_c_daemon():
     options = parse([])
     assert options.mountpoint == Path("/etc/pve")
     assert options.database == Path("/var/lib/pve-cluster/config.db")
@@ -19,13 +19,13 @@ def test_the_paths_default_to_the_references():
     assert [options.is_local, options.is_foreground, options.is_debug] == [False] * 3
 
 
-def test_fsync_waits_for_ten_seconds_unless_told_otherwise():
+def test_fsync_wait_defaults_to_ten_seconds():
     assert parse([]).fsync_wait_s == 10
     assert parse(["--fsync-wait", "2.5"]).fsync_wait_s == 2.5
     assert parse(["--fsync-wait=0"]).fsync_wait_s == 0
 
 
-def test_relative_paths_are_taken_from_where_we_are(tmp_path, monkeypatch):
+def test_relative_paths_are_resolved_against_the_working_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     options = parse(["--state-dir", "state", "--run-dir=run", "--nodename", "testnode"])
     assert options.database == tmp_path / "state" / "config.db"
@@ -47,7 +47,7 @@ def test_relative_paths_are_taken_from_where_we_are(tmp_path, monkeypatch):
         (["-f", "stray"], 255),
     ],
 )
-def test_wrong_words_end_with_a_status_that_no_crash_has(arguments, status, capsys):
+def test_usage_error_has_an_exit_status_distinct_from_crashes(arguments, status, capsys):
     with pytest.raises(SystemExit) as ended:
         parse(arguments)
     assert ended.value.code == status
@@ -70,7 +70,7 @@ def test_wrong_words_end_with_a_status_that_no_crash_has(arguments, status, caps
     ],
 )
 @pytest.mark.parametrize("is_first", [False, True])
-def test_a_service_runs_without_what_it_does_not_understand_and_names_it(words, named, *, is_first):
+def test_service_ignores_and_reports_invalid_options(words, named, *, is_first):
     """Else a change of the release would leave a node without its file system."""
     right = ["--history", "64", "--keep-mounts", "--ignore-chmod"]
     options = parse(["-f", *words, *right] if is_first else ["-f", *right, *words], is_service=True)

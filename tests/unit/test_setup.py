@@ -24,12 +24,12 @@ def words_with(**environment):
     return ended.stderr
 
 
-def test_the_missing_libraries_are_named_with_what_installs_them():
+def test_missing_libraries_are_reported_with_the_install_command():
     words = words_with(PKG_CONFIG_LIBDIR="/nonexistent")
     for package in ("libfuse3-dev", "libcpg-dev", "libqb-dev", "librrd-dev"):
         assert package in words.partition("apt-get install ")[2]
     assert " gcc" not in words
 
 
-def test_a_missing_compiler_is_named():
+def test_missing_compiler_is_reported():
     assert "apt-get install gcc libc6-dev\n" in words_with(CC="no-such-compiler -pthread")

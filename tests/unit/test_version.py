@@ -19,7 +19,7 @@ PROGRAMS = {
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_each_program_tells_version_and_revision(program):
+def test_each_program_prints_version_and_revision(program):
     ended = subprocess.run(
         [sys.executable, "-m", PROGRAMS[program], "--version"],
         capture_output=True,
@@ -30,7 +30,7 @@ def test_each_program_tells_version_and_revision(program):
     assert ended.stdout == f"{program} {pmxcfs.__version__} (revision {pmxcfs.revision()})\n"
 
 
-def test_a_checkout_tells_the_commit_that_git_names():
+def test_revision_of_a_checkout_is_the_git_commit():
     root = Path(__file__).parents[2]
     if not (root / ".git").exists():
         pytest.skip("this is no checkout")
@@ -40,12 +40,12 @@ def test_a_checkout_tells_the_commit_that_git_names():
     assert head.stdout.startswith(pmxcfs.revision().removesuffix("-dirty"))
 
 
-def test_a_build_tells_what_was_written_down(monkeypatch):
+def test_revision_of_a_build_is_the_recorded_one(monkeypatch):
     monkeypatch.setitem(sys.modules, "pmxcfs._revision", SimpleNamespace(REVISION="abc1234"))
     assert pmxcfs.revision() == "abc1234"
 
 
-def test_neither_is_needed(tmp_path):
+def test_revision_is_unknown_without_git_or_build_record(tmp_path):
     copy = tmp_path / "pmxcfs/__init__.py"
     copy.parent.mkdir()
     copy.write_bytes(Path(pmxcfs.__file__).read_bytes())

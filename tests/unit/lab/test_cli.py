@@ -31,7 +31,7 @@ def run(capsys, *arguments):
 @pytest.mark.parametrize(
     "arguments", [["status"], ["exec", "1", "--", "true"], ["kill", "2"], ["heal"], ["wait"]]
 )
-def test_a_verb_without_a_lab_says_how_to_make_one(capsys, arguments):
+def test_subcommand_reports_a_missing_lab(capsys, arguments):
     said = run(capsys, "--lab", "nowhere", *arguments)
     assert 'There is no lab "nowhere".' in said
 
@@ -54,7 +54,7 @@ def test_the_labs_name_may_come_from_the_environment(capsys, monkeypatch):
         (["kill", "x"], "is not a node"),
     ],
 )
-def test_a_wrong_argument_is_answered_in_words(capsys, arguments, words):
+def test_invalid_argument_gets_a_clear_error(capsys, arguments, words):
     assert words in run(capsys, *arguments)
 
 
@@ -70,12 +70,12 @@ def test_the_table_fits_a_terminal_of_80_columns():
     assert line.split() == ["node2", "up", "up", "yes", "1", "2", "synced", "12345", "yes"]
 
 
-def test_what_to_try_next_can_be_pasted():
+def test_suggested_commands_can_be_pasted():
     assert " ./lab.py --lab two kill 1 " in view.try_next("./lab.py", "two")
     assert " sh kill 1 " in view.try_next("/bin/sh", "lab")
 
 
-def test_a_run_never_touches_a_lab_that_is_there(capsys, monkeypatch):
+def test_run_refuses_an_existing_lab(capsys, monkeypatch):
     """It would remove that in the end, with all its data."""
     monkeypatch.setattr(runs, "existing_labs", lambda: ["mine"])
     monkeypatch.setenv("LAB", "mine")
@@ -83,7 +83,7 @@ def test_a_run_never_touches_a_lab_that_is_there(capsys, monkeypatch):
     assert 'Lab "mine" exists already: a run creates its own lab' in said
 
 
-def test_a_replay_never_compares_with_what_was_there_before(capsys, tmp_path):
+def test_replay_refuses_an_existing_output_folder(capsys, tmp_path):
     write_run(tmp_path / "first")
     said = run(capsys, "replay", str(tmp_path / "first"), "--folder", str(tmp_path / "first"))
     assert "exists already" in said

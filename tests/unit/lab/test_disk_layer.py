@@ -19,7 +19,7 @@ def make(layer, name, content):
     return file
 
 
-def test_what_was_written_since_is_gone(layer, tmp_path):
+def test_power_cut_discards_unsynced_writes(layer, tmp_path):
     file = make(layer, "/file", b"a" * 2000)
     layer.write("/file", b"b" * 3000, 100, file)
     assert (tmp_path / "file").read_bytes()[100:3100] == b"b" * 3000
@@ -50,14 +50,14 @@ def test_the_same_seed_tears_at_the_same_places(tmp_path):
     assert run("three", 8) != run("four", 7)
 
 
-def test_a_file_that_was_cut_has_its_end_again(layer, tmp_path):
+def test_power_cut_reverts_an_unsynced_truncation(layer, tmp_path):
     make(layer, "/file", b"abc" * 1000)
     layer.truncate("/file", 10)
     layer.cut_power(7, 0.0)
     assert (tmp_path / "file").read_bytes() == b"abc" * 1000
 
 
-def test_sectors_behind_the_old_end_that_were_lost_read_as_zeros(layer, tmp_path):
+def test_lost_sectors_beyond_the_old_end_read_as_zeros(layer, tmp_path):
     layer.write("/file", b"b" * 51_200, 512, make(layer, "/file", b"a" * 512))
     layer.cut_power(3, 0.5)
     content = (tmp_path / "file").read_bytes()
@@ -65,7 +65,7 @@ def test_sectors_behind_the_old_end_that_were_lost_read_as_zeros(layer, tmp_path
     assert sectors == {b"b" * 512, bytes(512)}
 
 
-def test_names_come_back_and_new_ones_go(layer, tmp_path):
+def test_power_cut_reverts_unsynced_directory_changes(layer, tmp_path):
     for name, content in (("/removed", b"1"), ("/replaced", b"2"), ("/moved", b"3")):
         make(layer, name, content)
     layer.unlink("/removed")
@@ -77,7 +77,7 @@ def test_names_come_back_and_new_ones_go(layer, tmp_path):
     assert found == {"removed": b"1", "replaced": b"2", "moved": b"3"}
 
 
-def test_one_sync_makes_all_names_so_far_last(layer, tmp_path):
+def test_one_fsync_persists_all_earlier_directory_changes(layer, tmp_path):
     file = make(layer, "/synced", b"1")
     make(layer, "/removed", b"2")
     layer.unlink("/removed")
@@ -86,7 +86,7 @@ def test_one_sync_makes_all_names_so_far_last(layer, tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["synced"]
 
 
-def test_of_names_a_first_part_lasts_when_writes_are_torn(tmp_path):
+def test_torn_power_cut_keeps_a_prefix_of_directory_changes(tmp_path):
     lasting = set()
     for seed in range(20):
         folder = tmp_path / str(seed)
@@ -109,7 +109,7 @@ def test_of_names_a_first_part_lasts_when_writes_are_torn(tmp_path):
         (Failures(failing=("fsync",)), "/config.db", None),
     ],
 )
-def test_a_disk_refuses_what_it_is_told_to(layer, failures, name, code):
+def test_configured_failures_return_their_errno(layer, failures, name, code):
     file = make(layer, name, b"a")
     layer.failures = failures
     found = None

@@ -16,7 +16,7 @@ cli.main()
 
 
 @pytest.mark.parametrize(("runs", "problem"), [(True, "does not answer"), (False, "make engine")])
-def test_an_engine_that_does_not_work_is_named(runs, problem, tmp_path):
+def test_broken_docker_engine_is_reported(runs, problem, tmp_path):
     path = f"{tmp_path}/docker.sock"
     with socket.socket(socket.AF_UNIX) as engine:
         if runs:

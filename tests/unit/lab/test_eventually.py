@@ -12,7 +12,7 @@ def test_the_last_failure_is_in_the_message():
         eventually(check, within_s=0)
 
 
-def test_an_error_that_is_no_claim_ends_the_wait_at_once():
+def test_non_assertion_error_ends_the_wait_immediately():
     def check():
         raise OSError("disk on fire")
 

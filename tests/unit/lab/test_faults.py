@@ -49,19 +49,19 @@ def some_of_each():
     return [EditAlone("node3"), *(fault for fault in drawn if fault is not None)]
 
 
-def test_every_kind_can_be_drawn_but_what_overrules_the_others():
+def test_every_kind_except_edit_alone_and_forced_quorum_can_be_drawn():
     drawn = {fault.name for fault in some_of_each()[1:]}
     assert drawn == set(catalogue.CATALOGUE) - {EditAlone.name, ForcedQuorum.name}
 
 
-def test_a_seed_chooses_the_node_of_a_new_kind_that_says_nothing_about_it():
+def test_new_node_fault_gets_a_random_node_by_default():
     class Reload(NodeFault):
         name = "reload"
 
     assert {Reload.draw(Random(seed), PLAN) for seed in range(20)} == {*map(Reload, PLAN.names)}
 
 
-def test_a_seed_flips_no_bits_where_nobody_could_notice():
+def test_random_bit_flips_target_only_the_wal():
     flips = [fault for fault in some_of_each() if isinstance(fault, BitFlips)]
     assert {fault.file for fault in flips} == {"config.db-wal"}
 
@@ -70,7 +70,7 @@ def flip(path):
     subprocess.run([sys.executable, "-c", FLIP, path, "3", "5"], check=True)
 
 
-def test_bits_are_flipped_as_the_seed_says_and_where_there_are_any(tmp_path):
+def test_bit_flips_are_seeded_and_skip_empty_or_missing_files(tmp_path):
     path, again, empty = tmp_path / "one", tmp_path / "again", tmp_path / "empty"
     for file in (path, again):
         file.write_bytes(bytes(100))
@@ -84,19 +84,19 @@ def test_bits_are_flipped_as_the_seed_says_and_where_there_are_any(tmp_path):
     assert not (tmp_path / "missing").exists()
 
 
-def test_json_gives_back_the_same_fault():
+def test_fault_round_trips_through_json():
     for fault in some_of_each():
         text = json.dumps(catalogue.to_json(fault))
         assert catalogue.from_json(json.loads(text)) == fault
 
 
-def test_words_give_back_the_same_fault():
+def test_fault_round_trips_through_command_line_words():
     for fault in some_of_each():
         name, *words = catalogue.to_words(fault).split(" ")
         assert catalogue.from_words(name, words) == fault
 
 
-def test_people_may_say_2_for_node2():
+def test_node_number_is_accepted_for_a_node_name():
     assert catalogue.from_words("kill", ["node=2"]) == Kill("node2")
     assert catalogue.from_words("halves", ["one=1,2"]) == Halves(("node1", "node2"))
     sides = (("node1", "node2"), ("node3",))
@@ -118,7 +118,7 @@ def test_people_may_say_2_for_node2():
         ("link_quality", ["delay_ms=-1"], "Expected `float` >= 0"),
     ],
 )
-def test_words_that_make_no_fault_are_answered_with_what_would(name, words, message):
+def test_invalid_fault_arguments_are_refused_with_a_hint(name, words, message):
     with pytest.raises(LabError, match=message) as caught:
         catalogue.from_words(name, words)
     assert caught.value.hint or "node" in message
@@ -140,7 +140,7 @@ def test_json_of_another_shape_is_refused(value):
         catalogue.from_json(value)
 
 
-def test_one_seed_draws_the_same_faults_again_and_another_seed_others():
+def test_drawn_faults_are_determined_by_the_seed():
     def drawn(seed):
         chance = Random(seed)
         return [catalogue.draw(chance, FIVE) for _ in range(30)]
@@ -155,7 +155,7 @@ def test_only_the_kinds_asked_for_are_drawn():
     assert names == {"kill", "halves"}
 
 
-def test_a_lab_that_can_have_none_of_the_kinds_is_told_so():
+def test_draw_fails_if_no_requested_kind_is_available():
     with pytest.raises(LabError, match="None of these faults"):
         catalogue.draw(Random(1), make_plan("lab", 1), ["isolate", "halves"])
 
@@ -173,7 +173,7 @@ def test_a_lab_that_can_have_none_of_the_kinds_is_told_so():
         (LinkQuality(delay_ms=5.0), "can only lose frames"),
     ],
 )
-def test_a_fault_that_cannot_be_says_why_and_nothing_is_done(lab, fault, reason):
+def test_unavailable_fault_is_refused_with_a_reason_and_has_no_effect(lab, fault, reason):
     with pytest.raises(LabError, match=reason):
         Active(lab).inject(fault)
     assert lab.asked == []
@@ -186,7 +186,7 @@ def test_a_side_or_a_ring_of_the_wrong_nodes_is_refused():
         MajorityRing(("node1",)).rules(FIVE)
 
 
-def test_another_command_heals_what_is_active_the_last_one_first(lab):
+def test_another_process_heals_active_faults_in_reverse_order(lab):
     Active(lab).inject(Hang("node1"))
     Active(lab).inject(Kill("node2", "pmxcfs"))
     lab.asked.clear()
@@ -196,12 +196,12 @@ def test_another_command_heals_what_is_active_the_last_one_first(lab):
     assert Active(lab).faults() == []
 
 
-def test_what_was_not_done_cannot_be_healed(lab):
+def test_inactive_fault_cannot_be_healed(lab):
     with pytest.raises(LabError, match="does not have this fault"):
         Active(lab).heal(Isolate("node1"))
 
 
-def test_a_service_that_ends_where_the_fault_does_not_reach_is_an_error(lab, monkeypatch):
+def test_service_exit_on_an_unaffected_node_is_an_error(lab, monkeypatch):
     def kill(node, services):
         lab.exits.add("node1")
         lab.serving.clear()

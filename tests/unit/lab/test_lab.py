@@ -15,7 +15,7 @@ def database(tmp_path):
     return path
 
 
-def test_a_seeded_node_first_serves_alone_to_take_the_clusters_configuration(lab, database):
+def test_node_with_given_database_starts_standalone_to_get_corosync_conf(lab, database):
     lab.up(PLAN, {"node1": database})
     assert lab.asked[3:7] == [
         "exec node1 /var/lib/pve-cluster/config.db",
@@ -25,7 +25,7 @@ def test_a_seeded_node_first_serves_alone_to_take_the_clusters_configuration(lab
     ]
 
 
-def test_nodes_that_stand_alone_get_no_corosync_and_keep_their_tree(lab, database):
+def test_standalone_nodes_start_no_corosync_and_keep_their_tree(lab, database):
     lab.up(make_plan("lab", 2, local=True), {"node1": database})
     assert lab.asked[1] == "exec node1 /var/lib/pve-cluster/config.db"
     assert {*lab.asked[2:]} == {"start node1 pmxcfs -l", "start node2 pmxcfs -l"}
@@ -45,7 +45,7 @@ def test_a_database_for_a_lab_that_exists_is_refused(lab, database):
         lab.up(PLAN, {"node1": database})
 
 
-def test_what_the_machine_lacks_is_named_before_anything_is_built(lab, layout):
+def test_missing_prerequisites_are_reported_before_anything_is_built(lab, layout):
     lab.lacking = [("corosync", "run `apt-get install corosync`")]
     with pytest.raises(LabError) as caught:
         lab.up(PLAN)
@@ -53,14 +53,14 @@ def test_what_the_machine_lacks_is_named_before_anything_is_built(lab, layout):
     assert not layout.state.exists()
 
 
-def test_a_daemon_that_ends_is_reported_at_once(lab):
+def test_daemon_exit_is_reported_immediately(lab):
     lab.exits.add("node2")
     with pytest.raises(LabError, match="node2: corosync exited 255"):
         lab.up(PLAN)
 
 
 @pytest.mark.parametrize("content", [b"", b"-- a dump\n"])
-def test_what_is_no_database_is_refused_before_anything_is_built(lab, tmp_path, content):
+def test_invalid_database_is_refused_before_anything_is_built(lab, tmp_path, content):
     path = tmp_path / "file"
     path.write_bytes(content)
     with pytest.raises(LabError):
@@ -68,7 +68,7 @@ def test_what_is_no_database_is_refused_before_anything_is_built(lab, tmp_path, 
     assert lab.asked == []
 
 
-def test_only_an_orphan_is_removed_when_told_so(lab, layout):
+def test_only_if_orphaned_keeps_a_lab_with_a_live_owner(lab, layout):
     lab.up(PLAN, is_owned=True)
     another = PaperLab(layout)
     assert not another.down(only_if_orphaned=True)
@@ -88,7 +88,7 @@ def test_services_are_stopped_in_reverse(lab):
     assert lab.asked == ["SIGTERM node2 pmxcfs", "SIGTERM node2 corosync"]
 
 
-def test_a_verb_for_a_node_that_is_not_there_is_refused(lab):
+def test_action_on_an_unknown_node_is_refused(lab):
     lab.up(PLAN)
     with pytest.raises(LabError, match="no node7"):
         lab.kill("node7")
@@ -100,19 +100,19 @@ def test_more_nodes_than_the_provider_has_are_refused(lab):
 
 
 @pytest.mark.parametrize("options", [Options(links=2), Options(switch=True)])
-def test_what_a_provider_does_not_have_is_refused(lab, options):
+def test_option_unsupported_by_the_provider_is_refused(lab, options):
     with pytest.raises(LabError, match="need the provider namespaces"):
         lab.up(make_plan("lab", 2, options=options))
     assert lab.asked == []
 
 
 @pytest.mark.parametrize(("token_ms", "links"), [(1, 1), (1000, 0), (1000, 3)])
-def test_options_that_cannot_be_are_refused(token_ms, links):
+def test_invalid_options_are_refused(token_ms, links):
     with pytest.raises(LabError):
         Options(token_ms=token_ms, links=links)
 
 
-def test_a_plan_gets_and_loses_nodes_and_keeps_their_order():
+def test_adding_and_removing_nodes_keeps_their_order():
     five = make_plan("lab", 4, network="10.97.7").with_node("node7")
     assert five.names == ("node1", "node2", "node3", "node4", "node7")
     assert five.address("node7") == "10.97.7.7"
@@ -123,7 +123,7 @@ def test_a_plan_gets_and_loses_nodes_and_keeps_their_order():
         make_plan("lab", 1).without_node("node1")
 
 
-def test_a_lab_that_cannot_be_resized_says_so_and_stays(lab):
+def test_unsupported_resize_is_refused_and_changes_nothing(lab):
     lab.up(PLAN)
     lab.asked.clear()
     with pytest.raises(LabError, match="cannot join or leave"):
@@ -143,7 +143,7 @@ def test_a_lab_that_cannot_be_resized_says_so_and_stays(lab):
         (lambda lab: lab.partition(["node1"], ["node2"]), "each group as a text"),
     ],
 )
-def test_a_mistake_in_a_test_is_named_at_once(lab, mistake, words):
+def test_api_misuse_is_reported_immediately(lab, mistake, words):
     lab.up(PLAN)
     with pytest.raises(LabError, match=words):
         mistake(lab)

@@ -8,14 +8,14 @@ from pmxcfs_lab.plan import make_plan
 PLAN = make_plan("lab", 3, network="10.97.9")
 
 
-def test_a_node_drops_what_nodes_of_other_sides_send():
+def test_node_drops_packets_from_other_sides():
     ways = table({"cut": cuts_between((("node3",), ("node1", "node2")))})
     text = commands(PLAN, ways, "node1")
     assert "ip saddr 10.97.9.3 drop;" in text
     assert "10.97.9.2" not in text
 
 
-def test_what_is_late_is_late_for_one_node_only():
+def test_delay_applies_to_one_destination_only():
     rules = [Rule("node1", "node2", Quality(delay_ms=40.0)), Rule("node1", "node3", CUT)]
     text = commands(PLAN, table({"late": rules}), "node1")
     assert "netem delay 40.0ms" in text
@@ -32,6 +32,6 @@ def test_what_is_late_is_late_for_one_node_only():
         ({"COMPOSE_PROFILES": "n5", "NODES": "2"}, 2),
     ],
 )
-def test_a_containers_environment_tells_how_many_nodes_there_are(environment, names):
+def test_plan_is_derived_from_the_container_environment(environment, names):
     plan = agent.plan_from({**environment, "SUBNET": "10.97.9", "CLUSTER": "seven"})
     assert (len(plan.nodes), plan.address("node1"), plan.lab) == (names, "10.97.9.1", "seven")

@@ -87,7 +87,7 @@ def test_the_state_of_a_unit_is_reported_like_that_of_a_process(systemd, shown, 
     assert units.Units({}).states()["pmxcfs"] == state
 
 
-def test_an_unusual_start_hides_the_unit_until_the_next_usual_one(systemd):
+def test_start_with_custom_options_overrides_the_unit_until_the_next_plain_start(systemd):
     services = units.Units({"OPTIONS": "--history 0"})
     services.start("pmxcfs", ["-l"], environment={"A": "5%"})
     unit = systemd / "pve-cluster.service"
@@ -107,7 +107,7 @@ def test_a_killed_unit_is_not_restarted_until_the_lab_starts_it(systemd):
     assert not drop_in.exists()
 
 
-def test_the_forwarder_carries_both_directions_and_their_ends():
+def test_forwarder_relays_data_and_eof_in_both_directions():
     with (
         socket.create_server(("127.0.0.1", 0)) as inner,
         socket.create_server(("127.0.0.1", 0)) as outer,
@@ -141,7 +141,7 @@ def test_a_machine_keeps_its_ports_unless_one_is_taken(layout):
     assert f"port {first['22']} is taken" in said[0]
 
 
-def test_only_ifupdown2_is_told_the_address():
+def test_static_address_is_configured_only_for_ifupdown2():
     addresses = {"eth0": "10.97.0.2"}
     assert "static\n\taddress 10.97.0.2/24\n" in boot.interfaces(addresses, is_ifupdown2=True)
     assert "iface eth0 inet manual\n" in boot.interfaces(addresses, is_ifupdown2=False)
@@ -209,7 +209,7 @@ def test_the_inventory_of_light_nodes_needs_no_ssh_server(paper):
 
 
 @pytest.mark.parametrize("method", ["power_off", "boot", "reboot", "access"])
-def test_light_nodes_say_that_they_are_no_machines(paper, method):
+def test_light_nodes_refuse_machine_only_methods(paper, method):
     with pytest.raises(LabError, match="Only machines"):
         getattr(paper, method)("node1")
 
@@ -256,7 +256,7 @@ def test_an_image_from_the_wheel_has_all_units_of_the_package():
 
 
 @pytest.mark.parametrize(("image", "command"), [("/image", "boot node2"), (None, "up")])
-def test_a_request_to_a_node_that_is_off_says_how_to_start_it(layout, image, command):
+def test_request_to_a_stopped_node_suggests_how_to_start_it(layout, image, command):
     plan = replace(PLAN, options=Options(image=image))
     LabRecord(plan, "namespaces", is_complete=True).write(layout.record)
     with pytest.raises(LabError, match="node2 is not running") as caught:

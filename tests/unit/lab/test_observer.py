@@ -38,12 +38,12 @@ def kinds(seen, *theirs):
     return {row.fingerprint_kind for row in rows}, any(was_read)
 
 
-def test_checksums_are_believed_where_all_have_one():
+def test_checksums_are_used_if_all_nodes_have_one():
     assert kinds({}) == ({"checksum"}, False)
     assert kinds({}, "node2") == ({"checksum"}, False)
 
 
-def test_one_node_without_a_checksum_has_all_trees_read():
+def test_all_trees_are_read_if_one_node_has_no_checksum():
     assert kinds({"node2": {"daemon": None}}, "node2") == ({"digest"}, True)
 
 

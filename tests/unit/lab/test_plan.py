@@ -19,12 +19,12 @@ def test_a_node_can_be_named_by_its_number(text):
 
 
 @pytest.mark.parametrize("text", ["", "0", "33", "100", "node", "nodeX", "2,3", "-1"])
-def test_what_names_no_node_is_refused(text):
+def test_invalid_node_name_is_refused(text):
     with pytest.raises(LabError, match="is not a node"):
         node_name(text)
 
 
-def test_assignments_are_taken_by_node(tmp_path):
+def test_assignments_are_parsed_per_node(tmp_path):
     one, other = tmp_path / "a", tmp_path / "b=c"
     one.touch()
     other.touch()
@@ -54,6 +54,6 @@ def test_nodes_not_named_in_a_partition_stay_together(texts, groups):
 
 
 @pytest.mark.parametrize("texts", [[], ["4"], ["1,1"], ["1", "1,2"], ["1,,2"]])
-def test_groups_that_are_no_partition_are_refused(texts):
+def test_invalid_partition_groups_are_refused(texts):
     with pytest.raises(LabError):
         parse_groups(texts, NAMES)

@@ -47,12 +47,12 @@ def test_the_marker_takes_options_as_keywords_and_nodes_by_name_or_number():
         ({"databases": {"x": __file__}}, "is not a node"),
     ],
 )
-def test_a_wrong_setting_is_named(settings, words):
+def test_invalid_setting_is_reported(settings, words):
     with pytest.raises(LabError, match=words):
         read_settings(settings)
 
 
-def test_a_binary_without_a_node_is_for_all_that_have_no_other(tmp_path):
+def test_binary_without_a_node_is_the_default_for_all_nodes(tmp_path):
     for name in ("all", "two"):
         (tmp_path / name).touch(0o755)
     found = parse_binaries(["2=two", "all"], 3, tmp_path)

@@ -8,7 +8,7 @@ from pmxcfs_lab.node import probe
 
 
 @pytest.mark.parametrize(("status", "answers"), [(0, True), (2, True), (1, False)])
-def test_a_corosync_without_quorum_answers_too(tmp_path, monkeypatch, status, answers):
+def test_corosync_without_quorum_counts_as_responsive(tmp_path, monkeypatch, status, answers):
     tool = tmp_path / "corosync-quorumtool"
     tool.write_text(f"#!/bin/sh\nexit {status}\n")
     tool.chmod(0o755)
@@ -16,7 +16,7 @@ def test_a_corosync_without_quorum_answers_too(tmp_path, monkeypatch, status, an
     assert probe.corosync_answers() is answers
 
 
-def test_every_entry_but_the_nodes_own_views_is_seen(tmp_path):
+def test_probe_lists_every_entry_except_virtual_files(tmp_path):
     (tmp_path / "nodes" / "node1").mkdir(parents=True)
     (tmp_path / "nodes" / "node1" / "local").write_bytes(b"a file of that name below the root")
     (tmp_path / "local").symlink_to("nodes/node1")

@@ -21,12 +21,12 @@ def test_a_process_is_found_while_it_lives(record):
     assert not processes.kill_and_wait(record)
 
 
-def test_a_stranger_with_the_number_of_one_that_ended_is_not_killed(record):
+def test_unrelated_process_with_a_reused_pid_is_not_killed(record):
     record.write_text(str(os.getpid()))
     assert not processes.kill_and_wait(record)
 
 
-def test_what_was_never_started_does_not_run(record):
+def test_process_without_a_record_has_no_pid(record):
     assert processes.pid_of(record) is None
 
 

@@ -22,7 +22,7 @@ PLAN = make_plan(
 )
 
 
-def test_a_record_is_read_as_it_was_written(tmp_path):
+def test_record_round_trips(tmp_path):
     path = tmp_path / "lab" / "lab.json"
     written = LabRecord(PLAN, "namespaces", is_complete=True, is_owned=True)
     written.write(path)
@@ -36,14 +36,14 @@ def test_a_record_that_cannot_be_read_is_none(tmp_path, text):
     assert read_record(path) is None
 
 
-def test_a_lab_that_is_not_there_is_refused_by_naming_those_that_are(tmp_path):
+def test_unknown_lab_is_refused_with_a_list_of_existing_ones(tmp_path):
     (tmp_path / "state" / "two").mkdir(parents=True)
     with pytest.raises(LabError, match='no lab "lab"') as caught:
         require_record(Layout("lab", tmp_path / "run", tmp_path / "state"))
     assert caught.value.hint == "These labs exist: two."
 
 
-def test_a_second_command_is_refused(tmp_path, monkeypatch):
+def test_concurrent_command_on_the_same_lab_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(record, "LOCK_WAIT_S", 0.0)
     path = tmp_path / "lab"
     with lab_lock(path), pytest.raises(LabError, match="Another command"), lab_lock(path):
@@ -52,7 +52,7 @@ def test_a_second_command_is_refused(tmp_path, monkeypatch):
         pass
 
 
-def test_whoever_inherited_the_descriptor_keeps_a_killed_commands_lock(tmp_path):
+def test_inherited_descriptor_keeps_the_lab_locked(tmp_path):
     with lab_lock(tmp_path) as descriptor:
         inherited = os.dup(descriptor)
     assert claim(tmp_path) is None
@@ -72,7 +72,7 @@ def test_the_longest_name_still_fits_into_a_socket_address():
     assert len(str(folder / agent.SOCKET)) < 108
 
 
-def test_labs_are_found_by_what_they_left_in_either_place(tmp_path):
+def test_labs_are_found_in_state_and_run_directories(tmp_path):
     state, run = tmp_path / "state", tmp_path / "run"
     (state / "one").mkdir(parents=True)
     (run / "two").mkdir(parents=True)

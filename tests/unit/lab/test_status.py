@@ -35,7 +35,7 @@ def settled(name):
     return NodeStatus(name, "up", "up", True, ("node1", "node2"), "synced", 7, "abc", "checksum")
 
 
-def test_our_daemon_tells_everything_itself():
+def test_status_of_our_daemon_is_read_from_its_own_report():
     assert read_probe("node1", probe()) == settled("node1")
 
 
@@ -45,7 +45,7 @@ def test_another_daemon_is_read_from_its_mount():
     assert (row.fingerprint, row.fingerprint_kind) == (tree_digest(TREE), "digest")
 
 
-def test_with_a_tree_at_hand_our_daemon_is_compared_by_it_too():
+def test_tree_digest_is_used_for_our_daemon_if_the_tree_was_read():
     row = read_probe("node1", probe(tree=TREE))
     assert (row.fingerprint, row.fingerprint_kind) == (tree_digest(TREE), "digest")
 
@@ -72,12 +72,12 @@ def test_a_service_is_up_only_if_it_serves(pmxcfs, mount, word):
     assert row.pmxcfs == word
 
 
-def test_a_node_that_gives_no_answer_is_shown_as_that():
+def test_unresponsive_node_is_shown_as_no_answer():
     row = read_probe("node1", None)
     assert (row.corosync, row.pmxcfs, row.fingerprint) == ("no answer", "no answer", None)
 
 
-def test_a_daemon_that_stands_alone_is_a_member_of_nothing():
+def test_standalone_daemon_has_no_members():
     alone = {**DAEMON, "members": [{"node_id": 0, "name": None}]}
     assert read_probe("node1", probe(daemon=alone)).members == ()
 
@@ -100,39 +100,39 @@ def test_two_nodes_that_agree_have_settled():
         ({"fingerprint": None}, "node2: its tree is not known yet"),
     ],
 )
-def test_whatever_is_missing_is_named(changed, reason):
+def test_reason_for_not_being_settled_is_reported(changed, reason):
     rows = [settled("node1"), replace(settled("node2"), **changed)]
     assert str(why_not_settled(rows)).startswith(reason)
 
 
-def test_another_daemon_need_not_list_ours_but_its_own_kind():
+def test_other_daemon_only_needs_to_list_members_of_its_own_kind():
     other = replace(settled("node2"), sync=None, members=("node2",))
     assert why_not_settled([settled("node1"), other]) is None
     both = [replace(other, name="node1", members=("node1",)), other]
     assert why_not_settled(both) == "node1: members are node1"
 
 
-def test_a_daemon_that_lists_somebody_who_should_be_away_has_not_settled():
+def test_daemon_that_lists_an_unexpected_member_is_not_settled():
     other = replace(settled("node2"), sync=None, members=("node2", "node3"))
     reason = why_not_settled([settled("node1"), other])
     assert reason == "node2: members are node2, node3"
 
 
-def test_nodes_that_stand_alone_need_only_be_mounted():
+def test_standalone_nodes_only_need_to_be_mounted():
     alone = replace(settled("node1"), corosync="down", members=(), fingerprint="a")
     other = replace(alone, name="node2", fingerprint="b")
     assert why_not_settled([alone, other], local=True) is None
     assert why_not_settled([alone, replace(other, pmxcfs="down")], local=True) is not None
 
 
-def test_nodes_that_are_written_to_meanwhile_need_not_be_equal_but_all_else():
+def test_busy_nodes_may_differ_in_their_trees_only():
     other = replace(settled("node2"), fingerprint="other")
     assert why_not_settled([settled("node1"), other], busy=True) is None
     cut_off = replace(other, quorate=False)
     assert why_not_settled([settled("node1"), cut_off], busy=True) == "node2: not quorate"
 
 
-def test_the_odd_one_out_is_not_equal():
+def test_node_that_differs_from_the_majority_is_marked_unequal():
     odd = replace(settled("node3"), fingerprint="other")
     silent = replace(settled("node4"), fingerprint=None)
     rows = [settled("node1"), settled("node2"), odd, silent]

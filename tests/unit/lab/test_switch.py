@@ -20,20 +20,20 @@ def share(found):
     return sum(map(bool, found)) / len(found)
 
 
-def test_the_same_seed_gives_every_frame_the_same_fate():
+def test_frame_impairments_are_determined_by_the_seed():
     bad = Quality(0.1, 5.0, 5.0, 0.1, 0.1, 0.1, 0.0)
     assert fates(bad) == fates(bad)
     assert fates(bad) != fates(bad, seed=8)
 
 
-def test_a_frames_fate_does_not_depend_on_when_it_comes():
+def test_frame_loss_is_independent_of_timing():
     quality = Quality(loss=0.5)
     soon, late = fates(quality, gap_s=0.001), fates(quality, gap_s=10.0)
     assert [bool(one) for one in soon] == [bool(one) for one in late]
 
 
 @pytest.mark.parametrize("wanted", [0.0, 0.05, 0.5, 1.0])
-def test_as_many_frames_meet_a_mishap_as_the_share_says(wanted):
+def test_impairment_rates_match_the_configured_probability(wanted):
     lost = [not one for one in fates(Quality(loss=wanted))]
     twice = [len(one) == 2 for one in fates(Quality(duplicate=wanted))]
     damaged = [one[0][1] != FRAME for one in fates(Quality(corrupt=wanted))]
@@ -58,19 +58,19 @@ def test_jitter_does_not_change_the_order_and_reordering_does():
     assert reordered != sorted(reordered)
 
 
-def test_a_slow_way_carries_its_rate_and_loses_what_would_wait_too_long():
+def test_rate_limited_link_keeps_its_rate_and_drops_on_queue_overflow():
     arrived = [one[0][0] for one in fates(Quality(rate_kbit=800.0), gap_s=0.0) if one]
     assert [round(at_s, 6) for at_s in arrived[:3]] == [0.01, 0.02, 0.03]
     assert len(arrived) == pytest.approx(50, abs=1)
 
 
-def test_a_damaged_frame_differs_in_one_bit_behind_its_header():
+def test_corrupted_frame_differs_in_one_payload_bit():
     for ((_, damaged),) in fates(Quality(corrupt=1.0), count=50):
         assert damaged[:14] == FRAME[:14]
         assert sum(byte.bit_count() for byte in damaged) == 1
 
 
-def test_rules_of_one_way_add_up():
+def test_rules_for_the_same_direction_are_combined():
     both = combine([Quality(loss=0.5, delay_ms=5, rate_kbit=10), Quality(loss=0.5, delay_ms=1)])
     assert both == Quality(loss=0.75, delay_ms=6, rate_kbit=10)
     shapes = {
@@ -83,7 +83,7 @@ def test_rules_of_one_way_add_up():
     }
 
 
-def test_sides_are_read_from_the_rules_that_make_them():
+def test_partition_sides_are_derived_from_the_rules():
     names = ("node1", "node2", "node3")
     rules = (Rule("node1", "node2", CUT), Rule("node1", "node3", CUT))
     both_ways = (*rules, *(Rule(rule.to, rule.from_, CUT) for rule in rules))
@@ -138,7 +138,7 @@ def frame(to, text=b"hello"):
     return ethernet_address(0, to) + ethernet_address(0, 1) + b"\x08\x00" + text
 
 
-def test_a_frame_reaches_whom_it_is_for_and_nobody_else(wires):
+def test_frame_reaches_only_its_destination(wires):
     wires.send("node1", frame(2))
     assert wires.got("node2") == [frame(2)]
     assert wires.got("node3") == wires.got("node1") == []
@@ -171,7 +171,7 @@ def test_a_fault_begins_at_the_end_of_its_tick_if_too_few_frames_came(wires):
     assert wires.switch.fired() == [{"event": "inject", "virtual_t": 0.0, "frame": 3}]
 
 
-def test_a_node_that_is_gone_harms_nobody(wires):
+def test_closed_port_does_not_affect_other_nodes(wires):
     wires.nodes["node2"].close()
     wires.send("node1", frame(2))
     wires.send("node1", frame(3))

@@ -5,7 +5,7 @@ from pmxcfs_lab.status import describe, differences
 FILE = {"mode": "0o100640", "size": 3, "sha256": "abc"}
 
 
-def test_a_difference_names_path_nodes_and_what_differs():
+def test_difference_lists_path_nodes_and_fields():
     (line,) = differences({"node1": {"a": FILE}, "node2": {"a": {**FILE, "size": 4}}})
     assert line == "a: node1 size=3, node2 size=4"
 
@@ -18,5 +18,5 @@ def test_an_entry_on_one_side_only_is_a_difference():
     ]
 
 
-def test_a_flood_of_differences_is_cut():
+def test_long_list_of_differences_is_truncated():
     assert describe([str(number) for number in range(12)]).endswith("9\nand 2 more")

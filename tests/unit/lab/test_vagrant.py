@@ -136,14 +136,14 @@ def test_lab_avoids_the_subnets_of_the_host(subnet_of):
     assert subnet_of("lab") == "192.168.58"
 
 
-def test_vagrants_own_words_tell_why_it_failed(host, provider, capfd):
+def test_output_of_a_failed_vagrant_command_is_shown(host, provider, capfd):
     host.set(up=(1, "==> node1: Booting VM...\nno such box\n", ""))
     with pytest.raises(LabError, match="vagrant up failed"):
         provider.make_nodes(placed(provider), guard_fd=0)
     assert "no such box" in capfd.readouterr().err
 
 
-def test_who_runs_is_read_from_what_vagrant_says(host, provider):
+def test_running_nodes_are_parsed_from_vagrant_status(host, provider):
     lines = (
         "1796095543,node2,metadata,provider,libvirt",
         "1796095543,node2,state,running",
@@ -157,7 +157,7 @@ def test_who_runs_is_read_from_what_vagrant_says(host, provider):
     assert host.asked("vagrant") == [["status", "--machine-readable"]]
 
 
-def test_a_command_arrives_as_it_was_given(host, reached):
+def test_command_arguments_are_passed_unchanged(host, reached):
     words = ["a b", "'c'", '"$HOME"', "", "*", "d\ne"]
     done = reached.exec("node1", "printf", "<%s>", *words)
     assert done.stdout.decode() == "".join(f"<{word}>" for word in words)
@@ -165,23 +165,23 @@ def test_a_command_arrives_as_it_was_given(host, reached):
     assert [argv[0] for argv in host.asked("sudo")] == ["--"]
 
 
-def test_the_status_of_a_command_is_told(host, reached):
+def test_exit_status_of_a_command_is_returned(host, reached):
     for command, status in (("exit 7", 7), ("kill -9 $$", 137), ("exit 255", SSH_FAILED)):
         assert reached.exec("node1", "sh", "-c", command).exit_status == status
 
 
-def test_a_machine_that_is_not_reached_is_no_answer(host, reached):
+def test_unreachable_machine_raises_an_error(host, reached):
     host.set(ssh=(255, "", "ssh: connect to host 127.0.0.1 port 2222: Connection refused\n"))
     with pytest.raises(LabError, match=r"node1 cannot be reached: .*refused"):
         reached.exec("node1", "true")
 
 
-def test_a_command_that_takes_too_long_is_given_up(host, reached):
+def test_slow_command_times_out(host, reached):
     with pytest.raises(LabError, match="did not end within"):
         reached.exec("node1", "sleep", "30", timeout_s=0.5)
 
 
-def test_before_up_nobody_is_reached(provider):
+def test_exec_before_up_fails(provider):
     with pytest.raises(LabError, match="node1 is not running"):
         provider.exec("node1", "true")
 
@@ -209,14 +209,14 @@ def test_machines_that_cannot_be_removed_stay_known(host, reached, layout):
     assert known.exists()
 
 
-def test_logs_are_copies_and_those_of_the_last_time_stay(host, reached):
+def test_logs_are_copied_and_kept_if_the_machine_is_unreachable(host, reached):
     host.set(ssh=(0, "it is up\n", ""))
     assert {path.read_text() for path in reached.logs("node1").values()} == {"it is up\n"}
     host.set(ssh=(255, "", "ssh: no route to host\n"))
     assert {"corosync", "pmxcfs"} <= reached.logs("node1").keys()
 
 
-def test_all_that_a_machine_lacks_is_named_at_once(host, provider, tmp_path, monkeypatch):
+def test_all_missing_prerequisites_are_reported_together(host, provider, tmp_path, monkeypatch):
     del host
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setenv("PATH", "/nonexistent")

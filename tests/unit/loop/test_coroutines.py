@@ -16,7 +16,7 @@ class Story:
         self.runner = start(coroutine, self.done.append, self.errors.append)
 
 
-def test_what_need_not_wait_is_done_at_once():
+def test_coroutine_that_need_not_wait_completes_synchronously():
     async def answer():
         future = Future[int]()
         future.set(41)
@@ -38,7 +38,7 @@ def test_a_coroutine_continues_when_its_future_has_a_result():
     assert story.done == [3]
 
 
-def test_an_error_reaches_whoever_began_even_after_a_wait():
+def test_error_after_a_wait_reaches_the_error_callback():
     future = Future[None]()
 
     async def fail():
@@ -67,7 +67,7 @@ def test_a_coroutine_can_continue_another():
     assert order == [1, 2]
 
 
-def test_who_is_interrupted_can_clean_up_and_the_future_may_still_be_kept():
+def test_interrupted_coroutine_cleans_up_and_its_future_can_still_be_set():
     future, seen = Future[int](), list[str]()
 
     async def wait():
@@ -83,7 +83,7 @@ def test_who_is_interrupted_can_clean_up_and_the_future_may_still_be_kept():
     assert (story.done, seen) == ([], ["cleaned up"])
 
 
-def test_who_is_interrupted_can_wait_for_something_else():
+def test_interrupted_coroutine_can_await_another_future():
     first, second = Future[int](), Future[int]()
 
     async def wait():

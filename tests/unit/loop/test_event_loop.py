@@ -62,7 +62,7 @@ def pipes():
 
 
 @pytest.mark.parametrize("run", [event_loop.run, trio.run])
-def test_each_event_is_served_until_the_server_says_that_it_is_over(pipes, run):
+def test_descriptor_is_served_until_its_callback_signals_the_end(pipes, run):
     pipe, _ = pipes
     pipe.write(b"ab.c")
     run(serve_readable, pipe.reader, pipe.take)
@@ -83,7 +83,7 @@ def test_the_main_task_returns_or_raises():
 
 
 @in_loop
-async def test_what_a_server_raises_ends_it_alone(pipes):
+async def test_exception_in_a_callback_ends_only_its_own_reader(pipes):
     broken, other = pipes
     async with trio.open_nursery() as nursery:
         nursery.start_soon(serve_readable, other.reader, other.take)
@@ -111,7 +111,7 @@ async def test_tasks_run_while_descriptors_are_busy(pipes):
 
 
 @in_loop
-async def test_a_server_wakes_tasks_and_starts_them(pipes):
+async def test_callback_can_wake_and_start_tasks(pipes):
     pipe, _ = pipes
     started = trio.Event()
 
@@ -131,7 +131,7 @@ async def test_a_server_wakes_tasks_and_starts_them(pipes):
 
 
 @in_loop
-async def test_a_signal_is_heard_while_the_loop_sleeps():
+async def test_signal_wakes_the_idle_loop():
     with trio.open_signal_receiver(signal.SIGUSR1) as signals:
         threading.Timer(0.01, os.kill, [os.getpid(), signal.SIGUSR1]).start()
         async for number in signals:
@@ -140,7 +140,7 @@ async def test_a_signal_is_heard_while_the_loop_sleeps():
 
 
 @in_loop
-async def test_what_comes_first_is_served_before_what_came_earlier(pipes):
+async def test_priority_descriptor_is_served_before_earlier_events(pipes):
     request, message = pipes
     order = []
 
@@ -161,12 +161,12 @@ async def test_what_comes_first_is_served_before_what_came_earlier(pipes):
     assert order == ["message", "request"]
 
 
-async def test_what_the_call_raises_is_raised():
+async def test_in_thread_propagates_exceptions():
     with pytest.raises(ZeroDivisionError):
         await in_thread(lambda: 1 // 0)
 
 
-async def test_a_call_left_behind_still_counts_until_it_ends():
+async def test_abandoned_call_holds_its_limiter_token_until_it_ends():
     limiter, may_end = trio.CapacityLimiter(1), threading.Event()
     hang = partial(in_thread, may_end.wait, abandon_on_cancel=True, limiter=limiter)
     with trio.move_on_after(0.01):

@@ -63,7 +63,7 @@ ORDINARY = [os.SCHED_OTHER] * 3
 
 
 @pytest.mark.needs("root")
-def test_the_loop_runs_before_ordinary_threads_for_a_while(corosync, monkeypatch):
+def test_loop_gets_real_time_priority_temporarily(corosync, monkeypatch):
     corosync()
     expected = [os.SCHED_RR, os.SCHED_OTHER, os.SCHED_OTHER]
     assert policies(monkeypatch) == expected
@@ -71,7 +71,7 @@ def test_the_loop_runs_before_ordinary_threads_for_a_while(corosync, monkeypatch
 
 @pytest.mark.needs("root")
 @pytest.mark.parametrize("processors", [1, 2])
-def test_corosync_has_its_turn_where_both_share_one_processor(corosync, monkeypatch, processors):
+def test_loop_yields_to_corosync_on_a_single_processor(corosync, monkeypatch, processors):
     corosync()
     turns = []
     monkeypatch.setattr(priority.os, "sched_yield", lambda: turns.append(policy()))
@@ -81,14 +81,14 @@ def test_corosync_has_its_turn_where_both_share_one_processor(corosync, monkeypa
 
 
 @pytest.mark.needs("root")
-def test_the_loop_is_as_ordinary_as_corosync(corosync, monkeypatch):
+def test_loop_has_no_real_time_priority_unless_corosync_does(corosync, monkeypatch):
     assert policies(monkeypatch) == ORDINARY  # there is none
     corosync(os.SCHED_OTHER)
     assert policies(monkeypatch) == ORDINARY
 
 
 @pytest.mark.needs("root")
-def test_what_the_operator_has_chosen_stays(corosync, monkeypatch):
+def test_scheduling_settings_of_the_operator_are_kept(corosync, monkeypatch):
     corosync()
     batch = os.SCHED_BATCH
 

@@ -72,7 +72,7 @@ def output_without_processes(program):
 
 
 @pytest.mark.slow
-def test_a_loop_that_was_held_up_needs_no_new_thread():
+def test_stalled_loop_needs_no_new_thread():
     """As a disk that stands still holds it up."""
     assert output_without_processes(HELD_UP) == "ended\n"
 

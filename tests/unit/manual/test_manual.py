@@ -81,7 +81,7 @@ def test_each_command_has_a_section_with_its_options(program, command):
 
 
 @pytest.mark.parametrize("program", ["pmxcfs", "pmxcfs-db", "pmxcfs-ctl", "pmxcfs-lab"])
-def test_the_page_tells_the_exit_status(program):
+def test_page_documents_the_exit_status(program):
     assert re.search(r"exit status", page(PROGRAMS[program](), "1"), re.IGNORECASE)
 
 
@@ -125,7 +125,7 @@ def test_bash_offers_commands_then_their_options_then_values():
 
 
 @pytest.mark.parametrize("shell", ["zsh", "fish"])
-def test_the_other_shells_can_read_theirs(shell, tmp_path):
+def test_zsh_and_fish_completions_have_valid_syntax(shell, tmp_path):
     if shutil.which(shell) is None:
         for surface in PROGRAMS.values():
             shlex.split(getattr(shells, shell)(surface()))  # their quotes are those of all shells

@@ -40,7 +40,7 @@ BASE = grown().root.version
         ((SetMtime(b"f", 5),), (), []),
     ],
 )
-def test_what_we_have_changed_is_lost_unless_they_have_the_same(ours, theirs, lost):
+def test_local_change_is_lost_unless_the_winner_has_the_same(ours, theirs, lost):
     assert lost_paths(grown(*ours), grown(*theirs, *MORE, writer=2), Fork(BASE, BASE)) == lost
 
 
@@ -54,11 +54,11 @@ def test_what_we_have_changed_is_lost_unless_they_have_the_same(ours, theirs, lo
         ((Create(b"brief"), Delete(b"brief")), (Write(b"f", 0, b"1"),), True),
     ],
 )
-def test_a_tree_can_prove_that_it_did_not_come_from_ours(ours, theirs, is_contradicted):
+def test_tree_that_cannot_descend_from_ours_is_detected(ours, theirs, is_contradicted):
     assert contradicts(grown(*ours), grown(*theirs, *MORE, writer=2)) is is_contradicted
 
 
-def test_what_they_have_of_us_unchanged_proves_that_they_had_all_before_it():
+def test_unchanged_entry_in_the_winner_proves_it_had_all_earlier_changes():
     changes = (Write(b"f", 0, b"1"), Write(b"g", 0, b"2"))
     ours, theirs = grown(*changes), grown(*changes, Write(b"f", 0, b"3"))
     assert last_proven(ours, theirs, BASE + 9) == BASE + 2

@@ -21,22 +21,22 @@ from tests.unit.merge.scene import (
 VM, MOVED = f"{GUESTS}/100.conf", "nodes/two/qemu-server/100.conf"
 
 
-def test_what_only_the_other_side_has_made_or_changed_is_taken_over():
+def test_files_created_or_changed_only_in_the_kept_tree_are_merged():
     plan = merged([write("new", "1"), write("datacenter.cfg", "2")], [write("storage.cfg", "3")])
     assert changes(plan) == {"new": "1", "datacenter.cfg": "2"}
 
 
-def test_what_the_other_side_has_not_touched_stays_as_the_cluster_has_it():
+def test_files_unchanged_in_the_kept_tree_keep_the_cluster_state():
     plan = merged([], [write("new", "1"), write("storage.cfg", "2"), remove("datacenter.cfg")])
     assert is_empty(plan)
 
 
-def test_what_both_sides_have_done_alike_is_done():
+def test_identical_changes_on_both_sides_need_no_merge():
     alike = [write("new", "1"), write("storage.cfg", "2"), remove("datacenter.cfg")]
     assert is_empty(merged(alike, alike))
 
 
-def test_what_the_other_side_has_removed_is_only_proposed():
+def test_removals_in_the_kept_tree_are_only_proposed():
     plan = merged([remove("storage.cfg")], [])
     assert plan.changes == ()
     assert reasons(plan) == {"storage.cfg": Reason.REMOVAL}
@@ -53,7 +53,7 @@ def test_what_the_other_side_has_removed_is_only_proposed():
         (write("new/file", "1"), write("new", "2"), Reason.NO_PLACE),
     ],
 )
-def test_a_conflict_is_left_as_the_cluster_has_it(there, here, reason):
+def test_conflict_keeps_the_cluster_version(there, here, reason):
     plan = merged([there], [here])
     assert plan.changes == ()
     assert list(reasons(plan).values()) == [reason]
@@ -64,7 +64,7 @@ def guest(memory=512, uuid="aaa", more=""):
 
 
 @pytest.mark.parametrize("step", [1, -1])
-def test_a_guest_that_one_side_has_only_moved_has_the_settings_of_the_other(step):
+def test_guest_move_on_one_side_is_combined_with_edits_on_the_other(step):
     plan = merged(*[[move(VM, MOVED)], [write(VM, guest(1024))]][::step], [write(VM, guest())])
     assert changes(plan) == {MOVED: guest(1024)}
 
@@ -80,7 +80,7 @@ def test_a_guest_that_one_side_has_only_moved_has_the_settings_of_the_other(step
         ([move(VM, MOVED)], [write(VM, guest(more="lock: backup\n"))], Reason.LOCKED),
     ],
 )
-def test_a_guest_is_a_conflict_and_so_is_what_refers_to_it(there, here, reason):
+def test_guest_conflict_extends_to_files_that_refer_to_it(there, here, reason):
     naming = {
         "firewall/100.fw": "[OPTIONS]\nenable: 1\n",
         "ha/resources.cfg": "vm: 100\n",
@@ -97,7 +97,7 @@ def test_a_guest_is_a_conflict_and_so_is_what_refers_to_it(there, here, reason):
     assert list(found.values()) == [reason]
 
 
-def test_a_guest_that_got_another_vmid_is_renamed_or_not_there_twice():
+def test_guest_with_changed_vmid_is_renamed_and_never_duplicated():
     other = f"{GUESTS}/200.conf"
     before, after = (File(path.encode(), guest().encode()) for path in (VM, other))
     assert merged([move(VM, other)], [], [write(VM, guest())]).changes == (
@@ -115,7 +115,7 @@ def test_no_guest_gets_a_disk_on_a_storage_that_the_other_side_has_removed(step,
 
 
 @pytest.mark.parametrize("changed", [100, 101])
-def test_a_disk_that_went_to_another_guest_is_never_merged_by_half(changed):
+def test_disk_reassignment_is_never_merged_partially(changed):
     paths = {number: f"{GUESTS}/{number}.conf" for number in (100, 101)}
     disk = "scsi1: san:vm-100-disk-1,size=8G\n"
     before = [write(paths[100], guest(more=disk)), write(paths[101], guest())]
@@ -126,7 +126,7 @@ def test_a_disk_that_went_to_another_guest_is_never_merged_by_half(changed):
 
 
 @pytest.mark.parametrize("step", [1, -1])
-def test_a_name_does_not_show_that_a_container_is_still_the_same(step):
+def test_same_hostname_does_not_prove_container_identity(step):
     path, text = "nodes/one/lxc/200.conf", "hostname: web\nrootfs: a:subvol-200-disk-0,size={}G\n"
     sides = [[write("ha/resources.cfg", "ct: 200\n")], [remove(path), write(path, text.format(2))]]
     plan = merged(*sides[::step], [write(path, text.format(1))])
@@ -180,13 +180,13 @@ def test_changes_that_proxmox_would_not_accept_together_are_not_merged(one, othe
     assert merged([(one, other)[step < 0]], [], before, Removals.TOO).changes
 
 
-def test_a_word_that_a_guest_had_in_another_sense_still_names_a_storage():
+def test_storage_reference_is_detected_even_if_its_name_was_used_elsewhere():
     net = "net0: bridge=local\n"
     ours = [write(VM, guest(more=f"{net}scsi0: local:100/a.raw\n"))]
     assert merged(ours, [write("storage.cfg", "")], [write(VM, guest(more=net))]).changes == ()
 
 
-def test_the_password_of_a_realm_stays_with_it():
+def test_realm_and_its_password_are_merged_together():
     before = [write("domains.cfg", "ldap: corp\n\ta b\n"), write("priv/realm/corp.pw", "secret")]
     removal = [write("domains.cfg", ""), remove("priv/realm/corp.pw")]
     user = write("user.cfg", "user:eve@corp:1:0::::::\n")
@@ -199,14 +199,14 @@ def test_two_realms_do_not_both_become_the_default():
     assert merged(*sides).changes == ()
 
 
-def test_the_name_of_a_removed_storage_means_nothing_as_a_content_a_key_or_in_a_path():
+def test_removed_storage_name_in_content_key_or_path_is_not_a_reference():
     old, new = "dir: backup\n\tpath /a\n\n", "dir: new\n\tpath /mnt/backup\n\tcontent backup\n\n"
     ours = [write("storage.cfg", old + new), write(VM, guest(more="scsi0: a:backup/b,backup=0\n"))]
     before = [write("storage.cfg", old), write(VM, guest())]
     assert len(changes(merged(ours, [write("storage.cfg", "")], before))) == 2
 
 
-def test_firewalls_of_two_guests_may_use_one_group_and_have_sets_of_one_name():
+def test_guest_firewalls_may_share_a_group_and_ipset_names():
     text = "[IPSET ipfilter-net0]\n10.0.0.1\n[RULES]\nGROUP web\n"
     sides = ([write(f"firewall/{number}.fw", text)] for number in (100, 101))
     assert changes(merged(*sides, [write(FW, ALIASES)])) == {"firewall/100.fw": text}
@@ -217,7 +217,7 @@ def test_a_file_that_was_being_saved_when_the_partition_began_is_new():
     assert changes(plan) == {"new": "1"}
 
 
-def test_sections_keep_their_comments_and_order_and_only_the_disputed_one_is_left():
+def test_section_merge_keeps_comments_and_order_and_skips_only_the_conflict():
     one, two = "# ours\n\ndir: one\n\t# why\n\tpath /1\n\n", "dir: two\n\tpath /2\n\n"
     new = "nfs: new\n\tserver a\n\n"
     there = "dir: one\n\tpath /1\n\n" + two.replace("/2", "/a") + new
@@ -239,7 +239,7 @@ def test_mappings_are_sections_without_a_type():
         ("user.cfg", "what:de:\n"),
     ],
 )
-def test_what_only_looks_like_parts_is_not_merged_by_them(path, before):
+def test_file_that_only_resembles_a_known_format_is_not_merged_by_parts(path, before):
     there, here = (before.replace("de", word) for word in ("fr", "it"))
     assert merged_file(path, before, there, here) == ([], [""])
 
@@ -270,7 +270,7 @@ def test_a_vmid_that_both_sides_used_is_a_conflict(place):
     assert (plan.changes, reasons(plan)) == ((), {f"{place}/105.conf": Reason.NUMBER})
 
 
-def test_a_directory_that_one_side_has_renamed_does_not_come_back():
+def test_directory_renamed_on_one_side_is_not_recreated():
     renamed = [
         move(f"{GUESTS}/100.conf", "nodes/new/qemu-server/100.conf"),
         move(f"{GUESTS}/101.conf", "nodes/new/qemu-server/101.conf"),
@@ -299,18 +299,18 @@ def test_a_key_and_its_certificate_are_taken_together_or_not_at_all():
     assert (plan.changes, reasons(plan)) == ((), {key: Reason.PAIR, certificate: Reason.OVERLAP})
 
 
-def test_empty_directories_are_taken_over():
+def test_empty_directories_are_merged():
     plan = merged([write("a/b/file", "1"), remove("a/b/file")], [])
     assert plan.directories == (b"a", b"a/b")
 
 
-def test_a_tree_that_went_another_way_is_no_base():
+def test_diverged_tree_is_not_a_merge_base():
     other, later = (edited(base(), write(name, "1")) for name in ("other", "later"))
     plan = plan_merge([other.tree], edited(other, write("new", "1")).tree, later.tree)
     assert (plan.has_base, plan.changes) == (False, ())
 
 
-def test_a_last_change_is_taken_over_if_the_cluster_shows_that_it_never_got_it():
+def test_last_change_is_merged_if_the_cluster_provably_never_received_it():
     certain = base()
     last = edited(certain, write("datacenter.cfg", "last"), write("last", "1"))
     plan = plan_merge([last.tree, certain.tree], last.tree, certain.tree)
@@ -318,7 +318,7 @@ def test_a_last_change_is_taken_over_if_the_cluster_shows_that_it_never_got_it()
     assert reasons(plan) == {"last": Reason.UNKNOWN_BASE}, "it may have got it, and removed it"
 
 
-def test_a_base_that_is_older_than_what_both_have_does_not_bring_back_a_destroyed_guest():
+def test_outdated_merge_base_does_not_resurrect_a_destroyed_guest():
     stale, new = base(), f"{GUESTS}/300.conf"
     true = edited(stale, write(new, "name: x"), write("shared", "1"))
     plan = plan_merge([stale.tree], true.tree, edited(true, remove(new)).tree)

@@ -110,7 +110,7 @@ def rotation(old, new):
     return [write(path, content) for path, content in files.items()]
 
 
-def test_if_both_sides_rotated_the_ticket_key_the_clusters_stays_without_a_conflict():
+def test_ticket_key_rotated_on_both_sides_keeps_the_cluster_key_without_conflict():
     plan = merged(rotation("1", "2"), rotation("1", "3"), rotation("0", "1"))
     assert is_empty(plan)
     assert plan.superseded == (b"authkey.pub", b"priv/authkey.key")
@@ -141,6 +141,6 @@ def test_a_vnet_is_merged_with_a_zone_that_has_no_settings():
         ),
     ],
 )
-def test_nothing_is_merged_without_what_it_refers_to(before, there, here):
+def test_change_is_not_merged_without_the_objects_it_refers_to(before, there, here):
     plan = merged(there, here, before, Removals.TOO)
     assert (plan.changes, len(plan.conflicts)) == ((), len(there))

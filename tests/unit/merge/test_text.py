@@ -33,7 +33,7 @@ def test_changes_of_different_lines_are_combined():
         (b"a\n" * LINES_MAX, b"a\n" * (LINES_MAX + 1), b"b\n" + b"a\n" * LINES_MAX),
     ],
 )
-def test_what_overlaps_has_no_merged_text(base, kept, current):
+def test_overlapping_changes_are_not_merged(base, kept, current):
     assert merged_text(base, kept, current) is None
 
 

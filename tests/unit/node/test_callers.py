@@ -39,9 +39,7 @@ async def wait_with(driver, nursery, operation):
         (Write(b"a", 0, bytes(60)), None, Write(b"c", 0, bytes(41))),
     ],
 )
-async def test_who_comes_when_too_many_wait_is_refused_until_one_has_an_answer(
-    first, second, too_much
-):
+async def test_excess_caller_is_refused_until_a_pending_one_is_answered(first, second, too_much):
     outbox = Outbox()
     driver = clustered(Disk(), outbox)
     async with trio.open_nursery() as nursery:
@@ -60,7 +58,7 @@ async def test_who_comes_when_too_many_wait_is_refused_until_one_has_an_answer(
         driver.feed([Delivered(ME, outbox.sent[-1])])
 
 
-async def test_who_need_not_wait_takes_no_place():
+async def test_immediately_answered_request_uses_no_slot():
     driver = standalone(Disk())
     for _ in range(5):
         with pytest.raises(OperationError):

@@ -30,7 +30,7 @@ class Caller:
         return error.errno
 
 
-async def test_what_was_not_sent_when_its_caller_was_interrupted_is_never_sent():
+async def test_unsent_change_of_an_interrupted_caller_is_never_sent():
     driver = clustered(Disk(), outbox := Outbox())
     driver.feed([ConfigurationChange((ME, OTHER), joined=(OTHER,))])
     sent_by_sync = len(outbox.sent)
@@ -43,7 +43,7 @@ async def test_what_was_not_sent_when_its_caller_was_interrupted_is_never_sent()
     assert driver.caller_count == 0
 
 
-async def test_what_was_sent_when_its_caller_was_interrupted_may_be_done_for_nobody():
+async def test_sent_change_of_an_interrupted_caller_is_still_applied():
     driver = clustered(Disk(), outbox := Outbox())
     caller = Caller(driver)
     caller.runner.interrupt()
@@ -53,7 +53,7 @@ async def test_what_was_sent_when_its_caller_was_interrupted_may_be_done_for_nob
     assert len(caller.results) == 1
 
 
-async def test_a_task_that_is_cancelled_takes_back_what_was_not_sent():
+async def test_cancelled_task_withdraws_its_unsent_change():
     driver = clustered(Disk(), outbox := Outbox())
     driver.feed([ConfigurationChange((ME, OTHER), joined=(OTHER,))])
     sent_by_sync = len(outbox.sent)
@@ -65,7 +65,7 @@ async def test_a_task_that_is_cancelled_takes_back_what_was_not_sent():
     assert len(outbox.sent) == sent_by_sync
 
 
-async def test_the_bound_passes_an_interrupted_caller_by(autojump_clock, monkeypatch):
+async def test_timeout_skips_an_interrupted_caller(autojump_clock, monkeypatch):
     monkeypatch.setattr(driver_module, "monotonic", trio.current_time)
     driver = clustered(Disk(), Outbox())
     caller = Caller(driver)

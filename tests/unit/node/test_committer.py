@@ -74,7 +74,7 @@ def changes_in(effects):
     return [change for each in effects if isinstance(each, Commit) for change in each.changes]
 
 
-def test_what_a_commit_would_drop_is_kept_before_it(scene):
+def test_losing_tree_is_kept_before_the_commit(scene):
     effects = scene.effects(StorePast(b"era"), KeepTree((), NOW_S))
     assert scene.committer.commit(effects) == effects
     assert scene.disk.asked == [
@@ -107,7 +107,7 @@ def test_effects_without_changes_do_not_touch_the_disk(scene):
     assert scene.disk.asked == []
 
 
-def test_of_a_refused_batch_callers_get_eio_and_only_a_departure_is_left(scene):
+def test_refused_batch_answers_eio_and_keeps_only_the_leave_effect(scene):
     scene.disk.refusal["commit"] = BROKEN
     leaving = LeaveGroup(permanently=True)
     refused = [Answer(Ticket(1), -EIO), leaving]
@@ -117,12 +117,12 @@ def test_of_a_refused_batch_callers_get_eio_and_only_a_departure_is_left(scene):
     assert scene.replica.memdb.tree.find(b"a") is None
 
 
-def test_there_is_no_waiting_to_stop_where_nothing_waits(scene):
+def test_stop_waiting_does_nothing_without_a_pending_batch(scene):
     assert scene.committer.stop_waiting() == []
     assert scene.replica.disk is DiskState.WRITABLE
 
 
-def test_a_final_failure_ends_the_refusal_that_was_to_be_temporary(scene):
+def test_permanent_failure_replaces_a_temporary_refusal(scene):
     scene.disk.refusal = {"commit": LOCKED, "probe": LOCKED}
     scene.committer.commit(scene.effects())
     scene.committer.stop_waiting()
@@ -133,7 +133,7 @@ def test_a_final_failure_ends_the_refusal_that_was_to_be_temporary(scene):
     assert scene.replica.disk is DiskState.FAILED
 
 
-def test_a_batch_that_waits_tells_why_and_since_when(scene):
+def test_pending_batch_records_its_error_and_start_time(scene):
     scene.disk.refusal["commit"] = LOCKED
     effects = scene.effects()
     assert scene.committer.commit(effects) == []
@@ -141,7 +141,7 @@ def test_a_batch_that_waits_tells_why_and_since_when(scene):
     assert (waiting.effects, waiting.error, waiting.since_s) == (effects, LOCKED, NOW_S)
 
 
-def test_why_changes_are_refused_is_known_until_they_are_taken_again(scene):
+def test_refusal_reason_is_kept_until_changes_are_accepted_again(scene):
     assert scene.committer.refusal is None
     scene.disk.refusal["commit"] = LOCKED
     scene.committer.commit(scene.effects())
@@ -155,7 +155,7 @@ def test_why_changes_are_refused_is_known_until_they_are_taken_again(scene):
     assert scene.committer.refusal is BROKEN
 
 
-def test_commits_that_the_database_took_are_counted_with_their_time(scene):
+def test_successful_commits_are_counted_with_their_duration(scene):
     scene.committer.commit(scene.effects())
     scene.disk.refusal["commit"] = LOCKED
     scene.committer.commit(scene.effects())

@@ -59,7 +59,7 @@ async def test_deliveries_of_one_wake_up_are_one_commit():
     assert len(disk.commits) == 1
 
 
-async def test_a_failed_commit_is_taken_back_in_memory_answered_eio_and_final():
+async def test_failed_commit_is_rolled_back_returns_eio_and_is_permanent():
     disk = Disk()
     driver = standalone(disk)
     await driver.submit(Create(b"kept"))
@@ -78,7 +78,7 @@ async def test_a_failed_commit_is_taken_back_in_memory_answered_eio_and_final():
 
 
 @pytest.mark.parametrize(("is_synced", "errno"), [(True, EIO), (False, EBUSY)])
-async def test_a_caller_never_waits_longer_than_the_bound(
+async def test_caller_never_waits_longer_than_the_timeout(
     is_synced, errno, autojump_clock, monkeypatch
 ):
     monkeypatch.setattr(driver_module, "monotonic", trio.current_time)
@@ -102,7 +102,7 @@ async def test_a_caller_never_waits_longer_than_the_bound(
     assert trio.current_time() - start == OWN_MESSAGE_S_MAX
 
 
-async def test_the_kernel_forgets_what_changed_and_everything_when_quorum_changes():
+async def test_cache_is_invalidated_per_change_and_entirely_on_quorum_change():
     driver, cache = standalone(Disk()), Cache()
     driver.wiring = replace(driver.wiring, cache=cache)
     await driver.submit(Create(b"a"))
@@ -115,9 +115,7 @@ async def test_the_kernel_forgets_what_changed_and_everything_when_quorum_change
 
 
 @pytest.mark.parametrize("fraction_s", [0.0, 0.2, 0.4, 0.6, 0.8])
-async def test_no_lock_expires_early_whenever_the_seconds_of_the_clocks_begin(
-    monkeypatch, fraction_s
-):
+async def test_lock_never_expires_early_at_any_clock_phase(monkeypatch, fraction_s):
     """Somebody asks for it again and again, by the clocks of a daemon."""
     passed_s = 0.0
     monkeypatch.setattr(time, "clock_gettime", lambda _: 50 + fraction_s + passed_s)
@@ -137,7 +135,7 @@ def lose_tree(driver):
     driver.feed([QuorumChanged(True)])
 
 
-async def test_the_next_fsync_tells_that_answered_changes_were_dropped():
+async def test_next_fsync_fails_after_acknowledged_changes_were_dropped():
     driver = standalone(Disk())
     await driver.submit(Create(b"a"))
     await driver.fsyncs.wait()
@@ -148,7 +146,7 @@ async def test_the_next_fsync_tells_that_answered_changes_were_dropped():
     await driver.fsyncs.wait()
 
 
-async def test_who_syncs_a_minute_later_has_not_written_what_was_dropped(autojump_clock):
+async def test_fsync_succeeds_a_minute_after_changes_were_dropped(autojump_clock):
     driver = standalone(Disk())
     await driver.submit(Create(b"a"))
     await driver.fsyncs.wait()
@@ -157,7 +155,7 @@ async def test_who_syncs_a_minute_later_has_not_written_what_was_dropped(autojum
     await driver.fsyncs.wait()
 
 
-async def test_fsync_knows_nothing_of_changes_that_an_earlier_process_answered():
+async def test_fsync_ignores_dropped_changes_of_an_earlier_process():
     driver = standalone(Disk())
     lose_tree(driver)
     await driver.fsyncs.wait()

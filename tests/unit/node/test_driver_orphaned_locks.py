@@ -57,7 +57,7 @@ def errno_of(results):
 
 
 @pytest.mark.parametrize(("path", "stays"), [(LOCK, False), (b"priv/other", True)])
-async def test_a_lock_that_is_made_for_nobody_is_removed(cluster, path, stays):
+async def test_lock_created_for_an_interrupted_caller_is_removed(cluster, path, stays):
     runner, results = cluster.ask(Mkdir(path))
     runner.interrupt()
     assert errno_of(results) == EINTR
@@ -65,7 +65,7 @@ async def test_a_lock_that_is_made_for_nobody_is_removed(cluster, path, stays):
     assert cluster.has(path) is stays
 
 
-async def test_the_lock_of_somebody_else_is_not(cluster):
+async def test_lock_of_another_caller_is_not_removed(cluster):
     cluster.ask(Mkdir(LOCK))
     late, _ = cluster.ask(Mkdir(LOCK))
     late.interrupt()
@@ -92,7 +92,7 @@ async def test_a_lock_that_could_not_be_removed_is_removed_later(cluster, is_tak
     assert cluster.has(LOCK) is is_taken_again
 
 
-async def test_who_takes_the_lock_before_its_removal_comes_keeps_it(cluster):
+async def test_lock_retaken_before_the_cleanup_arrives_is_kept(cluster):
     """The removal is on its way; others are before it in the group's order."""
     others = Cluster()
     for operation in (Mkdir(LOCK), Delete(LOCK), Mkdir(LOCK)):
@@ -110,7 +110,7 @@ async def test_who_takes_the_lock_before_its_removal_comes_keeps_it(cluster):
     assert cluster.has(LOCK)
 
 
-async def test_who_has_the_lock_by_the_time_we_hear_of_ours_keeps_it(cluster):
+async def test_no_cleanup_is_sent_if_another_node_already_holds_the_lock(cluster):
     """We lag behind: ours was made, has expired, and is another node's, all in one piece."""
     others = Cluster()
     for operation in (Mkdir(LOCK), Delete(LOCK), Mkdir(LOCK)):

@@ -76,7 +76,7 @@ async def outcome_of(scene, outcomes):
         outcomes.append(str(error))
 
 
-async def test_who_is_not_answered_gets_eio_at_the_bound(autojump_clock, scene):
+async def test_fsync_without_a_majority_times_out_with_eio(autojump_clock, scene):
     for _ in range(3):
         scene.disk.may_end.release()
     outcomes = []
@@ -91,14 +91,14 @@ async def test_who_is_not_answered_gets_eio_at_the_bound(autojump_clock, scene):
     assert "node2 (id 2)" in text
 
 
-async def test_the_bound_is_that_of_the_options(autojump_clock):
+async def test_fsync_timeout_is_configurable(autojump_clock):
     driver = drivers.clustered(fake_storage.Disk(), drivers.Outbox(), fsync_wait_s=3)
     with pytest.raises(OperationError):
         await driver.fsyncs.wait()
     assert trio.current_time() == pytest.approx(3, abs=0.1)
 
 
-async def test_our_disk_failing_is_eio_whatever_others_have(scene):
+async def test_local_disk_failure_is_eio_even_with_a_remote_majority(scene):
     scene.disk.error = OperationError(EIO)
     scene.disk.may_end.release()
     scene.hear(TWO, FsyncMessageType.DURABLE)
@@ -120,7 +120,7 @@ async def test_a_caller_that_is_cancelled_is_forgotten(scene, nursery):
     assert len(scene.sent) == sent, "nobody waits any more"
 
 
-async def test_the_disk_is_synced_for_others_and_then_they_are_told(scene, nursery):
+async def test_peer_request_is_confirmed_after_the_disk_is_synced(scene, nursery):
     nursery.start_soon(scene.driver.run)
     scene.hear(TWO, FsyncMessageType.ASK)
     scene.hear(THREE, FsyncMessageType.ASK)
@@ -132,7 +132,7 @@ async def test_the_disk_is_synced_for_others_and_then_they_are_told(scene, nurse
     assert scene.disk.begun == 1, "one sync was enough"
 
 
-async def test_a_failed_sync_for_others_tells_nothing_and_is_tried_again(scene, nursery):
+async def test_failed_sync_for_a_peer_sends_no_confirmation_and_is_retried(scene, nursery):
     nursery.start_soon(scene.driver.run)
     scene.disk.error = OperationError(EIO)
     scene.disk.may_end.release()
@@ -154,9 +154,7 @@ def answer_roll(scene, *members):
     scene.driver.feed([Delivered(member, answer) for member in members])
 
 
-async def test_who_does_not_answer_a_roll_call_costs_a_second_and_is_named(
-    autojump_clock, scene, nursery
-):
+async def test_roll_call_reports_a_silent_member_after_one_second(autojump_clock, scene, nursery):
     nursery.start_soon(_answer_later, scene, TWO)
     began_s = trio.current_time()
     assert await scene.driver.ping_members() == {1: True, 2: True, 3: False}
@@ -168,7 +166,7 @@ async def _answer_later(scene, *members):
     answer_roll(scene, *members)
 
 
-async def test_however_many_want_to_know_there_is_one_call_a_second(autojump_clock, scene, nursery):
+async def test_roll_calls_are_limited_to_one_per_second(autojump_clock, scene, nursery):
     answers = []
 
     async def ask():
@@ -189,11 +187,11 @@ async def test_however_many_want_to_know_there_is_one_call_a_second(autojump_clo
     assert sum(message.type is FsyncMessageType.CALL for message in scene.sent) == 2
 
 
-async def test_a_roll_call_that_corosync_does_not_carry_names_nobody(autojump_clock, scene):
+async def test_undelivered_roll_call_reports_no_members(autojump_clock, scene):
     assert await scene.driver.ping_members() == {}
 
 
-async def test_silent_members_are_counted_from_the_call_before(autojump_clock, scene):
+async def test_silent_members_are_counted_from_the_previous_roll_call(autojump_clock, scene):
     assert scene.driver.count_silent() == 0
     answer_roll(scene, TWO)
     assert scene.driver.count_silent() == 0, "node 3 still has time"
@@ -203,7 +201,7 @@ async def test_silent_members_are_counted_from_the_call_before(autojump_clock, s
     assert scene.driver.count_silent() == 0
 
 
-async def test_who_waits_in_fsync_is_told_with_whom_they_wait_for(autojump_clock, scene, nursery):
+async def test_pending_fsync_reports_the_awaited_nodes(autojump_clock, scene, nursery):
     assert scene.driver.waiting is None
     outcomes = []
     for _ in range(2):
@@ -221,7 +219,7 @@ async def test_who_waits_in_fsync_is_told_with_whom_they_wait_for(autojump_clock
     assert scene.driver.waiting is None
 
 
-async def test_what_becomes_of_fsyncs_is_counted(autojump_clock, scene):
+async def test_fsync_results_are_counted(autojump_clock, scene):
     scene.disk.may_end.release()
     with pytest.raises(OperationError):
         await scene.driver.wait()

@@ -43,7 +43,9 @@ def trees(tmp_path):
     return KeptTrees(tmp_path / "config.db")
 
 
-async def test_all_is_stored_before_the_end_and_the_cluster_log_tells_of_it(tmp_path, trees):
+async def test_merge_state_is_stored_before_shutdown_and_announced_in_the_cluster_log(
+    tmp_path, trees
+):
     parts = Parts()
     async with run_kept_trees(parts, parts, trees) as store:
         trees.keep(LOSING)

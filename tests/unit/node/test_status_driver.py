@@ -17,7 +17,7 @@ ONE, TWO = (Member(NodeId(number), Pid(100 + number)) for number in (1, 2))
 CLUSTER = ClusterInfo("clu", 1, (ClusterNode(NodeId(1), "node1"), ClusterNode(NodeId(2), "node2")))
 
 
-def test_without_a_group_everything_works_here():
+def test_status_works_locally_without_a_group():
     driver = StatusDriver(StatusNode(ClusterStatus("node1")), clock=lambda: NOW_S)
     driver.publish(b"kv/x", b"1")
     driver.publish(b"rrd/k", b"1\0")
@@ -39,7 +39,7 @@ class Archive:
         self.kept.append((key, text))
 
 
-def test_own_metrics_are_handed_on_to_be_kept_and_refused_ones_are_not():
+def test_only_accepted_local_metrics_are_archived():
     archive = Archive()
     driver = StatusDriver(StatusNode(ClusterStatus("node1")), lambda: NOW_S, archive)
     with pytest.raises(OperationError):
@@ -51,7 +51,7 @@ def test_own_metrics_are_handed_on_to_be_kept_and_refused_ones_are_not():
     assert archive.kept == [(b"pve2-vm/1", b"1:2")]
 
 
-async def test_what_clients_change_is_told_soon_and_at_the_end(autojump_clock):
+async def test_client_changes_are_flushed_soon_and_at_shutdown(autojump_clock):
     archive = Archive()
     driver = StatusDriver(StatusNode(ClusterStatus("node1")), lambda: NOW_S, archive)
     async with trio.open_nursery() as nursery:
@@ -79,7 +79,7 @@ class Recorder:
         self.left.append(permanently)
 
 
-def test_the_driver_sends_and_leaves_as_told():
+def test_driver_executes_send_and_leave_effects():
     group = Recorder()
     driver = StatusDriver(StatusNode(ClusterStatus("node1", ip="10.0.0.1")), clock=lambda: NOW_S)
     driver.wiring = Wiring(group)
@@ -111,7 +111,7 @@ def test_deliveries_do_not_break_up_a_batch_and_nothing_overtakes_it():
     assert group.sent[0].endswith(b"published")
 
 
-def test_an_effect_without_a_group_is_a_mistake():
+def test_group_effect_without_a_group_is_an_assertion_error():
     driver = StatusDriver(StatusNode(ClusterStatus("node1", ip="10.0.0.1")), clock=lambda: NOW_S)
     with pytest.raises(AssertionError):
         driver.feed([Connected(ONE), ConfigurationChange((ONE,))])

@@ -97,14 +97,14 @@ async def test_a_change_costs_no_transaction_of_its_own(scene):
     assert [file.name for file in scene.path.parent.iterdir()] == ["config.db"]
 
 
-async def test_what_the_journal_cannot_take_waits_for_the_database(scene):
+async def test_change_is_written_to_the_database_if_the_journal_is_closed(scene):
     async with scene.running() as driver:
         scene.storage.journal.is_open = False
         await driver.submit(Create(b"a"))
         assert scene.saved() == {"a"}
 
 
-async def test_if_the_database_takes_nothing_callers_get_an_error_until_it_does(scene, monkeypatch):
+async def test_changes_fail_with_eio_until_the_database_is_writable_again(scene, monkeypatch):
     monkeypatch.setattr(committer, "FAILURES_MAX", 1)
     monkeypatch.setattr(writer, "RETRY_S", 0.01)
     async with scene.running() as driver:
@@ -143,7 +143,7 @@ async def test_a_backup_written_over_the_database_stays_as_it_is(scene, tmp_path
     assert not scene.path.with_name("config.db-redo").exists()
 
 
-async def test_a_lost_tree_is_kept_as_soon_as_there_is_room(scene, monkeypatch):
+async def test_rescued_tree_is_written_once_space_is_available(scene, monkeypatch):
     monkeypatch.setattr(storage_lifecycle, "RETRY_PERIOD_S", 0.01)
     attempts = []
 
@@ -161,7 +161,7 @@ async def test_a_lost_tree_is_kept_as_soon_as_there_is_room(scene, monkeypatch):
     assert scene.kept() == {"a"}
 
 
-async def test_a_sound_database_leaves_nothing_behind_and_no_warning(scene):
+async def test_healthy_database_creates_no_kept_tree_and_no_warning(scene):
     with capture_logs() as logs:
         async with scene.running() as driver:
             await driver.submit(Create(b"a"))
@@ -171,7 +171,7 @@ async def test_a_sound_database_leaves_nothing_behind_and_no_warning(scene):
     assert not [line for line in logs if line["log_level"] != "info"]
 
 
-def test_who_starts_with_a_new_database_is_told_of_the_trees_kept_beside_it(tmp_path):
+def test_start_with_a_new_database_logs_existing_kept_trees(tmp_path):
     options = Options("n", state_dir=tmp_path, corosync_conf=tmp_path / "none")
     KeptTrees(options.database).keep(KeepTree(tuple(Tree.new().entries()), 0))
     with capture_logs() as logs, open_storage(options):

@@ -35,7 +35,7 @@ def start(options):
         database.close()
 
 
-def test_a_new_database_takes_over_the_hosts_corosync_conf(options):
+def test_new_database_imports_the_host_corosync_conf(options):
     memdb = start(options)
     entry = memdb.tree.find(b"corosync.conf")
     assert (entry.data, entry.inode, entry.writer) == (TEXT, 2, 0)
@@ -43,14 +43,14 @@ def test_a_new_database_takes_over_the_hosts_corosync_conf(options):
     assert memdb.counters.count_of[b"corosync.conf"] == 1
 
 
-def test_without_a_file_or_for_itself_alone_a_new_database_takes_over_nothing(options):
+def test_nothing_is_imported_without_a_host_file_or_in_local_mode(options):
     assert start(replace(options, is_local=True)).tree.root.version == 1
     options.database.unlink()
     options.corosync_conf.unlink()
     assert start(options).tree.root.version == 1
 
 
-def test_a_tree_that_is_unsound_as_a_whole_is_refused_with_what_to_do(options, monkeypatch):
+def test_inconsistent_tree_is_refused_with_advice(options, monkeypatch):
     def refuse(tree, now_s):
         raise StorageError("VM 100 has two configurations")
 
@@ -59,7 +59,7 @@ def test_a_tree_that_is_unsound_as_a_whole_is_refused_with_what_to_do(options, m
         start(options)
 
 
-def test_a_database_that_was_there_takes_over_nothing(options):
+def test_existing_database_imports_nothing(options):
     database = Database.open(options.database, now_s=0)
     memdb = Memdb(database.load(), 0)
     database.commit(memdb.apply(Create(b"f"), 0, 0, 0).changes)
@@ -67,7 +67,7 @@ def test_a_database_that_was_there_takes_over_nothing(options):
     assert start(options).tree.find(b"corosync.conf") is None
 
 
-def test_a_file_that_is_taken_over_is_there_whole_or_not_at_all(options, monkeypatch):
+def test_import_of_corosync_conf_is_atomic(options, monkeypatch):
     """Else a crash on the way would leave a cluster with an empty configuration."""
     commit, calls = Database.commit, []
 
@@ -85,7 +85,7 @@ def test_a_file_that_is_taken_over_is_there_whole_or_not_at_all(options, monkeyp
     assert entry.data == TEXT
 
 
-def test_a_file_that_is_too_large_is_not_taken_over_and_named(options):
+def test_oversized_corosync_conf_fails_the_start(options):
     options.corosync_conf.write_bytes(bytes(FILE_SIZE_BYTES_MAX + 1))
     with pytest.raises(StartError, match=r"cannot import .*corosync.conf: File too large"):
         start(options)
@@ -93,7 +93,7 @@ def test_a_file_that_is_too_large_is_not_taken_over_and_named(options):
     assert start(options).tree.find(b"corosync.conf") is not None, "a start that failed was none"
 
 
-def test_a_file_that_cannot_be_read_is_named(options, monkeypatch):
+def test_unreadable_corosync_conf_fails_the_start(options, monkeypatch):
     read = Path.read_bytes
 
     def fail(path):
@@ -115,7 +115,7 @@ def test_a_file_that_cannot_be_read_is_named(options, monkeypatch):
         (None, False),
     ],
 )
-def test_a_file_in_the_root_makes_a_cluster(operation, is_cluster):
+def test_only_a_corosync_conf_file_in_the_root_enables_cluster_mode(operation, is_cluster):
     memdb = Memdb(Tree.new(), 0)
     if operation is not None:
         memdb.apply(operation, 0, 1, 1)

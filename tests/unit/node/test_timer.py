@@ -19,7 +19,7 @@ class Listener:
         self.told += [(trio.current_time(), event.passed_s) for event in events]
 
 
-async def test_who_waits_is_told_each_second(autojump_clock):
+async def test_timer_ticks_every_second_while_a_listener_waits(autojump_clock):
     waiting, idle = Listener(needs_time=True), Listener(needs_time=False)
     with trio.move_on_after(10 * PERIOD_S + 0.01):
         await Ticker(waiting, idle).run()
@@ -27,7 +27,7 @@ async def test_who_waits_is_told_each_second(autojump_clock):
     assert idle.told == waiting.told
 
 
-async def test_where_nobody_waits_it_is_told_seldom_and_as_little(autojump_clock):
+async def test_idle_timer_ticks_rarely_and_reports_one_period(autojump_clock):
     idle = Listener(needs_time=False)
     with trio.move_on_after(3 * IDLE_PERIOD_S + 0.01):
         await Ticker(idle).run()
@@ -35,7 +35,7 @@ async def test_where_nobody_waits_it_is_told_seldom_and_as_little(autojump_clock
     assert {passed_s for _, passed_s in idle.told} == {PERIOD_S}
 
 
-async def test_what_begins_is_timed_from_its_beginning(autojump_clock, nursery):
+async def test_new_wait_is_timed_from_its_start(autojump_clock, nursery):
     listener = Listener(needs_time=False)
     clockwork = Ticker(listener)
     nursery.start_soon(clockwork.run)
@@ -53,7 +53,7 @@ async def test_what_begins_is_timed_from_its_beginning(autojump_clock, nursery):
     assert not listener.told
 
 
-async def test_a_long_pause_is_told_as_a_short_one(mock_clock):
+async def test_elapsed_time_after_a_long_pause_is_capped(mock_clock):
     listener = Listener(needs_time=True)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(Ticker(listener).run)
@@ -64,7 +64,7 @@ async def test_a_long_pause_is_told_as_a_short_one(mock_clock):
     assert [passed_s for _, passed_s in listener.told] == [STEP_S_MAX]
 
 
-async def test_once_an_hour_it_is_time_to_compare_the_trees(autojump_clock):
+async def test_tree_verification_is_due_every_hour(autojump_clock):
     due_s = []
 
     def note(events):

@@ -41,7 +41,7 @@ def make_guest(replica, path):
     replica.memdb.apply(Create(path), 0, NOW_S, NOW_S)
 
 
-def test_what_there_is_nothing_of_has_no_list(replica, status):
+def test_status_files_of_an_empty_node_have_no_entries(replica, status):
     members = virtual_files.members_text(ClusterStatus("node1"), is_quorate=True)
     assert members == b'{\n"nodename": "node1",\n"version": 0\n}\n'
     assert virtual_files.clusterlog_text(status) == b'{\n"data": [\n]\n}\n'
@@ -63,7 +63,7 @@ def test_version_lists_the_values_of_all_nodes_that_ever_had_one(status):
     assert json.loads(text)["kvstore"]["node2"] == {'odd"\\\x07': 0}
 
 
-def test_the_log_file_shows_50_entries_and_a_client_may_ask_for_a_users(status):
+def test_cluster_log_shows_50_entries_and_can_be_filtered_by_user(status):
     for number in range(60):
         add_log_entry(status, b"%d" % number)
     shown = json.loads(virtual_files.clusterlog_text(status))["data"]
@@ -100,14 +100,14 @@ def test_the_cluster_log_is_json_whatever_is_logged(status, logged, read):
         Rename(b"nodes/node1/qemu-server/100.conf", b"nodes/node1/qemu-server/200.conf"),
     ],
 )
-def test_vmlist_is_of_now_after_each_change_of_the_list(replica, operation):
+def test_vmlist_is_current_after_each_guest_change(replica, operation):
     make_guest(replica, b"nodes/node1/qemu-server/100.conf")
     before = virtual_files.vmlist_text(replica)
     assert replica.memdb.apply(operation, 0, NOW_S, NOW_S).result >= 0
     assert virtual_files.vmlist_text(replica) != before
 
 
-def test_vmlist_is_of_now_after_a_tree_was_replaced_or_a_change_taken_back(replica):
+def test_vmlist_is_current_after_tree_replacement_or_rollback(replica):
     make_guest(replica, b"nodes/node1/qemu-server/100.conf")
     guest = Delete(b"nodes/node1/qemu-server/100.conf")
     outcome = replica.memdb.apply(guest, 0, NOW_S, NOW_S)
@@ -118,7 +118,7 @@ def test_vmlist_is_of_now_after_a_tree_was_replaced_or_a_change_taken_back(repli
     assert b'"100"' not in virtual_files.vmlist_text(replica)
 
 
-def test_the_status_line_says_where_the_node_stands(replica, status):
+def test_status_line_reports_the_node_state(replica, status):
     line = json.loads(virtual_files.status_line(replica, status, PROCESS))
     assert line["mode"] == "cluster"
     assert line["sync"] == "start"
@@ -137,7 +137,7 @@ def test_the_status_line_says_where_the_node_stands(replica, status):
     )
 
 
-def test_a_status_file_is_created_again_when_something_may_have_changed(replica, status):
+def test_status_file_is_regenerated_when_the_generation_changes(replica, status):
     generation = 0
     files = virtual_files.status_files(replica, status, PROCESS, lambda: NOW_S, lambda: generation)
     (vmlist,) = [file for file in files if file.name == b".vmlist"]

@@ -92,7 +92,7 @@ def test_a_purge_removes_no_data(host):
 
 
 @pytest.mark.needs("root")
-def test_a_removal_leaves_the_c_daemon_its_files_and_the_last_changes(host):
+def test_removal_restores_c_daemon_files_and_flushes_the_journal(host):
     crash_after(host.state / "config.db", Create(b"a"))
     host.run("prerm", "remove")
     assert not (host.state / "config.db-redo").exists()
@@ -134,7 +134,7 @@ def test_only_a_downgrade_to_the_first_releases_stops_the_daemon_early(host, new
     assert (host.state / "config.db-redo").exists() is not is_earlier
 
 
-def test_uninstalling_leaves_only_options_that_somebody_has_changed(tmp_path):
+def test_uninstall_keeps_only_a_modified_options_file(tmp_path):
     """With this environment's packages instead of wheels, whose making takes minutes."""
     pip = tmp_path / "wheels/venv/bin/pip"
     pip.parent.mkdir(parents=True)

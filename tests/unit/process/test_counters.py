@@ -20,14 +20,14 @@ from pmxcfs.process.counters import BOUNDS_S, BUCKETS, SHORTEST_NS, Durations, R
         (10**15, BUCKETS),
     ],
 )
-def test_a_duration_is_counted_below_its_bound(duration_ns, bucket):
+def test_duration_is_counted_in_its_bucket(duration_ns, bucket):
     durations = Durations()
     durations.note(duration_ns)
     assert [number for number, count in enumerate(durations.counts) if count] == [bucket]
     assert durations.total_ns == duration_ns
 
 
-def test_the_bounds_are_in_seconds_and_double():
+def test_bucket_bounds_are_in_seconds_and_double():
     assert len(BOUNDS_S) == BUCKETS
     assert BOUNDS_S[0] == SHORTEST_NS / 1e9
     assert all(later == 2 * earlier for earlier, later in itertools.pairwise(BOUNDS_S))

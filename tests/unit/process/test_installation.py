@@ -14,7 +14,7 @@ def test_a_start_waits_until_all_files_are_in_place(tmp_path):
     assert not new.exists()
 
 
-def test_files_that_a_crash_of_dpkg_has_left_keep_no_node_from_starting(tmp_path):
+def test_leftover_dpkg_files_do_not_prevent_startup(tmp_path):
     (tmp_path / "apply.py.dpkg-new").touch()
     wait_until_unpacked(tmp_path, wait_s=0.1)
 

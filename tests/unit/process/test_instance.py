@@ -100,7 +100,7 @@ def test_no_other_account_can_keep_a_daemon_from_starting(options, monkeypatch, 
 
 
 @pytest.mark.needs("root")
-def test_a_lock_file_that_was_open_to_all_still_keeps_out_every_release(options):
+def test_formerly_world_accessible_lock_file_still_excludes_every_release(options):
     """The C daemon and earlier releases open it once, and wait for that."""
     options.lock_file.write_text("1000")
     options.lock_file.chmod(0o666)
@@ -112,7 +112,7 @@ def test_a_lock_file_that_was_open_to_all_still_keeps_out_every_release(options)
 
 
 @pytest.mark.needs("root")
-def test_what_an_earlier_package_left_open_is_closed_before_a_database_is(
+def test_permissions_from_an_earlier_package_are_tightened_before_opening_the_database(
     options,
 ):
     options.state_dir.chmod(0o755)
@@ -135,7 +135,7 @@ def test_what_an_earlier_package_left_open_is_closed_before_a_database_is(
 
 
 @pytest.mark.parametrize("taken", [(), (".pmxcfs.lockfile",), (".pmxcfs.lockfile", "config.db")])
-def test_a_second_daemon_is_told_who_runs_whatever_was_removed(
+def test_second_daemon_reports_the_running_pid_even_if_files_were_removed(
     options,
     predecessor,
     taken,
@@ -160,9 +160,7 @@ def test_a_second_daemon_is_told_who_runs_whatever_was_removed(
         pytest.fail("a tool would replace the database under a daemon")
 
 
-def test_a_daemon_with_the_same_run_directory_would_take_the_sockets(
-    options, predecessor, monkeypatch
-):
+def test_second_daemon_with_the_same_run_directory_is_refused(options, predecessor, monkeypatch):
     monkeypatch.setattr(instance, "PREDECESSOR_S_MAX", 0)
     elsewhere = options.state_dir.with_name("copy")
     elsewhere.mkdir()
@@ -173,13 +171,13 @@ def test_a_daemon_with_the_same_run_directory_would_take_the_sockets(
         pytest.fail("both run")
 
 
-def test_a_predecessor_that_ends_is_waited_for(options, predecessor):
+def test_start_waits_for_an_exiting_predecessor(options, predecessor):
     threading.Timer(0.2, predecessor.kill).start()
     with instance.claim_directories(options):
         assert instance.daemon_of(options.database) == instance.Daemon(os.getpid())
 
 
-def test_a_directory_that_is_missing_is_named(tmp_path):
+def test_missing_directory_is_reported(tmp_path):
     with (
         pytest.raises(StartError, match="missing"),
         instance.claim_database(tmp_path / "missing" / "config.db"),
@@ -207,7 +205,7 @@ def test_no_two_starts_have_the_same_time(tmp_path, remembered, started_s):
     assert lock_file.read_text() == f"{started_s}"
 
 
-def test_a_start_whose_time_cannot_be_remembered_is_one_of_now(tmp_path, monkeypatch):
+def test_start_time_is_the_current_time_if_it_cannot_be_stored(tmp_path, monkeypatch):
     lock_file = tmp_path / "lock"
     lock_file.touch()
 
@@ -218,7 +216,7 @@ def test_a_start_whose_time_cannot_be_remembered_is_one_of_now(tmp_path, monkeyp
     assert instance.start_time(lock_file, 1000) == 1000
 
 
-def test_without_room_for_a_pid_file_the_file_system_is_there_all_the_same(tmp_path):
+def test_unwritable_pid_file_is_only_a_warning(tmp_path):
     path = tmp_path / "pmxcfs.pid"
     path.with_name("pmxcfs.pid.new").mkdir()
     with capture_logs() as logs, instance.pid_file(path) as write:
@@ -227,7 +225,7 @@ def test_without_room_for_a_pid_file_the_file_system_is_there_all_the_same(tmp_p
     assert [line["log_level"] for line in logs] == ["warning"]
 
 
-def test_a_directory_that_cannot_be_made_is_named(tmp_path):
+def test_directory_that_cannot_be_created_is_reported(tmp_path):
     (tmp_path / "file").touch()
     options = Options("node1", state_dir=tmp_path / "file" / "state", run_dir=tmp_path)
     with pytest.raises(StartError, match="file/state"):

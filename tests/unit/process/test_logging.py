@@ -58,7 +58,7 @@ def event(
     return logger.makeRecord(logger.name, level, "", 0, sentence, (), None, extra=extra)
 
 
-def test_a_line_is_domain_priority_sentence_and_facts(written):
+def test_log_line_has_domain_priority_message_and_fields(written):
     logs.configure(debug=False)
     get_logger("dcdb").warning("leaving the group", reason="no state", node_id=3)
     get_logger("main").critical("over: 100 %s")
@@ -78,7 +78,7 @@ def test_an_exception_is_logged_with_its_traceback(written):
     assert "ValueError: invalid literal" in text
 
 
-def test_what_a_peer_says_makes_no_second_line_and_no_long_one(
+def test_untrusted_values_are_escaped_and_truncated(
     written,
 ):
     line = line_of(event(text="a\n[main] crit: forged\x1b[2J\udcff"))
@@ -108,7 +108,7 @@ class Limited:
             self.limiter.handle(event(sentence, level, number=number))
 
 
-def test_repetitions_are_left_out_and_counted_when_their_time_is_over():
+def test_repeated_messages_are_suppressed_and_counted_after_the_period():
     limited = Limited()
     limited.log(LINES_MAX + 5)
     assert len(limited.lines) == LINES_MAX
@@ -123,7 +123,7 @@ def test_repetitions_are_left_out_and_counted_when_their_time_is_over():
     assert limited.lines[-1] == "[dcdb] warning: it happened (number=0)"
 
 
-def test_a_count_that_is_due_comes_before_the_next_line_and_at_the_end():
+def test_due_repeat_count_is_logged_before_the_next_line_and_on_close():
     limited = Limited()
     limited.log(LINES_MAX + 1)
     limited.now_s = PERIOD_S + 10
@@ -138,13 +138,13 @@ def test_a_count_that_is_due_comes_before_the_next_line_and_at_the_end():
 
 
 @pytest.mark.parametrize("level", [logging.DEBUG, logging.CRITICAL])
-def test_what_was_asked_for_and_what_ends_something_is_never_left_out(level):
+def test_debug_and_critical_messages_are_never_suppressed(level):
     limited = Limited()
     limited.log(3 * LINES_MAX, level=level)
     assert len(limited.lines) == 3 * LINES_MAX
 
 
-def test_the_oldest_count_makes_room_for_other_sentences():
+def test_oldest_repeat_count_is_flushed_when_the_table_is_full():
     limited = Limited()
     limited.log(LINES_MAX + 1, "first")
     for number in range(MESSAGES_MAX):
@@ -152,7 +152,7 @@ def test_the_oldest_count_makes_room_for_other_sentences():
     assert sum("first ... repeated 1 times" in line for line in limited.lines) == 1
 
 
-def test_nobody_waits_for_a_log_that_is_closed(monkeypatch):
+def test_flush_after_close_does_not_block(monkeypatch):
     """``logging`` flushes once more when the process ends."""
     lines = []
     limiter = RepeatLimiter([LogOutput(lines.append)])
@@ -167,7 +167,7 @@ def test_nobody_waits_for_a_log_that_is_closed(monkeypatch):
     assert [line.msg for line in lines] == ["last"]
 
 
-def test_a_place_that_hangs_costs_lines_and_no_time():
+def test_blocked_log_output_drops_lines_instead_of_blocking():
     lines = []
     goes_on = threading.Event()
 
@@ -219,7 +219,7 @@ def listen(tmp_path):
         listener.close()
 
 
-def test_the_journal_gets_facts_as_fields(tmp_path, listen):
+def test_journal_receives_structured_fields(tmp_path, listen):
     listener, write = listen(), to_socket(tmp_path / "socket", journal_datagrams)
     facts = {"node-id": 3, "größe": 1, "text": "a\nb"}
     write(event("it broke", logging.ERROR, "T\nE", **facts))
@@ -237,7 +237,7 @@ def test_the_journal_gets_facts_as_fields(tmp_path, listen):
     }
 
 
-def test_syslog_gets_one_datagram_a_line_with_priority_and_name(tmp_path, listen):
+def test_syslog_gets_one_datagram_per_line_with_priority_and_name(tmp_path, listen):
     listener, write = listen(), to_socket(tmp_path / "socket", syslog_datagrams)
     write(event("lost quorum", traceback="Traceback"))
     text = listener.recv(65_536).decode()
@@ -246,7 +246,7 @@ def test_syslog_gets_one_datagram_a_line_with_priority_and_name(tmp_path, listen
     assert listener.recv(65_536).endswith(b": Traceback")
 
 
-def test_a_log_that_was_away_gets_the_next_lines_and_a_count_of_those_it_missed(tmp_path, listen):
+def test_restarted_log_receives_new_lines_and_a_notice_of_lost_ones(tmp_path, listen):
     outlet = LogOutput(to_socket(tmp_path / "socket", journal_datagrams))
     outlet.put(event("nobody is there"))
     outlet.flush()
@@ -271,7 +271,7 @@ def test_standard_error_that_leads_to_the_journal_is_recognised(
     os.close(reader)
 
 
-def test_in_the_background_the_host_has_its_log_too(
+def test_background_daemon_logs_to_the_host_log(
     monkeypatch,
     tmp_path,
     listen,
@@ -290,7 +290,7 @@ def test_in_the_background_the_host_has_its_log_too(
     assert fields_of(listener.recv(65_536))["MESSAGE"] == "[main] info: ready"
 
 
-def test_json_is_one_line_an_event_with_facts_of_their_own(written):
+def test_json_format_has_one_line_per_event_with_separate_fields(written):
     logs.configure(debug=False, is_json=True)
     get_logger("status").info("joined", members=3, group="a\nb", path=Path("/x"))
     value = json.loads(written())

@@ -12,7 +12,7 @@ from pmxcfs.process.instance import StartError
 from pmxcfs.process.start_checks import check_host, check_mount, raise_first
 
 
-def test_files_below_an_unmounted_mount_point_are_named_and_can_be_moved_away(
+def test_files_in_the_unmounted_mount_point_are_reported_with_a_working_command(
     tmp_path,
 ):
     mountpoint = tmp_path / "my pve"
@@ -29,13 +29,13 @@ def test_files_below_an_unmounted_mount_point_are_named_and_can_be_moved_away(
     assert list(check_mount(mountpoint, tmp_path / "pid")) == []
 
 
-def test_whoever_is_not_root_is_told_so(monkeypatch):
+def test_non_root_user_is_refused(monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(StartError, match="only root can start pmxcfs: sudo pmxcfs"):
         raise_first(check_host(Options("node1")))
 
 
-def test_a_damaged_database_is_copied_from_the_cluster_if_there_is_one():
+def test_advice_for_a_damaged_database_in_a_cluster_is_to_resynchronise():
     database = Path("/var/lib/pve-cluster/config.db")
     assert "repair" in str(start_checks.repair_advice(database, has_cluster=False))
     in_cluster = str(start_checks.repair_advice(database, has_cluster=True))
@@ -57,7 +57,7 @@ def test_a_directory_that_others_can_write_to_is_refused(tmp_path, which, owner,
 
 
 @pytest.mark.needs("root")
-def test_without_the_group_there_is_no_start(monkeypatch):
+def test_missing_group_prevents_startup(monkeypatch):
     monkeypatch.setattr(start_checks, "GROUP_NAME", "no-such-group")
     with pytest.raises(StartError, match="there is no group no-such-group: groupadd --system"):
         raise_first(check_host(Options("node1")))
@@ -72,9 +72,7 @@ def test_without_the_group_there_is_no_start(monkeypatch):
         (8, os.ST_RDONLY, r"is read-only: dmesg"),
     ],
 )
-def test_a_disk_that_takes_nothing_is_named_before_sqlite_fails(
-    tmp_path, monkeypatch, field, value, said
-):
+def test_unwritable_disk_is_reported_before_sqlite_fails(tmp_path, monkeypatch, field, value, said):
     options = Options("node1", state_dir=tmp_path, run_dir=tmp_path)
     raise_first(check_host(options))
     disk = list(os.statvfs(tmp_path))
@@ -86,7 +84,7 @@ def test_a_disk_that_takes_nothing_is_named_before_sqlite_fails(
 
 @pytest.mark.parametrize("has_cluster", [False, True])
 @pytest.mark.parametrize("is_readable", [False, True])
-def test_advice_for_a_damaged_database_puts_a_sound_one_in_place(has_cluster, is_readable):
+def test_advice_for_a_damaged_database_restores_a_valid_one(has_cluster, is_readable):
     database = Path("/x/config.db")
     advice = start_checks.repair_advice(database, has_cluster=has_cluster, is_readable=is_readable)
     source = "/root/repaired.db" if is_readable else "SNAPSHOT"

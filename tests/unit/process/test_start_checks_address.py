@@ -28,28 +28,28 @@ def resolving(*texts):
         ([], None),
     ],
 )
-def test_the_first_address_that_others_reach_is_ours(monkeypatch, found, chosen):
+def test_first_non_loopback_address_is_chosen(monkeypatch, found, chosen):
     monkeypatch.setattr(socket, "getaddrinfo", resolving(*found))
     assert start_checks.resolve("node1") == chosen
 
 
-async def test_a_host_that_nobody_finds_does_not_start(monkeypatch):
+async def test_host_name_with_only_a_loopback_address_prevents_startup(monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", resolving("127.0.1.1"))
     with pytest.raises(StartError, match=r"add a line .* node1 to /etc/hosts"):
         await start_checks.own_address(Options("node1"))
 
 
-async def test_a_given_name_need_not_be_a_hosts(monkeypatch):
+async def test_explicit_node_name_need_not_resolve(monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", resolving())
     assert await start_checks.own_address(Options("node1", has_given_name=True)) is None
 
 
-async def test_the_address_of_the_hosts_name_is_told(monkeypatch):
+async def test_address_is_resolved_from_the_host_name(monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", resolving("10.0.0.1"))
     assert await start_checks.own_address(Options("node1")) == "10.0.0.1"
 
 
-async def test_without_one_the_listed_address_is_told_unless_the_node_was_removed(monkeypatch):
+async def test_configured_address_is_the_fallback_unless_the_node_was_removed(monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", resolving("127.0.1.1"))
     assert await start_checks.own_address(Options("node1"), "10.0.0.7") == "10.0.0.7"
     assert await start_checks.own_address(Options("node1"), "10.0.0.7", is_removed=True) is None

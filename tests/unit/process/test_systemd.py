@@ -35,7 +35,7 @@ def test_an_abstract_socket_is_found():
         assert listener.recv(4096) == b"STOPPING=1\n"
 
 
-async def test_a_word_that_a_full_queue_has_refused_is_said_again(manager, autojump_clock):
+async def test_notification_refused_by_a_full_queue_is_resent(manager, autojump_clock):
     """Else systemd would end a daemon that works, since it never heard that it is ready."""
     ours = ServiceManager(manager.getsockname(), watchdog_s=60)
     for _ in range(2000):
@@ -47,24 +47,24 @@ async def test_a_word_that_a_full_queue_has_refused_is_said_again(manager, autoj
     assert heard(manager) == ["READY=1\nSTATUS=standalone, mounted on /etc/pve\nWATCHDOG=1\n"]
 
 
-def test_why_it_ends_is_one_line_of_its_status(manager):
+def test_failure_reason_is_sent_as_one_status_line(manager):
     ServiceManager(manager.getsockname()).notify_failure("no room\nREADY=1")
     assert heard(manager) == ["STATUS=no room READY=1\n"]
 
 
-def test_a_manager_that_takes_nothing_does_not_hold_us_up(manager):
+def test_full_notification_queue_does_not_block(manager):
     ours = ServiceManager(manager.getsockname())
     for _ in range(2000):  # more than the socket's queue holds
         ours.notify_ready("again", "/etc/pve")
     assert 0 < len(heard(manager)) < 2000
 
 
-def test_a_manager_that_is_gone_is_not_missed(tmp_path):
+def test_missing_notification_socket_is_ignored(tmp_path):
     ServiceManager(str(tmp_path / "nobody")).notify_ready("cluster", "/etc/pve")
     ServiceManager().notify_ready("cluster", "/etc/pve")
 
 
-def test_our_children_cannot_speak_for_us():
+def test_notification_variables_are_removed_from_the_environment():
     environment = {
         "NOTIFY_SOCKET": "/run/notify",
         "WATCHDOG_USEC": "60000000",
@@ -84,5 +84,5 @@ def test_our_children_cannot_speak_for_us():
         {},
     ],
 )
-def test_a_watchdog_that_is_not_ours_is_not_spoken_to(environment):
+def test_watchdog_not_meant_for_this_process_is_ignored(environment):
     assert supervisor(environment).watchdog_s is None

@@ -11,7 +11,7 @@ from tests.unit.replication.stage import HIGH, LOW, ME, normal, protocol, stage_
 LARGE = normal(1, bytes(2**20))
 
 
-def test_who_would_have_to_hold_more_than_64_mib_leaves():
+def test_member_leaves_if_its_queue_exceeds_64_mib():
     stage = stage_in(Mode.UPDATE)
     for _ in range(3):  # the end of a synchronisation makes room, and so does an interruption
         for sender in (LOW, HIGH):
@@ -27,7 +27,7 @@ def test_who_would_have_to_hold_more_than_64_mib_leaves():
     assert stage.hears(HIGH, LARGE) == [LeaveGroup(permanently=False)]
 
 
-def test_a_flood_of_calls_is_answered_within_a_bound():
+def test_pending_roll_call_answers_are_bounded():
     roll, caller = Ping(), Member(NodeId(2), Pid(22))
     for number in range(1000):
         roll.receive(caller, LOW, Message(FsyncMessageType.CALL, Point(number, bytes(16))))

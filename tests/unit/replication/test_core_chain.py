@@ -31,7 +31,7 @@ def test_a_point_is_the_digest_of_the_agreement_and_of_each_message_after_it():
     assert stage.machine.core.chain.point == Point(1, digest)
 
 
-def test_as_many_other_messages_lead_to_another_point():
+def test_different_messages_of_equal_count_give_a_different_point():
     ours = chain((ONE, 1), (TWO, 1))
     assert ours.holds(chain((ONE, 1), (TWO, 1)).point) is True
     for other in (
@@ -43,7 +43,7 @@ def test_as_many_other_messages_lead_to_another_point():
         assert ours.holds(other.point) is False
 
 
-def test_what_lies_behind_is_known_and_what_lies_ahead_is_not():
+def test_past_points_are_known_and_future_points_are_not():
     ours, ahead = chain((ONE, 1)), chain((ONE, 1), (TWO, 1))
     assert ours.holds(ahead.point) is None
     ours.note(TWO, 1)
@@ -53,7 +53,7 @@ def test_what_lies_behind_is_known_and_what_lies_ahead_is_not():
     assert (ours.point_at(4), ours.point_at(-1)) == (None, None)
 
 
-def test_nothing_is_known_between_eras_and_a_new_one_begins_at_nothing():
+def test_no_point_is_known_between_eras_and_a_new_era_starts_at_zero():
     ours = chain((ONE, 1))
     before = ours.point
     ours.end()
@@ -65,7 +65,7 @@ def test_nothing_is_known_between_eras_and_a_new_one_begins_at_nothing():
     assert ours.point == chain(agreement=b"next").point
 
 
-def test_only_for_who_copied_a_tree_a_new_era_replaces_what_was_there():
+def test_new_era_counts_as_replacement_only_after_copying_a_tree():
     replacements = []
     for mode in (Mode.SYNCED, Mode.UPDATE):
         stage = stage_in(mode)
@@ -83,7 +83,7 @@ def test_only_the_last_points_are_remembered():
     assert ours.point_at(11) is not None
 
 
-def test_where_nobody_will_ask_nothing_is_noted():
+def test_unused_chain_records_nothing():
     ours = MessageChain()
     ours.is_wanted = False
     ours.begin(b"agreement", is_replaced=False)

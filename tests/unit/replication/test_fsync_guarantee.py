@@ -17,7 +17,7 @@ def votes(*of, others=0):
     [votes(1), votes(1, 1), votes(1, 1, 1), votes(3, 1, 1), votes(1, 1, 1, 1, others=1)],
     ids=str,
 )
-def test_every_quorum_has_a_node_of_every_majority_and_no_smaller_group_does(case):
+def test_every_majority_intersects_every_quorum(case):
     groups = [set(group) for size in range(1, 5) for group in combinations(case.of, size)]
     quorums = [
         group
@@ -31,7 +31,7 @@ def test_every_quorum_has_a_node_of_every_majority_and_no_smaller_group_does(cas
         assert not case.are_majority(group) or all(group & quorum for quorum in quorums)
 
 
-def test_the_position_that_a_majority_has_reached():
+def test_majority_position_is_the_highest_reached_by_a_majority():
     three = votes(1, 1, 1)
     assert not Votes().are_majority([NodeId(1)])
     assert not three.are_majority([NodeId(1), NodeId(1)])

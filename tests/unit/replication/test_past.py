@@ -84,7 +84,7 @@ def test_a_node_that_was_killed_and_has_missed_changes_keeps_nothing(is_told):
 @pytest.mark.parametrize(
     "change", [Write(b"f", 0, b"x"), Create(b"new"), Mkdir(b"new"), Rename(b"f", b"h")]
 )
-def test_a_change_made_apart_is_kept_also_after_a_restart(change, is_told):
+def test_change_made_during_a_partition_is_kept_even_after_a_restart(change, is_told):
     shared = Side().version
     ours = Side().part().do(b"ours", change).restart()
     loss = ours.lose_to(Side().part().cover_traces(b"theirs"), is_told=is_told)
@@ -101,12 +101,12 @@ def test_an_empty_file_is_not_taken_for_the_winners_with_the_same_inode(is_told)
     assert Side().part().do(b"ours", Create(b"ours")).lose_to(winner, is_told=is_told)
 
 
-def test_locks_and_states_of_programs_raise_no_alarm(is_told):
+def test_locks_and_ha_status_files_do_not_count_as_lost(is_told):
     ours = Side().part().do(b"ours", Mkdir(b"priv/lock/a"), Create(b"ha/manager_status"))
     assert ours.lose_to(Side().part().cover_traces(b"theirs"), is_told=is_told) is None
 
 
-def test_the_last_change_before_a_cut_is_kept_if_the_winner_has_another_in_its_place(is_told):
+def test_last_change_before_a_partition_is_kept_if_the_winner_has_a_different_one(is_told):
     ours = Side().do(b"first", Write(b"f", 0, b"ours")).part()
     winner = Side().do(b"first", Write(b"f", 0, b"them")).part().cover_traces(b"theirs")
     shared = Side().version
@@ -114,7 +114,7 @@ def test_the_last_change_before_a_cut_is_kept_if_the_winner_has_another_in_its_p
 
 
 @pytest.mark.parametrize(("writer", "is_kept"), [(1, True), (2, False)])
-def test_our_own_change_is_in_doubt_if_a_winner_that_tells_nothing_was_away(writer, is_kept):
+def test_own_change_is_uncertain_if_a_winner_without_lineage_was_absent(writer, is_kept):
     """Node 2 had it, and may have dropped it for the tree of node 3, as the reference does."""
     ours = Side().do(b"first", Create(b"made"), writer=writer).restart()
     ours.past.absences.left[NodeId(3)] = Fork(ours.version - 1, ours.version - 1)
@@ -123,12 +123,12 @@ def test_our_own_change_is_in_doubt_if_a_winner_that_tells_nothing_was_away(writ
     assert (loss is not None) is is_kept
 
 
-def test_the_lineage_shows_that_a_winner_has_hung_while_it_was_a_member():
+def test_lineage_reveals_that_the_winner_hung_while_a_member():
     ours = Side().do(b"first", Write(b"f", 0, b"unread")).restart()
     assert ours.lose_to(Side().restart().cover_traces(b"theirs"), is_told=True)
 
 
-def test_a_node_that_has_lost_unsynced_changes_with_its_power_keeps_nothing():
+def test_node_that_lost_unsynced_changes_in_a_power_failure_keeps_nothing():
     ours, changes = Side(), (Write(b"f", 0, b"1"), Write(b"f", 0, b"2"))
     ours.record = Side().do(b"first", *changes).part().record
     winner = Side().do(b"first", *changes).part().cover_traces(b"theirs")
@@ -141,7 +141,7 @@ def test_a_record_does_not_vouch_for_changes_that_another_program_has_made():
     assert ours.restart().lose_to(Side().cover_traces(b"first"), is_told=True)
 
 
-def test_a_new_database_knows_whom_it_has_not_met_until_it_has_met_all():
+def test_new_database_tracks_unmet_nodes_until_it_has_met_all():
     side = Side().part()
     side.past.cluster_size = 3
     assert [side.restart().past.has_met(NodeId(node)) for node in (2, 3)] == [True, False]
@@ -149,7 +149,7 @@ def test_a_new_database_knows_whom_it_has_not_met_until_it_has_met_all():
     assert side.do(b"invites a third", Create(b"h")).restart().past.has_met(NodeId(3))
 
 
-def test_the_mark_of_an_earlier_release_counts(is_told):
+def test_unshared_marker_of_an_earlier_release_is_honoured(is_told):
     ours = Side().do(b"first", Write(b"f", 0, b"unshared"))
     ours.past = Past(ours.memdb.tree, b"", unshared_since=ours.version)
     assert ours.past.unshared_since == ours.version
@@ -157,11 +157,11 @@ def test_the_mark_of_an_earlier_release_counts(is_told):
 
 
 @pytest.mark.parametrize("record", [b"", b"{}\n", b"[]\n", b"\xff\n", b'{"left": 1}\n' + bytes(12)])
-def test_a_record_that_makes_no_sense_counts_as_none(record):
+def test_invalid_record_is_treated_as_empty(record):
     assert Past(Side().memdb.tree, record).lineage.eras == []
 
 
-def test_a_lineage_that_is_cut_off_is_refused_or_shorter():
+def test_truncated_lineage_is_refused_or_shorter():
     data = encode_lineage(Side().part().cover_traces(b"second").past.lineage)
     counts = set()
     for size in range(len(data)):

@@ -39,7 +39,7 @@ def standalone(*operations, since=None):
     return replica
 
 
-def test_at_the_start_corosync_conf_is_brought_to_the_host_and_corosync_reads_it():
+def test_startup_publishes_corosync_conf_with_a_reload():
     replica = standalone(Create(b"corosync.conf"), Write(b"corosync.conf", 0, b"text"))
     assert replica.publication() == [PublishCorosyncConf(b"text", notify=True)]
 
@@ -65,14 +65,14 @@ def test_a_withdrawn_change_is_never_sent():
     assert "answer 1: 0" not in list(player.play("agree"))
 
 
-def test_it_is_known_since_when_quorum_sync_and_disk_are_as_they_are():
+def test_times_of_quorum_sync_and_disk_state_changes_are_recorded():
     replica = after("with 2", "wait 1", "quorum off", "wait 1", "disk failed", "wait 1").replica
     moments = replica.quorum_change, replica.sync_change, replica.disk_change
     assert [moment.since_s for moment in moments] == [START_S + 1, START_S + 2, START_S + 2]
     assert replica.mode is Mode.ERROR
 
 
-def test_it_is_known_who_is_waited_for_whose_tree_all_copied_and_what_was_applied():
+def test_replica_reports_awaited_members_leader_and_counters():
     player = after("with 2", "create f", "write f text", "ring 1", "quorum off", "2: create g")
     replica = player.replica
     assert (replica.refusal, replica.monitor.delayed) == (WITHOUT_QUORUM, 1)
@@ -96,7 +96,7 @@ def test_it_is_known_who_is_waited_for_whose_tree_all_copied_and_what_was_applie
 
 
 @pytest.mark.parametrize("change", ["2: write f ", "apart: write f "])
-def test_a_tree_near_its_limit_is_warned_of(change, monkeypatch):
+def test_tree_near_its_limit_logs_one_warning(change, monkeypatch):
     monkeypatch.setattr(limits, "CONTENT_BYTES_MAX", 1000)
     player = after("with 2", "create f", "members 1" if "apart" in change else "members 1 2")
     with capture_logs() as lines:

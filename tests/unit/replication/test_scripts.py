@@ -9,5 +9,5 @@ from tests.unit.replication.script import played, scenes
     ("path", "lines"),
     [pytest.param(path, lines, id=claim) for path, claim, lines in scenes() if claim],
 )
-def test_in_scripts(path, lines):
+def test_script_produces_its_recorded_output(path, lines):
     assert played(path, lines) == lines

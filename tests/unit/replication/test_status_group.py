@@ -65,7 +65,7 @@ def test_own_messages_are_not_applied_again(world):
     assert log(world.processes[ONE]).count(b"once") == 1
 
 
-def test_what_happens_during_a_synchronisation_reaches_the_others(world):
+def test_updates_during_a_synchronisation_reach_the_other_nodes(world):
     for key in (b"kv/old", b"kv/again"):
         world.publish(ONE, key, b"1")
     world.restart(THREE)
@@ -87,7 +87,7 @@ def test_what_happens_during_a_synchronisation_reaches_the_others(world):
 @pytest.mark.parametrize(
     ("subtype", "payload"), [(1, b"k" * 300), (2, b""), (3, bytes(60)), (9, b"?"), (1, b"rrd/k")]
 )
-def test_nobody_leaves_for_a_message_that_makes_no_sense(world, subtype, payload):
+def test_malformed_message_does_not_make_a_member_leave(world, subtype, payload):
     data = NormalHeader(subtype, 0, world.now_s - 60, 99).encode() + payload
     world.cpg.multicast(world.processes[TWO].me, data)
     world.read(ONE, 9)
@@ -112,7 +112,7 @@ def test_a_value_that_must_wait_for_a_repeated_message_is_sent_after_it():
     assert b"kv/y" in late.data
 
 
-def test_metrics_are_recorded_and_a_member_that_does_not_exist_is_left_out():
+def test_metrics_are_recorded_and_a_stale_member_is_excluded():
     node, one = StatusNode(ClusterStatus("node1")), member(1)
     members = ConfigurationChange((one, member(3)), joined=(one,))
     for event in (Connected(one), members, RingChanged(frozenset({ONE}))):

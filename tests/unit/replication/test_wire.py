@@ -9,7 +9,7 @@ from tests.support.message_headers import NormalHeader, decode_base
 from tests.unit.replication.stage import EPOCH
 
 
-def test_times_are_cut_to_32_bits():
+def test_times_are_truncated_to_32_bits():
     for header in (NormalHeader(5, 1, 0x1_0000_0007, 7), StateHeader(3, 1, 0x1_0000_0007, EPOCH)):
         assert decode_base(header.encode()).time_s == 7
 

@@ -33,7 +33,7 @@ def padding(count):
         ("pve-storage-9.9/n/s", f"9:{numbers(4)}", "pve-storage-9.0/n/s", numbers(2)),
     ],
 )
-def test_all_versions_end_up_in_one(key, fields, file, text):
+def test_all_key_versions_map_to_the_current_file_format(key, fields, file, text):
     update = archive_update(key.encode(), fields.encode(), NOW_S)
     assert (update.file, update.text) == (file, f"9:{text}")
 
@@ -98,7 +98,7 @@ def test_numbers_are_written_as_they_are(value):
 
 
 @pytest.mark.parametrize("value", ["nan", "NaN", "-inf", "Infinity"])
-def test_what_is_no_number_is_unknown(value):
+def test_non_numeric_value_is_written_as_unknown(value):
     update = archive_update(b"pve2-storage/n/s", f"9:{value}:2".encode(), NOW_S)
     assert update.text == "9:U:2"
 
@@ -106,7 +106,7 @@ def test_what_is_no_number_is_unknown(value):
 @pytest.mark.parametrize(
     "value", ["", " 1", "1 ", "1,5", "0x10", "1e400", "9" * 90, "UU", "--1", "\n", "\u00b2", "1_0"]
 )
-def test_other_words_are_refused(value):
+def test_invalid_values_are_refused(value):
     with pytest.raises(ProtocolError):
         archive_update(b"pve2-storage/n/s", f"9:{value}:2".encode(), NOW_S)
 
@@ -125,18 +125,18 @@ def test_times_are_written_as_they_are(stamp):
     assert update.text == f"{stamp}:1:2"
 
 
-def test_now_is_the_second_in_which_it_came():
+def test_timestamp_n_becomes_the_time_of_arrival():
     assert archive_update(b"pve2-storage/n/s", b"N:1:2", NOW_S).text == f"{NOW_S}:1:2"
 
 
 @pytest.mark.parametrize(
     "stamp", [f"{NOW_S + FUTURE_S_MAX + 1}", "-1", "", "U", "now", "--daemon=x", "12:30@"]
 )
-def test_other_times_are_refused(stamp):
+def test_invalid_timestamps_are_refused(stamp):
     with pytest.raises(ProtocolError):
         archive_update(b"pve2-storage/n/s", f"{stamp}:1:2".encode(), NOW_S)
 
 
-def test_a_live_field_may_be_anything():
+def test_unarchived_field_may_contain_anything():
     text = "100:\xff../..;\n:running:0:".encode() + f"9:{numbers(17)}".encode()
     assert archive_update(b"pve-vm-9.0/7", text, NOW_S).text == f"9:{numbers(17)}"

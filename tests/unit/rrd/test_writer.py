@@ -167,7 +167,7 @@ def test_without_rrdcached_files_are_written_directly(scene, logs):
     assert logs == []
 
 
-def test_a_file_begins_with_the_day(scene):
+def test_new_file_rejects_values_from_before_the_current_day(scene):
     scene.writer.start()
     scene.put(text=f"{NOW_S - 24 * 3600}:1:1".encode())
     assert scene.counts == (0, 1, 0), "it takes nothing from before its beginning"
@@ -176,7 +176,7 @@ def test_a_file_begins_with_the_day(scene):
 
 @pytest.mark.needs("rrdcached")
 @pytest.mark.parametrize("too_late_s", [0, 0.5, 60, 3600])
-def test_a_value_that_comes_too_late_costs_no_other(scene, rrdcached, logs, too_late_s):
+def test_late_value_does_not_affect_other_values(scene, rrdcached, logs, too_late_s):
     scene.writer.start()
     for age_min in range(59, -1, -1):
         scene.put(60 * age_min)
@@ -190,7 +190,7 @@ def test_a_value_that_comes_too_late_costs_no_other(scene, rrdcached, logs, too_
 
 @pytest.mark.needs("rrdcached")
 @pytest.mark.parametrize("options", [(), ("-P", "UPDATE,FLUSH")])
-def test_of_many_values_at_once_only_those_that_make_no_sense_are_refused(scene, options):
+def test_only_invalid_values_of_a_batch_are_refused(scene, options):
     """The first ones open the connection, the others are sent together if it takes batches."""
     with contextmanager(running)(Rrdcached(scene.base, scene.base.parent, *options)) as rrdcached:
         _check_many_values(scene, rrdcached)
@@ -207,7 +207,7 @@ def _check_many_values(scene, rrdcached):
 
 
 @pytest.mark.needs("rrdcached")
-def test_a_value_of_now_goes_to_rrdcached_with_the_second_in_which_it_came(scene, rrdcached):
+def test_timestamp_n_is_sent_to_rrdcached_as_the_time_of_arrival(scene, rrdcached):
     scene.writer.start()
     for age_min in range(50, 0, -1):
         scene.put(60 * age_min)
@@ -220,7 +220,7 @@ def test_a_value_of_now_goes_to_rrdcached_with_the_second_in_which_it_came(scene
 
 
 @pytest.mark.needs("rrdcached")
-def test_what_rrdcached_may_not_write_is_written_directly(scene, blind, logs):
+def test_file_that_rrdcached_may_not_write_is_written_directly(scene, blind, logs):
     scene.writer.start()
     scene.put(60)
     scene.put(0)
@@ -245,7 +245,7 @@ def test_a_restart_of_rrdcached_loses_nothing_of_its_journal(scene, journaling):
 
 
 @pytest.mark.needs("rrdcached")
-def test_a_file_of_another_kind_is_refused_at_once_and_left_alone(scene, rrdcached, logs):
+def test_file_with_another_schema_is_refused_and_left_unchanged(scene, rrdcached, logs):
     file = scene.base / FILE
     file.parent.mkdir(parents=True)
     begin = ("--start", str(NOW_S - 3600), "--step", "60", "RRA:AVERAGE:0.5:1:100")
@@ -262,7 +262,7 @@ def test_a_file_of_another_kind_is_refused_at_once_and_left_alone(scene, rrdcach
 
 
 @pytest.mark.needs("rrdcached")
-def test_a_damaged_file_is_named(scene, rrdcached, logs):
+def test_damaged_file_is_reported(scene, rrdcached, logs):
     file = scene.base / FILE
     file.parent.mkdir(parents=True)
     file.touch()  # as a power cut leaves it
@@ -276,7 +276,7 @@ def test_a_damaged_file_is_named(scene, rrdcached, logs):
 
 
 @pytest.mark.needs("rrdcached")
-def test_after_the_end_of_rrdcached_files_are_written_directly(scene, rrdcached, logs):
+def test_files_are_written_directly_after_rrdcached_stops(scene, rrdcached, logs):
     scene.writer.start()
     scene.put(120)
     rrdcached.stop()
@@ -287,7 +287,7 @@ def test_after_the_end_of_rrdcached_files_are_written_directly(scene, rrdcached,
 
 
 @pytest.mark.needs("rrdcached")
-def test_a_hanging_rrdcached_costs_the_metrics_of_that_time(scene, rrdcached, logs):
+def test_metrics_are_dropped_while_rrdcached_hangs(scene, rrdcached, logs):
     scene.writer.start()
     scene.put(300)
     rrdcached.hang()
@@ -301,7 +301,7 @@ def test_a_hanging_rrdcached_costs_the_metrics_of_that_time(scene, rrdcached, lo
 
 
 @pytest.mark.needs("rrdcached")
-def test_a_hanging_rrdcached_is_left_alone_for_a_while(scene, rrdcached):
+def test_hung_rrdcached_is_not_retried_immediately(scene, rrdcached):
     rrdcached.hang()
     scene.make(retry_s=1000.0, answer_s_max=0.05, queue_max=1000).start()
     for _ in range(1000):  # each of which would take 50 ms
@@ -329,7 +329,7 @@ def _assert(holds):
     assert holds
 
 
-def test_a_full_queue_drops_and_says_so(scene, logs):
+def test_full_queue_drops_values_and_logs_it(scene, logs):
     scene.make(queue_max=4)
     for number in range(10):
         scene.put_only(100 - number)
@@ -366,7 +366,7 @@ def test_a_missing_directory_is_reported_until_it_is_there(scene, logs):
         (b"", b":::"),
     ],
 )
-def test_what_makes_no_sense_touches_no_file(scene, logs, key, text):
+def test_invalid_update_touches_no_file(scene, logs, key, text):
     before = set(scene.base.parent.rglob("*"))
     scene.writer.start()
     for _ in range(3):
@@ -415,7 +415,7 @@ def test_a_known_file_is_found_where_its_directory_has_moved(scene):
 
 
 @pytest.mark.parametrize("make", [Path.mkdir, Path.touch])
-def test_what_is_no_rrd_file_is_left_as_it_is(scene, logs, make):
+def test_non_rrd_file_is_left_unchanged(scene, logs, make):
     path = scene.base / FILE
     path.parent.mkdir(parents=True)
     make(path)
@@ -469,7 +469,7 @@ class Impostor:
         (b"\xff\n", True),
     ],
 )
-def test_an_answer_that_makes_no_sense_is_silence(scene, logs, answer, hangs_up):
+def test_invalid_rrdcached_response_is_treated_as_no_response(scene, logs, answer, hangs_up):
     impostor = Impostor(scene.socket, answer, hangs_up=hangs_up)
     try:
         scene.writer.start()
@@ -504,7 +504,7 @@ def name_of(number):
     return b"pve-storage-9.0/n/s%d" % number
 
 
-def test_new_names_make_only_so_many_files(scene, logs):
+def test_number_of_rrd_files_is_limited(scene, logs):
     crowded(scene, files_max=3)
     for number in range(6):
         scene.put(key=name_of(number))
@@ -514,7 +514,7 @@ def test_new_names_make_only_so_many_files(scene, logs):
     assert logs[0]["reason"] == "there are already 3 RRD files"
 
 
-def test_files_that_were_there_before_count_and_those_removed_make_room(scene, logs, monkeypatch):
+def test_file_limit_counts_existing_files_and_notices_removals(scene, logs, monkeypatch):
     monkeypatch.setattr("pmxcfs.rrd.files.COUNT_PERIOD_S", 0.0)
     (scene.base / "old").write_bytes(b"")
     crowded(scene, files_max=1)

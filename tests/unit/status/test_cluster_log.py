@@ -34,7 +34,7 @@ def test_a_full_log_merges_to_the_newest_entries():
     assert MERGED_BYTES_MAX <= sum(sizes) < MERGED_BYTES_MAX + sizes[-1]
 
 
-def test_a_daemon_started_twice_within_a_second_loses_no_entry():
+def test_daemon_started_twice_within_a_second_loses_no_entry():
     peer = ClusterLog(b"node2")
     states = {}
     for member, first_uid in ((Member(NodeId(1), Pid(10)), 200_001), (ME, 700_001)):
@@ -48,7 +48,7 @@ def test_a_daemon_started_twice_within_a_second_loses_no_entry():
     assert texts(peer)[0] == "news"
 
 
-def test_a_successor_that_counts_from_less_catches_up_with_the_merged_log():
+def test_restarted_daemon_with_lower_ids_continues_after_the_merged_log():
     """The numbers of a predecessor that logged a lot are higher than where we begin."""
     old, peer, new = ClusterLog(b"node1", 900_000), ClusterLog(b"node2"), ClusterLog(b"node1", 5)
     peer.receive(write(old, "last words").encode(), NOW_S)
@@ -58,7 +58,7 @@ def test_a_successor_that_counts_from_less_catches_up_with_the_merged_log():
     assert texts(peer)[0] == "news"
 
 
-def test_a_clock_that_was_ahead_costs_the_other_nodes_no_entry():
+def test_clock_that_was_ahead_does_not_evict_entries_of_other_nodes():
     log, other, third = (ClusterLog(name) for name in (b"node1", b"node2", b"node3"))
     write(other, "important")
     for turn in range(200):
@@ -77,7 +77,7 @@ def test_a_clock_that_was_ahead_costs_the_other_nodes_no_entry():
     assert {"important", "right again"} <= set(texts(third))
 
 
-def test_who_was_away_for_long_takes_over_what_was_logged_since():
+def test_long_absent_node_receives_entries_logged_meanwhile():
     log, other = ClusterLog(b"node1"), ClusterLog(b"node2")
     for turn in range(200):
         log.receive(write(other, f"{turn:03}" + "x" * 900, NOW_S).encode(), NOW_S)
@@ -90,7 +90,7 @@ def test_who_was_away_for_long_takes_over_what_was_logged_since():
     assert set(news) <= set(texts(log))
 
 
-def test_a_node_that_boots_without_a_clock_logs_what_the_others_take():
+def test_entries_of_a_node_booted_with_an_unset_clock_are_accepted():
     log, other = ClusterLog(b"node1"), ClusterLog(b"node2")
     write(other, "theirs")
     other.receive(write(log, "before the boot").encode(), NOW_S)

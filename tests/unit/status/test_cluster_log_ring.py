@@ -21,7 +21,7 @@ def head(ring):
 
 
 @pytest.mark.parametrize(("spare", "is_first"), [(8, False), (0, True)])
-def test_an_entry_that_would_touch_the_end_starts_over(spare, is_first):
+def test_entry_that_would_reach_the_end_wraps_around(spare, is_first):
     base = entry(1, b"")
     rooms = [4096] * 31 + [RING_BYTES - 8 - 31 * 4096 - 2048, 2048 - spare]
     ring = Ring(entry(1, b"x" * (room - base.size_bytes)) for room in rooms[:-1])
@@ -40,7 +40,7 @@ def test_the_oldest_entry_is_not_shown_if_its_link_is_stale():
     assert shown == walked[:-1]
 
 
-def test_an_entry_without_its_end_is_left_out_alone():
+def test_only_the_unterminated_entry_is_skipped():
     data = bytearray(bytes(Ring(entry(uid, b"x") for uid in (1, 2, 3))))
     place = 8 + rounded_size(entry(1, b"x"))
     data[place + 44 + 2 + 5 + 2 + 1] = 0x58  # the NUL of the message
@@ -58,12 +58,12 @@ def test_an_entry_without_its_end_is_left_out_alone():
         struct.pack("<2I", RING_BYTES, 3) + bytes(RING_BYTES - 8),
     ],
 )
-def test_what_is_no_ring_is_refused(data):
+def test_invalid_ring_is_refused(data):
     with pytest.raises(ProtocolError):
         decode_ring(data)
 
 
-def test_a_ring_whose_links_run_in_a_circle_is_refused():
+def test_ring_with_cyclic_links_is_refused():
     data = bytearray(bytes(Ring(entry(uid, b"x") for uid in (1, 2))))
     newest = struct.unpack_from("<I", data, 4)[0]
     for link in (newest, RING_BYTES - 2048):

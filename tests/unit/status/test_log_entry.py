@@ -22,20 +22,20 @@ def entry(text=b"hi", ident=b"root@pam", tag=b"tag"):
 
 @pytest.mark.parametrize("length", range(4015, 4035))
 @pytest.mark.parametrize("character", ["ä", '"', "\t", "x"])
-def test_a_message_that_is_cut_within_an_escape_still_fits(character, length):
+def test_message_truncated_within_an_escape_still_fits(character, length):
     long = entry(b"L" * length + character.encode() * 10)
     assert long.size_bytes <= ENTRY_BYTES_MAX
     assert decode_entry(long.encode()) == long
 
 
-def test_a_long_name_is_cut_but_its_digest_covers_more():
+def test_long_name_is_truncated_but_its_digest_covers_more():
     name = bytes(range(1, 256)) + b"more"
     long = entry(ident=name)
     assert long.ident == name[:254]
     assert long.ident_digest == digest(name[:255] + b"other") != digest(name[:254])
 
 
-def test_the_last_four_bytes_mean_nothing():
+def test_last_four_bytes_are_ignored():
     assert decode_entry(entry().encode()[:-4] + b"junk") == entry()
 
 
@@ -53,7 +53,7 @@ def test_the_last_four_bytes_mean_nothing():
         bytes(40) + struct.pack("<I", 5000) + bytes(5004),
     ],
 )
-def test_what_is_not_exactly_an_entry_is_refused(data):
+def test_malformed_entry_is_refused(data):
     with pytest.raises(ProtocolError):
         decode_entry(data)
 

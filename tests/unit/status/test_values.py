@@ -33,7 +33,7 @@ def status():
     return made
 
 
-def test_a_value_has_a_version_that_counts_what_came_after_it(status):
+def test_value_version_counts_its_updates(status):
     for data in (b"a", b"b", b"b"):
         status.publish(b"kv/x", data, NOW_S)
         status.receive(TWO, Update(b"kv/x", data), NOW_S)
@@ -41,7 +41,7 @@ def test_a_value_has_a_version_that_counts_what_came_after_it(status):
     assert table.values == status.own_values.values == {b"kv/x": Value(b"b", 2)}
 
 
-def test_an_empty_value_removes_and_the_next_one_is_new(status):
+def test_empty_value_removes_the_key_and_resets_its_version(status):
     for data in (b"a", b"b", b"", b"c"):
         status.publish(b"kv/x", data, NOW_S)
     assert status.own_values.values == {b"kv/x": Value(b"c", 0)}
@@ -57,7 +57,7 @@ def test_a_node_that_leaves_the_cluster_loses_its_values(status):
     assert status.values.get(TWO) is None
 
 
-def test_what_a_node_tells_before_the_configuration_names_it_is_not_lost(status):
+def test_values_received_before_the_node_is_configured_are_kept(status):
     status.learn_online({ONE, THREE})
     status.receive(THREE, Update(b"nodeip", b"10.0.0.3\0"), NOW_S)
     status.receive(THREE, Update(b"kv/x", b"a"), NOW_S)
@@ -67,7 +67,7 @@ def test_what_a_node_tells_before_the_configuration_names_it_is_not_lost(status)
     assert status.values.get(THREE) is not None
 
 
-def test_what_an_unknown_node_told_is_forgotten_when_it_goes(status):
+def test_values_of_an_unknown_node_are_dropped_when_it_leaves(status):
     status.receive(THREE, Update(b"kv/x", b"a"), NOW_S)
     status.learn_online({ONE})
     status.learn_nodes(cluster(ONE, TWO, THREE))
@@ -84,7 +84,7 @@ def test_a_value_above_the_limit_is_refused(status):
     assert list(status.own_values.values) == [b"kv/x"]
 
 
-def test_a_long_key_is_cut(status):
+def test_long_key_is_truncated(status):
     update = status.publish(b"k" * 300, b"v", NOW_S)
     assert update.key == b"k" * 255
     assert decode_update(encode_update(update)[1]) == update
@@ -96,7 +96,7 @@ def test_an_update_without_a_whole_key_is_refused(payload):
         decode_update(payload)
 
 
-def test_what_follows_the_end_of_a_key_means_nothing():
+def test_bytes_after_the_key_terminator_are_ignored():
     assert decode_update(b"k\0" + b"\xee" * 254 + b"v") == Update(b"k", b"v")
 
 
@@ -112,7 +112,7 @@ def test_a_bad_address_is_refused(status, value, is_early):
     assert status.membership.ip_of("node1") == b"10.0.0.1"
 
 
-def test_only_a_change_of_an_address_counts(status):
+def test_membership_version_increases_only_if_an_address_changes(status):
     before = status.membership.version
     for _ in range(2):
         status.receive(TWO, Update(b"nodeip", b"10.0.0.2\0"), NOW_S)
@@ -120,7 +120,7 @@ def test_only_a_change_of_an_address_counts(status):
     assert status.membership.version == before + 1
 
 
-def test_the_counter_of_a_node_alone_is_3_at_first():
+def test_initial_membership_version_of_a_single_node_is_3():
     status = ClusterStatus("node1", ip="10.0.0.1")
     status.learn_nodes(cluster(ONE))
     status.learn_online({ONE})
@@ -161,13 +161,13 @@ def test_bad_metrics_are_refused(status, value):
     assert status.metrics.dump(NOW_S).text == b""
 
 
-def test_metrics_are_not_kept_of_a_node_that_the_cluster_does_not_have(status):
+def test_metrics_of_an_unknown_node_are_dropped(status):
     assert not status.receive(THREE, Update(b"rrd/k", b"1\0"), NOW_S)
     assert status.receive(TWO, Update(b"rrd/l", b"2\0"), NOW_S)
     assert status.metrics.dump(NOW_S).text == b"l:2\n"
 
 
-def test_a_node_can_make_others_keep_only_so_many_keys(status):
+def test_number_of_keys_per_node_is_limited(status):
     for number in range(KEYS_MAX):
         status.receive(TWO, Update(b"kv/%d" % number, b"a"), NOW_S)
     with pytest.raises(ProtocolError, match="node 2 publishes too much, 1024 keys"):
@@ -179,7 +179,7 @@ def test_a_node_can_make_others_keep_only_so_many_keys(status):
     assert (len(table.values), table.values[b"kv/0"].data) == (KEYS_MAX, b"bb")
 
 
-def test_a_node_can_make_others_keep_only_so_many_bytes(status):
+def test_bytes_of_values_per_node_are_limited(status):
     whole = bytes(VALUE_BYTES_MAX)
     for number in range(TABLE_BYTES_MAX // (VALUE_BYTES_MAX + 4)):
         status.receive(TWO, Update(b"%04d" % number, whole), NOW_S)
@@ -195,7 +195,7 @@ def test_a_node_can_make_others_keep_only_so_many_bytes(status):
     assert TABLE_BYTES_MAX - VALUE_BYTES_MAX < kept_bytes <= TABLE_BYTES_MAX
 
 
-def test_metrics_of_too_many_things_are_refused_until_old_ones_go(monkeypatch):
+def test_excess_metric_keys_are_refused_until_old_ones_expire(monkeypatch):
     monkeypatch.setattr("pmxcfs.status.values.SAMPLES_MAX", 3)
     metrics = Metrics()
     for number in range(3):

@@ -39,7 +39,7 @@ def path(tmp_path):
     return tmp_path / "state" / "config.db"
 
 
-def test_everything_acknowledged_is_there_after_each_of_several_crashes(path):
+def test_acknowledged_changes_survive_repeated_crashes(path):
     crash_after(path, Create(b"a"))
     crash_after(path, Create(b"b"), brought=[Create(b"c")])
     crash_after(path)
@@ -50,7 +50,7 @@ def test_everything_acknowledged_is_there_after_each_of_several_crashes(path):
 
 @pytest.mark.parametrize("is_examined", [False, True])
 @pytest.mark.parametrize("recipe", ["cp", "cp -p", "mv", "install -m 600"])
-def test_a_backup_in_its_place_is_served_as_it_is(path, tmp_path, recipe, *, is_examined):
+def test_backup_restored_after_a_crash_is_served_unchanged(path, tmp_path, recipe, *, is_examined):
     crash_after(path, Create(b"a"), Create(b"b"))
     night = take_snapshot(path, tmp_path / "night.db")
     crash_after(path, Delete(b"a"), brought=[Create(b"day")])
@@ -63,7 +63,7 @@ def test_a_backup_in_its_place_is_served_as_it_is(path, tmp_path, recipe, *, is_
     assert list(path.parent.glob("config.db-redo.*")), "the changes are kept"
 
 
-def test_a_backup_does_not_get_the_log_that_a_reader_has_kept_over_a_stop(path, tmp_path):
+def test_wal_held_open_by_a_reader_is_not_applied_to_a_restored_backup(path, tmp_path):
     crash_after(path, Create(b"a"))
     night = take_snapshot(path, tmp_path / "night.db")
     with closing(Database.open(path, 2)) as database, closing(apsw.Connection(str(path))) as reader:
@@ -76,7 +76,7 @@ def test_a_backup_does_not_get_the_log_that_a_reader_has_kept_over_a_stop(path, 
     assert files_in(elsewhere / path.name) == {"a"}
 
 
-def test_a_plain_copy_of_a_quiet_daemon_is_a_backup_too(path, tmp_path):
+def test_plain_copy_of_an_idle_database_is_a_valid_backup(path, tmp_path):
     crash_after(path, brought=[Create(b"a")])
     shutil.copy(path, tmp_path / "copy.db")
     crash_after(path, Delete(b"a"))
@@ -93,7 +93,7 @@ def test_a_copy_of_the_crashed_database_itself_loses_no_change(path, tmp_path, r
     assert files_in(path) == {"a", "b"}
 
 
-def test_an_empty_rollback_journal_does_not_stay(path):
+def test_empty_rollback_journal_is_removed(path):
     crash_after(path, Create(b"a"))
     path.with_name("config.db-journal").write_bytes(bytes(512))
     assert files_in(path) == {"a"}
@@ -101,7 +101,7 @@ def test_an_empty_rollback_journal_does_not_stay(path):
 
 
 @pytest.mark.parametrize("recipe", ["cp -a", "cp -r"])
-def test_a_copy_of_the_whole_directory_has_all(path, recipe):
+def test_copy_of_the_whole_directory_has_all_changes(path, recipe):
     """As of a virtual machine's disk, or on another host."""
     crash_after(path, Create(b"b"), brought=[Create(b"a")])
     elsewhere = path.parent.with_name("elsewhere")
@@ -109,7 +109,7 @@ def test_a_copy_of_the_whole_directory_has_all(path, recipe):
     assert files_in(elsewhere / path.name) == {"a", "b"}
 
 
-def test_check_and_snapshot_see_what_a_start_will_serve(path, tmp_path):
+def test_check_and_snapshot_see_the_same_tree_as_the_next_start(path, tmp_path):
     crash_after(path, Create(b"a"))
     assert examine(path).problems == []
     night = take_snapshot(path, tmp_path / "night.db")
@@ -121,7 +121,7 @@ def test_check_and_snapshot_see_what_a_start_will_serve(path, tmp_path):
     assert files_in(take_snapshot(path, tmp_path / "snapshot.db")) == {"a"}
 
 
-def test_a_database_that_another_program_has_changed_gets_no_old_changes(path):
+def test_journal_is_not_applied_to_a_database_changed_by_another_program(path):
     """Such as the C daemon, which does not know the journal."""
     crash_after(path, Create(b"lost"), Rename(b"lost", b"gone"), brought=[Create(b"a")])
     other = Database.open(path, 3)
@@ -136,7 +136,7 @@ def test_a_database_that_another_program_has_changed_gets_no_old_changes(path):
     assert list(path.parent.glob("config.db-redo.*")), "the changes are kept"
 
 
-def test_a_program_that_has_the_database_open_can_go_on_after_the_next_start(path):
+def test_external_connection_keeps_working_after_the_next_start(path):
     crash_after(path, brought=[Create(b"a")])
     read = f"import sqlite3; c = sqlite3.connect({str(path)!r}); q = 'SELECT count(*) FROM tree'"
     program = f"{read}; print(*c.execute(q), flush=True); input(); print(*c.execute(q))"
@@ -149,7 +149,7 @@ def test_a_program_that_has_the_database_open_can_go_on_after_the_next_start(pat
             assert other.communicate("\n")[0] == "(3,)\n"
 
 
-def test_logs_without_their_database_are_kept(path):
+def test_journal_without_its_database_is_kept(path):
     crash_after(path, Create(b"a"))
     path.unlink()
     assert files_in(path) == set()

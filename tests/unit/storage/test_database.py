@@ -73,7 +73,7 @@ def files_beside(path):
 # opening and closing
 
 
-def test_a_new_database_is_stamped_but_its_root_has_no_time_until_the_first_change(path, database):
+def test_root_of_a_new_database_loads_without_mtime_until_the_first_change(path, database):
     assert database.was_new
     assert entries(database.load()) == entries(Tree.new())
     assert sql(path, "SELECT * FROM tree") == [(0, 0, 1, 0, NOW_S, 8, "__version__", None)]
@@ -129,7 +129,7 @@ def test_closing_leaves_one_file_with_everything_in_it(path):
     assert entries(reopened(path)) == entries(memdb.tree)
 
 
-def test_closing_brings_everything_into_the_file_although_somebody_still_reads(
+def test_close_checkpoints_everything_despite_an_open_reader(
     path,
 ):
     database = Database.open(path, NOW_S)
@@ -144,7 +144,7 @@ def test_closing_brings_everything_into_the_file_although_somebody_still_reads(
     assert entries(reopened(alone)) == entries(memdb.tree)
 
 
-def test_a_place_where_no_file_can_be_is_refused(path):
+def test_unusable_path_is_refused(path):
     with pytest.raises(StorageError, match=r"cannot open .*No such file or directory"):
         Database.open(path / "below", NOW_S)
     path.mkdir()
@@ -152,7 +152,7 @@ def test_a_place_where_no_file_can_be_is_refused(path):
         Database.open(path, NOW_S)
 
 
-def test_pages_that_cannot_be_looked_at_are_no_sound_ones(path, monkeypatch):
+def test_io_error_during_the_page_check_refuses_the_database(path, monkeypatch):
     Database.open(path, NOW_S).close()
 
     def fail(connection):
@@ -189,7 +189,7 @@ def with_one_content(file):
     return header + table + file[2 * page : left * page]
 
 
-def test_what_was_written_since_it_was_opened_is_loaded(path):
+def test_load_sees_changes_committed_since_open(path):
     Database.open(path, NOW_S).close()
     memdb = Memdb(reopened(path), 0)
     database = Database.open(path, NOW_S)
@@ -198,7 +198,7 @@ def test_what_was_written_since_it_was_opened_is_loaded(path):
     database.close()
 
 
-def test_a_log_without_its_database_is_kept(path):
+def test_wal_without_its_database_is_kept(path):
     orphan = path.with_name("config.db-wal")
     orphan.write_bytes(b"what was changed last")
     with capture_logs() as lines:
@@ -208,7 +208,7 @@ def test_a_log_without_its_database_is_kept(path):
     assert [line["log_level"] for line in lines] == ["warning"]
 
 
-def test_an_empty_log_without_its_database_is_nothing_to_keep(path):
+def test_empty_wal_without_its_database_is_discarded(path):
     path.with_name("config.db-wal").touch()
     with capture_logs() as lines:
         Database.open(path, NOW_S).close()
@@ -297,7 +297,7 @@ def test_a_small_change_writes_little(path, database):
     assert path.with_name("config.db-wal").stat().st_size <= 32 + 2 * (24 + 1024)
 
 
-def test_a_database_that_is_there_keeps_its_page_size(path, database):
+def test_existing_database_keeps_its_page_size(path, database):
     old = path.with_name("old.db")
     sql(old, "PRAGMA page_size = 4096", schema.CREATE_TABLE)
     opened = Database.open(old, NOW_S)
@@ -310,7 +310,7 @@ def test_a_database_that_is_there_keeps_its_page_size(path, database):
 # commits
 
 
-def test_a_locked_database_takes_changes_again_later(path, database):
+def test_locked_database_accepts_changes_after_unlock(path, database):
     memdb = Memdb(database.load(), 0)
     changes = changes_of(memdb, Create(b"f"))
     other = apsw.Connection(str(path))
@@ -324,7 +324,7 @@ def test_a_locked_database_takes_changes_again_later(path, database):
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
-def test_a_file_that_is_taken_away_is_noticed(path, *, is_replaced):
+def test_removed_or_replaced_file_is_detected(path, *, is_replaced):
     database = Database.open(path, NOW_S)
     database.check()
     aside = path.rename(path.with_name("aside"))
@@ -338,7 +338,7 @@ def test_a_file_that_is_taken_away_is_noticed(path, *, is_replaced):
     database.close()
 
 
-def test_a_file_that_was_written_over_is_noticed_but_a_touched_one_is_sound(path):
+def test_overwritten_file_is_detected_but_a_touched_one_is_accepted(path):
     other = path.with_name("other.db")
     database = Database.open(other, NOW_S)
     change(database, Memdb(database.load(), 0), Create(b"other"))
@@ -363,7 +363,7 @@ def misfits():
 
 
 @pytest.mark.parametrize("misfit", misfits(), ids=["insert", "update", "delete"])
-def test_a_batch_with_one_misfit_writes_nothing(database, misfit):
+def test_batch_with_one_invalid_change_writes_nothing(database, misfit):
     memdb = Memdb(database.load(), 0)
     change(database, memdb, Create(b"untouched"), Create(b"f"))
     before = entries(memdb.tree)
@@ -376,7 +376,7 @@ def test_a_batch_with_one_misfit_writes_nothing(database, misfit):
     assert entries(database.load()) == entries(memdb.tree)
 
 
-def test_a_failed_commit_says_which_command_helps(database, path):
+def test_failed_commit_suggests_the_check_command(database, path):
     memdb = Memdb(database.load(), 0)
     sql(path, "DROP TABLE tree")
     with pytest.raises(StorageError, match=rf"no such table: tree.*pmxcfs-db check {path}"):
@@ -386,7 +386,7 @@ def test_a_failed_commit_says_which_command_helps(database, path):
 # files
 
 
-def test_a_new_database_that_lost_its_log_with_the_power_is_a_new_database(tmp_path):
+def test_new_database_that_lost_its_wal_in_a_power_failure_is_still_new(tmp_path):
     (tmp_path / "new").mkdir()
     made = Database.open(tmp_path / "new" / "config.db", now_s=1)
     left = tmp_path / "config.db"
@@ -411,7 +411,7 @@ def written_bytes():
     return int(Path("/proc/thread-self/io").read_text().split("wchar:")[1].split()[0])
 
 
-def test_a_written_database_is_written_once_and_has_a_log_from_then_on(path):
+def test_write_database_writes_data_once_and_enables_wal_mode(path):
     memdb = Memdb(Tree.new(), 0)
     changes_of(memdb, Create(b"f"), Write(b"f", 0, bytes(2**20)))
     before_bytes = written_bytes()
@@ -437,7 +437,7 @@ def test_closing_and_refusing_leave_nothing_open(path):
     assert "pmxcfs-db repair" in str(refusal.value)
 
 
-def test_a_database_that_cannot_have_a_log_is_refused():
+def test_database_that_cannot_use_wal_mode_is_refused():
     connection = apsw.Connection(":memory:")
     with pytest.raises(StorageError, match="it has the journal mode 'memory'"):
         prepare(connection)

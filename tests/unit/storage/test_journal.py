@@ -46,7 +46,7 @@ def scene(tmp_path):
     return Scene(tmp_path)
 
 
-def test_messages_are_there_until_the_database_has_them(scene):
+def test_messages_are_retained_until_the_database_has_them(scene):
     assert scene.journal.append([message(1), message(2)])
     assert scene.journal.append([message(3)])
     assert scene.lacking == [1, 2, 3]
@@ -55,7 +55,7 @@ def test_messages_are_there_until_the_database_has_them(scene):
     assert scene.lacking == []
 
 
-def test_it_goes_on_while_the_database_takes_the_first_half(scene):
+def test_appends_continue_while_the_first_half_is_written_to_the_database(scene):
     scene.journal.append([message(1)])
     mark = scene.journal.turn()
     scene.journal.append([message(2)])
@@ -66,7 +66,7 @@ def test_it_goes_on_while_the_database_takes_the_first_half(scene):
     assert scene.lacking == [2]
 
 
-def test_if_the_database_falls_behind_it_takes_nothing_and_loses_nothing(scene):
+def test_journal_refuses_appends_and_loses_nothing_if_the_database_lags(scene):
     scene.journal.append([message(1)])
     scene.journal.turn()
     scene.journal.append([message(2)])
@@ -90,7 +90,7 @@ def test_a_half_has_room_for_eight_mebibytes(scene):
     assert scene.lacking == [1, 2, 3, 4, 5, 6, 7]
 
 
-def test_it_ends_at_the_first_record_that_is_not_whole(scene):
+def test_recovery_stops_at_the_first_corrupt_record(scene):
     for number in (1, 2, 3):
         scene.journal.append([message(number)])
     content = scene.path.read_bytes()
@@ -99,7 +99,7 @@ def test_it_ends_at_the_first_record_that_is_not_whole(scene):
     assert scene.lacking == [1]
 
 
-def test_what_a_power_failure_took_from_one_half_ends_the_next_one_too(scene):
+def test_corrupt_record_in_one_half_also_discards_the_next_half(scene):
     scene.journal.append([message(1)])
     scene.journal.append([message(2)])
     scene.journal.turn()
@@ -120,7 +120,7 @@ def test_records_of_an_earlier_use_are_never_returned(scene):
     assert scene.lacking == [9]
 
 
-def test_the_mark_of_another_database_is_not_ours(scene):
+def test_journal_mark_of_another_database_is_rejected(scene):
     scene.take_all()
     scene.journal.append([message(1)])
     assert belongs_to_mark(scene.halves, scene.mark)
@@ -140,7 +140,7 @@ def test_a_removed_file_is_noticed_and_created_again(scene):
     assert scene.lacking == [3]
 
 
-def test_a_failed_sync_says_which_file(scene, monkeypatch):
+def test_failed_sync_reports_the_file_name(scene, monkeypatch):
     def fail(descriptor):
         raise OSError(5, "Input/output error")
 
@@ -149,7 +149,7 @@ def test_a_failed_sync_says_which_file(scene, monkeypatch):
         scene.journal.sync()
 
 
-def test_a_half_that_cannot_be_begun_costs_nothing_of_the_other_one(scene, monkeypatch):
+def test_failed_switch_of_halves_loses_nothing_of_the_current_one(scene, monkeypatch):
     def fail(*arguments):
         raise OSError(5, "Input/output error")
 
@@ -163,5 +163,5 @@ def test_a_half_that_cannot_be_begun_costs_nothing_of_the_other_one(scene, monke
     assert scene.lacking == [1]
 
 
-def test_only_its_owner_can_read_it(scene):
+def test_journal_is_readable_only_by_its_owner(scene):
     assert scene.path.stat().st_mode & 0o777 == 0o600

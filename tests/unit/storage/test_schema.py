@@ -38,7 +38,7 @@ def test_the_schema_cannot_be_edited(connection):
         connection.execute("DELETE FROM sqlite_schema")
 
 
-def test_statistics_of_the_table_are_in_order(tmp_path):
+def test_analyze_statistics_are_accepted_in_the_schema(tmp_path):
     Database.open(tmp_path / "x.db", 0).close()
     connection = apsw.Connection(str(tmp_path / "x.db"))
     connection.execute("ANALYZE")
@@ -47,7 +47,7 @@ def test_statistics_of_the_table_are_in_order(tmp_path):
     Database.open(tmp_path / "x.db", 0).close()
 
 
-def test_a_declaration_may_be_spelled_otherwise(tmp_path):
+def test_equivalent_table_declaration_is_accepted(tmp_path):
     connection = apsw.Connection(str(tmp_path / "x.db"))
     connection.execute(
         'create table "tree"(inode integer primary key, parent INTEGER, version INTEGER, '
@@ -58,7 +58,7 @@ def test_a_declaration_may_be_spelled_otherwise(tmp_path):
 
 
 @pytest.mark.parametrize("page_bytes", [512, 1024, 4096, 65536])
-def test_an_empty_table_takes_no_more_pages_than_are_said(tmp_path, page_bytes):
+def test_page_count_of_an_empty_table_matches_the_prediction(tmp_path, page_bytes):
     connection = apsw.Connection(str(tmp_path / "x.db"))
     connection.pragma("page_size", page_bytes)
     connection.execute(schema.CREATE_TABLE)
@@ -75,6 +75,6 @@ class _EndsTheSearch:
         return []
 
 
-def test_damage_that_ends_the_search_at_once_is_an_error():
+def test_corruption_that_aborts_the_page_check_raises():
     with pytest.raises(apsw.CorruptError):
         schema.page_faults(_EndsTheSearch())

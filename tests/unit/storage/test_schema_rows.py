@@ -22,7 +22,7 @@ def row(inode=2, number=7, type_number=8, name=b"f"):
         (2**64 - 1, -1),
     ],
 )
-def test_an_unsigned_number_is_stored_as_the_signed_one_with_its_bits(number, stored):
+def test_unsigned_numbers_are_stored_as_twos_complement(number, stored):
     assert signed(number) == stored
     entry = Entry(Inode(2), Inode(number), number, 1, 1, EntryType.FILE, b"f")
     assert columns_of(entry)[:2] == (stored, stored)
@@ -39,7 +39,7 @@ def test_an_unsigned_number_is_stored_as_the_signed_one_with_its_bits(number, st
         (-1, 2**32 - 1, 2**64 - 1),
     ],
 )
-def test_numbers_are_cut_to_their_width(stored, small, large):
+def test_numbers_are_truncated_to_their_width(stored, small, large):
     entry = entry_of(row(number=stored))
     assert (entry.writer, entry.mtime) == (small, small)
     assert (entry.parent, entry.version) == (large, large)
@@ -51,7 +51,7 @@ def test_the_type_is_the_lowest_byte(stored, expected):
 
 
 @pytest.mark.parametrize("stored", [0, 1, 5, 9, 12, 16 + 8, 128 + 8, 255, 8 << 8, 4096])
-def test_another_type_is_refused(stored):
+def test_unknown_type_is_refused(stored):
     with pytest.raises(StorageError, match=f"unknown type {stored}$"):
         entry_of(row(type_number=stored))
 

@@ -14,9 +14,7 @@ def fail(*arguments):
     raise OSError(EIO, "Input/output error")
 
 
-async def test_a_journal_that_cannot_go_on_ends_the_changes_and_not_the_daemon(
-    tmp_path, monkeypatch
-):
+async def test_journal_write_failure_stops_changes_but_not_the_daemon(tmp_path, monkeypatch):
     failures = []
     with open_storage(Options("node1", state_dir=tmp_path)) as stored:
         root = stored.memdb.tree.get(ROOT_INODE)

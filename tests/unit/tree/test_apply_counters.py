@@ -19,20 +19,20 @@ def counted(memdb, operation):
     "operation",
     [Create(b"user.cfg"), Delete(b"storage.cfg"), Rename(b"user.cfg", b"none/x")],
 )
-def test_a_refusal_counts_nothing(operation):
+def test_refused_operation_increments_no_counter(operation):
     memdb = a_memdb("user.cfg")
     assert refusal(memdb, operation) != "none"
     assert counted(memdb, operation) == {}
 
 
-def test_refusing_to_rename_a_full_directory_counts_nevertheless():
+def test_refused_rename_of_a_non_empty_directory_still_increments_counters():
     memdb = a_memdb("user.cfg/", "user.cfg/file")
     operation = Rename(b"user.cfg", b"storage.cfg")
     assert refusal(memdb, operation) == "ENOTEMPTY"
     assert counted(memdb, operation) == {b"user.cfg": 1, b"storage.cfg": 1}
 
 
-def test_taking_back_a_change_counts_so_that_nobody_keeps_what_was_undone():
+def test_rollback_increments_the_counter():
     memdb = a_memdb("user.cfg")
     changes = do(memdb, Write(b"user.cfg", 0, b"x")).changes
     before = memdb.counters.count_of[b"user.cfg"]

@@ -138,7 +138,7 @@ def test_a_refused_operation_changes_nothing(operation):
     [operation for operation, errno in CASES if errno == "none"],
     ids=lambda value: str(value),
 )
-def test_an_accepted_operation_moves_the_version_by_one(operation):
+def test_accepted_operation_increments_the_version_by_one(operation):
     memdb = a_memdb(*SCENE)
     version = memdb.tree.root.version
     changes = memdb.apply(operation, 9, 5, 0).changes
@@ -152,7 +152,7 @@ def test_an_accepted_operation_moves_the_version_by_one(operation):
     assert stamps == {version + 1}
 
 
-def test_a_lock_is_refreshed_by_its_writer_alone():
+def test_only_the_writer_of_a_lock_can_refresh_it():
     memdb = a_memdb(*SCENE)
     later = at(memdb, "priv/lock/held").mtime + 1
     assert refusal(memdb, SetMtime(b"priv/lock/held", later), writer=2) == "EACCES"
@@ -161,7 +161,7 @@ def test_a_lock_is_refreshed_by_its_writer_alone():
     assert refusal(memdb, SetMtime(b"priv/lock/held", later), writer=1) == "none"
 
 
-def test_a_file_among_the_locks_is_no_lock():
+def test_file_in_the_lock_directory_is_not_a_lock():
     memdb = a_memdb("priv/", "priv/lock/", "priv/lock/file")
     put(memdb, "priv/lock/file", b"x")
     assert refusal(memdb, SetMtime(b"priv/lock/file", 0), writer=2) == "none"

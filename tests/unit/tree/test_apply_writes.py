@@ -8,7 +8,7 @@ from tests.unit.tree.scene import a_memdb, at, do, put
 
 
 @pytest.mark.parametrize("emptied", [False, True])
-def test_extending_a_file_without_content_gives_it_a_size_alone(emptied):
+def test_extending_an_empty_file_sets_only_its_size(emptied):
     memdb = a_memdb("file")
     if emptied:
         put(memdb, "file", b"content")

@@ -44,7 +44,7 @@ OTHER = ("nodes/b/", "nodes/b/qemu-server/", "nodes/b/lxc/")
         (b"", None),
     ],
 )
-def test_the_text_of_a_path_tells_a_guest(path, expected):
+def test_guest_is_parsed_from_its_path(path, expected):
     assert parse_guest_path(path) == expected
 
 
@@ -52,7 +52,7 @@ def listed(memdb):
     return {guest.vmid: (guest.node, guest.kind, guest.version) for guest in memdb.guests}
 
 
-def test_a_configuration_whose_id_another_has_taken_is_not_written_any_more():
+def test_write_is_refused_if_another_guest_has_taken_the_vmid():
     memdb = a_memdb(*NODES, *OTHER, "nodes/a/lxc/100.conf", "nodes/b/lxc/100.conf/")
     do(memdb, Delete(b"nodes/b/lxc/100.conf"))
     do(memdb, Create(b"nodes/b/lxc/100.conf"))
@@ -69,13 +69,13 @@ def test_a_directory_named_like_a_configuration_unregisters_the_id_when_deleted(
     assert 100 not in listed(memdb)
 
 
-def test_renaming_a_directory_named_like_a_configuration_leaves_the_list():
+def test_renaming_a_directory_named_like_a_configuration_keeps_the_guest_list():
     memdb = a_memdb(*NODES, *OTHER, "nodes/a/lxc/100.conf", "nodes/b/lxc/100.conf/")
     do(memdb, Rename(b"nodes/b/lxc/100.conf", b"nodes/b/lxc/101.conf"))
     assert (memdb.guests.version, listed(memdb)) == (1, {100: ("a", "lxc", 1)})
 
 
-def test_a_text_that_was_made_of_the_list_goes_with_every_change_of_it():
+def test_cached_vmlist_is_invalidated_by_every_guest_change():
     memdb = a_memdb(*NODES)
     for change in (Create(b"nodes/a/lxc/100.conf"), Delete(b"nodes/a/lxc/100.conf")):
         memdb.guests.text = b"made before"
@@ -89,11 +89,11 @@ def test_a_text_that_was_made_of_the_list_goes_with_every_change_of_it():
 
 
 @pytest.mark.parametrize("paths", [("file",), ("nodes",)])
-def test_without_a_directory_of_nodes_the_list_keeps_its_version(paths):
+def test_guest_list_keeps_its_version_without_a_nodes_directory(paths):
     assert Memdb(a_memdb(*paths).tree, now_s=0).guests.version == 0
 
 
-def test_a_tree_with_one_id_twice_is_refused_and_the_list_is_filled():
+def test_tree_with_a_duplicate_vmid_is_refused_and_the_guest_list_is_intact():
     tree = a_memdb(*NODES, *OTHER, "nodes/a/lxc/100.conf", "nodes/b/lxc/101.conf").tree
     twin = tree.find(b"nodes/b/lxc/101.conf")
     assert twin is not None
@@ -109,13 +109,13 @@ def test_a_tree_with_one_id_twice_is_refused_and_the_list_is_filled():
 
 
 @pytest.mark.parametrize("directory", ["qemu-server", "lxc", "openvz"])
-def test_a_file_where_configurations_belong_is_refused(directory):
+def test_file_in_place_of_a_guest_directory_is_refused(directory):
     tree = a_memdb("nodes/", "nodes/a/", f"nodes/a/{directory}").tree
     with pytest.raises(StorageError, match=f"nodes/a/{directory}.* is not a directory"):
         Memdb(tree, now_s=0)
 
 
-def test_a_name_that_no_node_has_is_not_searched_for_guests():
+def test_invalid_node_names_are_not_searched_for_guests():
     tree = a_memdb("nodes/", "nodes/a.b/", "nodes/a.b/lxc", "nodes/file").tree
     assert len(Memdb(tree, now_s=0).guests) == 0
 
@@ -136,7 +136,7 @@ def test_a_tree_that_is_refused_changes_nothing():
     )
 
 
-def test_a_loaded_tree_has_its_guests_and_numbers_them_on():
+def test_loaded_tree_registers_its_guests_with_increasing_versions():
     memdb = a_memdb(*NODES, *OTHER, "nodes/a/lxc/100.conf", "nodes/b/lxc/101.conf")
     do(memdb, Mkdir(b"nodes/a/lxc/102.conf"))
     loaded = Memdb(memdb.tree, now_s=0)

@@ -52,6 +52,6 @@ ROOT, FIRST, SECOND = (GOOD.digests[start : start + 40] for start in (0, 40, 80)
     ],
     ids=range(12),
 )
-def test_bytes_that_are_no_index_are_a_peers_fault(data):
+def test_invalid_index_raises_protocol_error(data):
     with pytest.raises(ProtocolError):
         Index.decode(data)

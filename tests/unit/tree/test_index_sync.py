@@ -53,9 +53,7 @@ def an_index(version, mtime=0):
         ({1: an_index(5), 2: an_index(5), 3_000_000_000: an_index(5)}, 3_000_000_000),
     ],
 )
-def test_the_source_has_the_highest_version_then_the_latest_mtime_then_the_lowest_id(
-    indexes, leader
-):
+def test_leader_has_highest_version_then_latest_mtime_then_lowest_id(indexes, leader):
     sent = {member(node): index for node, index in indexes.items()}
     assert choose_leader(sent) == member(leader)
 
@@ -97,7 +95,7 @@ def updates_from(leader, *others):
     return [decode_update(encode_update(entry)) for entry in entries if entry is not None]
 
 
-def test_the_changes_of_a_sync_are_what_differs_and_no_more():
+def test_sync_changes_only_differing_entries():
     leader, member_ = a_pair()
     changed(leader)
     tree, changes = catch_up(
@@ -141,7 +139,7 @@ def test_a_member_hashes_only_what_a_sync_changed(monkeypatch):
     assert index_of(tree) == index_of(Tree.from_entries(tree.entries()))
 
 
-def test_content_where_the_sources_file_has_none_is_refused():
+def test_content_for_a_size_only_file_of_the_leader_is_refused():
     leader, member_ = a_pair()
     do(leader, Write(b"file", 5, b"", truncate=True))
     *others, hollow = updates_from(leader, member_.tree)
@@ -175,7 +173,7 @@ def faulty_updates():
 
 
 @pytest.mark.parametrize("updates", faulty_updates(), ids=range(7))
-def test_updates_that_do_not_make_up_the_sources_tree_are_refused(updates):
+def test_updates_that_do_not_match_the_leader_index_are_refused(updates):
     leader, member_ = a_pair()
     changed(leader)
     before = list(member_.tree.entries())
@@ -184,7 +182,7 @@ def test_updates_that_do_not_make_up_the_sources_tree_are_refused(updates):
     assert list(member_.tree.entries()) == before
 
 
-def test_taking_over_a_tree_derives_guests_locks_and_counters_anew():
+def test_replacing_the_tree_rebuilds_guests_locks_and_counters():
     leader = a_memdb(
         "nodes/", "nodes/a/", "nodes/a/lxc/", "nodes/a/lxc/7.conf", "priv/", "priv/lock/"
     )
@@ -197,7 +195,7 @@ def test_taking_over_a_tree_derives_guests_locks_and_counters_anew():
     assert memdb.tree is leader.tree
 
 
-def test_undoing_and_redoing_derive_guests_locks_and_counters_anew():
+def test_revert_and_redo_rebuild_guests_locks_and_counters():
     memdb = a_memdb("nodes/", "nodes/a/", "nodes/a/lxc/", "priv/", "priv/lock/")
     changes = [
         *do(memdb, Create(b"nodes/a/lxc/7.conf")).changes,
@@ -218,7 +216,7 @@ def an_update(inode):
     return encode_update(entry)
 
 
-def test_a_source_may_send_four_times_what_a_tree_may_have_and_no_byte_more(
+def test_sync_updates_are_limited_to_four_times_the_tree_size_limit(
     monkeypatch,
 ):
     assert UPDATES_BYTES_MAX == 512 * 1024 * 1024

@@ -99,7 +99,7 @@ def test_in_a_full_tree_locks_can_be_taken_and_files_replaced(
     assert [refused(tree, operation) for operation in (lock, draft)] == [True, True]
 
 
-def test_who_originates_a_change_gets_enospc_and_who_applies_it_does_not(
+def test_enospc_is_enforced_on_submit_but_not_on_apply(
     monkeypatch,
 ):
     monkeypatch.setattr(limits, "ENTRIES_MAX", 2)
@@ -128,7 +128,7 @@ def levels(gauge, tree):
     return [(line["of"], line["percent"], line["used"], line["limit"]) for line in lines]
 
 
-def test_a_level_is_told_at_the_very_entry_that_reaches_it(small, monkeypatch):
+def test_entry_threshold_warning_is_logged_exactly_when_reached(small, monkeypatch):
     monkeypatch.setattr(limits, "ENTRIES_MAX", 1000)
     gauge = LimitWarnings()
     told = {}
@@ -143,7 +143,7 @@ def test_a_level_is_told_at_the_very_entry_that_reaches_it(small, monkeypatch):
     }
 
 
-def test_a_level_is_told_at_the_very_byte_that_reaches_it(small):
+def test_size_threshold_warning_is_logged_exactly_when_reached(small):
     gauge = LimitWarnings()
     told = {}
     for size in (792, 799, 800, 999, 1000):
@@ -158,7 +158,7 @@ def test_a_level_is_told_at_the_very_byte_that_reaches_it(small):
     }
 
 
-def test_each_level_is_told_once_until_it_was_left_for_good(small):
+def test_threshold_warning_repeats_only_after_usage_fell_well_below_it(small):
     gauge = LimitWarnings()
     told = []
     for content_bytes in (790, 800, 990, 999, 1000, 1001, 960, 1000, 950, 1000, 760, 800, 750, 800):
@@ -168,12 +168,12 @@ def test_each_level_is_told_once_until_it_was_left_for_good(small):
     assert told == [[], [80], [], [], [100], [], [], [], [], [100], [], [], [], [80]]
 
 
-def test_a_level_of_entries_is_told_by_its_name(monkeypatch):
+def test_entry_threshold_warning_names_the_entry_limit(monkeypatch):
     monkeypatch.setattr(limits, "ENTRIES_MAX", 2)
     assert levels(LimitWarnings(), a_memdb("f").tree) == [("entries", 100, 2, 2)]
 
 
-def test_a_change_that_reaches_a_level_is_logged_whoever_made_it(
+def test_change_that_reaches_a_threshold_is_logged_once(
     monkeypatch,
 ):
     monkeypatch.setattr(limits, "CONTENT_BYTES_MAX", 1000)
@@ -188,7 +188,7 @@ def test_a_change_that_reaches_a_level_is_logged_whoever_made_it(
     ]
 
 
-def test_a_tree_that_is_nearly_full_is_told_of_at_the_start(small):
+def test_nearly_full_tree_is_logged_at_startup(small):
     inode = Inode(2)
     memdb = a_memdb("f")
     entry = memdb.tree.find(b"f")

@@ -25,7 +25,7 @@ def test_a_lock_lives_120_whole_seconds_and_no_longer():
 
 
 @pytest.mark.parametrize("lock", [ONE, TWO])
-def test_a_lock_first_asked_about_starts_its_time(lock):
+def test_timer_of_an_unknown_lock_starts_at_the_first_query(lock):
     table = LockTable()
     if lock == TWO:
         table.start(LOCK, ONE, now_s=0)
@@ -34,7 +34,7 @@ def test_a_lock_first_asked_about_starts_its_time(lock):
     assert table.has_expired(LOCK, lock, now_s=1121)
 
 
-def test_another_tree_keeps_the_age_of_the_locks_that_did_not_change():
+def test_tree_replacement_keeps_the_age_of_unchanged_locks():
     table = LockTable()
     table.start(LOCK, ONE, now_s=0)
     table.start(b"priv/lock/b", ONE, now_s=0)
@@ -87,7 +87,7 @@ def test_a_request_is_answered_with_a_release_once_the_lock_has_expired():
     assert ask(memdb, now_s=1121) == Unlock(LOCK, request(memdb).checksum)
 
 
-def test_a_refresh_starts_the_time_anew_and_makes_old_requests_stale():
+def test_refresh_restarts_the_timer_and_invalidates_old_requests():
     memdb = locked(now_s=1000)
     stale = request(memdb)
     do(memdb, SetMtime(LOCK, TIME), now_s=1100)
@@ -96,7 +96,7 @@ def test_a_refresh_starts_the_time_anew_and_makes_old_requests_stale():
     assert ask(memdb, now_s=1221) is not None
 
 
-def test_making_a_lock_again_starts_its_time_anew():
+def test_recreating_a_lock_restarts_its_timer():
     memdb = locked(now_s=1000)
     do(memdb, Delete(LOCK), now_s=1100)
     assert LOCK not in memdb.locks
@@ -104,14 +104,14 @@ def test_making_a_lock_again_starts_its_time_anew():
     assert ask(memdb, now_s=1130) is None
 
 
-def test_a_loaded_tree_has_its_locks_with_their_time_from_now_on():
+def test_lock_timers_of_a_loaded_tree_start_at_load():
     memdb = Memdb(locked(now_s=0).tree, now_s=5000)
     assert LOCK in memdb.locks
     assert ask(memdb, now_s=5120) is None
     assert ask(memdb, now_s=5121) is not None
 
 
-def test_only_directories_directly_below_have_a_timer_from_the_start():
+def test_only_direct_subdirectories_of_the_lock_directory_get_a_timer_on_creation():
     memdb = locked()
     do(memdb, Mkdir(LOCK + b"/deeper"))
     do(memdb, Create(b"priv/lock/file"))
@@ -123,7 +123,7 @@ def test_only_directories_directly_below_have_a_timer_from_the_start():
     assert ask(memdb, now_s=1121, path=b"priv/lock/moved") is not None
 
 
-def test_the_directory_of_locks_is_no_lock_however_its_path_is_written():
+def test_lock_directory_itself_is_not_a_lock_in_any_spelling():
     for path in (b"priv/lock", b"priv/lock/"):
         memdb = a_memdb("priv/", "priv/lock/")
         assert not is_lock_path(path)
@@ -133,7 +133,7 @@ def test_the_directory_of_locks_is_no_lock_however_its_path_is_written():
     assert not is_lock_path(b"/priv/lock/a")
 
 
-def test_a_directory_that_takes_the_place_of_a_lock_has_no_timer_until_it_is_asked_about():
+def test_directory_renamed_onto_a_lock_has_no_timer_until_queried():
     memdb = locked(now_s=0)
     do(memdb, Mkdir(b"d"))
     do(memdb, Rename(b"d", LOCK), now_s=50)
@@ -143,7 +143,7 @@ def test_a_directory_that_takes_the_place_of_a_lock_has_no_timer_until_it_is_ask
     assert memdb.apply(request(memdb), 1, TIME, now_s=221).expired is not None
 
 
-def test_a_failed_change_leaves_the_other_locks_their_age():
+def test_rollback_keeps_the_age_of_other_locks():
     memdb = locked(now_s=0)
     changes = do(memdb, Mkdir(b"priv/lock/b"), now_s=100).changes
     memdb.revert(changes, now_s=110)
@@ -160,7 +160,7 @@ def test_a_failed_change_leaves_the_other_locks_their_age():
         UnlockRequest(b"", WRONG),
     ],
 )
-def test_a_request_that_does_not_fit_does_nothing(misfit):
+def test_mismatched_unlock_request_does_nothing(misfit):
     memdb = locked(now_s=0)
     assert memdb.apply(misfit, 2, TIME, 1000).expired is None
 
@@ -196,7 +196,7 @@ def test_a_stale_release_is_harmless():
     assert snapshot(memdb) == before
 
 
-def test_a_lock_with_something_in_it_is_not_released():
+def test_non_empty_lock_is_not_released():
     memdb = locked()
     do(memdb, Mkdir(LOCK + b"/inside"))
     release = Unlock(LOCK, request(memdb).checksum)
@@ -204,7 +204,7 @@ def test_a_lock_with_something_in_it_is_not_released():
     assert memdb.tree.find(LOCK) is not None
 
 
-def test_ages_are_those_by_which_locks_expire_whatever_the_clock_did():
+def test_reported_lock_ages_ignore_clock_steps():
     table = LockTable()
     table.follow(100, 5_000)
     table.start(b"priv/lock/a", ONE, 5_000)
@@ -212,7 +212,7 @@ def test_ages_are_those_by_which_locks_expire_whatever_the_clock_did():
     assert list(table.ages(9_000)) == [(b"priv/lock/a", 7)]
 
 
-def test_no_age_is_negative_after_a_step_back_that_nobody_told():
+def test_lock_age_is_never_negative_after_an_unnoticed_clock_step():
     table = LockTable()
     table.start(LOCK, ONE, now_s=5_000)
     assert dict(table.ages(5_000)) == {LOCK: 0}

@@ -44,9 +44,7 @@ def file_operation(
         (7, CHECKSUM + b"p\0rest\0", UnlockRequest(b"p", CHECKSUM)),
     ],
 )
-def test_what_no_member_ought_to_send_is_read_as_the_reference_reads_it(
-    subtype, payload, operation
-):
+def test_unusual_payload_is_decoded_like_the_c_daemon(subtype, payload, operation):
     assert decode_operation(subtype, payload) == operation
 
 
@@ -71,7 +69,7 @@ def test_what_no_member_ought_to_send_is_read_as_the_reference_reads_it(
         (8, b""),
     ],
 )
-def test_a_payload_that_breaks_the_rules_is_a_peers_fault(subtype, payload):
+def test_invalid_payload_raises_protocol_error(subtype, payload):
     with pytest.raises(ProtocolError):
         decode_operation(subtype, payload)
 
@@ -87,7 +85,7 @@ def test_a_payload_that_breaks_the_rules_is_a_peers_fault(subtype, payload):
         Unlock(b"p", b"short"),
     ],
 )
-def test_what_does_not_fit_is_not_encoded(operation):
+def test_operation_with_invalid_fields_is_not_encoded(operation):
     with pytest.raises(ValueError, match=r"fit|NUL|checksum"):
         encode_operation(operation)
 
@@ -123,7 +121,7 @@ def test_an_update_is_read_as_an_entry():
         update(inode=0, name=b"\0", type_=8),
     ],
 )
-def test_an_update_that_breaks_the_rules_is_a_peers_fault(payload):
+def test_invalid_update_raises_protocol_error(payload):
     with pytest.raises(ProtocolError):
         decode_update(payload)
 
@@ -134,7 +132,7 @@ def test_a_file_with_a_size_and_no_content_is_sent_as_zeros():
 
 
 @pytest.mark.parametrize("name", [b"a\0b", b"f"])
-def test_an_entry_that_does_not_fit_is_not_encoded(name):
+def test_entry_with_invalid_fields_is_not_encoded(name):
     entry = Entry(Inode(5), Inode(2), 9, 2**32, 77, EntryType.FILE, name)
     with pytest.raises(ValueError, match=r"fit|NUL"):
         encode_update(entry)

@@ -24,7 +24,7 @@ def test_private_paths_are_private(path):
         b"nodes/n1//priv/",
     ],
 )
-def test_more_slashes_make_nothing_public(path):
+def test_extra_slashes_do_not_make_a_private_path_public(path):
     assert is_private(path)
 
 

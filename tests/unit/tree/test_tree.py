@@ -46,7 +46,7 @@ def a_tree():
         (b"a/b/none", None),
     ],
 )
-def test_a_path_is_followed_name_by_name(path, entry):
+def test_path_is_resolved_component_by_component(path, entry):
     assert a_tree().find(path) == entry
 
 
@@ -65,7 +65,7 @@ def test_a_path_is_followed_name_by_name(path, entry):
         (b"a~/b~/", (b"a~", b"b~")),
     ],
 )
-def test_a_path_has_a_directory_and_a_name(path, directory_and_name):
+def test_path_is_split_into_directory_and_name(path, directory_and_name):
     assert split(path) == directory_and_name
 
 
@@ -78,7 +78,7 @@ def test_the_children_of_a_directory_are_a_snapshot():
     assert tree.child(ROOT_INODE, b"g") is None
 
 
-def test_entries_that_took_each_others_places_go_back_and_forth():
+def test_swapped_entries_can_be_redone_and_reverted():
     tree = a_tree()
     before = list(tree.entries())
     f_at_g = replace(F, parent=G.parent, name=G.name)
@@ -91,7 +91,7 @@ def test_entries_that_took_each_others_places_go_back_and_forth():
     assert (tree.find(b"g"), tree.find(b"a/b/f")) == (G, F)
 
 
-def test_an_entry_that_took_the_place_of_a_younger_one_gives_it_back():
+def test_rename_over_a_newer_entry_can_be_reverted():
     tree = a_tree()
     older, younger = sorted((F, G), key=lambda entry: entry.inode)
     moved = replace(older, parent=younger.parent, name=younger.name)
@@ -116,7 +116,7 @@ UNSOUND = [
     ("entries", "sentence"),
     [pytest.param(entries, sentence, id=name) for name, entries, sentence in UNSOUND],
 )
-def test_unsound_entries_are_refused(entries, sentence):
+def test_inconsistent_entries_are_refused(entries, sentence):
     with pytest.raises(StorageError, match=sentence):
         Tree.from_entries(entries)
 
@@ -126,6 +126,6 @@ def test_a_parent_may_have_a_larger_inode_than_its_child():
     assert tree.path_of(Inode(4)) == b"d/f"
 
 
-def test_a_size_without_content_is_no_damage():
+def test_size_without_content_is_valid():
     hollow = replace(G, size=7)
     assert Tree.from_entries([ROOT, hollow]).get(G.inode) == hollow

@@ -13,7 +13,7 @@ from pmxcfs_lab.runs.traffic import Program
 ORDER = Order("c-node1", "node1", "Program", {}, ["node1"], [], seed="1/c", first=0)
 
 
-def test_a_text_is_recognised_as_a_whole_and_never_in_parts():
+def test_only_complete_content_is_recognised():
     token = text.token("updates-node2", 17, 40)
     found = text.content(token)
     assert text.recognised(found) == token
@@ -63,13 +63,13 @@ def recorded(tmp_path, program):
         ("raise OSError(errno.EBUSY, '')", ("unknown", "EBUSY")),
     ],
 )
-def test_a_call_is_recorded_with_what_its_error_says_of_its_outcome(tmp_path, body, end):
+def test_call_outcome_is_derived_from_its_error(tmp_path, body, end):
     work = f"import errno\ndef work():\n    {body}\n"
     program = f"{work}def run(session):\n    session.call('x', 'f', work)\n"
     assert recorded(tmp_path, program) == [("invoke", None), end]
 
 
-def test_what_a_client_prints_is_not_taken_for_a_record(tmp_path):
+def test_client_output_is_not_parsed_as_a_record(tmp_path):
     program = "def run(session):\n    print('hello')\n    session.call('x', 'f', lambda: None)\n"
     assert recorded(tmp_path, program) == [("invoke", None), ("ok", None)]
 

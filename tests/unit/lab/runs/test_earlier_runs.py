@@ -25,20 +25,20 @@ def test_an_earlier_run_is_judged():
     assert "bounds: Every call is answered" in done.output
 
 
-def test_its_report_names_the_invariants_too(tmp_path):
+def test_report_of_earlier_run_lists_the_invariants(tmp_path):
     folder = shutil.copytree(FOLDER, tmp_path / "run")
     assert CliRunner().invoke(app, ["report", str(folder)]).exit_code == 0
     page = (folder / "report.html").read_text()
     assert re.search(r"\d+ invariants were checked", page)
 
 
-def test_its_command_is_still_understood_and_its_faults_are_known():
+def test_command_line_of_earlier_run_is_still_accepted():
     words = shlex.split(read_run(FOLDER).command)[1:]
     done = CliRunner().invoke(app, ["--lab", "A/B", *words])
     assert "not a valid name for a lab" in str(done.exception)
 
 
-def test_its_seed_still_chooses_the_same_faults_at_the_same_frames():
+def test_seed_of_earlier_run_chooses_the_same_faults_at_the_same_frames():
     run = read_run(FOLDER)
     plan = make_plan("lab", len(run.nodes), options=Options(switch=True))
     timed = timed_of(BRISK.schedule(run.seed, plan, 30.0), run.seed)

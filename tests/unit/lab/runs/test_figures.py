@@ -31,7 +31,7 @@ def many():
     return calls
 
 
-def test_what_nobody_may_miss_is_always_drawn(many):
+def test_slow_unknown_and_violating_calls_are_always_drawn(many):
     chosen = drawn(many)
     slowest = [call for call in many if call.took_ms > 400 or call.outcome == "unknown"]
     assert {call.id for call in slowest} <= {call.id for call in chosen}
@@ -47,7 +47,7 @@ def test_rates_count_every_call(many):
         assert sum(found[outcome]) * slice_s == pytest.approx(count)
 
 
-def test_latencies_are_those_of_the_calls_that_ended_well():
+def test_latencies_count_only_successful_calls():
     calls = [call(1.0, ms) for ms in range(1, 101)]
     calls += [call(1.0, 900, "fail"), call(1.0, 900, "unknown")]
     assert latencies(calls) == pytest.approx((51, 100, 100))

@@ -43,7 +43,7 @@ def finished(folder):
     return folder
 
 
-def test_a_run_is_read_as_it_was_written(tmp_path):
+def test_run_folder_round_trips(tmp_path):
     folder = finished(tmp_path / "runs" / "seed-7")
     assert list(read_history(folder)) == [INVOKE, FAILED]
     assert list(read_observations(folder)) == [SEEN]
@@ -101,7 +101,7 @@ def test_lines_of_several_threads_stay_whole(tmp_path):
         ('{"t": 1, "node": "\udcff"}', "line 2: "),
     ],
 )
-def test_a_bad_line_is_named(tmp_path, line, complaint):
+def test_invalid_line_is_reported(tmp_path, line, complaint):
     path = finished(tmp_path) / "observations.jsonl"
     with path.open("a", errors="surrogateescape") as file:
         file.write(line + "\n")

@@ -14,40 +14,40 @@ def test_a_guest_that_is_made_moved_and_removed_in_order_is_fine(story):
     assert story.violations("guests") == []
 
 
-def test_a_number_that_is_made_twice_is_found(story):
+def test_vmid_created_twice_is_a_violation(story):
     story.call("create", ONE, 1.0, 1.1)
     story.call("create", TWO, 2.0, 2.1, client="c2")
     assert "create of nodes/node2" in story.complaint("guests")
 
 
-def test_of_two_who_make_it_at_once_only_one_may_be_told_so(story):
+def test_two_successful_concurrent_creates_are_a_violation(story):
     story.call("create", ONE, 1.0, 1.5)
     story.call("create", TWO, 1.1, 1.4, client="c2")
     assert len(story.violations("guests")) == 1
 
 
-def test_a_guest_cannot_be_moved_from_where_it_is_not(story):
+def test_migration_from_the_wrong_node_is_a_violation(story):
     story.call("create", ONE, 1.0, 1.1)
     story.call("migrate", ONE, 2.0, 2.1, value=TWO)
     story.call("migrate", ONE, 3.0, 3.1, value=THREE, client="c2")
     assert len(story.violations("guests")) == 1
 
 
-def test_two_who_move_a_guest_to_the_same_place_may_both_be_told_that_they_did(story):
+def test_concurrent_migrations_to_the_same_node_may_both_succeed(story):
     story.call("create", ONE, 1.0, 1.1)
     story.call("migrate", ONE, 2.0, 2.5, value=TWO, client="c2")
     story.call("migrate", ONE, 2.1, 2.4, value=TWO, client="c3")
     assert story.violations("guests") == []
 
 
-def test_calls_at_the_same_time_fit_in_any_order(story):
+def test_concurrent_calls_may_be_linearised_in_any_order(story):
     story.call("create", ONE, 1.0, 1.1)
     story.call("migrate", TWO, 2.0, 2.5, value=THREE, client="c2")
     story.call("migrate", ONE, 2.1, 2.4, value=TWO, client="c3")
     assert story.violations("guests") == []
 
 
-def test_a_call_without_an_outcome_fits_later_or_never(story):
+def test_unanswered_call_may_take_effect_later_or_never(story):
     story.call("create", ONE, 1.0, inf, outcome="unanswered")
     story.call("create", TWO, 2.0, 2.1, client="c2")
     assert story.violations("guests") == [], "it never happened"
@@ -58,13 +58,13 @@ def test_a_call_without_an_outcome_fits_later_or_never(story):
     assert len(story.violations("guests")) == 1, "but not twice"
 
 
-def test_what_was_refused_did_not_happen(story):
+def test_refused_call_has_no_effect(story):
     story.call("create", ONE, 1.0, 1.1)
     story.call("create", TWO, 2.0, 2.1, outcome="fail", errno="EEXIST")
     story.call("migrate", ONE, 3.0, 3.1, value=TWO)
     assert story.violations("guests") == []
 
 
-def test_two_configurations_of_one_number_in_the_end_are_found(story):
+def test_duplicate_vmid_in_the_final_tree_is_a_violation(story):
     story.trees["node2"] = {ONE: {}, TWO: {}}
     assert "100 has 2 configurations" in story.complaint("guests")

@@ -22,7 +22,7 @@ def moment(t, phase, errno=None):
         ([moment(31.0, "unknown"), moment(40.0, "ok")], "ok", 40.0, None),  # as earlier labs had it
     ],
 )
-def test_a_call_has_what_it_wrote_and_its_last_answer(answers, outcome, ended_s, errno):
+def test_call_has_its_written_value_and_last_outcome(answers, outcome, ended_s, errno):
     (call,) = calls_of([moment(1.0, "invoke"), *answers])
     assert (call.outcome, call.ended_s, call.errno) == (outcome, ended_s, errno)
     assert (call.began_s, call.value) == (1.0, "v")
@@ -46,11 +46,11 @@ def test_a_fault_lasts_until_it_is_healed_or_until_the_end():
     ]
 
 
-def test_a_heal_without_its_inject_is_no_fault():
+def test_heal_without_inject_is_ignored():
     assert spans_of([FaultEvent(3.0, "heal", {"name": "kill"})], 9.0) == []
 
 
-def test_fields_of_a_fault_are_told_in_words():
+def test_fault_fields_are_formatted_as_text():
     fault = {"name": "halves", "groups": [["node1"], ["node2"]], "from_": "node1", "ms": 4}
     span = Span(1.0, 2.0, fault)
     assert span.details == "groups [[node1], [node2]], from node1, ms 4"

@@ -74,7 +74,7 @@ def stage(tmp_path):
         yield Stage(lab, tmp_path, writer)
 
 
-def test_faults_come_and_go_in_the_order_of_time_also_when_they_overlap(stage):
+def test_overlapping_faults_are_injected_and_healed_in_time_order(stage):
     stage.perform((0.0, 0.03, Mark("a")), (0.01, 0.02, Mark("b")))
     assert stage.lab.notes == ["+a", "+b", "-b", "-a"]
     assert stage.recorded() == [
@@ -85,20 +85,20 @@ def test_faults_come_and_go_in_the_order_of_time_also_when_they_overlap(stage):
     ]
 
 
-def test_a_fault_that_cannot_be_had_is_recorded_as_refused_and_not_done(stage):
+def test_unavailable_fault_is_recorded_as_refused_and_skipped(stage):
     stage.perform((0.0, 0.01, Mark("a", refusal="not here")), (0.0, 0.01, Mark("b")))
     assert stage.lab.notes == ["+b", "-b"]
     assert stage.recorded()[0] == ("refused", "a", 0.0)
 
 
-def test_a_fault_that_fails_is_a_complaint_and_is_undone_nevertheless(stage):
+def test_failed_injection_is_reported_and_still_healed(stage):
     stage.perform((0.0, 0.01, Mark("a", is_clumsy=True)))
     (complaint,) = stage.injector.complaints
     assert "it cannot be done" in complaint.text
     assert stage.lab.notes == ["+a", "-a"]
 
 
-def test_in_the_end_everything_is_healed_and_started(stage):
+def test_heal_all_heals_every_fault_and_starts_every_node(stage):
     stage.injector.inject(Mark("a"), 0.0)
     stage.injector.heal_all()
     starts = [f"start node{number}" for number in (1, 2, 3)]

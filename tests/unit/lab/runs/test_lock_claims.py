@@ -16,7 +16,7 @@ def ask_in_vain(story, client, at_s):
     story.call("lock", LOCK, at_s, at_s + 0.01, client=client, node=node, outcome="fail")
 
 
-def test_holders_that_follow_each_other_are_fine(story):
+def test_sequential_holders_are_valid(story):
     for turn, client in enumerate("abcabc"):
         hold(story, client, turn, turn + 0.5)
     assert story.finding("holders").examined == 6
@@ -29,20 +29,20 @@ def test_two_holders_at_once_are_found(story):
     assert story.complaint("holders") == f"{LOCK}: b got it while a had it"
 
 
-def test_a_short_hold_within_a_long_one_hides_nothing(story):
+def test_short_hold_within_a_long_one_does_not_mask_later_violations(story):
     hold(story, "a", 1.0, 9.0)
     hold(story, "b", 2.0, 3.0)
     hold(story, "c", 5.0, 6.0)
     assert len(story.violations("holders")) == 2
 
 
-def test_a_lock_may_be_taken_while_its_holder_gives_it_back(story):
+def test_lock_may_be_taken_during_its_release(story):
     hold(story, "a", 1.0, 2.0)
     hold(story, "b", 2.01, 3.0)
     assert story.violations("holders") == []
 
 
-def test_the_lock_of_a_holder_that_crashed_is_its_for_120_s(story):
+def test_lock_of_crashed_holder_counts_as_held_for_120_s(story):
     hold(story, "a", 1.0, None)
     hold(story, "b", 122.0, 123.0)
     assert story.violations("holders") == []
@@ -50,7 +50,7 @@ def test_the_lock_of_a_holder_that_crashed_is_its_for_120_s(story):
     assert len(story.violations("holders")) == 1
 
 
-def test_a_lock_that_a_node_gave_while_it_was_cut_off_counts_unless_it_runs_the_reference(story):
+def test_lock_granted_by_isolated_node_is_excused_only_for_the_c_daemon(story):
     story.fault(0.5, 5.0, "isolate", node="node1")
     hold(story, "a", 1.0, 3.0)
     hold(story, "b", 2.0, 4.0)
@@ -60,7 +60,7 @@ def test_a_lock_that_a_node_gave_while_it_was_cut_off_counts_unless_it_runs_the_
     assert story.finding("holders").excused == 1
 
 
-def test_all_who_contend_in_calm_times_get_the_lock(story):
+def test_every_contender_must_get_the_lock_without_faults(story):
     for turn in range(40):
         hold(story, "ab"[turn % 2], turn, turn + 0.5)
         ask_in_vain(story, "c", turn + 0.2)
@@ -70,14 +70,14 @@ def test_all_who_contend_in_calm_times_get_the_lock(story):
     assert story.violations("progress") == []
 
 
-def test_who_contends_only_while_there_are_faults_is_owed_nothing(story):
+def test_contention_only_during_faults_requires_no_progress(story):
     story.fault(0.0, 39.0, "isolate", node="node3")
     for turn in range(40):
         ask_in_vain(story, "c", turn)
     assert story.finding("progress").examined == 0
 
 
-def test_a_lock_that_was_left_behind_must_be_free_some_time_after_120_s(story):
+def test_abandoned_lock_must_expire_some_time_after_120_s(story):
     hold(story, "a", 1.0, None)
     for turn in range(2, 175):
         ask_in_vain(story, "b", turn)
@@ -86,7 +86,7 @@ def test_a_lock_that_was_left_behind_must_be_free_some_time_after_120_s(story):
     assert story.violations("progress") == []
 
 
-def test_who_gives_up_may_have_made_the_lock_as_late_as_that(story):
+def test_lock_call_with_unknown_outcome_may_take_effect_until_it_ends(story):
     story.call("lock", LOCK, 1.0, 20.0, client="a", node=CLIENTS["a"], outcome="unknown")
     hold(story, "b", 5.0, 6.0)
     for turn in range(21, 60):
@@ -98,7 +98,7 @@ def test_who_gives_up_may_have_made_the_lock_as_late_as_that(story):
     assert "c never got" in story.complaint("progress")
 
 
-def test_a_lock_that_was_given_back_on_a_node_that_was_cut_off_may_be_left_behind(story):
+def test_lock_released_on_an_isolated_node_may_remain(story):
     hold(story, "a", 1.0, 10.5)
     for turn in range(30, 60):
         ask_in_vain(story, "b", turn)
@@ -107,7 +107,7 @@ def test_a_lock_that_was_given_back_on_a_node_that_was_cut_off_may_be_left_behin
     assert story.violations("progress") == []
 
 
-def test_the_age_of_a_lock_may_count_anew_after_a_fault(story):
+def test_lock_age_may_restart_after_a_fault(story):
     hold(story, "a", 1.0, None)
     for turn in range(2, 200):
         ask_in_vain(story, "b", turn)

@@ -12,14 +12,14 @@ def test_reads_that_follow_the_writes_are_fine(story):
     assert story.violations("monotony") == []
 
 
-def test_a_client_that_reads_an_older_text_than_before_went_back(story):
+def test_reading_older_content_than_before_is_a_violation(story):
     first, second = story.update(1, 1.0), story.update(2, 2.0)
     story.read(second, 3.0)
     story.read(first, 4.0)
     assert story.complaint("monotony") == "r1 read c1.1.3 in f after c1.2.3"
 
 
-def test_a_file_that_was_there_and_is_not_is_a_step_back(story):
+def test_file_that_disappears_is_a_violation(story):
     story.read(story.update(1, 1.0), 2.0)
     story.read(ABSENT, 3.0)
     assert len(story.violations("monotony")) == 1
@@ -32,7 +32,7 @@ def test_another_client_on_another_node_may_be_behind(story):
     assert story.violations("monotony") == []
 
 
-def test_on_the_writers_node_everybody_sees_what_was_acknowledged(story):
+def test_reads_on_the_writing_node_must_see_acknowledged_writes(story):
     first, _second = story.update(1, 1.0), story.update(2, 2.0)
     story.read(first, 2.05, node="node1")
     assert story.violations("monotony") == [], "the write was not acknowledged yet"
@@ -41,16 +41,14 @@ def test_on_the_writers_node_everybody_sees_what_was_acknowledged(story):
 
 
 @pytest.mark.parametrize("found", [f"{TORN} c1.1.3", "c1.9.3"], ids=["torn", "nobody's"])
-def test_a_text_that_nobody_wrote_as_a_whole_is_a_violation(story, found):
+def test_torn_or_unwritten_content_is_a_violation(story, found):
     story.update(1, 1.0)
     story.read(found, 2.0)
     assert len(story.violations("monotony")) == 1
 
 
 @pytest.mark.parametrize(("read_s", "is_bad"), [(11.05, False), (11.2, True)])
-def test_a_text_in_part_is_seen_only_before_the_answer_of_a_writer_who_was_cut_off(
-    story, read_s, *, is_bad
-):
+def test_torn_read_is_excused_only_during_a_write_of_an_isolated_node(story, read_s, *, is_bad):
     story.update(1, 1.0)
     story.update(2, 11.0)
     story.read(f"{TORN} ", read_s)
@@ -59,12 +57,12 @@ def test_a_text_in_part_is_seen_only_before_the_answer_of_a_writer_who_was_cut_o
     assert len(story.violations("monotony")) == is_bad
 
 
-def test_a_text_cannot_be_read_before_it_is_written(story):
+def test_content_cannot_be_read_before_it_is_written(story):
     story.read(story.update(1, 5.0), 2.0)
     assert "before it was written" in story.complaint("monotony")
 
 
-def test_a_text_that_was_never_promised_to_last_may_be_read_and_vanish(story):
+def test_write_without_durability_guarantee_may_be_read_and_then_lost(story):
     first, second = story.update(1, 1.0), story.update(2, 10.5)
     story.fault(10.0, 20.0, "isolate", node="node1")
     story.read(second, 11.0, node="node1")
@@ -72,7 +70,7 @@ def test_a_text_that_was_never_promised_to_last_may_be_read_and_vanish(story):
     assert story.violations("monotony") == []
 
 
-def test_a_node_that_lost_power_may_show_what_its_disk_had(story):
+def test_node_may_show_older_content_after_power_loss(story):
     first, second = story.update(1, 1.0), story.update(2, 2.0)
     story.read(second, 3.0)
     story.fault(10.0, 20.0, "power_off", nodes=["node2"])

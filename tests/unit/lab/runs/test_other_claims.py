@@ -24,7 +24,7 @@ def test_a_call_that_is_never_answered_is_found(story):
     assert "is not answered" in story.complaint("bounds")
 
 
-def test_while_the_daemon_of_its_node_hangs_a_call_may_wait(story):
+def test_call_may_wait_while_its_daemon_hangs(story):
     story.call("lock", "x", 1.0, 2 * BOUND_S, outcome="unknown")
     story.fault(2.0, 2 * BOUND_S, "hang", node="node1", service="pmxcfs")
     assert story.violations("bounds") == []
@@ -33,19 +33,19 @@ def test_while_the_daemon_of_its_node_hangs_a_call_may_wait(story):
 @pytest.mark.parametrize(
     ("node", "service"), [("node2", "pmxcfs"), ("node1", "corosync")], ids=["peer", "corosync"]
 )
-def test_that_something_else_hangs_is_no_excuse(story, node, service):
+def test_unrelated_hang_does_not_excuse_a_late_call(story, node, service):
     story.call("lock", "x", 1.0, 2 * BOUND_S, outcome="unknown")
     story.fault(2.0, 2 * BOUND_S, "hang", node=node, service=service)
     assert len(story.violations("bounds")) == 1
 
 
-def test_a_client_that_died_in_an_earlier_lab_waits_for_nothing(story):
+def test_call_of_a_dead_client_is_not_a_late_call(story):
     story.call("lock", "x", 1.0, 2 * BOUND_S, outcome="unknown", errno="died")
     assert story.violations("bounds") == []
 
 
 @pytest.mark.parametrize("place", ["tree", "kept"])
-def test_what_a_node_wrote_alone_is_in_its_tree_or_in_one_that_it_kept(story, place):
+def test_standalone_edits_must_be_in_the_final_tree_or_a_kept_tree(story, place):
     story.fault(10.0, 20.0, "edit_alone", node="node1", files=2)
     assert "are nowhere" in story.complaint("keeping")
     digests = {
@@ -60,7 +60,7 @@ def test_what_a_node_wrote_alone_is_in_its_tree_or_in_one_that_it_kept(story, pl
     assert story.violations("keeping") == []
 
 
-def test_after_a_merge_the_last_text_that_either_side_has_acknowledged_is_there(story):
+def test_last_acknowledged_write_of_either_side_must_survive_a_merge(story):
     story.ends_with(story.update(1, 11.0))
     assert story.finding("merging").examined == 0, "nothing was to be merged"
     story.fault(10.0, 20.0, "forced_quorum", groups=[["node1"]])
@@ -70,7 +70,7 @@ def test_after_a_merge_the_last_text_that_either_side_has_acknowledged_is_there(
     assert f"{lost} was acknowledged" in story.complaint("merging")
 
 
-def test_nodes_that_show_the_same_are_equal(story):
+def test_identical_nodes_pass_the_equality_check(story):
     story.ends_with("c1.1.3")
     assert story.finding("equality").examined == 3
     assert story.violations("equality") == []
@@ -96,7 +96,7 @@ def test_any_difference_is_found(story, what):
     [(100.0, False), (200.5, False), (202.0, True)],
     ids=["before the end of its daemon", "in the second of the start", "by its last daemon"],
 )
-def test_values_must_be_equal_if_the_last_daemon_of_their_node_published(
+def test_values_must_be_equal_if_published_by_the_current_daemon(
     story, published_at_s, *, is_found
 ):
     for name in story.names:
@@ -110,7 +110,7 @@ def test_values_must_be_equal_if_the_last_daemon_of_their_node_published(
     assert finding.excused == (not is_found)
 
 
-def test_a_value_that_was_refused_or_is_another_nodes_says_nothing_of_the_last_daemon(story):
+def test_refused_or_foreign_value_does_not_count_as_published(story):
     story.views["node3"] = {"values of node1": "{}"}
     story.daemons_since = {"node1": 200.0}
     story.call("publish", "lab-status", 210.0, 210.1, outcome="fail")
@@ -129,7 +129,7 @@ def test_a_value_that_was_refused_or_is_another_nodes_says_nothing_of_the_last_d
         "pmxcfs: file.c:7: function: Assertion `x' failed.",
     ],
 )
-def test_a_line_that_should_never_be_logged_is_found(story, line):
+def test_forbidden_log_line_is_a_violation(story, line):
     story.logs["node2"]["pmxcfs.log"] = f"[main] info: ready\n{line}\n[main] info: ended\n"
     assert line in story.complaint("crashes")
 
@@ -143,14 +143,14 @@ def test_a_line_that_should_never_be_logged_is_found(story, line):
         "cannot use /var/lib/pve-cluster/config.db: IOError: disk I/O error",
     ],
 )
-def test_what_a_broken_disk_makes_a_daemon_say_is_no_defect(story, sentence):
+def test_critical_log_line_is_excused_by_disk_errors(story, sentence):
     story.logs["node2"]["pmxcfs.log"] = f"[database] crit: {sentence}\n"
     assert len(story.violations("crashes")) == 1
     story.fault(10.0, 20.0, "disk_errors", node="node2")
     assert story.violations("crashes") == []
 
 
-def test_lines_of_other_daemons_are_judged_by_what_no_daemon_may_say(story):
+def test_logs_of_other_daemons_are_checked_only_for_generic_crash_lines(story):
     story.binaries["node2"] = "/usr/bin/pmxcfs"
     story.logs["node2"]["pmxcfs.log"] = "[quorum] crit: quorum_initialize failed: 2\n"
     assert story.violations("crashes") == []
@@ -158,14 +158,14 @@ def test_lines_of_other_daemons_are_judged_by_what_no_daemon_may_say(story):
     assert len(story.violations("crashes")) == 1
 
 
-def test_a_line_that_belongs_to_a_fault_is_expected_with_it_only(story):
+def test_fault_specific_log_line_is_excused_only_by_that_fault(story):
     story.logs["node1"]["pmxcfs.log"] = "[main] crit: the end takes too long, leaving at once\n"
     assert len(story.violations("crashes")) == 1
     story.fault(1.0, 9.0, "hang", node="node1", service="corosync")
     assert story.violations("crashes") == []
 
 
-def test_a_database_with_flipped_bits_may_be_refused_and_no_other(story):
+def test_refused_database_is_excused_only_by_bit_flips(story):
     refusal = "[main] crit: cannot use /var/lib/pve-cluster/config.db: it is corrupt: page 9\n"
     story.logs["node1"]["pmxcfs.log"] = refusal
     story.fault(1.0, 9.0, "power_off", nodes=["node1"], seed=1, keep=0.5)
@@ -183,7 +183,7 @@ def test_a_database_with_flipped_bits_may_be_refused_and_no_other(story):
     ],
     ids=["killed by the fault", "killed by nobody", "crashed during the fault"],
 )
-def test_a_service_may_end_by_a_fault_of_its_node_and_never_crash(
+def test_service_may_exit_through_a_fault_on_its_node_but_never_crash(
     story, status, fields, *, is_found
 ):
     story.fault(10.0, 20.0, "kill", **fields)

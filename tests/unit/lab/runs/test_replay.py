@@ -16,13 +16,13 @@ def record(folder, faults, verdict="ok", late_s=0):
     return folder
 
 
-def test_the_same_faults_and_verdict_are_no_difference_whenever_they_were_measured(tmp_path):
+def test_same_faults_and_verdict_match_despite_timing_jitter(tmp_path):
     one = record(tmp_path / "one", [(5.0, CUT), (20.0, KILL)])
     other = record(tmp_path / "other", [(5.0, CUT), (20.0, KILL)], late_s=0.3)
     assert list(differences(one, other)) == []
 
 
-def test_another_fault_another_time_or_one_less_is_a_difference(tmp_path):
+def test_changed_shifted_or_missing_fault_is_a_difference(tmp_path):
     one = record(tmp_path / "one", [(5.0, CUT), (20.0, KILL)])
     for number, faults in enumerate(
         ([(5.0, CUT), (20.0, CUT)], [(5.0, CUT), (21.0, KILL)], [(5.0, CUT)])

@@ -36,19 +36,19 @@ def page(tmp_path_factory):
     return write_report(folder).read_text()
 
 
-def test_the_page_needs_nothing_from_outside(page):
+def test_page_loads_no_external_resources(page):
     loads = re.findall(r"<(?:script|link|img|iframe)[^>]*(?:src|href)=[^>]*>", page)
     assert loads == []
     assert "@import" not in page
 
 
-def test_violations_are_first_with_a_link_to_their_moment(page):
+def test_violations_come_first_and_link_to_their_time(page):
     assert page.index("2 violations") < page.index('class="tiles"') < page.index('class="plots"')
     assert 'href="#t=36.400"' in page
     assert "survival" in page
 
 
-def test_names_from_a_run_are_text_and_never_markup(tmp_path):
+def test_names_from_a_run_are_html_escaped(tmp_path):
     page = a_small_run(tmp_path, "violated", Violation(MARKUP, 1.0, MARKUP, node=MARKUP, op=1))
     assert MARKUP not in page
 

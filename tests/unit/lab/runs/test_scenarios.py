@@ -46,7 +46,7 @@ def words_of(scenario, seed, seconds=300.0):
     ]
 
 
-def test_the_same_seed_chooses_the_same_faults_and_another_one_others():
+def test_fault_schedule_is_determined_by_the_seed():
     assert words_of(CHAOS, 7) == words_of(CHAOS, 7)
     assert words_of(CHAOS, 7) != words_of(CHAOS, 8)
     assert len(words_of(CHAOS, 7)) > 5
@@ -58,7 +58,7 @@ def test_the_last_fault_heals_some_time_before_the_end():
         assert max(end_s for _, end_s, _ in spans) <= 120.0 - QUIET_AT_THE_END_S
 
 
-def test_chaos_keeps_to_the_kinds_that_it_is_told():
+def test_chaos_uses_only_the_given_kinds():
     chaos = Chaos(kinds=("isolate", "kill"))
     found = {during.resolved()[2].name for during in chaos.schedule(Random(1), PLAN, 1000.0)}
     assert found == {"isolate", "kill"}
@@ -69,13 +69,13 @@ def test_without_overlap_no_fault_begins_before_the_one_before_has_healed():
     assert all(end_s < begin_s for (_, end_s, _), (begin_s, _, _) in pairwise(spans))
 
 
-def test_chaos_draws_every_kind_that_it_can_have_sooner_or_later():
+def test_chaos_eventually_draws_every_available_kind():
     plan = make_plan("lab", 5, {"node2": "/usr/bin/older"}, options=PLAN.options)
     drawn = {fault.name for seed in range(30) for _, _, fault in CHAOS.schedule(seed, plan, 600.0)}
     assert drawn == {kind.name for kind in KINDS} - {EditAlone.name}
 
 
-def test_a_fault_is_given_in_words_or_as_a_value():
+def test_fault_can_be_given_as_a_string_or_an_object():
     assert During(1, 2, "isolate node=3").resolved() == (1, 3, Isolate("node3"))
     assert During(1, 2, Isolate("node3")).resolved() == (1, 3, Isolate("node3"))
     with pytest.raises(LabError, match="There is no fault"):
@@ -91,7 +91,7 @@ def test_every_named_scenario_names_faults_and_validators_that_exist(scenario):
     assert set(scenario.validators) <= set(BY_NAME)
 
 
-def test_an_unknown_scenario_is_refused_with_those_that_are_known():
+def test_unknown_scenario_is_refused_with_a_list_of_known_ones():
     with pytest.raises(LabError) as refused:
         find_scenario("paradise")
     assert "chaos" in refused.value.hint
@@ -104,7 +104,7 @@ def test_a_scenario_of_ten_lines_is_read_from_a_file(tmp_path):
     assert words_of(scenario, 1) == ["5 15 isolate node=node3"]
 
 
-def test_the_scenario_of_the_documentation_is_one():
+def test_documented_scenario_is_valid():
     (program,) = re.findall(
         r"^(?:    .*\n|\n)*?    scenario = (?:.*\n)+?    \)\n", LAB_README, re.M
     )
@@ -121,7 +121,7 @@ def test_the_scenario_of_the_documentation_is_one():
     ("text", "complaint"),
     [("x = 1", "defines no scenario"), ("scenario = 1", "defines no scenario"), ("1/0", "fails")],
 )
-def test_a_file_that_makes_no_scenario_is_refused(tmp_path, text, complaint):
+def test_file_without_a_valid_scenario_is_refused(tmp_path, text, complaint):
     path = tmp_path / "bad.py"
     path.write_text(text)
     with pytest.raises(LabError, match=complaint):
@@ -130,7 +130,7 @@ def test_a_file_that_makes_no_scenario_is_refused(tmp_path, text, complaint):
         find_scenario(str(tmp_path / "none.py"))
 
 
-def test_readers_know_what_others_write_and_no_two_clients_have_one_name():
+def test_clients_have_unique_names_and_know_all_written_paths():
     orders = orders_of(EVERYDAY, PLAN.names, seed=7)
     assert len({order.client for order in orders}) == len(orders)
     written = {f"lab/updates-{node}/{number}" for node in PLAN.names for number in range(4)}

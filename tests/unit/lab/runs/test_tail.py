@@ -16,7 +16,7 @@ def event(t, number, phase):
     return CallEvent(t, number, "c", "node1", "write", "/a", phase)
 
 
-def test_half_a_line_waits_for_its_other_half(tmp_path):
+def test_incomplete_last_line_is_skipped(tmp_path):
     with RunWriter(tmp_path, RUN) as writer:
         writer.call(event(1.0, 1, "ok"))
     path = tmp_path / "history.jsonl"
@@ -24,7 +24,7 @@ def test_half_a_line_waits_for_its_other_half(tmp_path):
     assert last_calls(tmp_path) == []
 
 
-def test_of_a_long_history_only_the_end_is_read(tmp_path, monkeypatch):
+def test_only_the_tail_of_a_long_history_is_read(tmp_path, monkeypatch):
     with RunWriter(tmp_path, RUN) as writer:
         for number in range(100):
             writer.call(event(float(number), number, "ok"))
@@ -34,13 +34,13 @@ def test_of_a_long_history_only_the_end_is_read(tmp_path, monkeypatch):
     assert found[-1].id == 99
 
 
-def test_what_is_no_history_is_named(tmp_path):
+def test_invalid_history_file_is_reported(tmp_path):
     (tmp_path / "history.jsonl").write_text("nonsense\n")
     with pytest.raises(LabError, match=r"history\.jsonl"):
         last_calls(tmp_path)
 
 
-def test_the_newest_run_that_still_grows_goes_on(tmp_path):
+def test_only_an_unfinished_recently_written_run_counts_as_active(tmp_path):
     assert going_on(tmp_path) is None
     folder = tmp_path / "one"
     with RunWriter(folder, RUN) as writer:

@@ -23,11 +23,11 @@ def seen(t, members=(1, 2), node="node1"):
         (True, "synced", {"corosync": False, "pmxcfs": True}, "corosync down"),
     ],
 )
-def test_a_node_is_judged_by_the_worst_it_shows(quorate, sync, up, expected):
+def test_node_condition_is_its_worst_observed_state(quorate, sync, up, expected):
     assert condition(Observation(0.0, "node1", (), quorate, sync, None, None, up)) == expected
 
 
-def test_equal_observations_are_one_stretch_until_the_first_other():
+def test_consecutive_equal_observations_form_one_interval():
     found = stretches([seen(0.0), seen(0.5), seen(1.0), seen(1.5, (1,)), seen(2.0, (1,))], 2.0)
     assert [(s.began_s, s.ended_s, s.members) for s in found] == [
         (0.0, 1.5, "1 2"),
@@ -35,7 +35,7 @@ def test_equal_observations_are_one_stretch_until_the_first_other():
     ]
 
 
-def test_a_long_silence_is_shown_as_one():
+def test_long_gap_between_observations_is_shown_as_unseen():
     found = stretches([seen(6.0), seen(6.5), seen(30.0), seen(30.5)], 50.0)
     assert [(s.began_s, s.ended_s) for s in found if s.condition == UNSEEN] == [
         (0.0, 6.0),

@@ -11,7 +11,7 @@ def turn(story, node, at_s, found, left, outcome="ok"):
     story.call("turn-change", FOLDER, at_s + 0.2, at_s + 0.3, value=left, outcome=outcome, **who)
 
 
-def test_a_holder_that_finds_an_earlier_state_is_named(story):
+def test_lock_holder_that_sees_stale_state_is_a_violation(story):
     turn(story, "node1", 1, "a", "b")
     turn(story, "node2", 2, "b", "c")
     turn(story, "node1", 3, "b", "d")
@@ -20,7 +20,7 @@ def test_a_holder_that_finds_an_earlier_state_is_named(story):
 
 
 @pytest.mark.parametrize("why", ["unknown outcome", "cut off", "another daemon"])
-def test_a_change_that_nobody_promises_to_show_is_excused(story, why):
+def test_stale_state_is_excused_where_consistency_is_not_guaranteed(story, why):
     turn(story, "node1", 1, "a", "b", "unknown" if why == "unknown outcome" else "ok")
     turn(story, "node2", 2, "a", "c")
     if why == "cut off":
@@ -30,6 +30,6 @@ def test_a_change_that_nobody_promises_to_show_is_excused(story, why):
     assert (story.violations("turns"), story.finding("turns").excused) == ([], 1)
 
 
-def test_a_stale_path_is_found_also_without_the_lock(story):
+def test_estale_is_a_violation_even_without_the_lock(story):
     story.call("turn-peek", f"{FOLDER}/a", 1, 2, outcome="unknown", errno="ESTALE")
     assert story.complaint("turns") == f"c1 got ESTALE in {FOLDER}/a"

@@ -72,18 +72,18 @@ def names(tmp_path):
         ((12, 12), []),
     ],
 )
-def test_the_base_is_the_tree_at_the_fork_or_there_is_none(common, tmp_path, fork, versions):
+def test_merge_base_is_the_tree_at_the_fork_or_none(common, tmp_path, fork, versions):
     store(common, {TWO}, 5)
     store(common, {TWO}, 10, undoable=3)
     assert bases(common, tmp_path, *fork) == versions
 
 
-def test_a_tree_of_another_history_is_no_base(common, tmp_path):
+def test_tree_of_another_lineage_is_not_a_merge_base(common, tmp_path):
     store(common, {TWO}, 5, era=b"strange!")
     assert bases(common, tmp_path, 5, 5) == []
 
 
-def test_a_tree_that_an_earlier_release_has_stored_is_one(common, tmp_path):
+def test_common_tree_of_an_earlier_release_is_usable_as_merge_base(common, tmp_path):
     write_database(tmp_path / "config.db.common-5-2+3", tree_at(5)[0])
     assert bases(common, tmp_path, 5, 20) == [5], "it has not noted when the nodes left"
     assert bases(common, tmp_path, 6, 20) == []
@@ -98,14 +98,14 @@ def test_a_file_stays_until_all_of_its_nodes_have_a_later_tree(common, tmp_path)
     assert not list(tmp_path.iterdir())
 
 
-def test_a_node_that_flaps_has_its_oldest_tree_and_the_newest_ones(common, tmp_path):
+def test_oldest_and_newest_trees_are_retained_for_a_flapping_node(common, tmp_path):
     for version in range(2, 10):
         store(common, {TWO}, version)
     assert names(tmp_path) == ["2-2", "8-2", "9-2"]
     assert len(list(tmp_path.iterdir())) == 2 * PER_NODE_MAX
 
 
-def test_the_note_says_when_and_against_whom_and_whether_it_is_merged(common, tmp_path):
+def test_note_records_times_winner_and_merge_state(common, tmp_path):
     kept = tmp_path / KEPT
     assert note_of(kept) is None
     bases(common, tmp_path, 18, 18)

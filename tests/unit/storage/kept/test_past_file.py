@@ -17,7 +17,7 @@ def opened(database):
     return file
 
 
-def test_the_last_record_is_read_by_the_next_process_and_by_root_alone(database, tmp_path):
+def test_last_record_survives_a_restart_and_is_readable_only_by_root(database, tmp_path):
     assert PastFile(database).read() == b""
     for records in ((b"one", b"a longer one"), (b"two",), (b"three", b"4")):
         file = opened(database)
@@ -49,7 +49,9 @@ def test_a_record_that_cannot_be_written_is_logged_once(tmp_path):
 
 
 @pytest.mark.parametrize(("text", "version"), [("42\n", 42), ("?", 1)])
-def test_the_mark_of_an_earlier_release_is_read_until_a_record_is_on_disk(database, text, version):
+def test_unshared_marker_of_an_earlier_release_is_read_until_a_record_is_synced(
+    database, text, version
+):
     database.with_name("config.db.unshared").write_text(text)
     file = opened(database)
     file.store(b"record")

@@ -36,7 +36,7 @@ def names(directory):
     return sorted(path.name for path in directory.iterdir())
 
 
-def test_a_kept_tree_is_a_whole_database_for_its_owner_alone(trees, tmp_path):
+def test_kept_tree_is_a_complete_database_readable_only_by_its_owner(trees, tmp_path):
     tree = a_tree()
     trees.keep(KeepTree(tuple(tree.entries()), NOW_S))
     assert names(tmp_path) == [NAME]
@@ -46,7 +46,7 @@ def test_a_kept_tree_is_a_whole_database_for_its_owner_alone(trees, tmp_path):
     database.close()
 
 
-def test_the_same_tree_is_kept_once_and_another_of_the_same_second_too(trees, tmp_path):
+def test_identical_tree_is_kept_once_and_same_second_trees_get_distinct_names(trees, tmp_path):
     one, other = (KeepTree(tuple(a_tree().entries()), NOW_S) for _ in range(2))
     trees.keep(one)
     trees.keep(one)
@@ -55,7 +55,7 @@ def test_the_same_tree_is_kept_once_and_another_of_the_same_second_too(trees, tm
     assert names(tmp_path) == [NAME, NAME[:-1] + "1"]
 
 
-def test_the_newest_ten_stay(trees, tmp_path):
+def test_newest_ten_trees_are_retained(trees, tmp_path):
     (tmp_path / "config.db.lost-and-found").touch()
     for number in range(KEPT_MAX + 3):
         trees.keep(KeepTree(tuple(a_tree().entries()), NOW_S + 60 * number))
@@ -65,7 +65,7 @@ def test_the_newest_ten_stay(trees, tmp_path):
     assert (tmp_path / "config.db.lost-and-found").exists()
 
 
-def test_a_tree_that_is_still_to_be_merged_stays(trees, tmp_path):
+def test_unmerged_tree_is_retained(trees, tmp_path):
     trees.keep(KeepTree(tuple(a_tree().entries()), NOW_S, Loss(frozenset(), 9, None)))
     (first,) = trees.kept()
     assert trees.unmerged() == [tree_checksum(a_tree()).hex()]
@@ -78,7 +78,7 @@ def test_a_tree_that_is_still_to_be_merged_stays(trees, tmp_path):
     assert not list(tmp_path.glob(f"{first.name}*"))
 
 
-def test_what_was_just_kept_stays_though_the_clock_was_set_back(trees):
+def test_just_kept_tree_is_retained_even_if_the_clock_was_set_back(trees):
     for number in range(KEPT_MAX):
         trees.keep(KeepTree(tuple(a_tree().entries()), NOW_S + 60 * number))
     oldest = trees.kept()[0]
@@ -89,7 +89,7 @@ def test_what_was_just_kept_stays_though_the_clock_was_set_back(trees):
     assert oldest not in kept
 
 
-def test_of_a_rescued_tree_is_said_how_to_put_it_in_place(trees, tmp_path):
+def test_rescued_tree_is_logged_with_a_restore_command(trees, tmp_path):
     with capture_logs() as lines:
         trees.rescue(tuple(a_tree().entries()), NOW_S)
     assert trees.rescued == tmp_path / NAME
@@ -97,7 +97,7 @@ def test_of_a_rescued_tree_is_said_how_to_put_it_in_place(trees, tmp_path):
     assert lines[-1]["command"] == f"pmxcfs-db restore {tmp_path / NAME} {tmp_path / 'config.db'}"
 
 
-def test_what_cannot_be_rescued_is_to_be_copied_from_the_mount(trees, monkeypatch):
+def test_failed_rescue_advises_copying_files_from_the_mount(trees, monkeypatch):
     def write(path, entries):
         raise StorageError("broken")
 
@@ -108,7 +108,7 @@ def test_what_cannot_be_rescued_is_to_be_copied_from_the_mount(trees, monkeypatc
     assert "copy the files in the mount" in lines[-1]["event"]
 
 
-def test_a_new_database_beside_kept_trees_is_spoken_of(trees, tmp_path):
+def test_reminder_is_logged_only_if_kept_trees_exist(trees, tmp_path):
     with capture_logs() as lines:
         trees.warn_if_any()
         assert lines == []
@@ -127,7 +127,7 @@ def test_a_new_database_beside_kept_trees_is_spoken_of(trees, tmp_path):
         (PermissionError(13, "no"), False),
     ],
 )
-def test_what_cannot_be_kept_stops_the_synchronisation_and_leaves_nothing(
+def test_failure_to_keep_a_tree_raises_and_leaves_no_file(
     error, is_temporary, trees, tmp_path, monkeypatch
 ):
     def write(path, entries):
@@ -141,7 +141,7 @@ def test_what_cannot_be_kept_stops_the_synchronisation_and_leaves_nothing(
     assert names(tmp_path) == []
 
 
-def test_what_a_crash_left_of_a_tree_being_kept_is_in_nobodys_way(trees, tmp_path):
+def test_crash_leftovers_do_not_prevent_keeping_a_tree(trees, tmp_path):
     for ending in ("", "-wal", "-shm", "-journal"):
         (tmp_path / f"config.db.lost-new{ending}").write_bytes(b"half of it" * 1000)
     trees.keep(KeepTree(tuple(a_tree().entries()), NOW_S))
