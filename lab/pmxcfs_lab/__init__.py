@@ -1,1 +1,1 @@
-"""The lab: corosync clusters on one machine, on which every fault is real."""
+"""The lab: runs corosync and pmxcfs clusters on one host, and injects real faults into them."""

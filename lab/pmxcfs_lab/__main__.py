@@ -4,7 +4,7 @@ import sys
 
 
 def main() -> None:
-    """Run the lab's commands; say what is missing if only the daemon was installed."""
+    """Run the command line, or name the missing package if the `lab` extra is not installed."""
     try:
         from pmxcfs_lab.cli import main as run
     except ModuleNotFoundError as error:

@@ -1,4 +1,7 @@
-"""Requests to the lab's programs: a line of JSON over a Unix socket, and a line back."""
+"""The control protocol of the lab's helper processes: one JSON line each way on a Unix socket.
+
+The key "verb" of a request is the name of the requested operation.
+"""
 
 import json
 import os
@@ -16,7 +19,7 @@ REQUEST_WITHIN_S = 5.0 * PATIENCE
 
 
 def request(path: Path, who: str, words: dict[str, Any], within_s: float = 10.0) -> Any:  # noqa: ANN401
-    """Send a request to a socket, and return the answer; `who` names the program in errors."""
+    """Send a request to a socket and return the response. `who` names the server in errors."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(within_s)
         try:
@@ -35,7 +38,7 @@ def request(path: Path, who: str, words: dict[str, Any], within_s: float = 10.0)
 
 
 def listen(path: Path) -> socket.socket:
-    """Listen for requests of root at a path, and replace an older socket."""
+    """Listen on a Unix socket that only its owner can use, replacing an existing socket file."""
     path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     with _short(path) as name:
@@ -46,25 +49,25 @@ def listen(path: Path) -> socket.socket:
 
 
 def read(connection: socket.socket) -> tuple[str, dict[str, Any]]:
-    """Return the verb and the arguments of a request."""
+    """Read a request, and return its name and its arguments."""
     connection.settimeout(REQUEST_WITHIN_S)
     arguments = json.loads(connection.makefile("rb").readline())
     return arguments.pop("verb"), arguments
 
 
 def reply(connection: socket.socket, work: Callable[[], object]) -> None:
-    """Answer with what `work` returns, or with its error."""
+    """Call `work`, and send its result or its error as the response."""
     try:
         answer = {"value": work()}
     except (OSError, ValueError, KeyError, TypeError) as error:
         answer = {"error": f"{type(error).__name__}: {error}"}
-    with suppress(OSError):  # whoever asked may have gone
+    with suppress(OSError):  # the client may have disconnected
         _send(connection, answer)
 
 
 @contextmanager
 def _short(path: Path) -> Iterator[str]:
-    """Yield a name for a socket that fits into its 107 bytes, however deep a user's home is."""
+    """Yield an alias of a socket path that fits the limit of 107 bytes, however long the path."""
     folder = os.open(path.parent, os.O_PATH)
     try:
         yield f"/proc/self/fd/{folder}/{path.name}"

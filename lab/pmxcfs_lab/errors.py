@@ -1,10 +1,10 @@
-"""The one error that the lab shows to people."""
+"""The exception for errors that the lab reports to users."""
 
 
 class LabError(Exception):
-    """A sentence about what is wrong, with advice in `hint`, if there is any.
+    """A lab operation failed. The message says why, and the optional `hint` says what to do.
 
-    Every function of the lab raises it when it fails.
+    Every function of the lab raises this exception when it fails.
     """
 
     def __init__(self, message: str, hint: str = "") -> None:

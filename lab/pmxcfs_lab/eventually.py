@@ -1,4 +1,4 @@
-"""Waiting for something to become true, without ever sleeping longer than needed."""
+"""Polls a condition until it holds or a timeout expires."""
 
 import os
 import time
@@ -10,14 +10,17 @@ from pmxcfs_lab.errors import LabError
 Result = TypeVar("Result")
 
 PATIENCE = float(os.environ.get("PMXCFS_LAB_PATIENCE") or 1)
-"""How many times as long as usual a lab waits for its nodes, for slow or emulated machines."""
+"""The factor by which the lab's timeouts are multiplied, for slow or emulated hosts."""
 
 POLL_S = 0.1 * PATIENCE
 LOOK = "`pmxcfs-lab status` and `pmxcfs-lab logs NODE` show more."
 
 
 def eventually(check: Callable[[], Result], *, within_s: float, every_s: float = POLL_S) -> Result:
-    """Call `check` until it raises no AssertionError, and return what it returned."""
+    """Call `check` until it raises no AssertionError, and return its result.
+
+    Raises AssertionError with the last failure if `check` still fails after `within_s` seconds.
+    """
     deadline_s = time.monotonic() + within_s
     while True:
         try:
@@ -35,7 +38,7 @@ def wait_while(
     hint: str = LOOK,
     every_s: float = POLL_S,
 ) -> None:
-    """Return once there is no reason to wait; LabError with the last reason after a timeout."""
+    """Poll `reason` until it returns None. On timeout, raise LabError with its last result."""
     deadline_s = time.monotonic() + within_s
     while (why := reason()) is not None:
         if time.monotonic() > deadline_s:

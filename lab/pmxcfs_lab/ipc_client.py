@@ -1,4 +1,4 @@
-"""Talks to a daemon's IPC service as management tools do. It needs libqb and nothing else."""
+"""A client for the daemon's IPC service, as management tools use it. It only needs libqb."""
 
 import ctypes
 import struct
@@ -20,13 +20,13 @@ qb.qb_ipcc_recv.restype = ctypes.c_ssize_t
 
 
 class Part(ctypes.Structure):
-    """A piece of memory to send: struct iovec."""
+    """A buffer to send: C's struct iovec."""
 
     _fields_ = (("base", ctypes.c_char_p), ("length", ctypes.c_size_t))
 
 
 class IpcConnection:
-    """One client of a service; ``buffer_bytes`` bounds requests and responses."""
+    """A connection to a libqb IPC service. ``buffer_bytes`` limits the size of messages."""
 
     def __init__(self, service: bytes = SERVICE, buffer_bytes: int = MESSAGE_BYTES_MAX) -> None:
         connection = qb.qb_ipcc_connect(service, ctypes.c_size_t(buffer_bytes))
@@ -36,7 +36,10 @@ class IpcConnection:
         self._buffer = ctypes.create_string_buffer(max(buffer_bytes, MESSAGE_BYTES_MAX))
 
     def ask(self, number: int, payload: bytes = b"", size: int | None = None) -> tuple[int, bytes]:
-        """Return errno (0 or positive) and payload of the response; ``size`` may be a lie."""
+        """Send a request, and return the response's errno (0 or positive) and payload.
+
+        ``size`` overrides the size in the header, to test malformed requests.
+        """
         part = ctypes.byref(self._part(number, payload, size))
         room = ctypes.c_size_t(len(self._buffer))
         received = qb.qb_ipcc_sendv_recv(self._connection, part, 1, self._buffer, room, WAIT_MS)
@@ -57,7 +60,7 @@ class IpcConnection:
         return self._response(received)
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
         qb.qb_ipcc_disconnect(self._connection)
 
     def _part(self, number: int, payload: bytes, size: int | None) -> Part:

@@ -1,4 +1,4 @@
-"""Lets people's tools reach the nodes: a login shell, and an inventory for Ansible.
+"""Remote access to the nodes: a login shell, and an inventory for Ansible.
 
 Machines run an ssh server. For other nodes, Ansible's ssh connection runs this module in place of
 ssh, so that playbooks need no plugin: `python -m pmxcfs_lab.remote_access LAB OPTIONS... NODE CMD`.
@@ -21,18 +21,18 @@ SSH_OPTIONS = (
     *("-o", "UserKnownHostsFile=/dev/null", "-o", "StrictHostKeyChecking=no"),
     *("-o", "IdentitiesOnly=yes", "-o", "LogLevel=ERROR"),
 )
-"""The ports are on this host, and other labs use them later with other host keys."""
+"""Host keys are not checked: the ports are local, and later labs reuse them with other keys."""
 
 UNREACHABLE = 255
 """The exit status by which ssh reports its own failure."""
 
 
 def shell_argv(lab: Lab, node: str, command: Sequence[str]) -> list[str]:
-    """Return the command that runs words in a node's shell as ssh does, or logs in without any."""
+    """Return the host command that runs `command` in a node's shell, or logs in if it is empty."""
     if not lab.plan.options.image:
         script = " ".join(command) or 'exec "$(command -v bash || echo sh)"'
         return lab.attach_argv(node, ["sh", "-c", f"cd; {script}"])
-    lab.attach_argv(node, [])  # says so if the machine is off
+    lab.attach_argv(node, [])  # raises LabError if the machine is off
     if lab.exec(node, "test", "-x", "/usr/sbin/sshd").exit_status != 0:
         advice = "Add openssh-server to the image, or use `pmxcfs-lab exec`."
         raise LabError(f"{node} has no ssh server.", advice)
@@ -74,7 +74,7 @@ def _for_light_node(lab: Lab, _node: str) -> dict[str, object]:
     return {
         "ansible_ssh_executable": str(program),
         "ansible_ssh_transfer_method": "piped",
-        "ansible_ssh_args": "",  # there is no connection to keep
+        "ansible_ssh_args": "",  # no ssh connection sharing
         "ansible_python_interpreter": lab.python,
         "ansible_remote_tmp": "/run/ansible/tmp",  # /root is the host's
         "ansible_async_dir": "/run/ansible/async",

@@ -1,4 +1,4 @@
-"""Evaluates the probes of all nodes: a row for each, whether they have settled, what differs."""
+"""Evaluates node probes: each node's status, whether all are in sync, and how trees differ."""
 
 import hashlib
 import json
@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 EXITED = "exited "
-"""The word for a service that has failed; its exit status follows."""
+"""The prefix of a failed service's state. The exit status follows it."""
 
 Tree = Mapping[str, Mapping[str, object]]
 """A node's replicated entries by path, as `probe.tree_entries` returns them."""
@@ -16,28 +16,28 @@ Tree = Mapping[str, Mapping[str, object]]
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """One node at one moment. None means that it could not be determined."""
+    """The status of one node. A field is None if its value could not be determined."""
 
     name: str
     corosync: str = "down"  # "up", "down", "exited N", or "no answer"
     pmxcfs: str = "down"  # the same, or "no mount" while it runs without having mounted
-    quorate: bool | None = None  # what pmxcfs believes, which is what decides about writes
-    members: tuple[str, ...] = ()  # nodes whose pmxcfs are in the group with it
-    sync: str | None = None  # "synced", "update", ... as our daemon names it
-    tree_version: int | None = None  # of our daemon
+    quorate: bool | None = None  # as pmxcfs sees it, which decides whether writes are allowed
+    members: tuple[str, ...] = ()  # the nodes whose pmxcfs is in the same process group
+    sync: str | None = None  # "synced", "update", ...; only this project's daemon reports it
+    tree_version: int | None = None  # only this project's daemon reports it
     fingerprint: str | None = None  # equal on two nodes if, and only if, their trees are
     fingerprint_kind: str | None = None  # "checksum" (our daemon's) or "digest" (of all entries)
-    leader: int | None = None  # node id of whose tree our daemon's group took over last
-    equal: bool | None = None  # whether its tree is the one that most nodes have
+    leader: int | None = None  # node id of the leader of the last synchronisation
+    equal: bool | None = None  # whether its tree equals the most common one
 
     @property
     def services(self) -> dict[str, str]:
-        """The words for corosync and pmxcfs."""
+        """The states of corosync and pmxcfs, by service name."""
         return {"corosync": self.corosync, "pmxcfs": self.pmxcfs}
 
 
 def read_probe(name: str, seen: Mapping[str, Any] | None) -> NodeStatus:
-    """Return the row for what a probe saw; None stands for a node that gave no answer."""
+    """Convert a probe's result to a `NodeStatus`. None means that the node did not respond."""
     if seen is None:
         return NodeStatus(name, corosync="no answer", pmxcfs="no answer")
     services, mount, daemon = seen["services"], seen["mount"], seen["daemon"]
@@ -73,9 +73,10 @@ def _service_word(state: Mapping[str, int | None], is_answering: bool, silent: s
 
 
 def tree_digest(tree: Tree) -> str:
-    """Return one digest over all entries' owners, sizes, times and contents.
+    """Return a digest of the owner, size, mtime and content of all entries.
 
-    Modes are left out: they follow quorum, and a node without it may well have an equal tree.
+    Modes are excluded because they depend on quorum, and a node without quorum may have an equal
+    tree.
     """
     entries = {
         path: {key: value for key, value in entry.items() if key != "mode"}
@@ -85,7 +86,7 @@ def tree_digest(tree: Tree) -> str:
 
 
 def compared(rows: Sequence[NodeStatus]) -> list[NodeStatus]:
-    """Return the rows with `equal`, for nodes that show a tree."""
+    """Return the statuses with `equal` set for each node that has a fingerprint."""
     counted = Counter(row.fingerprint for row in rows if row.fingerprint)
     most = counted.most_common(1)[0][0] if counted else None
     return [
@@ -97,14 +98,14 @@ def compared(rows: Sequence[NodeStatus]) -> list[NodeStatus]:
 def why_not_settled(
     rows: Sequence[NodeStatus], *, local: bool = False, busy: bool = False
 ) -> str | None:
-    """Return a sentence on what is missing until these nodes, and no others, work as one.
+    """Return why these nodes, and no others, do not yet form a cluster in sync, or else None.
 
-    None if nothing is. Nodes that stand alone (`local`) need only be mounted; those to which
-    somebody writes meanwhile (`busy`) need not be equal.
+    Standalone nodes (`local`) need only be mounted. While clients write (`busy`), the trees need
+    not be equal.
     """
     for row in rows:
-        # The mount of another daemon only names members that are also in its status group. So it
-        # may lack our nodes, but must not have any that should be away.
+        # Another daemon's .members only lists nodes that are also in its status group. So it may
+        # omit nodes with this project's daemon, but must not list a node outside of `rows`.
         wanted = {other.name for other in rows if row.sync or not other.sync}
         is_in_group = wanted <= set(row.members) <= {other.name for other in rows}
         for is_well, reason in (
@@ -136,7 +137,7 @@ def differences(tree_of: Mapping[str, Tree]) -> list[str]:
 
 
 def describe(lines: Sequence[str], shown_max: int = 10) -> str:
-    """Return the first lines, and how many more there are."""
+    """Join the first lines, and add the number of omitted ones."""
     more = [f"and {len(lines) - shown_max} more"] if len(lines) > shown_max else []
     return "\n".join([*lines[:shown_max], *more])
 

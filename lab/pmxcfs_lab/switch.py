@@ -1,11 +1,11 @@
-"""The lab's own switch: one process that carries every frame between the nodes, under a seed.
+"""The lab's own switch: a userspace Ethernet switch with seeded, reproducible impairments.
 
-`python -m pmxcfs_lab.switch SOCKET` serves until killed, and its interfaces end with it. Requests
-come on the socket, as to a node's agent: see `links.SwitchControl`.
+`python -m pmxcfs_lab.switch SOCKET` runs until killed, and its interfaces disappear with it. It
+accepts control requests on the socket: see `links.SwitchControl`.
 
-Virtual time follows the clock in ticks of 10 ms. Each tick has numbers for 1000 frames, from
-tick * 1000 on. A frame takes the next number, and unused ones are skipped at the end of the tick.
-So a number stands for a moment of virtual time, and every number is reached.
+Virtual time follows the clock in ticks of 10 ms. Each tick has 1000 frame numbers, starting at tick
+* 1000. A frame takes the next number, and unused ones are skipped at the end of the tick. So a
+frame number identifies a moment of virtual time, and every number is reached.
 """
 
 import fcntl
@@ -34,56 +34,56 @@ FRAMES_PER_TICK = 1000
 
 
 def frame_at(virtual_s: float, frames_later: int = 0) -> int:
-    """Return a frame number: of the tick at a virtual time, and some frames later."""
+    """Return the first frame number of the tick at `virtual_s`, plus `frames_later`."""
     return round(virtual_s * TICKS_PER_S) * FRAMES_PER_TICK + frames_later
 
 
 @dataclass(frozen=True, slots=True)
 class TimetableEntry:
-    """A change of rules before the first frame with this number."""
+    """A scheduled change of link rules, applied just before the frame with this number."""
 
     frame: int
-    key: str  # whose rules change then
-    rules: tuple[Rule, ...]  # those that it has from then on
-    note: dict[str, Any]  # for whoever asks what has fired, with the moment
+    key: str  # the key whose rules are replaced
+    rules: tuple[Rule, ...]  # the new rules
+    note: dict[str, Any]  # returned by `Switch.fired`, together with the time
 
 
 HELD_BACK_S = 0.010
 """The delay of frames that are reordered."""
 
 BACKLOG_S_MAX = 0.5
-"""Frames that would have to wait longer on a slow link are lost."""
+"""The longest queueing delay on a rate-limited link. Frames beyond it are dropped."""
 
 HEADER_SIZE = 14
-"""Of an Ethernet frame. No bits are flipped in it, so that the frame still arrives."""
+"""The size of an Ethernet header. It is never corrupted, so that the frame still arrives."""
 
 FRAME_SIZE_MAX = 65_536
 BURST_MAX = 64
-"""Frames of one port before the others get their turn."""
+"""The most frames to read from one port before serving the others."""
 
 PCAP_HEADER = struct.pack("=IHHiIII", 0xA1B2C3D4, 2, 4, 0, 0, 65_535, 1)
-"""Magic number, version, time zone, accuracy, longest frame, and that these are Ethernet's."""
+"""The pcap file header: magic, version, time zone, accuracy, snapshot length, link type."""
 
 
 @dataclass(frozen=True, slots=True)
 class Port:
-    """Where an interface of a node is plugged in."""
+    """A switch port, connected to one interface of a node."""
 
     node: str
-    link: int  # its number
-    fd: int  # reads what it sends, takes what it gets
+    link: int  # the number of the node's link
+    fd: int  # the TAP device
 
 
 @dataclass(slots=True)
 class WayState:
-    """The state of one way. Its n-th frame has the same fate in every run with the same seed."""
+    """The state of one link direction. With the same seed, its n-th frame is impaired alike."""
 
     chance: Random
-    free_s: float = 0.0  # when it has carried all that it was given, at its rate
-    last_s: float = 0.0  # when the last frame arrives that must not be overtaken
+    free_s: float = 0.0  # when the rate-limited link has sent its backlog
+    last_s: float = 0.0  # arrival time of the last frame that must stay in order
 
     def impair(self, quality: Quality, frame: bytes, now_s: float) -> list[tuple[float, bytes]]:
-        """Return when a frame arrives and how: once, twice, later, damaged, or not at all."""
+        """Impair a frame. Return the arrival time and content of its zero, one or two copies."""
         lost, late, held, damaged, where, twice = (self.chance.random() for _ in range(6))
         if lost < quality.loss:
             return []
@@ -107,7 +107,7 @@ class WayState:
 
 
 class Switch:
-    """All ports, the rules between them, and the timetable."""
+    """Forwards frames between ports, applying the link rules and their timetable."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -115,13 +115,13 @@ class Switch:
         self._shapes: dict[str, tuple[Rule, ...]] = {}
         self.sent = self.lost = 0
         self._ways: dict[Way, Quality] = {}
-        self._waiting: list[tuple[float, int, int, bytes]] = []  # when, which one, to where, what
+        self._waiting: list[tuple[float, int, int, bytes]] = []  # heap of time, sequence, fd, frame
         self._delayed = 0
         self._capture: BinaryIO | None = None
         self.begin(0, [])
 
     def begin(self, seed: int, entries: list[TimetableEntry]) -> None:
-        """Start virtual time, the numbers of frames and all chances anew."""
+        """Reset virtual time, frame numbers and random generators, and set the timetable."""
         self._seed = seed
         self._states: dict[Way, WayState] = {}
         self._entries = sorted(entries, key=lambda entry: entry.frame)
@@ -130,15 +130,15 @@ class Switch:
         self._fired: list[dict[str, Any]] = []
 
     def fired(self, since: int = 0) -> list[dict[str, Any]]:
-        """Return the notes of all entries that are due, without the first `since` ones."""
+        """Return the notes of the timetable entries applied so far, skipping the first `since`."""
         return self._fired[since:]
 
     def plug(self, interface: str, node: str, link: int, node_id: int) -> None:
-        """Make an interface, which is a node's from then on."""
+        """Create a TAP interface, and add it as the port for a node's link."""
         self.ports[ethernet_address(link, node_id)] = Port(node, link, open_tap(interface))
 
     def unplug(self, fd: int) -> None:
-        """Remove a port, with the frames that are under way to it."""
+        """Remove a port, and drop the frames that are queued for it."""
         self.ports = {address: port for address, port in self.ports.items() if port.fd != fd}
         self._waiting = [waiting for waiting in self._waiting if waiting[2] != fd]
         heapq.heapify(self._waiting)
@@ -156,7 +156,7 @@ class Switch:
         return self._shapes
 
     def capture(self, path: str | None) -> None:
-        """Write all frames from now on to a file, in pcap's format; None ends it."""
+        """Start capturing all frames to a pcap file, or stop capturing if `path` is None."""
         if self._capture is not None:
             self._capture.close()
         self._capture = None if path is None else Path(path).open("wb")  # noqa: SIM115
@@ -164,13 +164,13 @@ class Switch:
             self._capture.write(PCAP_HEADER)
 
     def read_port(self, port: Port) -> None:
-        """Take what the node sends, up to BURST_MAX frames; OSError if its interface is gone."""
+        """Forward up to BURST_MAX frames from a port; OSError if its interface is gone."""
         with suppress(BlockingIOError):
             for _ in range(BURST_MAX):
                 self._take(port, os.read(port.fd, FRAME_SIZE_MAX))
 
     def pass_time(self) -> float | None:
-        """Do what is due; return the seconds until something is due again, None for never."""
+        """Process due entries and frames. Return the seconds until the next call, or None."""
         now_s = self._clock()
         tick = int((now_s - self._began_s) * TICKS_PER_S)
         self._next_frame = max(self._next_frame, tick * FRAMES_PER_TICK)
@@ -183,14 +183,14 @@ class Switch:
         return min(pauses_s, default=None)
 
     def now(self) -> Mapping[str, float]:
-        """Return the present moment and counts, for people."""
+        """Return the virtual time, the next frame number, and the sent and lost counters."""
         return {**self._moment(self._next_frame), "sent": self.sent, "lost": self.lost}
 
     def _moment(self, frame: int) -> Mapping[str, float]:
         return {"virtual_t": frame // FRAMES_PER_TICK / TICKS_PER_S, "frame": frame}
 
     def _fire(self) -> None:
-        """Do what is due before the next frame."""
+        """Apply the timetable entries that are due before the next frame."""
         while self._entries and self._entries[0].frame <= self._next_frame:
             entry = self._entries.pop(0)
             self.shape(entry.key, entry.rules)
@@ -207,7 +207,7 @@ class Switch:
         target = self.ports.get(frame[:6])
         if target is not None:
             self._carry(port, target, frame)
-        elif frame[0] & 1:  # to all
+        elif frame[0] & 1:  # broadcast or multicast
             for other in self.ports.values():
                 if other.link == port.link and other.fd != port.fd:
                     self._carry(port, other, frame)
@@ -227,7 +227,7 @@ class Switch:
             if at_s <= now_s:
                 _write(target.fd, arriving)
             else:
-                self._delayed += 1  # frames of one moment keep their order
+                self._delayed += 1  # keeps frames with equal arrival times in order
                 heapq.heappush(self._waiting, (at_s, self._delayed, target.fd, arriving))
 
 
@@ -241,13 +241,13 @@ TUNSETIFF = 0x400454CA
 IFF_TAP, IFF_NO_PI = 0x0002, 0x1000
 
 PRIORITY = os.sched_get_priority_max(os.SCHED_RR)
-"""The same as corosync's, since all nodes wait for this process."""
+"""The switch's real-time priority. It equals corosync's, since all nodes wait for the switch."""
 
 
 def open_tap(name: str) -> int:
-    """Make a TAP device and return its descriptor, which reads and writes whole Ethernet frames.
+    """Create a TAP device and return its descriptor, which reads and writes Ethernet frames.
 
-    It does not block. The device ends with it.
+    The descriptor is non-blocking. Closing it removes the device.
     """
     fd = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     fcntl.ioctl(fd, TUNSETIFF, struct.pack("16sH22x", name.encode(), IFF_TAP | IFF_NO_PI))
@@ -255,11 +255,11 @@ def open_tap(name: str) -> int:
 
 
 REQUESTS = ("plug", "shape", "shapes", "begin", "fired", "now", "capture")
-"""The methods of a switch that can be requested."""
+"""The methods of `Switch` that control requests may call."""
 
 
 def answer(switch: Switch, connection: socket.socket) -> object:
-    """Carry out a request, and return the answer."""
+    """Read and execute a control request, and return its result."""
     verb, given = control.read(connection)
     if verb not in REQUESTS:
         raise ValueError(f"unknown verb {verb}")
@@ -269,7 +269,7 @@ def answer(switch: Switch, connection: socket.socket) -> object:
 
 
 def serve(listener: socket.socket) -> None:
-    """Carry frames and answer requests for ever; everything happens in this one thread."""
+    """Forward frames and answer control requests forever, in a single thread."""
     switch = Switch()
     while True:
         ports = {port.fd: port for port in switch.ports.values()}
@@ -288,7 +288,7 @@ def serve(listener: socket.socket) -> None:
 
 
 def main() -> None:
-    """Serve until killed."""
+    """Run the switch until it is killed."""
     with suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(PRIORITY))
     serve(control.listen(Path(sys.argv[1])))

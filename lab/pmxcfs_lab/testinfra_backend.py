@@ -6,7 +6,7 @@ from testinfra.backend.base import BaseBackend, CommandResult
 from pmxcfs_lab.lab import Lab
 
 COMMAND_WITHIN_S = 24 * 3600.0
-"""In effect no limit, as with the other backends of testinfra."""
+"""A timeout of one day: in effect none, as with the other backends of testinfra."""
 
 
 class LabBackend(BaseBackend):  # type: ignore[misc] # testinfra has no types
@@ -19,7 +19,7 @@ class LabBackend(BaseBackend):  # type: ignore[misc] # testinfra has no types
         self._lab = lab
 
     def run(self, command: str, *args: str, **_kwargs: object) -> CommandResult:
-        """Run a shell command; "%s" in it stand for the quoted arguments."""
+        """Run a shell command. Each "%s" in it is replaced by a quoted argument."""
         text = self.get_command(command, *args)
         argv = ("env", "LC_ALL=C.UTF-8", "sh", "-c", text)
         completed = self._lab.exec(self.hostname, *argv, timeout_s=COMMAND_WITHIN_S)

@@ -1,4 +1,4 @@
-"""The subcommands for machines and their images, and those that let other tools reach nodes."""
+"""The subcommands for machines, their images, and remote access to nodes."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The command `watch`, which shows a lab, its faults and the calls of a run live."""
+"""The subcommand `watch`: a live view of a lab, its faults and the client calls of a run."""
 
 import time
 from collections import Counter
@@ -24,7 +24,7 @@ from pmxcfs_lab.runs.run_format import HISTORY, CallEvent, read_run
 
 RUNS = Path("build/runs")
 RUN_IS_ALIVE_S = 15.0
-"""The history of a running run grows at least this often."""
+"""A run counts as active if its history file was written within this many seconds."""
 
 LAST_BYTES = 1 << 20
 """How much of the end of a history to read, some 5000 events."""
@@ -34,7 +34,7 @@ RECENT_S = 10.0
 STYLES: dict[Outcome, str] = {"ok": "green", "fail": "yellow", "unknown": "magenta"}
 
 NOT_CALLS_LINES = 16
-"""Lines of the screen that are not calls, without the nodes."""
+"""The screen lines that are needed besides the rows for calls and for nodes."""
 
 CALLS_MIN = 3
 
@@ -73,7 +73,7 @@ def watch(
 
 
 def going_on(runs: Path) -> Path | None:
-    """Return the newest run below this folder if it still grows, None otherwise."""
+    """Return the folder of the newest run if that run is still in progress, or else None."""
     newest = max(runs.glob(f"*/{HISTORY}"), key=lambda path: path.stat().st_mtime, default=None)
     if newest is None or time.time() - newest.stat().st_mtime > RUN_IS_ALIVE_S:
         return None
@@ -81,12 +81,12 @@ def going_on(runs: Path) -> Path | None:
 
 
 def last_calls(folder: Path) -> list[Call]:
-    """Return the calls at the end of a run's history, which may still be written."""
+    """Return the last client calls in a run's history file, which may still be growing."""
     path = folder / HISTORY
     with suppress(FileNotFoundError), path.open("rb") as file:
         start = max(0, path.stat().st_size - LAST_BYTES)
         file.seek(start)
-        lines = file.read().split(b"\n")[start > 0 : -1]  # the first and the last may be torn
+        lines = file.read().split(b"\n")[start > 0 : -1]  # drop partial first and last lines
         decoder = msgspec.json.Decoder(CallEvent)
         try:
             return calls_of(decoder.decode(line) for line in lines)
@@ -96,7 +96,7 @@ def last_calls(folder: Path) -> list[Call]:
 
 
 def frame(lab: Lab, run: Path | None) -> RenderableType:
-    """Return the whole screen, with the calls of the given run or of the current one."""
+    """Render the screen, with the client calls of the given run or of the active one."""
     parts: list[RenderableType] = [*overview(lab), ""]
     if folder := run or going_on(RUNS):
         calls = last_calls(folder)
@@ -109,7 +109,7 @@ def frame(lab: Lab, run: Path | None) -> RenderableType:
 
 
 def run_line(name: str, calls: Sequence[Call]) -> Text:
-    """Return one line on the run: where, how far, how many calls a second."""
+    """Return a run's summary line: its name, elapsed time, and calls per second by outcome."""
     moments = [call.began_s if call.ended_s == inf else call.ended_s for call in calls]
     now_s = max(moments, default=0.0)
     recent = Counter(call.outcome for call in calls if call.ended_s > now_s - RECENT_S)
@@ -123,7 +123,7 @@ def run_line(name: str, calls: Sequence[Call]) -> Text:
 
 
 def calls_table(ended: Sequence[Call]) -> Table:
-    """Return the last calls, the newest at the end."""
+    """Return a table of completed client calls, the newest last."""
     table = make_table("at", "client", "node", "call", "path", "result", "took")
     for column in table.columns:
         column.no_wrap, column.overflow = True, "ellipsis"

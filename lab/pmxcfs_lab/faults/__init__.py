@@ -1,1 +1,1 @@
-"""Faults as values: `catalogue` lists all kinds, `applying` injects and heals them."""
+"""Fault injection: `catalogue` lists all kinds of faults, `applying` injects and heals them."""

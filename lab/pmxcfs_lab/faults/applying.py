@@ -14,13 +14,13 @@ from pmxcfs_lab.status import EXITED
 
 
 class Active:
-    """The faults that a lab has now, in the order in which they came."""
+    """Injects and heals the faults of a lab, and tracks which of them are active."""
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
 
     def faults(self) -> list[Fault]:
-        """Return them."""
+        """Return the active faults, the oldest first."""
         try:
             return [from_json(value) for value in json.loads(self._lab.active_faults.read_text())]
         except FileNotFoundError:
@@ -29,8 +29,8 @@ class Active:
     def inject(self, fault: Fault) -> None:
         """Inject a fault.
 
-        LabError if this lab does not support it, if the lab is not healthy before its first fault,
-        or if a service ends that the fault should not affect.
+        Raises LabError if the lab does not support the fault, if the lab is not healthy before its
+        first fault, or if a service exits on a node that the fault should not affect.
         """
         active = self.faults()
         reason = fault.available(self._lab)
@@ -53,7 +53,7 @@ class Active:
                     )
 
     def heal(self, fault: Fault) -> None:
-        """Heal a fault; after the last one, wait until all nodes agree again."""
+        """Heal a fault. After the last active one, wait until all nodes are in sync."""
         active = self.faults()
         if fault not in active:
             raise LabError(f'Lab "{self._lab.name}" does not have this fault: {to_json(fault)}.')
@@ -64,9 +64,9 @@ class Active:
             self._lab.wait()
 
     def heal_all(self, *, waits: bool = True) -> list[Fault]:
-        """Heal all faults, the last one first, and reconnect the network; return them.
+        """Heal all faults, the newest first, and reconnect the network. Return the faults.
 
-        If there were any, it `waits` until all nodes agree again.
+        With `waits`, and if there were any faults, wait until all nodes are in sync.
         """
         healed = self.faults()[::-1]
         for fault in healed:

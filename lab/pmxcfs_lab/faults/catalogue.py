@@ -1,4 +1,4 @@
-"""All kinds of faults by name; faults as JSON and as words; a fault drawn from a seed."""
+"""The registry of fault kinds. It also parses, formats and randomly generates faults."""
 
 import types
 from collections.abc import Mapping, Sequence
@@ -37,7 +37,7 @@ KINDS: tuple[type[Fault], ...] = (
     services.OtherBinary,
     services.OldConfiguration,
 )
-"""Don't change this list: a seed chooses kinds by their place in it."""
+"""The kinds that `draw` uses by default. Don't change the list: seeds depend on its order."""
 
 MORE_KINDS: tuple[type[Fault], ...] = (
     splits.ForcedQuorum,
@@ -45,29 +45,29 @@ MORE_KINDS: tuple[type[Fault], ...] = (
     services.RestartAll,
     stale_winner.StaleWinner,
 )
-"""Add new kinds here. A seed only chooses them if a scenario names them."""
+"""Add new kinds here. They are only drawn at random if a scenario names them."""
 
 CATALOGUE: Mapping[str, type[Fault]] = types.MappingProxyType(
     {kind.name: kind for kind in (*KINDS, *MORE_KINDS)}
 )
-"""All kinds by name."""
+"""All fault classes by name."""
 
 
 def to_json(fault: Fault) -> dict[str, Any]:
-    """Return {"name": kind, field: value...}."""
+    """Serialise a fault as {"name": kind, field: value, ...}."""
     return {"name": fault.name, **asdict(fault)}
 
 
 def from_json(value: Mapping[str, Any]) -> Fault:
-    """Return the fault for a value of `to_json`."""
+    """Deserialise a fault from the output of `to_json`."""
     given = dict(value)
     return _made(str(given.pop("name", None)), given, strict=True)
 
 
 def from_words(name: str, words: Sequence[str]) -> Fault:
-    """Return the fault that people wrote as `kill node=2 service=corosync`.
+    """Parse a fault from command-line arguments, such as `kill node=2 service=corosync`.
 
-    Lists are parted by commas, lists of lists by slashes: `partition groups=1,2/3`.
+    List items are separated by commas, and nested lists by slashes: `partition groups=1,2/3`.
     """
     hints = get_type_hints(kind_named(name))
     pairs = [word.partition("=") for word in words]
@@ -85,16 +85,16 @@ def _made(name: str, given: Mapping[str, Any], *, strict: bool = False) -> Fault
 
 
 def to_words(fault: Fault) -> str:
-    """Return the words for `from_words`, without default values."""
+    """Format a fault in the command-line syntax of `from_words`, omitting default values."""
     values = [(field, getattr(fault, field.name)) for field in fields(fault)]
     words = [f"{field.name}={_written(item)}" for field, item in values if item != field.default]
     return " ".join([fault.name, *words])
 
 
 def draw(chance: Random, plan: Plan, kinds: Sequence[str] | None = None) -> Fault:
-    """Return a fault that suits the plan, of one of these kinds (None: any).
+    """Return a random fault of one of `kinds` (default: KINDS) that the plan supports.
 
-    The same state of `chance` and an equal plan give the same one.
+    The result depends only on the state of `chance` and on the plan.
     """
     rest = [kind_named(name) for name in kinds or [kind.name for kind in KINDS]]
     while rest:
@@ -106,7 +106,7 @@ def draw(chance: Random, plan: Plan, kinds: Sequence[str] | None = None) -> Faul
 
 
 def kind_named(name: str) -> type[Fault]:
-    """Return the kind."""
+    """Return the fault class with this name; LabError if there is none."""
     kind = CATALOGUE.get(name)
     if kind is None:
         raise LabError(f'There is no fault "{name}".', f"Known: {', '.join(CATALOGUE)}.")
@@ -114,7 +114,7 @@ def kind_named(name: str) -> type[Fault]:
 
 
 def usage(kind: type[Fault]) -> str:
-    """Return the kind and its fields, defaults first: `stop node=... [service=all|pmxcfs]`."""
+    """Return a kind's usage line, default values first: `stop node=... [service=all|pmxcfs]`."""
     parts = []
     for field in fields(kind):
         values = [_written(field.default), *_choices(get_type_hints(kind)[field.name])]

@@ -1,4 +1,4 @@
-"""The base of all faults: values that can inject and heal themselves in a lab."""
+"""The base classes of faults: immutable values with methods to inject and heal them."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -9,30 +9,30 @@ from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.plan import Plan
 
 NODE_FIELDS = ("node", "nodes", "one", "groups", "ring", "from_", "to")
-"""Fields of faults that hold nodes."""
+"""The names of the fault fields that contain node names."""
 
 EVERYBODY = "all"
-"""Stands for all nodes in a field of a fault."""
+"""The field value that selects all nodes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A fault; its fields say where, and how severe it is.
+    """A fault that can be injected into a lab. Its fields give its location and severity.
 
-    `catalogue` takes them from people and checks them by their types.
+    `catalogue` parses the fields from user input, and validates them by their type annotations.
     """
 
     name: ClassVar[str]
-    """The kind, as in the catalogue, in JSON and on the command line."""
+    """The name of this kind of fault in the catalogue, in JSON and on the command line."""
 
     nodes_min: ClassVar[int] = 1
     needs_corosync: ClassVar[bool] = False
     needs_disk: ClassVar[bool] = False
-    """What a lab must have."""
+    """The requirements that a lab must meet for this kind of fault."""
 
     @classmethod
     def lacks(cls, plan: Plan) -> str | None:
-        """Return why such a lab cannot have this kind, or None."""
+        """Return why a lab with this plan does not support this kind of fault, or None."""
         if len(plan.names) < cls.nodes_min:
             return f"It needs a lab of at least {cls.nodes_min} nodes."
         if cls.needs_corosync and plan.local:
@@ -43,41 +43,41 @@ class Fault:
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
-        """Return a random fault of this kind, or None if a seed should not choose it in this lab.
+        """Return a random fault of this kind, or None if none should be drawn for this plan.
 
         The same state of `chance` and an equal plan give an equal fault.
         """
         return None
 
     def touched(self, plan: Plan) -> tuple[str, ...]:
-        """Return the nodes whose services may end because of it."""
+        """Return the nodes whose services may exit because of this fault."""
         return ()
 
     def available(self, lab: Lab) -> str | None:
-        """Return None, or why this lab cannot have it: a sentence for people."""
+        """Return a message that says why this lab does not support this fault, or None."""
         named = {name for field in NODE_FIELDS for name in _flat(getattr(self, field, ()))}
         for stranger in sorted(named - {*lab.plan.names, EVERYBODY}):
             return f"There is no {stranger} in this lab."
         return self.lacks(lab.plan)
 
     def inject(self, lab: Lab) -> None:
-        """Make it happen; it lasts until `heal`."""
+        """Start the fault. It lasts until `heal`."""
         raise NotImplementedError
 
     def heal(self, lab: Lab) -> None:
-        """End it, and restart services; does not wait until the cluster has recovered."""
+        """End the fault and restart services, without waiting for the cluster to recover."""
         raise NotImplementedError
 
 
 @dataclass(frozen=True, slots=True)
 class NodeFault(Fault):
-    """A fault of one node, after which its services are started."""
+    """A fault that affects one node. By default, healing starts the node's services."""
 
     node: str
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
-        """See Fault: a random node, and default values."""
+        """Return this fault for a random node, with default values for the other fields."""
         return cls(chance.choice(plan.names))
 
     def touched(self, plan: Plan) -> tuple[str, ...]:

@@ -1,6 +1,6 @@
-"""Faults of the links between nodes.
+"""Network faults: partitions, packet loss and other impairments of the links between nodes.
 
-Several at the same time add up, and each can be healed by itself.
+The effects of simultaneous faults are combined, and each fault can be healed independently.
 """
 
 from dataclasses import dataclass, fields
@@ -20,13 +20,13 @@ Delay = Annotated[float, Meta(ge=0, le=60_000)]
 
 
 class LinkFault(Fault):
-    """What all faults of links have in common."""
+    """The base class of network faults, which are implemented as link rules."""
 
     __slots__ = ()
     nodes_min = 2
 
     def rules(self, plan: Plan) -> tuple[Rule, ...]:
-        """Return the quality of the links; LabError if this lab does not support it."""
+        """Return the link rules that implement this fault; LabError if it does not fit the plan."""
         raise NotImplementedError
 
     def available(self, lab: Lab) -> str | None:
@@ -46,7 +46,7 @@ class LinkFault(Fault):
 
 @dataclass(frozen=True, slots=True)
 class Isolate(LinkFault):
-    """One node reaches nobody, and nobody reaches it."""
+    """One node is cut off from all others, in both directions."""
 
     name = "isolate"
     node: str
@@ -62,10 +62,10 @@ class Isolate(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Halves(LinkFault):
-    """The nodes fall into two sides as equal as can be: of 3 or 5, one side keeps the majority."""
+    """A network partition into two halves. With an odd node count, one keeps the majority."""
 
     name = "halves"
-    one: tuple[str, ...]  # the smaller side; all other nodes are the other one
+    one: tuple[str, ...]  # the smaller side; the remaining nodes form the other side
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
@@ -79,10 +79,10 @@ class Halves(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Partition(LinkFault):
-    """The nodes fall into several sides."""
+    """A network partition into several sides."""
 
     name = "partition"
-    groups: tuple[tuple[str, ...], ...]  # nodes that are not named are one side more
+    groups: tuple[tuple[str, ...], ...]  # the remaining nodes form one more side
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
@@ -99,12 +99,12 @@ class Partition(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Bridge(LinkFault):
-    """Two sides that do not reach each other, and one node that both reach."""
+    """A partial partition: two sides cannot reach each other, but both reach one bridge node."""
 
     name = "bridge"
     nodes_min = 3
-    node: str  # the one in the middle
-    one: tuple[str, ...]  # one side; all other nodes are the other one
+    node: str  # the bridge node
+    one: tuple[str, ...]  # one side; the remaining nodes form the other side
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
@@ -119,9 +119,10 @@ class Bridge(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class MajorityRing(LinkFault):
-    """Every node reaches a majority, but no two nodes reach the same one.
+    """Every node reaches a majority, but no two nodes reach the same majority.
 
-    `ring` is all nodes; each hears the nearest ones, the one before it first, then the one behind.
+    `ring` lists all nodes. Each receives only from its nearest neighbours in the ring, counting its
+    predecessor first, then its successor, and so on.
     """
 
     name = "majority_ring"
@@ -147,12 +148,12 @@ class MajorityRing(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class OneWayLoss(LinkFault):
-    """What one node sends to another gets lost; the other direction works."""
+    """Packet loss from one node to another. The opposite direction is not affected."""
 
     name = "one_way_loss"
-    from_: str  # whose frames are lost, or "all"
-    to: str  # on the way to whom, or "all"
-    loss: Annotated[float, Meta(gt=0, le=1)] = 1.0  # share of them
+    from_: str  # the sending node, or "all"
+    to: str  # the receiving node, or "all"
+    loss: Annotated[float, Meta(gt=0, le=1)] = 1.0  # the fraction of frames that are dropped
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
@@ -165,7 +166,7 @@ class OneWayLoss(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Mute(LinkFault):
-    """All that one node sends is lost, as with a bad port or firewall rule. It still hears."""
+    """A node can receive but not send, as with a bad switch port or firewall rule."""
 
     name = "mute"
     node: str
@@ -180,7 +181,7 @@ class Mute(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class LinkQuality(LinkFault):
-    """Frames on some links are lost, late, doubled, reordered or damaged; see `links.Quality`."""
+    """Frames are dropped, delayed, duplicated, reordered or corrupted; see `links.Quality`."""
 
     name = "link_quality"
     from_: str = EVERYBODY
@@ -196,7 +197,7 @@ class LinkQuality(LinkFault):
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
-        """See Fault: mild enough that corosync copes with most of it."""
+        """Return random impairments that are mostly mild enough for corosync to tolerate."""
         if not plan.options.switch:
             return None
         whom = chance.choice((EVERYBODY, *plan.names))

@@ -1,4 +1,4 @@
-"""Faults of the daemons of one node: killed, stopped, hanging, restarted differently."""
+"""Faults of a node's daemons: killed, stopped, hung, or restarted with other settings."""
 
 import time
 from dataclasses import dataclass
@@ -22,7 +22,7 @@ for number in $(seq "$2"); do printf 'edit %s' "$number" >/etc/pve/"$1/$number" 
 """
 
 FAKETIME = "/usr/$LIB/faketime/libfaketimeMT.so.1"
-"""The dynamic loader replaces $LIB."""
+"""The path of libfaketime. The dynamic loader expands $LIB."""
 
 NO_FAKETIME = "libfaketime is not on the node: `apt-get install faketime`."
 OFFSETS_S = (-86_400, -3600, -30, 30, 3600, 86_400)
@@ -30,7 +30,7 @@ OFFSETS_S = (-86_400, -3600, -30, 30, 3600, 86_400)
 
 @dataclass(frozen=True, slots=True)
 class _DaemonFault(NodeFault):
-    """A fault of one daemon of a node, or of all."""
+    """The base class of faults that affect corosync, pmxcfs or both on one node."""
 
     service: Daemons = "all"
 
@@ -77,12 +77,12 @@ class Hang(_DaemonFault):
 
     def heal(self, lab: Lab) -> None:
         lab.signal(self.node, services_named(self.service), "SIGCONT")
-        lab.start(self.node)  # corosync may have ended whoever hung too long
+        lab.start(self.node)  # a daemon that hung for too long may have exited
 
 
 @dataclass(frozen=True, slots=True)
 class RestartStorm(NodeFault):
-    """corosync of a node is killed and started several times, as soon as it answers each time."""
+    """A node's corosync is killed and restarted several times, each time once it responds."""
 
     name = "restart_storm"
     needs_corosync = True
@@ -103,7 +103,7 @@ class RestartAll(Fault):
     """pmxcfs is restarted on all nodes at about the same time, as a playbook does it."""
 
     name = "restart_all"
-    seed: int = 0  # decides when each daemon stops, within 2 s, and how long it is down, up to 3 s
+    seed: int = 0  # chooses when each daemon stops (within 2 s) and its downtime (up to 3 s)
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
@@ -128,15 +128,15 @@ class RestartAll(Fault):
 
 @dataclass(frozen=True, slots=True)
 class EditAlone(NodeFault):
-    """A node leaves the cluster, its daemon is started with `-l`, and somebody writes files there.
+    """A node leaves the cluster, runs standalone with `-l`, and has files written to it.
 
-    Healing ends that daemon and starts the node as usual. The seed never chooses it: with more
-    edits than the others have made meanwhile, the edits win (docs/guarantees.md).
+    Healing stops that daemon and starts the node as usual. This fault is never drawn at random: if
+    the node has made more changes than the others, its tree wins (docs/guarantees.md).
     """
 
     name = "edit_alone"
     needs_corosync = True
-    files: Annotated[int, Meta(ge=1, le=1000)] = 3  # each is two changes, below `edits-NODE`
+    files: Annotated[int, Meta(ge=1, le=1000)] = 3  # two changes each, in `edits-NODE`
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
@@ -155,10 +155,10 @@ class EditAlone(NodeFault):
 
 @dataclass(frozen=True, slots=True)
 class ClockSkew(NodeFault):
-    """A daemon of a node is started anew with a clock that is wrong; healing starts it as usual."""
+    """A daemon of a node is restarted with a wrong clock. Healing restarts it as usual."""
 
     name = "clock_skew"
-    offset_s: int  # how much its clock is ahead, negative for behind. Monotonic clocks stay right
+    offset_s: int  # how far the clock is ahead (negative: behind); monotonic clocks stay right
     service: Daemon = "pmxcfs"
 
     @classmethod
@@ -187,14 +187,14 @@ class ClockSkew(NodeFault):
 
 @dataclass(frozen=True, slots=True)
 class OtherBinary(NodeFault):
-    """One node is upgraded or downgraded: it runs another pmxcfs; healing puts it back."""
+    """A node is upgraded or downgraded to another pmxcfs executable. Healing reverts that."""
 
     name = "other_binary"
     program: str  # path of the executable, the same on the node
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
-        """See Fault: only programs that the plan names for some other node are known."""
+        """Return this fault with an executable that the plan uses for another node, if any."""
         known = sorted({node.binary for node in plan.nodes if node.binary is not None})
         if not known:
             return None
@@ -221,7 +221,7 @@ class OtherBinary(NodeFault):
 
 @dataclass(frozen=True, slots=True)
 class OldConfiguration(NodeFault):
-    """A node comes back with an older corosync.conf than the others have: its corosync ends.
+    """A node restarts with an older corosync.conf than the others, so its corosync exits.
 
     It may have joined the ring before that, which leaves a stale member. Healing copies the
     configuration of the others.
@@ -229,14 +229,14 @@ class OldConfiguration(NodeFault):
 
     name = "old_configuration"
     needs_corosync = True
-    nodes_min = 3  # the others must be quorate without it, to take a new configuration
+    nodes_min = 3  # the others must be quorate without the node, to accept a new configuration
 
     def inject(self, lab: Lab) -> None:
         lab.stop(self.node)
         others = [name for name in lab.plan.names if name != self.node]
         lab.wait(others, busy=True)
         configuring.publish(lab, lab.plan, others)
-        for service in Service:  # that one ends at once, so nobody waits for it
+        for service in Service:  # corosync exits at once, so don't wait for it as `start` would
             lab.ask(self.node, "start", service=service)
 
     def heal(self, lab: Lab) -> None:

@@ -1,4 +1,4 @@
-"""Splits in which both sides continue to accept changes."""
+"""Split brain: network partitions in which several sides continue to accept changes."""
 
 import re
 from collections.abc import Sequence
@@ -14,16 +14,16 @@ VOTES_WITHIN_S = 30.0
 
 @dataclass(frozen=True, slots=True)
 class ForcedQuorum(Fault):
-    """The nodes fall into several sides, and on each of them somebody forces quorum.
+    """A network partition with quorum forced on each side, which causes a split brain.
 
-    After healing, one tree wins, and `pmxcfs-ctl merge` is run on all nodes. No seed chooses this:
-    what overlaps stays lost.
+    After healing, one tree wins, and `pmxcfs-ctl merge` is run on all nodes. This fault is never
+    drawn at random, because conflicting changes remain lost.
     """
 
     name = "forced_quorum"
     nodes_min = 2
     needs_corosync = True
-    groups: tuple[tuple[str, ...], ...]  # nodes that are not named are one side more
+    groups: tuple[tuple[str, ...], ...]  # the remaining nodes form one more side
 
     def available(self, lab: Lab) -> str | None:
         return Fault.available(self, lab) or Partition(self.groups).available(lab)
@@ -37,7 +37,7 @@ class ForcedQuorum(Fault):
             lab.exec(name, "pmxcfs-ctl", "merge", "--yes")  # the status is 1 if conflicts are left
 
     def part(self, lab: Lab) -> None:
-        """Cut the links, and force quorum on each side."""
+        """Partition the network, and force quorum on each side."""
         Partition(self.groups).inject(lab)
         named = [name for group in self.groups for name in group]
         others = tuple(name for name in lab.plan.names if name not in named)
@@ -46,25 +46,25 @@ class ForcedQuorum(Fault):
             lab.wait(side, busy=True)
 
     def meet(self, lab: Lab) -> None:
-        """Mend the links, and let one tree win."""
+        """Reconnect the network and restore the expected votes, so that one tree wins."""
         Partition(self.groups).heal(lab)
         restore_quorum(lab)
 
 
 def force_quorum(lab: Lab, side: Sequence[str]) -> None:
-    """Let corosync expect the votes of these nodes, as soon as it sees just these."""
+    """Wait until corosync sees only these nodes, then set its expected votes to their number."""
     _wait_for_votes(lab, side[0], len(side))
     lab.run(side[0], "corosync-quorumtool", "-e", str(len(side)))
 
 
 def restore_quorum(lab: Lab) -> None:
-    """Let corosync expect the votes of all nodes again, and wait until they are in sync."""
+    """Reset corosync's expected votes to all nodes, and wait until they are in sync."""
     force_quorum(lab, lab.plan.names)
     lab.wait(busy=True)
 
 
 def _wait_for_votes(lab: Lab, node: str, count: int) -> None:
-    """Return when corosync sees so many nodes: it notices a cut after some seconds."""
+    """Wait until corosync reports `count` votes. It needs some seconds to notice a partition."""
 
     def reason() -> str | None:
         shown = lab.exec(node, "corosync-quorumtool", "-s", "-i").stdout.decode()

@@ -1,7 +1,7 @@
-"""The ways in which a tree wins that lacks acknowledged changes.
+"""Failure sequences in which a tree that lacks acknowledged changes wins a synchronisation.
 
-Each is a short story. While it is told, the clients of a run make the changes that get lost. At its
-end one node has counted more changes than the others, without theirs.
+During a sequence, the clients of a run make the changes that will be lost. At its end, one node
+has a higher tree version than the others, but lacks their changes.
 
 Source: docs/guarantees.md, "How a change can still be lost".
 """
@@ -34,19 +34,20 @@ Way = Literal[
 DAEMON = (Service.PMXCFS,)
 
 WORK_S = 2.0
-"""How long the clients get to make changes that the stale node lacks."""
+"""How long the clients may make changes that the stale node misses."""
 
 LEAD = 'for number in $(seq 500); do echo "$number" >/etc/pve/lead || exit; done'
-"""Makes more changes than the clients do during a story."""
+"""A script that makes more changes than the clients do during a sequence."""
 
 
 @dataclass(frozen=True, slots=True)
 class StaleWinner(NodeFault):
-    """A node that lacks the others' changes counts more of its own. When it heals, its tree wins.
+    """A node misses the others' changes but makes more of its own, so its tree wins on healing.
 
-    `late_daemons`: it is started first after all daemons were stopped. `missing_daemon`,
-    `empty_disk`, `quorum_device`, `forced_quorum`: so it gets quorum without a node that has the
-    changes. `hung_peers`, `power_of_others`, `power_of_all`: so the others fall behind it.
+    `way` selects the failure sequence. With `late_daemons`, the node is started first after all
+    daemons were stopped. With `missing_daemon`, `empty_disk`, `quorum_device` and `forced_quorum`,
+    it gains quorum without any node that has the changes. With `hung_peers`, `power_of_others` and
+    `power_of_all`, the other nodes fall behind it.
     """
 
     name = "stale_winner"
@@ -77,7 +78,7 @@ class StaleWinner(NodeFault):
 
 
 def _obstacle(way: Way, plan: Plan) -> str | None:
-    """Return why a story cannot be told in a lab, or None."""
+    """Return why a lab does not support a failure sequence, or None."""
     if way == "quorum_device":
         is_possible = plan.options.qdevice and len(plan.names) == 2
         return None if is_possible else "It takes two nodes and a quorum device."
@@ -88,7 +89,7 @@ def _obstacle(way: Way, plan: Plan) -> str | None:
 
 
 class _Story:
-    """The stale node and the others. With the votes of its `helpers` it has quorum."""
+    """The failure sequences, one method each. The stale node has quorum with its `helpers`."""
 
     def __init__(self, lab: Lab, stale: str) -> None:
         self.lab = lab
@@ -142,7 +143,7 @@ class _Story:
         self._start_the_others()
 
     def power_of_all(self) -> None:
-        """The stale node's disk happens to have what was not synced, and it boots last."""
+        """All nodes lose power. Only the stale node's unsynced writes survive; it boots last."""
         self._lead_without_a_sync()
         on_all(self.lab.plan.names, self.lab.kill)
         PowerOff((self.stale,), keep=1.0).inject(self.lab)
@@ -150,7 +151,11 @@ class _Story:
         self._start_the_others()
 
     def _lead_without_a_sync(self) -> None:
-        """Sync what was before: in a new lab, the power would take the founding of the cluster."""
+        """Make many changes on the stale node, without fsync.
+
+        Earlier changes are synced first: in a new lab, a power failure would otherwise undo the
+        creation of the cluster.
+        """
         on_all(self.others, lambda name: self.lab.run(name, "sync", "/etc/pve/corosync.conf"))
         self.lab.run(self.stale, "sh", "-c", LEAD)
 
@@ -164,7 +169,7 @@ class _Story:
         self._let_work(self.others)
 
     def _let_work(self, nodes: Sequence[str]) -> None:
-        """Let the clients work, and make one synced change for a lab without clients."""
+        """Let the clients write, and make one synced change in case the lab has no clients."""
         self.lab.wait(nodes, busy=True)
         time.sleep(WORK_S)
         self.lab.run(nodes[-1], "sh", "-c", "date >/etc/pve/synced && sync /etc/pve/synced")

@@ -1,7 +1,7 @@
-"""Faults at fixed moments of virtual time, which the lab's switch counts.
+"""Schedules faults at exact moments of the switch's virtual time.
 
-The switch itself causes faults of links, exactly between two frames. For all others it reports when
-they are due, and a listener injects them.
+The switch itself applies link faults, exactly between two frames. For other faults it only reports
+that they are due, and the caller injects them.
 """
 
 import time
@@ -19,50 +19,50 @@ from pmxcfs_lab.plan import Plan
 from pmxcfs_lab.switch import TimetableEntry, frame_at
 
 FRAMES_LATER_MAX = 15
-"""How many frames after a tick's begin a moment can be; an idle cluster sends about one a tick."""
+"""The largest random frame offset within a tick. An idle cluster sends about one frame a tick."""
 
 EVENT_POLL_S = 0.02
 
 
 @dataclass(frozen=True, slots=True)
 class Timed:
-    """A fault that begins or ends at a moment."""
+    """A scheduled injection or healing of a fault."""
 
-    moment: int  # number of the frame before which it does
+    moment: int  # the event happens just before the frame with this number
     event: Literal["inject", "heal"]
     fault: Fault
 
 
 def draw_moment(chance: Random, virtual_s: float) -> int:
-    """Return the number of a frame in the tick of that time."""
+    """Return a random frame number in the tick at `virtual_s`."""
     return frame_at(virtual_s, chance.randint(0, FRAMES_LATER_MAX))
 
 
 def is_done_by_the_switch(fault: Fault) -> bool:
-    """Whether the switch itself causes a fault."""
+    """Whether the switch applies this fault itself, which it does for link faults."""
     return isinstance(fault, LinkFault)
 
 
 def begin(lab: Lab, seed: int, timetable: Sequence[Timed]) -> None:
     """Restart virtual time, and give the lab's own switch a timetable.
 
-    The seed decides what happens to single frames.
+    The seed determines which frames are dropped, delayed or otherwise impaired.
     """
     lab.switch().ask("begin", seed=seed, entries=[_entry(timed, lab.plan) for timed in timetable])
 
 
 def fired(lab: Lab, since: int = 0) -> list[dict[str, Any]]:
-    """Return what fired since `begin`: {"event", "fault", "virtual_t", "frame"} each, in order.
+    """Return the timetable events that have fired since `begin`, skipping the first `since`.
 
-    For one timetable it is the same in every run, byte for byte, once its last moment is over. So
-    many of the first ones are left out.
+    Each is a dict with "event", "fault", "virtual_t" and "frame". Once its last event has fired, a
+    timetable gives an identical list in every run.
     """
     notes: list[dict[str, Any]] = lab.switch().ask("fired", since=since)
     return notes
 
 
 def events(lab: Lab, within_s: float) -> Iterator[dict[str, Any]]:
-    """Yield these events as they fire; LabError if none does within `within_s`."""
+    """Yield timetable events as they fire; LabError if none fires for `within_s` seconds."""
     seen, until_s = 0, time.monotonic() + within_s
     while time.monotonic() < until_s:
         for event in fired(lab, since=seen):

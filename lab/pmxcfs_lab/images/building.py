@@ -1,4 +1,4 @@
-"""Builds the root directory of a Debian with systemd, sshd, corosync and a pmxcfs."""
+"""Builds an image: a Debian root directory with systemd, sshd, corosync and a pmxcfs."""
 
 import os
 import platform
@@ -36,13 +36,16 @@ rm -f /etc/corosync/corosync.conf {INSTALL_MODE}
 systemctl disable corosync-qdevice corosync-qnetd
 systemctl mask apt-daily.timer apt-daily-upgrade.timer e2scrub_reap.service getty.target
 """
-"""The lab starts a quorum device itself, and a machine has no internet, disk or console."""
+"""The last build step. It disables the quorum device, which the lab starts itself, and more.
+
+The masked units need the internet, a disk or a console, none of which a machine has.
+"""
 
 APART = ("unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc")
-"""Leaves no mount and no process behind, however the build ends."""
+"""Runs a build step in new namespaces, so that it cannot leave a mount or a process behind."""
 
 LOCAL_FILES = "/usr/share/mmdebstrap/hooks/file-mirror-automount"
-"""Lets apt read `file:` sources and package files of the host."""
+"""The mmdebstrap hook that lets apt read `file:` sources and package files of the host."""
 
 APT_NAME = re.compile(r"[a-z0-9][a-z0-9+.:=~/-]*")
 STEP = re.compile(r"I: ((?:running apt-get update|downloading|extracting|installing|cleaning).*)")
@@ -52,7 +55,7 @@ COMPLAINTS_MAX = 8
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """What an image has beyond PACKAGES."""
+    """The Debian release of an image, and its apt sources and packages in addition to PACKAGES."""
 
     release: str | None = None  # default: the host's, or else the newest
     sources: tuple[str, ...] = ()  # lines for sources.list, or files *.list and *.sources
@@ -92,7 +95,7 @@ def build(folder: Path, recipe: Recipe, log: Path, say: Say) -> None:
 
 
 def describe(folder: Path) -> str:
-    """Return in a few words which daemon a built image has, and its age."""
+    """Return a short description of a built image: its pmxcfs package and build time."""
     status = folder / "var/lib/dpkg/status"
     pattern = r"^Package: (pmxcfs|pve-cluster)\n(?:.+\n)*?Version: (.+)"
     daemons = ", ".join(map(" ".join, re.findall(pattern, status.read_text(), re.MULTILINE)))
@@ -132,7 +135,7 @@ def _default_release() -> str:
 
 
 def _run(argv: Sequence[str], log: Path, say: Say) -> None:
-    """Run a step of the build, and report its progress; LabError with apt's complaints."""
+    """Run a build step and report its progress; LabError with apt's errors if it fails."""
     environment = {**os.environ, "PATH": SYSTEM_PATH, "LC_ALL": "C.UTF-8"}
     environment.pop("TMPDIR", None)  # the image has no such folder
     lines = []

@@ -1,4 +1,4 @@
-"""Packs the pmxcfs of this Python environment for an image, for users who have only the wheel.
+"""Packages this Python environment's pmxcfs for an image, for users who have only the wheel.
 
 The extensions were compiled for the host's interpreter and libraries. So the package has that
 interpreter, and the libraries that the image lacks. Its name and paths are those of the real
@@ -34,7 +34,7 @@ COMMANDS = {
 }
 
 UNUSED = ("site-packages", "dist-packages", "test", "idlelib", "config-*", "_tk*", "*.opt-?.pyc")
-"""What the package leaves out of the standard library."""
+"""The parts of the standard library that the package omits."""
 
 CONTROL = """\
 Package: pmxcfs
@@ -58,7 +58,7 @@ systemctl enable pve-cluster
 
 
 def stage(image: Path) -> str:
-    """Put the package's files into an image; return the script that installs them in there."""
+    """Copy the package's files into an image, and return the script that installs them there."""
     root = image / STAGE
     home = root / HOME
     interpreter = Path(sys.executable).resolve()
@@ -94,13 +94,13 @@ def stage(image: Path) -> str:
         unit = Path(__file__).with_name(name).read_text()
         _write(root / "usr/lib/systemd/system" / path, unit.replace("@BINDIR@", "/usr/bin"))
     _write(root / "DEBIAN/control", CONTROL.format(version=metadata.version("pmxcfs")))
-    for each in (root, *root.rglob("*")):  # whatever the user's umask is
+    for each in (root, *root.rglob("*")):  # regardless of the user's umask
         each.chmod(0o755 if each.is_dir() or each.parent.name == "bin" else 0o644)
     return INSTALL
 
 
 def _files_of_dependencies(name: str, seen: set[str]) -> Iterator[tuple[Path, str]]:
-    """Yield the installed files of all that a distribution requires, with their relative names."""
+    """Yield path and relative name of each installed file of a distribution's dependencies."""
     for requirement in metadata.requires(name) or ():
         needed = re.split(r"[^\w.-]", requirement)[0]
         if needed in seen or re.search(r"\bextra\s*==", requirement):

@@ -1,7 +1,7 @@
-"""Keeps built images by name, and resolves the image that a user names.
+"""Stores built images by name, and resolves the image that a user names.
 
-A name is a link to a folder that never changes. Running machines have that folder below their
-overlay, so a new build gets a new one, and the old one stays until no lab uses it.
+A name is a symlink to an immutable folder. Running machines use that folder as the lower layer of
+their overlay, so a rebuild gets a new folder, and the old one is kept until no lab uses it.
 """
 
 import fcntl
@@ -27,9 +27,10 @@ SUFFIX = ".image"
 
 
 def find(text: str, say: Say) -> str:
-    """Return the folders of an image, for its name or for folders joined by colons.
+    """Resolve an image name, or a colon-separated list of folders, to absolute folders.
 
-    A name wins over a folder in the current one, since many projects have a `debian/`.
+    An image name takes precedence over a relative path, since many projects have a `debian/`
+    folder.
     """
     if text == DEBIAN and text not in names():
         with _locked(say):
@@ -84,7 +85,7 @@ def _build(name: str, recipe: building.Recipe, say: Say) -> Path:
 
 @contextmanager
 def _locked(say: Say) -> Iterator[None]:
-    """Change the store alone, and delete the folders that are unused afterwards."""
+    """Hold the image store's exclusive lock, and delete unused image folders afterwards."""
     _require_root()
     ROOT.mkdir(mode=0o700, parents=True, exist_ok=True)  # images have setuid programs
     with (ROOT / ".lock").open("w") as lock:

@@ -1,1 +1,1 @@
-"""The programs that run inside a node: its first process, its agent, and the disk that can fail."""
+"""The programs that run inside a node: its init process, its agent, and the disk fault layer."""

@@ -1,7 +1,7 @@
-"""A disk that can fail: a pass-through file system that knows what has not been synced yet.
+"""Disk fault injection: a pass-through FUSE file system that tracks unsynced writes.
 
-`python -m pmxcfs_lab.node.disk_layer` mounts it over the folder of a node's database, and serves
-it in the background until it is unmounted. Requests come on a socket beside that of the agent.
+`python -m pmxcfs_lab.node.disk_layer` mounts it over the folder of a node's database, and serves it
+in the background until it is unmounted. Its control socket is next to the agent's.
 """
 
 # ruff: noqa: D102  (libfuse says what each operation is)
@@ -25,10 +25,10 @@ FOLDER = "/var/lib/pve-cluster"
 SOCKET = "disk.sock"
 
 MEMORY_SUFFIX = "-shm"
-"""SQLite's shared memory never needs to get onto a disk."""
+"""The suffix of SQLite's shared-memory file, which needs no disk and so gets no I/O errors."""
 
 SECTOR_SIZE = 512
-"""What a disk writes whole or not at all."""
+"""The unit that a disk writes atomically."""
 
 GONE_PREFIX = ".lab-disk-gone-"
 """Removed and replaced files are kept under such names until their directory is synced."""
@@ -45,22 +45,22 @@ grep -q '^lab-disk {FOLDER} ' /proc/mounts ||
 
 @dataclass(frozen=True, slots=True)
 class Failures:
-    """The present failures of a disk; by default there are none."""
+    """The current failure settings of a disk. By default it works normally."""
 
-    full: bool = False  # no file can grow, and none can be made
-    failing: tuple[str, ...] = ()  # which of "read", "write" and "fsync" end in EIO
-    delay_ms: float = 0.0  # how much longer each of these takes
+    full: bool = False  # creating or growing a file fails with ENOSPC
+    failing: tuple[str, ...] = ()  # which of "read", "write" and "fsync" fail with EIO
+    delay_ms: float = 0.0  # delay added to each of these calls
 
 
 @dataclass(slots=True)
 class Unsynced:
-    """The content of a file that is certainly on disk, where it differs from the present one."""
+    """A file's size at its last fsync, and the old content of the sectors written since."""
 
     size: int
     sectors: dict[int, bytes] = field(default_factory=dict)
 
     def lose(self, path: Path, chance: Random, keep: float) -> None:
-        """Drop what is not synced, except for a share."""
+        """Roll back the file's unsynced sectors. Each survives with probability `keep`."""
         size = path.stat().st_size
         kept = [sector for sector in sorted(self.sectors) if chance.random() < keep]
         has_new_size = chance.random() < keep
@@ -77,11 +77,11 @@ class Unsynced:
 
 
 class Layer:
-    """Serves a folder through libfuse, with the failures that were requested.
+    """The FUSE operations: they pass through to a folder, and inject the configured failures.
 
-    Changes reach the folder at once, and the replaced content is kept until it is synced. Names
-    behave as in a journalling file system: after a power failure, the first of their changes are
-    kept, and the rest is undone.
+    Changes reach the folder at once, and the replaced content is kept until the next fsync.
+    Directory changes behave as in a journalling file system: after a power failure, a prefix of
+    them survives, and the rest is rolled back.
     """
 
     use_ns = True  # times are whole nanoseconds
@@ -90,11 +90,11 @@ class Layer:
         self._root = root
         self.failures = Failures()
         self._is_dead = False
-        self._unsynced: dict[int, Unsynced] = {}  # by number of the inode
-        self._changes: list[Callable[[], object]] = []  # what undoes each change of names
+        self._unsynced: dict[int, Unsynced] = {}  # by inode number
+        self._changes: list[Callable[[], object]] = []  # undo functions for directory changes
 
     def cut_power(self, seed: int, keep: float) -> None:
-        """Drop what was not synced, except for a share; from now on every call fails."""
+        """Simulate a power failure: keep a fraction of unsynced data, and fail all later calls."""
         self._is_dead = True
         chance = Random(seed)
         for path in sorted(path for path in self._root.rglob("*") if path.is_file()):
@@ -107,7 +107,7 @@ class Layer:
         self._settle()
 
     def init(self, path: str) -> None:
-        """See libfuse, here and below; this is the process that stays in the background."""
+        """Start the control socket. libfuse calls this in the background process."""
         listener = control.listen(AGENT / SOCKET)
         threading.Thread(target=answer, args=(self, listener), daemon=True).start()
 
@@ -142,7 +142,7 @@ class Layer:
         self._changes.append(self._at(path).rmdir)
 
     def rmdir(self, path: str) -> None:
-        self._at(path).rmdir()  # which lasts at once
+        self._at(path).rmdir()  # never rolled back
 
     def create(self, path: str, mode: int) -> int:
         self._meet("create", path, grows=True)
@@ -202,7 +202,7 @@ class Layer:
         return self._root / path.lstrip("/")
 
     def _meet(self, call: str, path: str, *, grows: bool = False) -> None:
-        """Apply the disk's present failures to a call."""
+        """Apply the current failure settings to a call: delay it, or raise EIO or ENOSPC."""
         if path.endswith(MEMORY_SUFFIX):
             return
         time.sleep(self.failures.delay_ms / 1000)
@@ -212,7 +212,7 @@ class Layer:
             raise OSError(errno.ENOSPC, "the disk is full")
 
     def _note(self, descriptor: int, offset: int, length: int) -> None:
-        """Remember what is about to be overwritten."""
+        """Save the synced content of the sectors that are about to be overwritten."""
         found = os.fstat(descriptor)
         on_disk = self._unsynced.setdefault(found.st_ino, Unsynced(found.st_size)).sectors
         behind = -(-(offset + length) // SECTOR_SIZE) if length else 0
@@ -222,7 +222,7 @@ class Layer:
                 on_disk[sector] = old.ljust(SECTOR_SIZE, b"\0")
 
     def _settle(self) -> None:
-        """Note that all changes of names have reached the disk."""
+        """Mark all directory changes as durable, and delete the files kept for rollback."""
         for gone in self._root.glob(f"{GONE_PREFIX}*"):
             gone.unlink()
         self._changes.clear()
@@ -232,7 +232,7 @@ class Layer:
 
 
 def answer(layer: Layer, listener: socket.socket) -> None:
-    """Answer requests on a socket, for ever."""
+    """Answer control requests forever: cut the power, or change the failure settings."""
 
     def perform() -> None:
         verb, arguments = control.read(connection)
@@ -248,8 +248,8 @@ def answer(layer: Layer, listener: socket.socket) -> None:
 
 
 def main() -> None:
-    """Mount, and continue in the background once that is done."""
-    from mfusepy import FUSE  # which looks for libfuse
+    """Mount the file system, then serve it in the background."""
+    from mfusepy import FUSE  # imported late, since it loads libfuse
 
     os.umask(0)
     behind = os.open(FOLDER, os.O_RDONLY | os.O_DIRECTORY)

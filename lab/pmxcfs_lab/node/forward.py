@@ -1,7 +1,7 @@
-"""Carries connections from the host's loopback to a node's.
+"""Forwards TCP connections from the host's loopback interface to a node's.
 
-A socket stays in the network in which it was made. So the host makes those that listen, and this
-runs in the node's network. No fault of the lab's links touches these connections.
+A socket belongs to the network namespace in which it was created. So the host creates the listening
+sockets, and this module runs in the node's namespace. Link faults do not affect these connections.
 """
 
 import select
@@ -13,7 +13,7 @@ from typing import NoReturn
 
 
 def serve(descriptors: Mapping[int, int]) -> NoReturn:
-    """Serve for ever; the descriptors that listen are given by the port to which they lead."""
+    """Forward connections forever. `descriptors` maps the node's ports to listening sockets."""
     ports = {socket.socket(fileno=fd): port for port, fd in descriptors.items()}
     while True:
         for listener in select.select(list(ports), [], [])[0]:

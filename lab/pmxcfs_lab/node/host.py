@@ -1,4 +1,4 @@
-"""What keeps a node from changing the host by accident. None of it stops a deliberate attempt."""
+"""Protects the host from accidental changes by a node. It does not stop a deliberate attempt."""
 
 import os
 import pwd
@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 DROPPED = ("sys_time", "wake_alarm", "sys_module", "sys_rawio", "sys_pacct", "syslog", "mac_admin")
-"""Capabilities with which services change the host, as chrony and watchdog-mux would."""
+"""Capabilities that nodes lose, so that chrony, watchdog-mux and others cannot alter the host."""
 
 SYSTEM_FOLDERS = frozenset(
     Path("/", name)
@@ -17,11 +17,11 @@ SYSTEM_FOLDERS = frozenset(
         *("var", "var/cache", "var/lib", "var/log", "var/spool", "var/tmp"),
     )
 )
-"""These are never shared as a user's project. For example, systemd empties /tmp at boot."""
+"""Host folders that are never shared with nodes. For example, systemd would empty /tmp at boot."""
 
 
 def without_capabilities(*further: str) -> list[str]:
-    """Return the command that runs another one without DROPPED and further capabilities."""
+    """Return a command prefix that drops the capabilities in DROPPED and in `further`."""
     dropped = ",".join(f"-{name}" for name in (*DROPPED, *further))
     return ["setpriv", f"--bounding-set={dropped}", f"--inh-caps={dropped}"]
 
@@ -34,7 +34,7 @@ def shareable(paths: Iterable[str]) -> list[str]:
 
 
 def key_folders() -> list[Path]:
-    """Return the host's folders with ssh keys, which nodes must get their own mounts on.
+    """Return the host's .ssh folders, which each node must cover with a private mount.
 
     `pvecm updatecerts` replaces root's authorized_keys, which would lock the host's owner out.
     A missing folder is created empty: a node could otherwise create it, with a key in it.

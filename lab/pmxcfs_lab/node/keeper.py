@@ -1,8 +1,8 @@
-"""The parent of a machine: boots it again after its own `reboot`.
+"""The keeper: the parent process of a machine, which restarts it when it reboots.
 
 In a PID namespace, reboot(2) kills process 1 with SIGHUP for a restart, and with SIGINT for a
 power-off; `unshare` passes that on. The arguments are the lab, the node, the folder for this
-process's PID file, and the command that is the machine.
+process's PID file, and the command that boots the machine.
 """
 
 import os
@@ -22,7 +22,7 @@ def records(folder: Path, node: str) -> list[Path]:
 
 
 def main() -> None:
-    """Run the machine, and become `pmxcfs-lab boot` if it asks for a restart."""
+    """Run the machine, and execute `pmxcfs-lab boot` if it exits in order to reboot."""
     lab, node, folder, *argv = sys.argv[1:]
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # `nohup` would hide how the machine ended
     record = processes.record_self(Path(folder, f"{node}.{os.getpid()}{SUFFIX}"))

@@ -1,6 +1,7 @@
-"""What can be seen from inside one node: corosync's quorum, the daemon's status, the mounted tree.
+"""Probes a node from the inside: corosync, the daemon's status, and the mounted tree.
 
-It works with every pmxcfs: ours has a status socket, and others are judged by their mount.
+It works with every pmxcfs: this project's has a status socket, and the state of others is read from
+their mount.
 """
 
 import hashlib
@@ -23,7 +24,7 @@ MOUNT = Path("/etc/pve")
 ANSWER_WITHIN_S = 3.0 * PATIENCE
 
 MOUNT_WITHIN_S = {False: 6.0 * PATIENCE, True: 50.0 * PATIENCE}
-"""By `with_tree`; less than the lab waits for the probe, so that it learns who hangs."""
+"""The timeout for the mount, by `with_tree`. It is below the lab's, so that a hang is reported."""
 
 NOT_REPLICATED = frozenset(
     {
@@ -35,14 +36,14 @@ NOT_REPLICATED = frozenset(
 
 
 def look(*, with_tree: bool) -> dict[str, object]:
-    """Return what the node shows, as a JSON value.
+    """Probe this node, and return the result as a JSON value.
 
     Keys:
         corosync: whether it answers.
         daemon: the line of the status socket, or None.
         mount: {"quorate": bool, "members": {name: {"online": 0 or 1, ...}}}; None if not mounted.
         tree: {path: entry} as in `tree_entries`; None if not mounted, or without with_tree.
-        hangs: whether the mount gave no answer. A thread then stays, until the process ends.
+        hangs: whether the mount timed out. A thread then remains blocked until the process exits.
     """
     deadline_s = time.monotonic() + MOUNT_WITHIN_S[with_tree]
     answers: list[dict[str, object] | None] = []
@@ -61,7 +62,7 @@ def look(*, with_tree: bool) -> dict[str, object]:
 
 
 def corosync_answers() -> bool:
-    """Tell if corosync runs and answers, quorate (0) or not (2)."""
+    """Return whether corosync responds, with quorum (exit status 0) or without (2)."""
     look = ["corosync-quorumtool", "-s", "-i"]
     try:
         done = subprocess.run(look, capture_output=True, timeout=ANSWER_WITHIN_S)
@@ -71,7 +72,7 @@ def corosync_answers() -> bool:
 
 
 def daemon_status() -> dict[str, Any] | None:
-    """Return what our daemon says of itself, or None if there is no such daemon."""
+    """Return the daemon's status from its status socket, or None if that is not available."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(ANSWER_WITHIN_S)
         try:
@@ -83,7 +84,7 @@ def daemon_status() -> dict[str, Any] | None:
 
 
 def mount_status() -> dict[str, object] | None:
-    """Return what the mount shows without reading any file of the tree; None if not mounted.
+    """Return quorum and members from the mount's virtual files, or None if it is not mounted.
 
     Source: the write bit of `local` is the public quorum indicator.
     """

@@ -1,4 +1,4 @@
-"""Saves what explains the failure of a test: the nodes' logs, databases and views."""
+"""Saves diagnostics for a failed test: the nodes' logs, databases and status."""
 
 import re
 from collections.abc import Iterator
@@ -25,7 +25,7 @@ NAME_CHARACTERS_MAX = 100
 
 
 def save_evidence(lab: Lab, parent: Path, test: str) -> str:
-    """Save the evidence in a new folder that is named after the test; return lines for a report."""
+    """Save diagnostics in a new folder named after the test, and return text for its report."""
     name = re.sub(r"[^A-Za-z0-9_.-]+", "-", test).strip("-.")[:NAME_CHARACTERS_MAX]
     folders = (parent / (f"{name}-{number}" if number > 1 else name) for number in count(1))
     try:
@@ -40,11 +40,11 @@ def save_evidence(lab: Lab, parent: Path, test: str) -> str:
 
 
 def _status(lab: Lab) -> str:
-    """Return a line for each node, and one for a partition."""
+    """Return a status line for each node, and one for the network partition if there is one."""
     quorum = {True: "quorate", False: "not quorate", None: "quorum unknown"}
     lines = [
         f"{row.name}: corosync {row.corosync}, pmxcfs {row.pmxcfs}, {quorum[row.quorate]}, "
-        + (f"sync {row.sync}, " if row.sync else "")  # the C daemon does not tell
+        + (f"sync {row.sync}, " if row.sync else "")  # the C daemon reports none
         + f"members: {' '.join(row.members) or 'none'}"
         for row in lab.glances()
     ]
@@ -62,12 +62,12 @@ def _save_node(lab: Lab, node: str, folder: Path) -> None:
             completed = lab.exec(node, *COMMANDS[name], timeout_s=COMMAND_WITHIN_S)
             (folder / name).write_bytes(completed.stdout + completed.stderr)
 
-    on_all(list(COMMANDS), save)  # at the same time, since all may hang in a dead mount
+    on_all(list(COMMANDS), save)  # in parallel, since each may hang on a dead mount
 
 
 @contextmanager
 def _noting(path: Path) -> Iterator[None]:
-    """If something cannot be saved, write the reason into its file."""
+    """Catch a LabError, and write it to `path` in place of the missing output."""
     try:
         yield
     except LabError as error:

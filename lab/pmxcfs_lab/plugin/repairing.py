@@ -1,4 +1,4 @@
-"""Repairs what a test has done to a cluster, and tells if that was not enough."""
+"""Restores a cluster between tests, and detects changes that cannot be undone."""
 
 import os
 from collections.abc import Mapping
@@ -14,7 +14,7 @@ from pmxcfs_lab.plan import Plan
 from pmxcfs_lab.provider import SETTLED_WITHIN_S, on_all
 
 RESTORED_WITHIN_S = 20.0 * PATIENCE
-"""After this time a new cluster is the quicker way."""
+"""The timeout for restoring a cluster. Beyond it, creating a new one is faster."""
 
 SHOW_HOST = f"""
 cat {CONF} {KEY} /etc/hosts
@@ -28,7 +28,7 @@ REMOVE = "cd /etc/pve && test -e .version && xargs -0 rm -rf --"
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """What a test can change in a cluster, and `repair` does not change back."""
+    """A snapshot of the cluster state that a test can change and `repair` does not reset."""
 
     plan: Plan
     hosts: Mapping[str, bytes]  # the output of SHOW_HOST, by node
@@ -36,7 +36,7 @@ class Condition:
 
 
 def condition_of(lab: Lab) -> Condition:
-    """Return the condition of a cluster whose nodes are in sync."""
+    """Take a snapshot of a cluster whose nodes are in sync."""
     files = {
         node: {path: entry.get("sha256") for path, entry in tree.items()}
         for node, tree in lab.trees().items()

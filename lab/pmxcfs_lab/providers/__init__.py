@@ -1,4 +1,4 @@
-"""The providers, which create the nodes of a lab, by name."""
+"""The registry of providers, which create a lab's nodes: namespaces, docker and vagrant."""
 
 from collections.abc import Mapping
 
@@ -17,9 +17,10 @@ DEFAULT = NamespacesLab.provider
 
 
 def open_lab(name: str, say: Say, provider: str | None = None) -> Lab:
-    """Return the lab of that name, whether it exists or not.
+    """Return a `Lab` object for this name, whether the lab exists or not.
 
-    `say` takes progress. Without a provider it is the one that made the lab, else DEFAULT.
+    `say` receives progress messages. `provider` defaults to the one that created the lab, or to
+    DEFAULT for a new lab.
     """
     layout = Layout(name)
     record = read_record(layout.record)

@@ -1,7 +1,7 @@
-"""Nodes that are containers of lab/docker-compose.yml.
+"""The docker provider: nodes are the containers of lab/docker-compose.yml.
 
-compose brings them up, the engine's SDK finds and removes them, and requests to a node's agent go
-through its socket in a folder that both sides see.
+Compose starts them, and the Docker SDK finds and removes them. Requests to a node's agent go
+through its socket in a folder that is shared with the host.
 """
 
 import json
@@ -43,16 +43,16 @@ UP_WITHIN_S = 300.0
 IMAGE_WITHIN_S = 1800.0
 
 OVERLAP = "Pool overlaps"
-"""What compose says when another network has the addresses."""
+"""Part of compose's error message when another network already uses the subnet."""
 
 
 @contextmanager
 def engine() -> Iterator["DockerClient"]:
-    """Yield the container engine at DOCKER_HOST or the default socket.
+    """Yield a client for the container engine at DOCKER_HOST or the default socket.
 
-    LabError if it refuses a request, or hangs.
+    Raises LabError if the engine rejects a request or times out.
     """
-    import docker  # importing it takes long
+    import docker  # imported late, because it loads slowly
     import requests
     from docker.errors import DockerException
 
@@ -68,7 +68,7 @@ def engine() -> Iterator["DockerClient"]:
 
 
 class DockerLab(Lab):
-    """A lab whose nodes are containers; this machine sees their network."""
+    """A lab whose nodes are containers. Their network is visible on the host."""
 
     provider = "docker"
     capabilities = frozenset({Capability.SHARED_FOLDERS})
@@ -76,7 +76,7 @@ class DockerLab(Lab):
     def __init__(self, layout: Layout, say: Say = lambda _: None) -> None:
         super().__init__(layout, say)
         self._project = f"pmxcfs-lab-{layout.lab}"
-        # 10.97.0 is for those who use compose without the lab.
+        # 10.97.0 is reserved for using compose without the lab.
         self.network = f"10.97.{1 + zlib.crc32(layout.lab.encode()) % 254}"
 
     def missing(self, options: Options) -> Iterator[tuple[str, str]]:
@@ -146,7 +146,7 @@ class DockerLab(Lab):
         return f"{self._project}-{node}"
 
     def _service(self, plan: Plan, node: NodePlan) -> dict[str, object]:
-        """Return what the lab adds to a service of docker-compose.yml."""
+        """Return a node's overrides for its service in docker-compose.yml."""
         state = self._make_folders(node.name)
         shared = {path for path in os.environ.get(MOUNTS, "").split(":") if path}
         if node.binary is not None:
@@ -161,7 +161,7 @@ class DockerLab(Lab):
 
 @cache
 def _compose_command() -> tuple[str, ...] | None:
-    """Return how compose is called here: the plugin, the older program, or None."""
+    """Return the compose command: the docker plugin, docker-compose, or None if neither exists."""
     if shutil.which("docker") is not None:
         plugin = subprocess.run(["docker", "compose", "version"], capture_output=True)
         if plugin.returncode == 0:
@@ -170,7 +170,7 @@ def _compose_command() -> tuple[str, ...] | None:
 
 
 def _compose(words: Sequence[str], environment: Mapping[str, str], guard_fd: int) -> None:
-    """Run compose, which may outlive us and then keeps `guard_fd` open, and wait for it."""
+    """Run compose and wait for it. It inherits the lock `guard_fd`, in case it outlives us."""
     done = run_within(
         UP_WITHIN_S,
         [*(_compose_command() or ()), *words],
@@ -186,7 +186,7 @@ def _compose(words: Sequence[str], environment: Mapping[str, str], guard_fd: int
 
 
 def _build_image() -> str:
-    """Return the image of this checkout's sources, which is built if it is not there."""
+    """Return the name of the container image for this checkout, building it if necessary."""
     done = run_within(
         IMAGE_WITHIN_S,
         [str(FOLDER / "build-image.sh")],

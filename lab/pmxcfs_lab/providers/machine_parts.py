@@ -1,4 +1,4 @@
-"""What the provider `namespaces` prepares on the host for a machine: files, ports and a cgroup."""
+"""Prepares the host's resources for a machine in namespaces: files, ports and a cgroup."""
 
 import json
 import os
@@ -18,7 +18,7 @@ from pmxcfs_lab.record import STATE_ROOT, Layout
 
 
 def missing(image: str, options: Options) -> Iterator[tuple[str, str]]:
-    """Yield what an image, or the host, lacks to boot it; see `Nodes.missing`."""
+    """Yield the prerequisites for booting that the image or the host lacks; see `Nodes.missing`."""
     if _cgroups() is None:
         yield "cgroup2", "mount it on /sys/fs/cgroup"
     state = STATE_ROOT if STATE_ROOT.exists() else STATE_ROOT.parent
@@ -45,13 +45,13 @@ def missing(image: str, options: Options) -> Iterator[tuple[str, str]]:
 def prepare(
     layout: Layout, plan: Plan, node: str, shared: Sequence[str], listeners: dict[str, int]
 ) -> boot.Boot:
-    """Prepare the next boot of a machine, and return what it consists of."""
+    """Prepare the next boot of a machine, and return its boot parameters."""
     machines.make_secrets(layout.secrets)
-    remove_cgroup(layout, node)  # no process can enter one in which systemd has enabled controllers
+    remove_cgroup(layout, node)  # a cgroup with systemd's controllers cannot be entered
     state = layout.node_state(node)
     state.chmod(0o700)  # its overlay may have setuid programs
     is_new = not (state / f"upper{boot.LAB_KEY}").exists()
-    # /var/log stays the image's, whose packages have folders there.
+    # Don't mount over /var/log: the image's packages have folders there.
     own = ["agent"] if plan.options.bare else [name for name in BINDS if name != "log"]
     binds = {str(state / name): BINDS[name] for name in own} | {path: path for path in shared}
     for folder in host.key_folders() if shared else ():
@@ -74,7 +74,10 @@ def prepare(
 
 
 def listen(layout: Layout, node: str, stack: ExitStack, say: Say) -> dict[str, int]:
-    """Listen on the host for a machine's ports, if possible where it was; return descriptors."""
+    """Open the host ports that forward to a machine, and return their descriptors by its ports.
+
+    The port numbers of the previous boot are reused if they are free.
+    """
     path = layout.ports(node)
     before = json.loads(path.read_text()) if path.exists() else {}
     sockets = {}
@@ -103,7 +106,7 @@ def _first_files(plan: Plan, node: str) -> dict[str, str]:
         "/etc/hostname": f"{node}\n",
         "/etc/hosts": hosts(plan),
         "/etc/machine-id": f"{os.urandom(16).hex()}\n",
-        "/etc/fstab": "",  # the disks of the image's origin are not here
+        "/etc/fstab": "",  # the disks that the image lists do not exist here
     }
     if plan.options.daemon:
         files["/etc/default/pmxcfs"] = f'DAEMON_OPTS="{shlex.join(plan.options.daemon)}"\n'

@@ -1,4 +1,4 @@
-"""Nodes that are virtual machines of lab/Vagrantfile.
+"""The vagrant provider: nodes are the virtual machines of lab/Vagrantfile.
 
 Vagrant creates them, the lab reaches them over ssh, and their systemd runs the daemons.
 """
@@ -44,10 +44,13 @@ HYPERVISORS = ("VBoxManage", "libvirtd", "virtqemud")
 """Programs of VirtualBox and libvirt, of which one is needed."""
 
 PACKAGES = "/srv/pmxcfs/lab"
-"""Where lab/Vagrantfile puts our packages."""
+"""The folder on the VMs in which lab/Vagrantfile puts this project's Python packages."""
 
 NETWORKS = tuple(f"192.168.{octet}" for octet in range(57, 121))
-"""Plain `vagrant up` has 56, and libvirt 121 and 122. VirtualBox allows up to 63 by default."""
+"""The subnets for labs. Plain `vagrant up` uses 192.168.56, and libvirt 121 and 122.
+
+By default, VirtualBox only allows subnets up to 192.168.63.
+"""
 
 ROUTES = Path("/proc/net/route")
 
@@ -77,7 +80,7 @@ connection.sendall(sys.stdin.buffer.read())
 while part := connection.recv(65536):
     sys.stdout.buffer.write(part)
 """
-"""Passes on a request and its answer. It loads no module: that takes seconds under emulation."""
+"""Relays a request to a socket on a VM. It avoids imports, which take seconds under emulation."""
 
 KEPT_OPEN = """
 Host *
@@ -87,20 +90,20 @@ Host *
   BatchMode yes
   LogLevel ERROR
 """
-"""Put before vagrant's ssh-config: a new connection takes seconds."""
+"""Connection sharing, prepended to vagrant's ssh-config: a new connection takes seconds."""
 
 GIVING_UP = (
     f"-oConnectTimeout={ceil(10 * PATIENCE)}",
     f"-oServerAliveInterval={ceil(3 * PATIENCE)}",
     "-oServerAliveCountMax=3",
 )
-"""Without these, ssh waits for a dead machine until TCP gives up."""
+"""ssh's timeouts. Without them it waits for a dead VM until TCP gives up."""
 
 SSH_FAILED = 255
 """The exit status of ssh if it could not run the command."""
 
 AS_IN_A_SHELL = '"$@"; exit $?'
-"""Returns 128 + N if signal N ends the command, which ssh and sudo would hide."""
+"""A wrapper that exits with 128 + N after signal N, which ssh and sudo would otherwise hide."""
 
 
 class VagrantLab(Lab):
@@ -126,7 +129,7 @@ class VagrantLab(Lab):
         is_owned: bool = False,
         within_s: float = SETTLED_WITHIN_S,
     ) -> None:
-        """See Lab. A new lab gets a subnet that nothing else on this host uses."""
+        """Create or repair the lab. A new lab gets a subnet that nothing else on the host uses."""
         with self._reserved_network() as self.network:
             super().up(plan, databases, is_owned=is_owned, within_s=within_s)
 
@@ -182,7 +185,7 @@ class VagrantLab(Lab):
         return done
 
     def enter_argv(self, node: str, argv: Sequence[str]) -> list[str]:
-        """See Nodes: ssh gives a terminal only to whoever has one."""
+        """Return the ssh command for a node. It allocates a terminal only if stdout is one."""
         if not self._config.is_file():
             raise LabError(f"{node} is not running.", "`up` starts it.")
         terminal = "-t" if sys.stdout.isatty() else "-T"
@@ -202,7 +205,7 @@ class VagrantLab(Lab):
         return answer["value"]
 
     def logs(self, node: str) -> Mapping[str, Path]:
-        """See Nodes: new copies if the machine is reachable, else the last ones."""
+        """Return a VM's logs. They are copied anew if it is reachable, else older copies remain."""
         state = self._layout.node_state(node)
         (state / "log" / "corosync").mkdir(mode=0o755, parents=True, exist_ok=True)
         with suppress(LabError):
@@ -214,7 +217,7 @@ class VagrantLab(Lab):
 
     @contextmanager
     def _reserved_network(self) -> Iterator[str]:
-        """Yield the lab's subnet. Other commands cannot choose a new one before it is recorded."""
+        """Yield the lab's subnet. A new subnet stays locked until the lab has recorded it."""
         root = self._layout.state_root
         labs = existing_labs(root, self._layout.run_root)
         records = {name: read_record(Layout(name, state_root=root).record) for name in labs}
@@ -234,7 +237,7 @@ class VagrantLab(Lab):
 
     @property
     def _environment(self) -> dict[str, str]:
-        """The settings of the Vagrantfile."""
+        """The environment variables for vagrant and the Vagrantfile."""
         record = read_record(self._layout.record)
         return {
             **os.environ,
@@ -248,7 +251,7 @@ class VagrantLab(Lab):
         }
 
     def _vagrant(self, *words: str) -> str:
-        """Return what vagrant says."""
+        """Run vagrant and return its stdout; LabError if it fails."""
         done = subprocess.run(
             ["vagrant", *words],
             stdin=subprocess.DEVNULL,
