@@ -1,6 +1,6 @@
 """pmxcfs: the Proxmox cluster file system, in Python.
 
-This module says which release this is, and which revision of the source it was built from.
+This module provides the release version, and the git revision that it was built from.
 """
 
 from importlib import import_module
@@ -12,14 +12,14 @@ _REPOSITORY = __file__.removesuffix("/pmxcfs/__init__.py")
 
 
 def version_line(program: str) -> str:
-    """Return what ``--version`` prints."""
+    """Return the line that ``--version`` prints."""
     return f"{program} {__version__} (revision {revision()})"
 
 
 def revision() -> str:
-    """Return the commit, shortened; with "-dirty" if there were uncommitted changes.
+    """Return the abbreviated commit hash, with "-dirty" if there were uncommitted changes.
 
-    In a build, ``setup.py`` has recorded it. In a checkout, git is asked.
+    In a build, ``setup.py`` has recorded the hash. In a checkout, it comes from git.
     """
     try:
         return str(import_module("pmxcfs._revision").REVISION)
@@ -28,7 +28,7 @@ def revision() -> str:
 
 
 def _revision_of_checkout() -> str:
-    import subprocess  # a build does without these, and so does all that imports this package
+    import subprocess  # imported lazily: only a checkout needs these two
     from pathlib import Path
 
     if not Path(_REPOSITORY, ".git").exists():

@@ -21,14 +21,14 @@ from pmxcfs.process import boost
 def main() -> NoReturn:
     """Run the daemon until it is stopped, and exit with its status.
 
-    Without --foreground the caller's process ends as soon as the daemon is ready.
+    Without --foreground, the parent process exits as soon as the daemon is ready.
     """
     boost.begin_start()  # the installed command has done so before its imports
     options = parse(sys.argv[1:], is_service="NOTIFY_SOCKET" in os.environ)
     notify_ready = _nothing if options.is_foreground else detach()
     try:
         status = _run(options, notify_ready)
-    except Exception as error:  # no memory to import a module, perhaps: another try may have it
+    except Exception as error:  # such as no memory for an import; a restart may succeed
         if is_thread_limit_error(error):
             print(f"pmxcfs: {NO_THREAD}", file=sys.stderr)
         else:
@@ -38,19 +38,19 @@ def main() -> NoReturn:
 
 
 def _run(options: Options, notify_ready: Callable[[], None]) -> ExitStatus:
-    gc.disable()  # the objects of a start are never freed
+    gc.disable()  # objects created during startup are never freed
     return_large_memory()
-    # Imported after the fork, and after --help and wrong options were answered.
+    # Imported after the fork, so that --help and usage errors stay fast.
     from pmxcfs import daemon
     from pmxcfs.process import logging
 
-    # A hanging or broken daemon that is ended by a signal says where it was.
+    # Print a traceback if the daemon crashes, or is aborted by a signal because it hangs.
     faulthandler.enable()
 
     def ready() -> None:
         gc.freeze()
         gc.enable()
-        logging.flush()  # whoever started it has standard error until now
+        logging.flush()  # the last chance to write to the parent's standard error
         notify_ready()
         boost.end_start()
 
@@ -69,10 +69,10 @@ LARGE_BYTES = 1024 * 1024
 
 
 def return_large_memory() -> None:
-    """Have glibc return the memory of each large object to the system as soon as it is freed.
+    """Make glibc return the memory of each large object to the system as soon as it is freed.
 
-    By default it keeps such memory once the first large object was freed. The daemon only needs it
-    for a moment: at a start after a crash, for a synchronisation, to list many files.
+    By default, glibc keeps such memory once the first large object has been freed. The daemon only
+    needs large objects briefly: for crash recovery, for a synchronisation, or to list many files.
     """
     set_option = getattr(ctypes.CDLL(None), "mallopt", None)
     if set_option is not None:  # other C libraries have no such options
@@ -84,13 +84,13 @@ _READY = b"1"
 
 
 def detach() -> Callable[[], None]:
-    """Continue in a child process; return what the child has to call once it is ready.
+    """Daemonise: fork, and return the function that the child must call once it is ready.
 
-    The fork comes before anything else is opened, so that no lock, database or thread crosses it.
-    The parent never returns: it exits with 0 when the child is ready, with the child's status when
-    that ended before, with 255 when it was killed or could not be started. If the parent is
-    interrupted, it also ends the child. The child keeps standard error until it is ready, so that
-    the user sees why a start fails.
+    The fork happens before anything is opened, so that no lock, database or thread is inherited.
+    The parent never returns: it exits with 0 when the child is ready, with the child's status if
+    the child exited first, and with 255 if the child was killed or could not be started. If the
+    parent is interrupted, it also terminates the child. The child keeps standard error until it is
+    ready, so that the user sees why a start fails.
     """
     sys.stdout.flush()
     sys.stderr.flush()
@@ -119,7 +119,7 @@ def _nothing() -> None:
 
 
 def _wait_for(child: int, readable: int) -> int:
-    """Return the exit status for the parent."""
+    """Wait until the child is ready or has exited; return the parent's exit status."""
     try:
         if os.read(readable, 1) == _READY:
             return ExitStatus.CLEAN

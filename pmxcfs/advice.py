@@ -9,9 +9,9 @@ class Advice:
 
     Attributes:
         code: a machine-readable identifier of the problem.
-        sentence: what is wrong.
-        details: sentences that explain it.
-        commands: what to run next, in this order.
+        sentence: the description of the problem.
+        details: further explanations.
+        commands: the shell commands to run, in this order.
     """
 
     code: str

@@ -122,7 +122,7 @@ def _leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
 async def _build_and_serve(
     options: Options, gid: int, supervisor: ServiceManager, on_ready: Callable[[], None]
 ) -> None:
-    """Open the database, build all components on top of it, and serve."""
+    """Open the database, build all components on top of it, and run them until shutdown."""
     with open_storage(options) as stored:
         replica = _replica(options, stored)
         syncs = SharedSync(stored.storage.sync)
@@ -251,7 +251,7 @@ def _replica(options: Options, stored: OpenStorage) -> Replica:
 
 
 async def _status_node(options: Options, replica: Replica) -> StatusNode:
-    """Return a new status node, whose cluster log only has an entry about this start."""
+    """Create this node's cluster status, with a startup entry in its cluster log."""
     ip = None
     if not replica.is_standalone:
         listed = address_of(replica)
@@ -285,7 +285,7 @@ async def _serve(
         trio.open_nursery() as services,
     ):
         ended = trio.Event()
-        services.start_soon(_answer, mount, ended)  # while the others start
+        services.start_soon(_answer, mount, ended)  # serve the mount while the rest starts
         services.start_soon(count_repetitions)
         services.start_soon(components.status.send_in_batches)
         services.start_soon(supervisor.ping_watchdog)
@@ -325,9 +325,10 @@ def _note_in_sync(components: Components) -> None:
 
 
 async def _first_synchronisation(replica: Replica) -> None:
-    """Wait briefly for the first synchronisation, if a node with quorum is about to be writable.
+    """Wait briefly for the first synchronisation, so that a quorate node starts writable.
 
-    Scripts write right after ``systemctl restart``. This does not wait for absent daemons.
+    Scripts write right after ``systemctl restart``. The wait does not last until absent daemons
+    return.
     """
     with trio.move_on_after(FIRST_SYNCHRONISATION_S_MAX):
         while replica.startup_wait.awaited and replica.mode is not Mode.SYNCED:  # noqa: ASYNC110

@@ -10,7 +10,7 @@ import enum
 from errno import EACCES, errorcode
 
 WITHOUT_QUORUM = EACCES
-"""The errno that every change gets without quorum, as from the C daemon."""
+"""The errno of every change that is refused for lack of quorum, as in the C daemon."""
 
 
 class OperationError(Exception):
@@ -56,7 +56,7 @@ NO_THREAD = "cannot start a thread: this host has reached its limit of processes
 
 
 def is_thread_limit_error(error: BaseException) -> bool:
-    """Whether an error means that no thread could be started. It has no dedicated type."""
+    """Whether an error means that no thread could be started. Python has no type for that."""
     return isinstance(error, RuntimeError) and "start new thread" in str(error)
 
 
@@ -68,7 +68,7 @@ class ExitStatus(enum.IntEnum):
 
     CLEAN = 0
     USAGE = 64
-    """Wrong options (EX_USAGE)."""
+    """Invalid command-line options (EX_USAGE)."""
     DAMAGED_DATABASE = 65
     """The database is damaged (EX_DATAERR)."""
     FAILURE = 255

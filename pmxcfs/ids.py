@@ -19,13 +19,13 @@ Pid = NewType("Pid", int)
 """A process id as corosync reports it."""
 
 LOCAL_NODE_ID = NodeId(0)
-"""The writer of every change made in standalone mode."""
+"""The node id recorded as the writer of every change in standalone mode."""
 
 
 class Member(NamedTuple):
     """One process in a closed process group. Two processes on one node are two members.
 
-    Members order by node id, then by process id.
+    Members are sorted by node id, then by process id.
     """
 
     node_id: NodeId

@@ -42,7 +42,7 @@ class LocalAddress:
 
 
 class FuseBinding(enum.StrEnum):
-    """The library through which the daemon talks to the kernel."""
+    """The FUSE binding: the library through which the daemon communicates with the kernel."""
 
     LOWLEVEL = "lowlevel"
     PYFUSE3 = "pyfuse3"
@@ -52,11 +52,13 @@ class FuseBinding(enum.StrEnum):
 class Options:
     """The daemon's settings; the paths default to the C daemon's.
 
-    ``node_name`` is the host name up to its first dot unless given, as ``has_given_name`` tells.
-    ``fsync_wait_s`` is how long fsync waits for a majority of the cluster; with 0 it never does.
-    ``ignores_chmod`` is whether every chmod and chown succeeds, and changes nothing.
-    ``history_mib`` is how large the history of changes may become; with 0 there is none.
-    ``ignored`` are reasons why parts of the command line were left out.
+    Attributes:
+        node_name: by default, the host name up to its first dot.
+        has_given_name: whether ``node_name`` was set with ``--nodename``.
+        fsync_wait_s: how long fsync waits for a majority of the cluster; 0 disables the wait.
+        ignores_chmod: whether every chmod and chown succeeds without effect.
+        history_mib: the size limit of the change history; 0 disables the history.
+        ignored: one reason for each command-line argument that was ignored.
     """
 
     node_name: str
@@ -112,7 +114,7 @@ def host_name() -> str:
 
 
 def resolve_link(database: Path) -> Path:
-    """Resolve a link to a database: SQLite keeps its logs beside the file, not beside the link."""
+    """Resolve a symlink to a database, since SQLite keeps its logs beside the real file."""
     return database.resolve() if database.is_symlink() else database
 
 
@@ -151,7 +153,7 @@ _SERVICE_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
 class _Parser(argparse.ArgumentParser):
-    """Exits with EX_USAGE for wrong options: Python itself exits with 1 after a crash."""
+    """An argument parser that exits with EX_USAGE, to tell usage errors from a crash (status 1)."""
 
     def error(self, message: str) -> NoReturn:
         self.print_usage(sys.stderr)
@@ -168,10 +170,10 @@ class _Version(argparse.Action):
 
 
 def parse(arguments: list[str], *, is_service: bool = False) -> Options:
-    """Parse the arguments. Exit after --help, and if they are wrong.
+    """Parse the arguments. Exit after --help, or on a usage error.
 
-    A service runs without the options that this release does not know, or whose values it does not
-    accept: after a change of the release, its node must not be left without the file system.
+    As a systemd service, the daemon ignores unknown options and invalid values instead. An upgrade
+    or downgrade must not leave the node without its file system.
     """
     ignored: list[str] = []
     if is_service:
@@ -203,7 +205,7 @@ def _parse_or_exit(arguments: list[str]) -> argparse.Namespace:
 def _parse_leniently(
     arguments: list[str], ignored: list[str]
 ) -> tuple[argparse.Namespace, list[str]]:
-    """Parse the arguments without the options that have wrong values, and note the reasons."""
+    """Parse the arguments, skip options with invalid values, and add the reasons to ``ignored``."""
     parser, words = command_line(), list(arguments)
     parser.exit_on_error = False
     while True:
@@ -219,7 +221,7 @@ def _parse_leniently(
 
 
 def _name_in(word: str) -> str:
-    """Return the option of ``--option=value``, and of ``-ovalue``."""
+    """Return the option name in ``--option=value`` or ``-ovalue``."""
     return word.partition("=")[0] if word.startswith("--") else word[:2]
 
 

@@ -1,1 +1,1 @@
-"""Answers operators: the state of a running daemon, its changes, its history and its metrics."""
+"""The administration interfaces: the control and status sockets, and Prometheus metrics."""

@@ -1,4 +1,4 @@
-"""The parts of a running daemon, as one value. ``daemon.py`` builds and connects them."""
+"""A container for the components of a running daemon. ``daemon.py`` builds and connects them."""
 
 from typing import TYPE_CHECKING
 
@@ -17,15 +17,16 @@ from pmxcfs.rrd.writer import RrdWriter
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.writer import Writer
 
-if TYPE_CHECKING:  # it needs corosync's libraries, which a standalone node can do without
+if TYPE_CHECKING:  # it needs corosync's libraries, which a standalone node does not need
     from pmxcfs.node.cluster import ClusterConnection
 
 
 @value(frozen=True, slots=True)
 class Components:
-    """Everything that exists while the database is open. Status and metrics are read from it.
+    """The daemon's components, from which the status report and the metrics are read.
 
-    ``cluster`` is None on a standalone node, and ``history`` is None if no history is kept.
+    They exist while the database is open. ``cluster`` is None on a standalone node, and ``history``
+    is None if no history is kept.
     """
 
     options: Options

@@ -16,15 +16,15 @@ DIFFERENCES_MAX = 8
 
 @value(frozen=True, slots=True)
 class HostConf:
-    """The host's corosync.conf, and what the host lacks for the tree's.
+    """The host's corosync.conf, and how well this host fits the one in the tree.
 
     Attributes:
         text: the file's content; None if there is none, or the disk did not answer.
-        absent_addresses: this host's addresses in it that no interface has.
-        kept: the copies of earlier texts that are kept beside the file.
-        is_listed: whether the tree's text has this host.
-        lack: the key, user or directory that this host lacks for the tree's text.
-        peers: the names of the other hosts in the tree's text.
+        absent_addresses: this host's addresses in that file that no network interface has.
+        kept: the paths of the backups of earlier versions of the file.
+        is_listed: whether the tree's corosync.conf lists this host.
+        lack: the key, user or directory that the tree's corosync.conf needs and this host lacks.
+        peers: the names of the other hosts in the tree's corosync.conf.
     """
 
     text: bytes | None = None
@@ -36,13 +36,13 @@ class HostConf:
 
 
 def read_host_conf(path: Path, tree_text: bytes | None) -> HostConf:
-    """Read the host's file and test its addresses. A hanging disk blocks this."""
+    """Read the host's corosync.conf and check its addresses. Blocks if the disk hangs."""
     try:
         text = path.read_bytes()
     except OSError:
         text = None
     own = own_host(settings_of(text or b"").hosts, may_resolve=False)
-    # A name server may not answer, so nothing is said about names.
+    # DNS may not respond, so only literal IP addresses are checked.
     literals = [each for each in (own.addresses if own else ()) if ip_of(each) is not None]
     lacks = missing_on_host(without_bom(tree_text or b""), path.parent)
     listed = settings_of(tree_text or b"").hosts
@@ -63,7 +63,7 @@ def conf_state(
     refused: RefusedConf | None,
     other_cluster: str | None = None,
 ) -> ConfReport:
-    """Return the state of the host's corosync.conf, and of the tree's unless it has none."""
+    """Return the report on the host's corosync.conf, and on the tree's copy if there is one."""
     text, on_host = without_bom(tree_text or b""), settings_of(host.text or b"")
     in_tree = settings_of(text)
     is_cluster = bool(in_tree.hosts) and not in_tree.is_sample
@@ -104,7 +104,7 @@ def differences(host_text: bytes, tree_text: bytes) -> Sequence[str]:
 
 
 def _flat(configuration: Configuration) -> dict[str, str]:
-    """Return all settings of a text, each under a name that people understand."""
+    """Return all settings of a configuration as a flat mapping with human-readable keys."""
     found = {path: each.value for path, each in configuration.settings.items()}
     for link, settings in configuration.links.items():
         found |= {f"interface {link} {key}": each.value for key, each in settings.items()}

@@ -1,4 +1,4 @@
-"""The daemon's sockets for tools: they answer without quorum, and when the mount hangs.
+"""The control and status sockets, which also work without quorum and while the mount hangs.
 
 A client of ``status.sock`` reads one line of JSON. A client of ``control.sock`` sends a request on
 one line, and reads one line of JSON for each answer.
@@ -24,7 +24,7 @@ SOCKET_NAME = "status.sock"
 CONTROL_NAME = "control.sock"
 
 DRAIN_WAIT_S = 0.05
-"""How long to wait for the rest of a refused request."""
+"""How long to wait for the remaining bytes of a rejected request, before closing the socket."""
 
 REQUEST_BYTES_MAX = 4096
 CLIENTS_MAX = 16
@@ -36,7 +36,7 @@ Reply = dict[str, Any]
 
 
 class RefusedError(Exception):
-    """A request was rejected; the text says why."""
+    """A request was rejected; the message says why."""
 
     def __init__(self, code: str, sentence: str) -> None:
         super().__init__(sentence)
@@ -74,7 +74,7 @@ class Request:
 
 
 RequestHandler = Callable[[Request], Awaitable[Reply] | AsyncGenerator[Reply, None]]
-"""Answers one kind of request: with one reply, or with a stream that has no time limit."""
+"""Handles one type of request: with one reply, or with a stream that has no time limit."""
 
 
 def parse_request(line: bytes, *, is_root: bool) -> Request:
@@ -101,7 +101,7 @@ async def send_line(line: Callable[[], bytes], client: trio.SocketStream) -> Non
 
 
 class ControlServer:
-    """Serves the clients of the control socket: each request goes to the answerer of its name."""
+    """Serves the control socket, and dispatches each request to its handler by name."""
 
     def __init__(self, answerers: Mapping[str, RequestHandler]) -> None:
         self._answerers = answerers
@@ -135,7 +135,7 @@ class ControlServer:
 
     @contextmanager
     def _place(self, *, is_root: bool) -> Iterator[None]:
-        """Count a connection, or refuse it if there are too many. Root has a limit of its own."""
+        """Count a connection, or refuse it if there are too many. Root has a separate limit."""
         if self._clients[is_root] >= CLIENTS_MAX:
             raise RefusedError("busy", f"there are {CLIENTS_MAX} clients already; try again")
         self._clients[is_root] += 1
@@ -148,7 +148,7 @@ class ControlServer:
 async def _stream(
     client: trio.SocketStream, replies: AsyncGenerator[Reply, None], *, is_endless: bool
 ) -> None:
-    """Send all replies; endless ones until the client closes its side. It delays nobody else."""
+    """Stream the replies to a client. An endless stream stops when the client disconnects."""
 
     async def cancel_when_closed() -> None:
         while await client.receive_some(REQUEST_BYTES_MAX):

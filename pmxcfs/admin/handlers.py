@@ -1,4 +1,4 @@
-"""Answers the requests of operators' tools and of Prometheus.
+"""The request handlers behind ``pmxcfs-ctl`` and the Prometheus endpoint.
 
 Nothing here goes through the mount, waits for quorum, or queries corosync.
 
@@ -37,20 +37,20 @@ from pmxcfs.tree.entry import is_private
 from pmxcfs.tree.paths import COROSYNC_CONF
 
 DISK_WAIT_S_MAX = 1.0
-"""How long to wait for the sizes of files. After that the disk counts as not responding."""
+"""The timeout for reading the state of the files on disk. After it, the disk is unresponsive."""
 
 HISTORY_WAIT_S_MAX = 4.0
-"""How long to wait for the history's disk. Both ends give up a whole request after 5 s."""
+"""The timeout for flushing the history. Client and server abort a whole request after 5 s."""
 
 START_S_MAX = 60
-"""The longest time that a daemon needs after its start until it can answer queries."""
+"""An upper bound for the time from process start until the daemon can answer queries."""
 
 LOG_PERIOD_S = 0.25
 LOG_ENTRIES_MAX = 10_000
 
 
 METRICS_FRESH_S = 1.0
-"""How long the same text of metrics is returned, so that frequent requests cost little."""
+"""How long the rendered metrics are cached, so that frequent scrapes are cheap."""
 
 
 class AdminHandlers:
@@ -100,14 +100,14 @@ class AdminHandlers:
         return {"status": await self._state(sees_private=request.is_root)}
 
     async def _unmerged(self, request: Request) -> Reply:
-        """Name the nodes with a kept tree to merge. Unlike the status, this queries no member."""
+        """List the nodes that have an unmerged kept tree. Unlike ``status``, query no member."""
         replica = self._components.driver.replica
         names = [*nodes_with_unmerged_trees(replica, self._components.status)]
         is_here = any(not tree["is_merged"] for tree in (await self._files()).lost_trees)
         return {"here": is_here and not replica.is_standalone, "elsewhere": names}
 
     async def _state(self, *, sees_private: bool) -> NodeReport:
-        """Query the disk and the other members at the same time, and add what is in memory."""
+        """Build the status report; the disk and the other members are queried concurrently."""
         files, answers = DiskSnapshot(), dict[NodeId, bool]()
 
         async def ask_disk() -> None:
@@ -129,10 +129,10 @@ class AdminHandlers:
         return state
 
     def _on_present_clock(self, moment_s: int, present_s: int) -> int:
-        """Correct a past time if the clock has been set since then.
+        """Adjust an earlier timestamp if the system clock has been stepped since then.
 
-        That is assumed if the time is before our start, or in the future. Smaller steps go
-        unnoticed.
+        A step is assumed if the timestamp is before the daemon's start, or in the future. Smaller
+        steps go unnoticed.
         """
         began_s, began_steady_s = self._began
         ran_s = int(steady_s()) - began_steady_s
@@ -141,7 +141,7 @@ class AdminHandlers:
         return moment_s + present_s - began_s - ran_s
 
     async def _files(self) -> DiskSnapshot:
-        """Return the state of the files on disk, or an empty value if the disk hangs or fails."""
+        """Return a snapshot of the files on disk, or an empty one if the disk hangs or fails."""
         components, replica = self._components, self._components.driver.replica
         entry = replica.memdb.tree.find(COROSYNC_CONF)
         text = None if entry is None else entry.data

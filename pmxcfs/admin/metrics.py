@@ -1,4 +1,4 @@
-"""The daemon's metrics in Prometheus' format, collected from its parts on request.
+"""The daemon's metrics in Prometheus' format, collected from its components on request.
 
 The daemon imports this module with the first request: Prometheus's client library costs start time
 and memory, and most nodes never need it.
@@ -49,7 +49,7 @@ class _NodeCollector(Collector):
 
 
 def metrics_text(components: Components, state: NodeReport) -> bytes:
-    """Return the text of all metrics, including Python's own; only call it on the event loop."""
+    """Render all metrics, including those of the Python process. Call only on the event loop."""
     registry = CollectorRegistry()
     registry.register(_NodeCollector(components, state))
     ProcessCollector(registry=registry)
@@ -88,7 +88,7 @@ def _node(components: Components) -> Families:
 
 
 def _health(state: NodeReport) -> Families:
-    """Yield the metrics that repeat ``pmxcfs-ctl status``."""
+    """Yield the health metrics, from the same report that ``pmxcfs-ctl status`` shows."""
     yield Gauge("pmxcfs_writable", "Whether a write to the mount succeeds.", state["writable"])
     yield Gauge("pmxcfs_quorate", "Whether this node has quorum.", state["quorum"]["quorate"])
     modes = {"tree": state["sync"]["mode"], "status": state["sync"]["status_group"]}
@@ -266,7 +266,7 @@ def _queues(components: Components) -> Families:
         "callers": driver.caller_count,
         "database": driver.queued,
         "held": driver.replica.held,
-        "invalidations": 0,  # the kernel is told at once
+        "invalidations": 0,  # invalidations are never queued
         "rrd": len(components.rrd),
     }
     if driver.fsyncs.majority is not None:
@@ -337,6 +337,6 @@ def request_errors(name: str, text: str, requests: RequestCounts) -> Metric:
 
 
 def _buckets(durations: Durations) -> list[tuple[str, float]]:
-    """Return cumulative counts by upper bound."""
+    """Return the histogram buckets: each upper bound with its cumulative count."""
     labels = [f"{bound_s:.6g}" for bound_s in BOUNDS_S]  # they must never change
     return list(zip([*labels, "+Inf"], accumulate(durations.counts), strict=True))

@@ -33,7 +33,7 @@ class MetricsListener:
         self._clients = 0
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled, as soon as the address is free. The daemon works meanwhile."""
+        """Serve metrics until cancelled. While the address is in use, retry in the background."""
         await accept_clients(self._listen, self._serve, task_status, address=str(self._address))
 
     async def _listen(self) -> list[trio.SocketListener]:

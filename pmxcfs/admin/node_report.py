@@ -1,6 +1,6 @@
-"""The form of a node's status, which the daemon sends to ``pmxcfs-ctl`` as JSON.
+"""The schema of a node's status report, which the daemon sends to ``pmxcfs-ctl`` as JSON.
 
-An older daemon lacks the members that are ``NotRequired``. Names that end in ``_s`` are UNIX
+Older daemons omit the keys that are marked ``NotRequired``. Names that end in ``_s`` are UNIX
 seconds or durations. None means that a value is unknown.
 
 Source: docs/protocol/interfaces.md, "Status".
@@ -48,7 +48,7 @@ class ClusterReport(TypedDict):
 
 
 class ConfProblemReport(TypedDict):
-    """Why a new corosync.conf was refused."""
+    """One reason why a new corosync.conf was refused, with its line number and a remedy."""
 
     line: int | None
     sentence: str
@@ -56,7 +56,13 @@ class ConfProblemReport(TypedDict):
 
 
 class RefusedConf(TypedDict):
-    """A new corosync.conf that was refused. ``is_anothers`` means that it is another cluster's."""
+    """A new corosync.conf that was refused.
+
+    Attributes:
+        draft: the path of the temporary file that was to replace corosync.conf.
+        is_anothers: whether the configuration belongs to another cluster.
+        has_draft: whether the temporary file still exists.
+    """
 
     draft: str
     time_s: int
@@ -70,17 +76,18 @@ class ConfReport(TypedDict, total=False):
 
     Attributes:
         tree_flaw: why corosync cannot work with the tree's file.
-        doubts: likely mistakes in it, which corosync accepts.
-        ignored: its lines that have no effect, but do not look like mistakes.
-        lack: the key, user or directory that this host lacks for it.
+        doubts: likely mistakes in the tree's file, which corosync accepts.
+        ignored: lines of the tree's file that have no effect, but do not look like mistakes.
+        lack: the key, user or directory that the tree's file needs and this host lacks.
         host_flaw: why corosync cannot work with the host's file.
-        differences: settings that are not the same in both.
+        differences: the settings that differ between the two files.
         absent_addresses: the configured addresses of this node that no interface has.
-        lists_this_host: whether the tree's file has this node.
-        replaced: copies of the host's earlier files.
+        lists_this_host: whether the tree's file lists this node.
+        replaced: the backups of earlier versions of the host's file.
         has_device: whether there is a quorum device.
-        is_sample: whether it is the file that Debian installs.
-        tree_cluster: the name of the cluster in the tree's file; None without one, or a sample.
+        is_sample: whether the host's file is the sample that Debian installs.
+        tree_cluster: the name of the cluster in the tree's file; None if that file is missing or a
+            sample.
         other_cluster: the name of the cluster that corosync runs, if this node must not join it.
         peers: the names of the other hosts in the tree's file.
         timeouts: the timeouts in the tree's file that are risky.
@@ -111,9 +118,9 @@ class MemberReport(TypedDict):
     """A configured node.
 
     Attributes:
-        ip: the address of its host's name, as in ``.members``.
+        ip: the address that its host name resolves to, as in ``.members``.
         addresses: the addresses of its links in corosync.conf.
-        is_invited: whether it has got an invitation, and has no vote yet.
+        is_invited: whether it was invited to join, and has no vote yet.
         in_ring: whether corosync reaches it.
         in_group: whether its daemon is in the tree's group.
         in_status_group: whether it is in the group for metrics and the log.
@@ -158,11 +165,12 @@ class DatabaseReport(TypedDict):
         state: writable, waiting, refusing or failed.
         reason: why it is not writable.
         is_final: whether only a restart helps.
-        answers: whether the disk has answered within a second.
+        answers: whether the disk responded within a second.
         rescued: the copy of a tree that was only in memory when the database failed.
-        was_new_beside_kept_trees: whether this start created it, although older trees were there.
-        free_bytes_needed: the free space that it needs after the disk was full.
-        behind_because: why changes stay in the journal.
+        was_new_beside_kept_trees: whether this start created the database, although kept trees
+            existed.
+        free_bytes_needed: the free space needed to resume writing after the disk was full.
+        behind_because: why changes in the journal cannot be written to the database.
     """
 
     path: str
@@ -199,7 +207,7 @@ class LockReport(TypedDict):
 
 
 class LocksReport(TypedDict):
-    """All locks; only root sees which are ``held``."""
+    """The cluster locks. Everyone gets the count, but only root gets the list in ``held``."""
 
     count: int
     lifetime_s: int
@@ -207,7 +215,7 @@ class LocksReport(TypedDict):
 
 
 class WaitReport(TypedDict):
-    """A part of the daemon (``who``) that is waiting, and why. Only fsync has ``callers``."""
+    """A component of the daemon (``who``) that is waiting, and why. Only fsync has ``callers``."""
 
     who: str
     kind: str
@@ -237,7 +245,7 @@ class KeptTreeReport(TypedDict):
 
 
 class ServiceReport(TypedDict):
-    """A service of corosync; ``trouble`` is why it is not usable."""
+    """The state of a corosync service; ``trouble`` is the reason if it is unavailable."""
 
     service: str
     trouble: str | None
@@ -245,7 +253,7 @@ class ServiceReport(TypedDict):
 
 
 class NodeReport(TypedDict):
-    """The whole status, as the daemon sends it."""
+    """The complete status report of a node, as the daemon sends it."""
 
     node: str
     node_id: int | None
@@ -285,7 +293,7 @@ class NodeReport(TypedDict):
 
 
 class NodeView(NodeReport):
-    """The daemon's status, together with what ``pmxcfs-ctl`` has looked up itself."""
+    """The daemon's status, plus the facts that ``pmxcfs-ctl`` collects on the host itself."""
 
     mounted: bool
     mount_is_hidden: NotRequired[bool]

@@ -1,4 +1,4 @@
-"""The state of this node as JSON, for ``pmxcfs-ctl status``, ``explain`` and the metrics.
+"""Builds this node's status report, for ``pmxcfs-ctl status``, ``explain`` and the metrics.
 
 Everything comes from memory: nothing here waits for the mount, the group, corosync or the disk.
 """
@@ -44,24 +44,25 @@ from pmxcfs.tree.locks import LOCK_LIFETIME_S
 from pmxcfs.tree.paths import COROSYNC_CONF
 
 DATABASE_WAIT_S_NORMAL = 3
-"""Changes that do not fit into the journal wait for a healthy database too, but not this long."""
+"""The longest normal wait for a healthy database, for changes too large for the journal."""
 
 _WAIT_DESCRIPTIONS = {
     WaitKind.OWN_MESSAGE: "corosync has not yet delivered a write from this node",
     WaitKind.UPDATES: "the leader has not finished sending its updates",
 }
-"""Replacements for the log messages of waits, which also say what happens after the timeout."""
+"""Descriptions of waits for the report. Their log messages would also mention the timeout."""
 
 
 @value(frozen=True, slots=True)
 class DiskSnapshot:
-    """The database's files and the disk; see ``node_report.DatabaseReport``.
+    """A snapshot of the database's files and disk; see ``node_report.DatabaseReport``.
 
     Attributes:
         kept_trees: paths of trees that are kept beside the database.
-        lost_trees: those of them that a synchronisation has replaced.
-        left_out_journals: paths of crashed daemons' journals that did not fit the database.
-        found_below_mount: paths of directories with what was written while nothing was mounted.
+        lost_trees: the kept trees that lost a synchronisation.
+        left_out_journals: paths of crashed daemons' journals that did not match the database.
+        found_below_mount: paths of directories with files that were written while nothing was
+            mounted.
     """
 
     answers: bool = False
@@ -84,9 +85,9 @@ def status_report(
     *,
     sees_private: bool,
 ) -> NodeReport:
-    """Return the state of this node. Only with ``sees_private`` does it have the names of locks.
+    """Return this node's status report. Lock names are included only with ``sees_private``.
 
-    ``answers`` says which members have answered a query just now.
+    ``answers`` tells for each member whether it responded to the query for this report.
     """
     driver, status, process = components.driver, components.status, components.process
     driver.read_clocks()
@@ -151,7 +152,8 @@ def status_report(
 def _is_writable(components: Components, files: DiskSnapshot, now_s: int) -> bool:
     """Whether a small write would succeed now, rather than fail or block.
 
-    This is the only place that decides it: status, explain, the metrics and the alerts repeat it.
+    This is the only place that decides it: status, explain, the metrics and the alerts all use this
+    result.
     """
     replica = components.driver.replica
     return (
@@ -206,7 +208,7 @@ def _corosync_conf(components: Components, files: DiskSnapshot) -> ConfReport:
     entry = tree.find(COROSYNC_CONF)
     text, in_use = (None, 0) if entry is None else (entry.data, entry.version)
     refused: RefusedConf | None = None
-    if refusal is not None and refusal.in_use == in_use:  # no other text was accepted since
+    if refusal is not None and refusal.in_use == in_use:  # no newer file was accepted since
         refused = {
             "draft": refusal.path,
             "has_draft": tree.find(refusal.path.encode()) is not None,

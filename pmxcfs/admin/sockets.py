@@ -1,6 +1,6 @@
-"""Accepts clients on the daemon's unix sockets and on the address of its metrics.
+"""Accepts clients on the daemon's unix sockets and on the TCP port for metrics.
 
-The daemon works without a socket that cannot be created, and keeps trying to create it.
+If a socket cannot be created, the daemon runs without it and keeps retrying.
 """
 
 import os
@@ -22,7 +22,7 @@ CLIENT_WAIT_S_MAX = 5
 """A client that sends no request, or does not read, is disconnected after this time."""
 
 Serve = Callable[[trio.SocketStream], Awaitable[None]]
-"""Serves one client, whose connection is closed afterwards."""
+"""A function that serves one client. The connection is closed when it returns."""
 
 
 async def accept_clients(
@@ -31,9 +31,9 @@ async def accept_clients(
     task_status: trio.TaskStatus[None],
     **place: object,
 ) -> NoReturn:
-    """Serve clients until cancelled. The task counts as started after the first try to listen.
+    """Serve clients until cancelled. Report startup after the first attempt to listen.
 
-    ``place`` names the socket in the log.
+    ``place`` holds the log details that identify the socket.
     """
     listeners = []
     try:
@@ -85,7 +85,7 @@ async def _listen(path: Path, gid: int) -> list[trio.SocketListener]:
 
 
 async def read_until(client: trio.SocketStream, end: bytes, bytes_max: int) -> bytes:
-    """Read until ``end`` or more than ``bytes_max`` have come, or the client sends no more."""
+    """Read until ``end`` or more than ``bytes_max`` have arrived, or until end of file."""
     request = b""
     while end not in request and len(request) <= bytes_max:
         piece = await client.receive_some()

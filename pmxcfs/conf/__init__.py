@@ -1,35 +1,37 @@
-"""The text of corosync.conf: how it is read, who may refuse it, and how it is changed.
+"""Parses, validates and edits corosync.conf.
 
-The file exists three times. The *tree's* is ``/etc/pve/corosync.conf``, which people edit. Every
-daemon copies it to the *host's*, ``/etc/corosync/corosync.conf``. corosync *runs* with what it read
-there at its last start or reload. A slip in the tree's text reaches all hosts at once, and without
-corosync the tree is read-only, so the slip cannot be corrected in the same way.
+The configuration exists in three places. The *tree's copy* is ``/etc/pve/corosync.conf``, which
+operators edit. Every daemon writes it to the *host's copy*, ``/etc/corosync/corosync.conf``. The
+*running configuration* is what corosync read there at its last start or reload. A mistake in the
+tree's copy reaches all hosts at once. If it stops corosync, the tree becomes read-only, so the
+mistake cannot be corrected in the same way.
 
-There are three checks, and each may only do what its knowledge justifies:
+There are three levels of validation, each limited by the information that it has:
 
-    who                 knows                          and so it
-    the daemon          the text, this host's files    refuses what is certain to fail
-    explain             the same                       warns of what merely looks wrong
-    cluster edit        this host's real corosync,     refuses what does not start, asks about
-                        the nodes that are present     the rest, and reverts a failed reload
+    validator       information                     action
+    the daemon      the content, this host's files  refuses a file that is certain to fail
+    explain         the same                        warns of likely mistakes
+    cluster edit    this host's real corosync,      refuses a file that fails a dry run, asks to
+                    the running nodes               confirm risks, and rolls back a failed reload
 
-This daemon replaces one that refuses nothing, and Proxmox's tools cannot answer a question. So a
-rule belongs in ``rules`` only if the text fails with every corosync from 3.1.7 to 3.1.10, which
-``tests/cluster/test_conf_rules.py`` checks with real ones. A problem that the text in use has too
-is never a reason to refuse. When in doubt, put the rule into ``likely_mistakes``.
+The C daemon refuses nothing, and Proxmox's tools cannot answer a prompt. So a rule belongs in
+``rules`` only if the file fails with every corosync from 3.1.7 to 3.1.10, which
+``tests/cluster/test_conf_rules.py`` checks with real builds. A problem that the configuration in
+use has too is never a reason to refuse. When in doubt, put the rule into ``likely_mistakes``.
 
-    text                reads a text once, into a ``Configuration`` with its ``Host`` values
-    values, rules       what is certain to fail: single lines, and the text as a whole
-    this_host           which host of a list this is, and which files and users it lacks
-    gate                refuses a local caller's ``mv``, and remembers why
-    likely_mistakes     what corosync accepts, but was probably not meant, or is ignored
-    timeouts            the timeouts in effect, and those that are risky
-    trial               starts the real corosync on a text, in namespaces of its own
-    consequences        what a change does to the nodes that are present
-    editing             adds and removes hosts, and keeps all other lines
-    identity            tells one cluster from another, before their trees meet
-    running             asks the running corosync for its votes, links and versions
+    parser              parses a file once, into a ``Configuration`` with its ``Host`` values
+    value_rules, rules  fatal problems: of single values, and of the file as a whole
+    this_host           finds this host in a node list, and the files and users that it lacks
+    validator           refuses an invalid file that is written to the mount, and records why
+    likely_mistakes     lines that corosync accepts, but that look unintended or are ignored
+    timeouts            the effective timeouts, and those that are risky
+    dry_run             starts the real corosync with a file, in private namespaces
+    impact              the effect of a change on the running nodes
+    editing             adds and removes nodes, and preserves all other lines
+    cluster_identity    detects that a node's tree belongs to another cluster, before it joins
+    running             queries the running corosync for its votes, links and versions
 
-Nothing here uses corosync's libraries, so the tools can import it. ``pmxcfs.corosync.config_file``
-writes the host's file, and the verbs are in ``pmxcfs.cli.ctl.cluster``.
+Nothing here uses corosync's libraries, so the tools can import this package.
+``pmxcfs.corosync.config_file`` writes the host's copy, and the subcommands are in
+``pmxcfs.cli.ctl.cluster``.
 """

@@ -1,14 +1,15 @@
-"""Tells one cluster from another, so that a new node's tree does not replace the cluster's.
+"""Identifies clusters, so that a new node's tree does not replace the cluster's.
 
-When nodes meet, the tree with the highest version wins, whoever has it. Two rules keep a newcomer's
-from winning, in whatever order its corosync and its daemon are configured and started:
+When nodes synchronise, the tree with the highest version wins, whichever node has it. Two rules
+keep a joining node's tree from winning, in whatever order its corosync and its daemon are
+configured and started:
 
-- A new database that takes over the host's corosync.conf begins as a newcomer's. Such a tree loses
-  against every other, and is read-only until its node has synchronised with a node that is not new,
-        or with all listed hosts. See ``pmxcfs.tree.join_placeholder``.
-- Before the node joins the group, its tree is compared with what corosync runs. If that names other
-  hosts, and the tree is another cluster's, it is kept beside the database, and replaced by a
-  newcomer's.
+- A new database that imports the host's corosync.conf is marked as a newcomer's. Such a tree loses
+  against every other, and is read-only until its node has synchronised with an established node, or
+  with all listed hosts. See ``pmxcfs.tree.join_placeholder``.
+- Before the node joins the group, its tree's corosync.conf is compared with corosync's running
+  configuration. If that lists other hosts and the tree belongs to another cluster, the tree is
+  saved as a kept tree, and the node starts over as a newcomer.
 
 Source: docs/protocol/replication.md, "Newcomers".
 """
@@ -32,7 +33,7 @@ class Cluster:
 
     @property
     def is_sample(self) -> bool:
-        """Whether no host can ever join, as with the sample that Debian installs."""
+        """Whether all its hosts have loopback addresses, as in the sample that Debian installs."""
         return is_sample(self.hosts)
 
     @property
@@ -61,7 +62,7 @@ class Cluster:
 
 
 def _is_same(one: Host, other: Host) -> bool:
-    """Whether a host of the same cluster was renamed, or has got another address."""
+    """Whether two entries are the same host: equal node ids, and an equal name or address."""
     has_moved = one.name == other.name or one.address == other.address
     return one.node_id == other.node_id and has_moved
 
@@ -78,9 +79,9 @@ class JoinDecision(Enum):
 
     JOIN = auto()
     RESET = auto()
-    """The tree is another cluster's, but the host's file belongs to the cluster to join."""
+    """Start over as a newcomer: the host's file matches the running cluster, the tree does not."""
     WAIT = auto()
-    """corosync runs on Debian's sample, or in a cluster that neither file belongs to."""
+    """Do not join: corosync runs Debian's sample, or a cluster that neither file describes."""
 
 
 def decide_join(own: Cluster | None, host: Cluster | None, running: Cluster | None) -> JoinDecision:
@@ -94,12 +95,12 @@ def decide_join(own: Cluster | None, host: Cluster | None, running: Cluster | No
     if own is None or running is None:
         return JoinDecision.JOIN
     if running.is_sample and not own.is_sample:
-        return JoinDecision.WAIT  # its one vote would make this node writable, apart from its peers
+        return JoinDecision.WAIT  # the sample's single vote would cause a split brain
     if len(running.hosts) == 1:
         return JoinDecision.JOIN
     is_host_running = host is not None and host.identities == running.identities
     if host is not None and is_host_running:
-        running = host  # whose text has the UUID, too
+        running = host  # the file also has the cluster's UUID
     if not own.is_different_from(running):
         return JoinDecision.JOIN
     return JoinDecision.RESET if is_host_running else JoinDecision.WAIT
@@ -133,7 +134,7 @@ def address_of(replica: Replica) -> str | None:
 
 
 def is_removed(replica: Replica) -> bool:
-    """Whether the tree's corosync.conf lists others, and not this node."""
+    """Whether the tree's corosync.conf lists other nodes, but not this one."""
     names = {host.name for host in tree_hosts(replica)}
     return bool(names) and replica.node_name not in names and not is_sample(tree_hosts(replica))
 
@@ -148,8 +149,8 @@ def awaited_names(replica: Replica) -> list[str]:
 def may_bootstrap(replica: Replica, running: Cluster | None) -> bool:
     """Whether this node should bootstrap the cluster: all nodes are present, and all are new.
 
-    Corosync has to be ``running`` in the tree's cluster. With Debian's sample every host is alone,
-    and has the id 1.
+    Corosync has to be ``running`` in the tree's cluster. With Debian's sample, every host sees only
+    itself, as node 1.
     """
     if not replica.is_newcomer or replica.mode is not Mode.SYNCED or not replica.members:
         return False

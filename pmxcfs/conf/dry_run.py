@@ -1,10 +1,10 @@
-"""Tries a corosync.conf with this host's real corosync, isolated from the network.
+"""Dry-runs a corosync.conf with this host's real corosync, isolated from the network.
 
-No list of rules is complete: what starts depends on the version of corosync, on the modules of knet
-and of the kernel, and on the host's files. So ``dry_run`` runs this module as a program in new
-namespaces. There it has a copy of the host's addresses on a network without any other host, and an
-empty ``/run``. It starts corosync on the new text, and then has another one reload from the old
-text to the new.
+No list of rules is complete: whether corosync starts depends on the version of corosync, on the
+modules of knet and of the kernel, and on the host's files. So ``dry_run`` runs this module as a
+program in new namespaces. There it has a copy of the host's addresses on a network without any
+other host, and an empty ``/run``. It starts corosync with the new configuration, and then makes a
+second instance reload from the old configuration to the new one.
 """
 
 import fcntl
@@ -54,22 +54,22 @@ resources {
   watchdog_device: off
 }
 """
-"""Appended to each text, since a later value replaces an earlier one. A corosync that is killed
-with an open watchdog would reset the host."""
+"""Overrides that are appended to each configuration, since a later value replaces an earlier one.
+A corosync that is killed with an open watchdog would reset the host."""
 
 _SIOCSIFFLAGS, _SIOCSIFADDR, _SIOCSIFNETMASK, _IFF_UP = 0x8914, 0x8916, 0x891C, 1
 
 
 @dataclass(frozen=True, slots=True)
 class DryRunResult:
-    """What corosync did with a text. All is well if none of these fields is set.
+    """The result of a dry run. It was successful if none of the fields is set.
 
     Attributes:
-        failure: why it does not start, in its own words.
-        is_inherited: whether it fails with the text in use in the same way.
-        reload_refusal: why a running one keeps the old text, in its own words.
-        danger: how it hung or crashed, if it did not say that the text is wrong.
-        obstacle: why the text could not be tried on this host.
+        failure: corosync's error messages if it does not start.
+        is_inherited: whether it fails in the same way with the configuration in use.
+        reload_refusal: corosync's error messages if a running instance refuses the reload.
+        danger: how corosync hung or crashed, if it did not reject the configuration.
+        obstacle: why the dry run could not be performed on this host.
     """
 
     failure: str | None = None
@@ -80,9 +80,9 @@ class DryRunResult:
 
 
 def dry_run(text: str, in_use: str = "", program: str = "corosync") -> DryRunResult:
-    """Start corosync on a text, and make another one that runs on ``in_use`` reload it.
+    """Test that corosync starts with a configuration, and can reload from ``in_use`` to it.
 
-    The text has to follow the grammar. If ``in_use`` is empty, no reload is tried.
+    The configuration must be syntactically valid. If ``in_use`` is empty, no reload is tried.
     """
     hosts = [host for each in (text, in_use) for host in parse(each).hosts]
     names = {each for host in hosts for each in host.addresses if ip_of(each) is None}
@@ -137,9 +137,7 @@ def _run_in_sandbox(program: str, text: str, in_use: str) -> DryRunResult:
             return DryRunResult(failure)
         _LOG.write_bytes(b"")
         _CONF.write_bytes(_sandboxed(text))
-        reload = _run_tool(
-            "corosync-cfgtool", "-R"
-        )  # that of 3.1.9 ends with 0 after a refusal too
+        reload = _run_tool("corosync-cfgtool", "-R")  # 3.1.9 exits with 0 after a refusal too
         is_reloaded = reload.returncode == 0 and "Done" in reload.stdout
         if not _becomes_ready(corosync):
             return DryRunResult(danger=f"it did not survive the reload: {_logged_errors(corosync)}")
@@ -162,7 +160,7 @@ def _corosync(program: str, text: str) -> Iterator["subprocess.Popen[bytes]"]:
 
 
 def _sandboxed(text: str) -> bytes:
-    """Rewrite a text so that corosync changes no file of the host, yet fails on missing ones."""
+    """Rewrite a configuration so that corosync changes no host file, but fails on missing ones."""
     found, lines = parse(text), text.split("\n")
     state = path_of(found.value("system.state_dir") or str(CREATED_BY_SYSTEMD[1]))
     for section in found.text.everything():
@@ -215,7 +213,7 @@ def _set_up_sandbox(names: str, addresses: Sequence[str]) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as four:
         fcntl.ioctl(four, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP))
         for number, address in enumerate(addresses):
-            with suppress(OSError):  # corosync says so if it needs this one
+            with suppress(OSError):  # corosync reports it if it needs this address
                 _add_address(four, f"lo:{number}".encode(), address)
 
 

@@ -1,4 +1,4 @@
-"""Edits the text of a corosync.conf, and keeps all other lines as they are."""
+"""Edits the version, nodes and votes in a corosync.conf, and preserves all other lines."""
 
 import re
 from collections.abc import Sequence
@@ -33,23 +33,23 @@ logging {{
 
 
 class ConfError(CommandError):
-    """A corosync.conf cannot be read, or cannot be changed in this way."""
+    """A corosync.conf cannot be read, or the requested edit is not possible."""
 
 
 def template(name: str, uuid: str) -> str:
-    """Return the text of a new cluster, without hosts."""
+    """Return the corosync.conf of a new cluster, with an empty node list."""
     if not _WORD.fullmatch(name):
         raise ConfError(f"{name!r} cannot be the name of a cluster: use one word")
     return _TEMPLATE.format(name=name, uuid=uuid)
 
 
 def encode(text: str) -> bytes:
-    """Encode a text, restoring any bytes that were not valid UTF-8."""
+    """Encode a configuration as UTF-8, restoring any bytes that were not valid UTF-8."""
     return text.encode(errors="surrogateescape")
 
 
 def parse(text: str) -> Configuration:
-    """Return the settings of a text; raise ConfError if it breaks corosync's grammar."""
+    """Parse a corosync.conf; raise ConfError on a syntax error."""
     found = read(encode(text))
     if isinstance(found, ConfProblem):
         raise ConfError(f"corosync.conf cannot be read: {found}")
@@ -57,17 +57,17 @@ def parse(text: str) -> Configuration:
 
 
 def new_problems(text: str, in_use: str = "") -> list[str]:
-    """Return why a text is certain to fail, except for problems that the text in use shares."""
+    """Return the fatal problems of a configuration, except those that ``in_use`` has too."""
     return [str(problem) for problem in problems(encode(text), encode(in_use))]
 
 
 def raise_version(text: str, above: int = 0) -> str:
-    """Return the text with a new config_version, higher than its own and than ``above``."""
+    """Return the configuration with a config_version higher than its own and than ``above``."""
     return with_version(text, max(parse(text).version, above) + 1)
 
 
 def with_version(text: str, version: int) -> str:
-    """Return the text with this config_version."""
+    """Return the configuration with the given config_version."""
     found = parse(text)
     setting = found.settings.get("totem.config_version")
     if setting is not None:
@@ -79,7 +79,7 @@ def with_version(text: str, version: int) -> str:
 
 
 def with_node(text: str, name: str, addresses: Sequence[str], *, is_invited: bool = False) -> str:
-    """Return the text with another host, which gets an unused id, and no vote if it is invited."""
+    """Return the configuration with a node added. It gets an unused id, and no vote if invited."""
     hosts = parse(text).hosts
     for host in hosts:
         if taken := set(host.addresses) & set(addresses):
@@ -107,7 +107,7 @@ def with_node(text: str, name: str, addresses: Sequence[str], *, is_invited: boo
 
 
 def without_node(text: str, name: str) -> str:
-    """Return the text without a host."""
+    """Return the configuration with the named node removed."""
     section = _section_of(text, name)
     lines = text.split("\n")
     del lines[section.line - 1 : section.last_line]
@@ -115,7 +115,7 @@ def without_node(text: str, name: str) -> str:
 
 
 def with_votes(text: str, name: str, votes: int) -> str:
-    """Return the text with another number of votes for a host, which is then no longer invited."""
+    """Return the configuration with a node's votes changed, and its ``invited`` mark removed."""
     marks = {each.line for each in _section_of(text, name).settings if each.key == "invited"}
     text = "\n".join(line for at, line in enumerate(text.split("\n"), start=1) if at not in marks)
     section = _section_of(text, name)

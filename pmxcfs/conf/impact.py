@@ -1,7 +1,7 @@
-"""Says what a change of corosync.conf does to the nodes that are present.
+"""Predicts the impact of a change to corosync.conf on the running nodes.
 
-A text can be sound by itself, and still stop the cluster that it is given to. This module compares
-it with the text before, and with what the caller has found out about the running cluster.
+A configuration can be valid in itself, and still stop the cluster that loads it. This module
+compares it with the previous configuration, and with the caller's view of the running cluster.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -27,7 +27,7 @@ _APPLIED_AT_START = (
     *("totem.link_mode", "totem.clear_node_high_bit", "totem.heartbeat_failures_allowed"),
     *("totem.max_network_delay", "resources.watchdog_device"),
 )
-"""The same, but corosync's configuration map shows the new values, as if they were in effect.
+"""Keys that also need a restart, although the configuration map shows their new values at once.
 
 Source: totem_config_read in exec/totemconfig.c, totemsrp_initialize in exec/totemsrp.c, exec/wd.c.
 """
@@ -46,7 +46,7 @@ class ClusterView:
     Attributes:
         own_id: the id of that node.
         ring: the ids of the nodes that its corosync reaches, including its own.
-        down_links: for the id of a node, the numbers of the links to it that are not connected.
+        down_links: the numbers of the disconnected links, by node id.
         device_votes: the votes that the quorum device gives now.
         is_unused: returns whether a host certainly lacks an address; this may take seconds.
     """
@@ -59,7 +59,7 @@ class ClusterView:
 
 
 def successor(host: Host, new: Configuration) -> Host | None:
-    """Return the same machine in a new text. Like corosync, match by name, then by address."""
+    """Find a host in a new configuration. Like corosync, match by name, then by address."""
     by_address = (each for each in new.hosts if not set(each.addresses).isdisjoint(host.addresses))
     return new.host(host.name) or next(by_address, None)
 
@@ -84,9 +84,9 @@ def needs_restart(old: Configuration, new: Configuration) -> list[str]:
 
 
 def awaits_restart(configuration: Configuration, running: Mapping[str, str]) -> list[str]:
-    """Return the settings of a loaded text that only take effect when corosync is restarted.
+    """Return the settings of a loaded configuration that still wait for a restart of corosync.
 
-    ``running`` is corosync's configuration map. A setting that was deleted from the text is not in
+    ``running`` is corosync's configuration map. A setting that was deleted from the file is not in
     that map either, so it cannot be detected.
     """
     found = []
@@ -104,7 +104,7 @@ def _links(configuration: Configuration) -> set[int]:
 
 
 def cut_off_hosts(old: Configuration, new: Configuration, presence: ClusterView) -> dict[Host, str]:
-    """Return the present hosts that a change would cut off, each with a sentence that says why."""
+    """Return the running hosts that a change would disconnect, each with an explanation."""
     found = {}
     for host in old.hosts:
         if host.node_id in presence.ring and (why := _why_lost(host, new, presence)):
@@ -135,7 +135,7 @@ def _why_lost(host: Host, new: Configuration, presence: ClusterView) -> str | No
 def unused_addresses(
     old: Configuration, new: Configuration, presence: ClusterView
 ) -> Iterator[str]:
-    """Yield a sentence for each new address that a running host does not have."""
+    """Yield a warning for each new address that a running host does not have."""
     for host in old.hosts:
         later = successor(host, new) if host.node_id in presence.ring else None
         for address in () if later is None else later.addresses:
@@ -146,13 +146,14 @@ def unused_addresses(
 def quorum_shortfall(
     old: Configuration, new: Configuration, presence: ClusterView, lost: AbstractSet[Host]
 ) -> str | None:
-    """Return a sentence about the votes that the present nodes would lack; None with quorum."""
+    """Return a message if the running nodes would lose quorum through a change, else None."""
     present = [host for host in old.hosts if host.node_id in presence.ring]
     staying = [later for host in present if host not in lost and (later := successor(host, new))]
     device = new.device_votes if presence.device_votes else 0
     votes = sum(host.votes for host in staying) + device
     listed = sum(host.votes for host in new.hosts) + new.device_votes
-    # corosync never expects fewer votes than it sees, and at the reload it still sees those lost.
+    # corosync never expects fewer votes than it sees, and during the reload it still sees the hosts
+    # that will be cut off.
     seen = votes + sum(host.votes for host in lost)
     expected = max(new.number("quorum.expected_votes") or listed, seen)
     is_two_node = new.number("quorum.two_node") and len(staying) <= 2
@@ -163,7 +164,7 @@ def quorum_shortfall(
 
 
 def changes_to_confirm(old: Configuration, new: Configuration) -> Iterator[str]:
-    """Yield the changes that are legal, but that a person should confirm."""
+    """Yield a warning for each change that is valid, but that an operator should confirm."""
     if old.is_encrypted and not new.is_encrypted:
         yield "without encryption, anyone in the network can join, and become root on all nodes"
     elif old.encryption[0] != new.encryption[0] == "none":

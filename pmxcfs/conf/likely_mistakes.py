@@ -1,6 +1,7 @@
-"""Finds what corosync accepts in a corosync.conf, although it was probably not meant.
+"""Finds likely mistakes in a corosync.conf: lines that corosync accepts, but look unintended.
 
-The daemon uses such a text. ``pmxcfs-ctl explain`` reports the lines, and ``cluster edit`` asks.
+The daemon does not refuse such a file. ``pmxcfs-ctl explain`` reports the lines, and ``cluster
+edit`` asks for confirmation.
 """
 
 import re
@@ -57,7 +58,7 @@ _USUAL = {"totem.netmtu": (576, 65536), "totem.window_size": (1, 16_000)}
 
 
 def likely_mistakes(text: bytes) -> list[ConfProblem]:
-    """Return the lines that probably do not do what they were written for."""
+    """Return the lines that probably do not have the intended effect."""
     return [problem for problem, is_harmless in _findings(text) if not is_harmless]
 
 
@@ -119,7 +120,7 @@ def _check_hosts(configuration: Configuration) -> Iterator[ConfProblem]:
 
 
 def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
-    """Report two_node with more nodes. Corosync claims to ignore it, but uses it after a split."""
+    """Report two_node with 3+ nodes. Corosync claims to ignore it, but obeys it in a partition."""
     count = len(configuration.hosts)
     if count > 2 and configuration.number("quorum.two_node"):
         sentence = f"with two_node and {count} nodes, each part of a cut network can be writable"
@@ -166,7 +167,7 @@ def _check_keys(configuration: Configuration) -> Iterator[tuple[ConfProblem, boo
 
 
 def _why_unused(section: str, key: str, configuration: Configuration) -> str | None:
-    """Return the condition under which corosync ignores a real option, if it holds in this text."""
+    """Return why corosync ignores a valid option in this configuration; None if it is used."""
     transport = configuration.transport
     if _DROPPED.fullmatch(key) or (section, key) == ("totem", "nodeid"):
         return "since version 3"

@@ -1,7 +1,7 @@
-"""Reads the text of a corosync.conf: its sections, keys and values, each with its line.
+"""Parses a corosync.conf into sections, keys and values, each with its line number.
 
 The result has the settings as corosync stores them in its configuration map: a later value replaces
-an earlier one, and nodes are counted. Nothing here depends on the host.
+an earlier one, and nodes are numbered by position. Nothing here depends on the host.
 
 Source: docs/compatibility.md, "corosync.conf".
 """
@@ -31,11 +31,11 @@ _VERSION = re.compile(rb"^[ \t]*config_version[ \t]*:[ \t]*([0-9]+)", re.MULTILI
 
 @value(frozen=True, slots=True)
 class ConfProblem:
-    """Why corosync cannot work with a text, or what is probably wrong with it.
+    """An error or a likely mistake in a corosync.conf, with its remedy.
 
     Attributes:
-        line: the line number, from 1; None if it is about the whole text.
-        sentence: what is wrong.
+        line: the line number, from 1; None if it is about the whole file.
+        sentence: the description of the problem.
         remedy: what to do instead, as an instruction.
     """
 
@@ -61,7 +61,7 @@ class Setting:
 class Section:
     """The settings and sections between ``name {`` in ``line`` and ``}`` in ``last_line``.
 
-    Its ``path`` joins its name to those of the enclosing sections with dots. The whole text is a
+    Its ``path`` joins its name to those of the enclosing sections with dots. The whole file is a
     section with an empty path.
     """
 
@@ -79,19 +79,19 @@ class Section:
 
 
 Node = dict[str, Setting]
-"""The settings of one section ``node``, by key. Only the checks need them, for their lines."""
+"""The settings of one section ``node``, by key. The checks use them to report line numbers."""
 
 
 @value(frozen=True, slots=True)
 class Host:
-    """A host in a cluster's list.
+    """A host in the node list of a corosync.conf.
 
     Attributes:
         name: its ``name``, or else its first address.
         node_id: its ``nodeid``, or 0 if it has none.
         addresses: IP addresses or names, one for each of its links.
         links: the numbers of its links.
-        is_invited: whether it has got an invitation, and has not joined yet.
+        is_invited: whether it was invited, and has not joined yet.
     """
 
     name: str
@@ -113,13 +113,13 @@ class Host:
 
     @property
     def is_loopback(self) -> bool:
-        """Whether no other host can reach it, as in the sample that Debian installs."""
+        """Whether its first address is a loopback address, as in Debian's sample file."""
         address = ip_of(self.address)
         return self.address == "localhost" if address is None else address.is_loopback
 
 
 def host_of(values: Mapping[str, str]) -> Host:
-    """Return the host with these settings, which come from a text or from a running corosync."""
+    """Return the host with these settings, which come from a file or from a running corosync."""
     found = {int(ring[1]): values[key] for key in values if (ring := _RING.fullmatch(key))}
     links = tuple(sorted(found))
     addresses = tuple(found[link] for link in links)
@@ -140,7 +140,7 @@ def addresses_of(node: Node) -> dict[int, Setting]:
 
 
 def ip_of(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """Return a literal address as the C library reads it; None for a name."""
+    """Parse a literal IP address as the C library does; return None for a host name."""
     with suppress(ValueError):
         literal = ipaddress.ip_address(address)
         return getattr(literal, "ipv4_mapped", None) or literal
@@ -152,12 +152,12 @@ def ip_of(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
 
 @value(frozen=True, slots=True)
 class Configuration:
-    """The settings of a text, as corosync stores them.
+    """The settings of a corosync.conf, as corosync stores them.
 
     Attributes:
         text: the sections as written.
         settings: all settings outside of nodes and links, by their paths, like ``totem.token``.
-        node_lists: the nodes of each ``nodelist``, by their place in it.
+        node_lists: the nodes of each ``nodelist``, by their position in it.
         links: the settings of ``totem { interface { } }``, by link number.
         nodes: the nodes in effect. Those of a second list replace the first ones of the first.
         hosts: the same nodes as ``Host`` values, in the same order.
@@ -196,12 +196,12 @@ class Configuration:
 
     @property
     def transport(self) -> str:
-        """How corosync sends: ``knet``, ``udpu`` or ``udp``."""
+        """The transport protocol: ``knet``, ``udpu`` or ``udp``."""
         return self.value("totem.transport") or "knet"
 
     @property
     def encryption(self) -> tuple[str, str]:
-        """The cipher and the hash."""
+        """The cipher and the hash algorithm in effect; each may be ``none``."""
         is_secure = self.value("totem.secauth") == "on"
         return (
             self.value("totem.crypto_cipher") or ("aes256" if is_secure else "none"),
@@ -210,7 +210,7 @@ class Configuration:
 
     @property
     def is_encrypted(self) -> bool:
-        """Whether corosync needs a key."""
+        """Whether traffic is encrypted or authenticated, so that corosync needs a key."""
         return self.encryption != ("none", "none")
 
     @property
@@ -225,23 +225,23 @@ class Configuration:
 
     @property
     def is_sample(self) -> bool:
-        """Whether it describes no cluster, like the file that Debian installs."""
+        """Whether all hosts have loopback addresses, as in the sample that Debian installs."""
         return is_sample(self.hosts)
 
 
 def is_sample(hosts: Iterable[Host]) -> bool:
-    """Whether no other host can ever join these hosts, as in the sample that Debian installs."""
+    """Whether all these hosts have loopback addresses, as in the sample that Debian installs."""
     return {host.is_loopback for host in hosts} == {True}
 
 
 def as_number(value: str) -> int | None:
-    """Parse a number as corosync does; None if there is any other text behind it."""
+    """Parse a number as corosync does; None if other characters follow it."""
     return int(value) if re.fullmatch(r"[ \t\r\v\f]*[+-]?[0-9]+", value, re.ASCII) else None
 
 
-@lru_cache(maxsize=4)  # every check and every look at the state asks for the same few texts
+@lru_cache(maxsize=4)  # all checks and status reports parse the same few files
 def read(text: bytes) -> Configuration | ConfProblem:
-    """Return a text's settings, or the first line that breaks corosync's grammar."""
+    """Parse a corosync.conf; return its settings, or the first syntax error."""
     problem = _problem_of_encoding(text)
     if problem is not None:
         return problem
@@ -250,7 +250,7 @@ def read(text: bytes) -> Configuration | ConfProblem:
 
 
 def settings_of(text: bytes) -> Configuration:
-    """Return a text's settings. A text that breaks the grammar has none."""
+    """Parse a corosync.conf; after a syntax error, return an empty configuration."""
     found = read(without_bom(text))
     return found if isinstance(found, Configuration) else _configuration(Section("", 1))
 
@@ -258,7 +258,7 @@ def settings_of(text: bytes) -> Configuration:
 def without_inherited(
     found: Iterable[ConfProblem], text: bytes, known: Iterable[ConfProblem], in_use: bytes
 ) -> list[ConfProblem]:
-    """Return the problems of a text, except in lines that the text in use has too."""
+    """Filter out the problems that the configuration in use has too, in an identical line."""
 
     def essence(problem: ConfProblem, lines: Sequence[bytes]) -> tuple[str, bytes]:
         return problem.sentence, lines[problem.line - 1].strip() if problem.line else b""
@@ -270,12 +270,12 @@ def without_inherited(
 
 
 def without_bom(text: bytes) -> bytes:
-    """Return a text without the byte-order mark that some editors put before it."""
+    """Strip the UTF-8 byte-order mark that some editors add."""
     return text.removeprefix(codecs.BOM_UTF8)
 
 
 def version_of(text: bytes) -> int:
-    """Return the ``config_version`` of any text, 0 if there is none; comments do not count."""
+    """Return the ``config_version`` even of an invalid file; 0 if none. Comments are skipped."""
     configuration = read(without_bom(text))
     if isinstance(configuration, Configuration):
         return configuration.version
@@ -284,7 +284,7 @@ def version_of(text: bytes) -> int:
 
 
 def _problem_of_encoding(text: bytes) -> ConfProblem | None:
-    """Return the problem of a text whose encoding or line ends corosync cannot read."""
+    """Return a problem if corosync cannot read the file's encoding or line endings."""
     if text.startswith(codecs.BOM_UTF8):
         return ConfProblem(
             None, "the text begins with a byte-order mark", "save it as UTF-8 without one"
@@ -412,7 +412,7 @@ def _subsystem(section: Section) -> dict[str, Setting]:
 
 
 def _nodes(nodelist: Section) -> dict[int, Node]:
-    """Return the nodes of a list. One with a section in it counts twice, as in corosync."""
+    """Return the nodes of a list. A node with a subsection counts twice, as in corosync."""
     nodes: dict[int, Node] = {}
     place = 0
 

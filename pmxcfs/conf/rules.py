@@ -1,8 +1,8 @@
-"""Says which texts of corosync.conf are certain to fail, with corosync 3.1.7 to 3.1.10.
+"""The rules that find fatal problems in a corosync.conf, for corosync 3.1.7 to 3.1.10.
 
-A text fails if corosync does not start on a listed host, if a listed host can never reach the
-others, or if all of them together have no quorum. The result depends on the text alone, so all
-nodes agree. No name is resolved, and no file is looked at.
+A problem is fatal if corosync does not start on a listed host, if a listed host can never reach the
+others, or if all of them together have no quorum. The result depends on the file's content alone,
+so all nodes agree. No name is resolved, and no other file is read.
 
 Source: docs/compatibility.md, "corosync.conf".
 """
@@ -33,7 +33,7 @@ KNET_NODE_ID_END = 65536
 NODES_MAX = 384
 KEY_BYTES_MIN = 128
 PROBLEMS_MAX = 100
-"""How many problems are collected in one step, so that a huge text is refused quickly."""
+"""How many problems are collected in one step, so that a huge file is refused quickly."""
 
 _LINK_KEYS = frozenset(
     {
@@ -57,12 +57,12 @@ HOLD_MS_MIN = 14
 
 
 def problems(text: bytes, in_use: bytes = b"") -> list[ConfProblem]:
-    """Return why a cluster could not work with a text, in the order of its lines.
+    """Return the fatal problems of a corosync.conf, sorted by line number.
 
     Args:
-        text: the text to judge. Reading stops at the first line that breaks the grammar.
-        in_use: the text that the host has now. Its own problems are not reported, since the cluster
-            evidently lives with them, and must be able to change other lines.
+        text: the content to validate. Parsing stops at the first syntax error.
+        in_use: the host's current configuration. Its problems are not reported, since the cluster
+            evidently runs despite them, and other lines must remain editable.
     """
     known = [*chain(*_steps(in_use))] if in_use else []
     new = (without_inherited(step, text, known, in_use) for step in _steps(text))
@@ -71,7 +71,7 @@ def problems(text: bytes, in_use: bytes = b"") -> list[ConfProblem]:
 
 @lru_cache(maxsize=4)
 def _steps(text: bytes) -> list[list[ConfProblem]]:
-    """Return the problems in groups, since those of one group may cause those of later ones."""
+    """Return the problems by validation stage, since early problems may cause later ones."""
     found = read(text)
     if isinstance(found, ConfProblem):
         return [[found]]
@@ -125,7 +125,7 @@ def _check_totem(configuration: Configuration) -> Iterator[ConfProblem]:
 
 
 def _misspelt(key: str, settings: Sequence[Setting]) -> int | None:
-    """Return the line of a key that was probably meant to be this one."""
+    """Return the line number of a likely misspelling of ``key``, if there is one."""
     lines = {setting.key.lower(): setting.line for setting in reversed(settings)}
     near = get_close_matches(key, lines, n=1, cutoff=0.75)
     return lines[near[0]] if near else None
@@ -189,7 +189,7 @@ def _free_id(configuration: Configuration) -> int:
 
 
 def _label(node: Node) -> str:
-    """Return the name of a node for use in a sentence."""
+    """Return the name of a node for use in a message."""
     known = node.get("name") or node.get("ring0_addr") or node.get("nodeid")
     return "a node" if known is None else f"node {excerpt(known.value)}"
 
@@ -227,7 +227,7 @@ def _has_family(hosts: Sequence[Host], key: str, version: int) -> bool:
 
 
 def _check_duplicates(configuration: Configuration) -> Iterator[ConfProblem]:
-    """Report an id or an address that two nodes have."""
+    """Report duplicate node ids and addresses."""
     owners: dict[tuple[str, object], Node] = {}
     for node, host in zip(configuration.nodes, configuration.hosts, strict=True):
         own: dict[tuple[str, object], Setting] = {
@@ -301,7 +301,7 @@ def _check_link(settings: Mapping[str, Setting], transport: str) -> Iterator[Con
         yield ConfProblem(priority.line, f"{transport} has no link priority", "delete this line")
 
 
-# Times of the totem protocol, all in milliseconds.
+# Timeouts of the totem protocol, all in milliseconds.
 
 
 def _check_timing(configuration: Configuration) -> Iterator[ConfProblem]:
@@ -375,7 +375,7 @@ def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
 def _check_expected_votes(
     configuration: Configuration, votes: int, expected: int
 ) -> Iterator[ConfProblem]:
-    """Report numbers with which all nodes together have no quorum."""
+    """Report an expected_votes so high that even all nodes together have no quorum."""
     setting = configuration.settings.get("quorum.expected_votes")
     votes += configuration.number("quorum.device.votes")
     needs_all = configuration.number("quorum.wait_for_all", configuration.number("quorum.two_node"))

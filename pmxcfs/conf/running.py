@@ -1,4 +1,4 @@
-"""Asks the running corosync through its command-line tools, which cannot block the caller."""
+"""Queries the running corosync through its command-line tools, with a timeout for each call."""
 
 import os
 import re
@@ -10,16 +10,16 @@ from pmxcfs.conf.parser import settings_of
 from pmxcfs.conf.this_host import text_in_use
 
 ANSWER_S_MAX = 3.0
-"""A working corosync answers within milliseconds, on an overloaded machine within a second."""
+"""The timeout of a tool. corosync responds in milliseconds, or a second if overloaded."""
 
 QUORUMTOOL = ("corosync-quorumtool", "-s", "-i")
-"""Without -i it looks up the names of all nodes, which takes long when DNS does not answer."""
+"""The command that shows the votes. -i avoids name lookups, which are slow if DNS is down."""
 
 _VOTES = {"expected": "Expected votes", "present": "Total votes", "needed": "Quorum"}
 
 
 def run_tool(*command: str) -> str | None:
-    """Return the output of a tool of the host: empty if it is missing, and None if it hangs."""
+    """Run a command and return its output: empty if it is not installed, None on timeout."""
     path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
     try:
         return subprocess.run(
@@ -97,6 +97,6 @@ def down_links() -> dict[int, set[int]]:
 
 
 def reload() -> bool:
-    """Make all corosyncs read their files; return false if this host's has refused its own."""
+    """Reload corosync on all nodes; return false if the local one has rejected its file."""
     said = run_tool("corosync-cfgtool", "-R") or ""
     return not said.startswith("Reloading") or "Done" in said

@@ -1,4 +1,4 @@
-"""Finds this host in a node list as corosync does, and says what it lacks to use a text."""
+"""Finds this host in a node list like corosync, and checks that it meets a file's requirements."""
 
 import array
 import fcntl
@@ -25,10 +25,10 @@ from pmxcfs.conf.parser import (
 from pmxcfs.conf.rules import KEY_BYTES_MIN
 
 KEPT_INFIX = ".replaced-"
-"""The middle of the names of replaced files: ``corosync.conf.replaced-TIME``."""
+"""The infix in the names of backups of the host's file: ``corosync.conf.replaced-TIME``."""
 
 CREATED_BY_SYSTEMD = (Path("/var/log/corosync"), Path("/var/lib/corosync"))
-"""The directories that systemd creates for newer corosyncs, each time it starts one."""
+"""The directories that systemd creates at each start of newer corosync versions."""
 
 _SIOCGIFCONF = 0x8912
 _IFREQ_BYTES = 16 + struct.calcsize("LLHBBB0L")
@@ -38,7 +38,7 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 def read_conf(path: Path) -> bytes:
-    """Return the text of a corosync.conf; empty if there is none, or it cannot be read."""
+    """Return the content of a corosync.conf; empty if there is none, or it cannot be read."""
     try:
         return path.read_bytes()
     except OSError:
@@ -46,7 +46,7 @@ def read_conf(path: Path) -> bytes:
 
 
 def text_in_use(host_file: Path) -> bytes:
-    """Return the text of the host's file; empty if there is none, or only Debian's sample."""
+    """Return the host's corosync.conf; empty if it is missing, or Debian's sample."""
     text = read_conf(host_file)
     return b"" if settings_of(text).is_sample else text
 
@@ -54,8 +54,8 @@ def text_in_use(host_file: Path) -> bytes:
 def is_listed(text: bytes, *, may_resolve: bool = True) -> bool:
     """Whether a corosync.conf lists this host.
 
-    Asking a name server can take seconds. Without ``may_resolve``, a list that uses host names as
-    addresses is assumed to include this host.
+    A DNS lookup can take seconds. Without ``may_resolve``, a list that uses host names as addresses
+    is assumed to include this host.
     """
     hosts = settings_of(text).hosts
     if own_host(hosts, may_resolve=may_resolve) is not None:
@@ -87,11 +87,12 @@ def another_node(host_file: Path) -> str | None:
 
 
 def missing_on_host(text: bytes, directory: Path, in_use: bytes = b"") -> list[ConfProblem]:
-    """Return the keys, users and directories that corosync needs for a text, and this host lacks.
+    """Return the keys, users and directories that a configuration needs and this host lacks.
 
     Args:
         directory: corosync's directory. If it is missing, corosync is not installed.
-        in_use: the text that the host has now. What the host lacks for that too is not reported.
+        in_use: the host's current configuration. Anything that is missing for it too is not
+            reported.
     """
     if not directory.is_dir():
         return []
@@ -149,7 +150,7 @@ def _has_account(kind: str, name: str) -> bool:
 
 
 def resolve(address: str) -> list[Address]:
-    """Return the IP addresses of a literal address or of a name; a name server may be asked."""
+    """Return the IP addresses of a literal address or of a name; this may query DNS."""
     if (literal := ip_of(address.partition("%")[0])) is not None:
         return [literal]
     try:

@@ -1,6 +1,7 @@
 """Computes corosync's timeouts, and finds values that it accepts although they are risky.
 
-An operator may have reasons for them. So ``cluster edit`` asks, and ``explain`` only lists them.
+An operator may have reasons for them. So ``cluster edit`` asks for confirmation, and ``explain``
+only lists them.
 
 Source: corosync.conf(5), and the defaults in corosync's exec/totemconfig.c.
 """
@@ -10,10 +11,10 @@ from collections.abc import Iterator, Mapping
 from pmxcfs.conf.parser import Configuration, ConfProblem, addresses_of, as_number, settings_of
 
 FAILOVER_MS_MAX = 45_000
-"""How long a new ring may take. Proxmox's HA renews its watchdog every 10 s, and fences at 60 s."""
+"""The longest safe time to form a new ring: HA renews its watchdog every 10 s, fences at 60 s."""
 
 TOKEN_MS_MIN = 1000
-"""The default of corosync 2. With less, a short load peak looks like a failed node."""
+"""The lowest safe token timeout (corosync 2's default). Below it, load peaks look like failures."""
 
 UNUSUAL_FACTOR = 10
 
@@ -33,11 +34,11 @@ _DEFAULTS: Mapping[str, int] = {
     "quorum.device.timeout": 10_000,
     "quorum.device.sync_timeout": 30_000,
 }
-"""The settings whose defaults do not depend on the token."""
+"""corosync's defaults for the settings that do not depend on the token timeout."""
 
 
 def timeouts_of(configuration: Configuration) -> dict[str, int]:
-    """Return the timeouts in effect in milliseconds, each after those that it depends on."""
+    """Return the effective timeouts in milliseconds, in dependency order."""
 
     def number(key: str, default: float | None = None) -> int:
         path = f"totem.{key}"
@@ -60,7 +61,7 @@ def timeouts_of(configuration: Configuration) -> dict[str, int]:
 
 
 def risky_timeouts(text: bytes) -> list[ConfProblem]:
-    """Return the settings with which a cluster reacts to a failure too late, or without one."""
+    """Return the timeouts that detect a failed node too late, or mistake a healthy one for it."""
     configuration = settings_of(text)
     times_ms = timeouts_of(configuration)
     found = [

@@ -1,7 +1,7 @@
-"""Refuses a bad corosync.conf on the node where it is written, and remembers why.
+"""Validates a corosync.conf that is written through this node's mount, and records refusals.
 
-Only callers on this node are refused. A bad text from another node is applied to the tree, because
-all members must apply it, but it is not written to any host.
+Only callers on this node are refused. An invalid file from another node is applied to the tree,
+because all members must apply it, but it is not written to any host.
 """
 
 import time
@@ -19,16 +19,16 @@ from pmxcfs.options import COROSYNC_CONF
 log = get_logger("dcdb")
 
 REFUSED = EBADMSG
-"""The errno of a refusal. `mv` prints "Bad message"; its text for EINVAL would mislead."""
+"""The errno of a refusal. `mv` prints "Bad message"; its message for EINVAL would mislead."""
 
 
 @value(frozen=True, slots=True)
 class Refusal:
-    """A text that was refused.
+    """The record of a refused corosync.conf, for ``pmxcfs-ctl explain``.
 
     Attributes:
-        path: the path of the draft in the tree.
-        problems: the reasons, in the order of their lines.
+        path: the path of the temporary file in the tree.
+        problems: the reasons, sorted by line number.
         time_s: when it was refused, in UNIX seconds.
         in_use: the version of the entry that stays in use; 0 if there is none.
         is_anothers: whether it was refused for belonging to another cluster.
@@ -42,12 +42,12 @@ class Refusal:
 
 
 class ConfValidator:
-    """Checks each new corosync.conf of the tree.
+    """Validates each new corosync.conf before it replaces the one in the tree.
 
     Attributes:
         refusal: the last refusal. It is reported until the file's entry gets another version.
-        is_alone: whether this host is not in a cluster. A text with other hosts would then make it
-            join their cluster, whose tree might be replaced by this host's.
+        is_alone: whether this host is not in a cluster. A file that lists other hosts would then
+            make it join their cluster, whose tree might be replaced by this host's.
     """
 
     def __init__(self, host_file: Path = COROSYNC_CONF, *, is_alone: bool = False) -> None:
@@ -57,13 +57,13 @@ class ConfValidator:
         self._own: list[Host] = []  # the last hosts of the tree's file, which may be cut off now
 
     def check(self, path: bytes, text: bytes, in_use: int, present: bytes = b"") -> None:
-        """Check a draft that is about to replace corosync.conf.
+        """Validate a temporary file that is about to replace corosync.conf.
 
         Args:
-            path: the path of the draft in the tree.
-            text: the content of the draft. An empty one is accepted, as it changes no host.
-            in_use: the version of the present file's entry, 0 without one.
-            present: the content of the present file.
+            path: the path of the temporary file in the tree.
+            text: the new content. An empty file is accepted, as it changes no host.
+            in_use: the version of the current file's entry; 0 if there is none.
+            present: the content of the current file.
 
         Raises:
             OperationError: EBADMSG if corosync could not work with it, or it is another cluster's.
@@ -73,12 +73,12 @@ class ConfValidator:
             self._refuse(path, found, in_use)
 
     def problems_of(self, text: bytes, present: bytes = b"") -> list[ConfProblem]:
-        """Return why a text is certain to fail, except for problems that the text in use shares."""
+        """Return the fatal problems of a configuration, except those of the one in use."""
         text, used = without_bom(text), text_in_use(self.host_file) or without_bom(present)
         return problems(text, used) or missing_on_host(text, self.host_file.parent, used)
 
     def check_hosts(self, path: bytes, text: bytes, in_use: int, present: bytes) -> None:
-        """Refuse a text that lists other hosts if this one is not in a cluster; see ``check``.
+        """Refuse a file that lists other hosts if this host is not in a cluster; see ``check``.
 
         This also applies to a file that is written in place.
         """

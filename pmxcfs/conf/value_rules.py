@@ -1,4 +1,4 @@
-"""Finds the lines of a corosync.conf whose values every corosync refuses.
+"""Finds the values in a corosync.conf that every supported version of corosync rejects.
 
 Source: docs/compatibility.md, "corosync.conf".
 """
@@ -61,7 +61,7 @@ KNOWN_NUMBERS: Mapping[str, tuple[int, int]] = {
     **_numbers("resources", "system.poll_period system.memory_used.poll_period", UINT64_MAX),
     **_numbers("resources", "process.poll_period process.memory_used.poll_period", UINT64_MAX),
 }
-"""Numbers that corosync checks as it reads the line, even if a later line replaces them."""
+"""The valid range of each numeric key. corosync checks it even if a later line overrides it."""
 
 _MILLISECONDS = (
     *("token", "token_coefficient", "token_retransmit", "hold", "join", "send_join", "consensus"),
@@ -80,7 +80,7 @@ _WORDS_BY_LINE: Mapping[str, Sequence[str]] = {
     "system.move_to_root_cgroup": ("yes", "no", "auto"),
     "system.allow_knet_handle_fallback": ("yes", "no"),
 }
-"""Words that corosync checks as it reads the line, even if a later line replaces them."""
+"""The allowed values of keys that corosync checks even if a later line overrides them."""
 
 _WORDS: Mapping[str, Sequence[str]] = {
     "totem.transport": ("knet", "udpu", "udp"),
@@ -91,7 +91,7 @@ _WORDS: Mapping[str, Sequence[str]] = {
     "logging.timestamp": ("on", "off", "hires"),
     "logging.blackbox": ("on", "off"),
 }
-"""Words that corosync checks once it has read the whole text."""
+"""The allowed values of keys that corosync checks only after parsing the whole file."""
 
 _SWITCH = ("yes", "no", "on", "off")
 _PRIORITIES = (
@@ -107,14 +107,14 @@ _LOGGING: Mapping[str, Sequence[str]] = {
     ),
     "debug": ("on", "off", "trace"),
 }
-"""The words for logging, both in general and for each subsystem."""
+"""The allowed values of the logging keys, both in general and for each subsystem."""
 
 KNOWN_WORDS = (*_WORDS_BY_LINE, *_WORDS, *(f"logging.{key}" for key in _LOGGING))
-"""The keys of all these words, by the paths of their sections."""
+"""The full paths of all keys that have a fixed set of allowed values."""
 
 
 def problems_of_values(configuration: Configuration) -> Iterator[ConfProblem]:
-    """Yield the lines that corosync refuses whatever else the text says."""
+    """Yield the lines that corosync rejects, regardless of the rest of the file."""
     for section in configuration.text.everything():
         yield from _check_section(section)
         for setting in section.settings:

@@ -179,11 +179,11 @@ _SOURCE = """
 
 typedef cs_error_t (*pmxcfs_dispatch_fn_t)(uint64_t handle, cs_dispatch_flags_t types);
 
-enum { PMXCFS_NOT_NOW }; /* beside corosync's error numbers, which begin with 1 */
+enum { PMXCFS_NOT_NOW }; /* 0, distinct from corosync's error numbers, which begin with 1 */
 """
 
 _FUNCTIONS = """
-/* Have the callbacks called of what has arrived, of so many things at most.
+/* Run the callbacks for at most count_max pending events.
    Returns the error that ended the connection, or 0. */
 static cs_error_t pmxcfs_dispatch(pmxcfs_dispatch_fn_t dispatch, uint64_t handle, int count_max)
 {
@@ -220,7 +220,7 @@ static cs_error_t pmxcfs_cpg_multicast(
     return cpg_mcast_joined(handle, guarantee, &message, 1);
 }
 
-/* Do so only if the connection's socket is writable, else return PMXCFS_NOT_NOW. */
+/* Send only if the connection's socket is writable, else return PMXCFS_NOT_NOW. */
 static cs_error_t pmxcfs_cpg_multicast_at_once(
     cpg_handle_t handle, int fd, cpg_guarantee_t guarantee, const char *data, size_t size)
 {
@@ -229,7 +229,7 @@ static cs_error_t pmxcfs_cpg_multicast_at_once(
     return pmxcfs_cpg_multicast(handle, guarantee, data, size);
 }
 
-/* Do so with messages that lie one behind the other. Returns how many went before one did not. */
+/* Send concatenated messages until one cannot be sent at once. Returns how many were sent. */
 static int pmxcfs_cpg_multicast_some(
     cpg_handle_t handle, int fd, cpg_guarantee_t guarantee,
     const char *data, const uint32_t *sizes, int count)

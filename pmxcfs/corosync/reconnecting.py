@@ -41,7 +41,7 @@ it first.
 
 @value(frozen=True, slots=True)
 class Outage:
-    """Why a service of corosync is unavailable, and since when (UNIX seconds)."""
+    """Why a corosync service is unavailable, and since when (UNIX seconds)."""
 
     sentence: str
     since_s: int

@@ -200,7 +200,7 @@ _HARMLESS = {
     signal.SIGURG,
     signal.SIGWINCH,
 }
-"""Signals that don't end a program which has no handler for them; see signal(7)."""
+"""Signals that do not terminate a program that has no handler for them; see signal(7)."""
 _HARMLESS_BITS = sum(1 << (number - 1) for number in _HARMLESS)
 _SIGINT_BITS = 1 << (signal.SIGINT - 1)
 

@@ -32,7 +32,7 @@ RESERVED_CONNECTIONS = 128
 """How many of the connections are reserved for root."""
 
 UNAUTHENTICATED_MAX = 128
-"""How many connections may be unauthenticated, and for how long."""
+"""How many connections may wait for authentication at a time."""
 AUTHENTICATION_S_MAX = 5.0
 
 BUFFER_BYTES_MAX = 4 * 1024 * 1024

@@ -1,8 +1,8 @@
 """The IPC proxy: a process that accepts clients and forwards requests and responses.
 
-It answers a request itself only if the response is cached (``line.py``).
+It answers a request itself only if the response is cached (``response_cache.py``).
 
-The daemon starts it as ``python -m pmxcfs.ipc.proxy LINE PAGE NAME GID``: the descriptors of its
+The daemon starts it as ``python -m pmxcfs.ipc.proxy SOCKET PAGE NAME GID``: the descriptors of its
 end of a socket pair and of the shared page, the service name, and the group that may connect. It
 ends with the daemon.
 

@@ -199,7 +199,7 @@ async def _log_stderr(process: _Process) -> None:
 async def _wait_for_end(process: _Process) -> None:
     """Wait briefly for a process to exit. This polls, because no thread may be available."""
     with trio.move_on_after(END_WAIT_S_MAX):
-        while process.poll() is None:  # noqa: ASYNC110 - it is another process that is waited for
+        while process.poll() is None:  # noqa: ASYNC110 - waits for another process
             await trio.sleep(END_POLL_S)
 
 

@@ -44,7 +44,7 @@ class _Outcome(Protocol):
     """The result or the exception with which a run of trio ended."""
 
     def unwrap(self) -> object:
-        """Return or raise what the main task did."""
+        """Return the main task's result, or raise its exception."""
 
 
 def run(main: Callable[[Unpack[Arguments]], Awaitable[Result]], *arguments: *Arguments) -> Result:
@@ -233,7 +233,7 @@ class _Loop(CallbackScheduler):
         self.remove(descriptor, server)
 
     def close(self) -> None:
-        """Free the descriptors."""
+        """Close the loop's file descriptors."""
         self._poll.close()
         os.close(self._news)
 

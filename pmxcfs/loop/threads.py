@@ -78,7 +78,7 @@ class _Work:
         self.ended.set()
 
     def free(self) -> None:
-        """Release the limiter."""
+        """Release this call's slot in the thread limiter, if any."""
         if self._limiter is not None:
             self._limiter.release_on_behalf_of(self)
 

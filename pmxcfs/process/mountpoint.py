@@ -1,8 +1,8 @@
 """Recognises a dead mount, and moves away files that the mount would hide.
 
-While no daemon runs, ``/etc/pve`` is an ordinary directory, as repair scripts expect. What a
-program writes there is on the host's disk, and the next mount would hide it. So each start moves
-such files away.
+While no daemon runs, ``/etc/pve`` is an ordinary directory, as repair scripts expect. Files written
+there end up on the host's disk, where the next mount would hide them. So each start moves such
+files away.
 """
 
 import fcntl

@@ -31,7 +31,7 @@ FREE_BYTES_MIN = 40 * 1024
 ANSWER_S_MAX = 5.0
 """How long a check waits for a mount or a name server."""
 LOOKUP_S_MAX = 30
-"""How long a start waits until the host's name resolves."""
+"""The timeout for resolving the host name at startup."""
 
 _WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
 

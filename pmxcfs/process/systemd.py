@@ -31,7 +31,7 @@ class ServiceManager:
 
     @property
     def is_there(self) -> bool:
-        """Whether a service manager has started us."""
+        """Whether the daemon was started by a service manager."""
         return bool(self._address)
 
     def notify_ready(self, mode: str, mountpoint: object) -> None:

@@ -232,7 +232,7 @@ class RrdWriter:
         return len(self._queue)
 
     def start(self) -> None:
-        """Start writing."""
+        """Start the writer thread."""
         self._runner.start()
 
     def stop(self, within_s: float) -> bool:

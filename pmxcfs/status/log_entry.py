@@ -1,6 +1,6 @@
 """An entry of the cluster log, and its encoding.
 
-Its text is printable ASCII, with escapes for all else.
+Its text is printable ASCII, with all other characters escaped.
 
 Source: docs/protocol/status.md, "Cluster log".
 """
@@ -51,7 +51,7 @@ class LogEntry:
         pid: the process that logged it.
         priority: 0 to 7, as in syslog.
         ident: the name of the user.
-        tag: what kind of program logged it.
+        tag: the name of the program that logged it.
     """
 
     uid: int
@@ -72,7 +72,7 @@ class LogEntry:
 
     @property
     def size_bytes(self) -> int:
-        """The encoded size."""
+        """The size of the encoded entry."""
         return _OVERHEAD_BYTES + sum(len(text) + 1 for text in self._texts)
 
     @property
@@ -167,7 +167,7 @@ def escape_message(text: bytes, limit: int) -> bytes:
     need five hex digits are left out. Text that is not UTF-8 is taken byte by byte.
 
     Args:
-        text: what the client wants to log; it ends at its first NUL.
+        text: the client's message; it ends at its first NUL.
         limit: the length after which no further character is added. In the C daemon, the last
             character can make the entry too long for other members. Here such a character is
             omitted.

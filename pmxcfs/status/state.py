@@ -60,7 +60,7 @@ class ClusterInfo:
 
     @property
     def votes(self) -> int:
-        """The expected votes."""
+        """The total number of expected votes, including those of a quorum device."""
         return sum(node.votes for node in self.nodes) + self.other_votes
 
 
