@@ -1,1 +1,1 @@
-"""Recorded runs: scenarios, their clients, the recording, and the report."""
+"""Fault-injection runs: scenarios, their clients, the recording, its validators and the report."""

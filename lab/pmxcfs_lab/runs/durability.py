@@ -1,10 +1,11 @@
 """Decides which acknowledged changes must not be lost in a run with faults.
 
-A change that a majority has must survive. One that a node made while it was cut off, or that loses
-to a stale tree, may be missing, but only if its tree is kept and all nodes say so. Excepted are
-changes without fsync at a power failure, and those of the C daemon.
+A change that has reached a majority must survive. A change that a node made while it was
+partitioned, or that loses to a stale tree, may be missing, but only if its tree is kept and all
+nodes report that. The exceptions are changes without fsync in a power failure, and changes made
+through the C daemon.
 
-Source: docs/guarantees.md, "What was acknowledged stays".
+Source: docs/guarantees.md, "Durability".
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -14,40 +15,40 @@ from itertools import pairwise
 from pmxcfs_lab.runs.run_data import Call, Facts, Interval, Span
 from pmxcfs_lab.runs.run_format import Observation
 
-UNDER_WAY_S = 2.0
-"""A change that was answered this long before a node was cut off has reached the others."""
+IN_FLIGHT_S = 2.0
+"""A change that was acknowledged this long before a partition has reached the other nodes."""
 
 NOTICED_AFTER_S = 8.0
-"""How long it can take until a node shows that it is cut off."""
+"""The longest time until a node's status shows that it is partitioned."""
 
 PARTITIONS = frozenset({"isolate", "halves", "partition", "mute"})
-"""Kinds of faults after which a majority can continue undisturbed."""
+"""Fault kinds that partition the network cleanly, so that a majority can continue."""
 
-TANGLES = frozenset({"majority_ring", "bridge", "one_way_loss"})
-"""Kinds after which it is open which nodes corosync puts into one ring."""
+PARTIAL_PARTITIONS = frozenset({"majority_ring", "bridge", "one_way_loss"})
+"""Fault kinds that leave it unpredictable which nodes corosync puts into one ring."""
 
 KEEP_THE_RING = frozenset(
     {"link_quality", "lost_writes", "torn_writes", "bit_flips"}
     | {"disk_full", "disk_errors", "disk_slow"}
 )
-"""Kinds during which corosync still delivers messages, or reports that it does not."""
+"""Fault kinds during which corosync still delivers messages, or reports that it cannot."""
 
-BOTH_SIDES_WRITE = frozenset({"forced_quorum", "edit_alone", "stale_winner"})
-"""Kinds during which nodes accept changes that do not know of each other."""
+SPLIT_BRAIN = frozenset({"forced_quorum", "edit_alone", "stale_winner"})
+"""Fault kinds that cause a split brain: nodes accept changes independently of each other."""
 
 LOSE_UNSYNCED = frozenset({"lost_writes", "torn_writes", "power_off", "bit_flips"})
-"""Kinds after which a node's disk lacks what was not synced, or all."""
+"""Fault kinds that destroy a node's unsynced data, or its whole database."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cut(Interval):
-    """A time in which a node may be without the others."""
+    """An interval in which a node may be disconnected from the majority."""
 
-    kept_until_s: float  # until then it has the changes that it accepted meanwhile
+    kept_until_s: float  # until then the node still has the changes that it accepted meanwhile
 
 
 class LossRules:
-    """Which changes of a run must survive."""
+    """Decides from a run's faults and observations which changes must survive."""
 
     def __init__(self, facts: Facts) -> None:
         names, self._spans = facts.run.nodes, facts.spans
@@ -63,34 +64,34 @@ class LossRules:
         ]
 
     def is_promised(self, call: Call) -> bool:
-        """Whether a change without fsync lasts: a majority has it, and not all lose power later."""
+        """Whether an unsynced change must survive: a majority has it, and no outage follows."""
         outlives = all(outage_s < call.ended_s for outage_s in self._outages)
         return outlives and self.has_majority(call)
 
     def is_exclusive(self, call: Call) -> bool:
-        """Whether a lock, or a guest's number, that was granted cannot be granted to another.
+        """Whether a lock or VMID that was granted must not be granted to another client too.
 
         That also holds on a node that is being cut off, unless it runs the C daemon.
         """
         outlives = all(outage_s < call.ended_s for outage_s in self._outages)
-        is_split = self._has(BOTH_SIDES_WRITE, call.node, call.began_s, call.ended_s + UNDER_WAY_S)
+        is_split = self._has(SPLIT_BRAIN, call.node, call.began_s, call.ended_s + IN_FLIGHT_S)
         is_answered_late = call.node not in self._c_daemons and not is_split
         return outlives and (is_answered_late or self.has_majority(call))
 
     def has_majority(self, call: Call) -> bool:
-        """Whether a change is known to have reached a majority when it was answered."""
+        """Whether a change is known to have reached a majority when it was acknowledged."""
         return not any(self._cuts(call))
 
     def may_lose_to_a_stale_tree(self, call: Call) -> bool:
-        """Whether even a synced change may lose, to a node that has counted more without it."""
+        """Whether even a synced change may lose to a stale tree with a higher version."""
         return any(
             span.kind in ("stale_winner", "mute")
-            and span.meets(call.began_s - NOTICED_AFTER_S, call.ended_s + UNDER_WAY_S)
+            and span.meets(call.began_s - NOTICED_AFTER_S, call.ended_s + IN_FLIGHT_S)
             for span in self._spans
         )
 
     def may_vanish(self, call: Call, *, is_synced: bool) -> bool:
-        """Whether a change may be in no tree at all: the exceptions of the promise."""
+        """Whether a change is exempt from the guarantee, so that not even a kept tree needs it."""
         if call.node in self._c_daemons:
             return True
         for span in self._spans:
@@ -103,7 +104,7 @@ class LossRules:
         return False
 
     def _down_at(self, node: str, began_s: float) -> float:
-        """Return when a node's daemon was first seen down after a time; that time if it wasn't."""
+        """Return when a node's daemon was first seen down after `began_s`, or else `began_s`."""
         looks = (look for look in self._observations if look.node == node and look.t >= began_s)
         return next((look.t for look in looks if not look.up.get("pmxcfs", True)), began_s)
 
@@ -117,7 +118,7 @@ class LossRules:
         return min((*cuts, *outages), default=float("inf"))
 
     def works_alone(self, call: Call) -> bool:
-        """Whether the node was made to work without the others, so that its changes may be lost."""
+        """Whether the call's node was running in local mode, so that its changes may be lost."""
         return self._has({"edit_alone"}, call.node, call.began_s, call.ended_s)
 
     def reverts_between(self, node: str, began_s: float, ended_s: float) -> bool:
@@ -134,17 +135,17 @@ class LossRules:
 
     def _cuts(self, call: Call) -> Iterator[Cut]:
         for cut in self._cut.get(call.node, ()):
-            if cut.meets(call.began_s, call.ended_s + UNDER_WAY_S):
+            if cut.meets(call.began_s, call.ended_s + IN_FLIGHT_S):
                 yield cut
 
 
 def _cuts_of(facts: Facts, node: str) -> Iterator[Cut]:
-    """Yield when a node was away from the majority, or may have been."""
+    """Yield the intervals in which a node was, or may have been, cut off from the majority."""
     names = facts.run.nodes
-    looks = [(look.t, _is_well(look, names)) for look in facts.observations if look.node == node]
+    looks = [(look.t, _is_healthy(look, names)) for look in facts.observations if look.node == node]
 
     def back_at(away_s: float) -> float:
-        """Return when the node was first seen well after that."""
+        """Return when the node was first observed healthy after `away_s`."""
         return next((t for t, is_well in looks if t > away_s and is_well), facts.final.t)
 
     explained = []
@@ -160,7 +161,7 @@ def _cuts_of(facts: Facts, node: str) -> Iterator[Cut]:
 
 
 def _cuts_off(span: Span, node: str, names: Sequence[str]) -> bool:
-    """Whether changes of this node that are under way can be lost by a fault."""
+    """Whether a fault can make this node lose its changes in flight."""
     if _is_pmxcfs_only(span):
         return False
     if span.kind in PARTITIONS:
@@ -168,18 +169,18 @@ def _cuts_off(span: Span, node: str, names: Sequence[str]) -> bool:
         groups = [set(group) for group in span.fault.get("groups") or [one]]
         sides = [*groups, set(names).difference(*groups)]
         return not any(node in side and 2 * len(side) > len(names) for side in sides)
-    if span.kind in TANGLES or span.kind == "stale_winner":
+    if span.kind in PARTIAL_PARTITIONS or span.kind == "stale_winner":
         return True
     return span.kind not in KEEP_THE_RING and span.hits(node)
 
 
 def _is_pmxcfs_only(span: Span) -> bool:
-    """Whether corosync goes on, and delivers what was sent."""
+    """Whether a fault only affects pmxcfs, so that corosync still delivers sent messages."""
     return span.fault.get("service") == "pmxcfs" or span.kind == "restart_all"
 
 
-def _is_well(look: Observation, names: Sequence[str]) -> bool:
-    """Whether a node works with a majority; one that is quorate can be alone in its group."""
+def _is_healthy(look: Observation, names: Sequence[str]) -> bool:
+    """Whether a node is quorate, in sync, and in a group with a majority of the daemons."""
     has_majority = not look.members or 2 * len(look.members) > len(names)
     is_synced = look.sync in (None, "synced") and look.up.get("pmxcfs", True)
     return look.quorate is True and has_majority and is_synced

@@ -1,4 +1,4 @@
-"""The figures of the report: calls, their latencies, and the condition of nodes over time."""
+"""Statistics for the report: call counts, latencies, and the condition of nodes over time."""
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
@@ -12,25 +12,25 @@ from pmxcfs_lab.runs.run_data import Call, Interval, Outcome, grouped
 from pmxcfs_lab.runs.run_format import Observation
 
 MARKS_MAX = 12_000
-"""How many calls of each outcome are drawn; so many marks draw in a tenth of a second."""
+"""The maximum number of calls plotted per outcome. These take a tenth of a second to draw."""
 
 SLICES_MAX = 600
-"""Slices of time for rates and percentiles, about one in two pixels."""
+"""The maximum number of time slices for rates and percentiles: about one per two pixels."""
 
-CALLS_A_SLICE = 25
-"""The least number of calls for a percentile."""
+CALLS_PER_SLICE_MIN = 25
+"""The minimum average number of calls per time slice, for a meaningful percentile."""
 
 SILENCE_S = 3.0
-"""The longest time between observations that is drawn as one condition."""
+"""After a longer gap between two observations, the node is drawn as not answering."""
 
 SYNCED, UNSEEN = "in sync", "gave no answer"
 
 
 def drawn(calls: Sequence[Call], named: Collection[int] = ()) -> list[Call]:
-    """Return the calls to draw; `named` are numbers of calls.
+    """Return a sample of the calls to plot, including those whose ids are in `named`.
 
-    A page cannot draw a million marks. The important ones are kept: those that a violation names,
-    failed ones, and the slowest.
+    A page cannot draw a million markers. The sample keeps the calls that matter: those that a
+    violation refers to, failed ones, and the slowest.
     """
     chosen = set(named)
     for found in grouped(calls, attrgetter("outcome")).values():
@@ -42,7 +42,7 @@ def drawn(calls: Sequence[Call], named: Collection[int] = ()) -> list[Call]:
 
 
 def latencies(calls: Iterable[Call]) -> tuple[float, float, float]:
-    """Return median, 99th percentile and maximum of the calls that ended well, in ms."""
+    """Return the median, 99th percentile and maximum latency of successful calls, in ms."""
     ms = sorted(call.took_ms for call in calls if call.is_ok) or [nan]
     return ms[len(ms) // 2], ms[len(ms) * 99 // 100], ms[-1]
 
@@ -50,7 +50,7 @@ def latencies(calls: Iterable[Call]) -> tuple[float, float, float]:
 def call_table(calls: Iterable[Call]) -> list[dict[str, str | int]]:
     """Return a row for each kind of call, the most frequent first.
 
-    What never happened has no column.
+    The column "unanswered" is omitted if every call was answered.
     """
     rows: list[dict[str, str | int]] = []
     for found in sorted(grouped(calls, attrgetter("name")).values(), key=len, reverse=True):
@@ -77,12 +77,12 @@ def call_table(calls: Iterable[Call]) -> list[dict[str, str | int]]:
 
 
 def rates(calls: Sequence[Call], duration_s: float) -> dict[str, list[float]]:
-    """Return columns over equal slices of time.
+    """Return call rates and latencies for equal time slices, as columns.
 
-    `at_ms` is the middle of each, `p99_ms` the 99th percentile of the latencies in it, and the
-    others are calls a second by their outcome.
+    `at_ms` is the middle of each slice, and `p99_ms` the 99th percentile of its latencies. The
+    other columns are calls per second, one for each outcome.
     """
-    count = max(1, min(SLICES_MAX, int(duration_s * 4), len(calls) // CALLS_A_SLICE))
+    count = max(1, min(SLICES_MAX, int(duration_s * 4), len(calls) // CALLS_PER_SLICE_MIN))
     slice_s = duration_s / count
     slices: list[list[Call]] = [[] for _ in range(count)]
     for call in calls:
@@ -97,16 +97,16 @@ def rates(calls: Sequence[Call], duration_s: float) -> dict[str, list[float]]:
 
 @dataclass(frozen=True, slots=True)
 class Stretch(Interval):
-    """A time in which a node's condition did not change."""
+    """An interval in which a node's condition did not change."""
 
     node: str
-    condition: str = UNSEEN  # the node in a word or two
-    members: str = ""  # their numbers
-    leader: str = "-"  # its number
+    condition: str = UNSEEN  # a short label, such as "no quorum"
+    members: str = ""  # node ids, separated by spaces
+    leader: str = "-"  # a node id
 
 
 def condition(seen: Observation) -> str:
-    """Return the node's condition, the worst that it shows."""
+    """Return the label for a node's condition: the most severe one that applies."""
     if not seen.up.get("corosync", True):
         return "corosync down"
     if not seen.up.get("pmxcfs", True):
@@ -117,7 +117,7 @@ def condition(seen: Observation) -> str:
 
 
 def stretches(observations: Iterable[Observation], until_s: float) -> list[Stretch]:
-    """Return what each node showed from 0 until the end, equal observations as one stretch."""
+    """Return each node's conditions from 0 to `until_s`, joining equal consecutive observations."""
     parts = []
     for node, looks in grouped(observations, attrgetter("node")).items():
         moments = [replace(looks[0], t=0.0), *looks, replace(looks[-1], t=until_s)]
@@ -137,13 +137,13 @@ def _shown(look: Observation) -> tuple[str, ...]:
 
 
 def clock(t: float) -> str:
-    """Return a time of a run as minutes, seconds and tenths."""
+    """Format a time in the run as minutes, seconds and tenths."""
     tenths = round(t * 10)
     return f"{tenths // 600}:{tenths % 600 // 10:02d}.{tenths % 10}"
 
 
 def duration_text(ms: float | None) -> str:
-    """Return a latency with three digits at most."""
+    """Format a latency with at most three significant digits."""
     if ms is None or isnan(ms):
         return "-"
     return f"{ms / 1000:.3g} s" if ms >= 999.5 else f"{ms:.3g} ms"

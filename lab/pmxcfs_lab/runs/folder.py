@@ -1,3 +1,3 @@
-"""What programs that were written for earlier labs import from here; it is in `run_format`."""
+"""Re-exports `run_format` under its former name, for backward compatibility."""
 
 from pmxcfs_lab.runs.run_format import *  # noqa: F403

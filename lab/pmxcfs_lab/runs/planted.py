@@ -1,9 +1,9 @@
-"""Our daemon with a bug: `python -m pmxcfs_lab.runs.planted BUG [options of pmxcfs]`.
+"""Runs the daemon with an injected bug: `python -m pmxcfs_lab.runs.planted BUG [OPTIONS]`.
 
-Without arguments it names all bugs.
+Without arguments it lists the bugs.
 
-Each bug breaks one invariant, and tests that its validator finds it. This module patches the
-daemon's process; the daemon's own code has none of it.
+Each bug breaks one invariant, to test that its validator detects the violation. This module
+monkeypatches the daemon at startup, so the daemon's own code contains none of these bugs.
 """
 
 import itertools
@@ -31,17 +31,17 @@ from pmxcfs.tree.state import Memdb
 Method = Callable[..., Any]
 
 LOCKS = b"priv/lock/"
-BEGINNING = 60
+GRACE_CHANGES = 60
 """How many changes succeed first, for bugs that would prevent the start of a lab."""
 
 BUGS: dict[str, tuple[Method, type, str, str | None]] = {}
-"""For each validator: the wrong method, its class and name, and the only node that has it."""
+"""By validator: the faulty replacement, the class and method to patch, and the node (None: all)."""
 
 turn = itertools.count(1)
 """Counts the calls of the method that has the bug."""
 
 first: dict[bytes, bytes] = {}
-"""What each file was when it was first read through the local service."""
+"""The content of each file when it was first read through the IPC service."""
 
 
 def bug(
@@ -49,7 +49,7 @@ def bug(
 ) -> Callable[[Method], None]:
     """Register a function that replaces a method, on one node or on all.
 
-    It gets the original method as its first argument.
+    The function receives the original method as its first argument.
     """
 
     def register(wrong: Method) -> None:
@@ -102,7 +102,7 @@ def _allow_a_second_configuration(*_: object) -> bool:
 def _set_later_times(
     apply: Method, self: Memdb, operation: Operation, writer: int, time: int, now_s: int
 ) -> object:
-    is_later = next(turn) > BEGINNING and isinstance(operation, Rename | Write)
+    is_later = next(turn) > GRACE_CHANGES and isinstance(operation, Rename | Write)
     return apply(self, operation, writer, time + is_later, now_s)
 
 
@@ -115,20 +115,20 @@ def _keep_no_lost_tree(*_: object) -> None:
 async def _leave_a_change_without_answer(
     submit: Method, self: Driver, operation: Operation
 ) -> object:
-    if next(turn) == BEGINNING:
+    if next(turn) == GRACE_CHANGES:
         await Future[None]()
     return await submit(self, operation)
 
 
 @bug("crashes", Driver, "submit", on="node2")
 async def _abort(submit: Method, self: Driver, operation: Operation) -> object:
-    if next(turn) == BEGINNING:
+    if next(turn) == GRACE_CHANGES:
         os.abort()
     return await submit(self, operation)
 
 
 def main() -> None:
-    """Plant a bug, then be the daemon."""
+    """Inject the bug that the first argument names, then run the daemon."""
     if len(sys.argv) == 1:
         sys.exit(print(*BUGS))
     wrong, owner, name, node = BUGS[sys.argv.pop(1)]

@@ -1,7 +1,8 @@
-"""The plots of the report: one axis of time for all, and one toolbar.
+"""The Bokeh plots of the report, which share one time axis and one toolbar.
 
-Every colour has a contrast of 3 and more to the light and to the dark page; what colours tell
-is told by form or hatch too, and the results stay apart for people who see no red or no green.
+Every colour has a contrast ratio of at least 3 on both the light and the dark theme. Shapes or
+hatching repeat what the colours show, so that outcomes can be told apart with red-green colour
+blindness.
 """
 
 import math
@@ -22,8 +23,8 @@ from pmxcfs_lab.runs.figures import SYNCED, UNSEEN, Stretch, rates
 from pmxcfs_lab.runs.run_data import Call, Facts, Interval, Span
 from pmxcfs_lab.runs.run_format import Observation
 
-Look = dict[str, Any]
-"""Options of what is drawn."""
+Style = dict[str, Any]
+"""Keyword arguments for a Bokeh plot or glyph."""
 
 OUTCOMES = {
     "ok": ("#3f7fd0", "circle"),
@@ -31,7 +32,7 @@ OUTCOMES = {
     "unknown": ("#8b5cf6", "triangle"),
     "unanswered": ("#6b7f86", "square"),
 }
-"""Colour and mark of each."""
+"""The colour and marker for each outcome of a call."""
 
 CONDITIONS = {
     SYNCED: ("#1f8a70", "blank"),
@@ -41,7 +42,7 @@ CONDITIONS = {
     "corosync down": ("#8a6f6f", "diagonal_cross"),
     UNSEEN: ("#9aa0a8", "horizontal_dash"),
 }
-"""Colour and hatch of each."""
+"""The colour and hatch pattern for each condition of a node."""
 
 NODES = (
     *("#0b78c4", "#d0560a", "#0e9070", "#c25a94", "#a67c00"),
@@ -50,18 +51,18 @@ NODES = (
 FAULT, VIOLATION, LEADER, QUIET = "#c2418f", "#dc2f3c", "#a67c00", "#7d8793"
 
 MS = 1000.0
-"""Axes of time count in milliseconds."""
+"""Milliseconds per second. Bokeh's time axes use milliseconds."""
 
 MS_MIN = 0.01
-"""Calls that took less are drawn there: a logarithmic axis has no 0."""
+"""Faster calls are plotted at this latency, since a logarithmic axis has no 0."""
 
-LETTER_PART = 0.008
-"""How much of the whole run's width a letter takes, more or less."""
+CHARACTER_WIDTH = 0.008
+"""The approximate width of one character, as a fraction of the plot's width."""
 
 LEGEND_COLUMNS = 4
-"""So many fit a narrow page."""
+"""The number of legend columns that fit on a narrow page."""
 
-TIMES: Look = dict.fromkeys(("seconds", "minsec", "minutes", "days", "months", "years"), "%M:%S")
+TIMES: Style = dict.fromkeys(("seconds", "minsec", "minutes", "days", "months", "years"), "%M:%S")
 TIMES |= {"milliseconds": "%M:%S.%3N", "hourmin": "%H:%M:%S", "hours": "%H:%M:%S"}
 
 THEME = Theme(
@@ -104,7 +105,7 @@ def draw(
     nodes: Sequence[Stretch],
     duration_s: float,
 ) -> models.GridPlot:
-    """Return all plots of a run, one below the other, with marks for the chosen calls."""
+    """Return all plots of a run, stacked vertically, with markers for the `chosen` calls."""
     end = duration_s * MS
     x = models.Range1d(start=0.0, end=end, bounds=(0.0, end), min_interval=20, name="x")
     slices = models.ColumnDataSource(rates(calls, duration_s))
@@ -116,7 +117,7 @@ def draw(
         _latency_plot(x, source, slices),
         _version_plot(x, facts.run.nodes, facts.observations),
     ]
-    line: Look = {"dimension": "height", "line_color": VIOLATION}
+    line: Style = {"dimension": "height", "line_color": VIOLATION}
     marks: list[Any] = [
         BoxAnnotation(
             left=fault.began_s * MS,
@@ -140,16 +141,20 @@ def draw(
     )
 
 
-def _plot(x: models.Range1d, title: str, height: int, options: Look) -> figure:
-    """Return an empty plot over time that zooms with all others."""
-    look: Look = {"tools": "xbox_zoom,xwheel_zoom,reset", "sizing_mode": "stretch_width", **options}
-    plot = figure(title=title, height=height, x_range=x, x_axis_type="datetime", **look)
+def _plot(x: models.Range1d, title: str, height: int, options: Style) -> figure:
+    """Return an empty time plot that zooms together with the others."""
+    style: Style = {
+        "tools": "xbox_zoom,xwheel_zoom,reset",
+        "sizing_mode": "stretch_width",
+        **options,
+    }
+    plot = figure(title=title, height=height, x_range=x, x_axis_type="datetime", **style)
     plot.xaxis.formatter = models.DatetimeTickFormatter(**TIMES)
     return plot
 
 
 def _rows(x: models.Range1d, title: str, names: Iterable[str], row_px: int) -> figure:
-    """Return a plot with a row a name, the first on top."""
+    """Return a time plot with one row per name, the first on top."""
     names = list(names) or [""]
     plot = _plot(x, title, row_px * len(names) + 90, {"y_range": names[::-1]})
     plot.ygrid.grid_line_color = None
@@ -157,15 +162,15 @@ def _rows(x: models.Range1d, title: str, names: Iterable[str], row_px: int) -> f
 
 
 def _hover(plot: figure, marks: list[DataRenderer], **rows: str) -> None:
-    """Show facts below the pointer."""
-    times: Look = dict.fromkeys(("@start", "@end"), "datetime")
+    """Add a tooltip with these rows to the given glyphs."""
+    times: Style = dict.fromkeys(("@start", "@end"), "datetime")
     plot.add_tools(models.HoverTool(renderers=marks, tooltips=list(rows.items()), formatters=times))
 
 
 def _legend_above(plot: figure, columns: int = LEGEND_COLUMNS) -> None:
-    """Put the legend over the plot; a click on a word hides what it stands for.
+    """Move the legend above the plot. A click on an entry hides its glyphs.
 
-    A legend does not change its columns with the width of the page.
+    The number of columns is fixed, since Bokeh does not adapt it to the page's width.
     """
     if plot.legend:
         legend = plot.legend[0]
@@ -174,7 +179,7 @@ def _legend_above(plot: figure, columns: int = LEGEND_COLUMNS) -> None:
 
 
 def _overview(x: models.Range1d, slices: models.ColumnDataSource, end: float) -> figure:
-    """Return the calls a second over the whole run; a window on it chooses the times."""
+    """Return the plot of calls per second, with a range selector that zooms the other plots."""
     whole = models.Range1d(start=0.0, end=end)
     plot = _plot(whole, "Calls a second", 150, {"y_range": models.DataRange1d(start=0)})
     plot.vbar_stack(
@@ -191,29 +196,29 @@ def _overview(x: models.Range1d, slices: models.ColumnDataSource, end: float) ->
     return plot
 
 
-def _bars(plot: figure, parts: Sequence[Interval], facts: Sequence[str], look: Look) -> None:
-    """Draw a bar for each of these times, with all its facts below the pointer.
+def _bars(plot: figure, parts: Sequence[Interval], facts: Sequence[str], style: Style) -> None:
+    """Draw a bar for each interval, with the attributes named in `facts` as its tooltip.
 
-    The first fact is the bar's row. The second is written into bars that have room for it when the
-    whole run is seen.
+    The first attribute selects the bar's row. The second is its label, if the bar is wide enough
+    when the plot is zoomed out.
     """
     columns = {fact: [getattr(part, fact) for part in parts] for fact in facts}
     row, text, *_ = facts
     whole: Any = plot.x_range
-    letter_s = LETTER_PART * whole.end / MS
+    letter_s = CHARACTER_WIDTH * whole.end / MS
     labels = [
         words if (len(words) + 1) * letter_s < part.ended_s - part.began_s else ""
         for words, part in zip(columns[text], parts, strict=True)
     ]
     source = models.ColumnDataSource({**_times(parts), **columns, "label": labels})
-    bars = plot.hbar(row, left="start", right="end", height=0.75, source=source, **look)
-    white: Look = {"text_color": "white", "text_font_size": "12px", "text_baseline": "middle"}
+    bars = plot.hbar(row, left="start", right="end", height=0.75, source=source, **style)
+    white: Style = {"text_color": "white", "text_font_size": "12px", "text_baseline": "middle"}
     plot.text("start", row, text="label", source=source, x_offset=5, **white)
     span = "@start{%M:%S.%3N} to @end{%M:%S.%3N}"
     _hover(plot, [bars], **{fact: f"@{fact}" for fact in facts}, time=span)
 
 
-def _times(parts: Sequence[Interval | Call]) -> Look:
+def _times(parts: Sequence[Interval | Call]) -> Style:
     return {
         "start": [part.began_s * MS for part in parts],
         "end": [part.ended_s * MS for part in parts],
@@ -221,14 +226,14 @@ def _times(parts: Sequence[Interval | Call]) -> Look:
 
 
 def _fault_plot(x: models.Range1d, faults: Sequence[Span]) -> figure:
-    """Return a row a kind of fault and node; one that was refused is a thin line."""
+    """Return the plot of faults: one row per kind and node. A refused fault is a thin line."""
     plot = _rows(x, "Faults", dict.fromkeys(fault.title for fault in faults), 22)
     _bars(plot, faults, ("title", "details", "state"), {"color": FAULT, "line_width": 2})
     return plot
 
 
 def _node_plot(x: models.Range1d, names: Sequence[str], nodes: Sequence[Stretch]) -> figure:
-    """Return a row a node: condition as colour, members as text, a line while it leads."""
+    """Return the plot of nodes: condition as colour, members as text, and a line for the leader."""
     plot = _rows(x, "Nodes and their members", names, 34)
     conditions = list(CONDITIONS)
     colours, hatches = zip(*CONDITIONS.values(), strict=True)
@@ -249,15 +254,15 @@ def _node_plot(x: models.Range1d, names: Sequence[str], nodes: Sequence[Stretch]
     source = models.ColumnDataSource(
         {**_times(leads), "place": [(part.node, 0.4) for part in leads]}
     )
-    line: Look = {"color": LEADER, "line_width": 3, "legend_label": "leader"}
+    line: Style = {"color": LEADER, "line_width": 3, "legend_label": "leader"}
     plot.segment("start", "place", "end", "place", source=source, **line)
-    plot.legend.click_policy = "none"  # all conditions are one mark
+    plot.legend.click_policy = "none"  # all conditions share one glyph
     _legend_above(plot, columns=3)
     return plot
 
 
 def _call_source(calls: Sequence[Call]) -> models.ColumnDataSource:
-    """Return the calls that are drawn."""
+    """Return the Bokeh data source for the plotted calls."""
     facts = ("id", "client", "node", "path", "errno", "outcome")
     columns = _times(calls) | {fact: [getattr(call, fact) for call in calls] for fact in facts}
     columns["call"] = [call.name for call in calls]
@@ -266,18 +271,23 @@ def _call_source(calls: Sequence[Call]) -> models.ColumnDataSource:
 
 
 def _scatter(plot: figure, source: models.ColumnDataSource, y: str) -> None:
-    """Draw each call, by its result; the page's script says which are chosen."""
+    """Draw a marker for each call, styled by outcome. `chosenCalls` in page.js filters them."""
     marks: list[DataRenderer] = []
     chosen = models.CustomJSFilter(code="return chosenCalls(source)")
     for outcome, (colour, mark) in OUTCOMES.items():
         if outcome in source.data["outcome"]:
             group = models.GroupFilter(column_name="outcome", group=outcome)
             view = models.CDSView(filter=group & chosen)
-            look: Look = {"source": source, "view": view, "color": colour, "legend_label": outcome}
+            style: Style = {
+                "source": source,
+                "view": view,
+                "color": colour,
+                "legend_label": outcome,
+            }
             if y == "client":
-                plot.segment("start", y, "end", y, line_width=3, line_alpha=0.55, **look)
+                plot.segment("start", y, "end", y, line_width=3, line_alpha=0.55, **style)
             size = 5 if outcome == "ok" else 8
-            marks.append(plot.scatter("start", y, marker=mark, size=size, alpha=0.7, **look))
+            marks.append(plot.scatter("start", y, marker=mark, size=size, alpha=0.7, **style))
     _legend_above(plot)
     _hover(
         plot,
@@ -292,7 +302,7 @@ def _scatter(plot: figure, source: models.ColumnDataSource, y: str) -> None:
 
 
 def _client_plot(x: models.Range1d, source: models.ColumnDataSource) -> figure:
-    """Return a row a client: every call from its begin to its end."""
+    """Return the plot of calls: one row per client, and a line for the duration of each call."""
     clients = sorted(set(source.data["client"]))
     plot = _rows(x, "Calls by client", clients, max(12, min(20, 420 // max(1, len(clients)))))
     _scatter(plot, source, "client")
@@ -302,18 +312,18 @@ def _client_plot(x: models.Range1d, source: models.ColumnDataSource) -> figure:
 def _latency_plot(
     x: models.Range1d, source: models.ColumnDataSource, slices: models.ColumnDataSource
 ) -> figure:
-    """Return how long each call took, with the percentile of all."""
+    """Return the plot of each call's latency, with the 99th percentile as a line."""
     plot = _plot(x, "Latency", 300, {"y_axis_type": "log"})
     words = "return tick >= 1000 ? `${tick / 1000} s` : `${Number(tick.toPrecision(3))} ms`"
     plot.yaxis.formatter = models.CustomJSTickFormatter(code=words)
-    line: Look = {"color": LEADER, "line_width": 1.8, "legend_label": "99th percentile"}
+    line: Style = {"color": LEADER, "line_width": 1.8, "legend_label": "99th percentile"}
     plot.line("at_ms", "p99_ms", source=slices, **line)
     _scatter(plot, source, "ms")
     return plot
 
 
 def _version_plot(x: models.Range1d, nodes: Sequence[str], seen: Sequence[Observation]) -> figure:
-    """Return the tree versions; the first node's line is the widest, so that all can be seen."""
+    """Return the plot of tree versions. Line widths differ, so overlapping lines stay visible."""
     legend_px = 20 * math.ceil(len(nodes) / LEGEND_COLUMNS)
     plot = _plot(x, "Tree version", 190 + legend_px, {"window_axis": "x"})
     plot.yaxis.formatter = models.BasicTickFormatter(use_scientific=False)
@@ -322,7 +332,7 @@ def _version_plot(x: models.Range1d, nodes: Sequence[str], seen: Sequence[Observ
         versions = [math.nan if look.tree_version is None else look.tree_version for look in looks]
         width = 1.5 + 7.5 * (1 - (place + 1) / len(nodes))
         colour = NODES[place % len(NODES)]
-        line: Look = {"color": colour, "line_width": width, "legend_label": node}
+        line: Style = {"color": colour, "line_width": width, "legend_label": node}
         plot.step([look.t * MS for look in looks], versions, mode="after", **line)
     _legend_above(plot)
     return plot

@@ -1,4 +1,4 @@
-"""One page about a run, complete in itself: what went wrong first, then everything over time."""
+"""Renders a run's report as a self-contained HTML page: violations first, then plots and tables."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -38,14 +38,14 @@ def write_report(folder: Path) -> Path:
 
 
 def page(folder: Path) -> str:
-    """Return the page on the run that a folder holds."""
+    """Return the HTML report for the run in a folder."""
     facts = read_facts(folder)
     run, invariants = facts.run, facts.run.invariants
-    if not invariants and facts.final.nodes:  # an earlier lab's
+    if not invariants and facts.final.nodes:  # older run.json files lack them
         invariants, _ = catalogue.examine(facts)
     duration_s = max(1.0, run.duration_s, facts.final.t, *(v.t for v in run.violations))
     nodes = stretches(facts.observations, duration_s)
-    # The page shows a call without an answer until the run's end.
+    # An unanswered call is drawn as lasting until the end of the run.
     calls = [one if one.ended_s < inf else replace(one, ended_s=duration_s) for one in facts.calls]
     chosen = drawn(calls, {found.op for found in run.violations if found.op is not None})
     environment = jinja2.Environment(
@@ -94,7 +94,7 @@ def page(folder: Path) -> str:
 def tiles(
     calls: Sequence[Call], faults: Sequence[Span], nodes: Sequence[Stretch]
 ) -> list[tuple[str, str, str]]:
-    """Return the figures on top of the page: each with what it counts, and a word on it."""
+    """Return the summary tiles at the top of the page, each as (value, label, note)."""
     total, outcomes = len(calls), Counter(call.outcome for call in calls)
     open_ = outcomes["unknown"] + outcomes["unanswered"]
     median, late, slowest = map(duration_text, latencies(calls))

@@ -1,4 +1,4 @@
-"""The recording of a run as validators use it, and their findings."""
+"""A run's recording in the form that validators use, and the type of their results."""
 
 import json
 import re
@@ -24,32 +24,32 @@ Item = TypeVar("Item")
 Key = TypeVar("Key")
 
 HEALED, NOT_HEALED = "healed", "not healed before the end"
-REFUSED = "refused: it could not be had here"
+REFUSED = "refused: not supported by this lab"
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One call of a client, put together from the moments that were recorded."""
+    """One call of a client, assembled from its recorded start and end events."""
 
-    id: int  # its number in the run
+    id: int  # unique in the run
     client: str
     node: str
     name: str
     path: str
     began_s: float
     ended_s: float = inf  # when it was answered, however late
-    outcome: Outcome = "unanswered"  # "unknown": it may have happened or not
+    outcome: Outcome = "unanswered"  # "unknown": it may or may not have taken effect
     errno: str | None = None
     value: str = ""  # what was written or read
 
     @property
     def is_ok(self) -> bool:
-        """Whether it was answered, and well."""
+        """Whether the call succeeded."""
         return self.outcome == "ok"
 
     @property
     def took_ms(self) -> float:
-        """How long it took."""
+        """The latency of the call."""
         return (self.ended_s - self.began_s) * 1000
 
 
@@ -59,7 +59,7 @@ def calls_of(events: Iterable[CallEvent]) -> list[Call]:
     for event in events:
         who = (event.id, event.client, event.node, event.call, event.path, event.t)
         call = calls.get(event.id) or Call(*who, value=event.value or "")
-        # An end without an error that leaves it open is an earlier lab's word for a late answer.
+        # Older recordings mark a late answer as "unknown" without an errno. That is not an end.
         if event.phase != "invoke" and (event.phase, event.errno) != ("unknown", None):
             errno, value = event.errno, event.value or call.value
             call = replace(call, ended_s=event.t, outcome=event.phase, errno=errno, value=value)
@@ -68,7 +68,7 @@ def calls_of(events: Iterable[CallEvent]) -> list[Call]:
 
 
 def grouped(items: Iterable[Item], key: Callable[[Item], Key]) -> dict[Key, list[Item]]:
-    """Return the items with the same key together, in order."""
+    """Group items by key, preserving their order."""
     found: dict[Key, list[Item]] = {}
     for item in items:
         found.setdefault(key(item), []).append(item)
@@ -77,13 +77,13 @@ def grouped(items: Iterable[Item], key: Callable[[Item], Key]) -> dict[Key, list
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """A time of the run."""
+    """A time interval, in seconds since the start of the run."""
 
     began_s: float
     ended_s: float
 
     def meets(self, began_s: float, ended_s: float) -> bool:
-        """Tell if it has a moment in common with another one."""
+        """Whether this interval overlaps the given one."""
         return self.began_s <= ended_s and began_s <= self.ended_s
 
 
@@ -92,33 +92,33 @@ class Span(Interval):
     """A fault from its injection until it was healed, or until the run's end."""
 
     fault: Mapping[str, Any]
-    state: str = HEALED  # what became of it
+    state: str = HEALED  # HEALED, NOT_HEALED or REFUSED
 
     @property
     def kind(self) -> str:
-        """Its name in the catalogue."""
+        """The fault's name in the catalogue."""
         return str(self.fault["name"])
 
     @property
     def title(self) -> str:
-        """Its kind, and its node if it has one: `kill node3`."""
+        """The fault's kind, and its node if it has one: `kill node3`."""
         return " ".join(filter(None, (self.kind, self.fault.get("node"))))
 
     @property
     def details(self) -> str:
-        """Its other fields as people read them: `service pmxcfs`."""
+        """The fault's other fields, formatted for display: `service pmxcfs`."""
         rest = self.fault.keys() - {"name", "node"}
         fields = {key.strip("_"): value for key, value in self.fault.items() if key in rest}
         return re.sub('["{}:]', "", json.dumps(fields))
 
     def hits(self, node: str) -> bool:
-        """Tell if its fields name the node, or none."""
+        """Whether the fault affects a node: its fields name that node, or no node at all."""
         named = re.findall(r'"(node\d+)"', json.dumps(self.fault))
         return node in named or not named
 
 
 def spans_of(events: Iterable[FaultEvent], end_s: float) -> list[Span]:
-    """Return every fault in order of time; one that was refused has no length."""
+    """Return all faults in chronological order. A refused fault has a duration of zero."""
     spans: list[Span] = []
     for event in events:
         if event.event == "heal":
@@ -135,7 +135,7 @@ def spans_of(events: Iterable[FaultEvent], end_s: float) -> list[Span]:
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """A run as it was recorded."""
+    """Everything that was recorded about a run: the input of the validators."""
 
     run: Run
     calls: Sequence[Call]
@@ -146,18 +146,18 @@ class Facts:
 
     @property
     def spans(self) -> list[Span]:
-        """The faults that there were."""
+        """The faults that were actually injected."""
         return [span for span in self.faults if span.state != REFUSED]
 
     def named(self, *names: str) -> list[Call]:
-        """Return the calls of these names."""
+        """Return the calls that have one of these names."""
         return [call for call in self.calls if call.name in names]
 
 
 def read_facts(folder: Path) -> Facts:
-    """Return what a run's folder holds; LabError if it is no run's, or damaged.
+    """Load a run's folder. Raise LabError if it contains no run, or is damaged.
 
-    The final state of a run that did not come to its end has no nodes.
+    The final state of an aborted run has no nodes.
     """
     run = run_format.read_run(folder)
     history = list(run_format.read_history(folder))
@@ -188,15 +188,15 @@ class Finding:
     """The result of checking one invariant."""
 
     validator: str
-    examined: int = 0  # how many things were checked; 0 if the run had none
-    excused: int = 0  # how many things may violate it, because of faults
+    examined: int = 0  # the number of calls, files, locks or log lines that were checked
+    excused: int = 0  # the number of those that no guarantee covers, because of faults
     violations: list[Violation] = field(default_factory=list)
 
     def violated(self, t: float, text: str, node: str | None = None) -> None:
-        """Record a violation at a moment, perhaps on one node."""
+        """Record a violation at time `t`, optionally on one node."""
         self.violations.append(Violation(self.validator, t, text, node))
 
     def violated_by(self, call: Call, text: str, t: float | None = None) -> None:
-        """Record a violation that a call shows."""
+        """Record a violation that a call has revealed."""
         t = call.ended_s if t is None else t
         self.violations.append(Violation(self.validator, t, text, call.node, call.id))

@@ -1,7 +1,7 @@
 """The format of a run's folder.
 
-docs/lab.md lists the files. All times `t` are seconds since the run's start. Folders of earlier
-labs lack what was added since.
+docs/lab.md lists the files. All times `t` are seconds since the run's start. Folders written by
+earlier releases lack the fields that were added since.
 """
 
 import time
@@ -19,16 +19,16 @@ from pmxcfs_lab.errors import LabError
 FORMAT: Literal[1] = 1
 
 RUN = "run.json"  # a `Run`
-HISTORY = "history.jsonl"  # a `CallEvent` a line
-OBSERVATIONS = "observations.jsonl"  # an `Observation` a line
-FAULTS = "faults.jsonl"  # a `FaultEvent` a line
+HISTORY = "history.jsonl"  # one `CallEvent` per line
+OBSERVATIONS = "observations.jsonl"  # one `Observation` per line
+FAULTS = "faults.jsonl"  # one `FaultEvent` per line
 FINAL = "final.json"  # a `Final`
 NODES = "nodes"
 CAPTURE = "capture.pcap"
 REPORT = "report.html"
 
 VALUES_OF = "values of {node}"
-"""The view in `final.json` that has what a node knows of the values that this one published."""
+"""The key in `final.json` for a node's copy of the values that `node` has published."""
 
 Seconds = Annotated[float, msgspec.Meta(ge=0)]
 Count = Annotated[int, msgspec.Meta(ge=0)]
@@ -43,37 +43,37 @@ Record = TypeVar("Record")
 class Violation:
     """An invariant that did not hold."""
 
-    validator: str  # which one
-    t: Seconds  # the moment it shows
-    text: str  # one sentence for people
-    node: str | None = None  # where, if it is one node's
-    op: Count | None = None  # number of the call that shows it, if one does
+    validator: str  # the invariant's name
+    t: Seconds  # when the violation became visible
+    text: str  # a description in one sentence
+    node: str | None = None  # the affected node, if there is only one
+    op: Count | None = None  # the id of the call that revealed it, if any
 
 
 @dataclass(frozen=True, slots=True)
 class Examined:
-    """How often an invariant was examined."""
+    """How many items were checked against an invariant, and with what result."""
 
     validator: str
     about: str  # the invariant in one sentence
-    examined: Count  # 0: the run says nothing about it
-    excused: Count = 0  # so many things no promise covers
+    examined: Count  # 0 if the run did not exercise the invariant
+    excused: Count = 0  # items that no guarantee covers
     violated: Count = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A run: what was run, and its result."""
+    """The parameters and the result of a run, as stored in run.json."""
 
-    seed: int  # chose faults and traffic
+    seed: int  # determines the faults and the traffic
     nodes: tuple[str, ...]  # their names, in order
     provider: str
-    command: str  # the line to repeat it
-    started_unix_s: float  # the moment that `t` counts from
-    binaries: dict[str, str | None] = field(default_factory=dict)  # by node; None is ours
+    command: str  # the command line that repeats the run
+    started_unix_s: float  # the origin of all times `t`
+    binaries: dict[str, str | None] = field(default_factory=dict)  # by node; None: this daemon
     traffic: tuple[str, ...] = ()  # names of the kinds
-    duration_s: Seconds = 0.0  # 0 while it goes on
-    verdict: Verdict = "aborted"  # also while it goes on, so that a run that was killed shows
+    duration_s: Seconds = 0.0  # 0 while the run is in progress
+    verdict: Verdict = "aborted"  # also while in progress, so that a killed run is recognisable
     violations: tuple[Violation, ...] = ()  # in order of time
     invariants: tuple[Examined, ...] = ()
     format: Literal[1] = FORMAT  # of all files of the folder
@@ -81,27 +81,27 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class CallEvent:
-    """One moment of a client's call: it begins (invoke), or ends with a result."""
+    """The start ("invoke") or the end of a client's call."""
 
     t: Seconds
-    id: Count  # the call's number, the same at its begin and its end
-    client: str  # who calls; one client has one call at a time
+    id: Count  # identifies the call, and is the same in its start and end events
+    client: str  # each client makes one call at a time
     node: str
     call: str  # "write", "rename", "mkdir", "read", ...
     path: str
-    phase: Phase  # "unknown" is an end without an answer: it may have happened or not
+    phase: Phase  # "unknown": the call ended, and may or may not have taken effect
     errno: str | None = None  # name of the error
     value: str | None = None  # what was written or read, as far as it is needed
 
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """What one node showed at one moment. None means that it could not be determined."""
+    """A sample of one node's state. None means that a value could not be determined."""
 
     t: Seconds
     node: str
     members: tuple[int, ...] = ()  # node numbers of its group
-    quorate: bool | None = None  # what decides about writes
+    quorate: bool | None = None  # without quorum, the node refuses writes
     sync: str | None = None  # "synced", "update", ...
     leader: int | None = None  # node number
     tree_version: int | None = None
@@ -110,30 +110,30 @@ class Observation:
 
 @dataclass(frozen=True, slots=True)
 class FaultEvent:
-    """A fault began, ended, or could not be had."""
+    """The injection, healing or refusal of a fault."""
 
     t: Seconds
     event: FaultPhase
     fault: dict[str, Any]  # {"name": ..., and its fields}; equal at its inject and its heal
-    virtual_t: float | None = None  # the time that the seed chose, also the seeded switch's
+    virtual_t: float | None = None  # the scheduled time, in the switch's virtual time if any
     frame: Count | None = None  # the seeded switch's frame number
 
 
 @dataclass(frozen=True, slots=True)
 class NodeAtTheEnd:
-    """What a node showed once all faults had healed."""
+    """The state of a node after all faults have healed."""
 
     tree: dict[str, dict[str, Any]] = field(default_factory=dict)  # as `probe.tree_entries`
-    views: dict[str, str] = field(default_factory=dict)  # texts that all nodes must show alike
-    daemon_since_unix_s: float | None = None  # when its daemon was started, as that says itself
-    rows: str | None = None  # digest of the rows of config.db, after a clean end of the daemon
-    kept: dict[str, dict[str, str]] = field(default_factory=dict)  # digests by path, by lost tree
-    unmerged: tuple[str, ...] | None = None  # who has something to merge; None if it can't say
+    views: dict[str, str] = field(default_factory=dict)  # status views; must be equal on all nodes
+    daemon_since_unix_s: float | None = None  # the start time that its daemon reports
+    rows: str | None = None  # digest of the rows of config.db, after a clean shutdown
+    kept: dict[str, dict[str, str]] = field(default_factory=dict)  # per kept tree: digests by path
+    unmerged: tuple[str, ...] | None = None  # nodes with unmerged trees; None if unknown
 
 
 @dataclass(frozen=True, slots=True)
 class Exit:
-    """A service ended, however."""
+    """The exit of a service, for any reason."""
 
     t: float  # when that was seen
     node: str
@@ -143,24 +143,24 @@ class Exit:
 
 @dataclass(frozen=True, slots=True)
 class Final:
-    """All nodes at the end."""
+    """The state of all nodes at the end of a run, as stored in final.json."""
 
     t: float
     nodes: dict[str, NodeAtTheEnd]
-    exits: tuple[Exit, ...] = ()  # of services, in order of time, but for clean ends
-    not_settled: str | None = None  # why the nodes did not come to work as one
+    exits: tuple[Exit, ...] = ()  # of services, in chronological order, without clean exits
+    not_settled: str | None = None  # why the nodes did not converge
 
 
 class RunWriter(ExitStack):
-    """Writes a run's folder while it goes on; every line is on its way to disk when a call returns.
+    """Writes a run's folder while the run is in progress. Lines are written unbuffered.
 
-    Threads and processes may write to one folder: a line is one append to the file. A run without
-    `finish` stays "aborted".
+    Several threads and processes may write to one folder, since each line is a single append. The
+    verdict stays "aborted" until `finish` is called.
     """
 
     def __init__(self, folder: Path, run: Run) -> None:
         super().__init__()
-        self.began_s = time.monotonic()  # the moment that `t` counts from
+        self.began_s = time.monotonic()  # the origin of all times `t`
         self.folder = folder
         self._run = run
         if (folder / RUN).exists():
@@ -176,15 +176,15 @@ class RunWriter(ExitStack):
             raise LabError(f"{folder} cannot be written: {error.strerror}.") from error
 
     def now_s(self) -> float:
-        """Return `t` for now."""
+        """Return the seconds since the start of the run."""
         return round(time.monotonic() - self.began_s, 6)
 
     def call(self, event: CallEvent) -> None:
-        """Record a moment of a client's call."""
+        """Record the start or end of a client's call."""
         self._append(HISTORY, event)
 
     def observed(self, observation: Observation) -> None:
-        """Record what a node shows."""
+        """Record a sample of a node's state."""
         self._append(OBSERVATIONS, observation)
 
     def fault(self, event: FaultEvent) -> None:
@@ -192,7 +192,7 @@ class RunWriter(ExitStack):
         self._append(FAULTS, event)
 
     def final(self, final: Final) -> None:
-        """Record what the nodes showed in the end."""
+        """Record the final state of all nodes."""
         (self.folder / FINAL).write_bytes(msgspec.json.encode(final) + b"\n")
 
     def finish(
@@ -225,16 +225,16 @@ class RunWriter(ExitStack):
 
 
 def read_run(folder: Path) -> Run:
-    """Return what was run there; LabError if there is none, or its run.json is of no use."""
+    """Read run.json. Raise LabError if it is missing, damaged or of another format."""
     text, path = _read_file(folder, RUN), str(folder / RUN)
     found = _decode(text, dict[str, Any], path).get("format", "none")
-    if found != FORMAT:  # its fields we could not judge
+    if found != FORMAT:  # checked first, since another format has other fields
         raise LabError(f"{path}: format {found}; this program reads format {FORMAT}.")
     return _decode(text, Run, path)
 
 
 def read_final(folder: Path) -> Final:
-    """Return what its nodes showed in the end; errors as `read_run`."""
+    """Read final.json. Raise LabError if it is missing or damaged."""
     return _decode(_read_file(folder, FINAL), Final, str(folder / FINAL))
 
 
@@ -247,22 +247,22 @@ def _read_file(folder: Path, name: str) -> bytes:
 
 
 def read_history(folder: Path) -> Iterator[CallEvent]:
-    """Return the moments of all calls, in the order they were recorded; errors as `read_run`."""
+    """Yield the call events in recorded order. Raise LabError if the file is missing or damaged."""
     return _read_lines(folder, HISTORY, CallEvent)
 
 
 def read_observations(folder: Path) -> Iterator[Observation]:
-    """Return what nodes showed, in the order it was recorded; errors as `read_run`."""
+    """Yield the observations in recorded order. Raise LabError as `read_history` does."""
     return _read_lines(folder, OBSERVATIONS, Observation)
 
 
 def read_faults(folder: Path) -> Iterator[FaultEvent]:
-    """Return what happened to faults, in the order it was recorded; errors as `read_run`."""
+    """Yield the fault events in recorded order. Raise LabError as `read_history` does."""
     return _read_lines(folder, FAULTS, FaultEvent)
 
 
 def _read_lines(folder: Path, name: str, record: type[Record]) -> Iterator[Record]:
-    """Yield one record a line. A last line without its end was torn by a crash and is left out."""
+    """Yield one record per line. Skip an incomplete last line, which a crash can leave."""
     *lines, _ = _read_file(folder, name).split(b"\n")
     path = str(folder / name)
     for number, line in enumerate(lines, start=1):
@@ -273,17 +273,17 @@ def _decode(text: bytes, record: type[Record], where: str) -> Record:
     try:
         return msgspec.json.decode(text, type=record)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        words = "It was not written by a run, or it is damaged."
+        words = "The file was not written by a run, or it is damaged."
         raise LabError(f"{where}: {error}", words) from error
 
 
 def fault_events(folder: Path) -> list[FaultEvent]:
-    """Return which faults began and ended, without measured times, which no two runs share."""
+    """Return the fault events without their measured times, so that two runs can be compared."""
     return [replace(event, t=0.0) for event in read_faults(folder)]
 
 
 def differences(first: Path, second: Path) -> Iterator[str]:
-    """Yield the differences between a run and its repetition."""
+    """Yield the differences between a run and its replay."""
     for one, other in zip_longest(fault_events(first), fault_events(second)):
         if one != other:
             yield f"the faults differ: {one}, then {other}"

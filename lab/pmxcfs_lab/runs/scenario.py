@@ -1,4 +1,4 @@
-"""Scenarios as values: traffic, faults and validators.
+"""Scenario definitions: the traffic, faults and validators of a run.
 
 Source: docs/lab.md, "Runs".
 """
@@ -17,19 +17,19 @@ from pmxcfs_lab.runs.traffic import EVERYDAY, Claims, Locks, Reads, Traffic, Upd
 
 QUIET_AT_THE_START_S = 3.0
 QUIET_AT_THE_END_S = 15.0
-"""How long before the end of the traffic the last fault is healed; in short runs a quarter."""
+"""The fault-free time before the traffic ends. Short runs use a quarter of their length."""
 
 
 @dataclass(frozen=True, slots=True)
 class During:
-    """A fault and its time."""
+    """A fault that is injected at a fixed time, for a fixed duration."""
 
     at_s: float  # when it begins, in seconds of the run
     for_s: float  # how long it lasts
-    fault: Fault | str  # a value, or the words of `pmxcfs-lab fault`: "isolate node=3"
+    fault: Fault | str  # a `Fault`, or arguments of `pmxcfs-lab fault`: "isolate node=3"
 
     def resolved(self) -> tuple[float, float, Fault]:
-        """Return begin, end and the fault as a value; LabError if the words name none."""
+        """Return (start, end, fault). Raise LabError if `fault` is a string that is invalid."""
         value = self.fault
         if isinstance(value, str):
             kind, *words = value.split()
@@ -39,15 +39,15 @@ class During:
 
 @dataclass(frozen=True, slots=True)
 class Chaos:
-    """Faults that the seed chooses, one after the other."""
+    """A sequence of random faults, determined by the seed."""
 
     kinds: tuple[str, ...] = ()  # names to choose from; all if empty
-    lasts_s: tuple[float, float] = (3.0, 12.0)  # shortest and longest time that one lasts
-    pause_s: tuple[float, float] = (5.0, 15.0)  # shortest and longest time between two
-    overlap: float = 0.0  # chance that the next one begins before this one has healed
+    lasts_s: tuple[float, float] = (3.0, 12.0)  # minimum and maximum duration of a fault
+    pause_s: tuple[float, float] = (5.0, 15.0)  # minimum and maximum time between faults
+    overlap: float = 0.0  # probability that a fault begins before the previous one has healed
 
     def schedule(self, chance: Random, plan: Plan, seconds: float) -> tuple[During, ...]:
-        """Return the faults of a run: a function of the state of `chance`, plan and length."""
+        """Draw the faults of a run. The result depends only on the arguments."""
         found: list[During] = []
         at_s = QUIET_AT_THE_START_S + chance.uniform(*self.pause_s) / 2
         while True:
@@ -61,22 +61,22 @@ class Chaos:
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """What happens in a run."""
+    """The definition of a run: its traffic, faults, cluster and invariants."""
 
     name: str  # for `--scenario`
     about: str  # one sentence: what happens, and what must hold
-    traffic: tuple[Traffic, ...] = EVERYDAY  # who calls what
+    traffic: tuple[Traffic, ...] = EVERYDAY  # the workloads of the clients
     faults: tuple[During, ...] | Chaos = ()  # at fixed times, or chosen by the seed
-    nodes: int = 3  # how many, unless the command line says otherwise
-    seconds: float = 60.0  # how long the traffic goes on, unless the command line says otherwise
+    nodes: int = 3  # the default number of nodes
+    seconds: float = 60.0  # the default duration of the traffic
     validators: tuple[str, ...] = ()  # invariants that must hold; all if empty
-    disk: bool = False  # databases lie on a disk layer that can fail, where the provider has one
+    disk: bool = False  # put the databases on a disk that can fail, if the provider supports it
     qdevice: bool = False  # the cluster has a quorum device
 
     def schedule(
         self, seed: int, plan: Plan, seconds: float
     ) -> Sequence[tuple[float, float, Fault]]:
-        """Return (begin, end, fault) in order of time; the same for the same arguments."""
+        """Return (start, end, fault) in chronological order. The result is deterministic."""
         faults = self.faults
         if isinstance(faults, Chaos):
             faults = faults.schedule(Random(f"{seed}/faults"), plan, seconds)
@@ -106,7 +106,7 @@ BRISK = Scenario(
 
 STALE_WINNERS = {
     "forced_quorum": "Node 2 is cut off, and somebody forces quorum there.",
-    "late_daemons": "All daemons are stopped, node 2's first, and it alone is started again.",
+    "late_daemons": "All daemons are stopped, node 2's first, and only node 2's is restarted.",
     "missing_daemon": "Node 2 was cut off, and gets quorum from a host whose daemon is down.",
     "empty_disk": "Node 2 was off, and gets quorum from a host that has lost its disk.",
     "quorum_device": "Two nodes and a device: node 2 was off, and then runs without node 1.",
@@ -114,7 +114,7 @@ STALE_WINNERS = {
     "power_of_others": "Node 2 is shut down, and the others lose power with its last changes.",
     "power_of_all": "All nodes lose power. Node 2 has more unsynced changes left, and boots last.",
 }
-"""The stories of `stale_winner`, by their ways."""
+"""The description of each `way` of the fault `stale_winner`."""
 
 SCENARIOS: tuple[Scenario, ...] = (
     CHAOS,
@@ -150,8 +150,8 @@ SCENARIOS: tuple[Scenario, ...] = (
     ),
     Scenario(
         "ghost-member",
-        "Node 1 returns with an old corosync.conf. Its corosync joins and ends at once. Nobody may "
-        "wait for such a member forever.",
+        "Node 1 returns with an old corosync.conf. Its corosync joins and exits at once. No node "
+        "may wait forever for that stale member.",
         traffic=(Updates(every_s=3.0), Reads()),
         faults=(During(6, 40, "old_configuration node=1"),),
         seconds=75,
@@ -199,7 +199,7 @@ SCENARIOS: tuple[Scenario, ...] = (
     ),
     Scenario(
         "all-restart-with-locks",
-        "The same while the nodes take locks. Each lock has one holder.",
+        "pmxcfs is restarted on all nodes at once while they take locks. Each lock has one holder.",
         traffic=(Updates(), Claims()),
         faults=_four_times("restart_all seed={turn}"),
         seconds=42,
@@ -207,7 +207,7 @@ SCENARIOS: tuple[Scenario, ...] = (
     *(
         Scenario(
             f"mute-node-with-{what}",
-            f"All that a node sends is lost, four times, while it races another one for {what}. "
+            f"A node's outgoing packets are dropped four times while it races another for {what}. "
             "None is granted twice.",
             traffic=(
                 Claims(on=("node3",), of_guests=what == "guests"),
@@ -220,8 +220,8 @@ SCENARIOS: tuple[Scenario, ...] = (
     ),
     Scenario(
         "mute-node-in-a-burst",
-        "All that node 1 sends is lost while eight programs write there, and the others change "
-        "little. The tree that loses is kept, and all nodes say so.",
+        "Node 1's outgoing packets are dropped while eight programs write there, and the others "
+        "change little. The losing tree is kept, and all nodes report it.",
         traffic=(
             *(Updates(name=f"burst{n}", every_s=0.001, lines=1, on=("node1",)) for n in range(8)),
             Updates(name="rare", every_s=4.0, files=0, sync_one_in=1, on=("node2",)),
@@ -232,7 +232,7 @@ SCENARIOS: tuple[Scenario, ...] = (
     *(
         Scenario(
             f"stale-{way.replace('_', '-')}",
-            f"{story} Its tree wins. The others keep theirs, and all nodes say so.",
+            f"{story} Its tree wins. The losing trees are kept, and all nodes report them.",
             traffic=(Updates(name="deposits", every_s=0.3, files=0, lines=5, sync_one_in=syncs),),
             faults=(During(3, 1, f"stale_winner node=2 way={way}"),),
             nodes=2 if way == "quorum_device" else 3,
@@ -241,7 +241,7 @@ SCENARIOS: tuple[Scenario, ...] = (
             qdevice=way == "quorum_device",
         )
         for way, story in STALE_WINNERS.items()
-        for syncs in [0 if way.startswith("power") else 3]  # a sync would save the lead too
+        for syncs in [0 if way.startswith("power") else 3]  # fsync would make the changes durable
     ),
     Scenario(
         "upheaval",
@@ -262,7 +262,7 @@ BY_NAME: Mapping[str, Scenario] = {scenario.name: scenario for scenario in SCENA
 
 
 def find_scenario(text: str) -> Scenario:
-    """Return the scenario of that name, or the `scenario` that a Python file makes."""
+    """Return the built-in scenario of that name, or the `scenario` that a Python file defines."""
     if text in BY_NAME:
         return BY_NAME[text]
     if not text.endswith(".py") and "/" not in text:
@@ -272,7 +272,7 @@ def find_scenario(text: str) -> Scenario:
     try:
         made = runpy.run_path(str(Path(text).resolve())).get("scenario")
     except Exception as error:
-        raise LabError(f"{text} fails: {type(error).__name__}: {error}") from error
+        raise LabError(f"Cannot load {text}: {type(error).__name__}: {error}") from error
     if not isinstance(made, Scenario):
         raise LabError(f"{text} defines no scenario.", "It must set `scenario = Scenario(...)`.")
     return made

@@ -1,6 +1,7 @@
-"""Makes and records the calls of one client, each before it begins and when it ends.
+"""Executes the calls of one client, and records the start and the end of each.
 
-A line of JSON an event goes to standard output, as `run_format.CallEvent` but for client and node.
+Each event is one line of JSON on standard output: a `run_format.CallEvent` without the fields
+`client` and `node`.
 """
 
 import errno
@@ -29,16 +30,16 @@ UNKNOWN = frozenset(
         *(errno.ENOTCONN, errno.ECONNABORTED, errno.ESHUTDOWN, errno.EPIPE, errno.ESTALE),
     }
 )
-"""Errors after which a change may have happened nevertheless. Source: docs/guarantees.md."""
+"""Errors after which a change may still have taken effect. Source: docs/guarantees.md."""
 
 PAUSE_WITHOUT_MOUNT_S = 0.2
 
 
 class ClusterFiles:
-    """The cluster's files: `mount / "lab/file"` is a path, and raises OSError without a mount.
+    """Paths in the mount: `mount / "lab/file"` returns one, or raises OSError if unmounted.
 
-    While the daemon is not running, /etc/pve is an ordinary folder of the host. So that no client
-    writes there, these paths lead through a descriptor of the mount.
+    While the daemon is not running, /etc/pve is an ordinary folder of the host. These paths go
+    through a file descriptor of the mount, so that no client writes to that folder.
     """
 
     def __init__(self) -> None:
@@ -50,7 +51,7 @@ class ClusterFiles:
         return Path(f"/proc/self/fd/{self._root}", path)
 
     def is_there(self) -> bool:
-        """Whether the daemon's files are mounted; then the mount stays open."""
+        """Whether /etc/pve is mounted. If so, keep a descriptor of the mount open."""
         if self._root is None:
             with suppress(OSError):
                 self._root = os.open(MOUNT, os.O_RDONLY | os.O_DIRECTORY)
@@ -66,7 +67,7 @@ class ClusterFiles:
         if root is not None:
             os.close(root)
 
-    forget = close  # its earlier name
+    forget = close  # the former name, kept for client programs
 
     def names(self, folder: str) -> list[str]:
         """Return the names in a folder."""
@@ -74,14 +75,14 @@ class ClusterFiles:
 
 
 class IpcClient:
-    """The daemon's IPC service, connected when it is needed; its errors are OSErrors."""
+    """A client of the daemon's IPC service that connects on demand, and raises OSError."""
 
     def __init__(self) -> None:
         self._connection: Any = None
 
     def ask(self, number: int, payload: bytes = b"") -> bytes:
-        """Return the payload of the answer."""
-        from pmxcfs_lab import ipc_client  # libqb, which it loads, is on nodes only
+        """Send the IPC request with this number, and return the payload of the response."""
+        from pmxcfs_lab import ipc_client  # it loads libqb, which only the nodes need
 
         self._connection = self._connection or ipc_client.IpcConnection()
         try:
@@ -101,7 +102,7 @@ Service = IpcClient
 
 
 def padded(name: str) -> bytes:
-    """Return a name as the service's requests have it."""
+    """Encode a name as the fixed-size field of an IPC request."""
     return name.encode().ljust(NAME_BYTES, b"\0")
 
 
@@ -113,9 +114,9 @@ class Order:
     node: str  # where it runs
     kind: str  # the name of a class in `traffic`
     options: dict[str, Any]  # the fields of that class
-    nodes: list[str]  # all of the lab
+    nodes: list[str]  # all nodes of the lab
     paths: list[str]  # files that others write
-    seed: str  # of all its choices
+    seed: str  # seeds the client's random choices
     first: int  # the number of its first call
     began_s: float = 0.0  # when the run began, by this machine's monotonic clock
 
@@ -128,14 +129,14 @@ class Session:
         self.chance = random.Random(order.seed)
         self.mount = ClusterFiles()
         self.service = IpcClient()
-        self.folder = f"{FILES}/{order.client}"  # its own
+        self.folder = f"{FILES}/{order.client}"  # the client's own folder
         self.number = order.first  # of the next call
         self._output = sys.stdout
         self._is_over = threading.Event()
         threading.Thread(target=self._wait_for_the_end, daemon=True).start()
 
     def goes_on(self, pause_s: float) -> bool:
-        """Wait for about this time; return false at the end of the run."""
+        """Sleep about `pause_s`, then wait for the mount. Return False once the run is over."""
         if self._is_over.wait(pause_s * (0.5 + self.chance.random())):
             return False
         while not self.mount.is_there():
@@ -152,7 +153,7 @@ class Session:
         value: str | None = None,
         shows: Callable[[Result], str] | None = None,
     ) -> Result | OSError:
-        """Do something and record it; return what it returned, or its error."""
+        """Call `work` and record it in the history. Return its result, or its OSError."""
         event = {"id": self.number, "call": name, "path": path}
         self.number += 1
         self._write(event, "invoke", value=value)
@@ -173,7 +174,7 @@ class Session:
         print(json.dumps({"t": t, **event, "phase": phase, **more}), file=self._output, flush=True)
 
     def _wait_for_the_end(self) -> None:
-        """Wait for the end of standard input, which ends the run, also if its program has died."""
+        """Stop the client at EOF on standard input: the run is over, or the runner has died."""
         while os.read(0, 4096):
             pass
         self._is_over.set()

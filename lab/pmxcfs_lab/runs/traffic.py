@@ -1,9 +1,9 @@
-"""Kinds of traffic: on which nodes a client runs, and what it does there.
+"""Workloads for runs: on which nodes their clients run, and which calls they make.
 
-The fields of a kind are options for scenarios. This module is the clients' program on the nodes
-too, so it needs the standard library only:
+The fields of a workload are its options in a scenario. This module is also the program that the
+clients run on the nodes, so it may only import the standard library:
 
-    python -m pmxcfs_lab.runs.traffic ORDER                     do it until standard input ends
+    python -m pmxcfs_lab.runs.traffic ORDER                     run a client until EOF on stdin
     python -m pmxcfs_lab.runs.traffic values KEY... -- NODE...  show published values
 
 ORDER is an `Order` as JSON. Source: docs/lab.md, "Runs".
@@ -34,15 +34,15 @@ BOUNDS_S: Mapping[str, float] = {
     "view": 20.0,
     "ask": 20.0,
 }
-"""How long a call may take, by its name if it is not `BOUND_S`.
+"""The time limits of calls, by name. All other calls have `BOUND_S`.
 
-A change is answered after 30 s at the latest, an fsync after 10 (docs/guarantees.md,
-"Timeouts"); an update is two changes that follow each other; a read may wait for the kernel's lock
-on a directory in which a change waits. The rest is for a machine that has other things to do.
+A change is answered within 30 s, and an fsync within 10 s (docs/guarantees.md, "Timeouts"). An
+update consists of two consecutive changes. A read may wait for the kernel's lock on a directory in
+which a change is pending. The remainder is a margin for busy machines.
 """
 
 CALLS_MAX = 10_000_000
-"""More than a client makes, so that each call of a run has its own number."""
+"""The size of each client's range of call ids, so that ids are unique in a run."""
 
 SET_STATUS, GET_STATUS, GET_FILE = 4, 5, 6
 LISTS = {
@@ -55,19 +55,19 @@ LISTS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Traffic:
-    """A kind of traffic: one client on each of some nodes."""
+    """The base class of workloads. A workload runs one client on each of its nodes."""
 
-    every_s: float = 0.1  # between two turns of a client, more or less
-    on: tuple[str, ...] = ()  # nodes; if empty, those that the kind chooses
+    every_s: float = 0.1  # the average pause between two iterations of a client
+    on: tuple[str, ...] = ()  # the nodes with a client; if empty, the workload's default
     name: str = ""  # in the report and in names of clients; if empty, that of the class
 
     @property
     def title(self) -> str:
-        """Its name, given or not."""
+        """The workload's name: `name`, or else the class name in lower case."""
         return self.name or type(self).__name__.lower()
 
     def nodes(self, names: Sequence[str]) -> Sequence[str]:
-        """Return the nodes that have a client, out of all."""
+        """Return those of the lab's nodes that run a client."""
         return self.on or names
 
     def shared(self, folder: str) -> list[str]:
@@ -75,23 +75,23 @@ class Traffic:
         return []
 
     def run(self, session: Session) -> None:
-        """Be a client until the run ends."""
+        """Run the client's loop until the run ends."""
         while session.goes_on(self.every_s):
             self.turn(session)
 
     def turn(self, session: Session) -> None:
-        """Do what a client does again and again."""
+        """Perform one iteration of the client's loop."""
         raise NotImplementedError
 
 
 @dataclass(frozen=True, slots=True)
 class Updates(Traffic):
-    """Files replaced as management tools do, a draft renamed over each; on every node."""
+    """Every node replaces files as management tools do: write a temporary file, then rename it."""
 
     every_s: float = 0.25
-    files: int = 4  # how many each client has; 0: a new one each time, which nobody reads
-    lines: int = 60  # a file has up to so many
-    sync_one_in: int = 5  # one in so many updates is followed by an fsync of its folder; 0 for none
+    files: int = 4  # files per client; 0: a new file each time, which no client reads
+    lines: int = 60  # the maximum number of lines in a file
+    sync_one_in: int = 5  # fsync the folder after one in N updates; 0: never
 
     def shared(self, folder: str) -> list[str]:
         return [f"{folder}/{number}" for number in range(self.files)]
@@ -121,18 +121,18 @@ class Updates(Traffic):
 
 
 def deposits(every_s: float = 0.5) -> Updates:
-    """Return updates that make a new file each time: each one is missed if it is lost."""
+    """Return a workload that creates a new file each time, so that every lost update shows."""
     return Updates(every_s=every_s, files=0, lines=10, sync_one_in=10, name="deposits")
 
 
 def big_files(on: tuple[str, ...] = ("node2",)) -> Updates:
-    """Return updates of files that come close to the limit of 1 MiB."""
+    """Return a workload that updates files close to the size limit of 1 MiB."""
     return Updates(every_s=2.0, files=2, lines=40_000, sync_one_in=4, on=on, name="big")
 
 
 @dataclass(frozen=True, slots=True)
 class Reads(Traffic):
-    """Files of other clients, and status files, read through the mount on every node."""
+    """Every node reads other clients' files and the status files through the mount."""
 
     every_s: float = 0.05
     views: tuple[str, ...] = (".vmlist", ".members", ".version", ".clusterlog")
@@ -158,15 +158,15 @@ def _size(found: bytes) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Locks(Traffic):
-    """Three clients take the same locks in turn, hold each for a moment, and give it back.
+    """Three clients contend for the same locks, hold each briefly, and release it.
 
-    A client that finds a lock taken requests its release, which the daemons do after 120 s.
+    A client that finds a lock taken asks the daemons to break it, which they do after 120 s.
     """
 
     every_s: float = 0.15
     names: tuple[str, ...] = ("file-storage_cfg", "domain-pve", "file-user_cfg")  # of the locks
     hold_s: float = 0.1  # how long a lock is held
-    abandoned: str | None = None  # one more lock, which whoever gets it never gives back
+    abandoned: str | None = None  # an extra lock that its holder never releases
 
     def nodes(self, names: Sequence[str]) -> Sequence[str]:
         return self.on or names[:3]
@@ -188,13 +188,14 @@ class Locks(Traffic):
 
 @dataclass(frozen=True, slots=True)
 class Turns(Traffic):
-    """Three clients take a lock in turn, look at a folder, and change it at random.
+    """Three clients take a lock in turn, read a shared folder, and change it at random.
 
-    Between its turns each reads the folder without the lock, and keeps files open.
+    Between its turns, each client reads files without the lock and keeps them open, to fill the
+    kernel's cache.
     """
 
     every_s: float = 0.15
-    era_s: float = 8.0  # then come another lock and folder, since a fault can leave a lock behind
+    era_s: float = 8.0  # switch to a new lock and folder this often: a fault can orphan a lock
     held: int = 6  # how many files a client keeps open
 
     def nodes(self, names: Sequence[str]) -> Sequence[str]:
@@ -236,7 +237,7 @@ class Turns(Traffic):
 
 @dataclass(frozen=True, slots=True)
 class Guests(Traffic):
-    """Three clients make, migrate and remove guests of the same few numbers."""
+    """Three clients create, migrate and destroy guests with the same few VMIDs."""
 
     every_s: float = 0.3
     vmids: tuple[int, ...] = (100, 101, 102, 103)
@@ -249,10 +250,10 @@ class Guests(Traffic):
         name = f"{chance.choice(self.vmids)}.conf"
         path = self._find(session, name)
         target = f"nodes/{chance.choice(session.order.nodes)}/qemu-server/{name}"
-        if path is None or chance.random() < 0.1:  # of one that is there it must be refused
+        if path is None or chance.random() < 0.1:  # creating an existing VMID must fail
             token = text.token(session.order.client, session.number, 3)
             made = session.call("create", target, lambda: (mount / target).open("xb"))
-            if not isinstance(made, OSError):  # it is written wherever others move it meanwhile
+            if not isinstance(made, OSError):  # the write follows the file if it is moved
 
                 def fill() -> None:
                     with made:
@@ -267,7 +268,7 @@ class Guests(Traffic):
             )
 
     def _find(self, session: Session, name: str) -> str | None:
-        """Return the guest's path, if it is found: it may be moved at the same time."""
+        """Return the path of a guest's file, or None. A concurrent migration can hide it."""
         for node in session.order.nodes:
             folder = f"nodes/{node}/qemu-server"
             look = partial(session.mount.names, folder)
@@ -279,9 +280,9 @@ class Guests(Traffic):
 
 @dataclass(frozen=True, slots=True)
 class Claims(Traffic):
-    """Clients on all nodes race for the next of a row of locks, or of guests' numbers.
+    """Clients on all nodes race for the next lock, or VMID, of a sequence.
 
-    Nothing is given back, so whatever is granted twice shows, however late the second one asks.
+    Nothing is ever released, so a double grant is detected however late the second request is.
     """
 
     every_s: float = 0.3
@@ -294,7 +295,7 @@ class Claims(Traffic):
                 number += 1
 
     def _is_taken(self, session: Session, number: int) -> bool:
-        """Ask for a number; return whether another client, or an earlier call, has it."""
+        """Try to claim a number. Return whether another client, or an earlier call, has it."""
         if self.of_guests:
             path = f"nodes/{session.order.node}/qemu-server/{number}.conf"
             made = session.call("create", path, lambda: (session.mount / path).open("xb").close())
@@ -306,7 +307,7 @@ class Claims(Traffic):
 
 @dataclass(frozen=True, slots=True)
 class Status(Traffic):
-    """Values published on every node, as the status daemon does."""
+    """Every node publishes status values through the IPC service, as pvestatd does."""
 
     every_s: float = 1.0
 
@@ -319,7 +320,7 @@ class Status(Traffic):
 
 @dataclass(frozen=True, slots=True)
 class Asks(Traffic):
-    """Files and lists read through the IPC service, on the first and the last node."""
+    """The first and the last node read files and lists through the IPC service."""
 
     def nodes(self, names: Sequence[str]) -> Sequence[str]:
         return self.on or sorted({names[0], names[-1]})
@@ -334,14 +335,14 @@ class Asks(Traffic):
 
 @dataclass(frozen=True, slots=True)
 class Program(Traffic):
-    """Clients of your own: a Python file with a function `run(session)`, on every node."""
+    """A custom client on every node: a Python file with a function `run(session)`."""
 
-    path: str  # where the file is, on the nodes too
-    options: Mapping[str, Any] = field(default_factory=dict)  # found as `session.order.options`
+    path: str  # the file's path, which must also be valid on the nodes
+    options: Mapping[str, Any] = field(default_factory=dict)  # becomes `session.order.options`
 
     def run(self, session: Session) -> None:
         session.order = replace(session.order, options=dict(self.options))
-        with redirect_stdout(sys.stderr):  # what it prints is for people
+        with redirect_stdout(sys.stderr):  # standard output is reserved for the recording
             runpy.run_path(self.path)["run"](session)
 
 
@@ -381,7 +382,7 @@ def orders_of(traffic: Sequence[Traffic], nodes: Sequence[str], seed: int) -> li
 
 
 def values(keys: Sequence[str], nodes: Sequence[str]) -> dict[str, dict[str, str]]:
-    """Return digests of values, or numbers of errors, by the node that published them and key."""
+    """Return the digest or errno of each published value, by publishing node and key."""
     service = IpcClient()
 
     def shown(node: str, key: str) -> str:

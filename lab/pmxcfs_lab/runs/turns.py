@@ -1,8 +1,8 @@
-"""What a program does in its turn under a lock: it looks at a folder, and changes it at random.
+"""A model-based check of cache consistency: read a folder under a lock, then change it at random.
 
-The model of the folder is a dictionary. It knows nothing of caches, so whatever a look finds that
-the model lacks was wrong. The runs and ``tests/e2e/test_turns.py`` use it on the nodes, so it needs
-the standard library only.
+The model of the folder is a dictionary without any cache, so each difference between the folder and
+the model is a stale or wrong result. Runs and ``tests/e2e/test_turns.py`` use this module on the
+nodes, so it may only import the standard library.
 """
 
 import hashlib
@@ -14,22 +14,22 @@ from pathlib import Path
 from random import Random
 
 Model = dict[str, str | None]
-"""The text of each file, and None for each directory, by their paths below the folder."""
+"""The content of each file, and None for each directory, by relative path."""
 
 DIRECTORIES = ("d", "e", "f", "d/d")
 FILES = tuple(f"{place}{name}" for place in ("", "d/", "e/", "d/d/") for name in ("a", "b", "a~"))
-"""Few names, so that each is used again while the kernels remember it."""
+"""Only a few names, so that each is reused while it is still in the kernels' caches."""
 
 LENGTHS = (0, 12, 12, 12, 40, 5000, 70_000)
-"""Many texts are equally long, so that neither size nor time tells them apart."""
+"""File sizes. Many are equal, so that neither size nor mtime reveals a change."""
 
 APPENDED_UP_TO_BYTES = 200_000
 
 
 def look(folder: Path, chance: Random) -> Model:
-    """Return what is in a folder. Where two ways to ask disagree, the result has both answers.
+    """Read a folder into a model. If read, stat and readdir disagree, add an entry that says so.
 
-    The order is random, since one call can refresh what the kernel tells the next one.
+    The calls are made in random order, since one call can refresh the kernel's cache for the next.
     """
     texts: Model = {}
     sizes: dict[str, int | None] = {}
@@ -62,7 +62,7 @@ def look(folder: Path, chance: Random) -> Model:
 
 
 def change(folder: Path, model: Model, chance: Random) -> str:
-    """Make one random change in a folder and in its model; return what it was."""
+    """Apply one random change to a folder and to its model, and return its description."""
     while True:
         way = chance.choice(_WAYS)
         name, other = chance.sample(DIRECTORIES if way in _OF_DIRECTORIES else FILES, 2)
@@ -73,11 +73,11 @@ def change(folder: Path, model: Model, chance: Random) -> str:
 
 
 def digest(model: Model) -> str:
-    """Return a short text that is the same for equal models only."""
+    """Return a short hash of a model."""
     return hashlib.sha256(repr(sorted(model.items())).encode()).hexdigest()[:16]
 
 
-# Each way returns false, without a change, if the model does not allow it.
+# Each operation returns False, and changes nothing, if the model's state does not allow it.
 
 
 def _rewrite(folder: Path, model: Model, name: str, other: str, text: str) -> bool:

@@ -1,11 +1,11 @@
 "use strict";
-// What is chosen stands in the address, after the #, and can be sent with it: #t=36.4&node=node3
+// The filters and the selected time are kept in the URL fragment, so they can be shared: #t=36.4&node=node3
 
-const AROUND_MS = 5000; // a link to a moment shows so much before and after it
+const AROUND_MS = 5000; // a link to a time zooms to this range before and after it
 
 const chosen = () => new URLSearchParams(location.hash.slice(1));
 
-/** Tell of every call whether its mark is wanted: the plots ask. */
+/** Return for each call whether it matches the filters. The plots call this. */
 function chosenCalls(source) {
   const wanted = [...chosen()].filter(([name]) => name !== "t");
   return source.data.id.map((_, place) => wanted.every(([name, value]) => source.data[name][place] === value));

@@ -1,1 +1,1 @@
-"""Checks of a run's recording, one for each invariant; `catalogue` lists them."""
+"""Validators: each checks one invariant on a run's recording. `catalogue` lists them."""

@@ -1,4 +1,4 @@
-"""All validators by name. They judge a run."""
+"""The registry of validators, and the function that applies them to a run."""
 
 from collections.abc import Callable, Mapping, Sequence
 
@@ -23,16 +23,16 @@ BY_NAME: Mapping[str, Callable[[Facts, Finding], None]] = {
         nodes.crashes,
     )
 }
-"""The first line of each one's docstring is the invariant."""
+"""The validators by name. The first sentence of each docstring is shown as its invariant."""
 
 
 def about(name: str) -> str:
-    """Return an invariant in one sentence."""
+    """Return the one-sentence description of an invariant."""
     return str(BY_NAME[name].__doc__).partition(".")[0]
 
 
 def known(names: Sequence[str]) -> Sequence[str]:
-    """Return the names; LabError if there is no such validator."""
+    """Return the names unchanged. Raise LabError if one is not the name of a validator."""
     for name in names:
         if name not in BY_NAME:
             raise LabError(f'There is no validator "{name}".', f"Known: {', '.join(BY_NAME)}.")

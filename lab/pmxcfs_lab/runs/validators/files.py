@@ -1,6 +1,6 @@
-"""Checks files: no acknowledged text is lost, and no reader sees an older one again.
+"""Validators for file content: durability, monotonic reads, and completeness of a merge.
 
-Every file has one writer, who numbers its texts.
+Every file has a single writer, which numbers its updates.
 """
 
 import hashlib
@@ -14,16 +14,17 @@ from pmxcfs_lab.runs.run_data import Call, Facts, Finding, digests, grouped
 
 
 def survival(facts: Facts, finding: Finding) -> None:
-    """An acknowledged change is never lost, unless its tree is kept and all nodes say so.
+    """An acknowledged change is never lost, unless its tree is kept and all nodes report it.
 
-    Of each file's texts the last one that was promised to last, or a later one, is in the cluster.
-    The last one that may not vanish, or a later one, is there or in such a tree.
+    For each file, the cluster must have the last update that is guaranteed to survive, or a later
+    one. The last update that is not exempt from the guarantee, or a later one, must be in the
+    cluster or in a reported kept tree.
     """
     durability, syncs = LossRules(facts), grouped(facts.named("fsync"), attrgetter("client"))
     trees = {name: digests(node.tree) for name, node in facts.final.nodes.items()}
 
     def is_synced(call: Call) -> bool:
-        """Whether an fsync succeeded after a change, while its node surely had it."""
+        """Whether an fsync succeeded after a change, while its node certainly still had it."""
         dropped_s = durability.may_drop_at(call)
         return any(
             sync.is_ok and call.ended_s <= sync.began_s and sync.ended_s <= dropped_s
@@ -55,9 +56,9 @@ def survival(facts: Facts, finding: Finding) -> None:
             if owed and lost and not any(files.get(path) in legal for files in kept):
                 last = updates[owed[-1]]
                 how = "fsynced" if is_synced(last) else "acknowledged"
-                there = "another text" if trees[lost[0]].get(path) else "nothing"
+                there = "other content" if trees[lost[0]].get(path) else "nothing"
                 where = f"{', '.join(lost)} has {there} in the end"
-                words = [f"{path}: {last.value} was {how}, and {where}", *_keepers(facts, last)]
+                words = [f"{path}: {last.value} was {how}, and {where}", *_kept_copies(facts, last)]
                 finding.violated_by(last, "; ".join(words))
                 break
         else:
@@ -65,13 +66,13 @@ def survival(facts: Facts, finding: Finding) -> None:
 
 
 def _is_missing(updates: Sequence[Call], found: Sequence[str | None]) -> bool:
-    """Whether a node ends without a file's last acknowledged text, and without a later one."""
+    """Whether any node finally lacks both a file's last acknowledged update and all later ones."""
     done = [number for number, call in enumerate(updates) if call.is_ok]
     return bool(done) and not {_digest(call) for call in updates[done[-1] :]}.issuperset(found)
 
 
 def merging(facts: Facts, finding: Finding) -> None:
-    """After a merge nothing is missing that any side of a split has acknowledged."""
+    """After a merge, no change is missing that any side of a partition has acknowledged."""
     if not any(span.kind == "forced_quorum" for span in facts.spans):
         return
     trees = {name: digests(node.tree) for name, node in facts.final.nodes.items()}
@@ -84,37 +85,38 @@ def merging(facts: Facts, finding: Finding) -> None:
         legal = {_digest(call) for call in updates[done[-1] :]}
         lost = [name for name, tree in trees.items() if tree.get(path) not in legal]
         if lost:
-            there = "another text" if trees[lost[0]].get(path) else "nothing"
+            there = "other content" if trees[lost[0]].get(path) else "nothing"
             words = f"{path}: {last.value} was acknowledged, and {lost[0]} has {there} in the end"
-            finding.violated_by(last, "; ".join([words, *_keepers(facts, last)]))
+            finding.violated_by(last, "; ".join([words, *_kept_copies(facts, last)]))
 
 
 def _digest(call: Call) -> str:
     return hashlib.sha256(text.content(call.value)).hexdigest()
 
 
-def _keepers(facts: Facts, call: Call) -> Iterator[str]:
-    """Yield the nodes that keep a lost text in a tree beside their database."""
+def _kept_copies(facts: Facts, call: Call) -> Iterator[str]:
+    """Yield a description of each kept tree that contains a lost update."""
     for name, node in facts.final.nodes.items():
         for tree, files in node.kept.items():
             if files.get(call.path) == _digest(call):
                 ends = facts.final.nodes.items()
                 silent = [other for other, end in ends if name not in (end.unmerged or ())]
-                but = f", but {', '.join(silent)} does not say so" if silent else ""
+                but = f", but {', '.join(silent)} does not report that tree" if silent else ""
                 yield f"{name} keeps it in {tree}{but}"
 
 
 def monotony(facts: Facts, finding: Finding) -> None:
     """A client never reads older content than before, or than its node has acknowledged.
 
-    The exceptions are texts that may be lost, and nodes that lost power. A text is never seen in
-    part, unless its writer's node is being cut off, and the writer has no successful answer yet.
+    The exceptions are updates that may be lost, and nodes that lost power. A read never returns
+    partial content, unless the writer's node is being partitioned and the update has not been
+    acknowledged yet.
     """
     durability = LossRules(facts)
     updates = facts.named("update")
     writes = {(call.path, call.value): call for call in updates}
     answered = deque(sorted((call for call in updates if call.is_ok), key=attrgetter("ended_s")))
-    shown: dict[tuple[str, str], Call] = {}  # who showed a text last, by client or node, and path
+    shown: dict[tuple[str, str], Call] = {}  # the latest call, by (client or node, path)
 
     def may_be_reverted(read: Call, floor: Call) -> bool:
         write = writes.get((read.path, floor.value))
@@ -126,7 +128,7 @@ def monotony(facts: Facts, finding: Finding) -> None:
         )
 
     def is_uncertain(read: Call) -> bool:
-        """Whether the file's last update is not promised, and not known to be done."""
+        """Whether the file's last update is unacknowledged, and may not have reached a majority."""
         begun = [call for call in updates if call.path == read.path]
         last = next((call for call in reversed(begun) if call.began_s <= read.ended_s), None)
         return (
@@ -138,9 +140,9 @@ def monotony(facts: Facts, finding: Finding) -> None:
     def complaint(read: Call) -> str | None:
         write = writes.get((read.path, read.value))
         if _is_torn(read):
-            return None if is_uncertain(read) else ", which is not whole"
+            return None if is_uncertain(read) else ", which is incomplete"
         if write is None and read.value != text.ABSENT:
-            return ", which nobody wrote"
+            return ", which no client wrote"
         if write is not None and write.began_s > read.ended_s:
             return " before it was written"
         for who in (read.client, read.node):

@@ -1,10 +1,10 @@
-"""A guest's number belongs to one configuration at every moment.
+"""Checks that each VMID belongs to at most one configuration at any time.
 
-The results of all calls must fit some order of these calls. In that order no number is created
-twice, and a configuration is only moved or removed from its present place. A call with an unknown
-outcome, or whose change may be lost, can have happened at any time from its begin until shortly
-after its answer, or never. A client that moves a file to where others have just moved it may get a
-success, since the kernel finds the same file under both names.
+This is a linearizability check: the results of all calls must fit some sequential order. In that
+order no VMID is created twice, and a configuration is only moved or removed from its current path.
+A call with an unknown outcome, or whose change may be lost, can take effect at any time from its
+start until shortly after its end, or never. A move to the path to which another client has just
+moved the file may succeed, since the kernel finds the same file under both names.
 """
 
 import re
@@ -16,28 +16,28 @@ from pmxcfs_lab.runs.durability import LossRules
 from pmxcfs_lab.runs.run_data import Call, Facts, Finding, grouped
 
 STATES_MAX = 4000
-"""Numbers with more possible orders than this are not checked, and count as excused."""
+"""A VMID with more possible states than this is not checked, and its calls count as excused."""
 
-STILL_UNDER_WAY_S = 10.0
-"""How long after an answer with an unknown outcome a change may still happen."""
+STILL_IN_FLIGHT_S = 10.0
+"""How long after its end a call with an unknown outcome may still take effect."""
 
 CONFIGURATION = re.compile(r"nodes/[^/]+/(?:qemu-server|lxc)/\d+\.conf")
 
 State = tuple[str | None, frozenset[int]]
-"""Where the configuration is, and which calls under way have happened already."""
+"""The configuration's path, and the ids of the calls in flight that have already taken effect."""
 
 
-class TooManyError(Exception):
+class TooManyStatesError(Exception):
     """There are too many possible orders to check."""
 
 
 def guests(facts: Facts, finding: Finding) -> None:
-    """A VM id is unique at any time."""
+    """A VMID is unique at any time."""
     for name, node in facts.final.nodes.items():
         configurations = filter(CONFIGURATION.fullmatch, node.tree)
         for vmid, paths in grouped(configurations, _vmid).items():
             if len(paths) > 1:
-                words = f"{vmid} has {len(paths)} configurations: {', '.join(sorted(paths))}"
+                words = f"VMID {vmid} has {len(paths)} configurations: {', '.join(sorted(paths))}"
                 finding.violated(facts.final.t, words, name)
     durability = LossRules(facts)
     changes = [
@@ -49,17 +49,17 @@ def guests(facts: Facts, finding: Finding) -> None:
         finding.examined += len(calls)
         sure = {call.id for call in calls if call.is_ok and _is_sure(call, durability)}
         try:
-            misfit = _first_misfit(calls, sure)
-        except TooManyError:
+            violating = _first_violation(calls, sure)
+        except TooManyStatesError:
             finding.excused += len(calls)
             continue
-        if misfit is not None:
-            what = f"{misfit.name} of {misfit.path} by {misfit.client}"
-            finding.violated_by(misfit, f"{vmid}: {what} was acknowledged, and fits no order")
+        if violating is not None:
+            what = f"{violating.name} of {violating.path} by {violating.client}"
+            finding.violated_by(violating, f"{vmid}: {what} succeeded, but is not linearizable")
 
 
 def _is_sure(call: Call, durability: LossRules) -> bool:
-    """Whether an acknowledged change has happened for all; a removal is not a claim."""
+    """Whether an acknowledged call must have taken effect on all nodes. Removals are not claims."""
     return durability.is_promised(call) if call.name == "destroy" else durability.is_exclusive(call)
 
 
@@ -67,20 +67,20 @@ def _vmid(path: str) -> str:
     return PurePath(path).stem
 
 
-def _first_misfit(calls: Sequence[Call], sure: Collection[int]) -> Call | None:
-    """Return the first call that fits no order; None if all do."""
+def _first_violation(calls: Sequence[Call], sure: Collection[int]) -> Call | None:
+    """Return the first call that fits no sequential order, or None if all calls fit one."""
     moments = [(call.began_s, 0, call.id, call) for call in calls]
     for call in calls:
-        late_s = 0.0 if call.id in sure else STILL_UNDER_WAY_S
+        late_s = 0.0 if call.id in sure else STILL_IN_FLIGHT_S
         moments.append((call.ended_s + late_s, 1, call.id, call))
     states: set[State] = {(None, frozenset())}
-    under_way: list[Call] = []
+    in_flight: list[Call] = []
     for at_s, is_end, number, call in sorted(moments, key=lambda moment: moment[:3]):
         if not is_end:
-            under_way.append(call)
+            in_flight.append(call)
         elif at_s < inf:
-            reached = _reachable(states, under_way)
-            under_way.remove(call)
+            reached = _reachable(states, in_flight)
+            in_flight.remove(call)
             states = {
                 (place, done - {number})
                 for place, done in reached
@@ -91,12 +91,12 @@ def _first_misfit(calls: Sequence[Call], sure: Collection[int]) -> Call | None:
     return None
 
 
-def _reachable(states: set[State], under_way: Sequence[Call]) -> set[State]:
-    """Return the states after any of the calls under way, in any order."""
+def _reachable(states: set[State], in_flight: Sequence[Call]) -> set[State]:
+    """Return all states that any subset of the calls in flight can lead to, in any order."""
     found, fresh = set(states), list(states)
     while fresh:
         place, done = fresh.pop()
-        for call in under_way:
+        for call in in_flight:
             before = None if call.name == "create" else call.path
             after = {"create": call.path, "migrate": call.value}.get(call.name)
             is_there = call.name == "migrate" and place == after
@@ -105,5 +105,5 @@ def _reachable(states: set[State], under_way: Sequence[Call]) -> set[State]:
                 found.add(state)
                 fresh.append(state)
         if len(found) > STATES_MAX:
-            raise TooManyError
+            raise TooManyStatesError
     return found

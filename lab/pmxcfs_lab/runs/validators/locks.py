@@ -1,4 +1,4 @@
-"""A lock has at most one holder at any moment, and all who contend for it get it.
+"""Validators for locks: mutual exclusion, and freedom from starvation.
 
 A client that has created the lock's directory holds the lock until it removes the directory. If it
 crashes, it holds the lock until that expires.
@@ -14,10 +14,10 @@ from pmxcfs_lab.runs.durability import LossRules
 from pmxcfs_lab.runs.run_data import Call, Facts, Finding, Interval, grouped
 
 FREE_WITHIN_S = LOCK_LIFETIME_S + 45.0
-"""How long after a crash of its holder another client must have got a lock."""
+"""The time after its holder's crash within which another client must acquire a lock."""
 
-CALM_ENOUGH_S = 10.0
-"""In this time without a fault, every client must get a lock at least once."""
+FAULT_FREE_S_MIN = 10.0
+"""Within this much fault-free time, every client must acquire a lock at least once."""
 
 HEALED_S = 5.0
 """How long after its end a fault may still have effects."""
@@ -25,13 +25,13 @@ HEALED_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class Hold(Interval):
-    """A time in which a client holds a lock for sure.
+    """An interval in which a client certainly holds a lock.
 
     It ends when the client begins to release the lock, or when the lock expires.
     """
 
-    taken: Call  # the call that made it
-    is_given_back: bool  # whether it was, and surely
+    taken: Call  # the call that acquired the lock
+    is_released: bool  # whether the release certainly reached a majority
 
 
 def holds_of(facts: Facts, durability: LossRules) -> Mapping[str, list[Hold]]:
@@ -43,8 +43,8 @@ def holds_of(facts: Facts, durability: LossRules) -> Mapping[str, list[Hold]]:
         if call.name == "lock" and call.is_ok:
             taken[key] = call
         elif call.name == "unlock" and key in taken:
-            lock, is_given_back = taken.pop(key), call.is_ok and durability.has_majority(call)
-            found.append(Hold(lock.ended_s, call.began_s, lock, is_given_back))
+            lock, is_released = taken.pop(key), call.is_ok and durability.has_majority(call)
+            found.append(Hold(lock.ended_s, call.began_s, lock, is_released))
     for call in taken.values():
         found.append(Hold(call.ended_s, call.began_s + LOCK_LIFETIME_S, call, False))
     found.sort(key=attrgetter("began_s"))
@@ -61,29 +61,29 @@ def holders(facts: Facts, finding: Finding) -> None:
         last: Hold | None = None  # of those before, the one that ends last
         for hold in sure:
             if last and hold.began_s < last.ended_s:
-                words = f"{path}: {hold.taken.client} got it while {last.taken.client} had it"
+                words = f"{path}: {hold.taken.client} acquired it while {last.taken.client} held it"
                 finding.violated_by(hold.taken, words)
             last = max(last or hold, hold, key=attrgetter("ended_s"))
 
 
 def progress(facts: Facts, finding: Finding) -> None:
-    """Everyone who waits for a lock gets it, also if its holder has crashed."""
+    """Every client that waits for a lock acquires it, even if its holder has crashed."""
     all_holds = holds_of(facts, LossRules(facts))
     contended = facts.named("lock", "unlock", "abandon")
     for path, calls in grouped(contended, attrgetter("path")).items():
         holds = all_holds.get(path, [])
-        for hold in (hold for hold in holds if not hold.is_given_back):
+        for hold in (hold for hold in holds if not hold.is_released):
             due_s = _due_s(hold.began_s, facts)
             is_free = _free_again_at(hold.began_s, holds, facts) < due_s
             if hold.ended_s <= due_s < calls[-1].began_s and not is_free:
-                words = f"{path} was left behind, and is not free in time"
+                words = f"the abandoned lock {path} did not expire in time"
                 finding.violated_by(hold.taken, words, due_s)
         if all(call.name != "abandon" for call in calls):
-            _judge_contenders(path, holds, calls, facts, finding)
+            _check_starvation(path, holds, calls, facts, finding)
 
 
 def _due_s(left_s: float, facts: Facts) -> float:
-    """Return when another client must have got an abandoned lock.
+    """Return the deadline by which another client must acquire an abandoned lock.
 
     A fault may restart its timer, since a new daemon sees the lock for the first time.
     """
@@ -100,17 +100,17 @@ def _free_again_at(left_s: float, holds: Sequence[Hold], facts: Facts) -> float:
     return min(_due_s(left_s, facts), *taken_s, float("inf"))
 
 
-def _judge_contenders(
+def _check_starvation(
     path: str, holds: Sequence[Hold], calls: Sequence[Call], facts: Facts, finding: Finding
 ) -> None:
-    """Find clients that never got a lock, although they had enough time.
+    """Report starved clients: those that never acquired a lock, despite enough time.
 
     Time with a fault does not count, nor does time while a lock without a known holder has to
     expire. A call with an unknown outcome may have created one at any time until its end.
     """
     is_open = ("unknown", "unanswered")
     left = [(call.began_s, call.ended_s) for call in calls if call.outcome in is_open]
-    left += [(hold.began_s, hold.began_s) for hold in holds if not hold.is_given_back]
+    left += [(hold.began_s, hold.began_s) for hold in holds if not hold.is_released]
     troubled = [Interval(began_s, _free_again_at(left_s, holds, facts)) for began_s, left_s in left]
     troubled += [Interval(span.began_s, span.ended_s + HEALED_S) for span in facts.spans]
     winners = {hold.taken.client for hold in holds}
@@ -121,8 +121,8 @@ def _judge_contenders(
             for call, later in pairwise(tries)
             if not any(time.meets(call.began_s, later.began_s) for time in troubled)
         )
-        if calm_s >= CALM_ENOUGH_S:
+        if calm_s >= FAULT_FREE_S_MIN:
             finding.examined += 1
             if client not in winners:
-                words = f"{client} never got {path}, in {calm_s:.0f} s without a fault"
+                words = f"{client} never acquired {path}, in {calm_s:.0f} s without a fault"
                 finding.violated(tries[-1].began_s, words, tries[0].node)

@@ -1,4 +1,4 @@
-"""Checks nodes: equal state at the end, answers in time, no crash, no lost tree."""
+"""Validators for nodes: convergence, time limits of calls, kept trees, and crashes."""
 
 import hashlib
 import re
@@ -14,7 +14,7 @@ CLOCK_STEP_S = 1.0
 
 
 def bounds(facts: Facts, finding: Finding) -> None:
-    """Every call is answered within its time limit. While its daemon hangs, no time counts."""
+    """Every call is answered within its time limit. Time with a frozen daemon does not count."""
     finding.examined = len(facts.calls)
     hangs = [
         span
@@ -29,7 +29,7 @@ def bounds(facts: Facts, finding: Finding) -> None:
             if hung_s > 0 and span.hits(call.node):
                 waited_s -= hung_s
         bound_s = BOUNDS_S.get(call.name, BOUND_S)
-        if waited_s > bound_s and call.errno != "died":  # an earlier lab's word: nobody waited
+        if waited_s > bound_s and call.errno != "died":  # in older runs: the client died
             end = "is not answered" if call.outcome == "unanswered" else "was answered"
             words = f"{call.name} of {call.path} by {call.client} {end} after {waited_s:.1f} s"
             finding.violated_by(call, words, call.began_s + bound_s)
@@ -45,7 +45,7 @@ def equality(facts: Facts, finding: Finding) -> None:
     final, nodes = facts.final, facts.final.nodes
     finding.examined = sum(len(node.tree) for node in nodes.values())
     if final.not_settled is not None:
-        words = f"the nodes do not come to work as one: {final.not_settled}"
+        words = f"the nodes did not converge: {final.not_settled}"
         finding.violated(final.t, words)
     for line in status.differences({name: node.tree for name, node in nodes.items()})[:5]:
         finding.violated(final.t, line)
@@ -63,12 +63,12 @@ def equality(facts: Facts, finding: Finding) -> None:
         for name, text in texts.items():
             if text != common:
                 here, there = (str(value or "nothing")[:120] for value in (text, common))
-                words = f"{what} unlike most nodes': {here}, not {there}"
+                words = f"{what} different from most nodes: {here}, not {there}"
                 finding.violated(final.t, words, name)
 
 
 def _publishes_values(facts: Facts, node: str) -> bool:
-    """Whether the node's last daemon has published anything, so that all others know all of it."""
+    """Whether the node's last daemon has published a value, so that all nodes must have it."""
     since_unix_s = facts.final.nodes[node].daemon_since_unix_s
     if since_unix_s is None:
         return True
@@ -85,7 +85,7 @@ def keeping(facts: Facts, finding: Finding) -> None:
         for name, seen in facts.final.nodes.items():
             finding.examined += 1
             for tree in seen.kept:
-                finding.violated(facts.final.t, f"{tree} is kept after mere restarts", name)
+                finding.violated(facts.final.t, f"restarts alone caused the kept tree {tree}", name)
     for span in (span for span in facts.spans if span.kind == "edit_alone"):
         node, count = str(span.fault["node"]), int(span.fault["files"])
         finding.examined += count
@@ -98,7 +98,7 @@ def keeping(facts: Facts, finding: Finding) -> None:
             if hashlib.sha256(text.encode()).hexdigest() not in [tree.get(path) for tree in trees]
         ]
         if lost:
-            words = f"{len(lost)} files written on {node} alone are nowhere: {lost[0]}, ..."
+            words = f"{len(lost)} files written on {node} in local mode are lost: {lost[0]}, ..."
             finding.violated(span.ended_s, words, node)
 
 
@@ -130,7 +130,7 @@ EXPECTED: dict[str, re.Pattern[str]] = {
     "cannot use /var/lib/pve-cluster/config.db: IOError": re.compile(r"disk"),
     "cannot use /var/lib/pve-cluster/config.db": re.compile(r"flip"),
 }
-"""Messages that certain faults cause, by their beginnings, with the names of these faults."""
+"""Prefixes of error messages that are expected, each with a pattern for the causing faults."""
 
 CRASHES = frozenset(128 + number for number in (4, 6, 7, 8, 11))
 """Exit statuses for SIGILL, SIGABRT, SIGBUS, SIGFPE and SIGSEGV."""
@@ -139,7 +139,7 @@ ENDS_LATER_S = 10.0
 
 
 def crashes(facts: Facts, finding: Finding) -> None:
-    """No daemon crashes, ends by itself, or logs what it should never have to log."""
+    """No daemon crashes, exits without a fault, or logs an unexpected error."""
     kinds = " ".join(span.kind for span in facts.spans)
     expected = tuple(beginning for beginning, faults in EXPECTED.items() if faults.search(kinds))
     for node, logs in facts.logs.items():
@@ -158,5 +158,5 @@ def crashes(facts: Facts, finding: Finding) -> None:
             for span in facts.spans
         )
         if exit_.status in CRASHES or not by_fault:
-            words = f"{exit_.service} ended with status {exit_.status}"
+            words = f"{exit_.service} exited with status {exit_.status}"
             finding.violated(exit_.t, words, exit_.node)

@@ -1,7 +1,7 @@
-"""Whoever takes a lock finds what the last holder has left.
+"""Checks consistency under a lock: each holder sees the changes of the previous holder.
 
-Each look and each change of a ``Turns`` client is recorded with a digest of the whole folder.
-Source: docs/guarantees.md, "What the holder of a lock sees".
+Each read and each change of a ``Turns`` client is recorded with a digest of the whole folder.
+Source: docs/guarantees.md, "Consistency under a lock".
 """
 
 from operator import attrgetter
@@ -11,9 +11,9 @@ from pmxcfs_lab.runs.run_data import Call, Facts, Finding, grouped
 
 
 def turns(facts: Facts, finding: Finding) -> None:
-    """The holder of a lock sees the last holder's work, and no path is stale.
+    """The holder of a lock sees the previous holder's changes, and no path is stale.
 
-    A look is excused if the last change before it failed or may be lost, or if one of the two
+    A read is excused if the last change before it failed or may be lost, or if one of the two
     nodes runs another daemon: the C daemon and earlier releases don't promise this.
     """
     losses = LossRules(facts)
@@ -37,7 +37,7 @@ def turns(facts: Facts, finding: Finding) -> None:
                 continue
             finding.examined += 1
             if look.value != last.value:
-                words = f"{look.client} did not find in {look.path} what {last.client} had left"
+                words = f"{look.client} did not see the changes of {last.client} in {look.path}"
                 finding.violated_by(look, words)
 
 

@@ -26,7 +26,7 @@ def test_sequential_holders_are_valid(story):
 def test_two_holders_at_once_are_found(story):
     hold(story, "a", 1.0, 3.0)
     hold(story, "b", 2.0, 4.0)
-    assert story.complaint("holders") == f"{LOCK}: b got it while a had it"
+    assert story.complaint("holders") == f"{LOCK}: b acquired it while a held it"
 
 
 def test_short_hold_within_a_long_one_does_not_mask_later_violations(story):
@@ -65,7 +65,7 @@ def test_every_contender_must_get_the_lock_without_faults(story):
         hold(story, "ab"[turn % 2], turn, turn + 0.5)
         ask_in_vain(story, "c", turn + 0.2)
     assert story.finding("progress").examined == 3
-    assert "c never got" in story.complaint("progress")
+    assert "c never acquired" in story.complaint("progress")
     hold(story, "c", 41.0, 41.5)
     assert story.violations("progress") == []
 
@@ -81,7 +81,7 @@ def test_abandoned_lock_must_expire_some_time_after_120_s(story):
     hold(story, "a", 1.0, None)
     for turn in range(2, 175):
         ask_in_vain(story, "b", turn)
-    assert "was left behind" in story.complaint("progress")
+    assert "did not expire in time" in story.complaint("progress")
     hold(story, "b", 125.0, 126.0)
     assert story.violations("progress") == []
 
@@ -95,14 +95,14 @@ def test_lock_call_with_unknown_outcome_may_take_effect_until_it_ends(story):
     hold(story, "b", 60.0, 60.5)
     for turn in range(61, 80):
         ask_in_vain(story, "c", turn)
-    assert "c never got" in story.complaint("progress")
+    assert "c never acquired" in story.complaint("progress")
 
 
 def test_lock_released_on_an_isolated_node_may_remain(story):
     hold(story, "a", 1.0, 10.5)
     for turn in range(30, 60):
         ask_in_vain(story, "b", turn)
-    assert "b never got" in story.complaint("progress")
+    assert "b never acquired" in story.complaint("progress")
     story.fault(10.0, 20.0, "isolate", node="node1")
     assert story.violations("progress") == []
 
@@ -111,6 +111,6 @@ def test_lock_age_may_restart_after_a_fault(story):
     hold(story, "a", 1.0, None)
     for turn in range(2, 200):
         ask_in_vain(story, "b", turn)
-    assert "was left behind" in story.violations("progress")[0].text
+    assert "did not expire in time" in story.violations("progress")[0].text
     story.fault(60.0, 70.0, "kill", node="node1", service="pmxcfs")
     assert story.violations("progress") == []

@@ -47,7 +47,7 @@ def test_call_of_a_dead_client_is_not_a_late_call(story):
 @pytest.mark.parametrize("place", ["tree", "kept"])
 def test_standalone_edits_must_be_in_the_final_tree_or_a_kept_tree(story, place):
     story.fault(10.0, 20.0, "edit_alone", node="node1", files=2)
-    assert "are nowhere" in story.complaint("keeping")
+    assert "are lost" in story.complaint("keeping")
     digests = {
         f"edits-node1/{number}": hashlib.sha256(f"edit {number}".encode()).hexdigest()
         for number in (1, 2)

@@ -119,7 +119,11 @@ def test_documented_scenario_is_valid():
 
 @pytest.mark.parametrize(
     ("text", "complaint"),
-    [("x = 1", "defines no scenario"), ("scenario = 1", "defines no scenario"), ("1/0", "fails")],
+    [
+        ("x = 1", "defines no scenario"),
+        ("scenario = 1", "defines no scenario"),
+        ("1/0", "Cannot load"),
+    ],
 )
 def test_file_without_a_valid_scenario_is_refused(tmp_path, text, complaint):
     path = tmp_path / "bad.py"

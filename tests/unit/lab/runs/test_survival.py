@@ -137,7 +137,7 @@ def test_excusable_loss_must_be_in_a_kept_tree_and_reported_by_all_nodes(story):
     story.keeps(token)
     assert story.violations("survival") == []
     story.unmerged["node3"] = ()
-    assert "but node3 does not say so" in story.complaint("survival")
+    assert "but node3 does not report that tree" in story.complaint("survival")
 
 
 def test_c_daemon_may_lose_a_change_silently(story):
@@ -152,4 +152,4 @@ def test_loss_after_restarts_is_a_violation_even_if_the_tree_is_kept(story):
     story.keeps(story.update(1, 10.5))
     story.fault(10.0, 20.0, "restart_all", seed=1)
     assert len(story.violations("survival")) == 1
-    assert "after mere restarts" in story.complaint("keeping")
+    assert "restarts alone caused" in story.complaint("keeping")

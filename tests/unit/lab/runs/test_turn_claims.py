@@ -15,7 +15,7 @@ def test_lock_holder_that_sees_stale_state_is_a_violation(story):
     turn(story, "node1", 1, "a", "b")
     turn(story, "node2", 2, "b", "c")
     turn(story, "node1", 3, "b", "d")
-    assert story.complaint("turns") == f"node1 did not find in {FOLDER} what node2 had left"
+    assert story.complaint("turns") == f"node1 did not see the changes of node2 in {FOLDER}"
     assert story.finding("turns").examined == 2
 
 
