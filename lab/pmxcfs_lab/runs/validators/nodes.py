@@ -130,7 +130,7 @@ EXPECTED: dict[str, re.Pattern[str]] = {
     "cannot use /var/lib/pve-cluster/config.db: IOError": re.compile(r"disk"),
     "cannot use /var/lib/pve-cluster/config.db": re.compile(r"flip"),
 }
-"""Prefixes of error messages that are expected, each with a pattern for the causing faults."""
+"""Prefixes of expected errors, also of earlier releases, and the faults that cause them."""
 
 CRASHES = frozenset(128 + number for number in (4, 6, 7, 8, 11))
 """Exit statuses for SIGILL, SIGABRT, SIGBUS, SIGFPE and SIGSEGV."""
