@@ -20,7 +20,7 @@ from pmxcfs.replication.events import Ticket
 READING_S_MAX: Final = 1.0
 
 TRUSTED_S: Final = 0.0003
-"""A process that asks again this soon has had no time to start another program in its place."""
+"""How long a process's cached identity is reused: too short for it to have called exec."""
 
 TICKETS_MAX: Final = 4096
 PROCESSES_MAX: Final = 256
@@ -68,12 +68,12 @@ class LockHolder:
 
     @property
     def program(self) -> str | None:
-        """What it runs or ran."""
+        """The program that the process runs, or ran."""
         return self._caller.author.program
 
     @property
     def is_running(self) -> bool:
-        """Whether it is still alive."""
+        """Whether the process is still alive."""
         return is_running(self._processes, self.pid, self._caller.identity or ())
 
 

@@ -30,10 +30,10 @@ log = get_logger("main")
 
 DAMAGES = (apsw.CorruptError, apsw.NotADBError)
 WRITE_ERRORS = (OSError, apsw.Error)
-"""What opening a history or writing to it can raise."""
+"""The exceptions that opening or writing history.db can raise."""
 
 ROW_BYTES = 300
-"""About what a revision takes without content, in its tables and their indexes."""
+"""The approximate size of a revision without its content, in all tables and indexes."""
 
 SHARES = {"changes": 4 / 16, "contents": 9 / 16, "private_contents": 3 / 16}
 """The parts of the budget. A table that exceeds its part is cut to nine tenths of it."""
@@ -42,7 +42,7 @@ PRIVATE_KEPT_S = 86_400
 EXPIRY_PERIOD_S = 600
 
 FREE_BYTES_MIN = 32 * 2**20
-"""What has to stay free on the disk for the database."""
+"""The disk space that the history leaves free for config.db."""
 
 _LOGS = ("-wal", "-shm")
 _AGES = {"contents": "last_id", "private_contents": "until_s"}
@@ -244,7 +244,7 @@ class HistoryStore:
         self._has_manifest = True
 
     def keep_within_limits(self) -> None:
-        """Delete what exceeds the budget."""
+        """Delete old revisions and contents until the history is within its size limit."""
         for table, share in SHARES.items():
             if self._used[table] > share * self._budget_bytes:
                 with self._transaction():
@@ -260,7 +260,7 @@ class HistoryStore:
             self._tidy()
 
     def close(self) -> None:
-        """Close the file. Without room it is not touched, since btrfs would answer with SIGBUS."""
+        """Close the file, without a checkpoint on a full disk, where btrfs would cause SIGBUS."""
         self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, not self._has_room())
         self._connection.close(True)
 

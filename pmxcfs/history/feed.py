@@ -24,7 +24,7 @@ QUEUE_MAX: Final = 1024
 """How many changes wait for one watcher."""
 
 BATCH_DELAY_S: Final = 0.05
-"""The history and the other nodes hear of a change this much later, when nobody waits for it."""
+"""How long commits are batched before they are passed to the history and announced."""
 
 BATCH_MAX: Final = 64
 

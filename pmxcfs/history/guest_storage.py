@@ -22,12 +22,12 @@ class Disk(NamedTuple):
     size: str | None
 
     def __str__(self) -> str:
-        """Return it as messages name it."""
+        """Return the disk as messages name it: its key and volume."""
         return f"{self.key} ({self.volume})"
 
     @property
     def is_attached(self) -> bool:
-        """Whether the guest uses it."""
+        """Whether the disk is attached to the guest, i.e. not ``unusedN``."""
         return not self.key.startswith("unused")
 
 

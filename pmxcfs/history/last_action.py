@@ -12,7 +12,7 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from pmxcfs.history.db_reader import Revision
-from pmxcfs.history.timeline import ABSENT, EMPTY, PAUSE_MS, Before, Timeline, Transition
+from pmxcfs.history.timeline import ABSENT, EMPTY, PAUSE_MS, ActionId, Before, Timeline, Transition
 from pmxcfs.tree.paths import is_ha_state, is_swap_file, is_temporary_file
 
 
@@ -36,12 +36,12 @@ class Action(NamedTuple):
 
     @property
     def first(self) -> Revision:
-        """Its first revision."""
+        """The action's first revision."""
         return self.changes[0].revision
 
     @property
     def last(self) -> Revision:
-        """Its last revision."""
+        """The action's last revision."""
         return self.changes[-1].revision
 
 
@@ -51,7 +51,7 @@ def actions_on(timeline: Timeline, scopes: Collection[bytes]) -> list[Action]:
     Editors write their swap files without being asked to, so those only count if they are named.
     """
     paths = [path for path in timeline.below(scopes) if path in scopes or not is_swap_file(path)]
-    by_action: dict[int, list[Transition]] = {}
+    by_action: dict[ActionId, list[Transition]] = {}
     for change in in_order(change for path in paths for change in timeline.paths[path]):
         by_action.setdefault(change.action, []).append(change)
     return sorted(map(Action, by_action.values()), key=lambda action: action.last.number)

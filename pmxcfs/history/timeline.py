@@ -14,7 +14,7 @@ from enum import Enum, auto
 from functools import cached_property
 from hashlib import sha256
 from itertools import takewhile
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, NewType
 
 from pmxcfs.history.db_reader import UNKNOWN_DIGEST, Revision
 from pmxcfs.tree.guest_config import lock_of
@@ -35,7 +35,7 @@ DIRECTORY: Final = NoContent.DIRECTORY
 UNKNOWN: Final = NoContent.UNKNOWN
 
 State = bytes | NoContent
-"""What is at a path. A file is represented by the SHA-256 of its content."""
+"""The state of a path. A file is represented by the SHA-256 of its content."""
 
 EMPTY: Final = sha256(b"").digest()
 
@@ -70,6 +70,17 @@ class To(NamedTuple):
 Target = Since | Before | To
 
 
+ActionId = NewType("ActionId", int)
+"""The number of an action's first revision; negative for the changes found after a gap."""
+
+
+class _Session(NamedTuple):
+    """A task, worker or login session of one node; a field is None if it is unknown."""
+
+    node: int | None
+    name: str | None
+
+
 class Transition(NamedTuple):
     """The change of one path in a revision. A rename has two: one for each path.
 
@@ -79,7 +90,7 @@ class Transition(NamedTuple):
 
     path: bytes
     revision: Revision
-    action: int
+    action: ActionId
     before: State
     after: State
 
@@ -126,15 +137,16 @@ class Timeline:
         self.gaps: list[Revision] = []
         self.begins_ms = begins_ms
         self.content_of = content_of
-        self.resumptions: dict[int, list[Revision]] = defaultdict(list)
+        self.resumptions: dict[ActionId, list[Revision]] = defaultdict(list)
         """By action, the revisions that continued writing a file after a long pause."""
         self.first_number = revisions[0].number if revisions else 1
         """The oldest revision that is still kept."""
         self.last_corrected: Revision | None = None
         """The latest revision that was recorded by a clock that was later set back."""
         self._session_of_node: dict[int | None, str | None] = {}
-        self._latest_of_session: dict[tuple[int | None, str | None], tuple[int, int]] = {}
-        self._session_of_action: dict[int, tuple[int | None, str | None]] = {}
+        self._latest_of_session: dict[_Session, tuple[ActionId, int]] = {}
+        """The latest action of each session, and the time of its latest revision."""
+        self._session_of_action: dict[ActionId, _Session] = {}
         self._last_without_details = 0
         for revision in revisions:
             if revision.since_ms is None:
@@ -271,32 +283,32 @@ class Timeline:
                 changes[-1] = previous._replace(after=change.before)
         changes.append(change)
 
-    def _action_of(self, revision: Revision) -> int:
-        """Return the action of the next revision: the number of that action's first revision."""
-        if revision.is_sync:  # all that was found at the end of one gap
-            return -1 - len(self.gaps)
+    def _action_of(self, revision: Revision) -> ActionId:
+        """Return the action to which the next revision belongs."""
+        if revision.is_sync:  # all changes that were found at the end of one gap are one action
+            return ActionId(-1 - len(self.gaps))
         # A revision without an author continues the latest session of its node.
         node = revision.writer
         self._session_of_node[node] = revision.author.session or self._session_of_node.get(node)
-        session = (node, self._session_of_node[node])
-        action, last_ms = self._latest_of_session.get(session, (0, 0))
-        pause_ms = abs(revision.recorded_ms - last_ms)
+        session = _Session(node, self._session_of_node[node])
         previous = self.paths[revision.path][-1] if revision.path in self.paths else None
 
-        fills_emptied_file = (
-            previous is not None
-            and (previous.action, previous.after, revision.action) == (action, EMPTY, "write")
-            and pause_ms <= FILLED_WITHIN_MS
-        )
-        if not action or not (
-            revision.author.is_task or pause_ms <= PAUSE_MS or fills_emptied_file
-        ):
-            action = revision.number
+        action = ActionId(revision.number)  # a new action, unless it continues the latest one
+        if session in self._latest_of_session:
+            latest, latest_ms = self._latest_of_session[session]
+            pause_ms = abs(revision.recorded_ms - latest_ms)
+            fills_emptied_file = (
+                previous is not None
+                and (previous.action, previous.after, revision.action) == (latest, EMPTY, "write")
+                and pause_ms <= FILLED_WITHIN_MS
+            )
+            if revision.author.is_task or pause_ms <= PAUSE_MS or fills_emptied_file:
+                action = latest
         if previous is not None and previous.action != action and _may_resume(revision, previous):
             # Whether the file was still open is not known, so this may be the rest of a slow save.
-            if previous.revision.is_sync:
+            if previous.revision.is_sync:  # the save may have begun in a gap
                 self.resumptions[action].append(revision)
-            elif self._session_of_action[previous.action] == session:
+            elif self._session_of_action[previous.action] == session:  # or in an earlier action
                 action = previous.action
                 self.resumptions[action].append(revision)
         self._latest_of_session[session] = (action, revision.recorded_ms)

@@ -38,7 +38,7 @@ from pmxcfs.tree.paths import COROSYNC_CONF, is_credential, is_ha_state, is_swap
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """What an operator asks for. ``paths`` are the named files and directories."""
+    """An undo as the operator requests it. ``paths`` are the named files and directories."""
 
     target: Target
     paths: Sequence[bytes]
@@ -50,9 +50,9 @@ class Cause(Enum):
     """Why a path is left as it is."""
 
     NEW = auto()
-    """It was created after the target. This alone does not make an undo incomplete."""
+    """The path was created after the target. This alone does not make an undo incomplete."""
     SWAP_FILE = auto()
-    """It is an editor's swap file. Neither does this."""
+    """The path is an editor's swap file. This does not make an undo incomplete either."""
     NEEDS_CONSENT = auto()
     """The step is possible if the operator names more paths or adds an option."""
     STATE_UNKNOWN = auto()
@@ -75,7 +75,7 @@ class Refusal(NamedTuple):
 
 @dataclass(slots=True)
 class UndoStep:
-    """What is to be done at a path.
+    """The planned action for one path.
 
     Attributes:
         present: what is there now, and ``text`` its content.
@@ -117,14 +117,16 @@ class Planner:
     def plan(self, request: Request) -> list[UndoStep]:
         """Return a step for each path that differs from its state at the target, sorted by path."""
         goals = {goal.path: goal for goal in self.timeline.goals(request.paths, request.target)}
-        named, steps = set(request.paths), {}
-        # First each path by itself, then what depends on the steps of other paths.
+        named = set(request.paths)
+        steps: dict[bytes, UndoStep] = {}
+        # Pass 1: check each path independently.
         for path, goal in goals.items():
             step = UndoStep(goal, *self._look_at(path))
             is_live_state = step.present is not ABSENT and is_ha_state(path)  # HA rewrote it
             if step.present != goal.state and not is_live_state:
                 steps[path] = step
                 step.refusal = self._check(step, request, is_named=path in named)
+        # Pass 2: refuse the steps that would lose something because another step is refused.
         unrestored = {step.goal.state: path for path, step in steps.items() if step.refusal}
         for path in sorted(steps, reverse=True):  # the files of a directory before the directory
             step = steps[path]
@@ -137,6 +139,7 @@ class Planner:
             parent = steps.get(path.rpartition(b"/")[0])
             if parent and parent.present is DIRECTORY and step.present is not ABSENT:
                 _keep_parent(parent, step)
+        # Pass 3, once the removals are decided: two guests must not end up with the same disks.
         for step in steps.values():
             step.refusal = step.refusal or self._check_renumbered(step, named, steps)
         return list(steps.values())
@@ -150,10 +153,12 @@ class Planner:
         paths, target = {step.goal.path, *step.refusal.related}, request.target
         if step.refusal.cause is Cause.GUEST_MOVED and step.present is ABSENT:
             paths.remove(step.goal.path)  # the guest gets its old configuration where it is now
-        outgrows_to = isinstance(target, To) and paths != {step.goal.path}  # it takes one path
+        # ``--to`` takes only one path, so an override for other paths needs another target.
+        outgrows_to = isinstance(target, To) and paths != {step.goal.path}
         if step.refusal.cause is Cause.STATE_UNKNOWN or outgrows_to:
             # This is the nearest state that is known.
             target = self.timeline.just_before(step.goal.undone[0].revision, paths)
+        # Add related paths until nothing is refused with all options; then use the fewest options.
         while True:
             widest = Request(target, sorted(paths), is_exact=True, is_forced=True)
             refused = self._refused(widest)
@@ -175,7 +180,7 @@ class Planner:
     def _refused(self, request: Request) -> list[tuple[bytes, Refusal]]:
         return [(step.goal.path, step.refusal) for step in self.plan(request) if step.refusal]
 
-    # One path by itself
+    # Checks of a single path
 
     def _check(self, step: UndoStep, request: Request, *, is_named: bool) -> Refusal | None:
         """Load the content of a step, add its warnings, and return why it is refused."""
@@ -188,11 +193,13 @@ class Planner:
             return refusal
         risks = list(self._risks(step))
         needs_force = self._check_storage(step, risks)
-        if not (is_recorded or request.is_forced or isinstance(request.target, To)):
+        may_overwrite = is_recorded or request.is_forced or isinstance(request.target, To)
+        if not may_overwrite:
             return Refusal(Cause.NEEDS_CONSENT, "it has a later change that the history lacks")
         if step.changes_type and not request.is_exact:
             return Refusal(Cause.NEEDS_CONSENT, "a file and a directory have changed places")
-        if risks and (not is_named or (needs_force and not request.is_forced)):
+        are_risks_accepted = is_named and (request.is_forced or not needs_force)
+        if risks and not are_risks_accepted:
             return Refusal(Cause.NEEDS_CONSENT, "; ".join(risks))
         step.warnings[:0] = risks
         return None
@@ -355,10 +362,12 @@ class Planner:
         """Return why a path that was created or renamed after the target is not removed."""
         origin = self._origin(step.goal, goals)
         there = None if origin is None else goals.get(origin)
-        if origin is not None and (there is None or there.state is not ABSENT):
+        origin_existed = there is None or there.state is not ABSENT
+        if origin is not None and origin_existed:
             # It was renamed, and must not be lost unless its old path is, or will be, occupied.
             back = steps.get(origin)
-            if back.refusal if back else self._look_at(origin)[0] is ABSENT:
+            origin_stays_empty = back.refusal if back else self._look_at(origin)[0] is ABSENT
+            if origin_stays_empty:
                 reason = f"it was moved here from {_name(origin)}"
                 return Refusal(Cause.NEEDS_CONSENT, reason, (origin,))
         only_moves_back = there is not None and there.state == step.present
@@ -405,8 +414,8 @@ def _is_other_guest(old: bytes, latest: bytes, changes: Sequence[Transition]) ->
     )
 
 
-def _person(revision: Revision) -> object:
-    """Return a value that is equal for the changes of one person, as far as that is known."""
+def _person(revision: Revision) -> str | int | None:
+    """Return the name of the person who made a change; the node's id if the author is unknown."""
     author = revision.author
     if author.program is None:
         return revision.writer

@@ -20,6 +20,7 @@ merged only if it is certain, and everything else is reported as a conflict:
 Modules:
 
 - ``plan.py``: the steps and the conflicts
+- ``divergence.py``: proves where two trees diverged, and rewinds a tree to that version
 - ``files.py``: the files of the three trees side by side, also if the base is not known exactly
 - ``parts.py``: parts, and files with sections
 - ``settings.py``: which settings of one section or user are independent
@@ -29,7 +30,7 @@ Modules:
 - ``text.py``: line-based merges and diffs
 - ``paths.py``: files that are never merged, or only together
 
-Outside this package, ``replication/divergence/past.py`` finds the version at which two trees
+Outside this package, ``replication/divergence/`` finds the version at which two trees
 diverged, ``storage/kept/`` stores trees and bases, ``node/kept_trees.py`` notifies the other nodes,
 and ``cli/ctl/merge/`` is the command. The rules and their tests are in docs/protocol/merge.md.
 """

@@ -65,7 +65,7 @@ class Group(Protocol):
         """Send messages that are created lazily, one at a time; failures are not reported."""
 
     def leave(self, *, permanently: bool) -> None:
-        """Leave, and rejoin unless ``permanently``; never blocks."""
+        """Leave the group, and rejoin it unless ``permanently`` is set; never blocks."""
 
 
 class KernelCache(Protocol):
@@ -153,7 +153,15 @@ class Driver:
         self.replica = replica
         self.conf_validator = conf_validator or ConfValidator()
         self.wiring = Wiring()
-        self.fsyncs = Fsyncs(self, sync_disk, fsync_wait_s)
+        self.fsyncs = Fsyncs(
+            replica,
+            sync_disk,
+            fsync_wait_s,
+            is_settled=lambda: self.is_settled,
+            multicast=self._multicast_fsync,
+            on_wait=self._on_fsync_wait,
+            on_storage_failed=self.on_storage_failed,
+        )
         self._steady_clock = steady_clock
         self.committer = Committer(replica, storage, lambda: int(clock()))
         self._clock = clock
@@ -415,6 +423,15 @@ class Driver:
             case KeepTree() | StoreCommonTree() | DropCommonTrees() | StorePast():
                 if wiring.store_for_merge is not None:
                     wiring.store_for_merge(effect)
+
+    def _multicast_fsync(self, data: bytes) -> None:
+        group = self.wiring.fsync_group
+        assert group is not None, "the fsync protocol must not send before its group is connected"
+        group.multicast(data)
+
+    def _on_fsync_wait(self) -> None:
+        if self.wiring.on_fsync_wait is not None:
+            self.wiring.on_fsync_wait()
 
     def _withdraw(self, ticket: Ticket) -> bool:
         """Withdraw a request; return false if it was sent."""

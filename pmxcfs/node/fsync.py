@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from errno import EIO
 from time import perf_counter_ns
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -36,24 +35,22 @@ from pmxcfs.replication.fsync.guarantee import Guarantee, Votes
 from pmxcfs.replication.fsync.messages import FsyncMessageType, decode
 from pmxcfs.replication.fsync.protocol import FsyncProtocol, SyncDisk
 from pmxcfs.replication.monitor import TimePassed
+from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.status.state import ClusterInfo
-
-if TYPE_CHECKING:  # the driver makes its Fsyncs
-    from pmxcfs.node.driver import Driver
 
 log = get_logger("dcdb")
 
 LOG_PERIOD_S = 10.0
-"""When many callers give up, at most one line is logged in this time."""
+"""When many callers time out, at most one line is logged in this time."""
 
 PING_WAIT_S_MAX = 1.0
-"""How long members may take to answer a roll call (ping). It normally takes milliseconds. At most
+"""How long members may take to answer a ping. It normally takes milliseconds. At most
 one is sent in this time, since all members have to answer it.
 """
 
 STALL_S = 3.0
-"""corosync counts as stalled if it delivers nothing for this long after a roll call."""
+"""corosync counts as stalled if it delivers nothing for this long after a ping."""
 
 _ROUNDING_S = 0.001
 
@@ -148,7 +145,7 @@ class FsyncDriver:
     Attributes:
         waits: how long callers waited, their own disk included.
         results: the number of calls that were ``done``, ``gave_up``, or ``failed``.
-        on_ping: called when a roll call (ping) arrives, before it is answered.
+        on_ping: called when a ping arrives, before it is answered.
     """
 
     def __init__(
@@ -186,7 +183,7 @@ class FsyncDriver:
 
     @property
     def stalled_s(self) -> float | None:
-        """How long corosync has delivered nothing since a roll call; None if it is not stalled."""
+        """How long corosync has delivered nothing since a ping; None if it is not stalled."""
         if self._undelivered_since_s is None:
             return None
         waited_s = trio.current_time() - self._undelivered_since_s
@@ -380,6 +377,10 @@ class Fsyncs:
     Args:
         sync_disk: syncs this node's disk, usually ``SharedSync.wait``; raises StorageError.
         wait_s_max: how long a caller waits for other nodes; 0 if it never does.
+        is_settled: returns whether the database has all changes, and the group is in sync.
+        multicast: sends a message to the fsync group.
+        on_wait: called before a caller waits for other nodes.
+        on_storage_failed: called if the disk has failed permanently.
 
     Attributes:
         majority: waits for the disks of a majority; None if this node's disk is enough.
@@ -388,23 +389,30 @@ class Fsyncs:
     """
 
     def __init__(
-        self, driver: "Driver", sync_disk: Callable[[], Awaitable[None]], wait_s_max: float
+        self,
+        replica: Replica,
+        sync_disk: Callable[[], Awaitable[None]],
+        wait_s_max: float,
+        *,
+        is_settled: Callable[[], bool],
+        multicast: Callable[[bytes], None],
+        on_wait: Callable[[], None],
+        on_storage_failed: Callable[[StorageError], None],
     ) -> None:
         self.dropped_at_s: float | None = None
         self.majority: FsyncDriver | None = None
-        self._driver = driver
+        self._replica = replica
         self._sync_disk = sync_disk
-        replica = driver.replica
+        self._on_wait = on_wait
+        self._on_storage_failed = on_storage_failed
         replica.chain.is_wanted = bool(wait_s_max) and not replica.is_standalone
         if replica.chain.is_wanted:
             node = FsyncProtocol(
                 replica.chain,
-                lambda: driver.is_settled,
+                is_settled,
                 lambda: {member.node_id for member in replica.members},
             )
-            self.majority = FsyncDriver(
-                node, self._wait_for_local_disk, self._multicast, wait_s_max
-            )
+            self.majority = FsyncDriver(node, self._wait_for_local_disk, multicast, wait_s_max)
 
     @property
     def guarantee(self) -> Guarantee:
@@ -427,14 +435,8 @@ class Fsyncs:
         if self.majority is None:
             await self._wait_for_local_disk()
         else:
-            if self._driver.wiring.on_fsync_wait is not None:
-                self._driver.wiring.on_fsync_wait()
+            self._on_wait()
             await self.majority.wait()
-
-    def _multicast(self, data: bytes) -> None:
-        group = self._driver.wiring.fsync_group
-        assert group is not None, "the protocol only sends after it has heard of its group"
-        group.multicast(data)
 
     async def _wait_for_local_disk(self) -> None:
         """Return once this node's disk has all changes; raise OperationError if it has failed."""
@@ -443,8 +445,8 @@ class Fsyncs:
         except TemporaryStorageError:
             raise OperationError(EIO) from None
         except StorageError as error:
-            self._driver.on_storage_failed(error)
-        if self._driver.replica.disk is DiskState.FAILED:
+            self._on_storage_failed(error)
+        if self._replica.disk is DiskState.FAILED:
             raise OperationError(EIO)
 
 

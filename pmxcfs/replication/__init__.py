@@ -61,8 +61,9 @@ scripts in ``tests/unit/replication/scripts`` specify how one node reacts to eac
 - ``core.py``: the state that these modules share
 - ``tree_group.py``, ``status_group.py``: the two replicated applications
 - ``monitor.py``: unresponsive members, and quorum notifications that arrive late
-- ``past.py``: divergence detection, kept trees and merge bases. It builds on ``lineage.py`` and
-  ``absences.py``; the overview is in ``pmxcfs/storage/kept/__init__.py``
+- ``divergence/``: whether a losing tree has diverged, and is kept. The overview of kept trees and
+  merge bases is in ``pmxcfs/storage/kept/__init__.py``
+- ``reverted_files.py``: saves that were in progress when a synchronisation rolled them back
 - ``fsync/``: how ``fsync`` learns that a majority has the changes on disk
 - ``events.py``: all events and effects
 

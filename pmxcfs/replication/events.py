@@ -101,7 +101,7 @@ class Answer(Effect):
 
 @value(frozen=True, slots=True)
 class LeaveGroup(Effect):
-    """Leave the group; rejoin afterwards unless ``permanently``."""
+    """Leave the group; rejoin afterwards unless ``permanently`` is set."""
 
     permanently: bool
 

@@ -130,10 +130,11 @@ class Replica:
 
     @property
     def is_quorate_and_ready(self) -> bool:
-        """Whether the node counts as quorate for writes; always true on a standalone node.
+        """Whether corosync has quorum, and this daemon is ready to accept changes.
 
-        This is stricter than corosync's quorum: it is also false for a newcomer, and while the
-        daemon waits for the others (see ``StartupWait``).
+        It is not ready while it is a newcomer, or waits for the others (see ``StartupWait``). File
+        modes and the ``quorate`` of status files follow this; corosync's own quorum is
+        ``application.is_quorate``. Always true on a standalone node.
         """
         return self.startup_wait.is_complete and not self.is_newcomer
 
@@ -278,7 +279,9 @@ class Replica:
         Callers with a message in flight get EIO, since its outcome is unknown.
         """
         self.application.disk = DiskState.REFUSING
-        effects = [] if self.is_standalone else self._machine.leave("asked to leave", EIO)
+        effects = (
+            [] if self.is_standalone else self._machine.leave("the database cannot be written", EIO)
+        )
         return self._finish(effects, now_s)
 
     def on_disk_writable(self, now_s: int) -> list[Effect]:

@@ -9,7 +9,7 @@ writable daemon never waits again while it has quorum, and no votes are counted.
 A waiting daemon announces this with a WAITING message. A member that has not sent one counts as
 writable, as the C daemon is whenever it has quorum.
 
-Source: docs/protocol/replication.md, "Arriving".
+Source: docs/protocol/replication.md, "Startup wait".
 """
 
 from collections.abc import Collection

@@ -10,6 +10,7 @@ from typing import Final
 from pmxcfs.tree.entry import is_lock_path, is_private
 
 COROSYNC_CONF: Final = b"corosync.conf"
+"""The path of the cluster's configuration in the tree."""
 
 _TEMPORARY_FILE: Final = re.compile(
     rb".*(\.(tmp|undo|merge)\.[0-9]+|\.sw[a-px]|~|\.dpkg-(new|tmp))|sed(?![a-z]{6})[A-Za-z0-9]{6}",

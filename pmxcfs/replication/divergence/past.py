@@ -20,7 +20,7 @@ from collections.abc import Set as AbstractSet
 from typing import Final
 
 from pmxcfs.errors import ProtocolError
-from pmxcfs.ids import NodeId
+from pmxcfs.ids import NodeId, value
 from pmxcfs.log import get_logger
 from pmxcfs.merge.divergence import Fork, contradicts, last_proven, lost_paths, rewound, undos_of
 from pmxcfs.merge.paths import is_merged
@@ -55,6 +55,20 @@ UNDO_LOG_BYTES_MAX: Final = 2 * 1024 * 1024
 """Limits of the undo log used to rebuild a merge base: operations, and bytes of old content."""
 
 LOST_PATHS_LOGGED_MAX: Final = 20
+
+
+@value(frozen=True, slots=True)
+class _ForkEstimate:
+    """The fork, estimated separately for its two uses, which need different certainty.
+
+    Attributes:
+        for_base: the range from which the merge base is built; None if there is no reliable one.
+        at_risk: the range used to find lost changes. Any change after ``at_risk.certain`` may be
+            missing from the winning tree.
+    """
+
+    for_base: Fork | None
+    at_risk: Fork
 
 
 class Past:
@@ -203,13 +217,6 @@ class Past:
     ) -> list[Effect]:
         """Record that the winning tree replaces ours; keep ours if that would lose changes.
 
-        Three estimates of the fork are used:
-
-        - ``by_lineage``: what the two lineages say.
-        - ``at_risk``: the range used to find lost changes. Any change after ``at_risk.certain`` may
-          be missing from the winning tree.
-        - ``fork``: the range from which the merge base is built; None if there is no reliable one.
-
         Returns:
             The effects to perform before the copy is committed.
         """
@@ -218,24 +225,19 @@ class Past:
         lineage.take(self._received_eras_of(lineage))
         version = ours.root.version
         by_lineage, is_complete = fork_of(self.lineage.eras, lineage.eras, version)
-        # The lineages say that we have only missed changes, but the trees disprove it: a database
-        # was edited by hand, so the lineages are useless.
-        if by_lineage.certain == version and contradicts(ours, theirs):
+        is_only_behind = by_lineage.certain == version
+        if is_only_behind and contradicts(ours, theirs):
+            # The trees disprove the lineages: a database was edited by hand, so they are useless.
             by_lineage, is_complete = Fork(0, version), False
         if is_complete:
-            # The lineages cover both trees. If they give only a range, entries that are identical
-            # in both trees can raise its lower bound.
-            proven = (
-                last_proven(ours, theirs, by_lineage.possible)
-                if by_lineage.certain < by_lineage.possible
-                else 0
-            )
-            at_risk = Fork(max(by_lineage.certain, proven), by_lineage.possible)
-            fork: Fork | None = at_risk
+            # The lineages cover both trees.
+            fork = _narrowed(by_lineage, ours, theirs)
+            estimate = _ForkEstimate(for_base=fork, at_risk=fork)
         else:
             # A lineage is missing or has a gap.
-            fork, at_risk = self._estimate(ours, theirs, by_lineage, winners, me)
-        # A newcomer's tree has nothing to lose.
+            estimate = self._estimate(ours, theirs, by_lineage, winners, me)
+        at_risk = estimate.at_risk
+        # A newcomer's placeholder tree has nothing to lose.
         lost = [] if is_placeholder(ours) else lost_paths(ours, theirs, at_risk)
         # The stored record may still have an open era of a process that was killed. After another
         # crash, the copied changes would count as part of that era. So close it before the copy.
@@ -255,14 +257,7 @@ class Past:
                 entries=len(lost),
                 paths=[path.decode(errors="replace") for path in lost[:LOST_PATHS_LOGGED_MAX]],
             )
-            eras = frozenset(era.name for era in self.lineage.eras)
-            undos = undos_of(self._undo_log)
-            diverged_at = (fork or at_risk).certain
-            # Our first era after the fork identifies this side of the partition.
-            branch = next(
-                (era.name for era in self.lineage.eras if era.ended_at > diverged_at), b""
-            )
-            loss = Loss(winners, theirs.root.version, fork, undos, eras, tuple(lost), branch)
+            loss = self._loss(estimate, winners, theirs.root.version, tuple(lost))
             effects.append(KeepTree(tuple(ours.entries()), now_s, loss))
         # Adopt the winner's lineage. Our eras up to the fork are part of it too.
         lineage.take(until(self.lineage.eras, by_lineage.certain))
@@ -273,15 +268,25 @@ class Past:
         self._undo_log_bytes = 0
         return effects
 
+    def _loss(
+        self,
+        estimate: _ForkEstimate,
+        winners: frozenset[NodeId],
+        winner_version: int,
+        paths: tuple[bytes, ...],
+    ) -> Loss:
+        """Return what a later merge needs to know about our tree, before it is replaced."""
+        eras, undos = self.lineage.eras, undos_of(self._undo_log)
+        diverged_at = (estimate.for_base or estimate.at_risk).certain
+        # Our first era after the fork identifies this side of the partition.
+        branch = next((era.name for era in eras if era.ended_at > diverged_at), b"")
+        names = frozenset(era.name for era in eras)
+        return Loss(winners, winner_version, estimate.for_base, undos, names, paths, branch)
+
     def _estimate(
         self, ours: Tree, theirs: Tree, by_lineage: Fork, winners: frozenset[NodeId], me: NodeId
-    ) -> tuple[Fork | None, Fork]:
-        """Estimate the fork from incomplete lineages, the trees, and when the winners left.
-
-        Returns:
-            ``fork`` and ``at_risk`` as in ``note_copy``: the range for the merge base, or None if
-            there is no reliable one; and the range used to find lost changes.
-        """
+    ) -> _ForkEstimate:
+        """Estimate the fork from incomplete lineages, the trees, and when the winners left."""
         version = ours.root.version
         # The lower bound from hard evidence: the lineages, or an entry identical in both trees.
         proven = max(by_lineage.certain, last_proven(ours, theirs, by_lineage.possible))
@@ -298,7 +303,7 @@ class Past:
         if by_lineage.possible < version or contradicts(ours, theirs):
             # Case 1: the lineages or the trees prove a divergence. Do not rely on the guess to find
             # lost changes: everything after the proven version may be lost.
-            return base, Fork(proven, by_lineage.possible)
+            return _ForkEstimate(for_base=base, at_risk=Fork(proven, by_lineage.possible))
         # No divergence is proven. But a winner that had our changes may have dropped them by
         # copying the tree of one that did not, so also check from the lowest version of any winner.
         least = min(self.absences.fork_with({node}, version).certain for node in winners)
@@ -310,22 +315,29 @@ class Past:
                     # Case 2: this node wrote a file that some winner may have missed, and it
                     # differs in the winning tree. The write may have been dropped, or it may have
                     # been overwritten on purpose, so no merge base is reliable.
-                    return None, at_risk
+                    return _ForkEstimate(for_base=None, at_risk=at_risk)
         # Case 3: nothing contradicts the guess.
-        return base, likely
+        return _ForkEstimate(for_base=base, at_risk=likely)
 
     def _received_eras_of(self, lineage: Lineage) -> Iterable[Era]:
         """Return the eras that other members have sent for the tree with this lineage."""
         eras: list[Era] = []
         for data in self._received_lineages.values():
             try:
-                head, by_lineage = decode_lineage(data)
+                head, received = decode_lineage(data)
             except ProtocolError:
                 continue
             # Skip the lineages of members with a different tree.
             if head == (lineage.version, lineage.fingerprint):
-                eras += by_lineage
+                eras += received
         return eras
+
+
+def _narrowed(fork: Fork, ours: Tree, theirs: Tree) -> Fork:
+    """Raise the lower bound of a range to the last entry that is identical in both trees."""
+    if fork.certain >= fork.possible:  # it is known exactly
+        return fork
+    return Fork(max(fork.certain, last_proven(ours, theirs, fork.possible)), fork.possible)
 
 
 def _restore(record: bytes, lineage: Lineage) -> tuple[Mapping[NodeId, Fork], bool] | None:
@@ -346,14 +358,16 @@ def _restore(record: bytes, lineage: Lineage) -> tuple[Mapping[NodeId, Fork], bo
         # Nodes that were in sync when the process ended are assumed to have our whole tree.
         left |= dict.fromkeys(facts["together"], Fork(version, version))
         has_met_all = bool(facts["has_met_all"])
-        is_open = facts["is_open"] and version > head[0]
+        record_version = head[0]
+        is_ahead = facts["is_open"] and version > record_version
     except (ValueError, KeyError, TypeError, ProtocolError):
         return None
-    if is_open or version < head[0]:
+    is_behind = version < record_version
+    if is_ahead or is_behind:
         # The tree is ahead of the record (open era) or behind it (power failure). Extend or
         # truncate the era that contains the tree's version, so that it ends there.
         eras = [era for era in eras if era.began_at < version]
-        if eras and (is_open or eras[-1].ended_at >= version):
+        if eras and (is_ahead or eras[-1].ended_at >= version):
             last = eras.pop()
             if last.fingerprint_at(version) not in (None, lineage.fingerprint):
                 # Same version, different content: the record belongs to another tree.

@@ -1,4 +1,4 @@
-"""Pings all members of the fsync group (a *roll call*) to detect hung daemons.
+"""Pings all members of the fsync group to detect hung daemons.
 
 While all members are in sync, a hung daemon looks just like an idle one. So a member can ping all
 others, and those that do not reply are reported. If our own ping is not delivered, the fault is in
@@ -21,7 +21,7 @@ UNANSWERED_MAX = 64
 
 
 class Ping:
-    """Tracks who has answered our last roll call, and whose calls we still have to answer."""
+    """Tracks who has answered our last ping (CALL), and whose pings we still have to answer."""
 
     def __init__(self) -> None:
         self._number = 0
@@ -44,7 +44,7 @@ class Ping:
         return {member.node_id: member in self._here for member in self._called}
 
     def call(self, me: Member | None, members: Collection[Member]) -> bytes | None:
-        """Start a roll call and return its CALL message; None if we are not a member."""
+        """Start a ping and return its CALL message; None if we are not a member."""
         self._was_delivered = False
         if me is None or me not in members:
             self._call = None

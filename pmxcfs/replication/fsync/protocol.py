@@ -86,7 +86,7 @@ class FsyncProtocol:
             group, but stays in the fsync group. ``fsync`` does not wait for it.
 
     Attributes:
-        ping: which members answered the last roll call (ping).
+        ping: which members answered the last ping.
     """
 
     def __init__(

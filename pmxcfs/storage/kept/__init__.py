@@ -29,34 +29,34 @@ three-way merge (``pmxcfs-ctl merge``).
    undo records.
 5. The node announces its unmerged trees to the cluster, and an operator runs the merge.
 
-**Finding the fork** (no I/O):
+**The code** is in four packages, one for each import layer that the topic needs.
 
-- ``replication/divergence/past.py``: decides whether a tree is kept, and where it diverged
-- ``replication/divergence/lineage.py``: eras, and the fork of two lineages
-- ``replication/divergence/absences.py``: the version at which each absent node left
-- ``merge/divergence.py``: compares two trees, and rewinds a tree with undo records
-- ``replication/tree_group.py``, ``replication/replica.py``: call ``Past`` for messages and events
-- ``replication/events.py``: ``Loss``, and the effects ``KeepTree``, ``StoreCommonTree``,
-  ``DropCommonTrees`` and ``StorePast``
+``replication/divergence/`` decides whether a tree is kept, and finds the fork (no I/O):
 
-**Storing the files:**
+- ``past.py``: ``Past``, which ``tree_group.py`` and ``replica.py`` call for messages and events. It
+  returns the effects ``KeepTree``, ``StoreCommonTree``, ``DropCommonTrees`` and ``StorePast``
+- ``lineage.py``: eras, and the fork of two lineages
+- ``absences.py``: the version at which each absent node left
 
-- ``storage/kept/trees.py``: writes, lists and prunes kept trees
-- ``storage/kept/merge_bases.py``: common trees, merge bases, and the metadata of kept trees
-- ``storage/kept/past_file.py``: ``config.db.past``, the persisted state of ``Past``
+``storage/kept/`` stores the files:
+
+- ``trees.py``: writes, lists and prunes kept trees
+- ``merge_bases.py``: common trees, merge bases, and the metadata of kept trees
+- ``past_file.py``: ``config.db.past``, the persisted state of ``Past``
+
+``node/kept_trees.py`` writes common trees in the background, and announces unmerged trees. It needs
+the running node and the status group.
+
+``merge/`` compares and merges trees (no I/O): ``divergence.py`` finds the lost changes and rewinds
+a tree with undo records, and ``plan.py`` computes the three-way merge.
+
+**Its callers:**
+
 - ``node/committer.py``, ``storage/writer.py``: order these writes relative to the commit
-- ``node/kept_trees.py``: writes common trees in the background, and announces unmerged trees
 - ``node/storage_lifecycle.py``: keeps the in-memory tree if the database fails
 - ``node/admission.py``: has the tree kept and reset if it belongs to another cluster
-- ``node/driver.py``, ``daemon.py``: route the effects, and connect these parts
-
-**Merging and reporting:**
-
-- ``merge/``: computes the three-way merge (no I/O); its ``__init__.py`` lists the modules
 - ``cli/ctl/merge/``: the ``pmxcfs-ctl merge`` subcommand
-- ``admin/handlers.py``, ``admin/node_state.py``, ``cli/ctl/explain/diagnosis.py``: report kept
-  trees
-- ``cli/db/files.py``: describes the files beside a database for ``pmxcfs-db``
+- ``admin/``, ``cli/ctl/explain/``, ``cli/db/``: report kept trees to the operator
 
 The operator's guide is docs/merge.md. The rules and formats are in docs/protocol/merge.md and
 docs/protocol/replication.md.
