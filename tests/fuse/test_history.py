@@ -225,7 +225,7 @@ def test_an_impossible_request_fails_with_the_reason(ctl, subcommand, arguments,
     assert sentence in ended.stdout + ended.stderr
 
 
-def test_without_a_history_the_error_says_how_to_enable_it(tmp_path):
+def test_error_for_disabled_history_explains_how_to_enable_it(tmp_path):
     ctl = Ctl(Daemon(tmp_path))
     assert "start pmxcfs with --history" in ctl.run("history", status=1).stderr
 

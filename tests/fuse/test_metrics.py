@@ -132,6 +132,6 @@ def test_dashboard_and_alerts_use_metrics_that_exist(measured):
     assert words - names <= {"pmxcfs_quorum_device_votes"}  # there is no device here
 
 
-def test_every_family_is_described_and_named_by_the_conventions(measured):
+def test_metric_names_use_base_units(measured):
     names = {name for name in measured.read().names if name.startswith("pmxcfs_")}
     assert not [name for name in names if re.search(r"_(ms|us|ns|kb|mb|percent)(_|$)", name)]

@@ -228,7 +228,7 @@ def test_new_corosync_conf_takes_effect_at_the_next_start(daemon):
 
 
 @pytest.mark.everyday
-def test_a_member_joins_as_soon_as_it_serves_and_sees_the_quorum_device(daemon, tmp_path):
+def test_member_joins_right_after_startup_and_reports_qdevice_votes(daemon, tmp_path):
     tool = tmp_path / "corosync-quorumtool"
     tool.write_text(QUORUMTOOL)
     tool.chmod(0o755)

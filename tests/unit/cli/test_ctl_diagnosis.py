@@ -295,7 +295,7 @@ def test_node_outside_the_group_does_not_blame_its_peers():
 
 
 @pytest.mark.parametrize("changes", [{}, ALONE])
-def test_guests_of_a_renamed_or_removed_host_are_named(changes):
+def test_guests_of_a_renamed_or_removed_host_are_reported(changes):
     found = findings(status(**changes, guests={"node1": 2, "old name": 1}), WORKS)
     assert found.is_all_well
     [notice] = found.notices

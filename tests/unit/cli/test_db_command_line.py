@@ -178,7 +178,7 @@ def test_empty_tree_with_its_wal_is_valid(run, tmp_path):
 
 
 @pytest.mark.parametrize("damaged_bytes", [16, 18, 100])
-def test_a_small_database_with_a_damaged_header_is_repaired_whole(
+def test_small_database_with_a_damaged_header_is_fully_repaired(
     run, database, tmp_path, damaged_bytes
 ):
     content = database.read_bytes()

@@ -11,7 +11,7 @@ from pmxcfs.errors import StorageError
 NOW_S = 1_700_000_000
 
 
-def test_a_tree_is_written_as_it_is(tree, tmp_path):
+def test_extracted_tree_has_same_content_and_private_modes(tree, tmp_path):
     target = tmp_path / "a" / "pve"
     written = list(extract(tree, b"", target))
     assert len(written) == 4

@@ -22,5 +22,5 @@ from pmxcfs.history.author_lookup import Author
         (Author("x\x1b[1m"), "x\\x1b[1m"),
     ],
 )
-def test_person_and_program_are_named_as_far_as_they_are_known(author, words):
+def test_author_shows_user_and_program_where_known(author, words):
     assert author_of(author.person, author.program) == words

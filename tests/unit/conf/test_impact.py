@@ -60,7 +60,7 @@ def test_a_new_address_counts_only_if_some_host_has_it():
     assert not is_stopped(TWO, moved)
 
 
-def test_settings_that_a_reload_ignores_are_named():
+def test_settings_that_a_reload_ignores_are_reported():
     new = TWO.replace("hG", "other").replace("linknumber: 0", "mcastport: 5415")
     assert needs_restart(parse(TWO), parse(new)) == ["cluster_name", "mcastport of link 0"]
     assert needs_restart(parse(TWO), parse(TWO.replace("transport: knet", "token: 5000"))) == []
@@ -95,7 +95,7 @@ def test_settings_that_corosync_only_applies_at_its_start_need_a_restart(line):
     assert needs_restart(parse(old), parse(TWO)) == []
 
 
-def test_a_mistyped_address_of_a_new_link_is_named():
+def test_mistyped_address_of_a_new_link_is_reported():
     presence = ClusterView(1, {1, 2}, {}, 0, lambda _, address: address == "10.98.0.2")
     found = unused_addresses(parse(TWO), parse(SECOND_LINK), presence)
     assert [*found] == ["node2 does not have the address 10.98.0.2"]

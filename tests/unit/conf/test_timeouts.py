@@ -25,7 +25,7 @@ def with_totem(lines):
         ("interface {\nknet_ping_interval: 500\nknet_ping_timeout: 200\n}", "the link flaps"),
     ],
 )
-def test_a_risky_timeout_is_accepted_and_named_with_its_line(lines, words):
+def test_risky_timeout_is_accepted_and_reported_with_its_line(lines, words):
     assert problems(with_totem(lines)) == []
     [problem] = risky_timeouts(with_totem(lines))
     assert words in problem.sentence

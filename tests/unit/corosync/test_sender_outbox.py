@@ -33,7 +33,7 @@ class Model:
 @patch.multiple(sender, MESSAGES_IN_FLIGHT_MAX=MESSAGES_MAX, BYTES_IN_FLIGHT_MAX=BYTES_MAX)
 @settings(max_examples=500)
 @given(st.lists(st.tuples(st.sampled_from(STEPS), st.lists(st.integers(1, 12), max_size=4))))
-def test_after_any_history_the_next_message_goes_out_as_soon_as_it_may(history):
+def test_next_message_is_sent_as_soon_as_allowed_after_any_history(history):
     outbox, model, numbers = Outbox(), Model(), count()
     for step, sizes in history:
         messages = [bytes([next(numbers) % 256]) * size for size in sizes]

@@ -99,7 +99,7 @@ async def test_memory_for_unlinked_files_is_bounded(scene, monkeypatch):
     assert [scene.fs.read(number, 0, 9) for number in numbers[1:]] == [b"1234", b"1234"]
 
 
-async def test_an_open_file_follows_a_synchronisation_that_has_it_at_the_same_path(scene):
+async def test_open_file_follows_its_path_after_a_synchronisation(scene):
     number = await scene.find("f")
     await scene.take_over("f")
     await scene.write(number, 0, b"K")

@@ -87,7 +87,7 @@ async def test_watcher_receives_only_changes_in_its_subtree(node):
         ]
 
 
-async def test_hidden_paths_are_never_named_and_moves_show_their_visible_side(node):
+async def test_private_paths_are_hidden_and_renames_show_only_their_public_side(node):
     node.do(Mkdir(b"priv"))
     with node.feed.watch(b"", hides_private) as watcher:
         node.do(Create(b"priv/key"), Rename(b"priv/key", b"public"), Rename(b"public", b"priv/key"))

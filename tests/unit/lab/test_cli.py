@@ -90,7 +90,7 @@ def test_replay_refuses_an_existing_output_folder(capsys, tmp_path):
 
 
 @pytest.mark.parametrize("verb", ["", *typer.main.get_command(cli.app).commands])
-def test_the_help_is_plain_text_and_shows_no_value_behind_a_flag(verb):
+def test_help_is_plain_text_and_shows_no_value_for_flags(verb):
     shown = CliRunner().invoke(cli.app, [*verb.split(), "-h"])
     assert shown.exit_code == 0
     assert shown.output.startswith("Usage: ")

@@ -223,7 +223,7 @@ def test_ssh_passes_options_on_to_the_command(paper, monkeypatch, words):
     assert started == [["enter", "node2", "sh", "-c", "cd; df -h"]]
 
 
-def test_a_number_names_a_node(paper):
+def test_node_number_is_accepted_for_a_node_name(paper):
     assert (
         paper.attach_argv("2", ["ls"]) == paper.attach_argv(2, ["ls"]) == ["enter", "node2", "ls"]
     )
@@ -268,7 +268,9 @@ def test_request_to_a_stopped_node_suggests_how_to_start_it(layout, image, comma
     ("words", "is_repaired"),
     [([], True), (["--within", "9"], True), (["-n", "3"], False), (["--history", "5"], False)],
 )
-def test_up_without_settings_repairs_a_lab_as_it_is(layout, monkeypatch, words, is_repaired):
+def test_up_without_options_repairs_a_lab_with_its_existing_plan(
+    layout, monkeypatch, words, is_repaired
+):
     lab = PaperLab(layout)
     plan = make_plan("lab", 2, options=Options(token_ms=3000))
     lab.up(plan)

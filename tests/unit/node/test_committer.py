@@ -90,7 +90,7 @@ def test_the_past_of_a_copied_tree_is_not_stored_before_the_copy(scene):
     assert scene.disk.asked == [("past", b"ours"), ("commit", *copy.changes), ("past", b"theirs")]
 
 
-def test_a_tree_that_cannot_be_kept_yet_delays_the_commit_that_would_drop_it(scene):
+def test_failure_to_keep_a_tree_delays_the_commit_that_would_drop_it(scene):
     scene.disk.refusal["keep"] = LOCKED
     effects = scene.effects(KeepTree((), NOW_S))
     assert scene.committer.commit(effects) == []

@@ -97,7 +97,7 @@ def test_driver_executes_send_and_leave_effects():
     assert heard == [CLUSTER]
 
 
-def test_deliveries_do_not_break_up_a_batch_and_nothing_overtakes_it():
+def test_deliveries_do_not_split_a_batch_and_order_is_preserved():
     group = Recorder()
     driver = StatusDriver(StatusNode(ClusterStatus("node1", ip="10.0.0.1")), clock=lambda: NOW_S)
     driver.wiring = Wiring(group)

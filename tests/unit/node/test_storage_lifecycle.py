@@ -88,7 +88,7 @@ def locked(path):
     other.close()
 
 
-async def test_a_change_costs_no_transaction_of_its_own(scene):
+async def test_changes_are_written_to_the_database_in_batches(scene):
     async with scene.running() as driver:
         await driver.submit(Create(b"a"))
         await driver.submit(Create(b"b"))
@@ -129,7 +129,7 @@ async def test_a_removed_journal_is_created_again(scene):
 
 
 @pytest.mark.parametrize("is_noticed", [False, True])
-async def test_a_backup_written_over_the_database_stays_as_it_is(scene, tmp_path, *, is_noticed):
+async def test_backup_copied_over_the_database_is_left_unchanged(scene, tmp_path, *, is_noticed):
     """By ``cp BACKUP config.db``. The node's own tree is kept."""
     backup = tmp_path / "backup.db"
     write_database(backup, Tree.new().entries())

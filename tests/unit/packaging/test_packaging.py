@@ -197,6 +197,6 @@ Alias=pmxcfs.service
 """What the manual promises of the service, as far as only a real systemd shows it."""
 
 
-def test_the_unit_is_what_the_manual_describes():
+def test_unit_matches_the_manual():
     lines = (PACKAGING / "systemd/pve-cluster.service").read_text().splitlines()
     assert set(UNIT.split("\n")) <= {*lines, ""}

@@ -19,7 +19,7 @@ def chain(*messages, agreement=b"epoch"):
     return made
 
 
-def test_a_point_is_the_digest_of_the_agreement_and_of_each_message_after_it():
+def test_point_is_the_digest_of_the_sync_states_and_all_later_messages():
     """As docs/protocol/replication.md has it, "Fsync group"."""
     stage = stage_in(Mode.START_SYNC)
     for member, text in ((LOW, b"wins"), (ME, b"wins"), (HIGH, b"another")):

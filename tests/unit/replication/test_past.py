@@ -135,7 +135,7 @@ def test_node_that_lost_unsynced_changes_in_a_power_failure_keeps_nothing():
     assert ours.restart().lose_to(winner, is_told=True) is None
 
 
-def test_a_record_does_not_vouch_for_changes_that_another_program_has_made():
+def test_record_does_not_cover_changes_made_by_another_program():
     ours = Side().part()
     ours.memdb.apply(Write(b"f", 0, b"by the reference with -l"), 0, 1000, 0)
     assert ours.restart().lose_to(Side().cover_traces(b"first"), is_told=True)

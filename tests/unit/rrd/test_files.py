@@ -112,7 +112,7 @@ def test_invalid_values_are_refused(value):
 
 
 @pytest.mark.parametrize("value", ["1.5", "1e3", "+1"])
-def test_a_counter_takes_whole_numbers_only(value):
+def test_counter_accepts_only_integers(value):
     fields = (LIVE_NODE + f"9:{numbers(19)}").split(":")
     fields[3 + NODE.columns.index("netin")] = value
     with pytest.raises(ProtocolError, match="netin"):

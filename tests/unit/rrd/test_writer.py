@@ -387,7 +387,7 @@ def test_a_link_that_leads_out_of_the_directory_is_not_followed(scene, logs):
     assert "a link leads out" in logs[0]["reason"]
 
 
-def test_a_file_that_takes_the_place_of_a_known_one_is_checked_too(scene):
+def test_replaced_rrd_file_is_checked_again(scene):
     file = scene.base / FILE
     scene.writer.start()
     scene.put(120)
@@ -480,7 +480,7 @@ def test_invalid_rrdcached_response_is_treated_as_no_response(scene, logs, answe
     assert sentences(logs)[0] == SILENT
 
 
-def test_a_path_with_blanks_reaches_rrdcached_whole(tmp_path, monkeypatch):
+def test_path_with_spaces_reaches_rrdcached_intact(tmp_path, monkeypatch):
     parent = tmp_path / "a \\b c"
     parent.mkdir()
     scene = Scene(parent, monkeypatch)

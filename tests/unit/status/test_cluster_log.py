@@ -15,7 +15,7 @@ def texts(of, ident=b""):
     return [entry.message.decode() for entry in of.entries(ident)]
 
 
-def test_nothing_of_our_own_is_lost_when_the_clock_steps_back():
+def test_no_local_entry_is_lost_when_the_clock_steps_back():
     log, peer = ClusterLog(b"node1"), ClusterLog(b"node2")
     for text, now_s in (("before", NOW_S), ("after", NOW_S - 3600), ("and on", NOW_S - 3599)):
         peer.receive(write(log, text, now_s).encode(), NOW_S)

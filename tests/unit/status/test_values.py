@@ -91,7 +91,7 @@ def test_long_key_is_truncated(status):
 
 
 @pytest.mark.parametrize("payload", [b"", b"k\0", b"k" * 256 + b"value", b"k" + bytes(254)])
-def test_an_update_without_a_whole_key_is_refused(payload):
+def test_update_with_an_incomplete_key_is_refused(payload):
     with pytest.raises(ProtocolError):
         decode_update(payload)
 

@@ -58,11 +58,11 @@ def test_leader_has_highest_version_then_latest_mtime_then_lowest_id(indexes, le
     assert choose_leader(sent) == member(leader)
 
 
-def test_of_two_processes_on_one_node_the_lower_pid_is_the_leader():
+def test_lower_pid_is_leader_among_processes_of_one_node():
     assert choose_leader({member(1, 9): an_index(1), member(1, 3): an_index(1)}) == member(1, 3)
 
 
-def test_without_an_index_there_is_no_leader():
+def test_leader_election_fails_without_an_index():
     with pytest.raises(ValueError, match="empty"):
         choose_leader({})
 

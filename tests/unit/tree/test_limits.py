@@ -65,12 +65,12 @@ def refused(tree, operation):
         (-5000, Write(b"f", 10, b"", truncate=True), False),
     ],
 )
-def test_content_may_fill_the_limit_and_not_pass_it(left_bytes, write, is_refused):
+def test_content_may_reach_but_not_exceed_the_limit(left_bytes, write, is_refused):
     assert refused(tree_with(CONTENT_BYTES_MAX - left_bytes), write) is is_refused
 
 
 @pytest.mark.parametrize("operation", [Create(b"new"), Mkdir(b"new")])
-def test_entries_may_fill_the_limit_and_not_pass_it(operation, monkeypatch):
+def test_entries_may_reach_but_not_exceed_the_limit(operation, monkeypatch):
     tree = a_memdb("f").tree
     monkeypatch.setattr(limits, "ENTRIES_MAX", 3)
     assert not refused(tree, operation)

@@ -16,7 +16,7 @@ ONE, TWO = (
 )
 
 
-def test_a_lock_lives_120_whole_seconds_and_no_longer():
+def test_lock_expires_after_120_full_seconds():
     table = LockTable()
     table.start(LOCK, ONE, now_s=1000)
     assert not table.has_expired(LOCK, ONE, now_s=1120)

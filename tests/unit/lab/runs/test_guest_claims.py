@@ -5,7 +5,7 @@ from math import inf
 ONE, TWO, THREE = (f"nodes/node{number}/qemu-server/100.conf" for number in (1, 2, 3))
 
 
-def test_a_guest_that_is_made_moved_and_removed_in_order_is_fine(story):
+def test_sequential_create_migrate_and_destroy_is_valid(story):
     story.call("create", ONE, 1.0, 1.1)
     story.call("migrate", ONE, 2.0, 2.1, value=TWO, client="c2")
     story.call("destroy", TWO, 3.0, 3.1, client="c3")

@@ -8,7 +8,7 @@ from pmxcfs_lab.runs.run_format import Exit
 from pmxcfs_lab.runs.traffic import BOUND_S
 
 
-def test_calls_that_are_answered_within_their_bounds_are_fine(story):
+def test_calls_answered_within_their_timeout_are_valid(story):
     story.call("lock", "x", 1.0, 1.0 + BOUND_S - 1)
     assert story.finding("bounds").examined == 1
     assert story.violations("bounds") == []
