@@ -20,18 +20,19 @@ REQUEST_WITHIN_S = 5.0 * PATIENCE
 
 def request(path: Path, who: str, words: dict[str, Any], within_s: float = 10.0) -> Any:  # noqa: ANN401
     """Send a request to a socket and return the response. `who` names the server in errors."""
+    name = words["verb"]
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(within_s)
         try:
-            with _short(path) as name:
-                connection.connect(name)
+            with _short(path) as address:
+                connection.connect(address)
             _send(connection, words)
             answer = json.loads(connection.makefile("rb").readline())
         except OSError as error:
             reason = error.strerror or error
-            raise LabError(f"{who} did not answer {words['verb']}: {reason}.") from error
+            raise LabError(f"{who} did not answer the request '{name}': {reason}.") from error
         except ValueError:
-            raise LabError(f"{who} closed the connection during {words['verb']}.") from None
+            raise LabError(f"{who} closed the connection during the request '{name}'.") from None
     if "error" in answer:
         raise LabError(f"{who}: {answer['error']}")
     return answer["value"]

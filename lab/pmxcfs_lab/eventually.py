@@ -13,7 +13,7 @@ PATIENCE = float(os.environ.get("PMXCFS_LAB_PATIENCE") or 1)
 """The factor by which the lab's timeouts are multiplied, for slow or emulated hosts."""
 
 POLL_S = 0.1 * PATIENCE
-LOOK = "`pmxcfs-lab status` and `pmxcfs-lab logs NODE` show more."
+LOOK = "For details, run `pmxcfs-lab status` and `pmxcfs-lab logs NODE`."
 
 
 def eventually(check: Callable[[], Result], *, within_s: float, every_s: float = POLL_S) -> Result:

@@ -31,7 +31,7 @@ class IpcConnection:
     def __init__(self, service: bytes = SERVICE, buffer_bytes: int = MESSAGE_BYTES_MAX) -> None:
         connection = qb.qb_ipcc_connect(service, ctypes.c_size_t(buffer_bytes))
         if not connection:
-            raise OSError(ctypes.get_errno(), "cannot connect")
+            raise OSError(ctypes.get_errno(), "cannot connect to the IPC service")
         self._connection = ctypes.c_void_p(connection)
         self._buffer = ctypes.create_string_buffer(max(buffer_bytes, MESSAGE_BYTES_MAX))
 
@@ -50,7 +50,7 @@ class IpcConnection:
         part = self._part(number, payload, None)
         sent = qb.qb_ipcc_sendv(self._connection, ctypes.byref(part), 1)
         if sent < 0:
-            raise OSError(-sent, "cannot send")
+            raise OSError(-sent, "cannot send the IPC request")
 
     def receive(self) -> tuple[int, bytes]:
         """Return the next response."""
@@ -69,7 +69,7 @@ class IpcConnection:
 
     def _response(self, received: int) -> tuple[int, bytes]:
         if received < 0:
-            raise OSError(-received, "no answer")
+            raise OSError(-received, "no response from the IPC service")
         response = ctypes.string_at(self._buffer, received)
         size, error = struct.unpack_from("<i4xi", response, 8)
         assert size == received

@@ -113,8 +113,8 @@ def why_not_settled(
             (local or row.corosync == "up", f"corosync {row.corosync}"),
             (row.quorate, "not quorate"),
             (local or row.sync in (None, "synced"), f"sync state {row.sync}"),
-            (local or is_in_group, f"members are {', '.join(row.members) or 'nobody'}"),
-            (local or busy or row.fingerprint, "its tree is not known yet"),
+            (local or is_in_group, f"members are {', '.join(row.members) or 'none'}"),
+            (local or busy or row.fingerprint, "its tree checksum is not available yet"),
         ):
             if not is_well:
                 return f"{row.name}: {reason}"
@@ -145,7 +145,7 @@ def describe(lines: Sequence[str], shown_max: int = 10) -> str:
 def _special(entry: Mapping[str, object] | None, other: Mapping[str, object] | None) -> str:
     """Describe how an entry differs from the other one."""
     if entry is None:
-        return "has none"
+        return "lacks it"
     if other is None:
         return "has it"
     return " ".join(f"{key}={value}" for key, value in entry.items() if other.get(key) != value)

@@ -262,7 +262,7 @@ def answer(switch: Switch, connection: socket.socket) -> object:
     """Read and execute a control request, and return its result."""
     verb, given = control.read(connection)
     if verb not in REQUESTS:
-        raise ValueError(f"unknown verb {verb}")
+        raise ValueError(f"unknown request {verb}")
     method = getattr(switch, verb)
     types = get_type_hints(method)
     return method(**{name: msgspec.convert(value, types[name]) for name, value in given.items()})

@@ -16,7 +16,7 @@ from pmxcfs_lab.images.building import Recipe, describe
 
 def image(
     name: Annotated[
-        str, typer.Argument(metavar="[NAME]", help="The name for `up --image`.")
+        str, typer.Argument(metavar="[NAME]", help="The image's name, for `up --image`.")
     ] = store.DEBIAN,
     package: Annotated[
         list[str] | None,
@@ -26,20 +26,24 @@ def image(
         list[str] | None,
         typer.Option(
             metavar="LINE|FILE",
-            help="A further apt source: 'deb URL SUITE COMPONENT', or a .list or .sources file. "
+            help="An extra apt source: 'deb URL SUITE COMPONENT', or a .list or .sources file. "
             "Repeatable.",
         ),
     ] = None,
     release: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help="bookworm or trixie. Default: this host's, or trixie."),
+        typer.Option(
+            metavar="NAME",
+            help="The Debian release: bookworm or trixie. Default: this host's, or trixie.",
+        ),
     ] = None,
     remove: Annotated[bool, typer.Option("--remove", help="Remove the image instead.")] = False,
 ) -> None:
-    """Build an image for machines, or build it again.
+    """Build or rebuild an image for `up --image`.
 
-    It is a Debian with systemd, sshd and corosync. Unless one of the packages brings a pmxcfs, it
-    gets the one of this Python environment. The command needs root, and prints the image's folder.
+    The image is a Debian with systemd, sshd and corosync. Unless one of the packages provides a
+    pmxcfs, the one from this Python environment is installed. The command needs root, and prints
+    the image's folder.
     """
     if remove:
         store.remove(name, timekeeper())
@@ -65,7 +69,7 @@ def ssh(
 ) -> None:
     """Log in to a node as root.
 
-    Nodes that are not machines have no ssh server, so the command enters them directly.
+    Nodes without an image have no ssh server, so the command opens a shell on them directly.
     """
     words = list(dropwhile(lambda word: word == "--", command or ()))
     argv = remote_access.shell_argv(open_chosen(context), node, words)
@@ -83,7 +87,7 @@ def inventory(context: typer.Context) -> None:
 def access(
     context: typer.Context,
     node: NodeArgument,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, for programs.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print machine-readable JSON.")] = False,
 ) -> None:
     """Show the addresses of a machine's ssh and API, and root's password and key."""
     values = asdict(open_chosen(context).access(node))
@@ -97,12 +101,12 @@ def access(
 
 
 def power_off(context: typer.Context, node: NodeArgument) -> None:
-    """Switch a machine off at once, without a shutdown."""
+    """Power a machine off immediately, without a shutdown."""
     open_chosen(context).power_off(node)
 
 
 def boot(context: typer.Context, node: NodeArgument) -> None:
-    """Switch a machine on, and wait until its services have started."""
+    """Power a machine on, and wait until its services have started."""
     open_chosen(context).boot(node)
 
 

@@ -52,9 +52,9 @@ def watch(
         float | None, typer.Option("--for", metavar="SECONDS", help="Stop after this time.")
     ] = None,
 ) -> None:
-    """Show the state of all nodes live.
+    """Show a live view of the state of all nodes.
 
-    The screen also shows the active faults, and the latest calls if a run is in progress.
+    The screen also shows the active faults, and the latest client calls if a run is in progress.
     """
     lab = open_chosen(context)
     until_s = time.monotonic() + (inf if seconds is None else seconds)
@@ -104,7 +104,9 @@ def frame(lab: Lab, run: Path | None) -> RenderableType:
         ended.sort(key=lambda call: call.ended_s)
         room = max(CALLS_MIN, out.size.height - len(lab.plan.nodes) - NOT_CALLS_LINES)
         parts += [run_line(folder.name, calls), calls_table(ended[-room:]), ""]
-    parts.append(Text(f"{time.strftime('%T')}   Ctrl-C ends this; the lab stays.", style="dim"))
+    parts.append(
+        Text(f"{time.strftime('%T')}   Press Ctrl-C to quit; the lab keeps running.", style="dim")
+    )
     return Group(*parts)
 
 

@@ -35,7 +35,7 @@ class Active:
         active = self.faults()
         reason = fault.available(self._lab)
         if reason is not None:
-            raise LabError(f"{fault.name} is not possible here: {reason}")
+            raise LabError(f"The fault {fault.name} is not possible here: {reason}")
         if not active:
             self._lab.wait()
         others = [
@@ -48,8 +48,8 @@ class Active:
             for service, word in row.services.items():
                 if was.services[service] == "up" and (word == "down" or word.startswith(EXITED)):
                     raise LabError(
-                        f"{service} on {row.name} has ended ({word}), "
-                        f"although {fault.name} should not affect that node."
+                        f"{service} on {row.name} has exited ({word}), "
+                        f"although the fault {fault.name} should not affect that node."
                     )
 
     def heal(self, fault: Fault) -> None:

@@ -77,11 +77,11 @@ def from_words(name: str, words: Sequence[str]) -> Fault:
 def _made(name: str, given: Mapping[str, Any], *, strict: bool = False) -> Fault:
     kind = kind_named(name)
     if strangers := given.keys() - {field.name for field in fields(kind)}:
-        raise LabError(f'{name} has no field "{min(strangers)}".', usage(kind))
+        raise LabError(f'The fault {name} has no field "{min(strangers)}".', usage(kind))
     try:
         return msgspec.convert(given, kind, strict=strict)
     except msgspec.ValidationError as error:
-        raise LabError(f"Not a valid {name}: {error}.", usage(kind)) from None
+        raise LabError(f"Invalid settings for the fault {name}: {error}.", usage(kind)) from None
 
 
 def to_words(fault: Fault) -> str:

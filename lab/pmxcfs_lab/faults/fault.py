@@ -34,11 +34,11 @@ class Fault:
     def lacks(cls, plan: Plan) -> str | None:
         """Return why a lab with this plan does not support this kind of fault, or None."""
         if len(plan.names) < cls.nodes_min:
-            return f"It needs a lab of at least {cls.nodes_min} nodes."
+            return f"This fault needs a lab of at least {cls.nodes_min} nodes."
         if cls.needs_corosync and plan.local:
-            return "The nodes of this lab stand alone, without corosync."
+            return "The nodes of this lab run standalone, without corosync."
         if cls.needs_disk and not plan.options.disk:
-            return "It needs disks that can fail: start the lab with `--disk`."
+            return "This fault needs disks that can fail: start the lab with `--disk`."
         return None
 
     @classmethod

@@ -73,7 +73,7 @@ class Halves(LinkFault):
 
     def rules(self, plan: Plan) -> tuple[Rule, ...]:
         if len(self.one) != len(plan.names) // 2:
-            raise LabError(f"{', '.join(self.one) or 'No node'} is not half of this lab.")
+            raise LabError(f"The field `one` must list half of the nodes ({len(plan.names) // 2}).")
         return cuts_between((self.one, _others(plan, *self.one)))
 
 
@@ -93,7 +93,7 @@ class Partition(LinkFault):
     def rules(self, plan: Plan) -> tuple[Rule, ...]:
         named = [name for group in self.groups for name in group]
         if len(set(named)) < len(named):
-            raise LabError("A node cannot be on two sides.")
+            raise LabError("A node cannot be on two sides of a partition.")
         return cuts_between((*self.groups, _others(plan, *named)))
 
 
@@ -113,7 +113,7 @@ class Bridge(LinkFault):
 
     def rules(self, plan: Plan) -> tuple[Rule, ...]:
         if self.node in self.one:
-            raise LabError("The node in the middle cannot be on a side.")
+            raise LabError("The bridge node cannot also be listed in the field `one`.")
         return cuts_between((self.one, _others(plan, self.node, *self.one)))
 
 
@@ -219,7 +219,7 @@ class LinkQuality(LinkFault):
             raise LabError(f"There is no link {self.link} in this lab.")
         quality = Quality(**{field.name: getattr(self, field.name) for field in fields(Quality)})
         if quality == Quality():
-            raise LabError("Say what is wrong with the link, for example loss=0.1.")
+            raise LabError("Specify at least one impairment, for example loss=0.1.")
         if self.from_ == self.to != EVERYBODY:
             raise LabError("from_ and to must be different nodes.")
         return tuple(

@@ -24,7 +24,7 @@ for number in $(seq "$2"); do printf 'edit %s' "$number" >/etc/pve/"$1/$number" 
 FAKETIME = "/usr/$LIB/faketime/libfaketimeMT.so.1"
 """The path of libfaketime. The dynamic loader expands $LIB."""
 
-NO_FAKETIME = "libfaketime is not on the node: `apt-get install faketime`."
+NO_FAKETIME = "libfaketime is not installed on the node: run `apt-get install faketime`."
 OFFSETS_S = (-86_400, -3600, -30, 30, 3600, 86_400)
 
 
@@ -41,7 +41,7 @@ class _DaemonFault(NodeFault):
 
     def available(self, lab: Lab) -> str | None:
         if lab.plan.local and self.service == "corosync":
-            return "The nodes of this lab stand alone, without corosync."
+            return "The nodes of this lab run standalone, without corosync."
         return NodeFault.available(self, lab)
 
 

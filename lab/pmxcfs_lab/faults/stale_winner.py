@@ -81,11 +81,11 @@ def _obstacle(way: Way, plan: Plan) -> str | None:
     """Return why a lab does not support a failure sequence, or None."""
     if way == "quorum_device":
         is_possible = plan.options.qdevice and len(plan.names) == 2
-        return None if is_possible else "It takes two nodes and a quorum device."
+        return None if is_possible else "This fault needs two nodes and a quorum device."
     if way.startswith("power") and not plan.options.disk:
-        return "It needs disks that can fail: start the lab with `--disk`."
+        return "This fault needs disks that can fail: start the lab with `--disk`."
     is_possible = way == "late_daemons" or len(plan.names) > 2
-    return None if is_possible else "It takes a lab of at least 3 nodes."
+    return None if is_possible else "This fault needs a lab of at least 3 nodes."
 
 
 class _Story:

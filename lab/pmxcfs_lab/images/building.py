@@ -63,7 +63,7 @@ class Recipe:
 
     def __post_init__(self) -> None:
         if self.release not in (None, *RELEASES):
-            raise LabError(f'An image is {" or ".join(RELEASES)}, not "{self.release}".')
+            raise LabError(f'The release must be {" or ".join(RELEASES)}, not "{self.release}".')
         for source in self.sources:
             is_file = source.endswith((".list", ".sources")) and Path(source).is_file()
             if not is_file and not source.startswith("deb "):

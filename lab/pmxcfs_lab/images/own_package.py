@@ -51,7 +51,7 @@ rm -r /{STAGE} /{STAGE}.deb
 ldconfig
 systemctl enable pve-cluster
 /{HOME}/bin/python -I -c 'import pmxcfs.daemon, pmxcfs._corosync, pmxcfs._libfuse' || {{
-    echo "E: this environment's pmxcfs does not run there; name a .deb of it with --package"
+    echo "E: this environment's pmxcfs does not run in the image; pass a .deb with --package"
     exit 1
 }}
 """

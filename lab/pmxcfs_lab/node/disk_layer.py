@@ -198,7 +198,7 @@ class Layer:
 
     def _at(self, path: str) -> Path:
         if self._is_dead:
-            raise OSError(errno.EIO, "no power")
+            raise OSError(errno.EIO, "simulated power failure")
         return self._root / path.lstrip("/")
 
     def _meet(self, call: str, path: str, *, grows: bool = False) -> None:
@@ -207,7 +207,7 @@ class Layer:
             return
         time.sleep(self.failures.delay_ms / 1000)
         if self._is_dead or call in self.failures.failing:
-            raise OSError(errno.EIO, "the disk fails")
+            raise OSError(errno.EIO, "simulated disk error")
         if self.failures.full and grows:
             raise OSError(errno.ENOSPC, "the disk is full")
 

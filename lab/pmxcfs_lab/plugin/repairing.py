@@ -62,14 +62,14 @@ def restore(lab: Lab, when_new: Condition) -> None:
         raise LabError("Nodes have joined or left.")
     repair(lab, RESTORED_WITHIN_S)
     if _hosts(lab) != when_new.hosts:
-        raise LabError("A node has another configuration, or has kept a tree.")
+        raise LabError("A node's configuration has changed, or it has a new kept tree.")
     for node, files in when_new.files.items():
         if added := lab.trees([node])[node].keys() - files.keys():
             topmost = [path for path in added if path.rpartition("/")[0] not in added]
             lab.run(node, "sh", "-c", REMOVE, stdin=b"\0".join(map(os.fsencode, topmost)))
             lab.wait(within_s=RESTORED_WITHIN_S)
     if condition_of(lab) != when_new:
-        raise LabError("Files that it began with were changed.")
+        raise LabError("The cluster's initial files in /etc/pve were changed.")
 
 
 def _hosts(lab: Lab) -> dict[str, bytes]:

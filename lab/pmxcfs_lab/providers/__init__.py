@@ -27,7 +27,7 @@ def open_lab(name: str, say: Say, provider: str | None = None) -> Lab:
     if record is not None and provider not in (None, record.provider):
         raise LabError(
             f'Lab "{name}" was made by the provider {record.provider}, not by {provider}.',
-            f"Choose another with LAB=name, or call this with PROVIDER={record.provider}.",
+            f"Choose another lab with LAB=name, or set PROVIDER={record.provider}.",
         )
     provider = provider or (record.provider if record is not None else DEFAULT)
     if provider not in PROVIDERS:

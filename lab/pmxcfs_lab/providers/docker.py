@@ -64,7 +64,7 @@ def engine() -> Iterator["DockerClient"]:
         if any(isinstance(each, requests.Timeout) for each in (error, error.__context__)):
             hint = "`systemctl restart docker` may help."
             raise LabError("The container engine does not answer.", hint) from None
-        raise LabError(f"The container engine refused: {error}", INSTALL) from None
+        raise LabError(f"A request to the container engine failed: {error}", INSTALL) from None
 
 
 class DockerLab(Lab):
@@ -194,5 +194,5 @@ def _build_image() -> str:
         stdout=subprocess.PIPE,
     )
     if done.returncode != 0:
-        raise LabError("The image of the nodes could not be built.", "Its last output is above.")
+        raise LabError("The image of the nodes could not be built.", "See the build output above.")
     return done.stdout.strip()

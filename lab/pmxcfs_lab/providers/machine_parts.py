@@ -23,9 +23,9 @@ def missing(image: str, options: Options) -> Iterator[tuple[str, str]]:
         yield "cgroup2", "mount it on /sys/fs/cgroup"
     state = STATE_ROOT if STATE_ROOT.exists() else STATE_ROOT.parent
     if subprocess.check_output(["stat", "--file-system", "--format=%T", state]) == b"overlayfs\n":
-        yield "a disk for its machines", f"start the container with `--volume {STATE_ROOT}`"
+        yield "storage outside of overlayfs", f"start the container with `--volume {STATE_ROOT}`"
     if "," in image or "/" in image.split(":"):
-        yield "another folder as its image", "an overlay takes neither / nor a path with a comma"
+        yield "another folder as its image", "overlayfs cannot use / or a path with a comma"
         return
     needs = {"lib/systemd/systemd": "systemd"}
     if not options.bare:

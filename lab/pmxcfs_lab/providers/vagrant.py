@@ -154,7 +154,7 @@ class VagrantLab(Lab):
             vagrant, stdout=sys.stderr, env=self._environment, pass_fds=[guard_fd]
         )
         if done.returncode != 0:
-            raise LabError("vagrant up failed.", "Its last output is above.")
+            raise LabError("vagrant up failed.", "See its output above.")
         machines = self._vagrant("ssh-config", *plan.names)
         for shared in self._layout.run.glob("ssh-*"):  # connections from before a reboot
             shared.unlink(missing_ok=True)
@@ -181,13 +181,13 @@ class VagrantLab(Lab):
             check = super().exec(node, "true")
             if check.exit_status != 0:
                 said = _last(check.stderr)
-                raise LabError(f"{node} cannot be reached: {said}", "`up` boots it again.")
+                raise LabError(f"{node} cannot be reached: {said}", "Boot it with `pmxcfs-lab up`.")
         return done
 
     def enter_argv(self, node: str, argv: Sequence[str]) -> list[str]:
         """Return the ssh command for a node. It allocates a terminal only if stdout is one."""
         if not self._config.is_file():
-            raise LabError(f"{node} is not running.", "`up` starts it.")
+            raise LabError(f"{node} is not running.", "Start it with `pmxcfs-lab up`.")
         terminal = "-t" if sys.stdout.isatty() else "-T"
         environment = [f"PATH={self.path}", f"PYTHONPATH={PACKAGES}"]
         command = ["sudo", "--", "env", *environment, "sh", "-c", AS_IN_A_SHELL, "sh", *argv]
@@ -198,7 +198,8 @@ class VagrantLab(Lab):
         line = f"{json.dumps(request)}\n".encode()
         done = self.exec(node, self.python, "-ISc", RELAY, path, stdin=line, timeout_s=within_s)
         if done.exit_status != 0 or not done.stdout.endswith(b"\n"):
-            raise LabError(f"{node} did not answer {request['verb']}: {_last(done.stderr)}.")
+            name, reason = request["verb"], _last(done.stderr)
+            raise LabError(f"{node} did not answer the request '{name}': {reason}.")
         answer = json.loads(done.stdout)
         if "error" in answer:
             raise LabError(f"{node}: {answer['error']}")
@@ -288,4 +289,4 @@ def _attached_networks() -> Iterator[IPv4Network]:
 
 
 def _last(text: bytes) -> str:
-    return (text.decode(errors="replace").strip().splitlines() or ["it printed nothing"])[-1]
+    return (text.decode(errors="replace").strip().splitlines() or ["no error output"])[-1]

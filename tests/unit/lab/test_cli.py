@@ -47,7 +47,7 @@ def test_the_labs_name_may_come_from_the_environment(capsys, monkeypatch):
         (["--lab", "A/B", "status"], "not a valid name for a lab"),
         (["up", "--nodes", "33"], "1 to 32 nodes"),
         (["--provider", "podman", "up"], 'There is no provider "podman"'),
-        (["--provider", "docker", "up", "--nodes", "6"], "docker has at most 5 nodes"),
+        (["--provider", "docker", "up", "--nodes", "6"], "docker supports at most 5 nodes"),
         (["up", "--binary", "2=/nonexistent"], "no file /nonexistent"),
         (["up", "--binary", "/bin/true"], "is not NODE=PATH"),
         (["up", "--database", "/nonexistent"], "no file /nonexistent"),

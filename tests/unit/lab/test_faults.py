@@ -112,7 +112,11 @@ def test_node_number_is_accepted_for_a_node_name():
         ("kill", ["node=99"], "is not a node"),
         ("kill", [], "missing required field `node`"),
         ("kill", ["node=1", "service=sshd"], "Invalid enum value 'sshd'"),
-        ("restart_storm", ["node=1", "times=often"], "Not a valid restart_storm"),
+        (
+            "restart_storm",
+            ["node=1", "times=often"],
+            "Invalid settings for the fault restart_storm",
+        ),
         ("restart_storm", ["node=1", "times=0"], "Expected `int` >= 1"),
         ("one_way_loss", ["from_=1", "to=2", "loss=2"], "Expected `float` <= 1"),
         ("link_quality", ["delay_ms=-1"], "Expected `float` >= 0"),
@@ -164,13 +168,13 @@ def test_draw_fails_if_no_requested_kind_is_available():
     ("fault", "reason"),
     [
         (Isolate("node7"), "no node7"),
-        (Halves(("node1", "node2")), "is not half"),
+        (Halves(("node1", "node2")), "must list half"),
         (Partition((("node1",), ("node1", "node2"))), "two sides"),
         (Bridge("node1", ("node2",)), "at least 3 nodes"),
         (OneWayLoss("node1", "node1"), "must be different nodes"),
-        (LinkQuality(), "Say what is wrong with the link"),
+        (LinkQuality(), "at least one impairment"),
         (LinkQuality(loss=0.5, link=1), "no link 1"),
-        (LinkQuality(delay_ms=5.0), "can only lose frames"),
+        (LinkQuality(delay_ms=5.0), "can only drop frames"),
     ],
 )
 def test_unavailable_fault_is_refused_with_a_reason_and_has_no_effect(lab, fault, reason):
@@ -180,7 +184,7 @@ def test_unavailable_fault_is_refused_with_a_reason_and_has_no_effect(lab, fault
 
 
 def test_a_side_or_a_ring_of_the_wrong_nodes_is_refused():
-    with pytest.raises(LabError, match="cannot be on a side"):
+    with pytest.raises(LabError, match="cannot also be listed"):
         Bridge("node1", ("node1",)).rules(FIVE)
     with pytest.raises(LabError, match="every node of the lab once"):
         MajorityRing(("node1",)).rules(FIVE)
@@ -207,7 +211,7 @@ def test_service_exit_on_an_unaffected_node_is_an_error(lab, monkeypatch):
         lab.serving.clear()
 
     monkeypatch.setattr(lab, "kill", kill)
-    with pytest.raises(LabError, match=r"corosync on node1 has ended \(exited 255\)"):
+    with pytest.raises(LabError, match=r"corosync on node1 has exited \(exited 255\)"):
         Active(lab).inject(Kill("node2"))
 
 

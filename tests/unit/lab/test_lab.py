@@ -95,13 +95,13 @@ def test_action_on_an_unknown_node_is_refused(lab):
 
 
 def test_more_nodes_than_the_provider_has_are_refused(lab):
-    with pytest.raises(LabError, match="paper has at most 5 nodes"):
+    with pytest.raises(LabError, match="paper supports at most 5 nodes"):
         lab.up(make_plan("lab", 6))
 
 
 @pytest.mark.parametrize("options", [Options(links=2), Options(switch=True)])
 def test_option_unsupported_by_the_provider_is_refused(lab, options):
-    with pytest.raises(LabError, match="need the provider namespaces"):
+    with pytest.raises(LabError, match="Only the namespaces provider supports"):
         lab.up(make_plan("lab", 2, options=options))
     assert lab.asked == []
 
@@ -140,7 +140,7 @@ def test_unsupported_resize_is_refused_and_changes_nothing(lab):
         (lambda lab: lab.kill("node1", "pve-cluster"), "not a valid Service"),
         (lambda lab: lab.wait("node1"), "as a list"),
         (lambda lab: lab.wait(["node3"]), "has no node3"),
-        (lambda lab: lab.partition(["node1"], ["node2"]), "each group as a text"),
+        (lambda lab: lab.partition(["node1"], ["node2"]), "each group as a string"),
     ],
 )
 def test_api_misuse_is_reported_immediately(lab, mistake, words):

@@ -210,7 +210,7 @@ def test_the_inventory_of_light_nodes_needs_no_ssh_server(paper):
 
 @pytest.mark.parametrize("method", ["power_off", "boot", "reboot", "access"])
 def test_light_nodes_refuse_machine_only_methods(paper, method):
-    with pytest.raises(LabError, match="Only machines"):
+    with pytest.raises(LabError, match="Only nodes with an image"):
         getattr(paper, method)("node1")
 
 
@@ -279,7 +279,7 @@ def test_up_without_options_repairs_a_lab_with_its_existing_plan(
     result = CliRunner().invoke(app, ["up", *words])
     assert (result.exit_code == 0) == (("node2", "pmxcfs") in lab.serving) == is_repaired
     assert lab.plan == plan
-    assert is_repaired or "`pmxcfs-lab up` without options" in result.exception.hint
+    assert is_repaired or "`up` without options" in result.exception.hint
 
 
 def test_a_binary_that_a_machine_does_not_see_is_refused_with_advice(paper, layout):

@@ -13,8 +13,8 @@ def test_difference_lists_path_nodes_and_fields():
 def test_an_entry_on_one_side_only_is_a_difference():
     trees = {"node1": {"a": FILE}, "node2": {"b": FILE}, "node3": {"a": FILE}}
     assert differences(trees) == [
-        "a: node1 has it, node2 has none",
-        "b: node1 has none, node2 has it",
+        "a: node1 has it, node2 lacks it",
+        "b: node1 lacks it, node2 has it",
     ]
 
 

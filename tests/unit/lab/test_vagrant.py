@@ -177,7 +177,7 @@ def test_unreachable_machine_raises_an_error(host, reached):
 
 
 def test_slow_command_times_out(host, reached):
-    with pytest.raises(LabError, match="did not end within"):
+    with pytest.raises(LabError, match="did not finish within"):
         reached.exec("node1", "sleep", "30", timeout_s=0.5)
 
 
@@ -194,7 +194,9 @@ def test_error_of_the_agent_is_reported(host, reached):
 
 def test_agent_that_does_not_run_is_reported(host, reached, tmp_path):
     reached.python = sys.executable
-    with pytest.raises(LabError, match=r"node1 did not answer states: .*No such file"):
+    with pytest.raises(
+        LabError, match=r"node1 did not answer the request 'states': .*No such file"
+    ):
         reached.ask("node1", "states", socket=str(tmp_path / "absent"))
 
 
