@@ -44,8 +44,8 @@ def read_probe(name: str, seen: Mapping[str, Any] | None) -> NodeStatus:
     silent = "no answer" if seen.get("hangs") else "no mount"
     row = NodeStatus(
         name,
-        _service_word(services["corosync"], seen["corosync"], "no answer"),
-        _service_word(services["pmxcfs"], mount is not None, silent),
+        _service_state(services["corosync"], seen["corosync"], "no answer"),
+        _service_state(services["pmxcfs"], mount is not None, silent),
     )
     if daemon is not None:
         row = replace(
@@ -66,7 +66,7 @@ def read_probe(name: str, seen: Mapping[str, Any] | None) -> NodeStatus:
     return row
 
 
-def _service_word(state: Mapping[str, int | None], is_answering: bool, silent: str) -> str:
+def _service_state(state: Mapping[str, int | None], is_answering: bool, silent: str) -> str:
     if state["pid"] is not None:
         return "up" if is_answering else silent
     return f"{EXITED}{state['exit_status']}" if state["exit_status"] else "down"
@@ -108,7 +108,7 @@ def why_not_settled(
         # omit nodes with this project's daemon, but must not list a node outside of `rows`.
         wanted = {other.name for other in rows if row.sync or not other.sync}
         is_in_group = wanted <= set(row.members) <= {other.name for other in rows}
-        for is_well, reason in (
+        for is_met, reason in (
             (row.pmxcfs == "up", f"pmxcfs {row.pmxcfs}"),
             (local or row.corosync == "up", f"corosync {row.corosync}"),
             (row.quorate, "not quorate"),
@@ -116,7 +116,7 @@ def why_not_settled(
             (local or is_in_group, f"members are {', '.join(row.members) or 'none'}"),
             (local or busy or row.fingerprint, "its tree checksum is not available yet"),
         ):
-            if not is_well:
+            if not is_met:
                 return f"{row.name}: {reason}"
     if not (local or busy) and len({row.fingerprint for row in rows}) > 1:
         return f"the trees differ: {', '.join(f'{r.name} {str(r.fingerprint)[:8]}' for r in rows)}"
@@ -131,7 +131,7 @@ def differences(tree_of: Mapping[str, Tree]) -> list[str]:
         for path in sorted(expected.keys() | tree.keys()):
             ours, theirs = expected.get(path), tree.get(path)
             if ours != theirs:
-                here, there = _special(ours, theirs), _special(theirs, ours)
+                here, there = _describe_difference(ours, theirs), _describe_difference(theirs, ours)
                 lines.append(f"{path}: {first} {here}, {name} {there}")
     return lines
 
@@ -142,7 +142,9 @@ def describe(lines: Sequence[str], shown_max: int = 10) -> str:
     return "\n".join([*lines[:shown_max], *more])
 
 
-def _special(entry: Mapping[str, object] | None, other: Mapping[str, object] | None) -> str:
+def _describe_difference(
+    entry: Mapping[str, object] | None, other: Mapping[str, object] | None
+) -> str:
     """Describe how an entry differs from the other one."""
     if entry is None:
         return "lacks it"

@@ -27,7 +27,7 @@ from typing import Any, BinaryIO, get_type_hints
 import msgspec
 
 from pmxcfs_lab import control
-from pmxcfs_lab.links import Quality, Rule, Way, ethernet_address, table
+from pmxcfs_lab.links import Direction, Quality, Rule, ethernet_address, table
 
 TICKS_PER_S = 100
 FRAMES_PER_TICK = 1000
@@ -75,7 +75,7 @@ class Port:
 
 
 @dataclass(slots=True)
-class WayState:
+class DirectionState:
     """The state of one link direction. With the same seed, its n-th frame is impaired alike."""
 
     chance: Random
@@ -114,7 +114,7 @@ class Switch:
         self.ports: dict[bytes, Port] = {}
         self._shapes: dict[str, tuple[Rule, ...]] = {}
         self.sent = self.lost = 0
-        self._ways: dict[Way, Quality] = {}
+        self._qualities: dict[Direction, Quality] = {}
         self._waiting: list[tuple[float, int, int, bytes]] = []  # heap of time, sequence, fd, frame
         self._delayed = 0
         self._capture: BinaryIO | None = None
@@ -123,7 +123,7 @@ class Switch:
     def begin(self, seed: int, entries: list[TimetableEntry]) -> None:
         """Reset virtual time, frame numbers and random generators, and set the timetable."""
         self._seed = seed
-        self._states: dict[Way, WayState] = {}
+        self._states: dict[Direction, DirectionState] = {}
         self._entries = sorted(entries, key=lambda entry: entry.frame)
         self._next_frame = 0
         self._began_s = self._clock()
@@ -149,7 +149,7 @@ class Switch:
         self._shapes.pop(key, None)
         if rules:
             self._shapes[key] = rules
-        self._ways = table(self._shapes)
+        self._qualities = table(self._shapes)
 
     def shapes(self) -> dict[str, tuple[Rule, ...]]:
         """Return all rules by their key."""
@@ -167,7 +167,7 @@ class Switch:
         """Forward up to BURST_MAX frames from a port; OSError if its interface is gone."""
         with suppress(BlockingIOError):
             for _ in range(BURST_MAX):
-                self._take(port, os.read(port.fd, FRAME_SIZE_MAX))
+                self._receive(port, os.read(port.fd, FRAME_SIZE_MAX))
 
     def pass_time(self) -> float | None:
         """Process due entries and frames. Return the seconds until the next call, or None."""
@@ -196,7 +196,7 @@ class Switch:
             self.shape(entry.key, entry.rules)
             self._fired.append({**entry.note, **self._moment(entry.frame)})
 
-    def _take(self, port: Port, frame: bytes) -> None:
+    def _receive(self, port: Port, frame: bytes) -> None:
         self._fire()
         self._next_frame += 1
         self.sent += 1
@@ -206,22 +206,22 @@ class Switch:
             self._capture.write(head + frame)
         target = self.ports.get(frame[:6])
         if target is not None:
-            self._carry(port, target, frame)
+            self._forward(port, target, frame)
         elif frame[0] & 1:  # broadcast or multicast
             for other in self.ports.values():
                 if other.link == port.link and other.fd != port.fd:
-                    self._carry(port, other, frame)
+                    self._forward(port, other, frame)
 
-    def _carry(self, port: Port, target: Port, frame: bytes) -> None:
-        way = (port.node, target.node, port.link)
-        quality = self._ways.get(way)
+    def _forward(self, port: Port, target: Port, frame: bytes) -> None:
+        direction = (port.node, target.node, port.link)
+        quality = self._qualities.get(direction)
         if quality is None:
             _write(target.fd, frame)
             return
         now_s = self._clock()
-        if way not in self._states:
-            self._states[way] = WayState(Random(f"{self._seed}/{way}"))
-        copies = self._states[way].impair(quality, frame, now_s)
+        if direction not in self._states:
+            self._states[direction] = DirectionState(Random(f"{self._seed}/{direction}"))
+        copies = self._states[direction].impair(quality, frame, now_s)
         self.lost += not copies
         for at_s, arriving in copies:
             if at_s <= now_s:
@@ -260,10 +260,10 @@ REQUESTS = ("plug", "shape", "shapes", "begin", "fired", "now", "capture")
 
 def answer(switch: Switch, connection: socket.socket) -> object:
     """Read and execute a control request, and return its result."""
-    verb, given = control.read(connection)
-    if verb not in REQUESTS:
-        raise ValueError(f"unknown request {verb}")
-    method = getattr(switch, verb)
+    operation, given = control.read(connection)
+    if operation not in REQUESTS:
+        raise ValueError(f"unknown request {operation}")
+    method = getattr(switch, operation)
     types = get_type_hints(method)
     return method(**{name: msgspec.convert(value, types[name]) for name, value in given.items()})
 

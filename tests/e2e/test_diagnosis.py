@@ -197,10 +197,10 @@ def test_a_kept_tree_is_announced_at_login_on_every_node_until_it_is_merged(lab,
         assert "node3 has changes" in motd("node1")
 
     fault = from_words("forced_quorum", ["groups=3"])
-    fault.part(lab)
+    fault.split(lab)
     cook.run("node3", "echo lost >/etc/pve/minority")
     cook.run("node1", "for i in $(seq 20); do echo $i >/etc/pve/majority; done")
-    fault.meet(lab)
+    fault.reconnect(lab)
     eventually(is_announced, within_s=30)
     assert "PmxcfsUnmergedChanges" in judge(lab)[1]["node3"]
     assert follow_advice(cook, lab) == ["pmxcfs-ctl merge"]

@@ -44,10 +44,10 @@ def test_the_manuals_recipe_merges_the_changes_of_both_sides(lab):
     cook.run("node1", BEFORE)
     lab.trees_are_equal()
     fault = ForcedQuorum((("node1",),))
-    fault.part(lab)
+    fault.split(lab)
     cook.run("node1", ON_ONE)
     cook.run("node2", ON_TWO)
-    fault.meet(lab)
+    fault.reconnect(lab)
 
     assert b"that the cluster does not have" in cook.shell("node1", "pmxcfs-ctl explain").stdout
     assert b"run pmxcfs-ctl merge on it" in cook.run("node2", "pmxcfs-ctl log")

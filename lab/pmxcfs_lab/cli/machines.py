@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from pmxcfs_lab import remote_access
-from pmxcfs_lab.cli.view import NodeArgument, make_table, open_chosen, say, show, timekeeper
+from pmxcfs_lab.cli.view import NodeArgument, make_table, open_chosen, progress_printer, say, show
 from pmxcfs_lab.images import store
 from pmxcfs_lab.images.building import Recipe, describe
 
@@ -46,11 +46,11 @@ def image(
     the image's folder.
     """
     if remove:
-        store.remove(name, timekeeper())
+        store.remove(name, progress_printer())
         say(f'Image "{name}" is removed.')
         return
     recipe = Recipe(release, tuple(source or ()), tuple(package or ()))
-    say(str(store.build(name, recipe, timekeeper())))
+    say(str(store.build(name, recipe, progress_printer())))
 
 
 def images() -> None:

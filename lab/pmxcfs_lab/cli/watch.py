@@ -33,7 +33,7 @@ RECENT_S = 10.0
 
 STYLES: dict[Outcome, str] = {"ok": "green", "fail": "yellow", "unknown": "magenta"}
 
-NOT_CALLS_LINES = 16
+RESERVED_LINES = 16
 """The screen lines that are needed besides the rows for calls and for nodes."""
 
 CALLS_MIN = 3
@@ -72,7 +72,7 @@ def watch(
         out.print(shown)
 
 
-def going_on(runs: Path) -> Path | None:
+def active_run(runs: Path) -> Path | None:
     """Return the folder of the newest run if that run is still in progress, or else None."""
     newest = max(runs.glob(f"*/{HISTORY}"), key=lambda path: path.stat().st_mtime, default=None)
     if newest is None or time.time() - newest.stat().st_mtime > RUN_IS_ALIVE_S:
@@ -98,11 +98,11 @@ def last_calls(folder: Path) -> list[Call]:
 def frame(lab: Lab, run: Path | None) -> RenderableType:
     """Render the screen, with the client calls of the given run or of the active one."""
     parts: list[RenderableType] = [*overview(lab), ""]
-    if folder := run or going_on(RUNS):
+    if folder := run or active_run(RUNS):
         calls = last_calls(folder)
         ended = [call for call in calls if call.ended_s < inf]
         ended.sort(key=lambda call: call.ended_s)
-        room = max(CALLS_MIN, out.size.height - len(lab.plan.nodes) - NOT_CALLS_LINES)
+        room = max(CALLS_MIN, out.size.height - len(lab.plan.nodes) - RESERVED_LINES)
         parts += [run_line(folder.name, calls), calls_table(ended[-room:]), ""]
     parts.append(
         Text(f"{time.strftime('%T')}   Press Ctrl-C to quit; the lab keeps running.", style="dim")

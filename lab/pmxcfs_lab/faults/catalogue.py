@@ -10,7 +10,7 @@ import msgspec
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults import disks, links, services, splits, stale_winner
-from pmxcfs_lab.faults.fault import EVERYBODY, NODE_FIELDS, Fault
+from pmxcfs_lab.faults.fault import ALL_NODES, NODE_FIELDS, Fault
 from pmxcfs_lab.plan import Plan, node_name
 
 KINDS: tuple[type[Fault], ...] = (
@@ -61,7 +61,7 @@ def to_json(fault: Fault) -> dict[str, Any]:
 def from_json(value: Mapping[str, Any]) -> Fault:
     """Deserialise a fault from the output of `to_json`."""
     given = dict(value)
-    return _made(str(given.pop("name", None)), given, strict=True)
+    return _construct(str(given.pop("name", None)), given, strict=True)
 
 
 def from_words(name: str, words: Sequence[str]) -> Fault:
@@ -71,13 +71,15 @@ def from_words(name: str, words: Sequence[str]) -> Fault:
     """
     hints = get_type_hints(kind_named(name))
     pairs = [word.partition("=") for word in words]
-    return _made(name, {key: _read(hints.get(key), key, text) for key, _, text in pairs})
+    return _construct(
+        name, {key: _parse_value(hints.get(key), key, text) for key, _, text in pairs}
+    )
 
 
-def _made(name: str, given: Mapping[str, Any], *, strict: bool = False) -> Fault:
+def _construct(name: str, given: Mapping[str, Any], *, strict: bool = False) -> Fault:
     kind = kind_named(name)
-    if strangers := given.keys() - {field.name for field in fields(kind)}:
-        raise LabError(f'The fault {name} has no field "{min(strangers)}".', usage(kind))
+    if unknown := given.keys() - {field.name for field in fields(kind)}:
+        raise LabError(f'The fault {name} has no field "{min(unknown)}".', usage(kind))
     try:
         return msgspec.convert(given, kind, strict=strict)
     except msgspec.ValidationError as error:
@@ -87,7 +89,9 @@ def _made(name: str, given: Mapping[str, Any], *, strict: bool = False) -> Fault
 def to_words(fault: Fault) -> str:
     """Format a fault in the command-line syntax of `from_words`, omitting default values."""
     values = [(field, getattr(fault, field.name)) for field in fields(fault)]
-    words = [f"{field.name}={_written(item)}" for field, item in values if item != field.default]
+    words = [
+        f"{field.name}={_format_value(item)}" for field, item in values if item != field.default
+    ]
     return " ".join([fault.name, *words])
 
 
@@ -117,7 +121,7 @@ def usage(kind: type[Fault]) -> str:
     """Return a kind's usage line, default values first: `stop node=... [service=all|pmxcfs]`."""
     parts = []
     for field in fields(kind):
-        values = [_written(field.default), *_choices(get_type_hints(kind)[field.name])]
+        values = [_format_value(field.default), *_choices(get_type_hints(kind)[field.name])]
         text = f"[{field.name}={'|'.join(dict.fromkeys(values))}]"
         parts.append(f"{field.name}=..." if field.default is MISSING else text)
     return " ".join([kind.name, *parts])
@@ -129,16 +133,16 @@ def _choices(hint: object) -> tuple[str, ...]:
     return get_args(hint) if get_origin(hint) is Literal else ()
 
 
-def _written(value: object) -> str:
+def _format_value(value: object) -> str:
     if isinstance(value, tuple):
         separator = "/" if any(isinstance(item, tuple) for item in value) else ","
-        return separator.join(_written(item) for item in value)
+        return separator.join(_format_value(item) for item in value)
     return str(value)
 
 
-def _read(hint: object, key: str, text: str) -> object:
+def _parse_value(hint: object, key: str, text: str) -> object:
     if get_origin(hint) is tuple:
         (item_hint, *_) = get_args(hint)
         separator = "/" if get_origin(item_hint) is tuple else ","
-        return [_read(item_hint, key, item) for item in text.split(separator)]
-    return node_name(text) if key in NODE_FIELDS and text != EVERYBODY else text
+        return [_parse_value(item_hint, key, item) for item in text.split(separator)]
+    return node_name(text) if key in NODE_FIELDS and text != ALL_NODES else text

@@ -11,7 +11,7 @@ from pmxcfs_lab.plan import Plan
 NODE_FIELDS = ("node", "nodes", "one", "groups", "ring", "from_", "to")
 """The names of the fault fields that contain node names."""
 
-EVERYBODY = "all"
+ALL_NODES = "all"
 """The field value that selects all nodes."""
 
 
@@ -56,8 +56,8 @@ class Fault:
     def available(self, lab: Lab) -> str | None:
         """Return a message that says why this lab does not support this fault, or None."""
         named = {name for field in NODE_FIELDS for name in _flat(getattr(self, field, ()))}
-        for stranger in sorted(named - {*lab.plan.names, EVERYBODY}):
-            return f"There is no {stranger} in this lab."
+        for unknown in sorted(named - {*lab.plan.names, ALL_NODES}):
+            return f"There is no {unknown} in this lab."
         return self.lacks(lab.plan)
 
     def inject(self, lab: Lab) -> None:

@@ -10,7 +10,7 @@ from typing import Annotated, Self
 from msgspec import Meta
 
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.faults.fault import EVERYBODY, Fault
+from pmxcfs_lab.faults.fault import ALL_NODES, Fault
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.links import ANY_LINK, CUT, Quality, Rule, cuts_between
 from pmxcfs_lab.plan import Plan
@@ -176,7 +176,7 @@ class Mute(LinkFault):
         return cls(chance.choice(plan.names))
 
     def rules(self, plan: Plan) -> tuple[Rule, ...]:
-        return OneWayLoss(self.node, EVERYBODY).rules(plan)
+        return OneWayLoss(self.node, ALL_NODES).rules(plan)
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,8 +184,8 @@ class LinkQuality(LinkFault):
     """Frames are dropped, delayed, duplicated, reordered or corrupted; see `links.Quality`."""
 
     name = "link_quality"
-    from_: str = EVERYBODY
-    to: str = EVERYBODY
+    from_: str = ALL_NODES
+    to: str = ALL_NODES
     link: int = ANY_LINK
     loss: Share = 0.0
     delay_ms: Delay = 0.0
@@ -200,8 +200,8 @@ class LinkQuality(LinkFault):
         """Return random impairments that are mostly mild enough for corosync to tolerate."""
         if not plan.options.switch:
             return None
-        whom = chance.choice((EVERYBODY, *plan.names))
-        from_, to = chance.choice(((whom, EVERYBODY), (EVERYBODY, whom)))
+        whom = chance.choice((ALL_NODES, *plan.names))
+        from_, to = chance.choice(((whom, ALL_NODES), (ALL_NODES, whom)))
         some = {
             "loss": chance.choice((0.01, 0.05, 0.2)),
             "delay_ms": chance.choice((1.0, 10.0, 50.0)),
@@ -220,12 +220,12 @@ class LinkQuality(LinkFault):
         quality = Quality(**{field.name: getattr(self, field.name) for field in fields(Quality)})
         if quality == Quality():
             raise LabError("Specify at least one impairment, for example loss=0.1.")
-        if self.from_ == self.to != EVERYBODY:
+        if self.from_ == self.to != ALL_NODES:
             raise LabError("from_ and to must be different nodes.")
         return tuple(
             Rule(sender, receiver, quality, self.link)
-            for sender in (plan.names if self.from_ == EVERYBODY else (self.from_,))
-            for receiver in (plan.names if self.to == EVERYBODY else (self.to,))
+            for sender in (plan.names if self.from_ == ALL_NODES else (self.from_,))
+            for receiver in (plan.names if self.to == ALL_NODES else (self.to,))
             if sender != receiver
         )
 

@@ -29,14 +29,14 @@ class ForcedQuorum(Fault):
         return Fault.available(self, lab) or Partition(self.groups).available(lab)
 
     def inject(self, lab: Lab) -> None:
-        self.part(lab)
+        self.split(lab)
 
     def heal(self, lab: Lab) -> None:
-        self.meet(lab)
+        self.reconnect(lab)
         for name in lab.plan.names:
             lab.exec(name, "pmxcfs-ctl", "merge", "--yes")  # the status is 1 if conflicts are left
 
-    def part(self, lab: Lab) -> None:
+    def split(self, lab: Lab) -> None:
         """Partition the network, and force quorum on each side."""
         Partition(self.groups).inject(lab)
         named = [name for group in self.groups for name in group]
@@ -45,7 +45,7 @@ class ForcedQuorum(Fault):
             force_quorum(lab, side)
             lab.wait(side, busy=True)
 
-    def meet(self, lab: Lab) -> None:
+    def reconnect(self, lab: Lab) -> None:
         """Reconnect the network and restore the expected votes, so that one tree wins."""
         Partition(self.groups).heal(lab)
         restore_quorum(lab)

@@ -36,7 +36,7 @@ DAEMON = (Service.PMXCFS,)
 WORK_S = 2.0
 """How long the clients may make changes that the stale node misses."""
 
-LEAD = 'for number in $(seq 500); do echo "$number" >/etc/pve/lead || exit; done'
+MANY_WRITES = 'for number in $(seq 500); do echo "$number" >/etc/pve/lead || exit; done'
 """A script that makes more changes than the clients do during a sequence."""
 
 
@@ -58,17 +58,17 @@ class StaleWinner(NodeFault):
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
         node = chance.choice(plan.names)
-        ways: list[Way] = [way for way in get_args(Way) if _obstacle(way, plan) is None]
+        ways: list[Way] = [way for way in get_args(Way) if _why_unsupported(way, plan) is None]
         return cls(node, chance.choice(ways))
 
     def touched(self, plan: Plan) -> tuple[str, ...]:
         return plan.names
 
     def available(self, lab: Lab) -> str | None:
-        return NodeFault.available(self, lab) or _obstacle(self.way, lab.plan)
+        return NodeFault.available(self, lab) or _why_unsupported(self.way, lab.plan)
 
     def inject(self, lab: Lab) -> None:
-        getattr(_Story(lab, self.node), self.way)()
+        getattr(_FailureSequences(lab, self.node), self.way)()
 
     def heal(self, lab: Lab) -> None:
         lab.links().shape(PARTITION, ())
@@ -77,7 +77,7 @@ class StaleWinner(NodeFault):
             restore_quorum(lab)
 
 
-def _obstacle(way: Way, plan: Plan) -> str | None:
+def _why_unsupported(way: Way, plan: Plan) -> str | None:
     """Return why a lab does not support a failure sequence, or None."""
     if way == "quorum_device":
         is_possible = plan.options.qdevice and len(plan.names) == 2
@@ -88,7 +88,7 @@ def _obstacle(way: Way, plan: Plan) -> str | None:
     return None if is_possible else "This fault needs a lab of at least 3 nodes."
 
 
-class _Story:
+class _FailureSequences:
     """The failure sequences, one method each. The stale node has quorum with its `helpers`."""
 
     def __init__(self, lab: Lab, stale: str) -> None:
@@ -99,81 +99,81 @@ class _Story:
 
     def forced_quorum(self) -> None:
         self.lab.partition(self.stale)
-        self._let_work(self.others)
+        self._let_clients_write(self.others)
         force_quorum(self.lab, [self.stale])
-        self._take_the_lead([self.stale])
+        self._overtake_tree_version([self.stale])
 
     def late_daemons(self) -> None:
         self.lab.stop(self.stale, DAEMON)
-        self._let_work(self.others)
+        self._let_clients_write(self.others)
         on_all(self.others, partial(self.lab.stop, services=DAEMON))
         self.lab.start(self.stale)
-        self._take_the_lead([self.stale])
+        self._overtake_tree_version([self.stale])
 
     def missing_daemon(self) -> None:
         self.lab.partition(self.stale)
-        self._let_work(self.others)
+        self._let_clients_write(self.others)
         on_all(self.helpers, partial(self.lab.stop, services=DAEMON))
         self.lab.partition(",".join([self.stale, *self.helpers]))
-        self._take_the_lead([self.stale])
+        self._overtake_tree_version([self.stale])
 
     def empty_disk(self) -> None:
-        self._leave_the_others_alone()
+        self._miss_changes_then_stop_all()
         for name in self.helpers:
             self.lab.run(name, "sh", "-c", f"rm -r {DATABASE}*")
         on_all([self.stale, *self.helpers], self.lab.start)
-        self._take_the_lead([self.stale, *self.helpers])
+        self._overtake_tree_version([self.stale, *self.helpers])
 
     def quorum_device(self) -> None:
-        self._leave_the_others_alone()
+        self._miss_changes_then_stop_all()
         self.lab.start(self.stale)
-        self._take_the_lead([self.stale])
+        self._overtake_tree_version([self.stale])
 
     def hung_peers(self) -> None:
         on_all(self.others, partial(self.lab.signal, services=DAEMON, signal="SIGSTOP"))
-        self.lab.run(self.stale, "sh", "-c", LEAD)
+        self.lab.run(self.stale, "sh", "-c", MANY_WRITES)
         self.lab.stop(self.stale)
         on_all(self.others, partial(self.lab.kill, services=DAEMON))
         self._start_the_others()
 
     def power_of_others(self) -> None:
-        self._lead_without_a_sync()
+        self._write_without_fsync()
         self.lab.stop(self.stale)
         PowerOff(tuple(self.others)).inject(self.lab)
         self._start_the_others()
 
     def power_of_all(self) -> None:
         """All nodes lose power. Only the stale node's unsynced writes survive; it boots last."""
-        self._lead_without_a_sync()
+        self._write_without_fsync()
         on_all(self.lab.plan.names, self.lab.kill)
         PowerOff((self.stale,), keep=1.0).inject(self.lab)
         PowerOff(tuple(self.others)).inject(self.lab)
         self._start_the_others()
 
-    def _lead_without_a_sync(self) -> None:
+    def _write_without_fsync(self) -> None:
         """Make many changes on the stale node, without fsync.
 
         Earlier changes are synced first: in a new lab, a power failure would otherwise undo the
         creation of the cluster.
         """
         on_all(self.others, lambda name: self.lab.run(name, "sync", "/etc/pve/corosync.conf"))
-        self.lab.run(self.stale, "sh", "-c", LEAD)
+        self.lab.run(self.stale, "sh", "-c", MANY_WRITES)
 
-    def _leave_the_others_alone(self) -> None:
+    def _miss_changes_then_stop_all(self) -> None:
         self.lab.stop(self.stale)
-        self._let_work(self.others)
+        self._let_clients_write(self.others)
         on_all(self.others, self.lab.stop)
 
     def _start_the_others(self) -> None:
         on_all(self.others, self.lab.start)
-        self._let_work(self.others)
+        self._let_clients_write(self.others)
 
-    def _let_work(self, nodes: Sequence[str]) -> None:
+    def _let_clients_write(self, nodes: Sequence[str]) -> None:
         """Let the clients write, and make one synced change in case the lab has no clients."""
         self.lab.wait(nodes, busy=True)
         time.sleep(WORK_S)
         self.lab.run(nodes[-1], "sh", "-c", "date >/etc/pve/synced && sync /etc/pve/synced")
 
-    def _take_the_lead(self, nodes: Sequence[str]) -> None:
+    def _overtake_tree_version(self, nodes: Sequence[str]) -> None:
         self.lab.wait(nodes, busy=True)
-        self.lab.run(self.stale, "sh", "-c", LEAD)
+        self.lab.run(self.stale, "sh", "-c", MANY_WRITES)

@@ -41,7 +41,15 @@ systemctl mask apt-daily.timer apt-daily-upgrade.timer e2scrub_reap.service gett
 The masked units need the internet, a disk or a console, none of which a machine has.
 """
 
-APART = ("unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc")
+IN_NEW_NAMESPACES = (
+    "unshare",
+    "--mount",
+    "--uts",
+    "--pid",
+    "--fork",
+    "--kill-child",
+    "--mount-proc",
+)
 """Runs a build step in new namespaces, so that it cannot leave a mount or a process behind."""
 
 LOCAL_FILES = "/usr/share/mmdebstrap/hooks/file-mirror-automount"
@@ -49,8 +57,8 @@ LOCAL_FILES = "/usr/share/mmdebstrap/hooks/file-mirror-automount"
 
 APT_NAME = re.compile(r"[a-z0-9][a-z0-9+.:=~/-]*")
 STEP = re.compile(r"I: ((?:running apt-get update|downloading|extracting|installing|cleaning).*)")
-COMPLAINT = re.compile(r"E: |Err:|dpkg: |.* Depends: |\w*Error: ")
-COMPLAINTS_MAX = 8
+ERROR_LINE = re.compile(r"E: |Err:|dpkg: |.* Depends: |\w*Error: ")
+ERROR_LINES_MAX = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +150,7 @@ def _run(argv: Sequence[str], log: Path, say: Say) -> None:
     with (
         log.open("a", buffering=1) as file,
         subprocess.Popen(
-            [*host.without_capabilities("sys_boot", "net_admin"), *APART, *argv],
+            [*host.without_capabilities("sys_boot", "net_admin"), *IN_NEW_NAMESPACES, *argv],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -162,7 +170,7 @@ def _run(argv: Sequence[str], log: Path, say: Say) -> None:
             process.kill()
             raise
     if process.returncode != 0:
-        complaints = list(dict.fromkeys(filter(COMPLAINT.match, lines)))
-        said = complaints[:COMPLAINTS_MAX] or lines[-COMPLAINTS_MAX:]
+        errors = list(dict.fromkeys(filter(ERROR_LINE.match, lines)))
+        said = errors[:ERROR_LINES_MAX] or lines[-ERROR_LINES_MAX:]
         message = "\n".join(["The image could not be built:", *said])
         raise LabError(message, f"The whole output is in {log}.")

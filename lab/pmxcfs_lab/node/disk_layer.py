@@ -104,7 +104,7 @@ class Layer:
         for undo in reversed(self._changes[kept:]):
             with suppress(FileNotFoundError):
                 undo()
-        self._settle()
+        self._commit_directory_changes()
 
     def init(self, path: str) -> None:
         """Start the control socket. libfuse calls this in the background process."""
@@ -137,7 +137,7 @@ class Layer:
         return {**shown, "f_bfree": 0, "f_bavail": 0} if self.failures.full else shown
 
     def mkdir(self, path: str, mode: int) -> None:
-        self._meet("create", path, grows=True)
+        self._apply_failures("create", path, grows=True)
         self._at(path).mkdir(mode)
         self._changes.append(self._at(path).rmdir)
 
@@ -145,7 +145,7 @@ class Layer:
         self._at(path).rmdir()  # never rolled back
 
     def create(self, path: str, mode: int) -> int:
-        self._meet("create", path, grows=True)
+        self._apply_failures("create", path, grows=True)
         descriptor = os.open(self._at(path), os.O_CREAT | os.O_EXCL | os.O_RDWR, mode)
         self._changes.append(self._at(path).unlink)
         return descriptor
@@ -157,25 +157,25 @@ class Layer:
         os.close(fh)
 
     def read(self, path: str, size: int, offset: int, fh: int) -> bytes:
-        self._meet("read", path)
+        self._apply_failures("read", path)
         return os.pread(fh, size, offset)
 
     def write(self, path: str, data: bytes, offset: int, fh: int) -> int:
-        self._meet("write", path, grows=offset + len(data) > os.fstat(fh).st_size)
-        self._note(fh, offset, len(data))
+        self._apply_failures("write", path, grows=offset + len(data) > os.fstat(fh).st_size)
+        self._save_old_sectors(fh, offset, len(data))
         return os.pwrite(fh, data, offset)
 
     def truncate(self, path: str, length: int, fh: int | None = None) -> None:
         now = self._at(path).stat().st_size
-        self._meet("write", path, grows=length > now)
+        self._apply_failures("write", path, grows=length > now)
         with self._at(path).open("r+b", buffering=0) as file:
-            self._note(file.fileno(), min(length, now), max(0, now - length))
+            self._save_old_sectors(file.fileno(), min(length, now), max(0, now - length))
             file.truncate(length)
 
     def fsync(self, path: str, datasync: int, fh: int) -> None:
-        self._meet("fsync", path)
+        self._apply_failures("fsync", path)
         self._unsynced.pop(self._at(path).stat().st_ino, None)
-        self._settle()
+        self._commit_directory_changes()
 
     fsyncdir = fsync
 
@@ -201,7 +201,7 @@ class Layer:
             raise OSError(errno.EIO, "simulated power failure")
         return self._root / path.lstrip("/")
 
-    def _meet(self, call: str, path: str, *, grows: bool = False) -> None:
+    def _apply_failures(self, call: str, path: str, *, grows: bool = False) -> None:
         """Apply the current failure settings to a call: delay it, or raise EIO or ENOSPC."""
         if path.endswith(MEMORY_SUFFIX):
             return
@@ -211,7 +211,7 @@ class Layer:
         if self.failures.full and grows:
             raise OSError(errno.ENOSPC, "the disk is full")
 
-    def _note(self, descriptor: int, offset: int, length: int) -> None:
+    def _save_old_sectors(self, descriptor: int, offset: int, length: int) -> None:
         """Save the synced content of the sectors that are about to be overwritten."""
         found = os.fstat(descriptor)
         on_disk = self._unsynced.setdefault(found.st_ino, Unsynced(found.st_size)).sectors
@@ -221,7 +221,7 @@ class Layer:
                 old = os.pread(descriptor, SECTOR_SIZE, sector * SECTOR_SIZE)
                 on_disk[sector] = old.ljust(SECTOR_SIZE, b"\0")
 
-    def _settle(self) -> None:
+    def _commit_directory_changes(self) -> None:
         """Mark all directory changes as durable, and delete the files kept for rollback."""
         for gone in self._root.glob(f"{GONE_PREFIX}*"):
             gone.unlink()
@@ -235,8 +235,8 @@ def answer(layer: Layer, listener: socket.socket) -> None:
     """Answer control requests forever: cut the power, or change the failure settings."""
 
     def perform() -> None:
-        verb, arguments = control.read(connection)
-        if verb == "cut_power":
+        operation, arguments = control.read(connection)
+        if operation == "cut_power":
             layer.cut_power(**arguments)
         else:
             layer.failures = Failures(**arguments)

@@ -54,11 +54,11 @@ def _status(lab: Lab) -> str:
 
 
 def _save_node(lab: Lab, node: str, folder: Path) -> None:
-    with _noting(folder / "files"):
+    with _recording_errors(folder / "files"):
         save_files(lab, node, folder)
 
     def save(name: str) -> None:
-        with _noting(folder / name):
+        with _recording_errors(folder / name):
             completed = lab.exec(node, *COMMANDS[name], timeout_s=COMMAND_WITHIN_S)
             (folder / name).write_bytes(completed.stdout + completed.stderr)
 
@@ -66,7 +66,7 @@ def _save_node(lab: Lab, node: str, folder: Path) -> None:
 
 
 @contextmanager
-def _noting(path: Path) -> Iterator[None]:
+def _recording_errors(path: Path) -> Iterator[None]:
     """Catch a LabError, and write it to `path` in place of the missing output."""
     try:
         yield

@@ -27,7 +27,7 @@ REMOVE = "cd /etc/pve && test -e .version && xargs -0 rm -rf --"
 
 
 @dataclass(frozen=True, slots=True)
-class Condition:
+class Snapshot:
     """A snapshot of the cluster state that a test can change and `repair` does not reset."""
 
     plan: Plan
@@ -35,13 +35,13 @@ class Condition:
     files: Mapping[str, Mapping[str, object]]  # the digest of each path in /etc/pve, by node
 
 
-def condition_of(lab: Lab) -> Condition:
+def snapshot_of(lab: Lab) -> Snapshot:
     """Take a snapshot of a cluster whose nodes are in sync."""
     files = {
         node: {path: entry.get("sha256") for path, entry in tree.items()}
         for node, tree in lab.trees().items()
     }
-    return Condition(lab.plan, _hosts(lab), files)
+    return Snapshot(lab.plan, _hosts(lab), files)
 
 
 def repair(lab: Lab, within_s: float = SETTLED_WITHIN_S) -> None:
@@ -56,7 +56,7 @@ def repair(lab: Lab, within_s: float = SETTLED_WITHIN_S) -> None:
     lab.wait(within_s=within_s, give_up_on_exit=True)
 
 
-def restore(lab: Lab, when_new: Condition) -> None:
+def restore(lab: Lab, when_new: Snapshot) -> None:
     """Repair a cluster and remove what was added to /etc/pve; LabError if it still differs."""
     if lab.plan != when_new.plan:
         raise LabError("Nodes have joined or left.")
@@ -68,7 +68,7 @@ def restore(lab: Lab, when_new: Condition) -> None:
             topmost = [path for path in added if path.rpartition("/")[0] not in added]
             lab.run(node, "sh", "-c", REMOVE, stdin=b"\0".join(map(os.fsencode, topmost)))
             lab.wait(within_s=RESTORED_WITHIN_S)
-    if condition_of(lab) != when_new:
+    if snapshot_of(lab) != when_new:
         raise LabError("The cluster's initial files in /etc/pve were changed.")
 
 

@@ -82,7 +82,7 @@ while part := connection.recv(65536):
 """
 """Relays a request to a socket on a VM. It avoids imports, which take seconds under emulation."""
 
-KEPT_OPEN = """
+SSH_SHARING = """
 Host *
   ControlMaster auto
   ControlPath {folder}/ssh-%n
@@ -92,7 +92,7 @@ Host *
 """
 """Connection sharing, prepended to vagrant's ssh-config: a new connection takes seconds."""
 
-GIVING_UP = (
+SSH_TIMEOUTS = (
     f"-oConnectTimeout={ceil(10 * PATIENCE)}",
     f"-oServerAliveInterval={ceil(3 * PATIENCE)}",
     "-oServerAliveCountMax=3",
@@ -158,8 +158,8 @@ class VagrantLab(Lab):
         machines = self._vagrant("ssh-config", *plan.names)
         for shared in self._layout.run.glob("ssh-*"):  # connections from before a reboot
             shared.unlink(missing_ok=True)
-        self._config.write_text(KEPT_OPEN.format(folder=self._layout.run) + machines)
-        on_all(plan.names, lambda name: self._introduce(plan, plan.node(name)))
+        self._config.write_text(SSH_SHARING.format(folder=self._layout.run) + machines)
+        on_all(plan.names, lambda name: self._start_agent(plan, plan.node(name)))
 
     def remove_nodes(self) -> None:
         if any(self._known.glob("machines/*/*/id")):
@@ -191,7 +191,7 @@ class VagrantLab(Lab):
         terminal = "-t" if sys.stdout.isatty() else "-T"
         environment = [f"PATH={self.path}", f"PYTHONPATH={PACKAGES}"]
         command = ["sudo", "--", "env", *environment, "sh", "-c", AS_IN_A_SHELL, "sh", *argv]
-        return ["ssh", "-F", str(self._config), *GIVING_UP, terminal, node, shlex.join(command)]
+        return ["ssh", "-F", str(self._config), *SSH_TIMEOUTS, terminal, node, shlex.join(command)]
 
     def _send(self, node: str, socket: str, request: dict[str, Any], within_s: float) -> Any:  # noqa: ANN401
         path = str(agent.FOLDER / socket)
@@ -266,7 +266,7 @@ class VagrantLab(Lab):
             raise LabError(f"`vagrant {' '.join(words)}` failed.", said)
         return done.stdout
 
-    def _introduce(self, plan: Plan, node: NodePlan) -> None:
+    def _start_agent(self, plan: Plan, node: NodePlan) -> None:
         """Start a machine's agent, and give it the node's settings."""
         if node.binary is not None:
             program = Path(node.binary).read_bytes()

@@ -312,7 +312,7 @@ def test_a_cluster_is_not_reused_after_a_test_has_disabled_the_daemon(paper, tmp
     link.parent.mkdir(parents=True)
     link.symlink_to("../unit")
     paper.exec = run_here
-    when_new = repairing.condition_of(paper)
-    assert repairing.condition_of(paper) == when_new
+    when_new = repairing.snapshot_of(paper)
+    assert repairing.snapshot_of(paper) == when_new
     link.unlink()
-    assert repairing.condition_of(paper) != when_new
+    assert repairing.snapshot_of(paper) != when_new

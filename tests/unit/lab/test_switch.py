@@ -5,14 +5,14 @@ from random import Random
 
 import pytest
 from pmxcfs_lab.links import CUT, Quality, Rule, combine, ethernet_address, sides, table
-from pmxcfs_lab.switch import Port, Switch, TimetableEntry, WayState
+from pmxcfs_lab.switch import DirectionState, Port, Switch, TimetableEntry
 
 FRAME = bytes(1000)
 MANY = 4000
 
 
 def fates(quality, seed=7, count=MANY, gap_s=1.0):
-    way = WayState(Random(seed))
+    way = DirectionState(Random(seed))
     return [way.impair(quality, FRAME, number * gap_s) for number in range(count)]
 
 

@@ -5,7 +5,7 @@ import time
 
 import pytest
 from pmxcfs_lab.cli import watch
-from pmxcfs_lab.cli.watch import going_on, last_calls
+from pmxcfs_lab.cli.watch import active_run, last_calls
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.runs.run_format import CallEvent, Run, RunWriter
 
@@ -41,14 +41,14 @@ def test_invalid_history_file_is_reported(tmp_path):
 
 
 def test_only_an_unfinished_recently_written_run_counts_as_active(tmp_path):
-    assert going_on(tmp_path) is None
+    assert active_run(tmp_path) is None
     folder = tmp_path / "one"
     with RunWriter(folder, RUN) as writer:
         writer.call(event(1.0, 1, "invoke"))
-        assert going_on(tmp_path) == folder
+        assert active_run(tmp_path) == folder
         a_minute_ago_s = time.time() - 60
         os.utime(folder / "history.jsonl", (a_minute_ago_s, a_minute_ago_s))
-        assert going_on(tmp_path) is None
+        assert active_run(tmp_path) is None
         os.utime(folder / "history.jsonl")
         writer.finish("ok", 2.0)
-    assert going_on(tmp_path) is None
+    assert active_run(tmp_path) is None
