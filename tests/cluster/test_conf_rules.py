@@ -1,7 +1,7 @@
-"""The daemon refuses only what fails with real corosyncs, and the trial finds the rest.
+"""The daemon refuses only configurations that fail with corosync; the dry run finds the rest.
 
-``COROSYNCS=/path/one:/path/two`` names other versions than the installed one, ``TEXTS=500`` how
-many texts are generated, and ``SEED`` which.
+``COROSYNCS=/path/one:/path/two`` selects other corosync builds than the installed one,
+``TEXTS=500`` sets how many configurations are generated, and ``SEED`` which ones.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""A corosync.conf that reaches the hosts never takes the cluster down, whatever slip is in it."""
+"""A corosync.conf that reaches the hosts never stops the cluster, whatever mistake it has."""
 
 import re
 from itertools import count, islice

@@ -1,4 +1,4 @@
-"""A group's member outlives its corosync, leaves and comes back, and never hangs with it."""
+"""Group membership with real corosync: leaving, rejoining, and a killed or stopped corosync."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Quorum and the configuration map follow what corosync says, and outlive corosync."""
+"""Quorum and cmap tracking with real corosync, including its restarts."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Real corosync keeps the contract that the simulated group was built after."""
+"""Real corosync satisfies the CPG contract that the simulated group implements."""
 
 from contextlib import ExitStack
 

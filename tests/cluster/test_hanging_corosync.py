@@ -1,4 +1,4 @@
-"""Who leaves a corosync that hangs takes back what it has not sent yet."""
+"""A member that leaves a hung corosync withdraws its unsent messages."""
 
 import pytest
 

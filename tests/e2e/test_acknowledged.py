@@ -1,4 +1,4 @@
-"""What was acknowledged stays: through restarts of all daemons, and while a node is cut off."""
+"""Acknowledged writes survive restarts of all daemons, and the isolation of a node."""
 
 import json
 import time

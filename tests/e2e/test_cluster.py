@@ -1,4 +1,4 @@
-"""Three nodes on real corosync: what an operator relies on when nodes and links fail."""
+"""Replication and recovery on three nodes with real corosync, under node and link failures."""
 
 import subprocess
 

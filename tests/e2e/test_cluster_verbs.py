@@ -1,4 +1,4 @@
-"""The verbs that make and change a cluster can be killed at any moment, and typed again."""
+"""The subcommands of ``pmxcfs-ctl cluster`` can be killed at any time, and run again."""
 
 import pytest
 from pmxcfs_lab.eventually import eventually

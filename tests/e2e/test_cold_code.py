@@ -1,6 +1,6 @@
-"""While a program waits for a change, the daemon only runs code that is compiled in packages.
+"""The write path only runs modules that are compiled with mypyc in the packages.
 
-Other Python that has not run for a while takes as long as all the rest of a change.
+Interpreted code that has not run recently takes as long as the whole rest of a change.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""The tree's corosync.conf reaches the hosts of all nodes, unless it is older, or broken."""
+"""The tree's corosync.conf reaches the hosts of all nodes, unless it is older or invalid."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Under every fault of the lab the diagnosis is true, and its advice leads to a healthy cluster.
+"""For every fault of the lab the diagnosis is correct, and its advice heals the cluster.
 
 `make test-all` runs a few faults, and `make diagnosis` all of them.
 """

@@ -1,4 +1,4 @@
-"""Disks that fail under a real lab, and loss of power: what GUARANTEES promises of fsync holds."""
+"""The documented fsync guarantee holds under disk faults and power loss in a real lab."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""fsync waits for a majority of the disks, within a bound, or says what it promises instead."""
+"""fsync waits for a majority of the disks with a timeout, or reports a weaker guarantee."""
 
 import json
 import os

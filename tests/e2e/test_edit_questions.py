@@ -1,4 +1,4 @@
-"""`cluster edit` asks about risky changes, a dry run says so, and the printed override works."""
+"""`cluster edit` confirms risky changes, a dry run reports them, and the override works."""
 
 import pytest
 from pmxcfs_lab.eventually import eventually

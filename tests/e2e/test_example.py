@@ -1,4 +1,4 @@
-"""An example to copy: three nodes, looked at and used as an operator does."""
+"""An example to copy: tests that inspect and use a three-node cluster as an operator does."""
 
 import pytest
 

@@ -1,7 +1,7 @@
-"""Who makes a name first is decided once for the whole cluster: racers on three nodes.
+"""Exclusive creation is atomic across the cluster: races between three nodes.
 
-A racer is a process on a node that makes what it is told to. All racers of a round are told at
-the same moment to make the same name.
+A racer is a process on a node that creates a path on command. In each round all racers get the
+command for the same path at the same time.
 """
 
 import subprocess

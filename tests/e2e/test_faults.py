@@ -1,4 +1,4 @@
-"""Every fault does to a real lab what its name says, and the lab recovers when it heals."""
+"""Every fault has its intended effect on a real lab, and the lab recovers after healing."""
 
 import pytest
 from pmxcfs_lab.eventually import eventually

@@ -1,7 +1,7 @@
-"""A member that does not exist (corosync pull request 828) stops a cluster only for a while.
+"""A stale member (corosync pull request 828) blocks a cluster only temporarily.
 
-The ghost is a real one: its corosync is killed in the middle of joining the ring, after it has told
-which processes it has. That is a matter of milliseconds, so it may take several tries.
+The stale member (ghost) is real: its corosync is killed while joining the ring, after it has
+announced its processes. That window is milliseconds long, so it may take several attempts.
 """
 
 import re

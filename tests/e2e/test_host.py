@@ -1,4 +1,4 @@
-"""A lab leaves the host as it was, and an ordinary user can have one."""
+"""A lab leaves the host unchanged, and works for an unprivileged user."""
 
 import secrets
 

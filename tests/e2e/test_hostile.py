@@ -1,6 +1,6 @@
-"""Whatever bytes come into the groups: nobody ends, all come back, nothing grows without end.
+"""Arbitrary group messages cause no crash, no permanent leave and no unbounded memory growth.
 
-The C daemon may leave a group for good. With it started again, all nodes are equal.
+The C daemon may leave a group permanently. After its restart, all nodes are equal.
 """
 
 import pytest

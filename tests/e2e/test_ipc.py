@@ -1,6 +1,6 @@
-"""What a management tool is told right after a change, wherever that came from.
+"""IPC responses are up to date right after a local or remote change.
 
-The IPC proxy repeats answers of the daemon until something changes.
+The IPC proxy caches the daemon's responses until something changes.
 """
 
 import pytest

@@ -1,4 +1,4 @@
-"""The lab itself: it comes up whole, stays up, and leaves nothing behind, whoever kills whom."""
+"""The lab's lifecycle: startup, repair and complete cleanup, even after processes are killed."""
 
 import os
 import signal

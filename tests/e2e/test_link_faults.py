@@ -1,4 +1,4 @@
-"""Faults of links on a lab with its own switch: felt, healed, and the same from a seed."""
+"""Link faults in a lab with its own switch: their effect, healing, and replay from a seed."""
 
 import json
 import subprocess

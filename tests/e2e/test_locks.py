@@ -1,4 +1,4 @@
-"""Locks: who holds one keeps it while it is refreshed, and 120 s longer, whoever asks."""
+"""Cluster locks are exclusive while they are refreshed, and expire 120 s after that."""
 
 import time
 

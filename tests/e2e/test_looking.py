@@ -1,4 +1,4 @@
-"""Looking at a lab: `pmxcfs-lab watch` in a terminal."""
+"""`pmxcfs-lab watch` in a terminal."""
 
 import os
 import pty

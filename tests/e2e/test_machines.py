@@ -1,4 +1,4 @@
-"""Nodes that are whole machines, and their images. `make test-machines` runs these."""
+"""Nodes that are full machines with systemd, and their images. Run by `make test-machines`."""
 
 import json
 import os

@@ -1,7 +1,7 @@
-"""A cluster in which the reference daemon runs on node 2, and ours on the others.
+"""A mixed cluster with the C daemon on node 2, and our daemon on the other nodes.
 
-Needs the reference's executable: PMXCFS_REFERENCE=/path/to/its/pmxcfs. `make mixed` also has most
-tests of our own clusters in mixed ones.
+Needs the C daemon's executable: PMXCFS_REFERENCE=/path/to/its/pmxcfs. `make mixed` also runs most
+of our other cluster tests in mixed clusters.
 """
 
 import json

@@ -1,7 +1,7 @@
-"""The same client at both daemons: what the reference answers, ours answers, errors included.
+"""Our daemon and the C daemon give the same IPC responses, errors included.
 
-Needs the reference's executable: PMXCFS_REFERENCE=/path/to/its/pmxcfs. Left out is what the
-reference reads beyond the end of a request, and what it does worse: those have tests of their own.
+Needs the C daemon's executable: PMXCFS_REFERENCE=/path/to/its/pmxcfs. The comparison excludes cases
+where the C daemon reads beyond the end of a request, or behaves worse: those have separate tests.
 """
 
 import os

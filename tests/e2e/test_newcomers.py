@@ -1,4 +1,4 @@
-"""A host that joins a cluster by hand, with its corosync still running on Debian's sample."""
+"""A host joins a cluster manually while its corosync still runs Debian's sample configuration."""
 
 import pytest
 from pmxcfs_lab.eventually import eventually

@@ -1,6 +1,7 @@
-"""What pmxcfs-ctl tells an operator while things are broken: the right cause, and at once.
+"""pmxcfs-ctl reports the correct cause of a failure immediately.
 
-Each fault is real: a cut network, a stopped or killed corosync, a stopped daemon, a full disk.
+Each fault is real: a network partition, a stopped or killed corosync, a stopped daemon, a full
+disk.
 """
 
 import json

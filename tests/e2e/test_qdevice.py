@@ -1,4 +1,4 @@
-"""Two nodes and a quorum device: the side that the device votes for goes on."""
+"""Two nodes and a QDevice: the side that gets the device's vote stays writable."""
 
 import pytest
 from pmxcfs_lab.eventually import eventually

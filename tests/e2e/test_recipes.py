@@ -1,4 +1,4 @@
-"""What the manual tells operators to do does what it says."""
+"""The manual's recipes for operators work as documented."""
 
 from dataclasses import replace
 

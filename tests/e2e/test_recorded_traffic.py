@@ -1,7 +1,7 @@
-"""Traffic that nobody has seen before: three nodes of the reference, recorded and relived by ours.
+"""Fresh traffic of three C daemons is recorded, and replayed against our implementation.
 
-Their seed is another one in each run (TRAFFIC_SEED repeats the operations; what the network makes
-of them is new each time). The recordings stay in build/recorded-traffic.
+Each run has another seed. TRAFFIC_SEED repeats the operations, but the network's timing differs
+each time. The recordings stay in build/recorded-traffic.
 """
 
 import os

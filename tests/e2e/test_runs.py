@@ -1,4 +1,4 @@
-"""Runs of scenarios: a seeded one holds all claims, and a bug that is planted is found."""
+"""Scenario runs: a seeded run satisfies all invariants, and a planted bug is found."""
 
 import json
 import os

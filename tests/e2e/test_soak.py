@@ -1,4 +1,4 @@
-"""Random operations on one node of three: right there, and the same on the others afterwards."""
+"""Random operations on one of three nodes give correct results, and replicate to the others."""
 
 from itertools import cycle, islice
 

@@ -1,4 +1,4 @@
-"""Nobody reads what was replaced more than a second ago: readers on three nodes, writers on all.
+"""No read is stale by more than a second, with readers and writers on all three nodes.
 
 ``make staleness READS=1000000`` runs it for longer.
 """

@@ -1,4 +1,4 @@
-"""What the nodes of a cluster know of each other, through partitions, crashes and restarts."""
+"""Members, published values and the cluster log across partitions, crashes and restarts."""
 
 import json
 import time

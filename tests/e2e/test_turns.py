@@ -1,4 +1,4 @@
-"""Whoever takes a lock sees the last holder's work, through either binding.
+"""Consistency under a lock: each holder sees the previous holder's writes, with both bindings.
 
 ``make staleness TURNS=10000 SEED=7`` runs it for longer.
 """

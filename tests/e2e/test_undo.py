@@ -1,4 +1,4 @@
-"""Undo on a cluster: the model with real tools, and what only several nodes can show."""
+"""Undo on a cluster: the model test with real tools, and cases that need several nodes."""
 
 import json
 import re

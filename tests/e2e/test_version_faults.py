@@ -1,4 +1,4 @@
-"""One node that differs: its clock, its program, its configuration; and nodes that come and go."""
+"""A node with a different clock, binary or configuration, and nodes that join or leave."""
 
 import os
 import time

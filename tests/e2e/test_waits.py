@@ -1,6 +1,6 @@
-"""Nothing waits for ever: hanging daemons and a hanging corosync cost callers a bounded time.
+"""Timeouts: a hung daemon or corosync blocks callers only for a bounded time.
 
-Whoever hangs is stopped with SIGSTOP for longer than the bounds of those who wait for it.
+A hang is a SIGSTOP that lasts longer than the timeouts of the waiting side.
 """
 
 import json

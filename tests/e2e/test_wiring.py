@@ -1,7 +1,7 @@
-"""Whole daemons in a cluster, seen from outside: what corosync says reaches each of their parts.
+"""Black-box tests that corosync's events reach every component of a daemon in a cluster.
 
-Each test here fails if a single line is missing where the daemon is put together. Those that need
-no cluster are in tests/fuse/test_wiring.py.
+Each test here fails if a single line is missing in the daemon's wiring. Those that need no cluster
+are in tests/fuse/test_wiring.py.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Both connections to the kernel answer alike."""
+"""Both FUSE bindings behave the same."""
 
 # ruff: noqa: PTH101, PTH102, PTH104, PTH106, PTH108, PTH115, PTH208, PTH211
 import errno

@@ -1,4 +1,4 @@
-"""Changes that come faster than the database is given them, and a daemon that ends in the midst."""
+"""Bursts of changes that outpace the database, and a daemon that stops during one."""
 
 from pmxcfs.storage.journal import SUFFIX
 

@@ -1,4 +1,4 @@
-"""What each call refuses for reasons of its own: one row of the table, one errno, all as root."""
+"""Call-specific errors, as root: each row of the table expects one errno."""
 
 # ruff: noqa: PTH101, PTH104, PTH106, PTH108, PTH115
 # System calls as they are: the tables are about them.

@@ -1,8 +1,7 @@
-"""Where this file system deliberately is not POSIX: one row of the table, one test.
+"""Deliberate differences from POSIX: one test for each row of the table.
 
-The table for readers is in docs/protocol/filesystem.md, "Where this is not POSIX", and has the
-same rows.
-All but the last two are differences of the reference too.
+The same rows are documented in docs/protocol/filesystem.md, "Where this is not POSIX". All but the
+last two also apply to the C daemon.
 """
 
 # ruff: noqa: PTH101

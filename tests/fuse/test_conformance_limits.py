@@ -1,4 +1,4 @@
-"""Long names, deep paths, far offsets, and writes that the kernel cuts into pieces."""
+"""Long names, deep paths, large offsets, and writes that the kernel splits."""
 
 import contextlib
 import errno

@@ -1,6 +1,6 @@
-"""Every call, given every kind of path that it cannot work on: one row of the table, one errno.
+"""Every call with every kind of invalid path: each row of the table expects one errno.
 
-All calls go as root, so no right is missing.
+All calls run as root, so permissions play no role.
 """
 
 # ruff: noqa: PTH101, PTH104, PTH106, PTH108, PTH208

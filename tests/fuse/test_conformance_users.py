@@ -1,7 +1,7 @@
-"""What somebody who is not root may do: one row of the table, one errno or success.
+"""Permissions of non-root users: each row of the table expects one errno, or success.
 
-A row's call is made by a process of its own, as www-data (the group of everything) or as nobody
-(none of ours), in a furnished directory beside ``priv`` and the virtual objects.
+Each call runs in a separate process, as www-data (the group of all files) or as nobody (not in that
+group), in a populated directory beside ``priv`` and the virtual files.
 """
 
 import subprocess

@@ -1,4 +1,4 @@
-"""A corosync.conf with which corosync could not work is refused where it is made."""
+"""An invalid corosync.conf is refused on the node where it is written."""
 
 import errno
 import os

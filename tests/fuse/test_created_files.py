@@ -1,4 +1,4 @@
-"""Modes and owners of everything that a daemon makes outside of its mount."""
+"""Modes and owners of all files that a daemon creates outside its mount."""
 
 import grp
 import os

@@ -1,4 +1,4 @@
-"""Directories and names through the kernel."""
+"""Directory operations and listings on a real mount."""
 
 import errno
 import os

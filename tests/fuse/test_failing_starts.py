@@ -1,4 +1,4 @@
-"""A start that fails at one of its last steps leaves no mount behind; a lesser loss is none."""
+"""A late startup failure leaves no mount behind, and a minor failure does not stop the start."""
 
 import pytest
 

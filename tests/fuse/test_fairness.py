@@ -1,4 +1,4 @@
-"""Programs that ask without a pause leave time for all else that the daemon has to do."""
+"""Continuous requests do not starve the daemon's other work."""
 
 import os
 import time

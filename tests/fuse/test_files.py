@@ -1,4 +1,4 @@
-"""Files through the kernel: what random operations (``test_soak.py``) do not show."""
+"""File operations on a real mount that the random ones of ``test_soak.py`` do not cover."""
 
 import errno
 import fcntl

@@ -1,4 +1,4 @@
-"""A full disk never keeps the files away, on the real file systems that hosts have."""
+"""Files stay readable on a full disk, with the real file systems that hosts use."""
 
 import contextlib
 import errno

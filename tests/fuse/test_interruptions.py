@@ -1,7 +1,7 @@
-"""Who is killed or interrupted while it waits for the group is let go.
+"""A caller that is killed or interrupted while it waits for the group is released.
 
-The mount runs in this process, and its group delivers nothing until it is told to; the callers are
-processes of their own.
+The mount runs in this process, and its group delivers messages only on request. The callers are
+separate processes.
 """
 
 import os

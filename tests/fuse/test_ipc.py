@@ -1,4 +1,4 @@
-"""The IPC service of a real daemon, asked through libqb's own client library."""
+"""The IPC service of a real daemon, queried through libqb's own client library."""
 
 import json
 import time

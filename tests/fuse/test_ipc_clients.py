@@ -1,4 +1,4 @@
-"""Clients that are many, slow, dead or hostile: others and the file system do not notice."""
+"""Numerous, slow, dead or hostile IPC clients affect neither other clients nor the mount."""
 
 import contextlib
 import os

@@ -1,4 +1,4 @@
-"""How a mount begins and ends: what may be in the way, and that none is left behind."""
+"""Mounting and unmounting: obstacles at startup, and no leftover mount after a stop."""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""The file system is full when statfs says so."""
+"""The size limit of the file system matches what statfs reports."""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""What Prometheus reads of a daemon, and what the files in docs/monitoring make of it."""
+"""A daemon's Prometheus metrics, and their use by the files in docs/monitoring."""
 
 import errno
 import http.client

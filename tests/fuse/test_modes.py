@@ -1,4 +1,4 @@
-"""Modes by path, with and without quorum; who may do what follows from them."""
+"""File modes by path, with and without quorum, and the permissions that follow from them."""
 
 import errno
 import os

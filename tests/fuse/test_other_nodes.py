@@ -1,6 +1,6 @@
-"""Whatever the kernel has cached, the next call shows what another node has changed.
+"""The next call sees a change of another node, whatever the kernel has cached.
 
-No test here waits or asks twice. ``tests/e2e/test_turns.py`` does the same at random.
+No test here waits or retries. ``tests/e2e/test_turns.py`` checks the same with random operations.
 """
 
 import fcntl

@@ -1,6 +1,6 @@
-"""The kernel reads from its own pages, and none of them is older than the tree.
+"""Reads are served from the kernel's page cache, which is never stale.
 
-The mount runs in this process, and changes come past the mount as from another node.
+The mount runs in this process, and changes bypass it as if they came from another node.
 """
 
 import mmap

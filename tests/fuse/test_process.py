@@ -1,4 +1,4 @@
-"""The daemon as a process: what it leaves to its starter, to its host and to its next start."""
+"""The daemon as a process: daemonising, signals, priority, and state across restarts."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""A database of the reference, mounted, looks as it did through the reference."""
+"""A mounted database of the C daemon looks the same as it did through the C daemon."""
 
 import hashlib
 import json

@@ -1,4 +1,4 @@
-"""Calls that the file system does not have, and how their callers hear of it."""
+"""Unsupported system calls, and the errors that they return."""
 
 import ctypes
 import errno

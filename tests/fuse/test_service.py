@@ -1,4 +1,4 @@
-"""A whole daemon as systemd starts it, looked at from outside: nothing in it was left out."""
+"""Black-box tests that all features are active in a daemon started as systemd starts it."""
 
 import json
 import os

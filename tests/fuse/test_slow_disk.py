@@ -1,6 +1,6 @@
-"""Nobody waits for the disk, even if it needs seconds for each sync.
+"""Only fsync waits for the disk, even if each sync takes seconds.
 
-What is measured is a single change after a pause, as most changes are.
+The tests measure a single change after a pause, which is the common case.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Random operations on the mount give what files in memory give, and the soak would notice."""
+"""Random operations on the mount match an in-memory model, and the soak test detects errors."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""What stands at the root beside the tree, and what describes the mount as a whole."""
+"""The virtual files and links at the root, statvfs, and the mount options."""
 
 import errno
 import json

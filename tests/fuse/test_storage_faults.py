@@ -1,4 +1,4 @@
-"""The daemon on a disk that is full, locked, broken or stolen: a real mount, real files."""
+"""A real mount whose database is locked or removed, or on a full or failing disk."""
 
 import contextlib
 import errno

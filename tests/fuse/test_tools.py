@@ -1,4 +1,4 @@
-"""What ordinary tools do to files: they set owner, mode, time and attributes of what they write."""
+"""Standard tools that set the owner, mode, time and attributes of the files they write."""
 
 import errno
 import os

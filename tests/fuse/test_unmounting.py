@@ -1,4 +1,4 @@
-"""The mount ends in order, whatever its requests are doing."""
+"""Unmounting completes cleanly, whatever the state of pending requests."""
 
 import pytest
 import trio

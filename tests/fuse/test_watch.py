@@ -1,4 +1,4 @@
-"""``pmxcfs-ctl watch`` on a real mount: it runs commands, and outlives restarts of the daemon."""
+"""``pmxcfs-ctl watch`` on a real mount: it runs commands, and survives restarts of the daemon."""
 
 import json
 import signal

@@ -1,7 +1,7 @@
-"""A whole daemon, seen from outside: what its parts can do is also connected, and takes effect.
+"""Black-box tests that the features of the daemon's components are wired up and take effect.
 
-Each test here fails if a single line is missing where the daemon is put together. Those that need
-a cluster are in tests/e2e/test_wiring.py.
+Each test here fails if a single line is missing in the daemon's wiring. Those that need a cluster
+are in tests/e2e/test_wiring.py.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""The reference's RRD files, recorded; ours have to be the same in all that librrd says of them."""
+"""Our RRD files equal those recorded from the C daemon, in everything that librrd reports."""
 
 import json
 import lzma

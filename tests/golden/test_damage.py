@@ -1,4 +1,4 @@
-"""Every class of damage: the daemon and ``check`` say what is wrong, ``repair`` loses nothing."""
+"""For every class of damage, the daemon and ``check`` report it, and ``repair`` loses nothing."""
 
 import json
 import shutil

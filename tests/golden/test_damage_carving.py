@@ -1,4 +1,4 @@
-"""Pages read without SQLite: what it reads too, what it can't, and nothing that was deleted."""
+"""Carving pages without SQLite recovers intact and damaged rows, but no deleted ones."""
 
 import shutil
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The reference opens what the tools write, in a lab of one node."""
+"""The C daemon opens the databases that our tools write, in a lab of one node."""
 
 import os
 import secrets

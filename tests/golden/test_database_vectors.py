@@ -1,4 +1,4 @@
-"""Databases that the reference wrote: they load, and ours look like them."""
+"""Databases written by the C daemon load, and ours have the same format."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""The tree engine against a sequence recorded from the reference's engine."""
+"""The tree engine against a sequence of operations recorded from the C daemon."""
 
 import json
 from pathlib import Path

@@ -1,7 +1,7 @@
-"""The recorded IPC exchanges, had again: our answers are the reference's, byte for byte.
+"""Replay of recorded IPC exchanges: our responses equal the C daemon's, byte for byte.
 
-Node 1 is relived up to the step in which a client asks everything, first as root, then as
-www-data; then every recorded request is put to the handlers, in order.
+Node 1 is replayed up to the step in which a client sends every request, first as root, then as
+www-data. Then every recorded request is passed to the handlers, in order.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""State directories that earlier releases left, crashed ones too, open whole."""
+"""State directories of earlier releases open without data loss, even after a crash."""
 
 import hashlib
 import json

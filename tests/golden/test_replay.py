@@ -1,4 +1,4 @@
-"""The recorded life of a cluster, relived: what the reference sent is what we would have sent.
+"""Replay of recorded cluster traffic: we send the same messages as the C daemon did.
 
 The starting trees are those of the recorded databases, or empty; see `reliving`.
 """

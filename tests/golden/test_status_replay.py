@@ -1,6 +1,6 @@
-"""The recorded life of the status group, relived: we send what the reference sent, and show it.
+"""Replay of the recorded status group: our messages and status files match the C daemon's.
 
-See `reliving_status` for how, and what is left to chance.
+See `reliving_status` for the method, and for the parts that are not deterministic.
 """
 
 import json

@@ -1,7 +1,7 @@
-"""Programs and scripts call us by these names: what was released once goes on working.
+"""Backward compatibility: every released command, option and make target is still accepted.
 
-``surface.txt`` has every command, option and make target. An option may be hidden from the
-help or lose its effect; it stays accepted. Whoever adds one adds its line.
+``surface.txt`` lists them all. An option may be hidden from the help or lose its effect, but it
+stays accepted. Add a line there for each new one.
 """
 
 import re

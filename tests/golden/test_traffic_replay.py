@@ -1,7 +1,8 @@
-"""Each life of three daemons of the reference in a cluster that had a hard time, relived.
+"""Replay of the traffic of three C daemons in a cluster under faults.
 
-They left and came back, were cut off and killed, lost corosync, met with two trees of one version
-and broke a lock. `tests/e2e/test_recorded_traffic.py` makes such recordings, others each time.
+They left and rejoined, were isolated and killed, lost corosync, synchronised two different trees of
+the same version, and broke a lock. `tests/e2e/test_recorded_traffic.py` makes new recordings of
+this kind.
 """
 
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Undo gives the state before Proxmox's commands, whose calls tests/pve/test_undo.py recorded."""
+"""Undo restores the state before Proxmox's commands, as recorded by tests/pve/test_undo.py."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What the shells offer at the touch of the tab key, once the package is installed."""
+"""Shell completions of the installed package."""
 
 import shlex
 

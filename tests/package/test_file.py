@@ -1,4 +1,4 @@
-"""The package as a file."""
+"""Static checks of the .deb file."""
 
 import subprocess
 

@@ -1,4 +1,4 @@
-"""``make install`` and ``make uninstall``, for everybody who has no Debian."""
+"""``make install`` and ``make uninstall``, for systems other than Debian."""
 
 import os
 import platform

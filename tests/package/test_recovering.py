@@ -1,4 +1,4 @@
-"""The recipes of docs/recovery.md for a cluster, typed on hosts whose systemd runs the package."""
+"""The cluster recipes of docs/recovery.md, on hosts that run the package under systemd."""
 
 import pytest
 

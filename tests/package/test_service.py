@@ -1,4 +1,4 @@
-"""The unit, under a real systemd."""
+"""The service unit under a real systemd."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""Whatever is in a database file: a refusal that says why, or a tree. Never anything else."""
+"""Any database file either loads as a tree, or is refused with a reason."""
 
 import sqlite3
 import tempfile

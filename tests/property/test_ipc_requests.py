@@ -1,4 +1,4 @@
-"""Requests of the IPC service: junk is refused, and nothing else happens to it."""
+"""Arbitrary IPC requests get a well-formed response, and junk is refused without effect."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""The machine against whatever may come: junk, mutated messages, any sequence of events."""
+"""The state machine under junk, mutated messages and arbitrary sequences of events."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st

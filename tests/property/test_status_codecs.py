@@ -1,4 +1,4 @@
-"""The cluster log takes any bytes: what is logged can be read, junk is refused and not fatal."""
+"""The cluster log accepts any bytes: entries can be read back, and junk is refused safely."""
 
 import json
 import struct

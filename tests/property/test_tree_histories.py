@@ -1,4 +1,4 @@
-"""Any history on a cluster's tree: guests stay unique, and a sync ends with the source's tree."""
+"""After any sequence of operations VMIDs are unique, and a sync ends with the leader's tree."""
 
 from hypothesis import given
 from hypothesis import strategies as st

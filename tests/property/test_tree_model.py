@@ -1,7 +1,7 @@
-"""Any history of operations: the tree behaves like a dict, and the database's rows are the tree.
+"""Under any sequence of operations the tree behaves like a dict, and the database matches it.
 
-The model is a dict from path to content (None for a directory). It knows neither inodes nor
-versions, guests nor locks; of the rules it knows what a user would expect, and the errno.
+The model is a dict from path to content (None for a directory). It has no inodes, versions, guests
+or locks. It only has the rules that a user would expect, and their errno.
 """
 
 from errno import EACCES, EEXIST, EFBIG, EINVAL, ENOENT, ENOTDIR, ENOTEMPTY

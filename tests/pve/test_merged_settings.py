@@ -1,4 +1,4 @@
-"""A merge of independent settings gives what Proxmox's own code makes of both changes."""
+"""Merging independent settings gives the same result as making both changes with Proxmox."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""After Proxmox's own commands, undo gives the state before, and they accept it.
+"""Undo restores the state before Proxmox's own commands, and Proxmox accepts the result.
 
 With RECORD_UNDO=1 the calls of each command are written to the file that
 tests/golden/test_undo_replay.py replays without Proxmox. That needs strace.

@@ -1,6 +1,6 @@
-"""A kept tree gets the base that both sides really began with, and is merged by it.
+"""A kept tree gets the true merge base of both sides, and is merged using it.
 
-The nodes store their common trees in real files, by the daemon's own code.
+The nodes store their common trees in real files, with the daemon's own code.
 """
 
 import os

@@ -1,7 +1,7 @@
-"""Each claim is checked in earnest: a bug planted in the program is found by the claim it breaks.
+"""Every invariant checker can fail: it finds a planted bug that violates its invariant.
 
-In the runs of the tree only that claim is checked, so none can hide behind another. The table of
-what is found where is printed by ``make sim-selftest``.
+The runs of the tree check only that invariant, so no checker can mask another. ``make
+sim-selftest`` prints which bug is found where.
 """
 
 import pytest

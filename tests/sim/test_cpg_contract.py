@@ -1,4 +1,4 @@
-"""The simulated group keeps the promises that real corosync keeps, whatever happens to it."""
+"""The simulated group satisfies the CPG contract of real corosync under any fault."""
 
 import random
 from collections import defaultdict

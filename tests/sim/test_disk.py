@@ -1,4 +1,4 @@
-"""Nothing is lost when the storage is cut off, and planted bugs show that this is checked.
+"""Storage loses nothing in a crash or power failure, and the check finds planted bugs.
 
 Each test starts a process that records its own writes.
 """

@@ -1,4 +1,4 @@
-"""What fsync acknowledged survives, whatever fails; and bugs planted in the program are found."""
+"""Writes acknowledged by fsync survive any fault, and planted bugs are found."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What a broken or hostile member sends makes others leave and come back, and breaks nobody."""
+"""Messages of a broken or hostile member make others leave and rejoin, but do no damage."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""Nobody who joins a cluster replaces its tree, in whatever order things are configured."""
+"""A joining node never replaces the cluster's tree, in any order of configuration steps."""
 
 from errno import EACCES
 from random import Random

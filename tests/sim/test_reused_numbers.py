@@ -1,7 +1,7 @@
-"""Two sides of a cluster give one number to different files, while one side's is open in a mount.
+"""Both sides of a partition use one inode number for different files, while one file is open.
 
-The mounts' operations stand on simulated nodes: real drivers and replicas, and a group that falls
-apart and comes together again.
+The FUSE operations run on simulated nodes: real drivers and replicas, and a group that is
+partitioned and healed.
 """
 
 import stat

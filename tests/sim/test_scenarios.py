@@ -1,4 +1,4 @@
-"""What users of a cluster rely on, each told as a short story of three nodes."""
+"""Short three-node scenarios for the behaviour that users of a cluster rely on."""
 
 from errno import EACCES, EIO
 

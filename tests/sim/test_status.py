@@ -1,4 +1,4 @@
-"""All nodes show the same status, whatever fails; and bugs planted in the program are found."""
+"""All nodes show the same status under any fault, and planted bugs are found."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Every run that once showed a bug, or shows how something works, still goes as it should."""
+"""The recorded transcripts, both regression cases and examples, still pass."""
 
 import re
 from pathlib import Path

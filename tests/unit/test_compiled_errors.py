@@ -1,4 +1,4 @@
-"""What mypyc compiles wrongly, and only a rare error would show."""
+"""Exceptions avoid a construct that mypyc miscompiles, which only a rare error would reveal."""
 
 import pkgutil
 from importlib import import_module

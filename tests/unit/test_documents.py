@@ -1,4 +1,4 @@
-"""What the documents link to, or name as the place to change something, exists."""
+"""The links and file names in the documents refer to things that exist."""
 
 import re
 import shutil

@@ -1,4 +1,4 @@
-"""Going to the background: what whoever started the daemon gets to see."""
+"""Daemonising: the exit status that the starting process sees."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Who builds without the headers hears which they are, before anything is compiled."""
+"""A build without the headers reports the missing packages before it compiles anything."""
 
 import os
 import subprocess

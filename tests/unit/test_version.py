@@ -1,4 +1,4 @@
-"""Every program says which revision it is of."""
+"""Every program reports its version and revision."""
 
 import runpy
 import subprocess

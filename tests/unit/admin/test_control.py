@@ -1,4 +1,4 @@
-"""The control socket: one request a connection, within bounds, whoever asks."""
+"""The control socket: one request per connection, with limits for every client."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""What the daemon answers people's tools: from memory, whatever the disk does, nothing private."""
+"""Control socket requests are answered from memory despite a hung disk, and leak no secret."""
 
 import json
 import shutil

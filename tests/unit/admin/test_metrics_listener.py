@@ -1,4 +1,4 @@
-"""The address where Prometheus asks."""
+"""The HTTP listener for Prometheus."""
 
 import socket
 from contextlib import asynccontextmanager

@@ -1,4 +1,4 @@
-"""The status socket: one line for whoever connects."""
+"""The status socket sends one line to each client that connects."""
 
 import os
 from functools import partial

@@ -1,4 +1,4 @@
-"""When a ratio has fallen behind."""
+"""Detection of benchmark regressions from ratios to the C daemon."""
 
 from bench.check import fallen_behind, ratios
 

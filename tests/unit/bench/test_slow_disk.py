@@ -1,4 +1,4 @@
-"""The slow disk of benchmarks and tests: one that is fast would find nothing."""
+"""The simulated slow disk of benchmarks and tests really is slow."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""The values of an ordinary day: those that a daemon refuses would cost it nothing."""
+"""The benchmark's typical values are valid: refused ones would put no load on the daemon."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The verbs of ``pmxcfs-ctl cluster``: what they make of a corosync.conf, and what they refuse."""
+"""How the ``pmxcfs-ctl cluster`` subcommands edit a corosync.conf, and what they refuse."""
 
 import hashlib
 import json

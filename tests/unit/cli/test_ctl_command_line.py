@@ -1,4 +1,4 @@
-"""What pmxcfs-ctl prints and how it exits, with a daemon that says what the test wants."""
+"""Output and exit statuses of pmxcfs-ctl, against a fake daemon."""
 
 import json
 import os

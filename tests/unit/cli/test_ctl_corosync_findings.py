@@ -1,4 +1,4 @@
-"""What an operator is told when corosync, or its configuration, is the cause."""
+"""Diagnosis of problems that are caused by corosync or its configuration."""
 
 import pytest
 

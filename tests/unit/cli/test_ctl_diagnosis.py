@@ -1,4 +1,4 @@
-"""What an operator is told: each fault has its cause, its words and its commands."""
+"""Diagnosis: each fault has a cause, a message and suggested commands."""
 
 import time
 

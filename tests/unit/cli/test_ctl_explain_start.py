@@ -1,4 +1,4 @@
-"""What pmxcfs-ctl explain says when no daemon runs: everything that would end a start."""
+"""Without a running daemon, pmxcfs-ctl explain reports everything that would prevent a start."""
 
 import fcntl
 import json

@@ -1,4 +1,4 @@
-"""What the tools print on a terminal."""
+"""Line wrapping of the tools' terminal output."""
 
 import os
 import pty

@@ -1,4 +1,4 @@
-"""A log is read up to where SQLite reads it, and what comes after is counted."""
+"""A write-ahead log is read as far as SQLite reads it, and the ignored frames are counted."""
 
 import struct
 

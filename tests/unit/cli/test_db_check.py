@@ -1,4 +1,4 @@
-"""Findings that are no refusal, and how findings are put."""
+"""``pmxcfs-db check``: warnings, placement of conflicting rows, and formatting of findings."""
 
 import apsw
 import pytest

@@ -1,4 +1,4 @@
-"""The statuses that scripts rely on, and what is printed for programs and for people."""
+"""Exit statuses of pmxcfs-db, and its text and JSON output."""
 
 import base64
 import json

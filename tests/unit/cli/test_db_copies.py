@@ -1,4 +1,4 @@
-"""A copy has everything that is committed, and taking it changes nothing for anybody."""
+"""A database copy has all committed changes, and taking it does not disturb other processes."""
 
 import shutil
 import subprocess

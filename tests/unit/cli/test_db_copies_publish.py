@@ -1,4 +1,4 @@
-"""A finished file gets its name whole, and never another's."""
+"""A finished file is published atomically, and never overwrites another."""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""What a daemon that crashed had still to write, brought into its database for another program."""
+"""The journal of a crashed daemon is written into its database, for use by another program."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A snapshot is one file; restoring it keeps what was there, and waits for no daemon."""
+"""A snapshot is one file; a restore keeps the old database, and refuses while a daemon runs."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""A tree becomes files that only their owner can read, and nothing is overwritten."""
+"""A tree is extracted into files that only their owner can read, and nothing is overwritten."""
 
 import os
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""A directory tree becomes a database, whole or not at all."""
+"""A directory tree is imported into a database atomically."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""The files beside a database are explained, and only those that nobody needs are removed."""
+"""The files beside a database are explained, and only unneeded ones are removed."""
 
 import json
 import sqlite3

@@ -1,4 +1,4 @@
-"""What has no place in a repaired tree is kept under names that collide with nothing."""
+"""Entries that do not fit into a repaired tree are saved under unique names."""
 
 import json
 

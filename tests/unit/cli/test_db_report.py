@@ -1,4 +1,4 @@
-"""What differs between two trees is listed by path, with the lines of texts."""
+"""Differences between two trees are listed by path, with line diffs for text files."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""The times that ``undo --since`` takes, with systemd as the judge of those that it knows."""
+"""Parsing of the times that ``undo --since`` accepts, compared with systemd where possible."""
 
 import re
 import shutil

@@ -1,4 +1,4 @@
-"""Who is behind a change, in the words of ``history`` and ``watch``."""
+"""How ``history`` and ``watch`` show the author of a change."""
 
 import pytest
 

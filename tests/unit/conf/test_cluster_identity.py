@@ -1,4 +1,4 @@
-"""Which clusters are the same, and when a tree may meet those of others."""
+"""Which configurations describe the same cluster, and when a node may join with its tree."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What a change of corosync.conf does to the nodes that are present."""
+"""The impact of a change of corosync.conf on the running nodes."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Lines of corosync.conf that corosync accepts, and that hardly anybody means."""
+"""Lines of corosync.conf that corosync accepts, but that are probably mistakes."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Which texts of corosync.conf a cluster can work with, and what is said about the others."""
+"""Validation of corosync.conf, and the messages for invalid configurations."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""The vote of the quorum device, as corosync's tool prints it."""
+"""Reading the QDevice's vote from the output of corosync-quorumtool."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The configuration map's keys become the cluster's description."""
+"""Parsing the cluster's description from the keys of the configuration map (cmap)."""
 
 import pytest
 

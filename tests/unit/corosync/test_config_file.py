@@ -1,4 +1,4 @@
-"""The host's corosync.conf follows the tree's by version, whole or not at all."""
+"""The host's corosync.conf is replaced atomically when the tree has a newer version."""
 
 import os
 import stat

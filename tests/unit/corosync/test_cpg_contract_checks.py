@@ -1,4 +1,4 @@
-"""The checks of the group contract accept what corosync does and refuse what it must never do."""
+"""The checks of the CPG contract accept valid behaviour, and detect violations."""
 
 import re
 

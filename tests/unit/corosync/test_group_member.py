@@ -1,4 +1,4 @@
-"""A member's life without corosync: which events come in which order, whatever happens."""
+"""A group member against a fake corosync: the order of events under joins, leaves and faults."""
 
 import socket
 from dataclasses import dataclass, field

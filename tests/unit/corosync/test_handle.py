@@ -1,4 +1,4 @@
-"""Errors of corosync's libraries have names, and an unreachable corosync is one of them."""
+"""Handles of corosync's libraries: error codes, and a lost or unopened connection."""
 
 import socket
 from contextlib import nullcontext

@@ -1,4 +1,4 @@
-"""A corosync that does not answer costs nobody more than a bound."""
+"""Calls to an unresponsive corosync time out."""
 
 import socket
 import threading

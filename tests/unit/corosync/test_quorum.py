@@ -1,4 +1,4 @@
-"""Quorum is lost when corosync says so or is lost itself, not when we end."""
+"""Quorum is lost when corosync reports that or disconnects, but not at our own shutdown."""
 
 import socket
 

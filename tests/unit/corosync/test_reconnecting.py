@@ -1,4 +1,4 @@
-"""A service is tried again at the reference's pace, and only a series' first failure is logged."""
+"""Reconnecting uses the C daemon's intervals, and logs only the first failure of a series."""
 
 from itertools import pairwise
 from types import SimpleNamespace

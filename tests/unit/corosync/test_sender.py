@@ -1,4 +1,4 @@
-"""The sender keeps the order, waits out every obstacle and gives back what it cannot send."""
+"""The sender preserves order, retries while corosync is busy, and reports unsent messages."""
 
 import threading
 

@@ -1,4 +1,4 @@
-"""The outbox keeps the order and the limits."""
+"""The outbox preserves the order of messages, and enforces its limits."""
 
 from itertools import count
 from unittest.mock import patch

@@ -1,4 +1,4 @@
-"""What stat and statvfs say, and that what was said once is not said when it is no longer true."""
+"""Results of stat and statvfs, and that cached attributes are never stale."""
 
 import stat
 

@@ -1,4 +1,4 @@
-"""What an id stands for, in races and corners that a test cannot bring about on a real mount."""
+"""Inode ids in races and corner cases that a test cannot produce on a real mount."""
 
 from errno import EFBIG, ENOENT, ESTALE
 

@@ -1,4 +1,4 @@
-"""What requests become before they are sent to the members, and what is never sent."""
+"""Translation of FUSE requests into replicated operations, and requests that send none."""
 
 from errno import EACCES, EEXIST, EIO, ENOENT
 

@@ -1,4 +1,4 @@
-"""What the caller of a request hears, and that every request is counted."""
+"""Replies to FUSE requests, and their counters."""
 
 from errno import EINTR, EIO, ENOENT
 from types import SimpleNamespace

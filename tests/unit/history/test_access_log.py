@@ -1,4 +1,4 @@
-"""Who has used the web interface is guessed from the log of its server."""
+"""The user of the web interface is inferred from the access log of its server."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""Nodes tell each other who has made which changes."""
+"""The messages by which nodes announce the authors of their changes."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What watchers are told of changes: the right words, nothing hidden, and nobody waits for them."""
+"""The change feed: correct events for watchers, no private paths, and no blocking of writers."""
 
 import os
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""A plain undo acts only where it has one meaning, and otherwise lists commands to choose from."""
+"""A plain undo acts only if it is unambiguous, and otherwise lists commands to choose from."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The line between IPC proxy and daemon: whatever the sizes, frames come whole and in order."""
+"""The channel between IPC proxy and daemon delivers frames of any size intact and in order."""
 
 import socket
 

@@ -1,4 +1,4 @@
-"""Reading properties off configurations, and the text that tells them."""
+"""Parsing properties from guest configurations, and their JSON response."""
 
 import json
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""Which answers the IPC proxy repeats by itself, and until when."""
+"""Which responses the IPC proxy caches, and when they are invalidated."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The command line's words: for labs that are not there, and for wrong arguments."""
+"""The lab's command line: messages for missing labs and invalid arguments."""
 
 import pytest
 import typer.main

@@ -1,4 +1,4 @@
-"""The disk layer without a mount: what is lost when the power goes, and what stays."""
+"""The disk layer without a mount: which data a power cut discards, and which survives."""
 
 import errno
 

@@ -1,4 +1,4 @@
-"""The lab beside a container engine that does not work."""
+"""The lab's errors for a container engine that does not work."""
 
 import os
 import socket

@@ -1,4 +1,4 @@
-"""Waiting for a claim."""
+"""Polling an assertion with ``eventually``."""
 
 import pytest
 from pmxcfs_lab.eventually import eventually

@@ -1,4 +1,4 @@
-"""Faults as values: their JSON, their words, what a seed draws, and what they ask of a lab."""
+"""Faults as values: JSON and command-line forms, seeded draws, and their calls to a lab."""
 
 import json
 import subprocess

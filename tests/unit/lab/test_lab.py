@@ -1,4 +1,4 @@
-"""The lab's composition, on a provider that only writes down what it is asked."""
+"""The lab's logic, on a fake provider that only records its calls."""
 
 import pytest
 from pmxcfs_lab.errors import LabError

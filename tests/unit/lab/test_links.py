@@ -1,4 +1,4 @@
-"""What a lab without a switch of its own asks of the kernel, and what a machine is told it is."""
+"""Kernel rules for link faults without the lab's switch, and a container's environment."""
 
 import pytest
 from pmxcfs_lab.links import CUT, Quality, Rule, commands, cuts_between, table

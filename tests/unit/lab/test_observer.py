@@ -1,4 +1,4 @@
-"""Whether a lab reads all files of a node, which takes long, or believes its checksum."""
+"""When a lab reads all files of a node, which is slow, and when it uses the node's checksum."""
 
 from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.record import Layout

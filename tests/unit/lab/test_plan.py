@@ -1,4 +1,4 @@
-"""Plans: what the command line may ask for, and what it may not."""
+"""Plans: valid and invalid nodes, assignments and partitions on the command line."""
 
 import pytest
 from pmxcfs_lab.errors import LabError

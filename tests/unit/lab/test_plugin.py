@@ -1,4 +1,4 @@
-"""The pytest plugin before any cluster starts: its cost, and what it says to wrong settings."""
+"""The pytest plugin before any cluster starts: its imports, and errors for invalid settings."""
 
 import subprocess
 import sys

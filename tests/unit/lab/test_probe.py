@@ -1,4 +1,4 @@
-"""What a probe reads: corosync's words, the status socket, the tree below a mount."""
+"""What a probe reads: corosync's state, the status socket, and the tree below a mount."""
 
 import hashlib
 import json

@@ -1,4 +1,4 @@
-"""Recorded processes: found again, and never mistaken for others."""
+"""Recorded processes are found again, and never confused with unrelated ones."""
 
 import os
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Where a lab is kept, its record, and who may change it."""
+"""A lab's directories, its record, and its lock."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""The lab's switch: the fate of frames, virtual time, and carrying frames between ports."""
+"""The lab's switch: frame impairments, virtual time, and forwarding between ports."""
 
 import socket
 from random import Random

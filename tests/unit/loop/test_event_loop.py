@@ -1,4 +1,4 @@
-"""Descriptors that the loop serves itself, trio as its guest, and threads."""
+"""The event loop: descriptor callbacks, trio in guest mode, and threads."""
 
 import inspect
 import os

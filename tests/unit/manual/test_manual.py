@@ -1,4 +1,4 @@
-"""Manual pages and completions say what the programs say of themselves: all of it, and no more."""
+"""Manual pages and completions have exactly the commands and options of the programs' help."""
 
 import itertools
 import re

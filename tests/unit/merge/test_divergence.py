@@ -1,4 +1,4 @@
-"""What counts as lost in a synchronisation, and what two trees say of where they have parted."""
+"""Which changes count as lost in a synchronisation, and where two trees have diverged."""
 
 import pytest
 

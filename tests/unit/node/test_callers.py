@@ -1,4 +1,4 @@
-"""Local callers who wait for the group are bounded in number and bytes."""
+"""Pending local callers are limited in number and bytes."""
 
 from errno import EBUSY
 

@@ -1,4 +1,4 @@
-"""Callers who were interrupted: what becomes of their changes."""
+"""The changes of interrupted callers are withdrawn if unsent, and otherwise applied."""
 
 from errno import EINTR
 

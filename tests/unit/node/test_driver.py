@@ -1,4 +1,4 @@
-"""The driver: what is done with effects, in which order, and what a failing database leads to."""
+"""The driver: execution and order of effects, and the handling of database failures."""
 
 import time
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""A lock whose owner was told that it has none, or that wanted it gone, keeps nobody out."""
+"""An orphaned lock, whose caller was interrupted or failed to remove it, is cleaned up."""
 
 from errno import EBUSY, EINTR
 

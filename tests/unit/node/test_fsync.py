@@ -1,4 +1,4 @@
-"""fsync on a cluster: what waits for what, for how long, and what a slow or broken disk does."""
+"""fsync on a cluster: waiting for a majority, timeouts, and slow or failing disks."""
 
 from errno import EIO
 

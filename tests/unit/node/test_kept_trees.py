@@ -1,4 +1,4 @@
-"""What a merge needs is stored beside the database, and all nodes are told of it."""
+"""The state for a merge is stored beside the database, and announced to all nodes."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""The status driver: what it does with effects, and what it hands on to be kept."""
+"""The status driver: execution of effects, and archiving of metrics."""
 
 import pytest
 import trio

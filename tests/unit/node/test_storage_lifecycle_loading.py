@@ -1,4 +1,4 @@
-"""What a start takes over from the host, and whether it begins a cluster."""
+"""Import of the host's corosync.conf at startup, and the choice of cluster mode."""
 
 from dataclasses import replace
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The drivers are told of time that passed, but not of time in which nobody could work."""
+"""The timer reports elapsed time to the drivers, except time in which the process was stalled."""
 
 import pytest
 import trio

@@ -1,4 +1,4 @@
-"""The texts of the virtual files, byte for byte, and the status line."""
+"""The exact content of the virtual files, and the status line."""
 
 import json
 

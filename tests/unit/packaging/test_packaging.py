@@ -1,4 +1,4 @@
-"""What the package's scripts and ``make install`` do, without a package and without its machine."""
+"""The package's maintainer scripts and ``make install``, without a package or a machine."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""Counting by duration."""
+"""Duration histograms and request counters."""
 
 import itertools
 

@@ -1,4 +1,4 @@
-"""Log lines: their shape, where they go, that repetitions are counted and that nothing blocks."""
+"""Logging: line format, destinations, suppression of repeats, and non-blocking output."""
 
 import json
 import logging

@@ -1,4 +1,4 @@
-"""What keeps a daemon from starting is said with the commands that mend it."""
+"""Startup checks report each obstacle with the commands that fix it."""
 
 import os
 import subprocess

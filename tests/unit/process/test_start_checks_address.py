@@ -1,4 +1,4 @@
-"""The address that we tell the other nodes."""
+"""The choice of the address that a node publishes to the others."""
 
 import socket
 

@@ -1,4 +1,4 @@
-"""What the service manager hears of us, and what it does not."""
+"""Notifications to systemd: readiness, status and watchdog."""
 
 import os
 import socket

@@ -1,4 +1,4 @@
-"""What a member keeps for others is bounded, and makes room when it goes."""
+"""A member's queues for messages of other members are bounded, and their space is released."""
 
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication.core import Mode, Point

@@ -1,4 +1,4 @@
-"""A chain: what two members can tell about each other from a point in it."""
+"""The hash chain, by which two members compare their positions in the message order."""
 
 from hashlib import blake2b, sha256
 from struct import pack

@@ -1,4 +1,4 @@
-"""Which nodes share at least one with every quorum."""
+"""Majorities for fsync: sets of nodes that intersect every quorum."""
 
 from itertools import combinations
 

@@ -1,4 +1,4 @@
-"""Which tree is kept when it loses: by the winner's lineage, and without it."""
+"""When a losing tree is kept, with and without the winner's lineage."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What a node says of itself, and what it does outside of a group."""
+"""The state that a replica reports, and its behaviour outside a group."""
 
 import pytest
 

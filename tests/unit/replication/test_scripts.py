@@ -1,4 +1,4 @@
-"""Every scene of the scripts still goes as it is written down."""
+"""Every protocol script still produces its recorded output."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The status of a cluster, on nodes that hear each other."""
+"""Replication of the status between connected nodes."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Which file metrics belong to, and what of them is written."""
+"""Mapping of metrics to RRD files, and validation of their values."""
 
 import pytest
 

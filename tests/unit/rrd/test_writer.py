@@ -1,4 +1,4 @@
-"""Metrics on their way into files, through a real rrdcached or past it."""
+"""Writing metrics to RRD files, through a real rrdcached or directly."""
 
 import os
 import signal

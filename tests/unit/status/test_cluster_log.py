@@ -1,4 +1,4 @@
-"""The cluster log: order, duplicates, merging, restarts, clocks that go wrong."""
+"""The cluster log: order, duplicates, merging, restarts and wrong clocks."""
 
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.status.cluster_log import AHEAD_S_MAX, MERGED_BYTES_MAX, ClusterLog, rounded_size

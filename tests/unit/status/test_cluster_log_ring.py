@@ -1,4 +1,4 @@
-"""The ring of the cluster log: places, overwriting, and rings that nobody should trust."""
+"""The ring buffer of the cluster log: offsets, wraparound, and invalid rings."""
 
 import struct
 

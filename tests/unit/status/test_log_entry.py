@@ -1,4 +1,4 @@
-"""Log entries as bytes: sizes, cutting, and what is refused."""
+"""Encoding of log entries: sizes, truncation, and invalid entries."""
 
 import struct
 

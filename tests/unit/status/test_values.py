@@ -1,4 +1,4 @@
-"""The tables of values, the metrics, and the counter of what is known of the members."""
+"""Published values, metrics, and the version counter of the membership."""
 
 from errno import EFBIG, ENOMEM
 

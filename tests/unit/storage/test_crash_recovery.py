@@ -1,4 +1,4 @@
-"""Whether what a killed daemon left belongs to the database, whatever people do to the files."""
+"""Crash recovery applies a journal or WAL only to its own database, even if files are swapped."""
 
 import os
 import shutil

@@ -1,4 +1,4 @@
-"""What ends up in the file, what is refused, and that a commit is all or nothing."""
+"""The database: stored rows, refused files, and atomic commits."""
 
 import errno
 import struct

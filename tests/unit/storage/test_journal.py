@@ -1,4 +1,4 @@
-"""What the journal returns after a crash, and when it takes nothing."""
+"""The journal: recovery after a crash, and when it refuses appends."""
 
 import os
 

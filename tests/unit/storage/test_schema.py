@@ -1,4 +1,4 @@
-"""Nothing that a database file says of itself is executed or believed."""
+"""The schema of a database file is untrusted: its views and triggers are never executed."""
 
 import apsw
 import pytest

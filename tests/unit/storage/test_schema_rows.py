@@ -1,4 +1,4 @@
-"""Rows of the database as entries and back, at the borders of their numbers."""
+"""Conversion between database rows and entries, at the limits of their integer ranges."""
 
 import pytest
 

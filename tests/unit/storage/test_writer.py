@@ -1,4 +1,4 @@
-"""What becomes of a disk's errors in the thread that writes to the database."""
+"""Handling of disk errors in the thread that writes to the database."""
 
 import os
 from errno import EIO

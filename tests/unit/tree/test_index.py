@@ -1,4 +1,4 @@
-"""That indexes and checksums follow every change although they are remembered."""
+"""Cached indexes and checksums follow every change."""
 
 import struct
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Whose tree wins, what is sent, and that a member ends with exactly the leader's tree."""
+"""Leader election, the updates that are sent, and that a member ends with the leader's tree."""
 
 from dataclasses import replace
 

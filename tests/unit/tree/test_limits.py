@@ -1,4 +1,4 @@
-"""How large the tree may become through this node, and when that is said."""
+"""Size and entry limits of the tree for local changes, and their warnings."""
 
 from dataclasses import replace
 from errno import EEXIST, ENOSPC

@@ -1,4 +1,4 @@
-"""Which payloads are read how, and which are refused."""
+"""Decoding and encoding of operations and updates, and invalid payloads."""
 
 import struct
 

@@ -1,4 +1,4 @@
-"""What the tree keeps true, and which entries it refuses to be built from."""
+"""The tree's invariants, and the inconsistent entries that it refuses to load."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""Clients of runs: what they record, and that nothing is ever written beside the mount."""
+"""Clients of runs: what they record, and that they never write outside the mount."""
 
 import json
 import subprocess

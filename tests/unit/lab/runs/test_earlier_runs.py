@@ -1,4 +1,4 @@
-"""A folder that the lab of 2d0d517 left, with some of its calls, is still judged and drawn."""
+"""A run folder of the lab at 2d0d517, with some of its calls, is still validated and plotted."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""The figures of the report: over all calls, and which of them are drawn."""
+"""The report's statistics over all calls, and the selection of calls to plot."""
 
 import random
 from itertools import count

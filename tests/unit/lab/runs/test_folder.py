@@ -1,4 +1,4 @@
-"""The folder that a run leaves."""
+"""Writing and reading the folder of a run."""
 
 import json
 from threading import Thread

@@ -1,4 +1,4 @@
-"""What the validator of guests finds, and what it lets pass."""
+"""The validator of guests: violations, and valid histories."""
 
 from math import inf
 

@@ -1,4 +1,4 @@
-"""Calls are put together from what clients recorded, whatever is missing or late."""
+"""Calls are reconstructed from the clients' records, even if events are missing or late."""
 
 from math import inf
 

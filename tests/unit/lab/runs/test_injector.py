@@ -1,4 +1,4 @@
-"""Faults of a run are done in their time, recorded, undone in any case, and complained about."""
+"""The injector runs faults on schedule, records them, always heals them, and reports failures."""
 
 from dataclasses import dataclass
 from typing import ClassVar

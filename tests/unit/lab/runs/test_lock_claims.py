@@ -1,4 +1,4 @@
-"""What the validators of locks find, and what they let pass."""
+"""The validators of locks: violations, and valid histories."""
 
 LOCK = "priv/lock/x"
 CLIENTS = {"a": "node1", "b": "node2", "c": "node3"}

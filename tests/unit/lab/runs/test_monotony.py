@@ -1,4 +1,4 @@
-"""What the validator of reads finds, and what it lets pass."""
+"""The validator of monotonic reads: violations, and valid histories."""
 
 import pytest
 from pmxcfs_lab.runs.text import ABSENT, TORN

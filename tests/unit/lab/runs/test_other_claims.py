@@ -1,4 +1,4 @@
-"""What the validators of bounds, equality and crashes find, and what they let pass."""
+"""The validators of timeouts, equality and crashes: violations, and valid histories."""
 
 import hashlib
 from math import inf

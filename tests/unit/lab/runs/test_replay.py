@@ -1,4 +1,4 @@
-"""A run and its repetition: the same faults, the same verdict."""
+"""Comparison of a run with its replay, by faults and verdict."""
 
 from pmxcfs_lab.runs.run_format import FaultEvent, Run, RunWriter, differences
 

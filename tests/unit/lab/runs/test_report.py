@@ -1,4 +1,4 @@
-"""The report as a file; `make report-test` looks at it in a browser."""
+"""The report's HTML file; `make report-test` checks it in a browser."""
 
 import re
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Scenarios: what the seed chooses, what a file makes, who takes part."""
+"""Scenarios: seeded fault schedules, scenario files, and clients."""
 
 import re
 import textwrap

@@ -1,4 +1,4 @@
-"""What the validator of survival finds, and what it lets pass."""
+"""The validator of durability: violations, and excused losses."""
 
 import hashlib
 

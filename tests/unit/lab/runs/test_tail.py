@@ -1,4 +1,4 @@
-"""The end of a run that goes on."""
+"""Reading the latest calls of a run in progress."""
 
 import os
 import time

@@ -1,4 +1,4 @@
-"""What nodes showed, as stretches of time."""
+"""Observed node states as time intervals."""
 
 import pytest
 from pmxcfs_lab.runs.figures import SYNCED, UNSEEN, condition, stretches

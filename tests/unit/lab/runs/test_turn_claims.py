@@ -1,4 +1,4 @@
-"""What the validator of turns finds, and what it lets pass."""
+"""The validator of consistency under a lock: violations, and excused cases."""
 
 import pytest
 

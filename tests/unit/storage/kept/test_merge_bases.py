@@ -1,4 +1,4 @@
-"""Which common tree is kept for which node, and which base a kept tree gets."""
+"""Which common tree is stored for which node, and which merge base a kept tree gets."""
 
 import pytest
 

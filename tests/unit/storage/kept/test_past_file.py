@@ -1,4 +1,4 @@
-"""The record of a tree's past outlives the process, and a power failure spares the synced one."""
+"""config.db.past survives a restart, and its last synced record survives a power failure."""
 
 import pytest
 

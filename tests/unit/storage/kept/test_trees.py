@@ -1,4 +1,4 @@
-"""A tree that a synchronisation drops is kept whole beside the database, the newest ten of them."""
+"""Trees that lose a synchronisation are saved beside the database; the newest ten stay."""
 
 import time
 from errno import EDQUOT, ENOSPC
