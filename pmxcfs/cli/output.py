@@ -123,7 +123,7 @@ def printable(name: bytes) -> str:
     )
 
 
-def shell_word(name: bytes) -> str:
+def shell_quote(name: bytes) -> str:
     """Quote a name for the shell, and escape its control characters for the terminal."""
     text = name.decode(errors="surrogateescape")
     if text.isprintable():
@@ -136,7 +136,7 @@ def command_with(*options: str) -> str:
     program, *words = sys.argv
     end = words.index("--") if "--" in words else len(words)
     line = [Path(program).name, *words[:end], *options, *words[end:]]
-    return " ".join(shell_word(word.encode(errors="surrogateescape")) for word in line)
+    return " ".join(shell_quote(word.encode(errors="surrogateescape")) for word in line)
 
 
 def _escape(letter: str) -> str:
@@ -147,7 +147,7 @@ def _escape(letter: str) -> str:
     return "".join(f"\\x{byte:02x}" for byte in letter.encode(errors="surrogateescape"))
 
 
-def moment(time_s: float) -> str:
+def format_time(time_s: float) -> str:
     """Format a UNIX timestamp as local date and time."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(time_s))
 
@@ -157,7 +157,7 @@ _UNITS = ("bytes", "KiB", "MiB", "GiB", "TiB")
 _KIB = 1024
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration in its two largest units."""
     whole = max(0, int(seconds))
     if whole < _MINUTE_S:
@@ -171,7 +171,7 @@ def duration(seconds: float) -> str:
     return f"{plural(whole // _YEAR_S, 'year')} {whole % _YEAR_S // _DAY_S} d"
 
 
-def bytes_text(count: int) -> str:
+def format_bytes(count: int) -> str:
     """Format a size with about three digits."""
     value = float(count)
     for unit in _UNITS[:-1]:
@@ -199,7 +199,7 @@ def join_words(items: Sequence[str], conjunction: str = "and") -> str:
     return items[0] if len(items) == 1 else f"{', '.join(items[:-1])} {conjunction} {items[-1]}"
 
 
-def period(began_s: int | None, ended_s: int) -> str:
+def format_period(began_s: int | None, ended_s: int) -> str:
     """Format the period in which changes were made, in local time. Today's date is left out."""
     moments = [time.localtime(each_s) for each_s in (began_s, ended_s) if each_s is not None]
     is_today = all(each[:3] == time.localtime()[:3] for each in moments)

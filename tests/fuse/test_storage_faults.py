@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.cli.db.copies import take_snapshot
+from pmxcfs.cli.db.snapshots import take_snapshot
 from tests.fuse.calls import put, refusal
 from tests.fuse.daemon import Daemon
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.cli.db import copies
+from pmxcfs.cli.db import snapshots
 from pmxcfs.cli.db.check import examine
 from pmxcfs.cli.db.findings import Kind, Severity
 from pmxcfs.cli.db.repair import perform_repair, repaired_tree
@@ -43,7 +43,7 @@ def sound(tmp_path_factory):
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch):
     """Nobody writes to these files, so that a copy need not wait until they are old enough."""
-    monkeypatch.setattr(copies, "PAUSE_S", 0.0001)
+    monkeypatch.setattr(snapshots, "PAUSE_S", 0.0001)
 
 
 @pytest.fixture
@@ -70,7 +70,11 @@ def files_below(directory):
 def test_intact_database_has_no_problems_and_repair_keeps_its_tree(path):
     examination = examine(path)
     perform_repair(examination, path.with_name("new.db"))
-    assert (examination.problems, examination.misfits, examination.amendments) == ([], [], [])
+    assert (examination.problems, examination.rejected_entries, examination.corrections) == (
+        [],
+        [],
+        [],
+    )
     assert index_of(load(path.with_name("new.db"))) == index_of(load(path))
 
 

@@ -6,9 +6,9 @@ from pathlib import Path
 import apsw
 import pytest
 
-from pmxcfs.cli.db import copies
-from pmxcfs.cli.db.carving import Image, carve
+from pmxcfs.cli.db import snapshots
 from pmxcfs.cli.db.check import examine
+from pmxcfs.cli.db.page_recovery import Image, carve
 from pmxcfs.cli.db.repair import perform_repair
 from tests.golden.damage import (
     FILES,
@@ -27,7 +27,7 @@ COLUMNS = "parent, version, writer, mtime, type, CAST(name AS BLOB), CAST(data A
 
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch):
-    monkeypatch.setattr(copies, "PAUSE_S", 0.0001)
+    monkeypatch.setattr(snapshots, "PAUSE_S", 0.0001)
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def test_a_recorded_database_is_read_as_sqlite_reads_it(name, tmp_path):
     assert sorted((cell.rowid, cell.record) for cell in carved.rows) == sorted(
         (row[0], (None, *row[1:])) for row in rows
     )
-    assert (carved.adrift, carved.damaged_pages) == ((), ())
+    assert (carved.unreferenced, carved.damaged_pages) == ((), ())
 
 
 @pytest.mark.parametrize("size", [0, 1, 4000, 4050, 4061, 4062, 4063, 4100, 8192, 50_000])
@@ -69,7 +69,7 @@ def test_value_of_any_size_is_reassembled(path, size):
 def test_rows_of_other_tables_are_not_treated_as_lost_rows(path, damage):
     damage.inflict(path)
     examination = examine(path)
-    assert examination.misfits == []
+    assert examination.rejected_entries == []
     assert examination.lost_pages == []
     assert {name for name in FILES if examination.tree.find(name)} == set(FILES)
 
@@ -90,7 +90,7 @@ def test_a_page_that_refers_to_itself_is_read_once(path):
     patch(path, PAGE + 8, (2).to_bytes(4, "big"))
     assert path.read_bytes()[PAGE] == 5, "the table has to begin with an interior page"
     carved = carve(Image.of(path))
-    numbers = [cell.rowid for cell in carved.rows + carved.adrift]
+    numbers = [cell.rowid for cell in carved.rows + carved.unreferenced]
     assert len(numbers) == len(set(numbers)) > 60
 
 

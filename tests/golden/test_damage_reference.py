@@ -7,11 +7,11 @@ import sys
 
 import pytest
 
-from pmxcfs.cli.db import copies
+from pmxcfs.cli.db import snapshots
 from pmxcfs.cli.db.check import examine
-from pmxcfs.cli.db.copies import build
-from pmxcfs.cli.db.directories import read_directory
+from pmxcfs.cli.db.import_extract import read_directory
 from pmxcfs.cli.db.repair import perform_repair
+from pmxcfs.cli.db.snapshots import build
 from tests.golden.damage import DAMAGES, make_sound
 
 pytestmark = pytest.mark.needs("root", "fuse", "reference")
@@ -21,7 +21,7 @@ CHOSEN = ("a bit flipped", "first page destroyed", "no version row", "VM id twic
 
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch):
-    monkeypatch.setattr(copies, "PAUSE_S", 0.0001)
+    monkeypatch.setattr(snapshots, "PAUSE_S", 0.0001)
 
 
 @pytest.fixture

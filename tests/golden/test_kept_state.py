@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.cli.ctl.merge.trees import Merger
-from pmxcfs.cli.db.directories import extract
+from pmxcfs.cli.ctl.merge.merger import Merger
+from pmxcfs.cli.db.import_extract import extract
 from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.options import Options
 from pmxcfs.storage.database import write_database

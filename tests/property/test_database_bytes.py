@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from pmxcfs.cli.db import copies
+from pmxcfs.cli.db import snapshots
 from pmxcfs.cli.db.check import examine
 from pmxcfs.cli.db.findings import Kind, Severity
 from pmxcfs.cli.db.repair import repaired_tree
@@ -31,7 +31,7 @@ SETTINGS = settings(
 
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch):
-    monkeypatch.setattr(copies, "PAUSE_S", 0.0001)
+    monkeypatch.setattr(snapshots, "PAUSE_S", 0.0001)
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,8 +214,10 @@ def test_arbitrary_rows_are_refused_or_load_and_repair_keeps_their_content(rows)
         connection.close()
         examination = check_agrees_with_the_daemon(path)
     if examination.is_readable:
-        misfits, tree = examination.misfits, repaired_tree(examination)
-        entries = [entry for misfit in misfits for entry in (misfit.entry, *misfit.below)]
+        rejected_entries, tree = examination.rejected_entries, repaired_tree(examination)
+        entries = [
+            entry for rejected in rejected_entries for entry in (rejected.entry, *rejected.below)
+        ]
         kept = Counter(entry.data for entry in [*entries, *tree.entries()])
         stored = Counter(row[7] for row in rows if isinstance(row[7], bytes) and row[7])
         assert not stored - kept

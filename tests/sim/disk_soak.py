@@ -19,7 +19,7 @@ from pathlib import Path
 from unittest.mock import patch
 from zlib import crc32
 
-from pmxcfs.cli.db.copies import take_snapshot
+from pmxcfs.cli.db.snapshots import take_snapshot
 from pmxcfs.errors import FullDiskError, StorageError
 from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.storage import database, journal

@@ -32,27 +32,27 @@ SYSTEMD = Path("/run/systemd/system")
 LOGS = "journalctl -u pve-cluster -n 50"
 
 
-_STATES = {
+_PROCESS_STATES = {
     "D": "it is blocked on a disk or in the kernel",
     "T": "it is stopped (SIGSTOP); kill -CONT resumes it",
     "t": "a debugger has stopped it",
     "Z": "it is a zombie: it has exited, but its parent has not reaped it",
 }
 
-_ENDS = {
+_EXIT_STATUSES = {
     ExitStatus.CLEAN: "it was stopped, and exited cleanly",
     ExitStatus.USAGE: "it rejected its options: see DAEMON_OPTS in /etc/default/pmxcfs",
     ExitStatus.DAMAGED_DATABASE: "it found its database damaged",
     ExitStatus.FAILURE: "it failed; the reason is in its log",
 }
-_RESULTS = {
+_SYSTEMD_RESULTS = {
     "oom-kill": "the kernel killed it, for lack of memory",
     "watchdog": "systemd killed it, since it no longer responded",
     "timeout": "systemd killed it, since it took too long to start or stop",
     "start-limit-hit": "it failed so often that systemd has given up",
 }
 
-Value = dict[str, Any]
+JsonObject = dict[str, Any]
 
 
 class UnreachableError(Exception):
@@ -63,11 +63,11 @@ class UnreachableError(Exception):
         self.advice = advice
 
 
-def ask(run_dir: Path, word: str, **arguments: object) -> Value:
+def ask(run_dir: Path, word: str, **arguments: object) -> JsonObject:
     """Send a request and return its single response; raise the same errors as ``follow``."""
     for answer in follow(run_dir, word, is_endless=False, **arguments):
         return answer
-    raise UnreachableError(_hanging(run_dir, "it closed the connection without an answer"))
+    raise UnreachableError(_hanging_advice(run_dir, "it closed the connection without an answer"))
 
 
 def status_of(run_dir: Path) -> NodeReport:
@@ -78,15 +78,15 @@ def status_of(run_dir: Path) -> NodeReport:
 
 def follow(
     run_dir: Path, word: str, *, is_endless: bool = True, **arguments: object
-) -> Iterator[Value]:
+) -> Iterator[JsonObject]:
     """Send a request and yield the responses, without a timeout if ``is_endless``.
 
     Raises:
         UnreachableError: the daemon does not answer.
         CommandError: the daemon rejects the request.
     """
-    if _state_of(_pid_in(run_dir)) == "T":
-        raise UnreachableError(_hanging(run_dir, "a stopped process cannot answer"))
+    if _daemon_state(_pid_in(run_dir)) == "T":
+        raise UnreachableError(_hanging_advice(run_dir, "a stopped process cannot answer"))
     with closing(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)) as connection:
         connection.settimeout(ANSWER_WAIT_S_MAX)
         try:
@@ -96,17 +96,17 @@ def follow(
             if is_endless:
                 connection.settimeout(None)
             for line in connection.makefile("rb"):
-                yield _answer_in(line)
+                yield _parse_response(line)
         except TimeoutError:
             sentence = f"it did not answer within {ANSWER_WAIT_S_MAX:.0f} s"
-            raise UnreachableError(_hanging(run_dir, sentence)) from None
+            raise UnreachableError(_hanging_advice(run_dir, sentence)) from None
         except OSError as error:
-            raise UnreachableError(_unreachable(run_dir, error)) from None
+            raise UnreachableError(_unreachable_advice(run_dir, error)) from None
 
 
-def _answer_in(line: bytes) -> Value:
+def _parse_response(line: bytes) -> JsonObject:
     try:
-        answer: Value = json.loads(line)
+        answer: JsonObject = json.loads(line)
         error = answer.get("error")
     except (ValueError, AttributeError):
         raise CommandError(
@@ -117,13 +117,13 @@ def _answer_in(line: bytes) -> Value:
     return answer
 
 
-def _hanging(run_dir: Path, sentence: str) -> Advice:
+def _hanging_advice(run_dir: Path, sentence: str) -> Advice:
     """Return the advice for a daemon that is running but does not answer."""
     pid = _pid_in(run_dir)
-    state = _state_of(pid)
+    state = _daemon_state(pid)
     details = [sentence]
     if state is not None:
-        details.append(f"its process {pid} exists" + _meaning(state))
+        details.append(f"its process {pid} exists" + _state_description(state))
     commands = [f"cat /proc/{pid}/stack /proc/{pid}/wchan", LOGS]
     if state == "T":
         commands.insert(0, f"kill -CONT {pid}")
@@ -135,22 +135,22 @@ def _hanging(run_dir: Path, sentence: str) -> Advice:
     )
 
 
-def _unreachable(run_dir: Path, error: OSError) -> Advice:
+def _unreachable_advice(run_dir: Path, error: OSError) -> Advice:
     """Return the advice for a failed connection to the control socket."""
     if isinstance(error, PermissionError):
         sentence = "permission denied: only root and the group www-data may query pmxcfs"
         return Advice("not-allowed", sentence, (), ("sudo pmxcfs-ctl status",))
     pid = _pid_in(run_dir)
-    state = _state_of(pid)
+    state = _daemon_state(pid)
     if state is not None and isinstance(error, BlockingIOError | ConnectionRefusedError):
-        return _hanging(run_dir, f"connecting to its socket failed: {error.strerror}")
+        return _hanging_advice(run_dir, f"connecting to its socket failed: {error.strerror}")
     if state is not None:
         return Advice(
             "no-socket",
             f"process {pid}, which the PID file names, has no {run_dir}/control.sock",
             (
                 "it is starting or stopping, it is the C daemon, or the socket was removed"
-                + _meaning(state),
+                + _state_description(state),
             ),
             (
                 f"ps -fp {pid}",
@@ -161,7 +161,7 @@ def _unreachable(run_dir: Path, error: OSError) -> Advice:
     return Advice(
         "not-running",
         "pmxcfs is not running on this node",
-        (f"{run_dir}/control.sock: {error.strerror}", _last_end(run_dir, pid)),
+        (f"{run_dir}/control.sock: {error.strerror}", _last_exit_from_files(run_dir, pid)),
         (
             LOGS,
             "systemctl reset-failed pve-cluster   # if systemd has given up",
@@ -170,7 +170,7 @@ def _unreachable(run_dir: Path, error: OSError) -> Advice:
     )
 
 
-def obstacles(options: Options) -> Iterator[Advice]:
+def startup_problems(options: Options) -> Iterator[Advice]:
     """Yield every problem that would prevent a start, in the order of the daemon's checks."""
     # Imported late, because they load SQLite and the event loop.
     from pmxcfs.cli.db.check import damage_of
@@ -192,7 +192,7 @@ def obstacles(options: Options) -> Iterator[Advice]:
         yield from start_checks.check_mount(options.mountpoint, options.pid_file)
 
 
-def last_end() -> str | None:
+def last_exit() -> str | None:
     """Return how the last daemon exited according to systemd; None if that is unknown."""
     if not SYSTEMD.is_dir():
         return None
@@ -202,17 +202,17 @@ def last_end() -> str | None:
     ended, status = shown.get("ExecMainExitTimestamp"), shown.get("ExecMainStatus", "")
     if not ended:
         return None
-    how = _RESULTS.get(shown.get("Result", ""))
+    how = _SYSTEMD_RESULTS.get(shown.get("Result", ""))
     if how is None and shown.get("Result") in ("signal", "core-dump"):
         how = f"it was killed by signal {status}"
     if how is None:
-        known = {str(int(end)): words for end, words in _ENDS.items()}
+        known = {str(int(end)): words for end, words in _EXIT_STATUSES.items()}
         how = known.get(status, f"it exited with status {status}")
     said = shown.get("StatusText")
     return f"last exit, {ended}: {how}" + (f" ({said})" if said and status != "0" else "")
 
 
-def _last_end(run_dir: Path, pid: int | None) -> str:
+def _last_exit_from_files(run_dir: Path, pid: int | None) -> str:
     """Return how the last daemon exited, judging by the files that it left behind."""
     if pid is not None:
         return f"process {pid} in the PID file is gone: it was killed or crashed"
@@ -223,7 +223,7 @@ def _last_end(run_dir: Path, pid: int | None) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Corosync:
+class CorosyncState:
     """The state of corosync on this node.
 
     Attributes:
@@ -245,23 +245,25 @@ class Corosync:
     awaits_restart: tuple[str, ...] = ()
 
 
-def look_at_corosync() -> Corosync:
+def query_corosync() -> CorosyncState:
     """Return the state of corosync. This takes a few seconds at most, even if it hangs."""
     processes = _processes("corosync")
     pid = processes[0] if len(processes) == 1 else None
-    if _letter_of(pid) == "T":
-        return Corosync("hangs", pid, is_stopped=True)
+    if _process_state(pid) == "T":
+        return CorosyncState("hangs", pid, is_stopped=True)
     text = running.run_tool(*running.QUORUMTOOL)
     if text is None:
-        return Corosync("hangs", pid)
+        return CorosyncState("hangs", pid)
     if (votes := running.votes_in(text)) is not None:
         device_votes = running.device_votes_in(text)
-        return Corosync("works", pid, False, votes, device_votes, _age_s(pid), _unread())
+        return CorosyncState(
+            "works", pid, False, votes, device_votes, _age_s(pid), _settings_awaiting_restart()
+        )
     is_hidden = not Path("/proc/1").exists()  # with hidepid, users only see their own processes
-    return Corosync("unknown" if processes or is_hidden else "dead", pid, age_s=_age_s(pid))
+    return CorosyncState("unknown" if processes or is_hidden else "dead", pid, age_s=_age_s(pid))
 
 
-def _unread() -> tuple[str, ...]:
+def _settings_awaiting_restart() -> tuple[str, ...]:
     """Return the settings in the host's corosync.conf that need a restart to take effect."""
     used = running.settings("totem.", "system.")
     return (*awaits_restart(settings_of(text_in_use(COROSYNC_CONF)), used),) if used else ()
@@ -285,8 +287,8 @@ def free_bytes_of(directory: Path) -> int | None:
     return state.f_bavail * state.f_frsize
 
 
-def _meaning(state: str) -> str:
-    return f": {_STATES[state]}" if state in _STATES else ""
+def _state_description(state: str) -> str:
+    return f": {_PROCESS_STATES[state]}" if state in _PROCESS_STATES else ""
 
 
 def _pid_file(run_dir: Path) -> Path:
@@ -300,13 +302,13 @@ def _pid_in(run_dir: Path) -> int | None:
         return None
 
 
-def _state_of(pid: int | None) -> str | None:
+def _daemon_state(pid: int | None) -> str | None:
     """Return the state letter of a process; None if there is no such pmxcfs."""
-    letter = _letter_of(pid)
+    letter = _process_state(pid)
     return letter if letter == "Z" or "pmxcfs" in _read(Path(f"/proc/{pid}/cmdline")) else None
 
 
-def _letter_of(pid: int | None) -> str | None:
+def _process_state(pid: int | None) -> str | None:
     words = _read(Path(f"/proc/{pid}/stat")).rpartition(")")[2].split()
     return words[0] if words else None
 

@@ -3,8 +3,8 @@
 import shlex
 
 from pmxcfs.admin.node_report import MemberReport, NodeReport
-from pmxcfs.cli.ctl.client import Corosync
-from pmxcfs.cli.output import duration, plural
+from pmxcfs.cli.ctl.client import CorosyncState
+from pmxcfs.cli.output import format_duration, plural
 
 UNREACHABLE = (
     "corosync cannot reach it: the node or its corosync is down, or the network is partitioned"
@@ -14,11 +14,11 @@ UNREACHABLE = (
 def since(moment_s: int | None, status: NodeReport) -> str:
     """Format the time elapsed since a timestamp, measured by the daemon's clock."""
     if moment_s is None:
-        return f"since the start {duration(status['now_s'] - status['started_s'])} ago"
-    return f"for {duration(status['now_s'] - moment_s)}"
+        return f"since the start {format_duration(status['now_s'] - status['started_s'])} ago"
+    return f"for {format_duration(status['now_s'] - moment_s)}"
 
 
-def votes(status: NodeReport, corosync: Corosync) -> tuple[int, int, int]:
+def votes(status: NodeReport, corosync: CorosyncState) -> tuple[int, int, int]:
     """Return the present, the needed and the expected votes."""
     if corosync.votes is not None:
         reported = corosync.votes
@@ -30,7 +30,7 @@ def votes(status: NodeReport, corosync: Corosync) -> tuple[int, int, int]:
     )
 
 
-def sees_the_group(status: NodeReport) -> bool:
+def is_in_tree_group(status: NodeReport) -> bool:
     """Whether this node is in the tree's process group, and so knows the group's members."""
     return any(member["is_this_node"] and member["in_group"] for member in status["members"])
 
@@ -53,7 +53,7 @@ def problem_of(member: MemberReport, status: NodeReport) -> str:
         return ""
     if not any(other["in_ring"] for other in status["members"]):
         return "unknown: this node gets no information from its own corosync"
-    if member["in_ring"] and not sees_the_group(status):
+    if member["in_ring"] and not is_in_tree_group(status):
         return "" if member["in_status_group"] else "unknown: this node is not in the process group"
     if not member["in_ring"]:
         return UNREACHABLE
@@ -76,12 +76,12 @@ def node_label(member: MemberReport) -> str:
     return f"{member['name']} (id {member['node_id']}, {plural(member['votes'], 'vote')})"
 
 
-def argument(text: object) -> str:
+def quote_argument(text: object) -> str:
     """Quote a shell argument that comes from a file or message, which other nodes can write."""
     quoted = shlex.quote(str(text))
     return f"-- {quoted}" if str(text).startswith("-") else quoted
 
 
-def on_node(member: MemberReport, command: str) -> str:
+def ssh_command(member: MemberReport, command: str) -> str:
     """Return a command to run on another node."""
-    return f"ssh {argument(member['name'])} {command}"
+    return f"ssh {quote_argument(member['name'])} {command}"

@@ -12,16 +12,16 @@ import typer
 
 from pmxcfs.admin.node_report import NodeReport, NodeView
 from pmxcfs.advice import Advice
-from pmxcfs.cli.ctl import report as rendering
+from pmxcfs.cli.ctl import status_report as rendering
 from pmxcfs.cli.ctl.client import (
-    Corosync,
+    CorosyncState,
     UnreachableError,
     ask,
     follow,
     free_bytes_of,
-    last_end,
-    look_at_corosync,
-    obstacles,
+    last_exit,
+    query_corosync,
+    startup_problems,
     status_of,
 )
 from pmxcfs.cli.ctl.cluster import command_line as cluster
@@ -38,7 +38,7 @@ from pmxcfs.process.files import mount_on
 EXIT_DEGRADED = 1
 EXIT_UNREACHABLE = 2
 EXIT_USAGE = 255
-EXIT_NO_READER = 141
+EXIT_BROKEN_PIPE = 141
 
 ABOUT = """Inspect pmxcfs, undo and merge changes, and manage the cluster.
 
@@ -72,7 +72,7 @@ app = new_program("pmxcfs-ctl", ABOUT)
 
 
 SHARED_MEMORY = Path("/dev/shm")
-FOREIGN_METRICS = ("process_", "python_")
+EXPORTER_METRIC_PREFIXES = ("process_", "python_")
 """The prefixes of metrics that the node exporter already exports for its own process."""
 
 
@@ -96,12 +96,12 @@ def status(as_json: AsJson = False, run_dir: RunDir = RUN_DIR) -> None:
       pmxcfs-ctl status >/dev/null || pmxcfs-ctl explain
       pmxcfs-ctl status --json | jq '.status.waits'
     """
-    state, corosync, found = _look(run_dir)
+    state, corosync, found = _query_and_diagnose(run_dir)
     if as_json:
         _print_json({"status": state, "corosync": asdict(corosync), "findings": asdict(found)})
     else:
         rendering.show_status(state, corosync, found)
-    if not found.is_all_well:
+    if not found.is_healthy:
         raise typer.Exit(EXIT_DEGRADED)
 
 
@@ -125,7 +125,7 @@ def explain(
       pmxcfs-ctl explain --json | jq -r '.causes[].code'
     """
     try:
-        state, _, found = _look(run_dir)
+        state, _, found = _query_and_diagnose(run_dir)
     except UnreachableError as error:
         if error.advice.code != "not-running":
             raise
@@ -137,7 +137,7 @@ def explain(
         _print_json({"writable": not found.causes, **asdict(found)})
     else:
         rendering.show_findings(state, found)
-    if not found.is_all_well:
+    if not found.is_healthy:
         raise typer.Exit(EXIT_DEGRADED)
 
 
@@ -188,7 +188,7 @@ def log(
         else:
             rendering.show_entry(answer["entry"])
     if is_followed:
-        _report_end()
+        _exit_disconnected()
 
 
 app.command(cls=WatchCommand)(watch)
@@ -208,7 +208,7 @@ def metrics(run_dir: RunDir = RUN_DIR) -> None:
     """
     for line in str(ask(run_dir, "metrics")["metrics"]).splitlines(keepends=True):
         name = line.removeprefix("# HELP ").removeprefix("# TYPE ")
-        if not name.startswith(FOREIGN_METRICS):
+        if not name.startswith(EXPORTER_METRIC_PREFIXES):
             sys.stdout.write(line)
 
 
@@ -256,7 +256,7 @@ for _command in (revisions.history, revisions.show, revisions.diff, undo.undo, m
     app.command()(_command)
 
 
-def _look(run_dir: Path) -> tuple[NodeView, Corosync, Findings]:
+def _query_and_diagnose(run_dir: Path) -> tuple[NodeView, CorosyncState, Findings]:
     """Query the daemon and corosync; return their states and the diagnosis."""
     report = status_of(run_dir)
     looked_up = {
@@ -266,7 +266,7 @@ def _look(run_dir: Path) -> tuple[NodeView, Corosync, Findings]:
     state = cast(NodeView, {**looked_up, **report})
     if not state["mounted"] and _has_own_mount(report):
         state["mount_is_hidden"] = True
-    corosync = look_at_corosync() if state["mode"] == "cluster" else Corosync("unknown")
+    corosync = query_corosync() if state["mode"] == "cluster" else CorosyncState("unknown")
     state["writable"] = is_writable(state, corosync)
     return state, corosync, findings(state, corosync)
 
@@ -281,16 +281,16 @@ def _has_own_mount(state: NodeReport) -> bool:
 
 def _explain_start(advice: Advice, options: Options, *, as_json: bool) -> None:
     """Print that no daemon is running, how the last one exited, and what prevents a start."""
-    if (ended := last_end()) is not None:
+    if (ended := last_exit()) is not None:
         advice = replace(advice, details=(*advice.details[:1], ended))
-    found = list(obstacles(options))
+    found = list(startup_problems(options))
     if as_json:
         _print_json({"error": asdict(advice), "causes": [asdict(each) for each in found]})
     elif found:
         for each in (replace(advice, commands=advice.commands[:1]), *found):
             rendering.show_advice(each, rendering.BAD)
         start = Advice("start", "then start it:", (), advice.commands[1:])
-        rendering.show_advice(start, rendering.DOUBTFUL)
+        rendering.show_advice(start, rendering.WARNING)
     else:
         sentence = "the startup checks found nothing that would prevent a start"
         rendering.show_advice(replace(advice, details=(*advice.details, sentence)), rendering.BAD)
@@ -302,7 +302,7 @@ def _print_json(value: object) -> None:
     sys.stdout.flush()
 
 
-def _report_end() -> NoReturn:
+def _exit_disconnected() -> NoReturn:
     notes.print("pmxcfs has exited or closed the connection; see pmxcfs-ctl status")
     raise typer.Exit(EXIT_UNREACHABLE)
 
@@ -322,7 +322,7 @@ def main() -> None:
         app()
     except SystemExit as end:
         if isinstance(end.__context__, BrokenPipeError):  # typer and rich turn that into status 1
-            sys.exit(EXIT_NO_READER)
+            sys.exit(EXIT_BROKEN_PIPE)
         is_ours = isinstance(end.__context__, typer.Exit)  # else 2 means a wrong command line
         sys.exit(EXIT_USAGE if end.code == EXIT_UNREACHABLE and not is_ours else end.code)
     except UnreachableError as error:

@@ -10,9 +10,9 @@ from typing import Annotated, Any, Final
 import typer
 from typer.core import TyperCommand
 
-from pmxcfs.cli.ctl.client import UnreachableError, Value, follow
+from pmxcfs.cli.ctl.client import JsonObject, UnreachableError, follow
 from pmxcfs.cli.ctl.history import revisions
-from pmxcfs.cli.ctl.on_change import DISCONNECTED, STATUS_FILES, run_on_changes
+from pmxcfs.cli.ctl.watch_run import DISCONNECTED, STATUS_FILES, run_on_changes
 from pmxcfs.cli.output import AsJson, MountPoint, RunDir, notes, out, printable
 from pmxcfs.errors import CommandError
 from pmxcfs.options import MOUNTPOINT, RUN_DIR
@@ -70,7 +70,7 @@ def watch(
       pmxcfs-ctl watch /etc/pve/local/pveproxy-ssl.pem --run systemctl reload nginx
       pmxcfs-ctl watch --json | jq -r 'select(.change) | .change.path'
     """
-    scopes = [revisions.inner_path(path, mountpoint) for path in paths or [""]]
+    scopes = [revisions.tree_path(path, mountpoint) for path in paths or [""]]
     if not runs:
         _print_changes(_events(run_dir, scopes, reconnects=reconnects), scopes, as_json=as_json)
         notes.print("pmxcfs has exited or closed the connection; see pmxcfs-ctl status")
@@ -85,7 +85,7 @@ def watch(
     run_on_changes(events, scopes, context.meta["command"], mountpoint)
 
 
-def _events(run_dir: Path, scopes: Sequence[bytes], *, reconnects: bool) -> Iterator[Value]:
+def _events(run_dir: Path, scopes: Sequence[bytes], *, reconnects: bool) -> Iterator[JsonObject]:
     """Yield the daemon's events for these paths, and ``DISCONNECTED`` when an outage begins.
 
     Raises:
@@ -115,7 +115,7 @@ def _events(run_dir: Path, scopes: Sequence[bytes], *, reconnects: bool) -> Iter
         time.sleep(RECONNECT_S)
 
 
-def _print_changes(events: Iterator[Value], scopes: Sequence[bytes], *, as_json: bool) -> None:
+def _print_changes(events: Iterator[JsonObject], scopes: Sequence[bytes], *, as_json: bool) -> None:
     for event in events:
         event.pop("version", None)
         change = event.get("change")
@@ -124,7 +124,7 @@ def _print_changes(events: Iterator[Value], scopes: Sequence[bytes], *, as_json:
         if as_json:
             print(json.dumps(event), flush=True)
         elif change is not None:
-            out.print(revisions.watched_line(change))
+            out.print(revisions.format_watched_change(change))
         elif "missed" in event:
             notes.print(f"missed {event['missed']} changes: they came faster than they were read")
         elif event is DISCONNECTED:
@@ -134,6 +134,6 @@ def _print_changes(events: Iterator[Value], scopes: Sequence[bytes], *, as_json:
             notes.print(f"watching {names}; stop with Ctrl-C")
 
 
-def _is_in_scope(change: Value, scopes: Sequence[bytes]) -> bool:
+def _is_in_scope(change: JsonObject, scopes: Sequence[bytes]) -> bool:
     paths = [os.fsencode(path) for path in (change["path"], change["target"]) if path is not None]
     return any(is_within(path, scope) for path in paths for scope in scopes)

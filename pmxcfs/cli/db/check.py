@@ -1,4 +1,4 @@
-"""Reads a possibly damaged database, and checks the file. ``placement`` checks its rows.
+"""Reads a possibly damaged database, and checks the file. ``row_checks`` checks its rows.
 
 An undamaged file is read with SQLite. If its pages or its schema are suspect, the pages are parsed
 directly, since a query might end early, never end, or return wrong rows.
@@ -11,11 +11,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from pmxcfs.advice import Advice
-from pmxcfs.cli.db.carving import AT_ENCODING, MAGIC, UTF8, Image, Value, carve
-from pmxcfs.cli.db.copies import private_connection, private_copy
 from pmxcfs.cli.db.findings import Examination, Kind, Row, Severity
-from pmxcfs.cli.db.placement import place
-from pmxcfs.cli.output import moment, plural
+from pmxcfs.cli.db.page_recovery import AT_ENCODING, MAGIC, UTF8, Image, Value, carve
+from pmxcfs.cli.db.row_checks import check_rows
+from pmxcfs.cli.db.snapshots import private_connection, private_copy
+from pmxcfs.cli.output import format_time, plural
 from pmxcfs.errors import StorageError
 from pmxcfs.process.start_checks import repair_advice
 from pmxcfs.storage import schema
@@ -44,16 +44,16 @@ def examine(database: Path, *, is_complete: bool = False) -> Examination:
     with private_copy(database) as copy:
         _read_rows(found, copy)
         if found.rows:
-            place(found)
+            check_rows(found)
         _check_limits(found)
         found.problems.sort(key=lambda problem: -1 if problem.inode is None else problem.inode)
-        origin = _doubtful_origin(copy)  # before the daemon's code changes the copy
+        origin = _incomplete_copy_warning(copy)  # before the daemon's code changes the copy
         if not found.is_refused:
             _load_like_the_daemon(found, copy)
     if origin and len(found.tree) > 1 and found.is_sound:
         sentence = (
             f"{origin} may lack the changes of the last minute before that, even synced ones. Its "
-            f"last change is from {moment(found.tree.root.mtime)}. pmxcfs-db snapshot makes "
+            f"last change is from {format_time(found.tree.root.mtime)}. pmxcfs-db snapshot makes "
             "complete copies"
         )
         found.note(Kind.NO_JOURNAL, sentence, Severity.WARNING)
@@ -155,12 +155,14 @@ def _carve_rows(found: Examination, image: Image) -> None:
     carved = carve(image)
     found.lost_pages = [(number, image.page(number)) for number in carved.damaged_pages]
     found.rows = []
-    for cells, is_adrift in ((carved.rows, False), (carved.adrift, True)):
+    for cells, is_unreferenced in ((carved.rows, False), (carved.unreferenced, True)):
         for cell in cells:
             match cell.record:
                 case (_, parent, version, writer, mtime, type_, name, data, *_):
                     numbers = (cell.rowid, parent, version, writer, mtime, type_)
-                    row = Row(*numbers, _bytes(name), _bytes(data), is_adrift, cell.missing_bytes)
+                    row = Row(
+                        *numbers, _bytes(name), _bytes(data), is_unreferenced, cell.missing_bytes
+                    )
                     found.rows.append(row)
 
 
@@ -179,7 +181,7 @@ def _check_limits(found: Examination) -> None:
         found.note(Kind.TOO_MUCH, sentence, Severity.WARNING)
 
 
-def _doubtful_origin(copy: Path) -> str | None:
+def _incomplete_copy_warning(copy: Path) -> str | None:
     """Return the start of a warning if this looks like an incomplete copy of a live database.
 
     A journal mark that is still set means that the journal was not copied: replaying it clears the

@@ -16,15 +16,15 @@ import typer
 
 from pmxcfs.cli.output import (
     AsJson,
-    bytes_text,
     command_with,
+    format_bytes,
     new_program,
     notes,
     out,
     plural,
     print_sentence,
     printable,
-    shell_word,
+    shell_quote,
 )
 from pmxcfs.errors import StorageError
 from pmxcfs.options import DATABASE_NAME, STATE_DIR, resolve_link
@@ -101,7 +101,7 @@ def check(database: DatabaseArgument, as_json: AsJson = False) -> None:
     else:
         report.show_findings(database, examination)
         if examination.is_refused and examination.is_readable:
-            name = shell_word(bytes(database))
+            name = shell_quote(bytes(database))
             notes.print(f"The daemon refuses to start with it. Repair: pmxcfs-db repair {name} NEW")
     if not examination.is_readable:
         raise StorageError(f"nothing in {database} is readable")
@@ -158,7 +158,7 @@ def extract(
       pmxcfs-db extract config.db /root/guests nodes/pve1/qemu-server
       pmxcfs-db extract config.db . /etc/pve/storage.cfg
     """
-    from pmxcfs.cli.db.directories import extract as extract_entries
+    from pmxcfs.cli.db.import_extract import extract as extract_entries
 
     inner = os.fsencode(path).removeprefix(b"/etc/pve/").strip(b"/")
     count = sum(1 for _ in extract_entries(_tree_of(database), inner, directory))
@@ -199,7 +199,7 @@ def diff(
     differences = [
         difference
         for difference in report.compare(_tree_of(first), _tree_of(second))
-        if not (only_content and difference.manner is report.Manner.METADATA)
+        if not (only_content and difference.manner is report.DifferenceKind.METADATA)
     ]
     if as_json:
         out.print(report.differences_json(differences))
@@ -226,7 +226,7 @@ def snapshot(
       pmxcfs-db snapshot /var/lib/pve-cluster/config.db /root/before-upgrade.db
       pmxcfs-db snapshot /var/lib/pve-cluster/config.db /mnt/backup/
     """
-    from pmxcfs.cli.db.copies import take_snapshot
+    from pmxcfs.cli.db.snapshots import take_snapshot
 
     if target.endswith("/") and not Path(target).is_dir():
         raise StorageError(f"there is no directory {target}: mkdir -p {shlex.quote(target)}")
@@ -260,12 +260,12 @@ def restore(
     """
     from pmxcfs.cli.db import report
     from pmxcfs.cli.db.check import examine
-    from pmxcfs.cli.db.copies import restore as restore_snapshot
+    from pmxcfs.cli.db.snapshots import restore as restore_snapshot
 
     if not (examination := examine(source)).is_sound:
         report.show_findings(source, examination)
         old, new, target = (
-            shell_word(os.fsencode(each)) for each in (source, f"{source}.repaired", database)
+            shell_quote(os.fsencode(each)) for each in (source, f"{source}.repaired", database)
         )
         way = f"pmxcfs-db repair {old} {new} && pmxcfs-db restore {new} {target}"
         raise StorageError(
@@ -290,7 +290,7 @@ def settle(database: Annotated[Path, typer.Argument(metavar="DB", help="A config
     Example:
       pmxcfs-db settle /var/lib/pve-cluster/config.db
     """
-    from pmxcfs.cli.db.copies import settle as settle_database
+    from pmxcfs.cli.db.snapshots import settle as settle_database
 
     if count := settle_database(database):
         out.print(f"{plural(count, 'change')} written to {database}")
@@ -333,15 +333,15 @@ def repair(
     """
     from pmxcfs.cli.db import report
     from pmxcfs.cli.db.check import examine
-    from pmxcfs.cli.db.copies import refuse_existing
-    from pmxcfs.cli.db.repair import perform_repair, side_directory_of
+    from pmxcfs.cli.db.repair import lost_and_found_of, perform_repair
+    from pmxcfs.cli.db.snapshots import refuse_existing
 
     refuse_existing(target)
     examination = examine(database)
     report.show_findings(database, examination)
     if not examination.is_readable:
         raise StorageError(f"nothing in {database} is readable")
-    report.show_plan(examination, side_directory_of(target))
+    report.show_plan(examination, lost_and_found_of(target))
     if is_dry_run:
         return
     if not is_confirmed and not (sys.stdin.isatty() and typer.confirm(f"Write {target}?")):
@@ -373,8 +373,8 @@ def import_directory(
       pmxcfs-db import /root/pve-backup config.db
       pmxcfs-db extract old.db tree && vi tree/corosync.conf && pmxcfs-db import tree new.db
     """
-    from pmxcfs.cli.db.copies import build, refuse_existing
-    from pmxcfs.cli.db.directories import read_directory
+    from pmxcfs.cli.db.import_extract import read_directory
+    from pmxcfs.cli.db.snapshots import build, refuse_existing
 
     refuse_existing(database)
     tree, left_out = read_directory(directory, now_s=int(time.time()))
@@ -416,12 +416,12 @@ def files(
       pmxcfs-db files --clean
       pmxcfs-db files --remove config.db.merge-20260105T020000
     """
-    from pmxcfs.cli.db.files import Need, item_called, items_beside, remove
+    from pmxcfs.cli.db.files import Need, items_beside, removable_item, remove
 
     items = items_beside(database) if database.parent.is_dir() else []
     if not any(item.kind in ("database", "lock") for item in items):
         raise StorageError(f"there is no database {database}; name a config.db")
-    chosen = [item_called(name, items) for name in names or ()]
+    chosen = [removable_item(name, items) for name in names or ()]
     gone = [item for item in items if item in chosen or (is_cleaning and item.need is Need.SPARE)]
     for item in gone:
         remove(item)
@@ -442,7 +442,7 @@ def files(
     for item in items:
         shown = ", ".join(printable(os.fsencode(path.name)) for path in item.paths)
         word = "removed" if item in gone else item.need
-        out.print(f"{word:8} {shown}  ({bytes_text(item.size_bytes)})")
+        out.print(f"{word:8} {shown}  ({format_bytes(item.size_bytes)})")
         print_sentence(item.purpose, indent=" " * 9)
     if is_cleaning and not gone:
         notes.print("There are no spare files, so nothing was removed.")
@@ -456,7 +456,7 @@ def _examine_readable(database: Path) -> "Examination":
 
     examination = examine(database)
     if not examination.is_readable:
-        name = shell_word(bytes(database))
+        name = shell_quote(bytes(database))
         raise StorageError(f"nothing in {database} is readable; see pmxcfs-db check {name}")
     return examination
 

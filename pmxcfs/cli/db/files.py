@@ -14,8 +14,8 @@ from functools import cached_property
 from pathlib import Path
 
 from pmxcfs.cli.db.check import sound_tree_of
-from pmxcfs.cli.db.repair import SIDE_DIRECTORY_ENDING
-from pmxcfs.cli.db.report import Manner, compare
+from pmxcfs.cli.db.repair import LOST_AND_FOUND_SUFFIX
+from pmxcfs.cli.db.report import DifferenceKind, compare
 from pmxcfs.cli.join_files import BEFORE_JOIN_PREFIX, GUESTS_TO_JOIN
 from pmxcfs.cli.output import plural, printable
 from pmxcfs.errors import StorageError
@@ -61,17 +61,17 @@ _Verdict = tuple[Need, str]
 def items_beside(database: Path) -> list[Item]:
     """Return everything in the directory of a database, and of its target if it is a link."""
     target = resolve_link(database)
-    judge = _Judge(database, target)
+    classifier = _Classifier(database, target)
     directories = {directory.resolve(): directory for directory in (target.parent, database.parent)}
     groups: dict[Path, list[Path]] = {}
     for path in sorted(path for each in directories.values() for path in each.iterdir()):
         companion = _COMPANION.fullmatch(path.name)
         owner = path.with_name(companion[1]) if companion else path
         groups.setdefault(owner if owner in groups else path, []).append(path)
-    return [judge.item_of(tuple(paths)) for paths in groups.values()]
+    return [classifier.item_of(tuple(paths)) for paths in groups.values()]
 
 
-def item_called(name: str, items: list[Item]) -> Item:
+def removable_item(name: str, items: list[Item]) -> Item:
     """Return the item that ``--remove`` names; raise StorageError if it may not be removed."""
     for item in items:
         if Path(name) in (item.paths[0], Path(item.paths[0].name)):
@@ -101,7 +101,7 @@ def remove(item: Item) -> None:
             path.unlink(missing_ok=True)
 
 
-class _Judge:
+class _Classifier:
     """Decides what each file beside a database is for, and whether it is still needed."""
 
     def __init__(self, link: Path, database: Path) -> None:
@@ -141,12 +141,12 @@ class _Judge:
         }
         for kind, (pattern, purpose) in needed.items():
             yield kind, pattern, (Need.NEEDED, purpose)
-        drafts = rf"{name}\.(lost|common)-new.*|({name}|{re.escape(LOCK_NAME)}).*\.new"
-        yield "draft", drafts, self._judge_draft
-        yield "kept-tree", rf"{name}\.lost-\d+T\d+", self._judge_kept_tree
-        yield "left-out-journal", rf"{name}-redo\.\d+", _judge_journal
-        yield "found-below-mount", f"{FOUND_PREFIX}.+", self._judge_found
-        yield "before-join", f"{BEFORE_JOIN_PREFIX}.+", _judge_before_join
+        temporary_files = rf"{name}\.(lost|common)-new.*|({name}|{re.escape(LOCK_NAME)}).*\.new"
+        yield "draft", temporary_files, self._classify_temporary_file
+        yield "kept-tree", rf"{name}\.lost-\d+T\d+", self._classify_kept_tree
+        yield "left-out-journal", rf"{name}-redo\.\d+", _classify_journal
+        yield "found-below-mount", f"{FOUND_PREFIX}.+", self._classify_found
+        yield "before-join", f"{BEFORE_JOIN_PREFIX}.+", _classify_before_join
         to_review = {
             "guests-to-join": (
                 GUESTS_TO_JOIN,
@@ -154,7 +154,7 @@ class _Judge:
                 "was interrupted, or the cluster has other files with their names.",
             ),
             "lost-and-found": (
-                f".+{re.escape(SIDE_DIRECTORY_ENDING)}",
+                f".+{re.escape(LOST_AND_FOUND_SUFFIX)}",
                 "Entries that pmxcfs-db repair could not put into the repaired database.",
             ),
             "conflicts": (rf"{name}\.merge-.+", "Both versions of files that were not merged."),
@@ -176,12 +176,12 @@ class _Judge:
             yield kind, pattern, (Need.REVIEW, purpose)
         yield "backup", "backup", (Need.FOREIGN, "Dumps that pvecm makes before a host joins.")
 
-    def _judge_draft(self, path: Path) -> _Verdict:
+    def _classify_temporary_file(self, path: Path) -> _Verdict:
         if daemon_of(self._database) is not None:
             return Need.NEEDED, "A temporary file that the daemon may be writing."
         return Need.SPARE, "A temporary file that an earlier daemon did not finish."
 
-    def _judge_kept_tree(self, path: Path) -> _Verdict:
+    def _classify_kept_tree(self, path: Path) -> _Verdict:
         what, note, kept = (
             "A kept tree: a copy of this node's tree before it was replaced or lost.",
             note_of(path),
@@ -194,7 +194,7 @@ class _Judge:
         lacking = [
             difference.path
             for difference in compare(kept, self._tree)
-            if difference.manner in (Manner.REMOVED, Manner.CHANGED)
+            if difference.manner in (DifferenceKind.REMOVED, DifferenceKind.CHANGED)
         ]
         if not lacking:
             return Need.SPARE, f"{what} The current tree has everything that is in it."
@@ -203,7 +203,7 @@ class _Judge:
             command = "pmxcfs-ctl merge"
         return Need.REVIEW, f"{what} It differs in {_named(lacking)}. See: {command}"
 
-    def _judge_found(self, directory: Path) -> _Verdict:
+    def _classify_found(self, directory: Path) -> _Verdict:
         what = "Files that were written to /etc/pve while nothing was mounted."
         files = [
             path for path in sorted(directory.rglob("*")) if path.is_symlink() or not path.is_dir()
@@ -225,7 +225,7 @@ class _Judge:
         return _tree_in(self._database)
 
 
-def _judge_before_join(directory: Path) -> _Verdict:
+def _classify_before_join(directory: Path) -> _Verdict:
     command = shlex.join(
         ["pmxcfs-db", "extract", str(directory / DATABASE_NAME), "/root/before-join"]
     )
@@ -233,7 +233,7 @@ def _judge_before_join(directory: Path) -> _Verdict:
     return Need.REVIEW, f"{what} See: {command}"
 
 
-def _judge_journal(path: Path) -> _Verdict:
+def _classify_journal(path: Path) -> _Verdict:
     what = "The journal of a crashed daemon, whose database was then changed or replaced."
     messages = messages_of(path.read_bytes())
     if not messages:

@@ -70,8 +70,8 @@ class DatabaseProblem:
 class Row:
     """A row exactly as it is stored.
 
-    ``is_adrift`` means that the B-tree does not refer to it. ``missing_bytes`` is the length of the
-    content that could not be read.
+    ``is_unreferenced`` means that the B-tree does not refer to it. ``missing_bytes`` is the length
+    of the content that could not be read.
     """
 
     inode: Stored
@@ -82,12 +82,12 @@ class Row:
     type: Stored
     name: bytes | None
     data: bytes | None
-    is_adrift: bool = False
+    is_unreferenced: bool = False
     missing_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
-class Misfit:
+class RejectedEntry:
     """An entry that a repair leaves out of the tree, with its descendants and the reason.
 
     ``reason`` ends a sentence that begins with the entry. The entries in ``below`` have no fault of
@@ -107,16 +107,16 @@ class Examination:
         problems: those of the file first, then those of the rows, by inode.
         lost_pages: the bytes of damaged pages, by number; empty for a page that is not in the file.
         tree: the valid tree that is closest to the rows; the whole tree if there is no damage.
-        misfits: the entries that are left out of that tree.
-        amendments: all other differences between the rows and that tree, as sentences.
+        rejected_entries: the entries that are left out of that tree.
+        corrections: all other differences between the rows and that tree, as sentences.
     """
 
     rows: list[Row] = field(default_factory=list)
     problems: list[DatabaseProblem] = field(default_factory=list)
     lost_pages: list[tuple[int, bytes]] = field(default_factory=list)
     tree: Tree = field(default_factory=Tree.new)
-    misfits: list[Misfit] = field(default_factory=list)
-    amendments: list[str] = field(default_factory=list)
+    rejected_entries: list[RejectedEntry] = field(default_factory=list)
+    corrections: list[str] = field(default_factory=list)
 
     def note(
         self,
@@ -146,7 +146,7 @@ class Examination:
     @property
     def has_losses(self) -> bool:
         """Whether the tree may lack something that the database had."""
-        return bool(self.misfits or self.lost_pages)
+        return bool(self.rejected_entries or self.lost_pages)
 
 
 def entry_label(entry: Entry) -> str:

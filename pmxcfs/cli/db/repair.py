@@ -11,9 +11,9 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from pmxcfs.cli.db.copies import build, refuse_existing
-from pmxcfs.cli.db.directories import DIRECTORY_MODE, FILE_MODE, write_file
-from pmxcfs.cli.db.findings import Examination, Misfit, entry_label
+from pmxcfs.cli.db.findings import Examination, RejectedEntry, entry_label
+from pmxcfs.cli.db.import_extract import DIRECTORY_MODE, FILE_MODE, write_file
+from pmxcfs.cli.db.snapshots import build, refuse_existing
 from pmxcfs.cli.output import printable
 from pmxcfs.errors import StorageError
 from pmxcfs.tree.entry import Entry, Inode
@@ -21,7 +21,7 @@ from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 
 REPORT_NAME = "report.json"
-SIDE_DIRECTORY_ENDING = ".lost+found"
+LOST_AND_FOUND_SUFFIX = ".lost+found"
 
 FILE_NAME_BYTES_MAX = 255
 _NAME_BYTES_KEPT = 100
@@ -34,7 +34,7 @@ def repaired_tree(examination: Examination) -> Tree:
     node's tree of the same version then wins.
     """
     tree = Tree.from_entries(examination.tree.entries())
-    if examination.has_losses or examination.amendments:
+    if examination.has_losses or examination.corrections:
         tree.put(replace(tree.root, mtime=0))
     Memdb(tree, now_s=0)  # the daemon will do the same
     return tree
@@ -42,20 +42,22 @@ def repaired_tree(examination: Examination) -> Tree:
 
 def perform_repair(examination: Examination, target: Path) -> Path | None:
     """Write the repaired database. Return the directory of what was left out, if there is one."""
-    tree, side = repaired_tree(examination), side_directory_of(target)
+    tree, side = repaired_tree(examination), lost_and_found_of(target)
     refuse_existing(target)
     if examination.has_losses:
-        save(examination.misfits, examination.lost_pages, side)
+        save(examination.rejected_entries, examination.lost_pages, side)
     build(tree, target)
     return side if examination.has_losses else None
 
 
-def side_directory_of(target: Path) -> Path:
+def lost_and_found_of(target: Path) -> Path:
     """Return the directory for everything that does not fit into a repaired database."""
-    return target.with_name(target.name + SIDE_DIRECTORY_ENDING)
+    return target.with_name(target.name + LOST_AND_FOUND_SUFFIX)
 
 
-def save(misfits: Iterable[Misfit], pages: Iterable[tuple[int, bytes]], side: Path) -> None:
+def save(
+    rejected_entries: Iterable[RejectedEntry], pages: Iterable[tuple[int, bytes]], side: Path
+) -> None:
     """Write everything that a repair leaves out to a new directory.
 
     Each entry is named after its inode, so that duplicate or invalid names lose nothing. Its
@@ -64,7 +66,7 @@ def save(misfits: Iterable[Misfit], pages: Iterable[tuple[int, bytes]], side: Pa
     """
     try:
         side.mkdir(mode=DIRECTORY_MODE)
-        lines = [line for misfit in misfits for line in _save_misfit(misfit, side)]
+        lines = [line for rejected in rejected_entries for line in _save_rejected(rejected, side)]
         for number, content in pages:
             name = f"page-{number}.bin" if content else None
             lines.append({"page": number, "saved": name})
@@ -82,11 +84,11 @@ def save(misfits: Iterable[Misfit], pages: Iterable[tuple[int, bytes]], side: Pa
         raise StorageError(f"cannot write {error.filename}: {error.strerror}") from error
 
 
-def _save_misfit(misfit: Misfit, side: Path) -> Iterator[dict[str, object]]:
+def _save_rejected(rejected: RejectedEntry, side: Path) -> Iterator[dict[str, object]]:
     children: dict[Inode, list[Entry]] = defaultdict(list)
-    for entry in misfit.below:
+    for entry in rejected.below:
         children[entry.parent].append(entry)
-    waiting = [(misfit.entry, _free_path(misfit.entry, side), misfit.reason)]
+    waiting = [(rejected.entry, _free_path(rejected.entry, side), rejected.reason)]
     while waiting:
         entry, path, reason = waiting.pop()
         yield _line_of(entry, reason, path.relative_to(side))

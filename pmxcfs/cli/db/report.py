@@ -10,8 +10,8 @@ from pathlib import Path
 
 from rich.table import Table
 
-from pmxcfs.cli.db.findings import Examination, Misfit, Severity
-from pmxcfs.cli.output import moment, out, printable
+from pmxcfs.cli.db.findings import Examination, RejectedEntry, Severity
+from pmxcfs.cli.output import format_time, out, printable
 from pmxcfs.conf.parser import excerpt, settings_of
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.index import tree_checksum
@@ -24,7 +24,7 @@ FIELDS = ("inode", "version", "writer", "mtime")
 _STYLES = {Severity.REFUSED: "bold red", Severity.WRONG: "red", Severity.WARNING: "yellow"}
 
 
-class Manner(StrEnum):
+class DifferenceKind(StrEnum):
     """The kind of difference between two entries with the same path."""
 
     ADDED = "added"
@@ -42,12 +42,12 @@ class Difference:
     after: Entry | None
 
     @property
-    def manner(self) -> Manner:
+    def manner(self) -> DifferenceKind:
         """Return how the two sides differ."""
         if self.before is None or self.after is None:
-            return Manner.ADDED if self.before is None else Manner.REMOVED
+            return DifferenceKind.ADDED if self.before is None else DifferenceKind.REMOVED
         is_same = (self.before.type, self.before.data) == (self.after.type, self.after.data)
-        return Manner.METADATA if is_same else Manner.CHANGED
+        return DifferenceKind.METADATA if is_same else DifferenceKind.CHANGED
 
     @property
     def fields(self) -> tuple[str, ...]:
@@ -64,7 +64,7 @@ def compare(first: Tree, second: Tree) -> Iterator[Difference]:
     before, after = dict(_by_path(first)), dict(_by_path(second))
     for path in sorted(before.keys() | after.keys()):
         difference = Difference(path, before.get(path), after.get(path))
-        if difference.fields or difference.manner is not Manner.METADATA:
+        if difference.fields or difference.manner is not DifferenceKind.METADATA:
             yield difference
 
 
@@ -125,7 +125,7 @@ def show_entries(tree: Tree) -> None:
     names = _names_of_nodes(tree)
     for path, entry in _by_path(tree):
         writer = names.get(entry.writer, entry.writer)
-        numbers = (entry.inode, entry.version, writer, moment(entry.mtime))
+        numbers = (entry.inode, entry.version, writer, format_time(entry.mtime))
         kind, size = ("dir", "") if entry.is_directory else ("file", str(entry.size))
         table.add_row(*map(str, numbers), kind, size, "/" + printable(path))
     out.print(table)
@@ -138,7 +138,12 @@ def entries_json(tree: Tree, *, with_content: bool) -> str:
     )
 
 
-_SIGNS = {Manner.ADDED: "+", Manner.REMOVED: "-", Manner.CHANGED: "M", Manner.METADATA: "m"}
+_SIGNS = {
+    DifferenceKind.ADDED: "+",
+    DifferenceKind.REMOVED: "-",
+    DifferenceKind.CHANGED: "M",
+    DifferenceKind.METADATA: "m",
+}
 
 
 def show_differences(differences: Sequence[Difference], *, with_content: bool) -> None:
@@ -150,7 +155,7 @@ def show_differences(differences: Sequence[Difference], *, with_content: bool) -
             for name in difference.fields
         )
         out.print(f"{_SIGNS[difference.manner]} {path}" + (f"  ({fields})" if fields else ""))
-        if with_content and difference.manner is not Manner.METADATA:
+        if with_content and difference.manner is not DifferenceKind.METADATA:
             _show_content(difference)
 
 
@@ -171,10 +176,10 @@ def differences_json(differences: Sequence[Difference]) -> str:
 
 def show_plan(examination: Examination, side: Path) -> None:
     """Print the plan of a repair."""
-    for sentence in examination.amendments:
+    for sentence in examination.corrections:
         out.print(f"change   {sentence}")
-    for misfit in examination.misfits:
-        out.print(f"aside    {_describe(misfit)}")
+    for rejected in examination.rejected_entries:
+        out.print(f"aside    {_describe(rejected)}")
     for number, content in examination.lost_pages:
         if content:
             out.print(f"aside    page {number}, which is not fully readable")
@@ -241,12 +246,12 @@ def _show_content(difference: Difference) -> None:
         out.print(line, style={"+": "green", "-": "red"}.get(line[:1]))
 
 
-def _describe(misfit: Misfit) -> str:
-    entry = misfit.entry
+def _describe(rejected: RejectedEntry) -> str:
+    entry = rejected.entry
     what = "directory" if entry.is_directory else f"file of {entry.size} bytes"
-    count = len(misfit.below)
+    count = len(rejected.below)
     below = f", with {count} {'entry' if count == 1 else 'entries'} below it," if count else ""
-    return f"inode {entry.inode} ('{printable(entry.name)}', {what}){below} {misfit.reason}"
+    return f"inode {entry.inode} ('{printable(entry.name)}', {what}){below} {rejected.reason}"
 
 
 def _names_of_nodes(tree: Tree) -> dict[int, str]:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from pmxcfs.cli.db import copies
-from pmxcfs.cli.db.copies import build
+from pmxcfs.cli.db import snapshots
+from pmxcfs.cli.db.snapshots import build
 from pmxcfs.storage.database import Database
 from pmxcfs.tree.operations import Create, Mkdir, Write
 from pmxcfs.tree.state import Memdb
@@ -16,7 +16,7 @@ NOW_S = 1_700_000_000
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch):
     """Nobody writes to these files, so that a copy need not wait until they are old enough."""
-    monkeypatch.setattr(copies, "PAUSE_S", 0.0001)
+    monkeypatch.setattr(snapshots, "PAUSE_S", 0.0001)
 
 
 @pytest.fixture

@@ -2,11 +2,11 @@
 
 import copy
 
-from pmxcfs.cli.ctl.client import Corosync
+from pmxcfs.cli.ctl.client import CorosyncState
 
-WORKS = Corosync("works", 11, votes={"expected": 3, "present": 3, "needed": 2})
-LONELY = Corosync("works", 11, votes={"expected": 3, "present": 1, "needed": 2})
-DEAD, HANGS = Corosync("dead"), Corosync("hangs", 11, is_stopped=True)
+WORKS = CorosyncState("works", 11, votes={"expected": 3, "present": 3, "needed": 2})
+LONELY = CorosyncState("works", 11, votes={"expected": 3, "present": 1, "needed": 2})
+DEAD, HANGS = CorosyncState("dead"), CorosyncState("hangs", 11, is_stopped=True)
 NOW_S = 1_700_000_000
 
 

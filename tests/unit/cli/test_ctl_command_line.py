@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from pmxcfs.cli.ctl import client
 from pmxcfs.cli.ctl.command_line import app, main
-from pmxcfs.cli.ctl.history.revisions import inner_path
+from pmxcfs.cli.ctl.history.revisions import tree_path
 from tests.golden.command_line import CommandLine
 from tests.unit.cli.reports import NOW_S, awaited, member, status
 
@@ -308,7 +308,7 @@ def test_metrics_omit_families_that_node_exporter_provides(run, tmp_path):
 )
 def test_links_of_the_mount_are_followed_by_name(path, inner):
     here = os.uname().nodename.partition(".")[0]
-    assert inner_path(path, Path("/etc/pve")) == inner.format(here).encode()
+    assert tree_path(path, Path("/etc/pve")) == inner.format(here).encode()
 
 
 def test_nothing_is_undone_below_a_mountpoint_without_a_mount(run, tmp_path):

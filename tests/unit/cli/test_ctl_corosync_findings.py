@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.cli.ctl.client import Corosync
+from pmxcfs.cli.ctl.client import CorosyncState
 from pmxcfs.cli.ctl.explain.corosync_findings import START_S_MAX
 from pmxcfs.cli.ctl.explain.diagnosis import findings
 from pmxcfs.conf.this_host import missing_on_host
@@ -37,12 +37,12 @@ def test_forcing_quorum_is_not_advised_if_other_nodes_may_be_quorate():
     two = [member(1), member(2, in_ring=False)]
     state = status(members=two, writable=False, quorum__quorate=False, cluster__votes_needed=2)
     votes = {"expected": 2, "present": 1, "needed": 2}
-    assert f"{FORCE} 1" in commands(findings(state, Corosync("works", 11, votes=votes)))
+    assert f"{FORCE} 1" in commands(findings(state, CorosyncState("works", 11, votes=votes)))
 
 
 def test_a_corosync_that_has_just_started_is_waited_for():
     for age_s, code in ((1.0, "corosync-starts"), (START_S_MAX + 1, "no-quorum")):
-        corosync = Corosync("works", 11, votes=LONELY.votes, age_s=age_s)
+        corosync = CorosyncState("works", 11, votes=LONELY.votes, age_s=age_s)
         [cause] = found(corosync, absent=(1, 2, 3)).causes
         assert cause.code == code
         assert "node1" not in "\n".join(cause.details), "no node is out of its own reach"
@@ -58,18 +58,18 @@ def test_qdevice_without_a_vote_is_reported_with_its_consequence():
     votes = {"expected": 3, "present": 2, "needed": 2}
     members = [member(1), member(2)]
     state = status(members=members, corosync_conf=SOUND | {"has_device": True})
-    [concern] = findings(state, Corosync("works", 11, votes=votes)).concerns
+    [concern] = findings(state, CorosyncState("works", 11, votes=votes)).concerns
     assert concern.sentence == "the QDevice gives no vote"
     assert concern.details[0] == "if node2 fails, this node becomes read-only"
     votes["present"] = 3
-    assert findings(state, Corosync("works", 11, votes=votes, device_votes=1)).is_all_well
+    assert findings(state, CorosyncState("works", 11, votes=votes, device_votes=1)).is_healthy
 
 
 def test_refused_configuration_is_reported_with_lines_and_remedies():
     problem = {"line": 25, "sentence": "nodeid 2 is also used by node2", "remedy": "write 3"}
     refused = {"draft": "corosync.conf.new", "time_s": NOW_S - 60, "problems": [problem]}
     result = found(refused=refused)
-    assert result.is_all_well, "the text in use is sound"
+    assert result.is_healthy, "the text in use is sound"
     [notice] = result.notices
     assert "was refused 1 min 0 s ago" in notice.sentence
     assert notice.details == ("line 25: nodeid 2 is also used by node2; write 3",)
@@ -89,7 +89,7 @@ def test_copying_is_not_advised_for_a_file_that_corosync_cannot_start_with():
 def test_unused_invitation_is_not_a_missing_node():
     invited = member(4, in_ring=False, in_group=False, votes=0, is_invited=True)
     result = findings(status(members=[member(1), member(2), member(3), invited]), WORKS)
-    assert result.is_all_well
+    assert result.is_healthy
     assert [notice.code for notice in result.notices] == ["invited"]
 
 
@@ -123,7 +123,7 @@ def test_debian_sample_configuration_is_reported():
     [concern] = found(tree_config_version=0, is_sample=True).concerns
     assert "Debian's sample" in concern.sentence
     alone = found(tree_config_version=None, is_sample=True)
-    assert alone.is_all_well, "as on each host where corosync was just installed"
+    assert alone.is_healthy, "as on each host where corosync was just installed"
     assert [notice.code for notice in alone.notices] == ["sample"]
 
 
@@ -153,7 +153,7 @@ def test_a_dead_corosync_is_not_asked_to_reload():
 
 
 def test_a_starting_corosync_does_not_promise_quorum():
-    corosync = Corosync("works", 11, votes=LONELY.votes, age_s=1.0)
+    corosync = CorosyncState("works", 11, votes=LONELY.votes, age_s=1.0)
     [cause] = found(corosync, absent=(2, 3)).causes
     assert "if it finds enough" in cause.details[0]
 

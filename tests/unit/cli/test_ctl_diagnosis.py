@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from pmxcfs.cli.ctl.client import Corosync
+from pmxcfs.cli.ctl.client import CorosyncState
 from pmxcfs.cli.ctl.explain.diagnosis import findings, problem_of, votes
 from pmxcfs.conf.running import votes_in
 from pmxcfs.storage.database import _refusal
@@ -72,7 +72,7 @@ def test_each_fault_has_its_finding(changes, causes, concerns, notices):
     assert [advice.code for advice in found.concerns] == concerns
     assert [advice.code for advice in found.notices] == notices
     assert all(advice.commands for advice in found.causes)
-    assert found.is_all_well is (causes == concerns == [])
+    assert found.is_healthy is (causes == concerns == [])
 
 
 def test_no_quorum_finding_lists_missing_nodes_and_votes():
@@ -96,7 +96,7 @@ def test_no_node_is_reported_present_without_the_node_list():
 
 def test_votes_come_from_the_configuration_when_corosync_cannot_be_asked():
     cut_off = [member(1), member(2, in_ring=False), member(3)]
-    assert votes(status(members=cut_off), Corosync("unknown")) == (2, 2, 3)
+    assert votes(status(members=cut_off), CorosyncState("unknown")) == (2, 2, 3)
     assert votes(status(members=cut_off), LONELY) == (1, 2, 3)
 
 
@@ -121,7 +121,7 @@ def test_unavailable_corosync_is_the_only_cause_regardless_of_daemon_state(
 def test_lost_connection_is_reported_with_its_reason():
     trouble = {"service": "quorum", "trouble": "it broke", "since_s": NOW_S - 3}
     state = status(writable=False, quorum__quorate=False, corosync=[trouble])
-    causes = findings(state, Corosync("unknown")).causes
+    causes = findings(state, CorosyncState("unknown")).causes
     assert [cause.code for cause in causes] == ["corosync-connection", "no-quorum"]
     assert causes[0].details == ("quorum: it broke, for 3 s",)
 
@@ -262,7 +262,7 @@ def test_removed_node_reports_only_that_it_is_not_in_the_cluster():
 
 def test_missing_nodes_and_zero_vote_margin_are_a_concern():
     state = status(members=[member(1), member(2), member(3, in_ring=False)])
-    corosync = Corosync("works", 11, votes={"expected": 3, "present": 2, "needed": 2})
+    corosync = CorosyncState("works", 11, votes={"expected": 3, "present": 2, "needed": 2})
     found = findings(state, corosync)
     assert found.causes == ()
     [concern] = found.concerns
@@ -297,7 +297,7 @@ def test_node_outside_the_group_does_not_blame_its_peers():
 @pytest.mark.parametrize("changes", [{}, ALONE])
 def test_guests_of_a_renamed_or_removed_host_are_reported(changes):
     found = findings(status(**changes, guests={"node1": 2, "old name": 1}), WORKS)
-    assert found.is_all_well
+    assert found.is_healthy
     [notice] = found.notices
     assert "1 guest of old name" in notice.sentence
     assert notice.commands[0] == "ls '/etc/pve/nodes/old name'/*/*.conf"
@@ -305,7 +305,7 @@ def test_guests_of_a_renamed_or_removed_host_are_reported(changes):
 
 def test_standalone_node_needs_neither_quorum_nor_corosync():
     state = status(mode="standalone", members=[], cluster=None)
-    assert findings(state, DEAD).is_all_well
+    assert findings(state, DEAD).is_healthy
 
 
 def test_quorumtool_output_is_parsed_and_incomplete_output_ignored():
@@ -364,7 +364,7 @@ def test_unmerged_changes_are_a_concern_until_merged():
     )
     assert found.notices == ()
     tree["is_merged"] = True
-    assert findings(status(kept_trees=["/db.lost-1"], lost_trees=[tree]), WORKS).is_all_well
+    assert findings(status(kept_trees=["/db.lost-1"], lost_trees=[tree]), WORKS).is_healthy
 
 
 def test_a_failed_database_gets_one_set_of_commands(tmp_path):

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from pmxcfs.cli.ctl.client import obstacles
+from pmxcfs.cli.ctl.client import startup_problems
 from pmxcfs.cli.ctl.command_line import main
 from pmxcfs.options import Options
 from pmxcfs.process import start_checks
@@ -38,9 +38,9 @@ def host(tmp_path, monkeypatch):
 
 
 def test_no_obstacle_is_reported_if_the_daemon_would_start(host, database):
-    assert list(obstacles(host)) == []
+    assert list(startup_problems(host)) == []
     database.rename(host.database)
-    assert list(obstacles(host)) == []
+    assert list(startup_problems(host)) == []
     assert [path.name for path in host.state_dir.iterdir()] == ["config.db"]
 
 
@@ -48,11 +48,11 @@ def test_advice_for_damaged_database_is_repair_if_standalone_else_resync(host, d
     content = bytearray(database.read_bytes())
     content[:16] = bytes(16)
     host.database.write_bytes(content)
-    [alone] = obstacles(host)
+    [alone] = startup_problems(host)
     assert alone.code == "database-damaged"
     assert any(line.startswith("pmxcfs-db repair ") for line in alone.commands)
     host.corosync_conf.write_text(CLUSTER)
-    in_cluster = next(each for each in obstacles(host) if each.code == "database-damaged")
+    in_cluster = next(each for each in startup_problems(host) if each.code == "database-damaged")
     moving = next(line for line in in_cluster.commands if "mv " in line)
     assert moving.startswith("ssh other pmxcfs-ctl status | grep 'state  *writable' && ")
 
@@ -69,14 +69,14 @@ def test_unresolvable_name_is_reported_only_if_it_prevents_startup(host, name, a
     host.corosync_conf.write_text(
         CLUSTER.replace("198.51.100.7", address).replace("other\n", f"{name}\n")
     )
-    assert [each.code for each in obstacles(host)] == codes
+    assert [each.code for each in startup_problems(host)] == codes
 
 
 def test_repair_is_not_advised_for_a_non_database_file(host):
     host.database.write_bytes(b"garbage\n" * 100)
-    [found] = obstacles(host)
+    [found] = startup_problems(host)
     assert found.code == "database-damaged"
-    assert not any("repair" in line for line in found.commands)
+    assert not any("pmxcfs-db repair" in line for line in found.commands)
 
 
 def _stray_file(host):
@@ -101,7 +101,7 @@ def _open_directory(host):
 )
 def test_each_startup_obstacle_is_reported_with_a_command(host, spoil, code, words):
     spoil(host)
-    [found] = obstacles(host)
+    [found] = startup_problems(host)
     assert found.code == code
     assert words in found.sentence
     assert found.commands
@@ -110,7 +110,7 @@ def test_each_startup_obstacle_is_reported_with_a_command(host, spoil, code, wor
 def test_another_running_daemon_is_reported(host):
     with (host.state_dir / ".pmxcfs.lockfile").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        [found] = obstacles(host)
+        [found] = startup_problems(host)
     assert found.code == "other-daemon"
 
 

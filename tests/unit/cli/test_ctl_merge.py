@@ -8,9 +8,9 @@ import pytest
 from typer.testing import CliRunner
 
 from pmxcfs.cli.ctl.command_line import app
+from pmxcfs.cli.ctl.merge import apply
 from pmxcfs.cli.ctl.merge import command_line as command
-from pmxcfs.cli.ctl.merge import steps
-from pmxcfs.cli.db.directories import extract
+from pmxcfs.cli.db.import_extract import extract
 from pmxcfs.errors import CommandError
 from pmxcfs.ids import NodeId
 from pmxcfs.merge.divergence import Fork
@@ -172,7 +172,7 @@ def test_removals_can_be_done_after_the_merge_once_and_nothing_else_is_repeated(
 
 
 def test_a_file_is_not_written_while_proxmox_holds_its_lock(scene, monkeypatch):
-    monkeypatch.setattr(steps, "LOCK_WAIT_S", 0)
+    monkeypatch.setattr(apply, "LOCK_WAIT_S", 0)
     scene.split([write("storage.cfg", "dir: new\n\tpath /\n")], [])
     (lock := scene.mount / "priv/lock/file-storage_cfg").mkdir(parents=True)
     assert "another program holds" in scene.merge("--yes")[1]

@@ -6,7 +6,7 @@ import pytest
 from pmxcfs.cli.db import check
 from pmxcfs.cli.db.check import examine
 from pmxcfs.cli.db.findings import Examination, Kind, Row, Severity
-from pmxcfs.cli.db.placement import place
+from pmxcfs.cli.db.row_checks import check_rows
 from pmxcfs.cli.output import printable
 from pmxcfs.errors import StorageError
 from pmxcfs.storage.database import Database
@@ -101,7 +101,7 @@ def test_error_found_only_by_the_daemon_is_listed(database, monkeypatch):
 
 def placed(rows):
     found = Examination(rows)
-    place(found)
+    check_rows(found)
     return found
 
 
@@ -118,8 +118,8 @@ def test_newer_entry_wins_for_a_duplicate_name():
 
 def test_live_entry_wins_for_a_duplicate_inode():
     used = Row(3, 0, 4, 1, 1, 8, b"f", b"used")
-    adrift = Row(3, 0, 7, 1, 1, 8, b"f", b"adrift", is_adrift=True)
-    assert kept([adrift, used]) == {b"f": b"used"}
+    unreferenced = Row(3, 0, 7, 1, 1, 8, b"f", b"adrift", is_unreferenced=True)
+    assert kept([unreferenced, used]) == {b"f": b"used"}
 
 
 def test_newer_guest_wins_for_a_duplicate_vmid():
@@ -131,7 +131,7 @@ def test_newer_guest_wins_for_a_duplicate_vmid():
         Row(6, 4, 8, 1, 1, 8, b"100.conf", b"new"),
         Row(7, 5, 7, 1, 1, 8, b"100.conf", b"old"),
     ]
-    assert [misfit.entry.data for misfit in placed([ROOT, *rows]).misfits] == [b"old"]
+    assert [rejected.entry.data for rejected in placed([ROOT, *rows]).rejected_entries] == [b"old"]
 
 
 def test_displaced_directory_is_set_aside_with_its_entries():
@@ -143,8 +143,8 @@ def test_displaced_directory_is_set_aside_with_its_entries():
     ]
     placement = placed([ROOT, *rows])
     assert {entry.name for entry in placement.tree.entries()} == {b"", b"d", b"in-3"}
-    (misfit,) = placement.misfits
-    assert (misfit.entry.inode, [entry.name for entry in misfit.below]) == (2, [b"in-2"])
+    (rejected,) = placement.rejected_entries
+    assert (rejected.entry.inode, [entry.name for entry in rejected.below]) == (2, [b"in-2"])
 
 
 def test_faults_below_a_displaced_directory_are_reported_without_data_loss():
@@ -152,7 +152,9 @@ def test_faults_below_a_displaced_directory_are_reported_without_data_loss():
         Row(2, 7, 2, 1, 1, 4, b"d", b"odd"),
         Row(3, 2, 3, 1, 1, 8, b"f", b"half", missing_bytes=5),
     ]
-    reasons = {misfit.entry.data: misfit.reason for misfit in placed([ROOT, *rows]).misfits}
+    reasons = {
+        rejected.entry.data: rejected.reason for rejected in placed([ROOT, *rows]).rejected_entries
+    }
     assert reasons[b"odd"] == "is a directory and had this as its content"
     assert reasons[b"half"] == "lacks the last 5 bytes of its content"
 
@@ -170,7 +172,7 @@ def test_out_of_range_number_does_not_exhaust_the_version_counter():
     ]
     placement = placed(rows)
     assert placement.tree.root.version == 9
-    assert {misfit.entry.name for misfit in placement.misfits} == {b"f", b"g"}
+    assert {rejected.entry.name for rejected in placement.rejected_entries} == {b"f", b"g"}
 
 
 @pytest.mark.parametrize(

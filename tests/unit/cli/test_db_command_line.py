@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from pmxcfs.cli.db.copies import build
+from pmxcfs.cli.db.snapshots import build
 from pmxcfs.tree.tree import Tree
 
 COMMANDS = (

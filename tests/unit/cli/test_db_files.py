@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from pmxcfs.cli.db.copies import build, restore
+from pmxcfs.cli.db.snapshots import build, restore
 from pmxcfs.process.instance import claim_database
 from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.storage.database import Database

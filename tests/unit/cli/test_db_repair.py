@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from pmxcfs.cli.db.findings import Examination, Misfit, Row
-from pmxcfs.cli.db.placement import place
+from pmxcfs.cli.db.findings import Examination, RejectedEntry, Row
 from pmxcfs.cli.db.repair import save
+from pmxcfs.cli.db.row_checks import check_rows
 from pmxcfs.errors import StorageError
 from pmxcfs.tree.entry import Entry, EntryType, Inode
 
@@ -28,8 +28,8 @@ def test_duplicate_and_invalid_names_are_all_saved(tmp_path):
     found = Examination([Row(4, 1, 3, 1, 9, 4, b"d", None)])
     for inode, name in enumerate(names, 5):
         found.rows.append(Row(inode, 4, 3, 1, 9, 8, name, b"%d" % inode))
-    place(found)
-    save(found.misfits, [], tmp_path / "side")
+    check_rows(found)
+    save(found.rejected_entries, [], tmp_path / "side")
     assert files_in(tmp_path / "side") == {
         "5-same": b"5",
         "1-missing-directory/d/same": b"6",
@@ -43,14 +43,16 @@ def test_duplicate_and_invalid_names_are_all_saved(tmp_path):
 
 
 def test_entries_with_the_same_inode_are_both_saved(tmp_path):
-    misfits = [Misfit(file(4, 0, b"f", data), "is one too many") for data in (b"1", b"2")]
-    save(misfits, [], tmp_path / "side")
+    rejected_entries = [
+        RejectedEntry(file(4, 0, b"f", data), "is one too many") for data in (b"1", b"2")
+    ]
+    save(rejected_entries, [], tmp_path / "side")
     assert files_in(tmp_path / "side") == {"4-f": b"1", "4-f-2": b"2"}
 
 
 def test_report_lists_metadata_and_lost_pages(tmp_path):
-    misfit = Misfit(file(4, 2, b"\xff", b"x"), "is lost")
-    save([misfit], [(17, b"page"), (18, b"")], tmp_path / "side")
+    rejected = RejectedEntry(file(4, 2, b"\xff", b"x"), "is lost")
+    save([rejected], [(17, b"page"), (18, b"")], tmp_path / "side")
     lines = (tmp_path / "side/report.json").read_text().splitlines()
     entry, present, absent = map(json.loads, lines)
     assert entry == {

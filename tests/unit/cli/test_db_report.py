@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from pmxcfs.cli.db.copies import build
-from pmxcfs.cli.db.report import Manner, compare, text_difference
+from pmxcfs.cli.db.report import DifferenceKind, compare, text_difference
+from pmxcfs.cli.db.snapshots import build
 
 
 def test_equal_trees_have_no_difference(tree):
@@ -17,11 +17,11 @@ def test_each_kind_of_difference_is_reported(make_tree):
     second = make_tree({b"same": b"1", b"text": b"a\nc\n", b"new": b"1", b"d": b"file"})
     found = [(difference.path, difference.manner) for difference in compare(first, second)]
     assert found == [
-        (b"", Manner.METADATA),
-        (b"d", Manner.CHANGED),
-        (b"gone", Manner.REMOVED),
-        (b"new", Manner.ADDED),
-        (b"text", Manner.CHANGED),
+        (b"", DifferenceKind.METADATA),
+        (b"d", DifferenceKind.CHANGED),
+        (b"gone", DifferenceKind.REMOVED),
+        (b"new", DifferenceKind.ADDED),
+        (b"text", DifferenceKind.CHANGED),
     ]
 
 

@@ -11,7 +11,7 @@ from unittest.mock import patch
 import typer
 from typer.testing import CliRunner
 
-from pmxcfs.cli.ctl.history import mount, revisions, undo
+from pmxcfs.cli.ctl.history import revisions, undo, undo_apply
 from pmxcfs.errors import CommandError
 from pmxcfs.history import db_reader, recorder
 from pmxcfs.history.author_lookup import Author
@@ -126,7 +126,7 @@ class Node:
         with self._open_history(None) as (history, _):
             return history.revisions(path)
 
-    def look_at(self, path):
+    def read_state(self, path):
         entry = self.memdb.tree.find(path)
         if entry is None or entry.is_directory:
             return ABSENT if entry is None else DIRECTORY, b""
@@ -160,7 +160,7 @@ class Node:
                 if isinstance(start, Ambiguity):
                     return start
                 target = timeline.just_before(start, scopes)
-            return Planner(timeline, self.look_at).plan(Request(target, scopes, is_exact))
+            return Planner(timeline, self.read_state).plan(Request(target, scopes, is_exact))
 
     def undone(self, *scopes, **options):
         """Return what an undo would write to each path; else its verb, or why it refuses."""
@@ -179,18 +179,18 @@ class Node:
             yield history, True
 
 
-class _Mount(mount.Mount):
+class _Mount(undo_apply.Mount):
     """Carries out the steps of an undo on a node's tree."""
 
     def __init__(self, node):
-        self._node, self.look_at = node, node.look_at
+        self._node, self.read_state = node, node.read_state
         self._author = ANN._replace(program="pmxcfs-ctl undo", session=f"task {node.now_s}")
 
     def carry_out(self, steps):
         node = self._node
         author, node.author = node.author, self._author
-        with patch.object(mount, "Path"):  # the test's process keeps its name
-            failures = super().carry_out(steps)
+        with patch.object(undo_apply, "Path"):  # the test's process keeps its name
+            failures = super().apply(steps)
         node.author = author
         return failures
 

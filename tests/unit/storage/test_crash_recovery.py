@@ -10,7 +10,7 @@ import apsw
 import pytest
 
 from pmxcfs.cli.db.check import examine
-from pmxcfs.cli.db.copies import take_snapshot
+from pmxcfs.cli.db.snapshots import take_snapshot
 from pmxcfs.node.storage_lifecycle import open_journal
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.kept.trees import KeptTrees

@@ -7,8 +7,8 @@ from typing import Annotated
 import typer
 
 from pmxcfs.cli.ctl.client import ask
+from pmxcfs.cli.ctl.cluster import create_join_leave, host, invite_remove
 from pmxcfs.cli.ctl.cluster import edit as editor
-from pmxcfs.cli.ctl.cluster import host, joining, members
 from pmxcfs.cli.ctl.cluster.invitation import Invitation
 from pmxcfs.cli.output import out
 from pmxcfs.errors import CommandError
@@ -63,7 +63,7 @@ def create(
     if not name:
         raise CommandError("give the cluster a name: pmxcfs-ctl cluster create NAME")
     host.require_corosync()
-    joining.create(name, address)
+    create_join_leave.create(name, address)
 
 
 _NOT_NEW = (
@@ -94,7 +94,7 @@ def invite(
     """
     host.require_root()
     host.refuse_on_proxmox("pvecm add, on the new host")
-    members.invite(name, addresses, is_shown=is_shown)
+    invite_remove.invite(name, addresses, is_shown=is_shown)
 
 
 @app.command()
@@ -125,7 +125,7 @@ def join(
             f"{host_name()} ADDRESS | pmxcfs-ctl cluster join"
         )
     text = sys.stdin.buffer.read(INVITATION_BYTES_MAX).decode(errors="replace")
-    joining.join(Invitation.decode(text), is_agreed=is_agreed, is_forced=is_forced)
+    create_join_leave.join(Invitation.decode(text), is_agreed=is_agreed, is_forced=is_forced)
 
 
 @app.command()
@@ -180,7 +180,7 @@ def remove(
     """
     host.require_root()
     host.refuse_on_proxmox(f"pvecm delnode {name}")
-    members.remove(name, is_agreed=is_agreed)
+    invite_remove.remove(name, is_agreed=is_agreed)
 
 
 @app.command()
@@ -195,4 +195,4 @@ def leave(is_agreed: IsAgreed = False) -> None:
     """
     host.require_root()
     host.refuse_on_proxmox("pvecm delnode, on another node")
-    joining.leave(is_agreed=is_agreed)
+    create_join_leave.leave(is_agreed=is_agreed)

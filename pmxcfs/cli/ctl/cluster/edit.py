@@ -16,10 +16,10 @@ from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 
-from pmxcfs.cli.ctl.client import look_at_corosync
-from pmxcfs.cli.ctl.cluster import changes, host
+from pmxcfs.cli.ctl.client import query_corosync
+from pmxcfs.cli.ctl.cluster import conf_update, host
 from pmxcfs.cli.ctl.cluster.host import CONF, TREE_CONF
-from pmxcfs.cli.ctl.cluster_view import argument
+from pmxcfs.cli.ctl.cluster_view import quote_argument
 from pmxcfs.cli.output import join_words, notes, out, printable
 from pmxcfs.conf import editing, impact, running, this_host
 from pmxcfs.conf.dry_run import dry_run
@@ -74,48 +74,48 @@ class Review:
 
 def edit(request: Request) -> None:
     """Read a new corosync.conf from an editor or a file, validate it, and apply it."""
-    before = _present(request)
-    if request.file is not None and str(request.file) != "-" and _is_stored(request.file):
-        after = _text_in(request.file)
-        _carry_out(before, after, _shown_review(before, after, request), request, request.file)
+    before = _current_conf(request)
+    if request.file is not None and str(request.file) != "-" and _is_regular_file(request.file):
+        after = _read_conf(request.file)
+        _apply(before, after, _show_review(before, after, request), request, request.file)
         return
     # Input from an editor or a pipe is saved, so that an error can name a file for --file.
-    draft = Path(tempfile.mkdtemp(prefix="pmxcfs-"), "corosync.conf")
-    draft.write_bytes(encode(before))
+    temporary = Path(tempfile.mkdtemp(prefix="pmxcfs-"), "corosync.conf")
+    temporary.write_bytes(encode(before))
     is_kept = False
     try:
         while True:
             if request.file is None:
-                _open_editor(draft)
+                _open_editor(temporary)
             else:
-                draft.write_bytes(encode(_text_in(request.file)))
-            after = _text_in(draft)
+                temporary.write_bytes(encode(_read_conf(request.file)))
+            after = _read_conf(temporary)
             is_kept = after != before
-            review = _shown_review(before, after, request)
+            review = _show_review(before, after, request)
             may_retry = review.refusals and request.file is None and not request.is_agreed
-            if not may_retry or not host.confirms("Edit it again?"):
+            if not may_retry or not host.ask_yes_no("Edit it again?"):
                 break
-        _carry_out(before, after, review, request, draft)
+        _apply(before, after, review, request, temporary)
         is_kept = is_kept and request.is_dry_run and request.file is None
     finally:
         if is_kept:
-            notes.print(f"Your configuration is kept in {draft}, which --file can read.")
+            notes.print(f"Your configuration is kept in {temporary}, which --file can read.")
         else:
-            shutil.rmtree(draft.parent)
+            shutil.rmtree(temporary.parent)
 
 
-def _is_stored(path: Path) -> bool:
+def _is_regular_file(path: Path) -> bool:
     """Whether a file can be read again, unlike a pipe or /dev/stdin."""
     return path.is_file() and not path.is_relative_to("/dev")
 
 
-def _present(request: Request) -> str:
+def _current_conf(request: Request) -> str:
     """Return the corosync.conf to edit; fail before the editor opens if it cannot be saved."""
     if request.is_local:
         if not (text := host.conf_text()):
             raise CommandError(f"this host has no {CONF}")
         return text
-    text = changes.present()
+    text = conf_update.current_conf()
     if not request.is_dry_run and (found := host.status()) and host.refuses_changes(found):
         raise CommandError(
             f"{host_name()} is read-only, and pmxcfs-ctl explain says why. If the reason is in "
@@ -124,7 +124,7 @@ def _present(request: Request) -> str:
     return text
 
 
-def _text_in(path: Path) -> str:
+def _read_conf(path: Path) -> str:
     from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX  # other commands start without the tree
 
     try:
@@ -155,7 +155,7 @@ def _is_unchanged(before: str, after: str) -> bool:
     return version > 0 and before == (editing.with_version(after, version) if is_older else after)
 
 
-def _shown_review(before: str, after: str, request: Request) -> Review:
+def _show_review(before: str, after: str, request: Request) -> Review:
     """Print the diff, validate the new configuration, and print its errors and warnings."""
     if _is_unchanged(before, after) and not (request.is_dry_run or request.is_local):
         return Review()
@@ -231,13 +231,13 @@ def _add_consequences(
     def is_unused(owner: Host, address: str) -> bool:
         if owner == own:
             return not this_host.has_address(address)
-        return this_host.has_address(address) or host.is_silent(address)
+        return this_host.has_address(address) or host.is_unreachable(address)
 
     presence = impact.ClusterView(
         0 if own is None else own.node_id,
         ring,
         running.down_links(),
-        look_at_corosync().device_votes,
+        query_corosync().device_votes,
         is_unused,
     )
     if changed := impact.needs_restart(old, new):
@@ -251,13 +251,13 @@ def _add_consequences(
         review.doubts += impact.unused_addresses(old, new, presence)
     review.doubts += [
         f"pmxcfs is not running on {name}, so its corosync keeps the old configuration"
-        for name in changes.without_daemon().values()
+        for name in conf_update.without_daemon().values()
     ]
     if lack := impact.quorum_shortfall(old, new, presence, review.lost):
         review.dangers.append(f"the cluster would become read-only: {lack}")
 
 
-def _carry_out(before: str, after: str, review: Review, request: Request, file: Path) -> None:
+def _apply(before: str, after: str, review: Review, request: Request, file: Path) -> None:
     """Apply a validated configuration, or fail with the command to retry it from ``file``."""
     local = ["--local"] if request.is_local else []
     command = shlex.join(["pmxcfs-ctl", "cluster", "edit", *local, "--file", str(file)])
@@ -275,10 +275,12 @@ def _carry_out(before: str, after: str, review: Review, request: Request, file: 
         out.print("nothing was changed")
         return
     if review.dangers and not request.is_forced:
-        if request.is_agreed or not host.confirms("This may stop the cluster. Use it anyway?"):
+        if request.is_agreed or not host.ask_yes_no("This may stop the cluster. Use it anyway?"):
             raise CommandError(f"nothing was changed. To use it anyway: {command} --force")
     elif review.doubts or review.restarts:
-        host.agree("Use this configuration?", is_agreed=is_agreed, override=f"{command} --yes")
+        host.require_confirmation(
+            "Use this configuration?", is_agreed=is_agreed, override=f"{command} --yes"
+        )
     if request.is_local:
         _write_to_host(after)
     else:
@@ -287,29 +289,29 @@ def _carry_out(before: str, after: str, review: Review, request: Request, file: 
 
 def _publish(before: str, after: str, review: Review) -> None:
     """Write the configuration to the cluster, and roll it back if a reload fails."""
-    with changes.hold_lock():
-        if changes.present() != before:
+    with conf_update.hold_lock():
+        if conf_update.current_conf() != before:
             raise CommandError("somebody else has changed corosync.conf meanwhile: edit it again")
         used, ring = host.conf_text(), host.ring()
-        text = changes.as_newest(after)
-        changes.put(text)
+        text = conf_update.with_next_version(after)
+        conf_update.write_to_tree(text)
         if review.restarts or review.dangers:  # a reload is not expected to succeed
-            changes.wait_until_on_host(text)
+            conf_update.wait_until_on_host(text)
             out.print(f"{TREE_CONF} has version {parse(text).version}.")
             if review.restarts:
-                _print_restarts(text, ring - changes.without_daemon().keys())
+                _print_restarts(text, ring - conf_update.without_daemon().keys())
             else:
                 out.print("If the cluster is read-only now, pmxcfs-ctl explain says what to do.")
             return
         staying = ring - {each.node_id for each in review.lost}
-        changes.follow_or_revert(text, used, staying)
+        conf_update.load_or_roll_back(text, used, staying)
     out.print(f"corosync uses version {parse(text).version} of {TREE_CONF}.")
-    if unread := look_at_corosync().awaits_restart:
+    if unread := query_corosync().awaits_restart:
         out.print(f"It still has to be restarted on all nodes, for {join_words(unread)}.")
     if absent := _absent(text, staying):
         out.print("Each offline host needs the new file before its corosync can join again:")
         for each in absent:
-            out.print(f"    scp {CONF} {argument(each.name)}:{CONF.parent}/")
+            out.print(f"    scp {CONF} {quote_argument(each.name)}:{CONF.parent}/")
 
 
 def _absent(text: str, present: set[int]) -> list[Host]:
@@ -325,17 +327,17 @@ def _print_restarts(text: str, present: set[int]) -> None:
     """Print the commands that restart corosync on all hosts with the new configuration."""
     out.print("To use it, run these commands. Nodes may be read-only until the last has restarted:")
     for each in _absent(text, present):
-        out.print(f"    scp {CONF} {argument(each.name)}:{CONF.parent}/")
+        out.print(f"    scp {CONF} {quote_argument(each.name)}:{CONF.parent}/")
     own = this_host.own_host(hosts := parse(text).hosts)
     for each in hosts:
         if not each.is_invited:
-            place = "" if each == own else f"ssh {argument(each.name)} "
+            place = "" if each == own else f"ssh {quote_argument(each.name)} "
             out.print(f"    {place}systemctl restart corosync")
 
 
 def _write_to_host(after: str) -> None:
     """Replace only the host's corosync.conf, with a higher version so that pmxcfs keeps it."""
-    text = changes.as_newest(after)
+    text = conf_update.with_next_version(after)
     write_atomically(CONF, encode(text), 0o644)
     out.print(f"{CONF} has version {parse(text).version}, on this host only.")
     _print_restarts(text, set())

@@ -73,7 +73,7 @@ def own_address() -> str:
     return found[0]
 
 
-def is_silent(address: str) -> bool:
+def is_unreachable(address: str) -> bool:
     """Whether an address has no route, or is on the local network and nobody answers for it.
 
     Firewalls may drop pings and connections, but no network works without ARP or neighbour
@@ -81,11 +81,11 @@ def is_silent(address: str) -> bool:
     """
     found = resolve(address)
     if found and all(each.version == 6 for each in found):
-        return _is_silent_ipv6(address)
-    return _is_silent_ipv4(address)
+        return _is_unreachable_ipv6(address)
+    return _is_unreachable_ipv4(address)
 
 
-def _is_silent_ipv6(address: str) -> bool:
+def _is_unreachable_ipv6(address: str) -> bool:
     """Send a datagram: the kernel reports an error for it if neighbour discovery fails."""
     try:
         with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as probe:
@@ -99,7 +99,7 @@ def _is_silent_ipv6(address: str) -> bool:
     return False
 
 
-def _is_silent_ipv4(address: str) -> bool:
+def _is_unreachable_ipv4(address: str) -> bool:
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.connect((address, DISCARD_PORT))
@@ -116,10 +116,10 @@ def _is_silent_ipv4(address: str) -> bool:
     return True
 
 
-def systemctl(verb: str, *units: str) -> None:
+def systemctl(action: str, *units: str) -> None:
     """Start or stop services; fail with systemd's reason."""
     ended = subprocess.run(
-        ["systemctl", verb, *units],
+        ["systemctl", action, *units],
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
@@ -128,7 +128,7 @@ def systemctl(verb: str, *units: str) -> None:
     )
     if ended.returncode:
         reason = (ended.stderr + ended.stdout).strip()
-        raise CommandError(f"systemctl {verb} {' '.join(units)} failed: {reason}")
+        raise CommandError(f"systemctl {action} {' '.join(units)} failed: {reason}")
 
 
 def status() -> NodeReport | None:
@@ -224,7 +224,7 @@ def wait_until_writable(advice: str = "", *, within_s: float = SETTLED_WITHIN_S)
     )
 
 
-def confirms(question: str) -> bool | None:
+def ask_yes_no(question: str) -> bool | None:
     """Ask a question on the terminal, even if input is piped; None if there is no terminal."""
     try:
         with Path("/dev/tty").open("r+b", buffering=0) as terminal:
@@ -235,12 +235,12 @@ def confirms(question: str) -> bool | None:
     return answer.strip().lower() in ("y", "yes")
 
 
-def agree(question: str, *, is_agreed: bool, override: str | None = None) -> None:
+def require_confirmation(question: str, *, is_agreed: bool, override: str | None = None) -> None:
     """Fail unless the operator agrees, either with ``--yes`` or on the terminal.
 
     ``override`` is the command that skips the question, if adding ``--yes`` is not enough.
     """
-    answer = is_agreed or confirms(question)
+    answer = is_agreed or ask_yes_no(question)
     if answer is None:
         command = override or command_with("--yes")
         raise CommandError(f"{question} There is no terminal to ask on. To confirm: {command}")

@@ -9,8 +9,8 @@ from typing import Any
 
 from pmxcfs.errors import CommandError
 
-_FIRST = "pmxcfs invitation: contains the key of the cluster, which is root on all its nodes"
-_LAST = "end of invitation, sha256 "
+_HEADER = "pmxcfs invitation: contains the key of the cluster, which is root on all its nodes"
+_TRAILER = "end of invitation, sha256 "
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,7 @@ class Invitation:
         """Return the invitation as text with a checksum. White space in it has no meaning."""
         fields = {**asdict(self), "key": base64.b64encode(self.key).decode(), "version": 1}
         body = json.dumps(fields, separators=(",", ":")).replace(" ", "\\u0020")
-        return f"{_FIRST}\n{body}\n{_LAST}{_digest(body)}\n"
+        return f"{_HEADER}\n{body}\n{_TRAILER}{_digest(body)}\n"
 
     @classmethod
     def decode(cls, text: str) -> "Invitation":
@@ -44,13 +44,13 @@ class Invitation:
             raise CommandError(
                 "the input is empty: if pmxcfs-ctl cluster invite has failed, its error is above"
             )
-        _, first, rest = _squeezed(text).partition(_squeezed(_FIRST))
+        _, first, rest = _without_whitespace(text).partition(_without_whitespace(_HEADER))
         if not first:
             raise CommandError(
-                f'this is not an invitation: it should begin with "{_FIRST.partition(":")[0]}". '
+                f'this is not an invitation: it should begin with "{_HEADER.partition(":")[0]}". '
                 "pmxcfs-ctl cluster invite prints one on a node of the cluster"
             )
-        squeezed, _, end = rest.partition(_squeezed(_LAST))
+        squeezed, _, end = rest.partition(_without_whitespace(_TRAILER))
         # Earlier releases wrote blanks into the line with the content.
         bodies = (squeezed, *re.findall(r'\{"node": .*\}', text))
         body = next((each for each in bodies if end.startswith(_digest(each))), None)
@@ -63,7 +63,7 @@ class Invitation:
         return cls(**{**fields, "guests": tuple(fields["guests"])}, key=key)
 
 
-def _squeezed(text: str) -> str:
+def _without_whitespace(text: str) -> str:
     return "".join(text.split())
 
 

@@ -6,18 +6,18 @@ from collections.abc import Iterator, Sequence
 
 from pmxcfs.admin.node_report import ConfReport, MemberReport, NodeReport, RefusedConf
 from pmxcfs.advice import Advice
-from pmxcfs.cli.ctl.client import Corosync
+from pmxcfs.cli.ctl.client import CorosyncState
 from pmxcfs.cli.ctl.cluster_view import (
     UNREACHABLE,
     addresses_of,
-    argument,
     is_only_invited,
     node_label,
-    on_node,
+    quote_argument,
     since,
+    ssh_command,
     votes,
 )
-from pmxcfs.cli.output import duration, join_words, plural
+from pmxcfs.cli.output import format_duration, join_words, plural
 
 EDIT = "pmxcfs-ctl cluster edit"
 HOST_CONF, TREE_CONF = "/etc/corosync/corosync.conf", "/etc/pve/corosync.conf"
@@ -31,7 +31,7 @@ START_S_MAX = 15.0
 # Causes: why writes are refused or blocked.
 
 
-def causes_in_corosync(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
+def causes_in_corosync(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
     """Yield the reasons why this node has no quorum, starting with the root cause."""
     if status["mode"] != "cluster":
         return
@@ -104,7 +104,7 @@ def _check_other_cluster(status: NodeReport) -> Advice:
     """Explain that corosync runs another cluster than the tree's, such as Debian's sample."""
     conf = _conf(status)
     details = ["the node stays read-only, because the other nodes would not get its changes"]
-    commands = [*_supply_commands(status), "systemctl restart corosync"]
+    commands = [*_authkey_commands(status), "systemctl restart corosync"]
     if not conf.get("lists_this_host", True):
         details.append(f"{TREE_CONF} has neither the name nor an address of this host")
         commands = [
@@ -124,12 +124,14 @@ def _check_other_cluster(status: NodeReport) -> Advice:
     )
 
 
-def _supply_commands(status: NodeReport) -> list[str]:
+def _authkey_commands(status: NodeReport) -> list[str]:
     """Return the commands that install corosync's authkey on this host, if it is missing."""
     if f"no key in {KEY}" not in (_conf(status).get("lack") or ""):
         return []
     peers = _conf(status).get("peers", ())
-    copying = [f"scp {argument(name)}:{KEY} {KEY}   # if {name} still exists" for name in peers[:1]]
+    copying = [
+        f"scp {quote_argument(name)}:{KEY} {KEY}   # if {name} still exists" for name in peers[:1]
+    ]
     return [*copying, "corosync-keygen   # only if no other node exists"]
 
 
@@ -138,7 +140,7 @@ def _conf(status: NodeReport) -> ConfReport:
     return status.get("corosync_conf", {})
 
 
-def _others(status: NodeReport) -> list[MemberReport]:
+def _other_members(status: NodeReport) -> list[MemberReport]:
     members = status["members"]
     return [each for each in members if not each["is_this_node"] and not is_only_invited(each)]
 
@@ -155,14 +157,14 @@ def _check_dead(status: NodeReport, troubles: list[str]) -> Advice:
             LOGS,
             "systemctl start corosync",
             *(
-                f"scp {argument(other['name'])}:{HOST_CONF} {HOST_CONF} "
+                f"scp {quote_argument(other['name'])}:{HOST_CONF} {HOST_CONF} "
                 "&& systemctl restart corosync   "
                 "# only if corosync runs there, and the log here mentions another config version"
-                for other in _others(status)[:1]
+                for other in _other_members(status)[:1]
             ),
             correcting,
         ]
-    elif supplying := _supply_commands(status):
+    elif supplying := _authkey_commands(status):
         commands = [*supplying, "systemctl start corosync"]
     elif is_tree_sound and (tree != host or conf.get("differences")):
         commands = [f"cp {TREE_CONF} {HOST_CONF}", "systemctl start corosync"]
@@ -176,7 +178,7 @@ def _check_dead(status: NodeReport, troubles: list[str]) -> Advice:
     )
 
 
-def _check_hanging(corosync: Corosync, troubles: list[str]) -> Advice:
+def _check_hanging(corosync: CorosyncState, troubles: list[str]) -> Advice:
     details = ["corosync is running, but does not answer: writes block, then fail with EIO"]
     details += ["its process is stopped (SIGSTOP)"] if corosync.is_stopped else []
     commands = [f"kill -CONT {corosync.pid}"] if corosync.is_stopped else []
@@ -202,11 +204,12 @@ def _check_other_address(addresses: Sequence[str], status: NodeReport) -> Advice
         ),
         (
             "ip -brief address",
-            f"ip address add {argument(old)}/PREFIX dev INTERFACE   # restores the old address",
+            f"ip address add {quote_argument(old)}/PREFIX dev INTERFACE   # restores the old "
+            "address",
             "systemctl restart corosync",
             *(
-                f"ssh -t {argument(other['name'])} {EDIT}   # or configure the new address"
-                for other in _others(status)[:1]
+                f"ssh -t {quote_argument(other['name'])} {EDIT}   # or configure the new address"
+                for other in _other_members(status)[:1]
             ),
             f"{EDIT} --local   # the same, if no node is writable",
         ),
@@ -220,30 +223,34 @@ def _is_removed(status: NodeReport) -> bool:
 
 
 def _check_removal(status: NodeReport) -> Advice:
-    others = [member["name"] for member in _others(status)]
+    others = [member["name"] for member in _other_members(status)]
     return Advice(
         "not-in-the-cluster",
         "this host has been removed from the cluster's corosync.conf",
         (f"the cluster has {join_words(others)}",) if others else (),
         (
             f"cat {TREE_CONF}",
-            *(on_node(each, "pmxcfs-ctl status") for each in _others(status)[:1]),
+            *(ssh_command(each, "pmxcfs-ctl status") for each in _other_members(status)[:1]),
             "pmxcfs-ctl cluster leave   # to run this host standalone",
         ),
     )
 
 
-def _check_quorum(status: NodeReport, corosync: Corosync) -> Advice:
+def _check_quorum(status: NodeReport, corosync: CorosyncState) -> Advice:
     known = bool(status["members"])
     present, needed, total = votes(status, corosync)
-    absent = [member for member in _others(status) if not member["in_ring"]]
+    absent = [member for member in _other_members(status) if not member["in_ring"]]
     details = [f"no quorum {since(status['quorum']['since_s'], status)}"]
     details += [f"{node_label(member)}: {UNREACHABLE}" for member in absent]
     details.append(_what_restores_quorum(present, needed, absent) if known else _NO_LIST)
     commands = [
         "corosync-cfgtool -s",
-        *(f"ping -c 3 {argument(each)}" for member in absent for each in addresses_of(member)),
-        *(on_node(member, "pmxcfs-ctl status") for member in absent),
+        *(
+            f"ping -c 3 {quote_argument(each)}"
+            for member in absent
+            for each in addresses_of(member)
+        ),
+        *(ssh_command(member, "pmxcfs-ctl status") for member in absent),
     ]
     if absent and sum(member["votes"] for member in absent) >= needed:
         details.append(
@@ -284,9 +291,9 @@ def _what_restores_quorum(present: int, needed: int, absent: list[MemberReport])
 # Concerns: problems of a node that is still writable.
 
 
-def concerns_with_corosync(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
+def concerns_with_corosync(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
     """Yield problems of corosync's configuration, and of the quorum device."""
-    yield from _check_device(status, corosync)
+    yield from _check_qdevice(status, corosync)
     conf = _conf(status)
     tree, host, used = _versions(status)
     if status["quorum"]["quorate"] and conf.get("absent_addresses"):
@@ -316,7 +323,7 @@ def concerns_with_corosync(status: NodeReport, corosync: Corosync) -> Iterator[A
             "corosync-conf-lack",
             f"this host cannot use the cluster's corosync.conf: {conf['lack']}",
             ("pmxcfs installs the file within seconds once this host has what is missing",),
-            (*_supply_commands(status), f"{EDIT}   # or to change the configuration"),
+            (*_authkey_commands(status), f"{EDIT}   # or to change the configuration"),
         )
     elif host and host > tree:
         yield _check_newer_host(status)
@@ -352,11 +359,11 @@ def _versions(status: NodeReport) -> tuple[int | None, int | None, int | None]:
     return known["tree_config_version"], known["host_config_version"], used
 
 
-def _check_device(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
+def _check_qdevice(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
     if not _conf(status).get("has_device") or corosync.votes is None or corosync.device_votes:
         return
     present, needed, _ = votes(status, corosync)
-    others = [member["name"] for member in _others(status) if member["in_ring"]]
+    others = [member["name"] for member in _other_members(status) if member["in_ring"]]
     details = ["corosync-qdevice is not running here, or cannot reach its server"]
     if status["quorum"]["quorate"] and others and present - 1 < needed:
         details.insert(0, f"if {' or '.join(others)} fails, this node becomes read-only")
@@ -480,10 +487,10 @@ def _check_missing_conf(status: NodeReport) -> Advice:
 # Notices: information that does not indicate a fault.
 
 
-def _check_anothers(refused: RefusedConf, status: NodeReport) -> Advice:
+def _check_foreign_conf(refused: RefusedConf, status: NodeReport) -> Advice:
     """Report that the corosync.conf of another cluster was refused."""
-    ago = duration(status["now_s"] - refused["time_s"])
-    me = argument(status["node"])
+    ago = format_duration(status["now_s"] - refused["time_s"])
+    me = quote_argument(status["node"])
     return Advice(
         "corosync-conf-not-taken",
         f"the corosync.conf of another cluster was refused {ago} ago",
@@ -503,9 +510,9 @@ def notices_of_corosync_conf(status: NodeReport) -> Iterator[Advice]:
         yield _check_sample()
     refused = conf.get("refused")
     if refused and refused.get("is_anothers"):
-        yield _check_anothers(refused, status)
+        yield _check_foreign_conf(refused, status)
     elif refused:
-        draft = argument(f"/etc/pve/{refused['draft']}")
+        draft = quote_argument(f"/etc/pve/{refused['draft']}")
         found = [
             f"{'' if each['line'] is None else 'line {line}: '.format(**each)}"
             f"{each['sentence']}; {each['remedy']}"
@@ -514,8 +521,9 @@ def notices_of_corosync_conf(status: NodeReport) -> Iterator[Advice]:
         is_there = refused.get("has_draft", True)
         yield Advice(
             "corosync-conf-not-taken",
-            f"a new corosync.conf was refused {duration(status['now_s'] - refused['time_s'])} ago, "
-            "as corosync could not work with it",
+            "a new corosync.conf was refused "
+            f"{format_duration(status['now_s'] - refused['time_s'])} ago, as corosync could not "
+            "work with it",
             tuple(found),
             (f"editor {draft}", f"{EDIT} --file {draft}") if is_there else (EDIT,),
         )
@@ -530,7 +538,10 @@ def notices_of_corosync_conf(status: NodeReport) -> Iterator[Advice]:
             "invited",
             f"{member['name']} was invited, and has not joined yet",
             ("it has no vote until then, so it does not affect quorum",),
-            (f"pmxcfs-ctl cluster remove {argument(member['name'])}   # to revoke the invitation",),
+            (
+                f"pmxcfs-ctl cluster remove {quote_argument(member['name'])}   # to revoke the "
+                "invitation",
+            ),
         )
     if conf.get("replaced"):
         kept = str(conf["replaced"][-1])
@@ -539,5 +550,5 @@ def notices_of_corosync_conf(status: NodeReport) -> Iterator[Advice]:
             "corosync-conf-replaced",
             f"this host's corosync.conf differed from the cluster's, and was replaced on {when}",
             ("remove the copy when you no longer need it",),
-            (f"diff {argument(kept)} {HOST_CONF}", f"rm {argument(kept)}"),
+            (f"diff {quote_argument(kept)} {HOST_CONF}", f"rm {quote_argument(kept)}"),
         )

@@ -10,14 +10,14 @@ from dataclasses import dataclass
 
 from pmxcfs.admin.node_report import DatabaseReport, NodeReport, NodeView, WaitReport
 from pmxcfs.advice import Advice
-from pmxcfs.cli.ctl.client import LOGS, Corosync
+from pmxcfs.cli.ctl.client import LOGS, CorosyncState
 from pmxcfs.cli.ctl.cluster_view import (
-    argument,
+    is_in_tree_group,
     node_label,
-    on_node,
     problem_of,
-    sees_the_group,
+    quote_argument,
     since,
+    ssh_command,
     votes,
 )
 from pmxcfs.cli.ctl.explain.corosync_findings import (
@@ -26,7 +26,14 @@ from pmxcfs.cli.ctl.explain.corosync_findings import (
     notices_of_corosync_conf,
 )
 from pmxcfs.cli.ctl.explain.lock_findings import concerns_with_locks, notices_of_locks
-from pmxcfs.cli.output import bytes_text, duration, join_words, percent, period, plural
+from pmxcfs.cli.output import (
+    format_bytes,
+    format_duration,
+    format_period,
+    join_words,
+    percent,
+    plural,
+)
 
 NEAR_LIMIT_PERCENT = 80
 FREE_BYTES_MIN = 64 * 1024 * 1024
@@ -63,17 +70,17 @@ class Findings:
     notices: tuple[Advice, ...]
 
     @property
-    def is_all_well(self) -> bool:
+    def is_healthy(self) -> bool:
         """Whether nothing needs attention."""
         return not self.causes and not self.concerns
 
 
-def findings(status: NodeView, corosync: Corosync) -> Findings:
+def findings(status: NodeView, corosync: CorosyncState) -> Findings:
     """Return all findings about a node. It has causes if, and only if, it is read-only."""
-    of_quorum = [*_check_arrival(status, corosync)] or causes_in_corosync(status, corosync)
+    of_quorum = [*_check_startup_wait(status, corosync)] or causes_in_corosync(status, corosync)
     causes = [*_check_mount(status), *of_quorum]
     causes += [*_check_sync(status, is_cut_off=bool(causes)), *_check_database(status)]
-    causes += _check_callers(status)
+    causes += _check_queue(status)
     concerns, notices = tuple(_concerns(status, corosync)), tuple(_notices(status))
     if is_writable(status, corosync):
         return Findings((), (*causes, *concerns), notices)
@@ -83,7 +90,7 @@ def findings(status: NodeView, corosync: Corosync) -> Findings:
     return Findings(tuple(causes), concerns, notices)
 
 
-def is_writable(status: NodeView, corosync: Corosync) -> bool:
+def is_writable(status: NodeView, corosync: CorosyncState) -> bool:
     """Whether the daemon reports itself as writable, and its mount and corosync work too."""
     lacks_corosync = status["mode"] == "cluster" and corosync.state in ("dead", "hangs")
     return status["writable"] and status["mounted"] and not lacks_corosync
@@ -92,7 +99,7 @@ def is_writable(status: NodeView, corosync: Corosync) -> bool:
 def _wait_sentence(wait: WaitReport) -> str:
     """Return a sentence that says whom this node waits for, for how long, and why."""
     whom = join_words([str(each) for each in wait["waits_for"]])
-    return f"waiting for {whom} for {duration(wait['waited_s'])}: {wait['what']}"
+    return f"waiting for {whom} for {format_duration(wait['waited_s'])}: {wait['what']}"
 
 
 def _commands_for(wait: WaitReport | None, status: NodeReport) -> tuple[str, ...]:
@@ -103,8 +110,8 @@ def _commands_for(wait: WaitReport | None, status: NodeReport) -> tuple[str, ...
         for member in status["members"]
         if any(each.startswith(f"{member['name']} ") for each in awaited)
     ]
-    restarts = [on_node(each, "systemctl restart pve-cluster   # if it hangs") for each in slow]
-    return (*(on_node(each, "pmxcfs-ctl status") for each in slow), *restarts, LOGS)
+    restarts = [ssh_command(each, "systemctl restart pve-cluster   # if it hangs") for each in slow]
+    return (*(ssh_command(each, "pmxcfs-ctl status") for each in slow), *restarts, LOGS)
 
 
 # Causes: why writes are refused or blocked.
@@ -138,7 +145,7 @@ def _check_mount(status: NodeView) -> Iterator[Advice]:
     )
 
 
-def _check_arrival(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
+def _check_startup_wait(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
     """Report that this daemon waits for other daemons, although corosync has quorum."""
     wait = next((each for each in status["waits"] if each["who"] == "arrival"), None)
     if wait is None or status.get("newcomer") or corosync.state in ("dead", "hangs"):
@@ -198,7 +205,8 @@ def _check_delivery(status: NodeReport, write: WaitReport | None) -> Iterator[Ad
     if query := next((each for each in status["waits"] if each["who"] == "query"), None):
         yield Advice(
             "corosync-stalled",
-            f"corosync has delivered nothing for {duration(query['waited_s'])}: writes block",
+            f"corosync has delivered nothing for {format_duration(query['waited_s'])}: writes "
+            "block",
             ("a node has just failed and corosync forms a new ring, or the network loses packets",),
             commands,
         )
@@ -215,7 +223,7 @@ def _check_database(status: NodeReport) -> Iterator[Advice]:
     began = since(database["since_s"], status)
     space = (f"df -h {path}", f"fuser -v {path}")
     details = tuple(filter(None, [reason, _free_sentence(database)]))
-    least = bytes_text(database["free_bytes_needed"])
+    least = format_bytes(database["free_bytes_needed"])
     if database["state"] == "failed":
         yield _check_failure(status, began, details)
     elif database["state"] == "waiting":
@@ -245,7 +253,7 @@ def _check_failure(status: NodeReport, began: str, details: tuple[str, ...]) -> 
                 f"; start {join_words(absent)} first, which may have changes that the running "
                 "nodes lack"
             )
-        writable = on_node(others[0], "pmxcfs-ctl status | grep 'state  *writable'")
+        writable = ssh_command(others[0], "pmxcfs-ctl status | grep 'state  *writable'")
         aside = f"mkdir -p /root/damaged && mv --backup=numbered {path}* /root/damaged/"
         replacing = [f"{writable} && {aside}"]
     elif rescued is None:
@@ -277,15 +285,15 @@ def _free_sentence(database: DatabaseReport) -> str:
     free = database["free_bytes"]
     if not database["answers"]:
         return "the disk does not respond"
-    return "" if free is None else f"{bytes_text(free)} free on that disk"
+    return "" if free is None else f"{format_bytes(free)} free on that disk"
 
 
 def _remedy_sentence(database: DatabaseReport) -> str:
-    least = bytes_text(database["free_bytes_needed"])
+    least = format_bytes(database["free_bytes_needed"])
     return f"free {least} if the disk is full, or stop the program that locks the database"
 
 
-def _check_callers(status: NodeReport) -> Iterator[Advice]:
+def _check_queue(status: NodeReport) -> Iterator[Advice]:
     queue = status["queue"]
     if queue["callers"] >= queue["callers_max"]:
         sentence = f"{queue['callers']} writes are queued: further writes fail with EBUSY"
@@ -295,10 +303,10 @@ def _check_callers(status: NodeReport) -> Iterator[Advice]:
 # Concerns: problems of a node that is still writable.
 
 
-def _concerns(status: NodeView, corosync: Corosync) -> Iterator[Advice]:
+def _concerns(status: NodeView, corosync: CorosyncState) -> Iterator[Advice]:
     yield from _check_members(status, corosync)
     yield from _check_clocks(status)
-    yield from _check_room(status)
+    yield from _check_capacity(status)
     yield from _check_status_group(status)
     yield from _check_fsync(status)
     yield from concerns_with_corosync(status, corosync)
@@ -309,8 +317,8 @@ def _concerns(status: NodeView, corosync: Corosync) -> Iterator[Advice]:
     yield from concerns_with_locks(status)
 
 
-def _check_members(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
-    if not status["quorum"]["quorate"] or not sees_the_group(status):
+def _check_members(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
+    if not status["quorum"]["quorate"] or not is_in_tree_group(status):
         return  # already reported as a cause
     missing = [member for member in status["members"] if problem_of(member, status)]
     if not missing:
@@ -324,7 +332,7 @@ def _check_members(status: NodeReport, corosync: Corosync) -> Iterator[Advice]:
         "some nodes do not take part in replication: "
         f"{join_words([str(member['name']) for member in missing])}",
         tuple(details),
-        tuple(on_node(member, "pmxcfs-ctl status") for member in missing),
+        tuple(ssh_command(member, "pmxcfs-ctl status") for member in missing),
     )
 
 
@@ -336,32 +344,32 @@ def _check_clocks(status: NodeReport) -> Iterator[Advice]:
         if member["is_this_node"] or member.get("clock_ahead_s") is not None
     }
 
-    def rivals(name: str) -> int:
+    def disagreements(name: str) -> int:
         return sum(abs(other - ahead_s[name]) > CLOCK_S_NORMAL for other in ahead_s.values())
 
-    worst = max(map(rivals, ahead_s), default=0)
+    worst = max(map(disagreements, ahead_s), default=0)
     if not worst:
         return
-    wrong = [name for name in ahead_s if rivals(name) == worst]
-    right = [name for name in ahead_s if rivals(name) < worst]
+    wrong = [name for name in ahead_s if disagreements(name) == worst]
+    right = [name for name in ahead_s if disagreements(name) < worst]
     if not right:  # two nodes, or no two that agree
         apart_s = max(ahead_s.values()) - min(ahead_s.values())
-        sentence = f"the clocks of {join_words(wrong)} differ by {duration(apart_s)}"
+        sentence = f"the clocks of {join_words(wrong)} differ by {format_duration(apart_s)}"
     else:
         by_s = {name: ahead_s[name] - ahead_s[right[0]] for name in wrong}
         sentence = "; ".join(
-            f"the clock of {name} is {duration(abs(s))} {'ahead' if s > 0 else 'behind'}"
+            f"the clock of {name} is {format_duration(abs(s))} {'ahead' if s > 0 else 'behind'}"
             for name, s in by_s.items()
         )
     yield Advice(
         "clock",
         sentence,
         ("locks, tickets, certificates and the log depend on the time",),
-        tuple(f"ssh {argument(name)} timedatectl" for name in wrong),
+        tuple(f"ssh {quote_argument(name)} timedatectl" for name in wrong),
     )
 
 
-def _check_room(status: NodeReport) -> Iterator[Advice]:
+def _check_capacity(status: NodeReport) -> Iterator[Advice]:
     """Report a tree near its limits, and a database disk that is full or slow."""
     tree, database = status["tree"], status["database"]
     for of, used, limit in (
@@ -388,7 +396,9 @@ def _check_room(status: NodeReport) -> Iterator[Advice]:
         sentence = "the disk is slow: it did not report the size of the database within 1 s"
         yield Advice("disk-slow", sentence, (), ("dmesg | tail -n 30",))
     elif database["free_bytes"] is not None and database["free_bytes"] < FREE_BYTES_MIN:
-        sentence = f"the database's disk is nearly full: {bytes_text(database['free_bytes'])} left"
+        sentence = (
+            f"the database's disk is nearly full: {format_bytes(database['free_bytes'])} left"
+        )
         yield Advice("disk-nearly-full", sentence, (), (f"df -h {database['path']}",))
 
 
@@ -446,13 +456,13 @@ def _check_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
             "unmerged-elsewhere",
             f"{name} has changes that the cluster does not have: run pmxcfs-ctl merge there",
             ("a synchronisation replaced its tree, and a copy is kept on that node",),
-            (f"ssh -t {argument(name)} pmxcfs-ctl merge",),
+            (f"ssh -t {quote_argument(name)} pmxcfs-ctl merge",),
         )
     trees = [tree for tree in status.get("lost_trees", ()) if not tree["is_merged"]]
     if trees and status["mode"] == "cluster":
         began_s = [tree["began_s"] for tree in trees if tree["began_s"] is not None]
         first_s = min(began_s) if len(began_s) == len(trees) else None
-        when = period(first_s, max(tree["ended_s"] for tree in trees))
+        when = format_period(first_s, max(tree["ended_s"] for tree in trees))
         yield Advice(
             "unmerged",
             f"{status['node']} has changes made {when} that the cluster does not have: run "
@@ -466,7 +476,7 @@ def _check_ipc(status: NodeView) -> Iterator[Advice]:
     """Report problems of the IPC service, which the web interface, pvestatd and others need."""
     trouble, free_bytes = status["ipc_trouble"], status["shared_memory_free_bytes"]
     if trouble is None and free_bytes is not None and free_bytes < SHARED_MEMORY_BYTES_MIN:
-        trouble = f"/dev/shm has {bytes_text(free_bytes)} left"
+        trouble = f"/dev/shm has {format_bytes(free_bytes)} left"
     if trouble is not None:
         yield Advice(
             "ipc",
@@ -482,8 +492,8 @@ def _check_ipc(status: NodeView) -> Iterator[Advice]:
 def _notices(status: NodeReport) -> Iterator[Advice]:
     yield from notices_of_corosync_conf(status)
     yield from notices_of_locks(status)
-    yield from _check_silent(status)
-    yield from _check_strangers(status)
+    yield from _check_stale_metrics(status)
+    yield from _check_never_synced(status)
     yield from _check_stray_guests(status)
     yield from _check_set_aside(status)
     needed = {status["database"].get("rescued")}
@@ -511,7 +521,7 @@ def _notices(status: NodeReport) -> Iterator[Advice]:
         yield Advice("debug", "debug logging is on", (), ("pmxcfs-ctl debug off",))
 
 
-def _check_strangers(status: NodeReport) -> Iterator[Advice]:
+def _check_never_synced(status: NodeReport) -> Iterator[Advice]:
     """Report that a node with a new database may have lost changes that it acknowledged."""
     names = [str(each["name"]) for each in status["members"] if not each.get("was_in_sync", True)]
     if names and status["mode"] == "cluster" and status["writable"]:
@@ -563,7 +573,7 @@ def _check_stray_guests(status: NodeReport) -> Iterator[Advice]:
             )
 
 
-def _check_silent(status: NodeReport) -> Iterator[Advice]:
+def _check_stale_metrics(status: NodeReport) -> Iterator[Advice]:
     """Report nodes that cannot be queried, such as C daemons, and whose metrics are stale."""
     for member in status["members"]:
         age_s, is_asked = member["metrics_age_s"], member["answers"] is not None
@@ -571,8 +581,8 @@ def _check_silent(status: NodeReport) -> Iterator[Advice]:
             continue
         yield Advice(
             "silent",
-            f"{member['name']} has sent no metrics for {duration(age_s)}: its pvestatd is not "
-            "running, or its pmxcfs hangs",
+            f"{member['name']} has sent no metrics for {format_duration(age_s)}: its pvestatd is "
+            "not running, or its pmxcfs hangs",
             ("it runs another daemon or version, which cannot be queried",),
-            (on_node(member, "systemctl status pvestatd pve-cluster"),),
+            (ssh_command(member, "systemctl status pvestatd pve-cluster"),),
         )

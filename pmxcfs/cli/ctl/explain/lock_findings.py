@@ -5,8 +5,8 @@ from collections.abc import Iterator
 
 from pmxcfs.admin.node_report import LockReport, NodeReport
 from pmxcfs.advice import Advice
-from pmxcfs.cli.ctl.cluster_view import argument
-from pmxcfs.cli.output import duration
+from pmxcfs.cli.ctl.cluster_view import quote_argument
+from pmxcfs.cli.output import format_duration
 
 AGE_S_NORMAL = 10
 """The age at which a lock is reported. Proxmox's tools time out after waiting this long."""
@@ -61,11 +61,11 @@ def _check_dead(lock: LockReport, status: NodeReport) -> Advice:
 def _check_old(lock: LockReport, status: NodeReport) -> Advice:
     peers = (each for each in status["members"] if each["in_group"] and not each["is_this_node"])
     peer = next((each for each in peers if each["node_id"] == lock["node_id"]), None)
-    asking = [] if peer is None else [f"ssh {argument(peer['name'])} pmxcfs-ctl explain"]
+    asking = [] if peer is None else [f"ssh {quote_argument(peer['name'])} pmxcfs-ctl explain"]
     return Advice(
         "lock-old",
         f"the lock {lock['path']} is held by {holder_of(lock)}, and was last refreshed "
-        f"{duration(lock['age_s'])} ago",
+        f"{format_duration(lock['age_s'])} ago",
         ("this daemon cannot tell whether the program still runs", _expiry(lock, status)),
         (*asking, f"{_removal(lock, status)}   # only if the program has ended"),
     )
@@ -73,7 +73,7 @@ def _check_old(lock: LockReport, status: NodeReport) -> Advice:
 
 def _expiry(lock: LockReport, status: NodeReport) -> str:
     left_s = status["locks"]["lifetime_s"] - lock["age_s"]
-    when = f"expires in {duration(left_s)}" if left_s >= 0 else "has expired"
+    when = f"expires in {format_duration(left_s)}" if left_s >= 0 else "has expired"
     return f"it {when}; after that the next Proxmox tool that needs it takes it over"
 
 

@@ -17,13 +17,13 @@ from typing import Annotated, Any
 import typer
 
 from pmxcfs.cli.ctl.client import UnreachableError, ask
-from pmxcfs.cli.ctl.history.moments import moment_ms
+from pmxcfs.cli.ctl.history.time_parsing import parse_time_ms
 from pmxcfs.cli.output import (
     AsJson,
     MountPoint,
     StateDir,
+    format_time,
     join_words,
-    moment,
     notes,
     plural,
     printable,
@@ -92,7 +92,7 @@ def history(
     since_ms = 0 if since is None else parse_since(since)
     count = count or (50 if since is None else 2**30)
     with open_history(state_dir) as (found, _):
-        inner = inner_path(path, mountpoint, found)
+        inner = tree_path(path, mountpoint, found)
         rows = found.revisions(inner, -1 if inner else 2 * count)
     rows = [row for row in rows if row.time_ms >= since_ms]
     hidden = {one.number for one, later in pairwise(rows) if is_replaced_by(one, later)}
@@ -100,7 +100,7 @@ def history(
     if inner and not any(row.path for row in rows):
         rows = []
     for row in rows:
-        sys.stdout.write(f"{json.dumps(_as_value(row)) if as_json else _line_of(row)}\n")
+        sys.stdout.write(f"{json.dumps(_to_json(row)) if as_json else _revision_line(row)}\n")
     sys.stdout.flush()
     if as_json:
         return
@@ -142,7 +142,7 @@ def show(
             "cannot be combined with the argument REVISION", param_hint="--before"
         )
     with open_history(state_dir) as (found, _):
-        inner = inner_path(path, mountpoint, found)
+        inner = tree_path(path, mountpoint, found)
         timeline = Timeline(found.revisions(inner), found.content)
         change = change_of(timeline, inner, revision if before is None else before)
         when, state = ("after", change.after) if before is None else ("before", change.before)
@@ -173,7 +173,7 @@ def diff(
       pmxcfs-ctl diff storage.cfg 120 188
     """
     with open_history(state_dir) as (found, _):
-        inner = inner_path(path, mountpoint, found)
+        inner = tree_path(path, mountpoint, found)
         timeline = Timeline(found.revisions(inner), found.content)
         after = change_of(timeline, inner, new).after
         if old is None:
@@ -186,12 +186,12 @@ def diff(
 def parse_since(text: str) -> int:
     """Parse the value of ``--since`` into UNIX milliseconds."""
     try:
-        return moment_ms(text, time.time())
+        return parse_time_ms(text, time.time())
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--since") from None
 
 
-def inner_path(path: str, mountpoint: Path, found: History | None = None) -> bytes:
+def tree_path(path: str, mountpoint: Path, found: History | None = None) -> bytes:
     """Convert a path from the command line into a path relative to the root of the tree.
 
     The conversion is lexical, also for the mount's symbolic links, because the mount may be absent
@@ -203,9 +203,9 @@ def inner_path(path: str, mountpoint: Path, found: History | None = None) -> byt
     except OSError:  # the working directory was removed
         here = Path(os.environ.get("PWD", "/"))
     place, top = (Path(os.path.normpath(here / each)) for each in (path, mountpoint))
-    from_root = _followed(Path(os.path.normpath(f"/{path.lstrip('/')}")).parts[1:])
+    from_root = _resolve_links(Path(os.path.normpath(f"/{path.lstrip('/')}")).parts[1:])
     if path and place.is_relative_to(top):
-        inner = _followed(place.relative_to(top).parts)
+        inner = _resolve_links(place.relative_to(top).parts)
         if found is None or path[0] in "./" or _is_known(found, inner):
             return inner
         is_meant = _is_known(found, from_root) and not os.path.lexists(place)
@@ -276,7 +276,7 @@ def print_diff(path: bytes, old: bytes, new: bytes) -> None:
     sys.stdout.flush()
 
 
-def watched_line(change: Mapping[str, Any]) -> str:
+def format_watched_change(change: Mapping[str, Any]) -> str:
     """Format a change for ``watch``. Waits briefly for the web user in the access log."""
     author = Author(change.get("program"), change.get("login"), change.get("user"))
     while author.is_web and not author.guess and time.time() < change["time_s"] + REQUEST_S_MAX + 1:
@@ -285,7 +285,7 @@ def watched_line(change: Mapping[str, Any]) -> str:
     return _change_line({**change, "person": author.person}, change["tree_version"])
 
 
-def author_of(person: str | None, program: str | None) -> str:
+def format_author(person: str | None, program: str | None) -> str:
     """Format the user and the program that made a change, omitting unknown parts."""
     words = [printable(word.encode(errors="replace")) for word in (person, program) if word]
     return f"{words[0]} ({words[1]})" if len(words) > 1 else "".join(words)
@@ -331,22 +331,22 @@ def _change_line(change: Mapping[str, Any], number: int) -> str:
         names += f" -> {printable(change['target'].encode())}"
     size = "" if change["size"] is None else f" ({plural(change['size'], 'byte')})"
     by_sync = " [sync]" if change["is_sync"] else ""
-    author = author_of(change.get("person"), change.get("program"))
+    author = format_author(change.get("person"), change.get("program"))
     return (
-        f"{moment(change['time_s'])} {number:>8} {printable(node.encode()):<12} "
+        f"{format_time(change['time_s'])} {number:>8} {printable(node.encode()):<12} "
         f"{change['action']:<7} {names}{size}{by_sync}{f' by {author}' if author else ''}"
     )
 
 
-def _line_of(row: Revision) -> str:
+def _revision_line(row: Revision) -> str:
     if row.action != "missed":
-        return _change_line(_as_value(row), row.number)
+        return _change_line(_to_json(row), row.number)
     count = f"up to {plural(row.size, 'change')}" if row.size else "some changes"
-    since = f" since {moment(row.since_ms / 1000)}" if row.since_ms else ""
-    return f"{moment(row.time_ms / 1000)} {row.number:>8} missing here: {count}{since}"
+    since = f" since {format_time(row.since_ms / 1000)}" if row.since_ms else ""
+    return f"{format_time(row.time_ms / 1000)} {row.number:>8} missing here: {count}{since}"
 
 
-def _as_value(row: Revision) -> dict[str, object]:
+def _to_json(row: Revision) -> dict[str, object]:
     digests = (row.digest, row.replaced)
     after, before = (each.hex() if each and each != UNKNOWN_DIGEST else None for each in digests)
     return {
@@ -373,7 +373,7 @@ def _is_known(found: History, path: bytes) -> bool:
     return any(row.path for row in found.revisions(path))
 
 
-def _followed(names: tuple[str, ...]) -> bytes:
+def _resolve_links(names: tuple[str, ...]) -> bytes:
     """Join path components, and resolve the mount's symbolic links such as ``local``."""
     if names and names[0] in _LINKS:
         names = ("nodes", host_name(), *(names[1:] if names[0] == "local" else names))

@@ -9,15 +9,15 @@ from typing import Annotated
 import typer
 from typer import echo
 
-from pmxcfs.cli.ctl.history.moments import spelled
-from pmxcfs.cli.ctl.history.mount import Mount
 from pmxcfs.cli.ctl.history.revisions import (
     TIME_HELP,
     change_of,
-    inner_path,
     open_history,
     parse_since,
+    tree_path,
 )
+from pmxcfs.cli.ctl.history.time_parsing import format_time_with_zone
+from pmxcfs.cli.ctl.history.undo_apply import Mount
 from pmxcfs.cli.ctl.history.undo_report import Report
 from pmxcfs.cli.output import MountPoint, StateDir, plural, printable
 from pmxcfs.errors import CommandError
@@ -102,14 +102,14 @@ def undo(
     target = _given_target(paths or (), since, before, to)
     mount = Mount(mountpoint)
     with open_history(state_dir) as (history, is_current):
-        scopes = [inner_path(each, mountpoint, history) for each in paths or [""]]
+        scopes = [tree_path(each, mountpoint, history) for each in paths or [""]]
         revisions = history.revisions()
         timeline = Timeline(revisions, cache(history.content), history.begins_ms)
         if to is None:
-            scopes = [path for scope in scopes for path in _expanded(scope, timeline, mount)]
+            scopes = [path for scope in scopes for path in _expand_glob(scope, timeline, mount)]
         scopes = list(dict.fromkeys(scopes))
         _check_recorded(timeline, scopes, target, mount, revisions)
-        planner = Planner(timeline, cache(mount.look_at))
+        planner = Planner(timeline, cache(mount.read_state))
         report = Report(planner, state_dir, mountpoint, is_agreed=is_agreed and not is_dry_run)
         request = Request(target or Before(0), scopes, is_exact, is_forced)
         if target is None:
@@ -119,11 +119,11 @@ def undo(
         steps = planner.plan(request)
         report.plan(steps, request)
         doable = [step for step in steps if not step.refusal]
-        is_complete = is_known and not any(_is_missed(step, scopes) for step in steps)
+        is_complete = is_known and not any(_makes_incomplete(step, scopes) for step in steps)
         if target is None and not doable:  # so the operator probably means an earlier action
             report.choices(request)
             if not steps:
-                raise _must_choose(Ambiguity.NO_EFFECT)
+                raise _ambiguity_error(Ambiguity.NO_EFFECT)
             is_complete = False
 
     if is_dry_run:
@@ -138,7 +138,7 @@ def undo(
         except typer.Abort:
             echo(f"\nTo run this without confirmation: {report.command(request, is_agreed=True)}")
             raise
-    if failures := mount.carry_out(doable):
+    if failures := mount.apply(doable):
         echo(f"To try again: {report.command(request)}")
     if failures or not is_complete:
         made = plural(len(doable) - failures, "change")
@@ -170,12 +170,12 @@ def _given_target(
     return None if to is None else To(to)
 
 
-def _expanded(scope: bytes, timeline: Timeline, mount: Mount) -> list[bytes]:
+def _expand_glob(scope: bytes, timeline: Timeline, mount: Mount) -> list[bytes]:
     """Return the recorded paths that match a pattern; any other path stands for itself.
 
     After ``rm *.conf`` the shell finds no match, and passes the pattern on.
     """
-    if timeline.below([scope]) or mount.look_at(scope)[0] is not ABSENT:
+    if timeline.below([scope]) or mount.read_state(scope)[0] is not ABSENT:
         return [scope]
     patterns = scope.split(b"/")
     matches = [
@@ -202,10 +202,11 @@ def _check_recorded(
     for scope in scopes:
         if has_target and timeline.below([scope]):
             continue
-        if not (has_target and is_recorded(scope) and mount.look_at(scope)[0] is not ABSENT):
+        if not (has_target and is_recorded(scope) and mount.read_state(scope)[0] is not ABSENT):
             raise CommandError(
                 f"no changes of {printable(scope) or '/'} are recorded since "
-                f"{spelled(timeline.begins_ms)}; another node's history may reach further back"
+                f"{format_time_with_zone(timeline.begins_ms)}; another node's history may reach "
+                "further back"
             )
     if isinstance(target, To):
         change_of(timeline, scopes[0], target.number)
@@ -230,17 +231,17 @@ def _last_action(
         start = Ambiguity.NOT_RECORDED
     if isinstance(start, Ambiguity):
         report.choices(request)
-        raise _must_choose(start)
+        raise _ambiguity_error(start)
     request = replace(request, target=timeline.just_before(start, scopes))
     report.last_action(actions[-1], request)
     return request
 
 
-def _must_choose(reason: Ambiguity) -> CommandError:
+def _ambiguity_error(reason: Ambiguity) -> CommandError:
     return CommandError(f"nothing was changed, because {reason.value}: choose a command above")
 
 
-def _is_missed(step: UndoStep, scopes: Sequence[bytes]) -> bool:
+def _makes_incomplete(step: UndoStep, scopes: Sequence[bytes]) -> bool:
     """Whether a step is refused, and that makes the undo incomplete."""
     if step.refusal is None or step.refusal.cause is Cause.SWAP_FILE:
         return False

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from typer import echo
 
-from pmxcfs.cli.ctl.history.moments import spelled
-from pmxcfs.cli.ctl.history.revisions import author_of, print_diff
-from pmxcfs.cli.output import moment, plural, printable, shell_word
+from pmxcfs.cli.ctl.history.revisions import format_author, print_diff
+from pmxcfs.cli.ctl.history.time_parsing import format_time_with_zone
+from pmxcfs.cli.output import format_time, plural, printable, shell_quote
 from pmxcfs.history.db_reader import Revision
 from pmxcfs.history.last_action import Action, actions_on, last_step
 from pmxcfs.history.timeline import ABSENT, DIRECTORY, EMPTY, Before, Since, To
@@ -37,7 +37,7 @@ class Report:
         self._mountpoint, self._is_agreed = mountpoint.absolute(), is_agreed
         places = {"--state-dir": (state_dir, STATE_DIR), "--mountpoint": (mountpoint, MOUNTPOINT)}
         self._places = [
-            f"{option} {shell_word(os.fsencode(given.absolute()))}"
+            f"{option} {shell_quote(os.fsencode(given.absolute()))}"
             for option, (given, default) in places.items()
             if given != default
         ]
@@ -45,8 +45,8 @@ class Report:
     def command(self, request: Request, *, is_agreed: bool = False) -> str:
         """Return the command line for a request, with an absolute time or revision."""
         match request.target:
-            case Since(moment_ms):
-                options = [f"--since '{spelled(moment_ms)}'"]
+            case Since(target_ms):
+                options = [f"--since '{format_time_with_zone(target_ms)}'"]
             case Before(number):
                 options = [f"--before {number}"]
             case To(number):
@@ -57,7 +57,7 @@ class Report:
 
     def full_path(self, path: bytes) -> str:
         """Return a path of the tree as an absolute one, quoted for the shell."""
-        return shell_word(os.fsencode(self._mountpoint / os.fsdecode(path)))
+        return shell_quote(os.fsencode(self._mountpoint / os.fsdecode(path)))
 
     # The target
 
@@ -68,14 +68,17 @@ class Report:
         """
         timeline, target = self._timeline, request.target
         if isinstance(target, Since):
-            echo(f"Going back to {spelled(target.moment_ms)}.")
+            echo(f"Going back to {format_time_with_zone(target.moment_ms)}.")
         else:
             where = "just before revision" if isinstance(target, Before) else "revision"
             echo(f"Going back to {where} {target.number} of this node.")
         gaps = timeline.hiding_gaps(target)
         for gap in gaps:
             if gap.since_ms is None:
-                echo(f"Changes in a gap that ended at {spelled(gap.time_ms)} are unknown.")
+                echo(
+                    f"Changes in a gap that ended at {format_time_with_zone(gap.time_ms)} are "
+                    "unknown."
+                )
             else:
                 echo(
                     f"That time lies in a gap of this node's history ({_period(gap)}). Files that "
@@ -88,13 +91,13 @@ class Report:
             self._offer("to go back to the start of the history", self.command(earliest))
         is_known = not (gaps or is_too_early)
         corrected = timeline.last_corrected
-        moment_ms = target.moment_ms if isinstance(target, Since) else 0
-        if corrected and corrected.time_ms < moment_ms <= corrected.recorded_ms:
+        target_ms = target.moment_ms if isinstance(target, Since) else 0
+        if corrected and corrected.time_ms < target_ms <= corrected.recorded_ms:
             echo(
                 f"This node's clock was set back after revision {corrected.number}, so all "
                 "revisions up to that one count as older than the given time."
             )
-            if moment_ms < steady_ms:
+            if target_ms < steady_ms:
                 is_known = False
                 echo("That may be wrong, because the clock may have been set forward again since.")
                 self._offer("to find a revision for --before", self._line("history", [], []))
@@ -109,7 +112,7 @@ class Report:
     def last_action(self, action: Action, request: Request) -> None:
         """Print the action to undo, and the command that includes its other paths."""
         timeline = self._timeline
-        echo(f"The last action: {_described(action)}")
+        echo(f"The last action: {_describe_action(action)}")
         if any(change.revision.author.session is None for change in action.changes):
             echo(
                 "Its author is unknown, so all changes that its node made without a pause count "
@@ -117,10 +120,10 @@ class Report:
             )
         untouched = [path for path in request.paths if not timeline.goals([path], request.target)]
         if untouched:
-            echo(f"It did not change {_some(untouched)}.")
+            echo(f"It did not change {_abbreviate_paths(untouched)}.")
         number, included = (
             action.changes[0].action,
-            set(timeline.below(self._with_other_places(request))),
+            set(timeline.below(self._with_moved_guests(request))),
         )
         others, first = [], action.first
         for path, changes in timeline.paths.items():
@@ -133,11 +136,11 @@ class Report:
                 others.append(path)
                 first = min(first, own[0].revision)
         if others:
-            echo(f"It also changed {_some(others)}.")
+            echo(f"It also changed {_abbreviate_paths(others)}.")
             paths = [*request.paths, *others] if len(others) <= SHOWN_MAX else [b""]
             goals = timeline.goals(paths, Before(first.number))
             if all(change.action == number for goal in goals for change in goal.undone):
-                whole = self._back_to(first, replace(request, paths=paths))
+                whole = self._rollback_command(first, replace(request, paths=paths))
                 self._offer("to undo all of it", whole)
             else:  # going back that far would revert other actions too
                 self._offer("to see what else has changed since", self._line("history", [], []))
@@ -145,18 +148,21 @@ class Report:
     def choices(self, request: Request) -> None:
         """List the last actions, each with the command that rolls back to before it."""
         timeline, paths = self._timeline, request.paths
-        actions = actions_on(timeline, self._with_other_places(request))
+        actions = actions_on(timeline, self._with_moved_guests(request))
         echo("The last actions, latest first, with the commands that go back to before them:")
         for action in reversed(actions[-ACTIONS_MAX:]):
-            echo(f"\n{_described(action)}")
-            echo(f"    {self._back_to(action.first, request)}")
+            echo(f"\n{_describe_action(action)}")
+            echo(f"    {self._rollback_command(action.first, request)}")
             if action is actions[-1] and (step := last_step(timeline, action, paths)):
-                echo(f"  or only its last step ({step.action} at {moment(step.time_ms / 1000)}):")
-                echo(f"    {self._back_to(step, request)}")
+                echo(
+                    f"  or only its last step ({step.action} at "
+                    f"{format_time(step.time_ms / 1000)}):"
+                )
+                echo(f"    {self._rollback_command(step, request)}")
         if len(actions) > ACTIONS_MAX:
             echo(f"\nFor earlier ones: {self._line('history', [], paths[:1])}")
 
-    def _with_other_places(self, request: Request) -> list[bytes]:
+    def _with_moved_guests(self, request: Request) -> list[bytes]:
         """Return the requested paths, plus the paths that those guests had on other nodes."""
         paths = request.paths
         return [
@@ -164,7 +170,7 @@ class Report:
             *(other for path in paths for other in self._timeline.other_paths_of_guest(path)),
         ]
 
-    def _back_to(self, revision: Revision, request: Request) -> str:
+    def _rollback_command(self, revision: Revision, request: Request) -> str:
         """Return the command that rolls back to just before a revision."""
         request = replace(request, target=self._timeline.just_before(revision, request.paths))
         steps = self._planner.plan(request)
@@ -188,12 +194,12 @@ class Report:
                 echo(f"{step.verb:<8} {name}: {printable(step.refusal.reason.encode())}")
             else:
                 last = undone[-1].revision
-                what = f"{_UNDOES[step.verb]} {moment(last.time_ms / 1000)} {_by(last)}"
+                what = f"{_UNDOES[step.verb]} {format_time(last.time_ms / 1000)} {_by_author(last)}"
                 echo(f"{step.verb:<8} {name}  ({what.rstrip()})")
             for warning in step.warnings:
                 echo(f"warning: {printable(warning.encode())}")
             if step.refusal:
-                self._way_out(step, request)
+                self._offer_override(step, request)
             elif len(steps) <= SHOWN_MAX:
                 self._details(step, is_alone=len(steps) == 1)
         self._short_lived(request)
@@ -221,7 +227,7 @@ class Report:
         else:
             print_diff(path, step.text, step.content)
 
-    def _way_out(self, step: UndoStep, request: Request) -> None:
+    def _offer_override(self, step: UndoStep, request: Request) -> None:
         """Print the command that overrides a refused step, or else an alternative to it."""
         assert step.refusal is not None
         cause, (path, _, undone, gap) = step.refusal.cause, step.goal
@@ -254,7 +260,7 @@ class Report:
         if self._timeline.paths[old][-1].revision.author.is_proxmox:
             tool, vmid = "qm" if kind == b"qemu-server" else "pct", name.partition(b".")[0].decode()
             purpose = f"to move it back, on {printable(new.split(b'/')[1])}"
-            self._offer(purpose, f"{tool} migrate {vmid} {shell_word(node)}")
+            self._offer(purpose, f"{tool} migrate {vmid} {shell_quote(node)}")
         else:
             directory = self.full_path(old.rpartition(b"/")[0])
             move = f"mkdir -p {directory} && mv {self.full_path(new)} {self.full_path(old)}"
@@ -270,7 +276,9 @@ class Report:
         ]
         for goal in goals[:SHOWN_MAX]:
             echo(f"skip     {printable(goal.path)}: it was created and removed since")
-            restore = self._back_to(goal.undone[-1].revision, Request(request.target, [goal.path]))
+            restore = self._rollback_command(
+                goal.undone[-1].revision, Request(request.target, [goal.path])
+            )
             self._offer("to restore it", restore)
         if len(goals) > SHOWN_MAX:
             echo(f"skip     {len(goals) - SHOWN_MAX} more that were created and removed since")
@@ -283,25 +291,30 @@ class Report:
         return f"pmxcfs-ctl {' '.join(words)}"
 
 
-def _described(action: Action) -> str:
+def _describe_action(action: Action) -> str:
     """Return when an action was made, by whom, and which paths it changed."""
     paths = list(dict.fromkeys(change.path for change in action.changes))
-    names = _some([path for path in paths if not is_temporary_file(path)] or paths, at_most=3)
+    names = _abbreviate_paths(
+        [path for path in paths if not is_temporary_file(path)] or paths, at_most=3
+    )
     if action.last.is_sync:
         period, other = _period(action.first), _other_node(action.last)
         return (
             f"{period}, while this node was not recording ({other} may have recorded it): {names}"
         )
-    return f"{moment(action.first.time_ms / 1000)} {_by(action.last)}".rstrip() + f": {names}"
+    return (
+        f"{format_time(action.first.time_ms / 1000)} {_by_author(action.last)}".rstrip()
+        + f": {names}"
+    )
 
 
-def _by(revision: Revision) -> str:
-    who = author_of(revision.author.person, revision.author.program)
+def _by_author(revision: Revision) -> str:
+    who = format_author(revision.author.person, revision.author.program)
     words = " ".join(filter(None, (printable((revision.node or "").encode()), who)))
     return f"by {words}" if words else ""
 
 
-def _some(paths: Sequence[bytes], at_most: int = SHOWN_MAX) -> str:
+def _abbreviate_paths(paths: Sequence[bytes], at_most: int = SHOWN_MAX) -> str:
     more = f" and {len(paths) - at_most} more" if len(paths) > at_most else ""
     return ", ".join(printable(path) or "/" for path in paths[:at_most]) + more
 
@@ -312,5 +325,5 @@ def _other_node(revision: Revision) -> str:
 
 
 def _period(gap: Revision) -> str:
-    since = f"from {moment(gap.since_ms / 1000)} " if gap.since_ms else ""
-    return f"{since}until {moment(gap.time_ms / 1000)}"
+    since = f"from {format_time(gap.since_ms / 1000)} " if gap.since_ms else ""
+    return f"{since}until {format_time(gap.time_ms / 1000)}"

@@ -51,7 +51,7 @@ def merge(
       pmxcfs-ctl merge --dry-run
       pmxcfs-ctl merge --removals
     """
-    from pmxcfs.cli.ctl.merge.trees import Merger  # importing SQLite is slow
+    from pmxcfs.cli.ctl.merge.merger import Merger  # importing SQLite is slow
 
     merger = Merger(state_dir / DATABASE_NAME, mountpoint, is_agreed, is_dry_run)
     if is_dismissal and with_removals:

@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from pmxcfs.cli.ctl.merge.resolving import path_word
-from pmxcfs.cli.output import join_words, out, period, plural, printable
+from pmxcfs.cli.ctl.merge.conflict_commands import quote_path
+from pmxcfs.cli.output import format_period, join_words, out, plural, printable
 from pmxcfs.merge.files import File
 from pmxcfs.merge.plan import Conflict, MergeChange, MergePlan, Reason
 from pmxcfs.merge.text import changed_lines, is_text, unified_diff
@@ -20,7 +20,7 @@ _PUBLIC_KEYS = (b"priv/authorized_keys", b"priv/known_hosts")
 
 
 @dataclass(slots=True)
-class Tally:
+class Totals:
     """The totals of a merge: merged changes, remaining ones, and where conflicts were saved."""
 
     merged: int = 0
@@ -33,10 +33,10 @@ class Tally:
         self.merged += merged
         self.left += left
         if left and directory is not None:
-            self.directories.append(path_word(directory))
+            self.directories.append(quote_path(directory))
 
 
-def show_tally(tally: Tally, *, is_dry_run: bool) -> None:
+def show_totals(tally: Totals, *, is_dry_run: bool) -> None:
     """Print the totals, which are the last line of the output."""
     merged = f"{plural(tally.merged, 'change')} {'would be merged' if is_dry_run else 'merged'}"
     where = (
@@ -47,7 +47,7 @@ def show_tally(tally: Tally, *, is_dry_run: bool) -> None:
 
 def show_tree(path: Path, note: Note | None) -> None:
     """Print the path of a kept tree, and when its changes were made."""
-    out.print(f"{path_word(path)} has changes that this node made{_when(note)}.")
+    out.print(f"{quote_path(path)} has changes that this node made{_when(note)}.")
 
 
 def show_plan(plan: MergePlan, path: Path, note: Note | None) -> None:
@@ -86,7 +86,7 @@ def show_plan(plan: MergePlan, path: Path, note: Note | None) -> None:
     )
 
 
-def text_of(conflicts: Iterable[Conflict]) -> str:
+def conflict_summary(conflicts: Iterable[Conflict]) -> str:
     """Return the summary for ``left.txt``: each conflict, with this node's changes."""
     return "".join(f"{line}\n" for line in _conflict_lines(conflicts, None))
 
@@ -160,4 +160,4 @@ def _diff(conflict: Conflict) -> list[bytes]:
 
 
 def _when(note: Note | None) -> str:
-    return "" if note is None else f" {period(note.began_s, note.ended_s)}"
+    return "" if note is None else f" {format_period(note.began_s, note.ended_s)}"

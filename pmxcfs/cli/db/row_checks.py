@@ -8,7 +8,15 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
-from pmxcfs.cli.db.findings import Examination, Kind, Misfit, Row, Severity, Stored, entry_label
+from pmxcfs.cli.db.findings import (
+    Examination,
+    Kind,
+    RejectedEntry,
+    Row,
+    Severity,
+    Stored,
+    entry_label,
+)
 from pmxcfs.cli.output import printable
 from pmxcfs.storage.schema import ROOT_NAME
 from pmxcfs.tree.entry import ROOT_INODE, Entry, EntryType, Inode
@@ -29,17 +37,17 @@ _U64, _U32, _U8 = 2**64 - 1, 2**32 - 1, 2**8 - 1
 _LIMITS = {"writer": _U32, "mtime": _U32, "type": _U8}
 
 
-def place(found: Examination) -> None:
+def check_rows(found: Examination) -> None:
     """Check the rows, and fill in the problems, the recovered tree and the rejected entries."""
-    placer = _Placer(found)
-    placer.check_names()
-    placer.check_parents()
-    placer.check_cycles()
-    placer.build_tree()
+    builder = _TreeBuilder(found)
+    builder.check_names()
+    builder.check_parents()
+    builder.check_cycles()
+    builder.build_tree()
     _check_guests(found)
 
 
-class _Placer:
+class _TreeBuilder:
     """Builds a tree from rows. Holds one entry per inode, and the reasons for rejecting some."""
 
     def __init__(self, found: Examination) -> None:
@@ -54,7 +62,7 @@ class _Placer:
             if winner is not entry:
                 reason = f"has the inode number of {entry_label(winner)}"
                 self._note(Kind.DUPLICATE_INODE, entry, reason)
-                found.misfits.append(Misfit(entry, reason))
+                found.rejected_entries.append(RejectedEntry(entry, reason))
             elif entry.inode != ROOT_INODE:
                 self._check_entry(row, entry)
         self._root = self._entries.pop(ROOT_INODE, None)
@@ -108,7 +116,7 @@ class _Placer:
 
     def _check_entry(self, row: Row, entry: Entry) -> None:
         """Check the rules that concern an entry alone, such as those for its name and size."""
-        if row.is_adrift:
+        if row.is_unreferenced:
             self._note(Kind.CUT_OFF, entry, "is in an unused part of the file")
         if row.missing_bytes:
             reason = f"lacks the last {row.missing_bytes} bytes of its content"
@@ -185,7 +193,9 @@ class _Placer:
         tops = [(top, "is missing") for top in self._missing]
         tops += [(self._entries[inode], reason) for inode, reason in sorted(self._reasons.items())]
         for top, reason in tops:
-            self._found.misfits.append(Misfit(top, reason, tuple(_below(top.inode, children))))
+            self._found.rejected_entries.append(
+                RejectedEntry(top, reason, tuple(_below(top.inode, children)))
+            )
         placed = list(_below(ROOT_INODE, children))
         root = self._new_root(placed)
         tree = self._found.tree = Tree(root)
@@ -207,11 +217,11 @@ class _Placer:
         if row is None:
             sentence = "the version row (inode 0) is missing"
             found.note(Kind.NO_VERSION_ROW, sentence, inode=ROOT_INODE)
-            found.amendments.append(f"{sentence}, and recreated with version {version}")
+            found.corrections.append(f"{sentence}, and recreated with version {version}")
             return root
         self._check_version_row(row)
         if version != stored:
-            found.amendments.append(
+            found.corrections.append(
                 f"the version of the tree is changed from {stored} to {version}"
             )
         return root.stamped(version, row.writer, row.mtime)
@@ -251,10 +261,12 @@ class _Placer:
 
     def _set_content_aside(self, directory: Entry) -> None:
         content = replace(directory, type=EntryType.FILE)
-        self._found.misfits.append(Misfit(content, "is a directory and had this as its content"))
+        self._found.rejected_entries.append(
+            RejectedEntry(content, "is a directory and had this as its content")
+        )
 
     def _amend(self, entry: Entry, correction: str) -> None:
-        self._found.amendments.append(f"{entry_label(entry)} {correction}")
+        self._found.corrections.append(f"{entry_label(entry)} {correction}")
 
 
 def _rank(pair: tuple[Row, Entry]) -> tuple[bool, int, int]:
@@ -263,7 +275,7 @@ def _rank(pair: tuple[Row, Entry]) -> tuple[bool, int, int]:
     A whole row in a page that is in use wins against any other. Otherwise the higher version wins.
     """
     row, entry = pair
-    return not row.is_adrift and not row.missing_bytes, entry.version, entry.inode
+    return not row.is_unreferenced and not row.missing_bytes, entry.version, entry.inode
 
 
 def _below(top: Inode, children: Mapping[Inode, list[Entry]]) -> Iterator[Entry]:
@@ -287,7 +299,7 @@ def _check_guests(found: Examination) -> None:
     def set_aside(kind: Kind, entry: Entry, reason: str) -> None:
         path = printable(tree.path_of(entry.inode))
         found.note(kind, f"inode {entry.inode} ('{path}') {reason}", inode=entry.inode)
-        found.misfits.append(Misfit(tree.remove(entry.inode), reason))
+        found.rejected_entries.append(RejectedEntry(tree.remove(entry.inode), reason))
 
     first: dict[int, Entry] = {}
     for entry in sorted(tree.entries(), key=lambda entry: (-entry.version, entry.inode)):

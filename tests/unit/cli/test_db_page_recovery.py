@@ -5,7 +5,7 @@ import struct
 import apsw
 import pytest
 
-from pmxcfs.cli.db.carving import read_log
+from pmxcfs.cli.db.page_recovery import read_log
 
 FRAME = 24 + 4096
 

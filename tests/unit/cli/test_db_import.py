@@ -4,9 +4,9 @@ import os
 
 import pytest
 
-from pmxcfs.cli.db import directories
+from pmxcfs.cli.db import import_extract
 from pmxcfs.cli.db.check import examine
-from pmxcfs.cli.db.directories import extract, read_directory
+from pmxcfs.cli.db.import_extract import extract, read_directory
 from pmxcfs.errors import StorageError
 
 NOW_S = 1_700_000_000
@@ -73,7 +73,7 @@ def test_a_file_of_1_mib_fits(tmp_path):
 
 
 def test_content_above_the_tree_limit_is_refused(source, monkeypatch):
-    monkeypatch.setattr(directories, "CONTENT_BYTES_MAX", 100)
+    monkeypatch.setattr(import_extract, "CONTENT_BYTES_MAX", 100)
     with pytest.raises(StorageError, match="more than 100 bytes"):
         read_directory(source, NOW_S)
 

@@ -23,7 +23,7 @@ _UNITS_S = {
 _PART = re.compile(r"(\d+(?:\.\d+)?) ?([^\W\d]*) ?")
 _DURATION = re.compile(r"([-+]?) ?(\d[\w. ]*?)( ago| left)?")
 _DAYS = {"yesterday": -1, "today": 0, "tomorrow": 1}
-_MOMENT = re.compile(
+_TIMESTAMP = re.compile(
     r"(?:(?P<weekday>mon|tue|wed|thu|fri|sat|sun)[a-z]* )?"
     r"(?:(?P<day>yesterday|today|tomorrow)|(?P<date>(?:\d\d){1,2}-\d\d?-\d\d?))?[ T]?"
     r"(?P<time>\d\d?:\d\d(?::\d\d(?:\.\d+)?)?)? ?(?P<zone>[-+]\d\d(?::?\d\d)?|[a-z][\w/+-]*)?",
@@ -32,7 +32,7 @@ _MOMENT = re.compile(
 _HALF_DAY_S = 43_200
 
 
-def moment_ms(text: str, now_s: float) -> int:
+def parse_time_ms(text: str, now_s: float) -> int:
     """Parse a time in the past into UNIX milliseconds.
 
     Raises:
@@ -40,7 +40,7 @@ def moment_ms(text: str, now_s: float) -> int:
     """
     words = " ".join(text.split())
     try:
-        found_s = _seconds(words, now_s) if len(words) < 100 else None
+        found_s = _parse_seconds(words, now_s) if len(words) < 100 else None
     except (ValueError, OverflowError, OSError) as error:
         raise ValueError(f"cannot use {words!r}: {error}") from None
     if found_s is None:
@@ -49,24 +49,26 @@ def moment_ms(text: str, now_s: float) -> int:
             "'2026-12-24 14:30'"
         )
     if found_s > now_s:
-        raise ValueError(f"{words} is in the future: it is {spelled(int(now_s) * 1000)} now")
+        raise ValueError(
+            f"{words} is in the future: it is {format_time_with_zone(int(now_s) * 1000)} now"
+        )
     return round(max(0, found_s) * 1000)
 
 
-def spelled(time_ms: int) -> str:
-    """Format a time with its time zone, so that ``moment_ms`` parses it back exactly."""
+def format_time_with_zone(time_ms: int) -> str:
+    """Format a time with its time zone, so that ``parse_time_ms`` parses it back exactly."""
     local = time.localtime(time_ms // 1000)
     fraction = f".{time_ms % 1000:03}" if time_ms % 1000 else ""
     return time.strftime(f"%Y-%m-%d %H:%M:%S{fraction} %Z", local)
 
 
-def _seconds(text: str, now_s: float) -> float | None:
+def _parse_seconds(text: str, now_s: float) -> float | None:
     if text == "now":
         return now_s
     if re.fullmatch(r"@\d+(\.\d+)?", text):
         return float(text[1:])
-    if (found := _MOMENT.fullmatch(text)) and (found["day"] or found["date"] or found["time"]):
-        return _on_calendar(found, now_s)
+    if (found := _TIMESTAMP.fullmatch(text)) and (found["day"] or found["date"] or found["time"]):
+        return _timestamp_seconds(found, now_s)
     found = _DURATION.fullmatch(text)
     if found is None or _PART.sub("", found[2]):
         return None
@@ -79,7 +81,7 @@ def _seconds(text: str, now_s: float) -> float | None:
     return now_s + total_s if found[1] == "+" or found[3] == " left" else now_s - total_s
 
 
-def _on_calendar(found: re.Match[str], now_s: float) -> float:
+def _timestamp_seconds(found: re.Match[str], now_s: float) -> float:
     name = found["zone"]
     zone = _zone(name)
     day = datetime.fromtimestamp(now_s, zone).date()
@@ -100,7 +102,9 @@ def _on_calendar(found: re.Match[str], now_s: float) -> float:
     if not times:
         raise ValueError("that local time does not exist, because of daylight saving time")
     if len(past := [each for each in times if each <= now_s]) > 1:
-        choices = " or ".join(repr(spelled(int(each) * 1000)) for each in sorted(past))
+        choices = " or ".join(
+            repr(format_time_with_zone(int(each) * 1000)) for each in sorted(past)
+        )
         raise ValueError(f"that local time occurred twice: write {choices}")
     return min(times) + second % 1
 

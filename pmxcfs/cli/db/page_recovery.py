@@ -121,15 +121,15 @@ class Image:
 
     def __init__(self, content: bytes, log: bytes = b"", page_size: int | None = None) -> None:
         self.log: Log = read_log(log)
-        said = int.from_bytes(content[_AT_PAGE_SIZE : _AT_PAGE_SIZE + 2], "big")
-        said = 65536 if said == 1 else said
+        declared = int.from_bytes(content[_AT_PAGE_SIZE : _AT_PAGE_SIZE + 2], "big")
+        declared = 65536 if declared == 1 else declared
         is_whole = len(content) >= _FILE_HEADER_BYTES
-        is_sound = is_whole and content.startswith(MAGIC) and is_page_size(said)
+        is_sound = is_whole and content.startswith(MAGIC) and is_page_size(declared)
         if page_size is None and self.log.pages:
             page_size = len(next(iter(self.log.pages.values())))
-        if page_size is None and is_sound and self._is_counted(content, said):
-            page_size = said
-        self.page_size = page_size or _likely_page_size(content, said)
+        if page_size is None and is_sound and self._is_counted(content, declared):
+            page_size = declared
+        self.page_size = page_size or _likely_page_size(content, declared)
         reserved = content[_AT_RESERVED] if is_sound else 0
         self.usable = self.page_size - (reserved if reserved <= _RESERVED_BYTES_MAX else 0)
         self._content = content
@@ -180,15 +180,15 @@ class Image:
         return int.from_bytes(page[at : at + 4], "big")
 
 
-def _likely_page_size(content: bytes, said: int) -> int:
+def _likely_page_size(content: bytes, declared: int) -> int:
     """Return the page size with which most rows are readable; the header breaks a tie."""
     sample = content[:_SAMPLE_BYTES]
 
     def rows(page_size: int) -> int:
         carved = carve(Image(sample, page_size=page_size))
-        return len(carved.rows) + len(carved.adrift)
+        return len(carved.rows) + len(carved.unreferenced)
 
-    return max(sorted(PAGE_SIZES, key=lambda size: size != said), key=rows)
+    return max(sorted(PAGE_SIZES, key=lambda size: size != declared), key=rows)
 
 
 Value: TypeAlias = int | float | bytes | None
@@ -335,12 +335,12 @@ _FREE_BYTES_MIN = 4
 class CarvedTable:
     """The rows of a table, and the numbers of the damaged pages.
 
-    ``adrift`` are unreferenced rows: they were deleted, or their parent page is damaged. None of
-    them has the rowid of a row in ``rows``.
+    ``unreferenced`` are unreferenced rows: they were deleted, or their parent page is damaged. None
+    of them has the rowid of a row in ``rows``.
     """
 
     rows: tuple[Cell, ...]
-    adrift: tuple[Cell, ...]
+    unreferenced: tuple[Cell, ...]
     damaged_pages: tuple[int, ...]
 
 
@@ -355,8 +355,8 @@ def carve(image: Image) -> CarvedTable:
     carver.follow(root)
     carver.search()
     connected = {cell.rowid for cell in carver.rows}
-    adrift = tuple(cell for cell in carver.adrift if cell.rowid not in connected)
-    return CarvedTable(tuple(carver.rows), adrift, tuple(sorted(carver.damaged)))
+    unreferenced = tuple(cell for cell in carver.unreferenced if cell.rowid not in connected)
+    return CarvedTable(tuple(carver.rows), unreferenced, tuple(sorted(carver.damaged)))
 
 
 def _roots(image: Image, schema: Sequence[Record]) -> tuple[int, list[int]]:
@@ -376,7 +376,7 @@ class _Carver:
 
     def __init__(self, image: Image, seen: set[int]) -> None:
         self.rows: list[Cell] = []
-        self.adrift: list[Cell] = []
+        self.unreferenced: list[Cell] = []
         self.damaged: set[int] = set()
         self._image = image
         self.seen = seen
@@ -399,14 +399,14 @@ class _Carver:
         skipped = self.seen | self._image.free_pages() | {SCHEMA_ROOT}
         for number in range(1, self._image.page_count + 1):
             if number not in skipped and self._kind(number) == _LEAF:
-                self._read_leaf(number, self.adrift)
+                self._read_leaf(number, self.unreferenced)
 
     def _read_leaf(self, number: int, found: list[Cell]) -> None:
-        cells = list(self._cells(number, self._places(number, _LEAF)))
+        cells = list(self._cells(number, self._cell_offsets(number, _LEAF)))
         found += cells
         if not self._is_accounted(number, cells):
             self.damaged.add(number)
-            self.adrift += self._cells(number, self._places_beyond(number))
+            self.unreferenced += self._cells(number, self._uncounted_cell_offsets(number))
 
     def _cells(self, number: int, places: Iterator[int]) -> Iterator[Cell]:
         page = self._image.page(number)
@@ -423,11 +423,11 @@ class _Carver:
 
     def _children(self, number: int) -> list[int]:
         page = self._image.page(number)
-        children = [self._image.number(page, at) for at in self._places(number, _INTERIOR)]
+        children = [self._image.number(page, at) for at in self._cell_offsets(number, _INTERIOR)]
         children.append(self._image.number(page, _start_of(number) + 8))
         return children[::-1]
 
-    def _places(self, number: int, kind: int) -> Iterator[int]:
+    def _cell_offsets(self, number: int, kind: int) -> Iterator[int]:
         """Yield the offsets of a page's cells; note it as damaged if it is of another kind."""
         page, start = self._image.page(number), _start_of(number)
         if self._kind(number) != kind:
@@ -445,7 +445,7 @@ class _Carver:
             else:
                 self.damaged.add(number)
 
-    def _places_beyond(self, number: int) -> Iterator[int]:
+    def _uncounted_cell_offsets(self, number: int) -> Iterator[int]:
         """Yield the offsets in a leaf's cell pointer array that lie beyond its cell count."""
         page, start = self._image.page(number), _start_of(number)
         if self._kind(number) != _LEAF:

@@ -13,7 +13,7 @@ import uuid
 from contextlib import suppress
 from pathlib import Path
 
-from pmxcfs.cli.ctl.cluster import changes, host, pings
+from pmxcfs.cli.ctl.cluster import conf_update, host, ping_check
 from pmxcfs.cli.ctl.cluster.host import CONF, COROSYNC, KEY, PMXCFS, TREE_CONF
 from pmxcfs.cli.ctl.cluster.invitation import Invitation
 from pmxcfs.cli.join_files import BEFORE_JOIN_PREFIX, GUESTS_TO_JOIN
@@ -34,7 +34,7 @@ BEFORE_JOIN = "/root/before-join"
 def create(cluster: str, address: str | None) -> None:
     """Create a cluster with this host as its only node. The host keeps its files."""
     host.start_if_stopped()
-    text = changes.tree_text()
+    text = conf_update.tree_text()
     if not text or parse(text).is_sample:
         address = address or host.own_address()
         if not this_host.has_address(address):
@@ -52,13 +52,13 @@ def create(cluster: str, address: str | None) -> None:
         if found := editing.new_problems(text):
             raise CommandError("; ".join(found))
         write_atomically(KEY, os.urandom(KEY_BYTES), 0o400)  # else corosync.conf is refused
-        changes.put(text)
+        conf_update.write_to_tree(text)
     elif (known := parse(text).value("totem.cluster_name")) != cluster:
         raise CommandError(
             f"this host is in the cluster {known}: leave it first with pmxcfs-ctl cluster leave"
         )
     if len(parse(text).hosts) == 1:
-        _use(text)
+        _restart_with(text)
     host.wait_until_writable()
     out.print(
         f"{host_name()} is the first node of the cluster {cluster}. To add a host, run on it:"
@@ -79,14 +79,14 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
     # A corosync with an older version than the others' exits, but one with version 0 does not. It
     # then gets the cluster's current corosync.conf with the tree.
     text = editing.with_version(invitation.conf, 0)
-    if not _has_begun(invitation.conf, text):
+    if not _is_already_configured(invitation.conf, text):
         own = {} if _is_same_cluster(host.conf_text(), text) else _own_guests()
         if taken := sorted(int(path.stem) for path in own if int(path.stem) in invitation.guests):
             numbers = ", ".join(map(str, taken))
             raise CommandError(
                 f"the cluster has other guests with the VMIDs {numbers}. Give this host's guests "
                 f"free ones (mv OLD.conf NEW.conf below {MOUNTPOINT}/nodes/{me}), then: "
-                f"{pings.how_to_invite(cluster, node)}"
+                f"{ping_check.invite_command(cluster, node)}"
             )
         question = f"Add this host, {me}, to the cluster {name}?"
         question += f" The cluster's files will replace those in {MOUNTPOINT}."
@@ -94,11 +94,13 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
             question += (
                 f" {plural(len(own), 'guest')} of this host will be copied into the cluster."
             )
-        override = f"{pings.how_to_invite(cluster, node)} --yes{' --force' if is_forced else ''}"
-        host.agree(question, is_agreed=is_agreed, override=override)
+        override = (
+            f"{ping_check.invite_command(cluster, node)} --yes{' --force' if is_forced else ''}"
+        )
+        host.require_confirmation(question, is_agreed=is_agreed, override=override)
         if not is_forced:
-            pings.wait_for_turn(cluster, node)
-        _keep_guests(own)
+            ping_check.wait_for_turn(cluster, node)
+        _save_guests(own)
         host.systemctl("stop", PMXCFS, COROSYNC)
         kept = _set_database_aside()
         if invitation.key:
@@ -106,11 +108,12 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
         write_atomically(CONF, encode(text), 0o644)
     host.systemctl("start", COROSYNC, PMXCFS)
     again = (
-        f". If the cluster has changed since the invitation: {pings.how_to_invite(cluster, node)}"
+        ". If the cluster has changed since the invitation: "
+        f"{ping_check.invite_command(cluster, node)}"
     )
     host.wait_until_writable(again, within_s=JOINED_WITHIN_S)
-    changes.change(lambda now: _with_vote(now, me))
-    _bring_guests()
+    conf_update.change(lambda now: _with_vote(now, me))
+    _copy_guests_to_cluster()
     if kept is not None:
         out.print(f"To get this host's other files back: pmxcfs-db extract {kept} {BEFORE_JOIN}")
     out.print(f"{me} is a node of the cluster {name}.")
@@ -118,7 +121,7 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
 
 def _refuse_member_of_another(invited_to: str) -> None:
     """Refuse to join if this host is a node of another cluster, which needs its vote."""
-    text = changes.tree_text() or host.conf_text()
+    text = conf_update.tree_text() or host.conf_text()
     own = settings_of(encode(text))
     me = this_host.own_host(own.hosts)
     others = [each.name for each in own.hosts if each != me and not each.is_invited]
@@ -137,12 +140,12 @@ def leave(*, is_agreed: bool) -> None:
             os.kill(found["pid"], signal.SIGTERM)
         host.wait_until(lambda: not host.is_mounted(), "pmxcfs to exit", "see ps -C pmxcfs")
     host.start_if_stopped()
-    text = changes.present() if TREE_CONF.exists() else ""
+    text = conf_update.current_conf() if TREE_CONF.exists() else ""
     if not text:
         _remove_corosync_state()
         out.print(f"{me} is not in a cluster.")
         return
-    _part_from_others(text, me, is_agreed=is_agreed)
+    _remove_from_node_list(text, me, is_agreed=is_agreed)
     host.systemctl("stop", PMXCFS, COROSYNC)
     _remove_conf_from_tree()
     _remove_corosync_state()
@@ -152,21 +155,21 @@ def leave(*, is_agreed: bool) -> None:
     )
 
 
-def _part_from_others(text: str, me: str, *, is_agreed: bool) -> None:
+def _remove_from_node_list(text: str, me: str, *, is_agreed: bool) -> None:
     """Remove this host from the node list, and wait until the other nodes have reloaded it."""
     is_listed = parse(text).host(me) is not None and len(parse(text).hosts) > 1
     found = host.status()
     if is_listed and found is not None and found["quorum"]["quorate"]:
         question = f"Take {me} out of its cluster? It keeps a copy of all files."
-        host.agree(question, is_agreed=is_agreed)
-        changes.take_vote(me)
-        changes.change(lambda now: editing.without_node(now, me), is_followed=False)
+        host.require_confirmation(question, is_agreed=is_agreed)
+        conf_update.remove_vote(me)
+        conf_update.change(lambda now: editing.without_node(now, me), waits_for_reload=False)
     elif is_listed:
         question = f"Without quorum {me} cannot tell the others that it is leaving. Continue?"
-        host.agree(question, is_agreed=is_agreed)
+        host.require_confirmation(question, is_agreed=is_agreed)
         notes.print(f"run this on one of the other nodes: pmxcfs-ctl cluster remove {me}")
         return
-    changes.wait_until_parted()
+    conf_update.wait_until_removed()
 
 
 def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> None:
@@ -174,7 +177,7 @@ def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> N
     if invitation.node != host_name():
         raise CommandError(
             f"the invitation is for {invitation.node}, and this is {host_name()}. Get one for this "
-            f"host: {pings.how_to_invite(cluster, Host(host_name(), 0, ('ADDRESS',)))}"
+            f"host: {ping_check.invite_command(cluster, Host(host_name(), 0, ('ADDRESS',)))}"
         )
     for address in node.addresses:
         if not this_host.has_address(address):
@@ -189,7 +192,9 @@ def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> N
     for lack in this_host.missing_on_host(encode(invitation.conf), CONF.parent):
         if str(KEY) not in lack.sentence:  # the invitation contains the key
             raise CommandError(f"corosync would not start on {node.name}: {lack}")
-    if others and all(host.is_silent(address) for each in others for address in each.addresses):
+    if others and all(
+        host.is_unreachable(address) for each in others for address in each.addresses
+    ):
         names = ", ".join(f"{each.name} ({' '.join(each.addresses)})" for each in others)
         raise CommandError(
             f"this host's network does not reach {names}: see ip address and ip route"
@@ -202,7 +207,7 @@ def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> N
         )
 
 
-def _use(text: str) -> None:
+def _restart_with(text: str) -> None:
     """Restart corosync and the daemon with this corosync.conf, unless they already use it."""
     found = host.status()
     version = parse(text).version
@@ -218,7 +223,7 @@ def _with_vote(text: str, name: str) -> str:
     return editing.with_votes(text, name, 1) if node is not None and not node.votes else text
 
 
-def _has_begun(invited_to: str, first_text: str) -> bool:
+def _is_already_configured(invited_to: str, first_text: str) -> bool:
     """Whether an earlier attempt has done everything but start the services.
 
     A removed host that is invited again does not count. Its corosync.conf is older than the
@@ -265,13 +270,13 @@ def _own_guests() -> dict[Path, bytes]:
     return {path.relative_to(home): path.read_bytes() for path in host.guest_files(host_name())}
 
 
-def _keep_guests(guests: dict[Path, bytes]) -> None:
+def _save_guests(guests: dict[Path, bytes]) -> None:
     for path, content in guests.items():
         (GUESTS / path).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomically(GUESTS / path, content)
 
 
-def _bring_guests() -> None:
+def _copy_guests_to_cluster() -> None:
     """Write this host's saved guests into the cluster's tree, and delete each copy after that."""
     home = MOUNTPOINT / "nodes" / host_name()
     for path in sorted(GUESTS.glob("*/*.conf")):

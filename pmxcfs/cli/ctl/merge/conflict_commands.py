@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from pmxcfs.cli.ctl.merge.steps import SIDES
-from pmxcfs.cli.output import shell_word
+from pmxcfs.cli.ctl.merge.apply import SIDES
+from pmxcfs.cli.output import shell_quote
 from pmxcfs.merge.files import Versions
 from pmxcfs.merge.guests import is_locked, is_same_guest
 from pmxcfs.merge.paths import pair_of
@@ -40,14 +40,16 @@ def instructions(
     base, ours, theirs = (directory / side for side in SIDES)
     commands: defaultdict[str, list[str]] = defaultdict(list)
     commands["All versions were saved. To see this node's changes, and then the cluster's:"] = [
-        f"diff -ruN {path_word(base)} {path_word(side)}" for side in (ours, theirs)
+        f"diff -ruN {quote_path(base)} {quote_path(side)}" for side in (ours, theirs)
     ]
     handled = set()
     for versions, vmid in vmids.items():
         assert versions.kept is not None, "this node has created the guest"
         heading = f"To keep this node's guest {versions.kept.key!r} under the free VMID {vmid}:"
         for old, new in _renumbered(versions, vmid, ours):
-            commands[heading].append(f"cp -i {path_word(ours / old)} {path_word(mountpoint / new)}")
+            commands[heading].append(
+                f"cp -i {quote_path(ours / old)} {quote_path(mountpoint / new)}"
+            )
             handled.add(os.fsencode(old))
         handled.add(versions.path)
     for conflict in conflicts:
@@ -62,9 +64,9 @@ def instructions(
     )
 
 
-def path_word(path: Path) -> str:
+def quote_path(path: Path) -> str:
     """Quote a path for the shell."""
-    return shell_word(os.fsencode(path))
+    return shell_quote(os.fsencode(path))
 
 
 def _renumbered(versions: Versions, vmid: int, saved: Path) -> Iterator[tuple[Path, Path]]:
@@ -85,13 +87,13 @@ def _resolution(conflict: Conflict, saved: Path, mountpoint: Path) -> tuple[str,
         return _COROSYNC, "pmxcfs-ctl cluster edit"
     if kept is None:  # without a base, the file may simply be new in the cluster
         is_removed_here = conflict.reason is not Reason.UNKNOWN_BASE
-        return (_REMOVE, f"rm -i {path_word(place)}") if is_removed_here else None
-    source, target = path_word(saved / os.fsdecode(kept.path)), path_word(place)
+        return (_REMOVE, f"rm -i {quote_path(place)}") if is_removed_here else None
+    source, target = quote_path(saved / os.fsdecode(kept.path)), quote_path(place)
     if pair_of(kept.path) is not None and current is not None:
         return _KEYS, source
     copy = f"cp -iT {source} {target}"
     if current is None:
-        copy = f"mkdir -p {path_word(place.parent)} && {copy}"
+        copy = f"mkdir -p {quote_path(place.parent)} && {copy}"
     else:
         is_other_guest = current.guest is not None and not is_same_guest(kept, current)
         if conflict.label or is_other_guest or is_locked(current) or kept.path != current.path:

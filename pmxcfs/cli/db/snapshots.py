@@ -48,14 +48,14 @@ PAUSE_S = 0.05
 
 _FLOCK = struct.Struct("hh4xqqi4x")
 
-_SHM_LIVES = 128  # SQLite: a shared lock on this byte of the -shm says that somebody uses it
+_SHM_LOCK_BYTE = 128  # SQLite: a shared lock on this byte of the -shm says that somebody uses it
 
 # The errors of file systems without hard links, such as those of memory sticks.
 _WITHOUT_LINKS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
 
 _MODE = 0o600
 
-_RECORDS = (".past", ".unshared")  # which changes other nodes may lack
+_SIDECARS = (".past", ".unshared")  # which changes other nodes may lack
 
 
 @contextmanager
@@ -103,9 +103,9 @@ def take_snapshot(database: Path, target: Path) -> Path:
     if target.is_dir():
         target = target / f"{database.name}.{_now()}"
     refuse_existing(target)
-    with draft_for(target) as draft:
-        _copy_as_one_file(database, draft)
-        publish(draft, target)
+    with temporary_file_for(target) as temporary:
+        _copy_as_one_file(database, temporary)
+        publish(temporary, target)
     return target
 
 
@@ -117,15 +117,15 @@ def restore(snapshot: Path, database: Path) -> Path | None:
     """
     # A daemon's lock is in its state directory, even if the database there is only a link.
     link, database = database, resolve_link(database)
-    with no_daemon(link), draft_for(database) as draft:
-        _copy_as_one_file(snapshot, draft)
+    with exclude_daemon(link), temporary_file_for(database) as temporary:
+        _copy_as_one_file(snapshot, temporary)
         try:
             kept = _keep(database)
             # Remove the old logs first. The old database then briefly lacks them, but the other
             # order is worse: SQLite would replay an old log into the new database.
-            for ending in (*LOGS_AND_INDEX, *_RECORDS):
+            for ending in (*LOGS_AND_INDEX, *_SIDECARS):
                 _beside(database, ending).unlink(missing_ok=True)
-            rename_durably(draft, database)
+            rename_durably(temporary, database)
         except OSError as error:
             raise StorageError(f"cannot replace {database}: {error}") from error
     return kept
@@ -140,7 +140,7 @@ def settle(database: Path) -> int:
     """
     if not resolve_link(database).exists():
         raise StorageError(f"there is no {database}")
-    with no_daemon(database):
+    with exclude_daemon(database):
         database = resolve_link(database)
         left, journal = _beside(database, SUFFIX), read_log(database)
         if not left.exists():
@@ -163,16 +163,16 @@ def settle(database: Path) -> int:
 def build(tree: Tree, target: Path) -> None:
     """Write a tree to a new database, which the C daemon can open too."""
     refuse_existing(target)
-    with draft_for(target) as draft:
-        write_database(draft, tree.entries())
-        publish(draft, target)
+    with temporary_file_for(target) as temporary:
+        write_database(temporary, tree.entries())
+        publish(temporary, target)
 
 
 def publish(finished: Path, target: Path) -> None:
     """Sync a temporary file and rename it; raise StorageError if the target exists."""
     try:
         sync(finished)
-        _name(finished, target)
+        _rename_no_replace(finished, target)
         sync(target.parent)
     except FileExistsError as error:
         raise StorageError(f"{target} exists; nothing is overwritten. Use another name") from error
@@ -181,7 +181,7 @@ def publish(finished: Path, target: Path) -> None:
 
 
 @contextmanager
-def draft_for(target: Path) -> Iterator[Path]:
+def temporary_file_for(target: Path) -> Iterator[Path]:
     """Yield the path for a temporary file, in a directory on the target's file system."""
     try:
         directory = tempfile.TemporaryDirectory(
@@ -201,7 +201,7 @@ def refuse_existing(target: Path) -> None:
 
 
 @contextmanager
-def no_daemon(database: Path) -> Iterator[None]:
+def exclude_daemon(database: Path) -> Iterator[None]:
     """Hold the daemon's locks, so that none can start; raise StorageError if one is running."""
     try:
         with claim_database(database):
@@ -293,7 +293,7 @@ def _add_changes(journal: bytes, copy: Path) -> None:
         database.commit(apply_journal(journal, memdb, database.mark, now_s=0).changes, mark=0)
 
 
-def _name(finished: Path, target: Path) -> None:
+def _rename_no_replace(finished: Path, target: Path) -> None:
     """Rename a file; raise FileExistsError instead of overwriting another."""
     try:
         os.link(finished, target)
@@ -309,7 +309,7 @@ def _name(finished: Path, target: Path) -> None:
 def _keep(database: Path) -> Path | None:
     """Hard-link a database, its logs and its sidecar files under a timestamped name."""
     kept = database.with_name(f"{database.name}.{_now()}")
-    endings = ("", *LOGS, SUFFIX, *_RECORDS)
+    endings = ("", *LOGS, SUFFIX, *_SIDECARS)
     present = [ending for ending in endings if _beside(database, ending).exists()]
     for ending in present:
         os.link(_beside(database, ending), _beside(kept, ending))
@@ -349,7 +349,7 @@ def _is_in_use(original: Path) -> bool:
     except FileNotFoundError:
         return False
     try:
-        asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, _SHM_LIVES, 1, 0)
+        asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, _SHM_LOCK_BYTE, 1, 0)
         answer = _FLOCK.unpack(fcntl.fcntl(descriptor, fcntl.F_GETLK, asked))
     finally:
         os.close(descriptor)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.cli.ctl.history.revisions import author_of
+from pmxcfs.cli.ctl.history.revisions import format_author
 from pmxcfs.history.author_lookup import Author
 
 
@@ -23,4 +23,4 @@ from pmxcfs.history.author_lookup import Author
     ],
 )
 def test_author_shows_user_and_program_where_known(author, words):
-    assert author_of(author.person, author.program) == words
+    assert format_author(author.person, author.program) == words

@@ -38,23 +38,23 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
     token_ms = cluster.number("totem.token", 3000) + 650 * len(others)
     silent_s_max = max(SILENT_S_MIN, 2 * token_ms / 1000)
     give_up_s, awaited = 0.0, None
-    while others and (callers := _callers(cluster, own, silent_s_max)) is not None:
-        if not callers:
+    while others and (senders := _ping_senders(cluster, own, silent_s_max)) is not None:
+        if not senders:
             ports = join_words([str(_port_of(cluster, link)) for link in own.links])
             raise CommandError(
                 f"no packet from the cluster's corosync reaches {own.name}. Open UDP port {ports} "
                 f"between all hosts, and check that corosync runs on {others[0].name}. If the "
-                f"invitation was revoked, get a new one: {how_to_invite(cluster, own)}\nTo skip "
-                f"this check: {how_to_invite(cluster, own)} --force"
+                f"invitation was revoked, get a new one: {invite_command(cluster, own)}\nTo skip "
+                f"this check: {invite_command(cluster, own)} --force"
             )
-        if strangers := sorted(callers - known.keys()):
+        if unlisted := sorted(senders - known.keys()):
             raise CommandError(
-                f"the invitation is out of date: it does not list {join_words(strangers)}, whose "
-                f"corosync pings {own.name}. Get a new one: {how_to_invite(cluster, own)}\n"
+                f"the invitation is out of date: it does not list {join_words(unlisted)}, whose "
+                f"corosync pings {own.name}. Get a new one: {invite_command(cluster, own)}\n"
                 "If that host is in another cluster, which still lists this one: "
-                f"{how_to_invite(cluster, own)} --force"
+                f"{invite_command(cluster, own)} --force"
             )
-        absent = earlier - {known[each] for each in callers}
+        absent = earlier - {known[each] for each in senders}
         if absent and absent != awaited:
             names = join_words(sorted(each.name for each in absent))
             notes.print(f"letting {names} join first, for up to {TURN_S_MAX:.0f} s ...")
@@ -63,7 +63,7 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
             return
 
 
-def how_to_invite(cluster: Configuration, own: Host) -> str:
+def invite_command(cluster: Configuration, own: Host) -> str:
     """Return the command that makes this host join with a new invitation."""
     member = next((each.name for each in cluster.hosts if each != own and each.votes), "MEMBER")
     invite = f"pmxcfs-ctl cluster invite {own.name} {' '.join(own.addresses)}"
@@ -75,7 +75,9 @@ def _port_of(cluster: Configuration, link: int) -> int:
     return (port and as_number(port.value)) or COROSYNC_PORT + link
 
 
-def _callers(cluster: Configuration, own: Host, silent_s_max: float) -> AbstractSet[str] | None:
+def _ping_senders(
+    cluster: Configuration, own: Host, silent_s_max: float
+) -> AbstractSet[str] | None:
     """Return the addresses that ping this host within one round; None if we cannot listen."""
     transports = (
         link["knet_transport"] for link in cluster.links.values() if "knet_transport" in link

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import typer
 
-from pmxcfs.cli.ctl.merge import report, steps
-from pmxcfs.cli.ctl.merge.resolving import instructions, path_word
+from pmxcfs.cli.ctl.merge import apply, report
+from pmxcfs.cli.ctl.merge.conflict_commands import instructions, quote_path
 from pmxcfs.cli.db.check import sound_tree_of
 from pmxcfs.cli.output import notes, out, plural, printable
 from pmxcfs.errors import StorageError
@@ -20,7 +20,7 @@ from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 
-_OFFER = "removals-offered"
+_REMOVALS_MARKER = "removals-offered"
 """A marker file in a conflict directory: ``--removals`` can still apply skipped removals."""
 
 
@@ -36,15 +36,15 @@ class Merger:
     mountpoint: Path
     is_agreed: bool
     is_dry_run: bool
-    _tally: report.Tally = field(default_factory=report.Tally)
+    _totals: report.Totals = field(default_factory=report.Totals)
 
     def command(self, *options: str) -> str:
         """Return the command line that runs this command with other options."""
         words = ["pmxcfs-ctl merge", *options]
         if self.database.parent != STATE_DIR:
-            words += ["--state-dir", path_word(self.database.parent)]
+            words += ["--state-dir", quote_path(self.database.parent)]
         if self.mountpoint != MOUNTPOINT:
-            words += ["--mountpoint", path_word(self.mountpoint)]
+            words += ["--mountpoint", quote_path(self.mountpoint)]
         return " ".join(words)
 
     def merge(self, *, with_removals: bool) -> bool:
@@ -54,20 +54,24 @@ class Merger:
             StorageError: the cluster's tree cannot be read.
             OSError: the node is read-only, or the disk failed.
         """
-        offers = sorted(self.database.parent.glob(f"{self.database.name}.merge-*/{_OFFER}"))
+        offers = sorted(
+            self.database.parent.glob(f"{self.database.name}.merge-*/{_REMOVALS_MARKER}")
+        )
         paths, removals = list(self._unmerged()), Removals.TOO if with_removals else Removals.LEAVE
         if with_removals and not paths:
             kept = KeptTrees(self.database).kept()
-            paths = [path for path in kept if _directory_of(path) / _OFFER in offers]
+            paths = [
+                path for path in kept if _conflict_directory(path) / _REMOVALS_MARKER in offers
+            ]
             removals = Removals.ONLY
         if not paths:
             out.print("There is nothing to merge on this node.")
             return True
         results = [self._merge(path, removals) for path in paths]
-        if self._tally.has_finished_any:  # only the removals of the latest merge stay on offer
+        if self._totals.has_finished_any:  # only the removals of the latest merge stay on offer
             for offer in offers:
                 offer.unlink()
-        report.show_tally(self._tally, is_dry_run=self.is_dry_run)
+        report.show_totals(self._totals, is_dry_run=self.is_dry_run)
         return all(results)
 
     def dismiss(self) -> bool:
@@ -91,7 +95,7 @@ class Merger:
 
     def _unmerged(self) -> Iterator[Path]:
         """Yield the kept trees that neither this node nor another one has merged."""
-        merged = steps.merged_trees(self.mountpoint)
+        merged = apply.merged_trees(self.mountpoint)
         for path in KeptTrees(self.database).kept():
             note = note_of(path)
             if note is None or (note.is_unmerged and note.checksum not in merged):
@@ -106,7 +110,7 @@ class Merger:
             kept = sound_tree_of(path)
         except StorageError as error:
             notes.print(f"{error}. To dismiss this tree, run {self.command('--dismiss')}")
-            self._tally.left += 1
+            self._totals.left += 1
             return False
         bases = self._bases(path, removals)
         current = sound_tree_of(self.database)
@@ -117,7 +121,7 @@ class Merger:
         count = len(plan.changes) + len(plan.directories)
         has_removals = any(each.is_removal for each in plan.conflicts)
         if self.is_dry_run:
-            self._tally.add(count, len(plan.conflicts))
+            self._totals.add(count, len(plan.conflicts))
             purpose = "To merge this:" if count or plan.conflicts else "To clear the warning:"
             report.show_command(purpose, self.command(*options))
             self._offer_removals(plan)
@@ -127,19 +131,19 @@ class Merger:
             if not self._ask(question if count else "Leave these files in the cluster?", *options):
                 self._offer_removals(plan)
                 report.show_command("To discard this node's changes:", self.command("--dismiss"))
-                self._tally.add(0, count + len(plan.conflicts))
+                self._totals.add(0, count + len(plan.conflicts))
                 return False
             current = sound_tree_of(self.database)
             if plan_merge(bases, kept, current, removals) != plan:
                 out.print("\nThe cluster has changed these files in the meantime.")
                 return self._merge(path, removals)
-        failed = steps.carry_out(plan, self.mountpoint)
+        failed = apply.apply_plan(plan, self.mountpoint)
         if failed:
             for change, reason in failed:
                 notes.print(f"not merged: {printable(change.file.path)}: {reason}")
             notes.print("If this node is read-only, pmxcfs-ctl explain says why.")
             report.show_command("To merge the rest:", self.command(*options))
-            self._tally.add(count - len(failed), len(failed) + len(plan.conflicts))
+            self._totals.add(count - len(failed), len(failed) + len(plan.conflicts))
             return False
         guests = {guest.vmid for tree in (kept, current) for guest in Memdb(tree, 0).guests}
         self._finish(path, plan, guests, is_first=removals is not Removals.ONLY)
@@ -148,7 +152,7 @@ class Merger:
 
     def _bases(self, path: Path, removals: Removals) -> list[Tree]:
         """Return the possible merge bases of a kept tree; print why if there are none."""
-        merged = steps.merged_trees(self.mountpoint).values()
+        merged = apply.merged_trees(self.mountpoint).values()
         if removals is not Removals.ONLY and any(branch_of(path) in words for words in merged):
             # The cluster now has changes of this side, so the stored base is no longer valid.
             out.print("Another tree from this node's side of the partition was merged already.")
@@ -161,23 +165,23 @@ class Merger:
 
     def _finish(self, path: Path, plan: MergePlan, guests: set[int], *, is_first: bool) -> None:
         """Save a tree's conflicts, and clear its warning on all nodes."""
-        directory, note = _directory_of(path), note_of(path)
-        vmids = steps.free_vmids(guests, self.mountpoint)
-        twins = [each.versions for each in plan.conflicts if each.reason is Reason.NUMBER]
-        offered = dict(zip(twins, vmids, strict=False)) if is_first else {}
+        directory, note = _conflict_directory(path), note_of(path)
+        vmids = apply.free_vmids(guests, self.mountpoint)
+        vmid_conflicts = [each.versions for each in plan.conflicts if each.reason is Reason.NUMBER]
+        offered = dict(zip(vmid_conflicts, vmids, strict=False)) if is_first else {}
         if plan.conflicts:
             self._save_conflicts(plan, directory, offered)
         if is_first and any(each.is_removal for each in plan.conflicts):
-            (directory / _OFFER).touch(0o600)
+            (directory / _REMOVALS_MARKER).touch(0o600)
         if is_first and note is not None:
-            steps.remember(note.checksum, branch_of(path), offered.values(), self.mountpoint)
+            apply.record_merged(note.checksum, branch_of(path), offered.values(), self.mountpoint)
         note_merged(path, note)
-        self._tally.add(len(plan.changes) + len(plan.directories), len(plan.conflicts), directory)
-        self._tally.has_finished_any = True
+        self._totals.add(len(plan.changes) + len(plan.directories), len(plan.conflicts), directory)
+        self._totals.has_finished_any = True
 
     def _save_without_base(self, path: Path, plan: MergePlan) -> bool:
         """Save all files that differ. The tree stays unmerged: another node may have a base."""
-        directory = _directory_of(path)
+        directory = _conflict_directory(path)
         if self.is_dry_run:
             report.show_command("To save all versions of these files:", self.command("--yes"))
         else:
@@ -189,14 +193,14 @@ class Merger:
             report.show_command(
                 "When you have copied all that you need:", self.command("--dismiss")
             )
-        self._tally.add(0, len(plan.conflicts) + len(plan.directories), directory)
+        self._totals.add(0, len(plan.conflicts) + len(plan.directories), directory)
         return False
 
     def _save_conflicts(self, plan: MergePlan, directory: Path, vmids: dict[Versions, int]) -> None:
-        steps.save_conflicts(plan.conflicts, directory)
+        apply.save_conflicts(plan.conflicts, directory)
         commands = instructions(plan.conflicts, directory, self.mountpoint, vmids)
         write_atomically(
-            directory / "left.txt", (report.text_of(plan.conflicts) + commands).encode()
+            directory / "left.txt", (report.conflict_summary(plan.conflicts) + commands).encode()
         )
         out.print(commands, end="")
 
@@ -217,6 +221,6 @@ class Merger:
         return is_confirmed
 
 
-def _directory_of(kept: Path) -> Path:
+def _conflict_directory(kept: Path) -> Path:
     """Return the directory in which the conflicts of a kept tree are saved."""
     return kept.with_name(".merge-".join(kept.name.rsplit(".lost-", 1)))

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
-from pmxcfs.cli.ctl.client import Value
+from pmxcfs.cli.ctl.client import JsonObject
 from pmxcfs.cli.output import notes, printable
 from pmxcfs.errors import CommandError
 from pmxcfs.process.files import mount_on
@@ -28,7 +28,7 @@ QUIET_S: Final = 1.0
 DELAY_S_MAX: Final = 10.0
 """The longest that a truncated file, or continuous changes, can delay the command."""
 
-DISCONNECTED: Final[Value] = {"disconnected": True}
+DISCONNECTED: Final[JsonObject] = {"disconnected": True}
 """The event that stands for the loss of the connection to the daemon."""
 
 STATUS_FILES: Final = (b".version", b".members", b".vmlist", b".clusterlog", b".rrd", b".debug")
@@ -94,7 +94,7 @@ class PendingChanges:
     It starts out disconnected. The daemon's first event then makes all files pending.
     """
 
-    def __init__(self, events: Iterator[Value], files: WatchedFiles) -> None:
+    def __init__(self, events: Iterator[JsonObject], files: WatchedFiles) -> None:
         self._files = files
         self._changed = threading.Condition()
         self._paths: set[bytes] | None = set()
@@ -136,7 +136,7 @@ class PendingChanges:
             self._last_event_s = time.monotonic()
             self._changed.notify()
 
-    def _collect(self, events: Iterator[Value]) -> None:
+    def _collect(self, events: Iterator[JsonObject]) -> None:
         try:
             for event in events:
                 self._note(event)
@@ -145,7 +145,7 @@ class PendingChanges:
                 self._error = error
                 self._changed.notify()
 
-    def _note(self, event: Value) -> None:
+    def _note(self, event: JsonObject) -> None:
         change = event.get("change")
         if change is not None and not change["is_sync"]:
             paths = [os.fsencode(path) for path in (change["path"], change["target"]) if path]
@@ -160,7 +160,7 @@ class PendingChanges:
 
 
 def run_on_changes(
-    events: Iterator[Value], scopes: Sequence[bytes], command: Sequence[str], mountpoint: Path
+    events: Iterator[JsonObject], scopes: Sequence[bytes], command: Sequence[str], mountpoint: Path
 ) -> NoReturn:
     """Run the command once, and again after each change, one run at a time."""
     files = WatchedFiles(scopes, mountpoint)

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from pmxcfs.cli.db.directories import extract, write_file
+from pmxcfs.cli.db.import_extract import extract, write_file
 from pmxcfs.errors import StorageError
 
 NOW_S = 1_700_000_000

@@ -8,7 +8,7 @@ from datetime import datetime
 
 import pytest
 
-from pmxcfs.cli.ctl.history.moments import moment_ms, spelled
+from pmxcfs.cli.ctl.history.time_parsing import format_time_with_zone, parse_time_ms
 
 ZONES = ("UTC", "Europe/Paris", "America/Sao_Paulo", "Australia/Lord_Howe")
 
@@ -48,7 +48,7 @@ def test_times_are_parsed_like_systemd(zone, name):
         before_s = time.time()
         said = subprocess.check_output(["systemd-analyze", "timestamp", "--", text], text=True)
         theirs_s = float(re.search(r"@([\d.]+)", said)[1])
-        earliest_ms, latest_ms = moment_ms(text, before_s), moment_ms(text, time.time())
+        earliest_ms, latest_ms = parse_time_ms(text, before_s), parse_time_ms(text, time.time())
         assert earliest_ms - 1 <= theirs_s * 1000 <= latest_ms + 1, text
 
 
@@ -73,7 +73,7 @@ def test_times_are_parsed_like_systemd(zone, name):
 )
 def test_time_is_interpreted_in_the_local_time_zone(zone, now, text, meant):
     zone("Europe/Paris")
-    assert moment_ms(text, at(now)) == at(meant) * 1000
+    assert parse_time_ms(text, at(now)) == at(meant) * 1000
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_time_is_interpreted_in_the_local_time_zone(zone, now, text, meant):
 def test_ambiguous_or_invalid_time_is_refused_with_the_reason(zone, text, reason):
     zone("Europe/Paris")
     with pytest.raises(ValueError, match=reason):
-        moment_ms(text, at("2026-10-25T12:00+01"))
+        parse_time_ms(text, at("2026-10-25T12:00+01"))
 
 
 @pytest.mark.parametrize("name", ZONES)
@@ -100,4 +100,4 @@ def test_printed_time_round_trips(zone, name):
     zone(name)
     for hour in range(0, 366 * 24, 7):
         time_ms = 1_767_225_600_123 + hour * 3_600_000
-        assert moment_ms(spelled(time_ms), 2e9) == time_ms
+        assert parse_time_ms(format_time_with_zone(time_ms), 2e9) == time_ms

@@ -30,7 +30,7 @@ class Mount:
             )
         self._mountpoint = mountpoint
 
-    def look_at(self, path: bytes) -> tuple[State, bytes]:
+    def read_state(self, path: bytes) -> tuple[State, bytes]:
         """Return the current state of a path (digest, directory or absent), and its content."""
         try:
             text = (self._mountpoint / os.fsdecode(path)).read_bytes()
@@ -42,7 +42,7 @@ class Mount:
             raise CommandError(f"cannot read {printable(path)}: {error.strerror}") from error
         return sha256(text).digest(), text
 
-    def carry_out(self, steps: Sequence[UndoStep]) -> int:
+    def apply(self, steps: Sequence[UndoStep]) -> int:
         """Apply all steps, removals last; return the number of steps that failed."""
         with suppress(OSError):
             Path("/proc/self/comm").write_text(UNDO_NAME)
@@ -52,8 +52,8 @@ class Mount:
         for count, step in enumerate((*others, *reversed(removals)), 1):
             try:
                 if failures and step.goal.state is ABSENT and step.present is not DIRECTORY:
-                    raise CommandError("removals are skipped because an earlier step failed")  # noqa: TRY301
-                self._take(step)
+                    raise CommandError("no removal after a failed step")  # noqa: TRY301
+                self._apply_step(step)
             except (OSError, CommandError) as error:
                 reason = error.strerror if isinstance(error, OSError) else str(error)
                 if isinstance(error, PermissionError):
@@ -64,10 +64,10 @@ class Mount:
                 notes.print(f"{count} of {len(steps)} done")
         return failures
 
-    def _take(self, step: UndoStep) -> None:
+    def _apply_step(self, step: UndoStep) -> None:
         """Apply one step; raise CommandError if the path has changed since it was planned."""
         path, wanted = step.goal.path, step.goal.state
-        place, present = self._mountpoint / os.fsdecode(path), self.look_at(path)[0]
+        place, present = self._mountpoint / os.fsdecode(path), self.read_state(path)[0]
         if present == wanted:
             return
         if present != step.present:

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.cli.db import copies
+from pmxcfs.cli.db import snapshots
 from pmxcfs.cli.db.check import examine
-from pmxcfs.cli.db.copies import copy_database, private_copy, restore, take_snapshot
+from pmxcfs.cli.db.snapshots import copy_database, private_copy, restore, take_snapshot
 from pmxcfs.errors import FullDiskError, StorageError
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.journal import SUFFIX
@@ -177,7 +177,7 @@ def test_a_database_that_is_written_meanwhile_is_copied_again(database, tmp_path
 
 
 def test_file_with_too_recent_mtime_is_treated_as_still_changing(database, tmp_path, monkeypatch):
-    monkeypatch.setattr(copies, "PAUSE_S", 3600)
+    monkeypatch.setattr(snapshots, "PAUSE_S", 3600)
     monkeypatch.setattr("time.sleep", lambda seconds: None)
     with pytest.raises(StorageError, match="keeps changing"):
         copy_database(database, tmp_path / "copy.db")
@@ -192,7 +192,7 @@ def test_copy_failure_is_reported_with_its_reason(tmp_path, name, reason):
 @pytest.fixture
 def no_time(monkeypatch):
     """Let every file look as if it had just been written."""
-    monkeypatch.setattr(copies, "PAUSE_S", 3600)
+    monkeypatch.setattr(snapshots, "PAUSE_S", 3600)
     monkeypatch.setattr("time.sleep", lambda seconds: None)
 
 

@@ -14,7 +14,7 @@ from pmxcfs.merge.paths import MERGED_TREES
 from pmxcfs.merge.plan import Conflict, MergeChange, MergePlan
 from pmxcfs.process.files import save_in_mount
 
-REMEMBERED_MAX: Final = 100
+RECORDED_TREES_MAX: Final = 100
 VMID_MIN: Final = 100
 LOCK_WAIT_S: Final = 10.0
 """How long to wait for the lock of a file. Proxmox VE waits just as long."""
@@ -22,7 +22,7 @@ LOCK_WAIT_S: Final = 10.0
 SIDES: Final = ("before", "this-node", "cluster")
 
 
-def carry_out(plan: MergePlan, mountpoint: Path) -> list[tuple[MergeChange, str]]:
+def apply_plan(plan: MergePlan, mountpoint: Path) -> list[tuple[MergeChange, str]]:
     """Apply the planned changes; return those that failed, each with the reason.
 
     Changes that succeeded are not reverted, so a second merge only does the rest. Guests come
@@ -35,14 +35,14 @@ def carry_out(plan: MergePlan, mountpoint: Path) -> list[tuple[MergeChange, str]
             continue
         try:
             with _lock_of(change, mountpoint):
-                _make(change.before, change.after, mountpoint)
+                _apply_change(change.before, change.after, mountpoint)
         except OSError as error:
             failed.append((change, error.strerror or str(error)))
     for path in plan.directories:
-        _place(path, mountpoint).mkdir(parents=True, exist_ok=True)
+        _path_in(path, mountpoint).mkdir(parents=True, exist_ok=True)
     for path in plan.emptied:
         with suppress(OSError):  # there may be something left in it
-            _place(path, mountpoint).rmdir()
+            _path_in(path, mountpoint).rmdir()
     return failed
 
 
@@ -52,7 +52,7 @@ def _lock_of(change: MergeChange, mountpoint: Path) -> Iterator[None]:
     path = change.file.path
     domain = re.match(rb"(ha|sdn)/", path)
     name = b"domain-" + domain[1] if domain else b"file-" + re.sub(rb"[./]", b"_", path)
-    lock = _place(b"priv/lock/" + name, mountpoint)
+    lock = _path_in(b"priv/lock/" + name, mountpoint)
     if not change.labels or not lock.parent.is_dir():
         yield
         return
@@ -72,21 +72,21 @@ def _lock_of(change: MergeChange, mountpoint: Path) -> Iterator[None]:
         lock.rmdir()
 
 
-def _make(before: File | None, after: File | None, mountpoint: Path) -> None:
+def _apply_change(before: File | None, after: File | None, mountpoint: Path) -> None:
     """Create, change, move or remove a file; raise OSError if it changed since the plan."""
     expected = {} if after is None else dict.fromkeys([after.path])
     expected |= {} if before is None else {before.path: before.content}
-    if any(_content_at(_place(path, mountpoint)) != text for path, text in expected.items()):
+    if any(_content_at(_path_in(path, mountpoint)) != text for path, text in expected.items()):
         raise OSError("it was changed after the merge was planned")
     kinds = {file.guest.kind for file in (before, after) if file and file.guest}
     if before is not None and (after is None or len(kinds) > 1):
-        _place(before.path, mountpoint).unlink()
+        _path_in(before.path, mountpoint).unlink()
         before = None
     if after is not None:
-        place = _place(after.path, mountpoint)
+        place = _path_in(after.path, mountpoint)
         place.parent.mkdir(parents=True, exist_ok=True)
         if before is not None and before.path != after.path:
-            _place(before.path, mountpoint).rename(place)
+            _path_in(before.path, mountpoint).rename(place)
         if before is None or before.content != after.content:
             _replace(place, after.content)
 
@@ -111,7 +111,7 @@ def save_conflicts(conflicts: Iterable[Conflict], directory: Path) -> None:
         for side, file in zip(SIDES, (versions.base, versions.kept, versions.current), strict=True):
             if file is None:
                 continue
-            place = _place(file.path, directory / side)
+            place = _path_in(file.path, directory / side)
             if file is versions.current or not place.exists():  # keep the operator's edits
                 place.parent.mkdir(parents=True, exist_ok=True)
                 place.write_bytes(file.content)
@@ -119,7 +119,7 @@ def save_conflicts(conflicts: Iterable[Conflict], directory: Path) -> None:
 
 def merged_trees(mountpoint: Path) -> dict[str, list[str]]:
     """Return the checksums of the trees that any node has merged, with branch and offered VMIDs."""
-    lines = (_content_at(_place(MERGED_TREES, mountpoint)) or b"").decode(errors="replace")
+    lines = (_content_at(_path_in(MERGED_TREES, mountpoint)) or b"").decode(errors="replace")
     return {words[0]: words[1:] for line in lines.splitlines() if (words := line.split())}
 
 
@@ -129,20 +129,22 @@ def free_vmids(guests: set[int], mountpoint: Path) -> Iterator[int]:
     return (each for each in count(VMID_MIN) if each not in guests and str(each) not in proposed)
 
 
-def remember(checksum: str, branch: str | None, numbers: Iterable[int], mountpoint: Path) -> None:
+def record_merged(
+    checksum: str, branch: str | None, numbers: Iterable[int], mountpoint: Path
+) -> None:
     """Record in the cluster that a tree was merged, and the VMIDs proposed for its guests.
 
     Raises:
         OSError: the node is read-only.
     """
-    place = _place(MERGED_TREES, mountpoint)
+    place = _path_in(MERGED_TREES, mountpoint)
     known = {**merged_trees(mountpoint), checksum: [*filter(None, [branch]), *map(str, numbers)]}
     lines = [" ".join([each, *proposed]) + "\n" for each, proposed in known.items()]
     place.parent.mkdir(exist_ok=True)
-    _replace(place, "".join(lines[-REMEMBERED_MAX:]).encode())
+    _replace(place, "".join(lines[-RECORDED_TREES_MAX:]).encode())
     with suppress(OSError), place.open("rb") as file:  # it fails without a majority of the nodes
         os.fsync(file.fileno())  # so that this node's note does not outlive the changes
 
 
-def _place(path: bytes, directory: Path) -> Path:
+def _path_in(path: bytes, directory: Path) -> Path:
     return directory / os.fsdecode(path)

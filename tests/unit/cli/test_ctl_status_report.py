@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 PROGRAM = """
-from pmxcfs.cli.ctl.report import show_advice
+from pmxcfs.cli.ctl.status_report import show_advice
 from pmxcfs.advice import Advice
 words = " ".join(["synchronisation"] * 12)
 show_advice(Advice("code", words, (words,), (words,)), "")

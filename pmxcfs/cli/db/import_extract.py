@@ -104,7 +104,7 @@ def extract(tree: Tree, path: bytes, target: Path) -> Iterator[Path]:
         raise StorageError(f"there is no {os.fsdecode(path)!r} in the database")
     try:
         target.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
-        if not _is_ours_alone(target):
+        if not _is_private(target):
             raise StorageError(f"other users can write to {target}; name a new directory")
         if not top.is_directory:
             yield write_file(top, target / os.fsdecode(top.name))
@@ -118,7 +118,7 @@ def extract(tree: Tree, path: bytes, target: Path) -> Iterator[Path]:
         raise StorageError(f"cannot write {error.filename}: {error.strerror}") from error
 
 
-def _is_ours_alone(directory: Path) -> bool:
+def _is_private(directory: Path) -> bool:
     """Whether this user owns a directory, and other users cannot replace files in it."""
     state = directory.stat()
     is_open = state.st_mode & 0o022 and not state.st_mode & stat.S_ISVTX

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from pmxcfs.cli.db.copies import draft_for, publish
+from pmxcfs.cli.db.snapshots import publish, temporary_file_for
 from pmxcfs.errors import StorageError
 
 
@@ -34,7 +34,7 @@ def test_publish_does_not_overwrite_a_target_created_meanwhile(tmp_path, monkeyp
 
 
 def test_temporary_file_is_private_and_cleaned_up(tmp_path):
-    with draft_for(tmp_path / "target") as draft:
+    with temporary_file_for(tmp_path / "target") as draft:
         draft.touch()
         assert draft.parent.stat().st_mode & 0o777 == 0o700
         assert draft.parent.parent == tmp_path
@@ -44,6 +44,6 @@ def test_temporary_file_is_private_and_cleaned_up(tmp_path):
 def test_missing_target_directory_is_reported(tmp_path):
     with (
         pytest.raises(StorageError, match=r"cannot write beside .*: No such file"),
-        draft_for(tmp_path / "none" / "target"),
+        temporary_file_for(tmp_path / "none" / "target"),
     ):
         pytest.fail("there is no such place")

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from pmxcfs.admin.node_report import NodeReport
-from pmxcfs.cli.ctl.client import look_at_corosync
+from pmxcfs.cli.ctl.client import query_corosync
 from pmxcfs.cli.ctl.cluster import host
 from pmxcfs.cli.ctl.cluster.host import CONF, TREE_CONF
 from pmxcfs.cli.output import join_words, notes
@@ -31,7 +31,7 @@ OWN_LOCK = Path("/run/pmxcfs-ctl-cluster.lock")
 LOCKED_WITHIN_S = 130.0
 """How long to wait for the lock: a little longer than a dead host's lock takes to expire."""
 
-FOLLOWED_WITHIN_S = 20.0
+LOADED_WITHIN_S = 20.0
 RELOAD_PERIOD_S = 2.0
 """How long the other nodes have to write their files before corosync is told to read them."""
 
@@ -41,7 +41,7 @@ def tree_text() -> str:
     return host.conf_text(TREE_CONF) if host.is_mounted() else ""
 
 
-def present() -> str:
+def current_conf() -> str:
     """Return the cluster's corosync.conf; fail if this host is not in a cluster."""
     if not host.is_mounted():
         raise CommandError(
@@ -54,26 +54,26 @@ def present() -> str:
     return tree_text()
 
 
-def change(edit: Callable[[str], str], *, is_followed: bool = True) -> str:
+def change(edit: Callable[[str], str], *, waits_for_reload: bool = True) -> str:
     """Edit the cluster's corosync.conf, wait until corosync loads it, and return its content.
 
     Args:
         edit: maps the current content to the new one, without incrementing the version. If it
             changes nothing, this node does not have to be writable.
-        is_followed: whether to wait for corosync.
+        waits_for_reload: whether to wait for corosync.
     """
-    text = present()
+    text = current_conf()
     if edit(text) != text:
         with hold_lock():
-            text = present()
+            text = current_conf()
             if (after := edit(text)) != text:
                 _require_loaded(text)
-                text = as_newest(after)
-                put(text)
-            if is_followed:
-                follow(text)
-    elif is_followed:
-        follow(text)
+                text = with_next_version(after)
+                write_to_tree(text)
+            if waits_for_reload:
+                wait_until_loaded(text)
+    elif waits_for_reload:
+        wait_until_loaded(text)
     return text
 
 
@@ -88,13 +88,13 @@ def _require_loaded(text: str) -> None:
         )
 
 
-def as_newest(text: str) -> str:
+def with_next_version(text: str) -> str:
     """Return the configuration with a config_version above the tree's and the host's."""
     versions = (version_of(encode(each)) for each in (tree_text(), host.conf_text()))
     return editing.raise_version(text, above=max(versions))
 
 
-def put(text: str) -> None:
+def write_to_tree(text: str) -> None:
     """Write corosync.conf to the tree; fail if it is invalid, or the node is read-only."""
     used = this_host.text_in_use(CONF)
     lacks = this_host.missing_on_host(encode(text), CONF.parent, used)
@@ -105,7 +105,7 @@ def put(text: str) -> None:
     try:
         save_in_mount(TREE_CONF, encode(text), "corosync.conf.new")
     except OSError as error:
-        raise _refusal(error) from None
+        raise _write_error(error) from None
 
 
 def without_daemon() -> dict[int, str]:
@@ -126,11 +126,11 @@ def wait_until_on_host(text: str) -> None:
         lambda: version_of(encode(host.conf_text())) >= version,
         f"pmxcfs to write {CONF}",
         "journalctl -u pve-cluster -n 50 says why",
-        within_s=FOLLOWED_WITHIN_S,
+        within_s=LOADED_WITHIN_S,
     )
 
 
-def follow(text: str) -> None:
+def wait_until_loaded(text: str) -> None:
     """Wait until all online nodes have loaded this version; fail with those that have not."""
     version, names = parse(text).version, {each.node_id: each.name for each in parse(text).hosts}
     began_s = reloaded_s = time.monotonic()
@@ -143,7 +143,7 @@ def follow(text: str) -> None:
         late = [name for key, name in names.items() if 0 < used.get(key, 0) < version]
         if used and not late and running.version() >= version:
             return
-        if is_refused or time.monotonic() - began_s > FOLLOWED_WITHIN_S:
+        if is_refused or time.monotonic() - began_s > LOADED_WITHIN_S:
             raise CommandError(
                 f"corosync has not loaded version {version} of corosync.conf on "
                 f"{join_words(late or [host_name()])}: pmxcfs-ctl explain and journalctl -u "
@@ -154,7 +154,7 @@ def follow(text: str) -> None:
         time.sleep(host.POLL_S)
 
 
-def follow_or_revert(text: str, before: str, staying: AbstractSet[int]) -> None:
+def load_or_roll_back(text: str, before: str, staying: AbstractSet[int]) -> None:
     """Wait until corosync loads a new configuration; roll back if it fails or loses nodes.
 
     The caller holds the lock.
@@ -164,7 +164,7 @@ def follow_or_revert(text: str, before: str, staying: AbstractSet[int]) -> None:
         staying: the ids of the nodes that have to be present afterwards.
     """
     try:
-        follow(text)
+        wait_until_loaded(text)
         _check_ring(text, staying)
     except CommandError as failure:
         notes.print(f"{failure}. Rolling back ...")
@@ -197,12 +197,12 @@ def _revert(text: str) -> None:
     write_atomically(CONF, encode(text), 0o644)
     if not host.is_writable():
         running.reload()
-        host.wait_until_writable(within_s=FOLLOWED_WITHIN_S)
-    put(text)
-    follow(text)
+        host.wait_until_writable(within_s=LOADED_WITHIN_S)
+    write_to_tree(text)
+    wait_until_loaded(text)
 
 
-def take_vote(name: str) -> None:
+def remove_vote(name: str) -> None:
     """Set the votes of a leaving node to 0; fail if the cluster would lose quorum.
 
     The others would otherwise go on counting that vote.
@@ -213,9 +213,7 @@ def take_vote(name: str) -> None:
         if listed_host is None or not listed_host.votes:
             return text
         new = editing.with_votes(text, name, 0)
-        presence = ClusterView(
-            0, host.ring(), {}, look_at_corosync().device_votes, lambda *_: False
-        )
+        presence = ClusterView(0, host.ring(), {}, query_corosync().device_votes, lambda *_: False)
         if lack := quorum_shortfall(parse(text), parse(new), presence, set()):
             raise CommandError(
                 f"without {name} the cluster would become read-only: {lack}. First start the "
@@ -223,18 +221,18 @@ def take_vote(name: str) -> None:
             )
         return new
 
-    if len(parse(present()).hosts) > 1:
+    if len(parse(current_conf()).hosts) > 1:
         change(edit)
 
 
-def wait_until_parted() -> None:
+def wait_until_removed() -> None:
     """Wait until the other nodes have dropped this host, after its removal from the node list.
 
     This host's file does not change, so its daemon does not make corosync reload. That has to be
     done here: a reload on one node makes all nodes read their files.
     """
 
-    def has_parted() -> bool:
+    def is_removed() -> bool:
         if all(each["is_this_node"] for each in host.present_members()):
             return True
         time.sleep(RELOAD_PERIOD_S / 2)
@@ -242,7 +240,7 @@ def wait_until_parted() -> None:
         return False
 
     host.wait_until(
-        has_parted,
+        is_removed,
         "the other nodes to drop this host",
         "see pmxcfs-ctl status there, then run the command again",
     )
@@ -291,13 +289,13 @@ def _take_lock() -> bool:
             os.utime(LOCK, (0, 0))  # releases the lock if it has expired
         found = host.status()
         if found is not None and host.refuses_changes(found):
-            raise _refusal(PermissionError(errno.EACCES, "")) from None
+            raise _write_error(PermissionError(errno.EACCES, "")) from None
         if found is not None and _has_holder_left(found):
             with suppress(OSError):
                 LOCK.rmdir()
         return False
     except OSError as error:
-        raise _refusal(error) from None
+        raise _write_error(error) from None
     return True
 
 
@@ -310,7 +308,7 @@ def _has_holder_left(status: NodeReport) -> bool:
     return bool(members) and any(each and each not in members for each in holders)
 
 
-def _refusal(error: OSError) -> CommandError:
+def _write_error(error: OSError) -> CommandError:
     if error.errno in (errno.EACCES, errno.EPERM):
         return CommandError(f"{host_name()} is read-only: run pmxcfs-ctl explain on that host")
     reason = "pmxcfs-ctl explain says why" if error.errno == errno.EBADMSG else error.strerror

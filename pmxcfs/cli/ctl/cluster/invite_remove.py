@@ -4,8 +4,8 @@ import shlex
 import sys
 import time
 
-from pmxcfs.cli.ctl.client import look_at_corosync
-from pmxcfs.cli.ctl.cluster import changes, host
+from pmxcfs.cli.ctl.client import query_corosync
+from pmxcfs.cli.ctl.cluster import conf_update, host
 from pmxcfs.cli.ctl.cluster.host import KEY
 from pmxcfs.cli.ctl.cluster.invitation import Invitation
 from pmxcfs.cli.output import command_with, out
@@ -43,7 +43,7 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
     if name == host_name():
         raise CommandError(f"{name} cannot invite itself: run this on a node of the cluster")
     try:
-        text = changes.change(add)
+        text = conf_update.change(add)
     except ConfError as error:
         raise CommandError(f"{host_name()} cannot invite {name}: {error}") from None
     key = KEY.read_bytes() if KEY.exists() else b""
@@ -68,15 +68,15 @@ def remove(name: str, *, is_agreed: bool) -> None:
     """Remove a host from the cluster, or revoke its invitation."""
     if name == host_name():
         raise CommandError("a host cannot remove itself: use pmxcfs-ctl cluster leave")
-    if parse(changes.present()).host(name) is None:
+    if parse(conf_update.current_conf()).host(name) is None:
         out.print(f"{name} is not in the cluster.")
         return
     found = host.status()
     if found is not None and not found["quorum"]["quorate"]:
-        _win_quorum(name, is_agreed=is_agreed)
+        _force_quorum(name, is_agreed=is_agreed)
     if any(member["name"] == name for member in host.present_members()):
-        changes.take_vote(name)
-    changes.change(
+        conf_update.remove_vote(name)
+    conf_update.change(
         lambda text: editing.without_node(text, name) if parse(text).host(name) else text
     )
     out.print(f"{name} is out of the cluster. If it is up, run pmxcfs-ctl cluster leave on it.")
@@ -87,7 +87,7 @@ def remove(name: str, *, is_agreed: bool) -> None:
 
 def _offer_new_key(removed: str) -> None:
     """Print the commands that replace the authkey, which the removed host still has."""
-    text = changes.present()
+    text = conf_update.current_conf()
     if not parse(text).is_encrypted:
         return
     out.print(f"{removed} still has the cluster's key. If others can use it, replace the key:")
@@ -102,13 +102,13 @@ def _offer_new_key(removed: str) -> None:
         out.print(f"    {command}")
 
 
-def _win_quorum(name: str, *, is_agreed: bool) -> None:
+def _force_quorum(name: str, *, is_agreed: bool) -> None:
     """Force quorum for the remaining nodes, once the operator confirms that the host is off."""
-    votes = look_at_corosync().votes
+    votes = query_corosync().votes
     if votes is None:
         raise CommandError(f"corosync is not running on {host_name()}: pmxcfs-ctl explain says why")
     command = ("corosync-quorumtool", "-e", str(votes["present"]))
-    host.agree(
+    host.require_confirmation(
         f"{host_name()} has no quorum: it has {votes['present']} of {votes['expected']} votes. "
         f"`{' '.join(command)}` forces quorum. If {name} still runs, changes on one of the two "
         f"sides will be lost. Is {name} switched off?",

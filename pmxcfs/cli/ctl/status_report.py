@@ -7,21 +7,21 @@ from rich.text import Text
 
 from pmxcfs.admin.node_report import MemberReport, NodeReport
 from pmxcfs.advice import Advice
-from pmxcfs.cli.ctl.client import Corosync, Value
+from pmxcfs.cli.ctl.client import CorosyncState, JsonObject
 from pmxcfs.cli.ctl.cluster_view import (
     addresses_of,
+    is_in_tree_group,
     is_only_invited,
     problem_of,
-    sees_the_group,
     since,
     votes,
 )
 from pmxcfs.cli.ctl.explain.diagnosis import Findings
 from pmxcfs.cli.ctl.explain.lock_findings import holder_of
 from pmxcfs.cli.output import (
-    bytes_text,
-    duration,
-    moment,
+    format_bytes,
+    format_duration,
+    format_time,
     out,
     percent,
     plural,
@@ -30,10 +30,10 @@ from pmxcfs.cli.output import (
     printable,
 )
 
-GOOD, DOUBTFUL, BAD, QUIET = "green", "yellow", "bold red", "dim"
+GOOD, WARNING, BAD, QUIET = "green", "yellow", "bold red", "dim"
 
 _PRIORITIES = ("emerg", "alert", "crit", "error", "warning", "notice", "info", "debug")
-_COROSYNC_STYLES = {"works": GOOD, "unknown": DOUBTFUL}
+_COROSYNC_STYLES = {"works": GOOD, "unknown": WARNING}
 _COROSYNC_WORDS = {
     "works": "running",
     "dead": "not running",
@@ -50,7 +50,7 @@ _FSYNC = {
 Row = tuple[str, Text]
 
 
-def show_status(status: NodeReport, corosync: Corosync, found: Findings) -> None:
+def show_status(status: NodeReport, corosync: CorosyncState, found: Findings) -> None:
     """Print the status screen of a node."""
     out.print(_title(status))
     grid = Table.grid(padding=(0, 2))
@@ -61,12 +61,12 @@ def show_status(status: NodeReport, corosync: Corosync, found: Findings) -> None
         out.print()
         show_members(status)
         if corosync.state == "hangs":
-            out.print(Text("Quorum and members are as corosync last reported them.", DOUBTFUL))
+            out.print(Text("Quorum and members are as corosync last reported them.", WARNING))
     if found.concerns or found.notices:
         out.print()
         for advice in (*found.concerns, *found.notices):
-            print_sentence(_line(advice.sentence), DOUBTFUL)
-    if not found.is_all_well:
+            print_sentence(_line(advice.sentence), WARNING)
+    if not found.is_healthy:
         out.print(Text("For details and remedies: pmxcfs-ctl explain", QUIET))
 
 
@@ -77,20 +77,20 @@ def show_members(status: NodeReport) -> None:
         table.add_column(name, no_wrap=name != "status")
     for member in status["members"]:
         problem = problem_of(member, status)
-        in_group = member["in_group" if sees_the_group(status) else "in_status_group"]
+        in_group = member["in_group" if is_in_tree_group(status) else "in_status_group"]
         table.add_row(
             str(member["node_id"]),
             _line(member["name"]) + (" *" if member["is_this_node"] else ""),
             _line(" ".join(addresses_of(member)) or "-"),
             str(member["votes"]),
-            _yes(member["in_ring"]),
-            _yes(in_group),
-            _meaning(member, problem, status),
+            _yes_no(member["in_ring"]),
+            _yes_no(in_group),
+            _member_status(member, problem, status),
         )
     print_table(table)
 
 
-def _meaning(member: MemberReport, problem: str, status: NodeReport) -> Text:
+def _member_status(member: MemberReport, problem: str, status: NodeReport) -> Text:
     if problem:
         return Text(problem, BAD)
     if is_only_invited(member):
@@ -98,11 +98,11 @@ def _meaning(member: MemberReport, problem: str, status: NodeReport) -> Text:
     if member["is_this_node"] or member["answers"]:
         return Text("ok", GOOD)
     # Silence only means something if corosync has delivered the query, to this node too.
-    is_deaf = _has_asked(status)
+    is_deaf = _was_query_delivered(status)
     return Text("no fault seen; cannot be queried" if is_deaf else "no fault seen", QUIET)
 
 
-def _has_asked(status: NodeReport) -> bool:
+def _was_query_delivered(status: NodeReport) -> bool:
     """Whether corosync delivered the status query to the members: this node has answered it."""
     return any(member["is_this_node"] and member["answers"] for member in status["members"])
 
@@ -116,7 +116,7 @@ def show_findings(status: NodeReport, found: Findings) -> None:
     for advice in found.causes:
         show_advice(advice, BAD)
     for advice in found.concerns:
-        show_advice(advice, DOUBTFUL)
+        show_advice(advice, WARNING)
     for advice in found.notices:
         show_advice(advice, "")
 
@@ -131,16 +131,16 @@ def show_advice(advice: Advice, style: str) -> None:
         out.print(Text(f"    {_line(command)}", "bold"))
 
 
-def show_entry(entry: Value) -> None:
+def show_entry(entry: JsonObject) -> None:
     """Print an entry of the cluster log."""
     priority = int(entry["pri"])
     word = _PRIORITIES[priority] if priority < len(_PRIORITIES) else str(priority)
-    style = {"emerg": BAD, "alert": BAD, "crit": BAD, "error": BAD, "warning": DOUBTFUL}.get(word)
+    style = {"emerg": BAD, "alert": BAD, "crit": BAD, "error": BAD, "warning": WARNING}.get(word)
     line = f"{entry['node']} {entry['tag']}[{entry['pid']}] {entry['user']} {word}: {entry['msg']}"
-    out.print(Text(_line(f"{moment(entry['time'])} {line}"), style or ""))
+    out.print(Text(_line(f"{format_time(entry['time'])} {line}"), style or ""))
 
 
-def show_values(tables: dict[str, Value]) -> None:
+def show_values(tables: dict[str, JsonObject]) -> None:
     """Print the published values of each node, with their sizes and versions."""
     table = Table(box=None, pad_edge=False, header_style=QUIET)
     for name in ("node", "key", "version", "bytes"):
@@ -154,12 +154,12 @@ def show_values(tables: dict[str, Value]) -> None:
 def _title(status: NodeReport) -> Text:
     cluster = status["cluster"]
     where = f'cluster "{cluster["name"]}"' if cluster else "no cluster"
-    up = duration(status["now_s"] - status["started_s"])
+    up = format_duration(status["now_s"] - status["started_s"])
     parts = (where, f"pmxcfs {status['software']}", f"pid {status['pid']}", f"up {up}")
     return Text.assemble((_line(status["node"]), "bold"), _line(f"  {'  '.join(parts)}"))
 
 
-def _rows(status: NodeReport, corosync: Corosync, found: Findings) -> Iterator[Row]:
+def _rows(status: NodeReport, corosync: CorosyncState, found: Findings) -> Iterator[Row]:
     if found.causes:
         sentences = "; ".join(advice.sentence for advice in found.causes)
         yield "state", Text(f"READ-ONLY: {_line(sentences)}", BAD)
@@ -179,8 +179,8 @@ def _rows(status: NodeReport, corosync: Corosync, found: Findings) -> Iterator[R
         yield "corosync", Text(_corosync(corosync), _COROSYNC_STYLES.get(corosync.state, BAD))
     yield "tree", _tree(status)
     yield "database", _database(status)
-    yield from _several("locks", _locks(status))
-    yield from _several("waiting", _waits(status))
+    yield from _multiline_rows("locks", _locks(status))
+    yield from _multiline_rows("waiting", _waits(status))
 
 
 def _mode(status: NodeReport) -> Text:
@@ -188,7 +188,7 @@ def _mode(status: NodeReport) -> Text:
     return Text(f"{mode}, mounted on {_line(status['mountpoint'])}")
 
 
-def _quorum(status: NodeReport, corosync: Corosync) -> Text:
+def _quorum(status: NodeReport, corosync: CorosyncState) -> Text:
     quorum = status["quorum"]
     present, needed, expected = votes(status, corosync)
     word = "quorate" if quorum["quorate"] else "NOT QUORATE"
@@ -197,7 +197,7 @@ def _quorum(status: NodeReport, corosync: Corosync) -> Text:
     is_known = corosync.state != "hangs"
     text = f"{word} {since(quorum['since_s'], status)}"
     text += f"; {present} of {plural(expected, 'vote')}, {needed} needed" if is_known else ""
-    style = GOOD if is_known else DOUBTFUL
+    style = GOOD if is_known else WARNING
     return Text(text, style if quorum["quorate"] else BAD)
 
 
@@ -213,7 +213,7 @@ def _sync(status: NodeReport) -> Text:
     return Text(_line(text), GOOD if sync["mode"] == "synced" else BAD)
 
 
-def _corosync(corosync: Corosync) -> str:
+def _corosync(corosync: CorosyncState) -> str:
     word = _COROSYNC_WORDS.get(corosync.state, corosync.state)
     return word if corosync.pid is None else f"{word} (pid {corosync.pid})"
 
@@ -224,7 +224,8 @@ def _tree(status: NodeReport) -> Text:
     size = percent(tree["bytes"], tree["bytes_max"])
     return Text(
         f"version {tree['version']}; {tree['entries']} of {tree['entries_max']} entries "
-        f"({entries} %), {bytes_text(tree['bytes'])} of {bytes_text(tree['bytes_max'])} ({size} %)"
+        f"({entries} %), {format_bytes(tree['bytes'])} of {format_bytes(tree['bytes_max'])} "
+        f"({size} %)"
     )
 
 
@@ -238,7 +239,7 @@ def _database(status: NodeReport) -> Text:
         (database["free_bytes"], "{} free"),
     ):
         if size is not None:
-            text += f", {form.format(bytes_text(size))}"
+            text += f", {form.format(format_bytes(size))}"
     text += "" if database["answers"] else "; THE DISK DOES NOT RESPOND"
     return Text(text, GOOD if database["state"] == "writable" and not is_behind else BAD)
 
@@ -251,9 +252,9 @@ def _locks(status: NodeReport) -> list[Text]:
     for lock in locks["held"]:
         holder = holder_of(lock)
         is_old = lock["age_s"] > locks["lifetime_s"]
-        text = f"{lock['path']}  held by {holder}, refreshed {duration(lock['age_s'])} ago"
+        text = f"{lock['path']}  held by {holder}, refreshed {format_duration(lock['age_s'])} ago"
         text += ", expired: any node may take it" if is_old else ""
-        lines.append(Text(_line(text), DOUBTFUL if is_old else ""))
+        lines.append(Text(_line(text), WARNING if is_old else ""))
     return lines
 
 
@@ -263,15 +264,15 @@ def _waits(status: NodeReport) -> list[Text]:
         Text(
             _line(
                 f"{wait['who']}: for {', '.join(map(str, wait['waits_for']))}, "
-                f"{duration(wait['waited_s'])} so far: {wait['what']}"
+                f"{format_duration(wait['waited_s'])} so far: {wait['what']}"
             ),
-            DOUBTFUL,
+            WARNING,
         )
         for wait in status["waits"]
     ]
     if queue["callers"]:
         lines.append(
-            Text(f"{plural(queue['callers'], 'caller')} waiting for their writes", DOUBTFUL)
+            Text(f"{plural(queue['callers'], 'caller')} waiting for their writes", WARNING)
         )
     if queue["behind_database"]:
         lines.append(Text(f"{plural(queue['behind_database'], 'event')} for the database"))
@@ -280,12 +281,12 @@ def _waits(status: NodeReport) -> list[Text]:
     return lines
 
 
-def _several(name: str, lines: Sequence[Text]) -> Iterator[Row]:
+def _multiline_rows(name: str, lines: Sequence[Text]) -> Iterator[Row]:
     for number, line in enumerate(lines or [Text("none")]):
         yield name if number == 0 else "", line
 
 
-def _yes(value: object) -> Text:
+def _yes_no(value: object) -> Text:
     return Text("yes", GOOD) if value else Text("no", BAD)
 
 

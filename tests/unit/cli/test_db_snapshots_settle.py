@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.cli.db.copies import settle
+from pmxcfs.cli.db.snapshots import settle
 from pmxcfs.errors import StorageError
 from pmxcfs.storage.database import Database
 from pmxcfs.tree.operations import Create, Delete

@@ -5,8 +5,8 @@ import os
 import apsw
 import pytest
 
-from pmxcfs.cli.db import copies
-from pmxcfs.cli.db.copies import build, restore, take_snapshot
+from pmxcfs.cli.db import snapshots
+from pmxcfs.cli.db.snapshots import build, restore, take_snapshot
 from pmxcfs.errors import StorageError
 from pmxcfs.process import instance
 from pmxcfs.storage.database import Database
@@ -132,7 +132,7 @@ def test_restore_follows_a_symlink_and_respects_the_lock_beside_it(state, databa
 
 
 def test_no_daemon_starts_during_restore(state, database, monkeypatch):
-    replace = copies.rename_durably
+    replace = snapshots.rename_durably
     attempts = []
 
     def start_a_daemon(draft, target):
@@ -144,7 +144,7 @@ def test_no_daemon_starts_during_restore(state, database, monkeypatch):
         attempts.append(target)
         replace(draft, target)
 
-    monkeypatch.setattr(copies, "rename_durably", start_a_daemon)
+    monkeypatch.setattr(snapshots, "rename_durably", start_a_daemon)
     restore(database, state)
     assert attempts == [state]
 
@@ -154,7 +154,7 @@ def test_crash_during_restore_keeps_the_complete_old_database(state, database, m
         raise OSError(5, "crash")
 
     old = load_copy(state, load)
-    monkeypatch.setattr(copies, "rename_durably", crash)
+    monkeypatch.setattr(snapshots, "rename_durably", crash)
     with pytest.raises(StorageError, match="cannot replace"):
         restore(database, state)
     load(state)
