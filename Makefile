@@ -26,7 +26,7 @@ TEST_LIMIT_S ?= 2400
 TEST_LEVELS := $(wildcard $(addprefix tests/,unit property golden sim fuse cluster e2e))
 KERNELS ?= 6.1 6.12 newest
 MOUNT_TESTS := tests/e2e/test_turns.py $(wildcard $(patsubst %,tests/fuse/test_%.py, \
-    bindings conformance_* directories files killed_callers modes other_nodes pages refusals soak status_files unmounting))
+    bindings conformance_* directories files killed_callers modes other_nodes page_cache refusals soak status_files unmounting))
 # The hash seed fixes the order of sets, so that each run of a test is the same.
 TESTS_BY = PYTHONHASHSEED=0 timeout --foreground --kill-after=20 $(TEST_LIMIT_S) $(1) $(if $(ARGS),,-n 2 --dist loadgroup) \
     --require=root,fuse,corosync,rrdcached
@@ -217,7 +217,7 @@ test-versions: setup ## a mount and a cluster with each Python, and with the low
 	@VERSIONS='$(VERSIONS)' TEST_LIMIT_S=$(TEST_LIMIT_S) ci/versions.sh $(ARGS)
 
 diagnosis: setup ## compare status, explain, metrics and alerts with real writes, under every fault and in the recovery recipes
-	@$(BIN)/pytest --require=root,fuse,corosync --thorough $(patsubst %,tests/e2e/test_%.py,diagnosis recipes edit_questions) $(ARGS)
+	@$(BIN)/pytest --require=root,fuse,corosync --thorough $(patsubst %,tests/e2e/test_%.py,diagnosis recipes edit_confirmations) $(ARGS)
 
 staleness: setup ## take turns under a lock, and read while all nodes write: nobody may read replaced content: TURNS=2000 SEED=1 READS=200000
 	@TURNS=$(or $(TURNS),2000) SEED=$(SEED) STALENESS_READS=$(or $(READS),200000) \

@@ -13,7 +13,7 @@ TEXT
     exit 2
 fi
 
-SCENARIOS=(cluster exclusive_create status soak locks corosync_conf ghosts hostile)
+SCENARIOS=(cluster exclusive_create status soak locks corosync_conf stale_members hostile)
 FILES=("${SCENARIOS[@]/#/tests/e2e/test_}")
 exec .venv/bin/pytest --mixed --thorough --require=root,fuse,corosync,reference \
     tests/e2e/test_mixed.py tests/e2e/test_mixed_databases.py \
