@@ -1,1 +1,1 @@
-"""Figures, always beside the C daemon's in the same run."""
+"""Benchmarks. Most of them measure our daemon and the C daemon in the same run."""

@@ -1,10 +1,10 @@
-"""What a node that comes and goes costs the disks of the others.
+"""Measures the disk usage that a flapping node causes on the other nodes.
 
     python -m bench.absence [--mib 100] [--flaps 5] [--binary PATH]
 
-node3's daemon is stopped and started again and again, first with a change during each absence, then
-without. The figures are those of node1: what its daemon has written to any file, and the size of
-the trees that it has stored for a merge.
+node3's daemon is stopped and restarted repeatedly, first with a change during each absence, then
+without. The figures are node1's: the bytes that its daemon has written to any file, and the size of
+the trees that it has stored as merge bases.
 """
 
 import argparse
@@ -57,7 +57,7 @@ def main() -> None:
 
 
 def _written_at_rest(lab: Lab) -> int:
-    """Return how many bytes the daemon has written, when that has all but stopped growing."""
+    """Wait until the daemon has almost stopped writing; return the bytes it has written."""
     before = -MIB
     while (written := int(_shell(lab, WRITTEN))) - before > MIB // 16:
         before = written

@@ -1,10 +1,10 @@
-"""How many calls one change takes in the daemon: the length of its way, without any clock.
+"""Counts the function calls that one change needs in the daemon, a cost that needs no clock.
 
     python -m bench.calls [--profile] [write] [refresh] ...
 
-Each change is made in a lab, some times over; the shortest time counts, since timers of the daemon
-fall into the others. Counted are the calls of Python functions in the main thread of each node's
-daemon, those of libraries too. A compiled daemon makes calls that nobody can count.
+Each change is repeated in a lab. The lowest count is reported, because the daemon's timers add
+calls to some repetitions. The count covers all Python function calls in the main thread of each
+node's daemon, including those in libraries. Calls in a compiled daemon cannot be counted.
 """
 
 import argparse
@@ -24,12 +24,12 @@ from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.providers import open_lab
 
 TIMES = 9
-"""Each change is made so often."""
+"""The number of repetitions of each change."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scene:
-    """A change: Python that prepares it, and Python that makes it, ``time`` after time."""
+    """A change to measure: Python code that prepares it, and code for repetition ``time``."""
 
     nodes: int
     begin: str
@@ -80,7 +80,7 @@ def ask(word):
 for time in range({times}):
     ask("begin")
     {change}
-    sleep(0.02)  # others hear of it a moment later; the next change is still of the same burst
+    sleep(0.02)  # lets the other nodes apply it; the next change is still in the same burst
     ask("end")
 """
 
@@ -91,7 +91,7 @@ def main() -> None:
     """Make the changes and print a table."""
     parser = argparse.ArgumentParser(prog="python -m bench.calls", description=__doc__)
     parser.add_argument("change", nargs="*", choices=[*SCENES, []], help="default: all")
-    parser.add_argument("--profile", action="store_true", help="say which function how often")
+    parser.add_argument("--profile", action="store_true", help="list the calls by function")
     wanted = parser.parse_args()
     print("| change | node | calls | functions | files |\n|---|---|---|---|---|")
     profiles = []
@@ -107,7 +107,7 @@ def main() -> None:
 
 
 def _count(scene: Scene) -> Mapping[str, Calls]:
-    """Return the calls of each node's daemon for one change."""
+    """Return the number of calls in each node's daemon for one change."""
     with tempfile.TemporaryDirectory(prefix="pmxcfs-calls-") as text:
         folders = {f"node{number}": Path(text, str(number)) for number in range(1, scene.nodes + 1)}
         programs = {node: _program(folder) for node, folder in folders.items()}
@@ -121,7 +121,7 @@ def _count(scene: Scene) -> Mapping[str, Calls]:
 
 
 def _program(folder: Path) -> str:
-    """Make a daemon that counts, and its folder."""
+    """Create a wrapper script that runs the daemon with call counting, and its directory."""
     folder.mkdir()
     os.mkfifo(folder / "ask")
     os.mkfifo(folder / "answer")
@@ -142,13 +142,13 @@ def _make_changes(lab: Lab, scene: Scene, folders: Sequence[Path]) -> None:
 
 
 def _shortest(folder: Path) -> Calls:
-    """Return the fewest calls, except for none: the change came after the others had been told."""
+    """Return the lowest count above zero. Zero means that the change missed the counting period."""
     counts = [Calls(json.loads(line)) for line in (folder / "calls").read_text().splitlines()]
     return min(filter(None, counts), key=Calls.total)
 
 
 def serve() -> None:
-    """Be the daemon, and count calls whenever the caller wants it."""
+    """Run the daemon, and count its calls whenever the benchmark requests it."""
     from pmxcfs.__main__ import main as run
 
     folder = Path(sys.argv.pop(1))

@@ -1,8 +1,8 @@
-"""Whether the mount has become slower beside the C daemon than it was when last recorded.
+"""Checks whether the mount has become slower, relative to the C daemon, than last recorded.
 
     PMXCFS_REFERENCE=/path/to/its/pmxcfs make bench-check
 
-Only ratios are compared, and only what is more than noise on a small machine counts.
+Only ratios are compared. A drop counts only if it exceeds the noise of a small machine.
 """
 
 import argparse
@@ -13,7 +13,7 @@ from pathlib import Path
 from bench.fs import Rows
 
 NOISE = 0.4
-"""A ratio may fall by this part of itself."""
+"""The fraction by which a ratio may drop before it counts as a regression."""
 
 RECORDED = Path(__file__).with_name("recorded.json")
 
@@ -42,17 +42,17 @@ def fallen_behind(now: Ratios, recorded: Ratios) -> list[str]:
 
 
 def main() -> None:
-    """Compare what ``bench.fs --out`` wrote with what was recorded, or record it."""
+    """Compare the output of ``bench.fs --out`` with the recorded ratios, or record it."""
     parser = argparse.ArgumentParser(prog="make bench-check", description=__doc__)
     parser.add_argument("figures", type=Path, help="from bench.fs --out")
-    parser.add_argument("--record", action="store_true", help="from now on compare with these")
+    parser.add_argument("--record", action="store_true", help="save these ratios as the baseline")
     wanted = parser.parse_args()
     now = ratios(json.loads(wanted.figures.read_text()))
     if wanted.record:
         RECORDED.write_text(json.dumps(now, indent=1) + "\n")
         return
     lines = fallen_behind(now, json.loads(RECORDED.read_text()))
-    print("\n".join(lines) or "nothing has fallen behind")
+    print("\n".join(lines) or "no ratio is worse than recorded")
     sys.exit(1 if lines else 0)
 
 

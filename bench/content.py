@@ -1,4 +1,4 @@
-"""Trees to start from: so many files of a size, as a database."""
+"""Builds the databases that benchmarks start from, with a given number and size of files."""
 
 import subprocess
 import sys
@@ -10,7 +10,7 @@ FILES_IN_A_DIRECTORY = 500
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """What is in a tree: how many files, and how many bytes each."""
+    """The content of a tree: the number of files, and the size of each."""
 
     name: str
     files: int
@@ -18,11 +18,11 @@ class Content:
 
 
 def make_database(content: Content, folder: Path) -> Path:
-    """Return a config.db with this content, and `last`, which is the last that was made.
+    """Return a config.db with this content, and with a file `last` that is created last.
 
     Args:
         content: the files; they differ from each other.
-        folder: where to work; its contents may be removed afterwards.
+        folder: a scratch directory; its contents may be removed afterwards.
     """
     tree, database = folder / "tree", folder / "config.db"
     tree.mkdir()

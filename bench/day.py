@@ -1,10 +1,10 @@
-"""What an ordinary day costs, ours beside the C daemon's.
+"""Measures resource usage under a typical day's load, for our daemon and the C daemon.
 
     PMXCFS_REFERENCE=/path/to/its/pmxcfs make bench-day
 
-Both have a cluster of three nodes, which work at the same time, each with rrdcached. What their
-management tools do is in ``typical_load.py``. It is measured as fast as in life, and 20 times as
-fast, which shows what many more guests would cost. Figures are those of an average node.
+Each daemon has a three-node cluster with rrdcached, and both clusters run at the same time.
+``typical_load.py`` generates the load of the management tools. It runs at real speed and at 20
+times that speed, which shows the cost of many more guests. Figures are averages over the nodes.
 """
 
 import argparse
@@ -34,7 +34,7 @@ FURNISHED_WITHIN_S = 240.0
 
 RRDCACHED = """
 mkdir -p /var/log/rrd /var/lib/rrdcached/db /var/lib/rrdcached/journal
-mount --bind /var/log/rrd /var/lib/rrdcached/db  # on a disk, as the rest is in memory
+mount --bind /var/log/rrd /var/lib/rrdcached/db  # on a disk, because the rest is in memory
 rrdcached -B -F -w 300 -b /var/lib/rrdcached/db -j /var/lib/rrdcached/journal \
     -l unix:/var/run/rrdcached.sock -p /run/rrdcached.pid
 """
@@ -44,7 +44,7 @@ Row = dict[str, float]
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """What a node's load has done: how long each call took, by its kind, and how many failed."""
+    """The result of a node's load: the call durations by kind, and the number of failures."""
 
     took_ms: Mapping[str, list[float]]
     failed: int
@@ -56,7 +56,7 @@ class Done:
 
 
 class Clients:
-    """The load's processes, one a node."""
+    """The load generator processes, one on each node."""
 
     def __init__(self, lab: Lab, guests: int, speed: float) -> None:
         path = f"PYTHONPATH={Path(pmxcfs_lab.__file__).parent.parent}"
@@ -72,19 +72,19 @@ class Clients:
         ]
 
     def begin_anew(self) -> None:
-        """Forget what was done so far."""
+        """Reset the statistics of the load generators."""
         for process in self._processes:
             assert process.stdin is not None
             process.stdin.write("\n")
             process.stdin.flush()
 
     def end(self) -> list[Done]:
-        """End the load, and return what each node has done."""
+        """Stop the load generators, and return each node's result."""
         outputs = [process.communicate(timeout=ENDS_WITHIN_S)[0] for process in self._processes]
         return [Done(**json.loads(output)) for output in outputs]
 
     def kill(self) -> None:
-        """End what still runs."""
+        """Kill the load generators that are still running."""
         for process in self._processes:
             process.kill()
             process.wait()
@@ -92,7 +92,7 @@ class Clients:
 
 @contextmanager
 def typical_cluster(name: str, binary: str | None = None) -> Iterator[Lab]:
-    """Return a lab of three nodes that have rrdcached, as real ones do."""
+    """Return a three-node lab that runs rrdcached, as real nodes do."""
     lab = open_lab(f"{name}-{os.getpid()}", lambda text: None)
     try:
         lab.up(make_plan(lab.name, len(NODES), dict.fromkeys(NODES, binary) if binary else {}))
@@ -105,7 +105,7 @@ def typical_cluster(name: str, binary: str | None = None) -> Iterator[Lab]:
 
 @contextmanager
 def load_on(lab: Lab, guests: int, speed: float) -> Iterator[Clients]:
-    """Load all nodes, and wait until each has the RRD files of all guests, which take a while."""
+    """Start the load on all nodes, and wait until each has created all guests' RRD files."""
     clients = Clients(lab, guests, speed)
     wanted = len(NODES) * (guests + 1)
 
@@ -116,7 +116,7 @@ def load_on(lab: Lab, guests: int, speed: float) -> Iterator[Clients]:
         return None if min(counts) >= wanted else f"{counts} of {wanted} RRD files"
 
     try:
-        wait_while(reason, FURNISHED_WITHIN_S, "The load has not begun", every_s=1.0)
+        wait_while(reason, FURNISHED_WITHIN_S, "The load generators have not started", every_s=1.0)
         clients.begin_anew()
         yield clients
     finally:
@@ -124,7 +124,7 @@ def load_on(lab: Lab, guests: int, speed: float) -> Iterator[Clients]:
 
 
 def main() -> None:
-    """Measure, print tables, write what was asked for."""
+    """Run the benchmark, print tables, and write the requested output files."""
     wanted = _arguments()
     binaries = {"ours": None, "reference": os.environ.get("PMXCFS_REFERENCE")}
     figures: dict[str, dict[str, Row]] = {}
@@ -134,7 +134,7 @@ def main() -> None:
             for who, binary in binaries.items()
             if who == "ours" or binary is not None
         }
-        for speed in sorted(wanted.speed or (1.0, 20.0)):  # the time of published values only grows
+        for speed in sorted(wanted.speed or (1.0, 20.0)):  # metric timestamps must increase
             name = f"an ordinary day at {speed:g} times its speed"
             print(name, file=sys.stderr, flush=True)
             figures[name] = _measure(labs, wanted.guests, speed, wanted.minutes * 60)
@@ -150,7 +150,7 @@ def _arguments() -> argparse.Namespace:
         "--speed", type=float, action="append", help="may be repeated; default: 1 and 20"
     )
     parser.add_argument("--guests", type=int, default=67, help="on each node; default: 67")
-    parser.add_argument("--out", type=Path, help="JSON with all figures")
+    parser.add_argument("--out", type=Path, help="write all figures to this JSON file")
     return parser.parse_args()
 
 
@@ -177,7 +177,7 @@ def _measure(labs: Mapping[str, Lab], guests: int, speed: float, seconds: float)
 
 
 def _spent(lab: Lab) -> Row:
-    """Return what a node has spent so far, on average."""
+    """Return the resources that an average node has used so far."""
     seen = [probe(lab, node, "spent") for node in NODES]
     return {
         "CPU, s an hour": statistics.mean(node["cpu_ms"] for node in seen) / 1000,
@@ -187,7 +187,7 @@ def _spent(lab: Lab) -> Row:
 
 
 def _messages(lab: Lab, node: str) -> int:
-    """Return how many requests corosync's groups got from a node, which are messages to send."""
+    """Return the number of CPG requests that a node has made, which equals its sent messages."""
     lines = lab.run(node, "corosync-cmapctl", "-m", "stats").decode().splitlines()
     return sum(
         int(line.rpartition("= ")[2])

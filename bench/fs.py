@@ -1,13 +1,13 @@
-"""Operations per second of the mount, ours beside the C daemon's.
+"""Measures the mount's operations per second, for our daemon and the C daemon.
 
     PMXCFS_REFERENCE=/path/to/its/pmxcfs make bench
 
-The daemons take turns, each in a new lab, and medians count. Without a reference ours is measured
-alone, and no ratio is given. Processors are kept awake: on a virtual machine waking one up can take
-longer than the work.
+The daemons run in turns, each in a new lab, and medians are reported. Without the C daemon only
+ours is measured, and there is no ratio. CPUs are kept out of idle states, because on a virtual
+machine a wake-up can take longer than the operation.
 
-Two settings are like real clusters: each node has a processor of its own, and the disk needs time
-to sync. On such a disk, only single changes are measured, each after a pause.
+Two settings resemble real clusters: one gives each node its own CPU, the other has a disk with slow
+syncs. On that disk only single changes are measured, each after a pause.
 """
 
 import argparse
@@ -46,12 +46,12 @@ SINGLE_CHANGES = ("lock: refresh", "lock: mkdir + rmdir", "tmp file + rename 1 K
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """Where it is measured: one node alone, or the first of some.
+    """A setup to measure in: a standalone node, or the first node of a cluster.
 
     Attributes:
         has_own_processors: whether each node, with its corosync, has one processor for itself.
         sync_ms: how long each sync of the disk takes.
-        workloads: what is measured there; all that need no pause if there are none.
+        workloads: the workloads to run; if empty, all that need no pause.
     """
 
     name: str
@@ -72,7 +72,7 @@ SETTINGS = (
 
 
 def main() -> None:
-    """Measure, print tables, write what was asked for."""
+    """Run the benchmark, print tables, and write the requested output files."""
     wanted = _arguments()
     reference = os.environ.get("PMXCFS_REFERENCE")
     figures = {}
@@ -84,14 +84,14 @@ def main() -> None:
     if wanted.out is not None:
         wanted.out.write_text(json.dumps(figures, indent=1))
     if wanted.svg is not None:
-        from bench.plot import ratios_as_svg  # its library puts itself among Python's importers
+        from bench.plot import ratios_as_svg  # late, because pygal installs an import hook
 
         wanted.svg.write_text(ratios_as_svg(figures))
 
 
 @contextmanager
 def awake_processors() -> Iterator[None]:
-    """Run a process on each processor that only gets the time which nobody else wants."""
+    """Keep each CPU out of idle states with a busy loop at the lowest priority."""
     argv = ["chrt", "--idle", "0", sys.executable, "-c", "while True: pass"]
     idlers = [subprocess.Popen(argv) for _ in os.sched_getaffinity(0)]
     try:
@@ -121,9 +121,9 @@ def _take_turns(
 def program_with(
     options: Sequence[str], environment: Mapping[str, str] | None = None, binary: str | None = None
 ) -> str | None:
-    """Return a program for a lab, with these options and this environment.
+    """Return the path of a daemon for a lab, wrapped to get these options and this environment.
 
-    `binary` is ours if it is None, and so is the result, if there is nothing to add.
+    `binary` None means our daemon. The result is None too if our daemon needs no wrapper.
     """
     if not options and not environment:
         return binary
@@ -139,13 +139,15 @@ def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="make bench", description=__doc__)
     parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--scale", type=float, default=0.3, help="how long; default: %(default)s")
-    parser.add_argument("--only", action="append", default=[], help="a workload; may be repeated")
-    parser.add_argument("--setting", action="append", help="where; may be repeated; default: all")
     parser.add_argument(
-        "--option", action="append", default=[], help="one of our daemon's; may be repeated"
+        "--only", action="append", default=[], help="only this workload; repeatable"
     )
-    parser.add_argument("--out", type=Path, help="JSON with all figures")
-    parser.add_argument("--svg", type=Path, help="a plot of the ratios")
+    parser.add_argument("--setting", action="append", help="only this setting; repeatable")
+    parser.add_argument(
+        "--option", action="append", default=[], help="an option for our daemon; repeatable"
+    )
+    parser.add_argument("--out", type=Path, help="write all figures to this JSON file")
+    parser.add_argument("--svg", type=Path, help="plot the ratios to this file")
     return parser.parse_args()
 
 
@@ -173,10 +175,10 @@ def _measure(setting: Setting, binary: str | None, wanted: argparse.Namespace) -
 
 
 def give_processors(lab: Lab) -> dict[str, int]:
-    """Keep the services of each node on a processor of its own; return which, by node."""
+    """Pin each node's services to a separate CPU; return the CPUs by node."""
     processors = dict(zip(lab.plan.names, sorted(os.sched_getaffinity(0)), strict=False))
     if len(processors) < len(lab.plan.names):
-        raise SystemExit(f"This machine has less than {len(lab.plan.names)} processors.")
+        raise SystemExit(f"This machine has fewer than {len(lab.plan.names)} processors.")
     for node, processor in processors.items():
         for state in lab.services(node).values():
             numbers = (str(processor), str(state["pid"]))

@@ -1,12 +1,11 @@
-"""Works on a mounted file system as fast as it can; run on a node, with the standard library only.
+"""Runs workloads on a mount at full speed. It runs on a node, and uses only the standard library.
 
     fs_load.py SCALE [WORKLOAD...]    default: all that need no pause
 
-Prints one JSON object: per workload its operations per second, the 50th and 99th percentile of
-their latency in microseconds, and, where data is written, the bytes that the daemon brought to the
-disk per byte written. The 4 KiB file, the thousand guests and the lock directory are made first.
-What the kernel answers by itself is also measured on its own file system in memory: nothing that
-is mounted can be faster than that.
+Prints one JSON object. For each workload it has the operations per second, the 50th and 99th
+latency percentiles in microseconds and, for writes, the write amplification (bytes to disk per byte
+written). The 4 KiB file, 1000 guests and the lock directory are created first. Operations that the
+kernel serves from its cache are also measured on tmpfs, as an upper bound.
 """
 
 import json
@@ -29,13 +28,13 @@ KIB = b"0123456789abcde\n" * 64
 SEQUENTIAL_BYTES = 512_000
 
 PAUSE_S = 2.0
-"""After a change, before the next one: most changes of everyday life come alone."""
+"""The pause between two changes. In everyday use most changes are isolated."""
 
 Work = Callable[[int], object]
 
 
 class Measured:
-    """Latencies of single operations in nanoseconds, and the time that all took together."""
+    """The latencies of single operations in nanoseconds, and the total elapsed time."""
 
     def __init__(self, latencies_ns: list[int], took_ns: int, written_bytes: int = 0) -> None:
         self.latencies_ns = sorted(latencies_ns)
@@ -43,7 +42,7 @@ class Measured:
         self.written_bytes = written_bytes
 
     def row(self, disk_bytes: int) -> dict[str, float]:
-        """Return the figures."""
+        """Return the rate and the latency percentiles."""
         count = len(self.latencies_ns)
         row = {
             "ops_s": count / self.took_ns * 1e9,
@@ -56,7 +55,7 @@ class Measured:
 
 
 def repeat(count: int, work: Work, written_bytes: int = 0) -> Measured:
-    """Do it so many times, one after the other."""
+    """Run an operation repeatedly, and measure each call."""
     latencies = []
     began = time.perf_counter_ns()
     for index in range(count):
@@ -67,7 +66,7 @@ def repeat(count: int, work: Work, written_bytes: int = 0) -> Measured:
 
 
 def after_pauses(scale: float, work: Work) -> Measured:
-    """Do it some times, each time after a pause; only the usual latency counts for the rate."""
+    """Run an operation several times, each after a pause. The rate is based on the median."""
     latencies = []
     for index in range(times(10, scale)):
         time.sleep(PAUSE_S)
@@ -76,7 +75,7 @@ def after_pauses(scale: float, work: Work) -> Measured:
 
 
 def side_by_side(processes: int, count: int, work: Callable[[int, int], object]) -> Measured:
-    """Have processes do it so many times each, all beginning together."""
+    """Run an operation repeatedly in several processes that start at the same time."""
     barrier, results = multiprocessing.Barrier(processes), multiprocessing.SimpleQueue()
 
     def run(number: int) -> None:
@@ -109,7 +108,7 @@ def read_whole(path: Path) -> int:
 
 
 def reader(directory: Path) -> Work:
-    """Return what opens, reads once and closes the file of 4 KiB; a path would cost as much."""
+    """Return a function that opens, reads and closes the 4 KiB file, without pathlib's overhead."""
     path = str(directory / "small")
 
     def read_small(index: int) -> None:
@@ -121,7 +120,7 @@ def reader(directory: Path) -> Work:
 
 
 def make_file(path: Path, data: bytes, flags: int = os.O_TRUNC) -> None:
-    """Create, write, close."""
+    """Create a file, write to it, and close it."""
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | flags, 0o640)
     os.write(handle, data)
     os.close(handle)
@@ -135,7 +134,7 @@ def replace_file(path: Path, index: int) -> None:
 
 
 def write_in_pieces(size: int) -> Measured:
-    """Write the same amount of data in pieces of a size."""
+    """Write a fixed amount of data in chunks of the given size."""
     path = BENCH / "pieces"
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o640)
     measured = repeat(SEQUENTIAL_BYTES // size, lambda index: os.write(handle, b"x" * size))
@@ -148,7 +147,7 @@ def write_in_pieces(size: int) -> Measured:
 
 
 def lister(directory: Path) -> Work:
-    """Return what lists a directory and looks at each entry."""
+    """Return a function that lists a directory and stats each entry."""
     top = str(directory)
 
     def stat_listing(index: int) -> None:
@@ -159,7 +158,7 @@ def lister(directory: Path) -> Work:
 
 
 def take_lock(index: int) -> None:
-    """Make and remove a lock."""
+    """Create and remove a lock directory."""
     (LOCKS / "bench").mkdir()
     (LOCKS / "bench").rmdir()
 
@@ -177,12 +176,12 @@ def refresh_lock(scale: float, *, is_paused: bool = False) -> Measured:
 
 
 def times(count: int, scale: float) -> int:
-    """Return how often to do something, at least five times."""
+    """Return the scaled number of repetitions, at least five."""
     return max(5, int(count * scale))
 
 
 def unlink_all(scale: float) -> Measured:
-    """Remove files that were made before."""
+    """Remove files that were created beforehand."""
     paths = [BENCH / f"gone{index}" for index in range(times(300, scale))]
     for path in paths:
         make_file(path, KIB)
@@ -190,7 +189,7 @@ def unlink_all(scale: float) -> Measured:
 
 
 def created(scale: float) -> Measured:
-    """Make new files of a KiB."""
+    """Create new files of 1 KiB."""
     count = times(300, scale)
     measured = repeat(count, lambda index: make_file(BENCH / f"new{index}", KIB), count * 1024)
     for index in range(count):
@@ -243,7 +242,7 @@ AFTER_A_PAUSE: dict[str, Callable[[float], Measured]] = {
 
 
 def furnish() -> None:
-    """Make what the workloads look at."""
+    """Create the files and directories that the workloads use."""
     for directory in (BENCH, GUESTS, LOCKS):
         directory.mkdir(parents=True, exist_ok=True)
     make_file(BENCH / "small", KIB * 4)
@@ -258,13 +257,13 @@ def furnish() -> None:
 
 
 def disk_bytes() -> int:
-    """Return how much the daemon has brought to the disk so far."""
+    """Return the number of bytes that the daemon has written to disk so far."""
     counters = Path(f"/proc/{PID_FILE.read_text().strip()}/io").read_text()
     return int(dict(line.split(": ") for line in counters.splitlines())["write_bytes"])
 
 
 def main() -> None:
-    """Do what the command line names, or all."""
+    """Run the workloads named on the command line, or the default ones."""
     scale, names = float(sys.argv[1]), sys.argv[2:] or list(WORKLOADS)
     rows = {}
     try:

@@ -1,4 +1,4 @@
-"""What we want to reach, as ratios of operations per second to the C daemon measured beside us."""
+"""Performance goals, as ratios of our operations per second to the C daemon's in the same run."""
 
 _BOTH = {
     "stat": 0.2,

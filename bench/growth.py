@@ -1,4 +1,4 @@
-"""What an operation costs in a small and in a large tree, and in a small and in a large cluster.
+"""Measures how latency scales with the number of files and the number of nodes.
 
     PMXCFS_REFERENCE=/path/to/its/pmxcfs make bench-growth
 
@@ -35,14 +35,14 @@ WORKLOADS = (
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A tree with so many files on so many nodes; one node stands alone."""
+    """A number of files and a number of nodes. A single node is standalone."""
 
     files: int
     nodes: int
 
     @property
     def name(self) -> str:
-        """How it is called in tables."""
+        """The label in tables."""
         return f"{self.files} files, {self.nodes} node{'s' * (self.nodes > 1)}"
 
 
@@ -50,11 +50,11 @@ FILES = tuple(Place(files, 1) for files in (100, 5_000, 100_000))
 NODES = tuple(Place(100, nodes) for nodes in (3, 5, 9))
 
 Latencies = dict[str, float]
-"""The median of each workload in microseconds."""
+"""The median latency of each workload in microseconds."""
 
 
 def main() -> None:
-    """Measure, print a table, write what was asked for."""
+    """Run the benchmark, print a table, and write the requested output files."""
     wanted = _arguments()
     places = [place for place in (*FILES, *NODES) if place.nodes <= wanted.nodes_max]
     sides: dict[str, str | None] = {"ours": None}
@@ -69,7 +69,7 @@ def main() -> None:
     if wanted.out is not None:
         wanted.out.write_text(json.dumps(figures, indent=1) + "\n")
     if wanted.svg is not None:
-        from bench.plot import growth_as_svg  # its library puts itself among Python's importers
+        from bench.plot import growth_as_svg  # late, because pygal installs an import hook
 
         wanted.svg.write_text(growth_as_svg(figures))
 
@@ -77,9 +77,9 @@ def main() -> None:
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="make bench-growth", description=__doc__)
     parser.add_argument("--scale", type=float, default=0.3, help="how long; default: %(default)s")
-    parser.add_argument("--nodes-max", type=int, default=9, help="leave larger clusters out")
-    parser.add_argument("--out", type=Path, help="JSON with all figures")
-    parser.add_argument("--svg", type=Path, help="a plot of the latencies")
+    parser.add_argument("--nodes-max", type=int, default=9, help="skip larger clusters")
+    parser.add_argument("--out", type=Path, help="write all figures to this JSON file")
+    parser.add_argument("--svg", type=Path, help="plot the latencies to this file")
     return parser.parse_args()
 
 

@@ -1,10 +1,10 @@
-"""What the history costs in a burst of saves.
+"""Measures the overhead of the history during a burst of file saves.
 
     make bench-history
 
-It measures the processor time of the event loop, for which a writer waits, that of the whole
-daemon, and what goes to the disk. The history is off and on in turns. With ``--guests``, it
-measures instead how long it takes to undo the removal of that many guests.
+It reports the CPU time of the event loop, which delays writers, the CPU time of the whole daemon,
+and the bytes written to disk. Runs with and without the history alternate. With ``--guests``, it
+instead measures how long it takes to undo the removal of that many guests.
 """
 
 import argparse
@@ -26,12 +26,12 @@ Figures = dict[str, float]
 
 
 def main() -> None:
-    """Measure in turns, print a table."""
+    """Measure with and without the history in turns, and print a table."""
     parser = argparse.ArgumentParser(prog="make bench-history", description=__doc__)
     parser.add_argument("--turns", type=int, default=5)
-    parser.add_argument("--writes", type=int, default=2000, help="in each turn")
-    parser.add_argument("--nodes", type=int, default=1, help="the first of them is measured")
-    parser.add_argument("--guests", type=int, help="remove that many, and measure their undo")
+    parser.add_argument("--writes", type=int, default=2000, help="files saved in each turn")
+    parser.add_argument("--nodes", type=int, default=1, help="cluster size; node1 is measured")
+    parser.add_argument("--guests", type=int, help="remove this many guests, and time the undo")
     wanted = parser.parse_args()
     if wanted.guests:
         for what, figure in _measure(None, ["undo", wanted.guests], wanted.nodes).items():

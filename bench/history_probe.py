@@ -1,4 +1,4 @@
-"""Writes files and says what each cost the daemon; run on the node, with the standard library only.
+"""Measures the daemon's cost of each write. It runs on a node, with only the standard library.
 
 history_probe.py burst|undo COUNT
 """
@@ -15,16 +15,16 @@ MOUNT = Path("/etc/pve")
 PID_FILE = Path("/run/pve-cluster.pid")
 WARM_UP = 1000
 WRITTEN_S = 3.0
-"""The history is behind by no more than this."""
+"""The maximum delay before the history has recorded a change."""
 
 
 def spent_us(tasks: list[Path]) -> float:
-    """Return the processor time of some threads."""
+    """Return the CPU time of the given threads in microseconds."""
     return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) / 1000
 
 
 def main() -> None:
-    """Print one JSON object."""
+    """Run the measurement named on the command line, and print the result as JSON."""
     count = int(sys.argv[2])
     daemon = Path("/proc") / PID_FILE.read_text().strip()
     loop = [daemon / "task" / daemon.name]
@@ -49,7 +49,7 @@ def write_files(count: int) -> None:
 
 
 def undo_guests(count: int, loop: list[Path]) -> dict[str, float]:
-    """Remove a directory of guests, and return what its undo takes."""
+    """Remove a directory of guests, undo that, and return the elapsed and CPU times."""
     place = MOUNT / "nodes/bench/qemu-server"
     place.mkdir(parents=True)
     texts = {f"{100 + number}.conf": f"name: {number:500}\n" for number in range(count)}
@@ -71,7 +71,7 @@ def undo_guests(count: int, loop: list[Path]) -> dict[str, float]:
 
 
 def look(daemon: Path, loop: list[Path]) -> dict[str, float]:
-    """Return what has been spent so far."""
+    """Return the daemon's CPU time and disk writes so far."""
     io = dict(line.split(": ") for line in (daemon / "io").read_text().splitlines())
     return {
         "processor time of the event loop, us": spent_us(loop),

@@ -1,8 +1,8 @@
-"""IPC calls per second and their latency, ours beside the C daemon's, in one mixed cluster.
+"""Measures IPC calls per second and their latency, for both daemons in one mixed cluster.
 
     PMXCFS_REFERENCE=/path/to/its/pmxcfs make bench
 
-The daemons take turns, three times; the best turn of each counts.
+Each daemon gets three turns, and its best turn is reported.
 """
 
 import json
@@ -24,7 +24,7 @@ Row = tuple[str, float, float, float]
 
 
 def main() -> None:
-    """Bring a lab up, measure, print a table, take the lab down."""
+    """Start a lab, measure, print a table, and remove the lab."""
     reference = os.environ.get("PMXCFS_REFERENCE")
     if reference is None:
         sys.exit("bench.ipc: PMXCFS_REFERENCE must name the C daemon's pmxcfs, to compare with")

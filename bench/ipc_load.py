@@ -1,4 +1,4 @@
-"""Asks a daemon's IPC service as fast as it can; appended to the lab's ipc_client.py.
+"""Sends IPC requests at full speed. This code is appended to the lab's ipc_client.py.
 
 Prints one JSON list: per workload its name, calls per second, and the 50th and 99th percentile of
 the latency of one client in microseconds.
@@ -31,7 +31,7 @@ CHANGE = WORKLOADS[-1][1:]
 
 
 def latencies_s(number: int, payload: bytes, *, after_change: bool = False) -> list[float]:
-    """Return how long each call of one client took; perhaps each right after a change."""
+    """Return the duration of each call of one client, optionally with a change before each."""
     connection = IpcConnection()
     taken: list[float] = []
     end_s = time.perf_counter() + SECONDS

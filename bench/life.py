@@ -1,14 +1,14 @@
-"""What a daemon costs besides its operations, ours beside the C daemon's, in turns:
+"""Measures startup, joining, memory and idle cost, for our daemon and the C daemon in turns.
 
-- how long it takes from the command to a usable mount, and to join with an empty database;
-- how much memory it keeps, as the source of a synchronisation, after joining, and at its peak;
-- what it writes and computes while nobody asks for anything;
-- how long ten nodes take that start at once and share this machine's processors.
+- the time from the start to a usable mount, and the time to join with an empty database;
+- memory usage as the leader of a synchronisation, after joining, and at its peak;
+- disk writes and CPU time while idle;
+- the time that ten nodes need when they start at once and share this machine's CPUs.
 
     PMXCFS_REFERENCE=/path/to/its/pmxcfs make bench-life
 
-Each turn has new labs, whose first node starts from a database made here. Medians count. The empty
-tree and the one of 100 000 files are only measured on a node that stands alone.
+Each turn uses new labs, whose first node starts from a generated database. Medians are reported.
+The empty tree and the tree of 100 000 files are only measured on a standalone node.
 """
 
 import argparse
@@ -45,7 +45,7 @@ Row = dict[str, float]
 
 @dataclass(frozen=True, slots=True)
 class Goal:
-    """What a row shall be at most, as a ratio to the C daemon."""
+    """The maximum for one table row, as a ratio to the C daemon."""
 
     content: str
     row: str
@@ -67,7 +67,7 @@ GOALS = (
 
 
 def main() -> None:
-    """Measure, print tables, write what was asked for."""
+    """Run the benchmark, print tables, and write the requested output files."""
     wanted = _arguments()
     reference = os.environ.get("PMXCFS_REFERENCE")
     figures = {}
@@ -83,8 +83,8 @@ def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="make bench-life", description=__doc__)
     parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--idle-s", type=float, default=20.0, help="default: %(default)s")
-    parser.add_argument("--content", action="append", help="which tree; may be repeated")
-    parser.add_argument("--out", type=Path, help="JSON with all figures")
+    parser.add_argument("--content", action="append", help="only this tree; repeatable")
+    parser.add_argument("--out", type=Path, help="write all figures to this JSON file")
     return parser.parse_args()
 
 
@@ -146,7 +146,7 @@ def _start_crowd(database: Path, binary: str | None) -> float:
     with _lab(database, binary, nodes=CROWD) as lab, ThreadPoolExecutor(CROWD) as threads:
         nodes = [f"node{number}" for number in range(1, CROWD + 1)]
         for node in nodes:
-            lab.kill(node, [Service.PMXCFS])  # the C daemon does not always end when it is asked to
+            lab.kill(node, [Service.PMXCFS])  # the C daemon does not always exit on SIGTERM
         began_s = time.monotonic()
         list(threads.map(lambda node: lab.start(node, [Service.PMXCFS]), nodes))
         for node in nodes:
@@ -157,7 +157,7 @@ def _start_crowd(database: Path, binary: str | None) -> float:
 
 @contextmanager
 def _lab(database: Path, binary: str | None, nodes: int) -> Iterator[Lab]:
-    """Bring up a lab whose first node starts from a database; one node stands alone."""
+    """Start a lab whose first node has the given database. A single node is standalone."""
     lab = open_lab(f"bench-{os.getpid()}", lambda text: None)
     names = [f"node{number}" for number in range(1, nodes + 1)]
     binaries = {} if binary is None else dict.fromkeys(names, binary)
@@ -170,7 +170,7 @@ def _lab(database: Path, binary: str | None, nodes: int) -> Iterator[Lab]:
 
 
 def _empty(lab: Lab, node: str) -> None:
-    """Take a node's daemon and all that it knows away."""
+    """Stop a node's daemon, and delete its database."""
     lab.stop(node, [Service.PMXCFS])
     lab.exec(node, "sh", "-c", "rm -f /var/lib/pve-cluster/config.db*")
 
@@ -189,7 +189,7 @@ def cpu_s(lab: Lab, node: str) -> float:
 
 
 def probe(lab: Lab, node: str, *arguments: str) -> Row:
-    """Return what ``life_probe.py`` says of a node's daemon."""
+    """Run ``life_probe.py`` on a node, and return its result."""
     ended = lab.exec(
         node, sys.executable, "-c", PROBE.read_text(), *arguments, timeout_s=PROBE_S_MAX
     )

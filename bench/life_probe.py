@@ -1,8 +1,8 @@
-"""Looks at the daemon of a node; run on the node, with the standard library only.
+"""Measures a daemon's resource usage. It runs on a node, with only the standard library.
 
     life_probe.py content | memory | spent | idle SECONDS | sizes
 
-Prints one JSON object. What a daemon's own children cost counts as its own.
+Prints one JSON object. The usage includes the daemon's child processes.
 """
 
 import json
@@ -20,7 +20,7 @@ CONTENT_S_MAX = 100.0
 
 
 def when_content_is_there() -> dict[str, float]:
-    """Return when the file that was made last could be read."""
+    """Wait until the last file of the tree is readable, and return that time."""
     give_up_s = time.monotonic() + CONTENT_S_MAX
     while time.monotonic() < give_up_s:
         try:
@@ -29,11 +29,11 @@ def when_content_is_there() -> dict[str, float]:
             time.sleep(POLL_S)
         else:
             return {"monotonic_s": time.monotonic()}
-    raise SystemExit("the content did not come")
+    raise SystemExit("timed out waiting for the last file of the tree to appear in the mount")
 
 
 def processes() -> list[int]:
-    """Return the daemon and its children, once everything is served: then there is a PID file."""
+    """Return the daemon and its children. Waits for the PID file, which ends the startup."""
     while not PID_FILE.exists():
         time.sleep(POLL_S)
     daemon = int(PID_FILE.read_text())
@@ -42,7 +42,7 @@ def processes() -> list[int]:
 
 
 def memory() -> dict[str, float]:
-    """Return what the daemon has in memory, and what its children have of their own."""
+    """Return the daemon's resident memory, plus the private memory of its children."""
     daemon, *children = processes()
     own = [fields(Path(f"/proc/{child}/smaps_rollup")) for child in children]
     own_kib = sum(rollup["Private_Clean"] + rollup["Private_Dirty"] for rollup in own)
@@ -54,7 +54,7 @@ def memory() -> dict[str, float]:
 
 
 def fields(file: Path) -> dict[str, int]:
-    """Return the numbers of a file of /proc by name."""
+    """Return the numeric fields of a file in /proc by name."""
     lines = (line.split() for line in file.read_text().splitlines())
     return {
         line[0].rstrip(":"): int(line[1]) for line in lines if len(line) > 1 and line[1].isdigit()
@@ -62,7 +62,7 @@ def fields(file: Path) -> dict[str, int]:
 
 
 def spent() -> dict[str, float]:
-    """Return the milliseconds of CPU, and the KiB brought to the disk, since the start."""
+    """Return the CPU milliseconds and the KiB written to disk since the daemon started."""
     cpu_s = written_kib = 0.0
     for pid in processes():
         cpu_s += time.clock_gettime(~int(pid) << 3 | 2)  # its clock, see clock_getcpuclockid(3)
@@ -71,7 +71,7 @@ def spent() -> dict[str, float]:
 
 
 def idle(seconds: float) -> dict[str, float]:
-    """Return what is spent in a minute in which nobody asks for anything."""
+    """Return the resource usage per minute of an idle daemon."""
     before = spent()
     time.sleep(seconds)
     after = spent()
@@ -79,7 +79,7 @@ def idle(seconds: float) -> dict[str, float]:
 
 
 def sizes() -> dict[str, float]:
-    """Return what must not grow, however long the daemon runs."""
+    """Return the quantities that must stay bounded, however long the daemon runs."""
     folders = [Path(f"/proc/{pid}") for pid in processes()]
     log = STATE / "config.db-wal"
     return {
@@ -93,7 +93,7 @@ def sizes() -> dict[str, float]:
 
 
 def main() -> None:
-    """Do what the command line says."""
+    """Run the measurement named on the command line."""
     what, *arguments = sys.argv[1:]
     looks: dict[str, Callable[..., dict[str, float]]] = {
         "content": when_content_is_there,

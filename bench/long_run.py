@@ -1,11 +1,10 @@
-"""A cluster under the load of everyday life, faster: does anything grow that should not?
+"""Checks for resource leaks in a cluster under an accelerated typical load.
 
-    make long-run MINUTES=60 SPEED=20        # 60 minutes, in which 20 hours of such a load happen
+    make long-run MINUTES=60 SPEED=20        # 20 hours of load in 60 minutes
 
-Three nodes; each publishes its metrics and those of its guests, is polled, changes its guests. Of
-each daemon memory, descriptors, threads, the database's log and the lines that it logs are looked
-at; the end says how each was in the second and in the last tenth of the run, and fails if one has
-grown.
+Each of three nodes publishes its own and its guests' metrics, is polled, and changes its guests.
+The run samples each daemon's memory, file descriptors, threads, write-ahead log and log lines. It
+compares the second tenth of the run with the last tenth, and fails if a quantity has grown.
 """
 
 import argparse
@@ -24,19 +23,19 @@ from bench.life import probe
 LOOKS = 120
 
 GROWTH_MAX = {"memory, MiB": 0.10, "descriptors": 0.02, "threads": 0.02}
-"""By what part of itself each may be larger in the last tenth than in the second."""
+"""The fraction by which each quantity may grow from the second to the last tenth of the run."""
 
 LOG_KIB_MAX = 20 * 1024
-"""How long the database's log may be at any time: it grows, and begins anew."""
+"""The maximum size of the database's write-ahead log, which grows until it is reset."""
 
 LINES_AN_HOUR_MAX = 60
-"""How many lines a daemon may log in an hour of this load, none of which is news."""
+"""The maximum number of log lines per hour of this load, which contains nothing worth logging."""
 
 Look = dict[str, float]
 
 
 def main() -> None:
-    """Run, print a table, write what was asked for, fail if something has grown."""
+    """Run the load, print a table, write the requested files, and fail if a quantity has grown."""
     wanted = _arguments()
     with typical_cluster("long-run") as lab:
         with load_on(lab, wanted.guests, wanted.speed) as clients:
@@ -47,25 +46,25 @@ def main() -> None:
     if wanted.out is not None:
         wanted.out.write_text(json.dumps({"series": series, "done": done}) + "\n")
     if wanted.svg is not None:
-        from bench.plot import series_as_svg  # its library puts itself among Python's importers
+        from bench.plot import series_as_svg  # late, because pygal installs an import hook
 
         wanted.svg.write_text(series_as_svg(series))
-    print("\n".join(findings) or "nothing has grown")
+    print("\n".join(findings) or "no resource usage has grown")
     sys.exit(1 if findings else 0)
 
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="make long-run", description=__doc__)
     parser.add_argument("--minutes", type=float, default=10.0)
-    parser.add_argument("--speed", type=float, default=20.0, help="how much faster than life")
-    parser.add_argument("--guests", type=int, default=20, help="on each node")
-    parser.add_argument("--out", type=Path, help="JSON with all that was seen")
-    parser.add_argument("--svg", type=Path, help="a plot of it")
+    parser.add_argument("--speed", type=float, default=20.0, help="multiple of real speed")
+    parser.add_argument("--guests", type=int, default=20, help="guests on each node")
+    parser.add_argument("--out", type=Path, help="write all samples to this JSON file")
+    parser.add_argument("--svg", type=Path, help="plot the samples to this file")
     return parser.parse_args()
 
 
 def _watched(lab: Lab, seconds: float) -> dict[str, list[Look]]:
-    """Look at every daemon from time to time; return what was seen, by node."""
+    """Sample every daemon periodically; return the samples by node."""
     series: dict[str, list[Look]] = {name: [] for name in lab.plan.names}
     began_s = time.monotonic()
     for number in range(LOOKS):
@@ -81,7 +80,7 @@ def _watched(lab: Lab, seconds: float) -> dict[str, list[Look]]:
 def _print(
     series: dict[str, list[Look]], done: list[dict[str, int]], minutes: float
 ) -> Iterator[str]:
-    """Print a table; yield a sentence for each thing that has grown."""
+    """Print a table; yield a message for each quantity that exceeds its limit."""
     print("| | node | second tenth | last tenth | largest |\n|---|---|---|---|---|")
     for name, looks in series.items():
         tenth = max(1, len(looks) // 10)
@@ -94,10 +93,10 @@ def _print(
             if what in GROWTH_MAX and last > first * (1 + GROWTH_MAX[what]):
                 yield f"{name}: {what} has grown from {first:.1f} to {last:.1f}"
         if (longest := max(look["log of the database, KiB"] for look in looks)) > LOG_KIB_MAX:
-            yield f"{name}: the database's log had {longest:.0f} KiB"
+            yield f"{name}: the database's write-ahead log reached {longest:.0f} KiB"
         lines_an_hour = (looks[-1]["lines logged"] - looks[tenth]["lines logged"]) / minutes * 60
         if lines_an_hour > LINES_AN_HOUR_MAX:
-            yield f"{name}: it logs {lines_an_hour:.0f} lines an hour"
+            yield f"{name}: the daemon logs {lines_an_hour:.0f} lines an hour"
     print("done: " + ", ".join(f"{sum(d[what] for d in done)} {what}" for what in done[0]))
     if any(counts["failed"] for counts in done):
         yield "calls failed"

@@ -1,11 +1,11 @@
-"""Changes of one message by a lone writer, beside what corosync alone carries on the same machine.
+"""Compares a single writer's rate of changes with the message rate of corosync alone.
 
     PMXCFS_REFERENCE=/path/to/its/pmxcfs make bench-ping-pong
 
-Three nodes. In one lab after the other, ours and the C daemon's: a process on each node joins a
-group of its own, and one of them sends a message whenever its last has come back; then a lone
-caller refreshes a lock, which is a message that changes one number, or writes so many ``--bytes``
-to a file. The CPU time is that of all three daemons. Medians of the turns.
+Our daemon and the C daemon are measured in turns, in three-node labs. First a process on each node
+joins a separate CPG group, and one of them sends a message as soon as its previous one has been
+delivered. Then a single caller refreshes a lock, which takes one small message, or writes
+``--bytes`` bytes to a file. The CPU time is the sum of all three daemons. Medians are reported.
 """
 
 import argparse
@@ -46,12 +46,12 @@ print(json.dumps(taken_us))
 
 
 def main() -> None:
-    """Take turns, and print what of corosync's rate each daemon reaches."""
+    """Measure in turns, and print the fraction of corosync's rate that each daemon reaches."""
     parser = argparse.ArgumentParser(prog="make bench-ping-pong", description=__doc__)
     parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=3.0, help="of each; default: %(default)s")
     parser.add_argument(
-        "--bytes", type=int, default=0, help="write so many at once; default: refresh a lock"
+        "--bytes", type=int, default=0, help="bytes per write; default: refresh a lock"
     )
     wanted = parser.parse_args()
     reference = os.environ.get("PMXCFS_REFERENCE")
@@ -82,7 +82,7 @@ def _rate(taken_us: list[float]) -> float:
 def _measure(
     binary: str | None, seconds: float, size: int
 ) -> tuple[list[float], list[float], float]:
-    """Return how long each ping-pong and each change took, and the CPU time of a change, in us."""
+    """Return the round-trip times, the change latencies and the CPU time per change, in us."""
     lab = open_lab(f"bench-{os.getpid()}", lambda text: None)
     try:
         lab.up(

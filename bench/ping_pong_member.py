@@ -1,8 +1,8 @@
-"""A member of a group of the bench, on a node: ``ping_pong_member.py MEMBERS SECONDS BYTES``.
+"""A member of the benchmark's CPG group: ``ping_pong_member.py MEMBERS SECONDS BYTES``.
 
-It sends a message of so many bytes, and another whenever its last has come back, for so many
-seconds, then prints how long each took, in microseconds, as a list. With no seconds it only
-listens, until its input ends.
+For SECONDS it sends messages of BYTES bytes, each as soon as the previous one has been delivered.
+It then prints the round-trip times in microseconds as a list. If SECONDS is 0, it only receives,
+until its standard input is closed.
 """
 
 import json
@@ -17,7 +17,7 @@ GROUP = b"pmxcfs-bench"
 
 
 def main() -> None:
-    """Join, wait for the others, do what was asked for."""
+    """Join the group, wait for the other members, and then send or only receive."""
     member_count, seconds, size = int(sys.argv[1]), float(sys.argv[2]), int(sys.argv[3])
     handle = CpgHandle()
     handle.open()

@@ -1,4 +1,4 @@
-"""The ratios to the C daemon as a bar chart, logarithmic: to the right of 1 is faster."""
+"""Draws benchmark results as SVG charts."""
 
 import pygal
 
@@ -6,10 +6,10 @@ Figures = dict[str, dict[str, dict[str, dict[str, float]]]]
 
 
 def ratios_as_svg(figures: Figures) -> str:
-    """Return an SVG that needs nothing else to be looked at.
+    """Return a self-contained SVG with a logarithmic bar chart of the ratios to the C daemon.
 
     Args:
-        figures: by setting, by who ("ours", "reference"), by workload, as ``bench.fs`` writes them.
+        figures: by setting, daemon ("ours", "reference") and workload, from ``bench.fs``.
     """
     chart = pygal.HorizontalBar(
         logarithmic=True, js=[], width=900, height=900, legend_at_bottom=True, print_values=True
@@ -27,10 +27,10 @@ def ratios_as_svg(figures: Figures) -> str:
 
 
 def growth_as_svg(figures: dict[str, dict[str, dict[str, float]]]) -> str:
-    """Return an SVG of latencies by place, a line for each workload and daemon.
+    """Return an SVG of latencies by tree and cluster size, with a line per workload and daemon.
 
     Args:
-        figures: by who, by place, by workload, as ``bench.growth`` writes them.
+        figures: by daemon, by size, by workload, as ``bench.growth`` writes them.
     """
     chart = pygal.Line(
         logarithmic=True, js=[], width=1000, height=700, legend_at_bottom=True, x_label_rotation=20
@@ -47,13 +47,13 @@ def growth_as_svg(figures: dict[str, dict[str, dict[str, float]]]) -> str:
 
 
 def series_as_svg(series: dict[str, list[dict[str, float]]]) -> str:
-    """Return an SVG of what was seen of each daemon over time, each as a part of its first value.
+    """Return an SVG of each daemon's samples over time, relative to their initial values.
 
     Args:
-        series: by node, what ``bench.long_run`` has seen, with the minute.
+        series: the samples of ``bench.long_run`` by node, each with its minute.
     """
     chart = pygal.XY(js=[], width=1000, height=600, legend_at_bottom=True, show_dots=False)
-    chart.title = "As a part of what it was in the first tenth"
+    chart.title = "Relative to the first tenth of the run"
     chart.x_title = "minutes"
     for node, looks in series.items():
         first = looks[len(looks) // 10]

@@ -69,7 +69,7 @@ def main() -> None:
 def _pvestatd_on(lab: Lab, guests: int) -> Iterator[None]:
     shell = ["env", f"PERL5LIB={os.environ['PVE_PERL_LIB']}", "sh", "-ec", PVESTATD, "sh"]
     vmids = [str(100 + number) for number in range(guests)]
-    for node in NODES:  # pvestatd chooses the format of its metrics by them
+    for node in NODES:  # pvestatd chooses its metrics format by these directories
         lab.run(node, "mkdir", "-p", *(f"/var/log/rrd/pve-{kind}-9.0" for kind in RRD_KINDS))
     processes = [
         subprocess.Popen(
@@ -80,7 +80,7 @@ def _pvestatd_on(lab: Lab, guests: int) -> Iterator[None]:
     try:
         yield
         if any(process.poll() is not None for process in processes):
-            raise SystemExit("pvestatd has ended during the measurement")
+            raise SystemExit("pvestatd exited during the measurement")
     finally:
         for process in processes:
             process.kill()

@@ -1,4 +1,4 @@
-"""Measures what a restart, a crash, an upgrade and a downgrade cost programs, beside the C daemon.
+"""Measures client outages during a restart, crash, upgrade and downgrade, for both daemons.
 
     PVE_IMAGE=/path/to/image make bench-restarts
 
@@ -53,7 +53,7 @@ sed -i 's/^Version: .*/&~earlier/' ours/DEBIAN/control
 dpkg-deb -Zgzip -z1 -b ours root/ours-1.deb
 rm -r c ours
 """
-"""Makes two versions of each package. That of the C daemon has nothing but the program."""
+"""A script that builds two versions of each package. The C daemon's only has its executable."""
 
 INSTALL = """setsid --wait sh -c 'echo -15 >/proc/self/autogroup
     exec nice -n -15 dpkg --force-overwrite -i /root/{who}-{version}.deb'"""
@@ -69,7 +69,7 @@ BUSY = 'for _ in $(seq "$1"); do setsid sh -c "while :; do :; done" & done; wait
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """What one event has cost one caller.
+    """The outage that one event has caused for one caller.
 
     Attributes:
         gap_s: the longest time between two calls that worked.
@@ -84,7 +84,7 @@ Figures = dict[tuple[str, str], dict[str, list[dict[str, Outage]]]]
 
 
 class Caller:
-    """A program on node1 that makes one kind of call all the time.
+    """A client program on node1 that makes one kind of call in a loop.
 
     It has real-time priority, so that the figures show the daemon's delays and not its own.
     """
@@ -112,17 +112,17 @@ class Caller:
             good = sum(worked and ended_s > since_s for ended_s, worked in last)
             return None if good == STEADY_CALLS else f"{good} of the last {len(last)} have worked"
 
-        wait_while(reason, RECOVERY_S_MAX, "The calls on node1 fail", every_s=0.2)
+        wait_while(reason, RECOVERY_S_MAX, "The client calls on node1 keep failing", every_s=0.2)
 
     def outage_since(self, began_s: float) -> Outage:
-        """Return the cost of everything since a moment at which the calls worked."""
+        """Return the outage since a moment at which the calls worked."""
         calls = [call for call in self._calls if call[0] > began_s]
         good_s = [began_s, *(ended_s for ended_s, worked in calls if worked)]
         gap_s = max(later - earlier for earlier, later in pairwise(good_s))
         return Outage(sum(not worked for _, worked in calls), gap_s)
 
     def end(self) -> None:
-        """End the program."""
+        """Stop the client program."""
         self._process.kill()
         self._process.wait()
 
@@ -150,9 +150,9 @@ class Bench:
                 self.measure(who, load, event, command)
 
     def measure(self, who: str, load: str, event: str, command: str) -> None:
-        """Run a command, and note what it costs the callers."""
+        """Run a command, and record the outage that it causes for the callers."""
         nodes = self._lab.plan.names if event == "restart-all" else ["node1"]
-        _shell(self._lab, nodes, "systemctl reset-failed pve-cluster")  # its count of starts
+        _shell(self._lab, nodes, "systemctl reset-failed pve-cluster")  # resets the start limit
         self._wait_until_steady()
         began_s = time.monotonic()
         _shell(self._lab, nodes, command)
@@ -165,7 +165,7 @@ class Bench:
         on_all(KINDS, lambda kind: self._callers[kind].wait_until_steady())
 
     def end(self) -> None:
-        """End the callers."""
+        """Stop the callers."""
         for caller in self._callers.values():
             caller.end()
 
@@ -202,7 +202,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("package", type=Path, help="our package, for the image's Debian release")
     parser.add_argument("--image", default=os.environ.get("PVE_IMAGE"), help="default: $PVE_IMAGE")
     parser.add_argument("--busy", type=int, default=40, help="busy processes; default: 40")
-    parser.add_argument("--turns", type=int, default=2, help="of restarts and kills; default: 2")
+    parser.add_argument("--turns", type=int, default=2, help="restarts and kills; default: 2")
     parser.add_argument("--files", type=int, default=0, help="further files of 1 KiB in the tree")
     parser.add_argument("--event", action="append", choices=EVENTS, help="default: all")
     wanted = parser.parse_args()
@@ -239,7 +239,7 @@ def _machines(image: str, package: Path) -> Iterator[Lab]:
 
 
 def _furnish(lab: Lab, files: int) -> None:
-    """Create the callers' files and the further ones."""
+    """Create the callers' files, and the additional files of ``--files``."""
     fill = f"""
         mkdir /etc/pve/restarts /etc/pve/filler && echo content >/etc/pve/restarts/read
         for n in $(seq {files}); do printf %1024s $n >/etc/pve/filler/$n; done

@@ -1,5 +1,5 @@
-/* A disk whose syncs take time. With LD_PRELOAD, each one lasts as many milliseconds as the file
- * that SLOW_DISK names says, also if that number changes meanwhile. */
+/* Simulates slow disk syncs with LD_PRELOAD. SLOW_DISK names a file that contains the latency in
+ * milliseconds. A new value also applies to syncs that are already waiting. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>

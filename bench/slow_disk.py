@@ -1,4 +1,4 @@
-"""A disk whose syncs take as long as one says, for any program that is started with it."""
+"""Simulates a disk with a configurable sync latency, for any program that preloads it."""
 
 import subprocess
 from pathlib import Path
@@ -7,14 +7,14 @@ SOURCE = Path(__file__).with_suffix(".c")
 
 
 class SlowDisk:
-    """A library for LD_PRELOAD. Writes stay fast, only syncs wait.
+    """A library for LD_PRELOAD that delays syncs. Writes stay fast.
 
     Args:
         folder: where the library is built. It has to stay while programs use it.
         sync_ms: how long each sync takes at first.
 
     Attributes:
-        environment: what a program has to be started with.
+        environment: the environment variables that a program needs.
     """
 
     def __init__(self, folder: Path, sync_ms: int = 0) -> None:
@@ -28,7 +28,7 @@ class SlowDisk:
         self.take(sync_ms)
 
     def take(self, sync_ms: int) -> None:
-        """Let each sync take so long from now on, those that wait already too."""
+        """Set the sync latency, also for syncs that are already waiting."""
         draft = self._wanted.with_suffix(".new")
         draft.write_text(str(sync_ms))
         draft.replace(self._wanted)

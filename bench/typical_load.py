@@ -1,17 +1,17 @@
-"""What a node of a Proxmox VE cluster asks of its daemon on an ordinary day, faster if wanted.
+"""Generates the typical load of a Proxmox VE node on its daemon, optionally accelerated.
 
     typical_load.py GUESTS SPEED
 
-Each period divided by SPEED:
+Each period is divided by SPEED:
 
-- 5 s: the state of high availability is replaced, and its lock refreshed. Node 1 also replaces the
-  state of its manager;
-- 10 s: the values of the node and of each guest, and a list of tasks, are published;
+- 5 s: the HA state file is replaced, and its lock is refreshed. Node 1 also replaces the HA
+  manager's state;
+- 10 s: the metrics of the node and of each guest, and a task list, are published;
 - 10 s: the lists that management tools poll are read;
-- 60 s: a lock is taken, a guest's configuration replaced, the lock given back.
+- 60 s: a lock is taken, a guest's configuration is replaced, and the lock is released.
 
-A line on standard input begins all counts anew, and its end ends the load. Then one JSON object is
-printed: how long each call took, and how many failed.
+A line on standard input resets the statistics, and end of input stops the load. One JSON object is
+then printed, with the duration of each call and the number of failures.
 """
 
 import json
@@ -41,18 +41,18 @@ GUEST_VALUES = (
     "4:0.0312:8589934592:4294967296:34359738368:0:10485760:20971520:31457280:41943040:"
     "4831838208:0.05:0:0.01:0:0:0"
 )
-"""What follows the time in what is published."""
+"""The fields that follow the timestamp in a guest's published metrics."""
 
 STATE = json.dumps({"mode": "active", "results": {f"vm:{n}": {"exit_code": 0} for n in range(20)}})
-"""Of high availability, with 20 services; the manager's has four times as much."""
+"""An HA state file with 20 services. The manager's state is four times as large."""
 
 
 class Load:
-    """One node's load.
+    """The load generator of one node.
 
     Attributes:
         took_ms: how long each call took, by its kind.
-        failed: how many did not work.
+        failed: the number of failed calls.
     """
 
     def __init__(self, guests: int, speed: float) -> None:
@@ -65,14 +65,14 @@ class Load:
         self.begin_anew()
 
     def begin_anew(self) -> None:
-        """Forget what was counted."""
+        """Reset the statistics."""
         self.took_ms: dict[str, list[float]] = {
             kind: [] for kind in ("published", "asked", "replaced", "locked")
         }
         self.failed = 0
 
     def furnish(self) -> None:
-        """Make the guests and the locks' directory."""
+        """Create the guests and the lock directory."""
         for folder in (GUEST_FILES, LOCKS, MOUNT / "ha"):
             folder.mkdir(parents=True, exist_ok=True)
         for vmid in self.vmids:
@@ -80,7 +80,7 @@ class Load:
         STATE_LOCK.mkdir(exist_ok=True)
 
     def keep_available(self) -> None:
-        """Do what high availability does all the time."""
+        """Replace the HA state and refresh the HA lock, as Proxmox's HA services do."""
         state = f"{time.time()} {STATE}"
         self._call("locked", lambda: os.utime(STATE_LOCK))
         self._call("replaced", lambda: replace(MOUNT / "nodes" / NODE / "lrm_status", state))
@@ -88,7 +88,7 @@ class Load:
             self._call("replaced", lambda: replace(MOUNT / "ha" / "manager_status", state * 4))
 
     def publish(self) -> None:
-        """Tell everybody how this node and its guests are, at a time that goes as fast as we."""
+        """Publish the metrics of this node and its guests, with accelerated timestamps."""
         now_s = int(self.began_s + (time.time() - self.began_s) * self.speed)
         self._set("rrd/pve-node-9.0/" + NODE, f"{UPTIME_S}:7:{now_s}:{NODE_VALUES}")
         for vmid in self.vmids:
@@ -97,13 +97,13 @@ class Load:
         self._set("tasklist", json.dumps([{"upid": f"{NODE}:{now_s}", "status": "OK"}] * 25))
 
     def poll(self) -> None:
-        """Read what the tools poll."""
+        """Read the lists that the management tools poll."""
         for request in (VERSION, MEMBERS, GUESTS, RRD):
             self._call("asked", partial(self.daemon.ask, request))
         self._call("asked", (MOUNT / ".version").read_bytes)
 
     def change_a_guest(self) -> None:
-        """Change a guest, as the tools do: a lock, a draft, a rename."""
+        """Change a guest as the tools do: take a lock, write a temporary file, and rename it."""
         self.changes += 1
         vmid = self.vmids[self.changes % len(self.vmids)]
         lock = LOCKS / f"vm-{vmid}"
@@ -127,14 +127,14 @@ class Load:
 
 
 def replace(path: Path, text: str) -> None:
-    """Write a draft and rename it, as the tools do."""
+    """Write a temporary file and rename it, as the tools do."""
     draft = path.with_name(f"{path.name}.tmp.{os.getpid()}")
     draft.write_text(text)
     draft.rename(path)
 
 
 def main() -> None:
-    """Work until standard input ends."""
+    """Generate load until standard input is closed."""
     load = Load(int(sys.argv[1]), float(sys.argv[2]))
     load.furnish()
     is_over = threading.Event()
@@ -151,7 +151,7 @@ def main() -> None:
         (10 / load.speed, load.poll),
         (60 / load.speed, load.change_a_guest),
     )
-    # Nodes don't work in step.
+    # Stagger the nodes, which are not synchronised in reality.
     due = [(time.monotonic() + random.random() * works[at][0], at) for at in range(len(works))]
     while not is_over.wait(max(0.0, min(due)[0] - time.monotonic())):
         at_s, number = min(due)
