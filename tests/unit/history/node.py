@@ -194,7 +194,7 @@ class _Mount(undo_apply.Mount):
         node.author = author
         return failures
 
-    def _take(self, step):
+    def _apply_step(self, step):
         node, (path, wanted, *_) = self._node, step.goal
         if wanted is ABSENT or step.changes_type:
             node.do(Delete(path))
