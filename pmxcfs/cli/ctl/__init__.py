@@ -1,1 +1,1 @@
-"""``pmxcfs-ctl``: queries a running daemon over its control socket."""
+"""``pmxcfs-ctl``: the operator's tool for a running node and its cluster."""

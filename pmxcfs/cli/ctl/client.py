@@ -56,7 +56,7 @@ JsonObject = dict[str, Any]
 
 
 class UnreachableError(Exception):
-    """The daemon does not answer; ``advice`` has the reason, if it is visible from outside."""
+    """The daemon does not answer. ``advice`` has the likely cause and the commands to run."""
 
     def __init__(self, advice: Advice) -> None:
         super().__init__(advice.sentence)
@@ -303,7 +303,7 @@ def _pid_in(run_dir: Path) -> int | None:
 
 
 def _daemon_state(pid: int | None) -> str | None:
-    """Return the state letter of a process; None if there is no such pmxcfs."""
+    """Return a daemon's state letter from /proc, such as T; None if the PID is not a pmxcfs."""
     letter = _process_state(pid)
     return letter if letter == "Z" or "pmxcfs" in _read(Path(f"/proc/{pid}/cmdline")) else None
 

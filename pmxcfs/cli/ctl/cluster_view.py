@@ -41,7 +41,7 @@ def is_only_invited(member: MemberReport) -> bool:
 
 
 def addresses_of(member: MemberReport) -> list[str]:
-    """Return corosync's addresses of a node. An older daemon only reports that of its host name."""
+    """Return corosync's addresses of a node. Older daemons only report its host address."""
     return [*member.get("addresses", ())] or [each for each in (member["ip"],) if each]
 
 
@@ -77,11 +77,11 @@ def node_label(member: MemberReport) -> str:
 
 
 def quote_argument(text: object) -> str:
-    """Quote a shell argument that comes from a file or message, which other nodes can write."""
+    """Quote an untrusted value, which another node may have written, as a shell argument."""
     quoted = shlex.quote(str(text))
     return f"-- {quoted}" if str(text).startswith("-") else quoted
 
 
 def ssh_command(member: MemberReport, command: str) -> str:
-    """Return a command to run on another node."""
+    """Return the ssh command line that runs a command on another node."""
     return f"ssh {quote_argument(member['name'])} {command}"

@@ -105,7 +105,7 @@ class PendingChanges:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing has happened since the last ``take``."""
+        """Whether the daemon is connected, and no file is pending."""
         return self._is_connected and self._paths == set()
 
     def wait(self, timeout_s: float | None = None) -> None:

@@ -33,7 +33,7 @@ _COMPANION = re.compile(
 
 
 class Need(StrEnum):
-    """Whether a file can be removed."""
+    """The retention class of a file, which decides whether it may be removed."""
 
     NEEDED = "needed"
     REVIEW = "review"

@@ -125,7 +125,7 @@ class Examination:
         severity: Severity = Severity.REFUSED,
         inode: int | None = None,
     ) -> None:
-        """Add a problem. By default it is about the whole file, and prevents a start."""
+        """Add a problem. By default it concerns the whole file, and prevents the daemon's start."""
         self.problems.append(DatabaseProblem(kind, severity, sentence, inode))
 
     @property

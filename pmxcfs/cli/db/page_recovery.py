@@ -37,7 +37,7 @@ class Log:
 
 
 def read_log(content: bytes) -> Log:
-    """Return the valid part of a log, as SQLite would use it."""
+    """Parse a write-ahead log up to its last valid commit, as SQLite does."""
     if not content:
         return Log()
     if len(content) < _HEADER.size:
@@ -242,7 +242,7 @@ def read_cell(image: Image, page: bytes, start: int, used: set[int]) -> Cell:
 
 
 def _local_bytes(size: int, usable: int) -> int:
-    """Return how much of a payload is in the leaf itself."""
+    """Return how many bytes of a payload are stored in the leaf, not in overflow pages."""
     if size <= usable - 35:
         return size
     least = (usable - 12) * 32 // 255 - 23
@@ -251,7 +251,7 @@ def _local_bytes(size: int, usable: int) -> int:
 
 
 def _overflow(image: Image, number: int, size: int, used: set[int]) -> Iterator[tuple[int, bytes]]:
-    """Yield the rest of a payload, page by page, as far as it is readable."""
+    """Yield the number and content of each overflow page of a payload, while they are readable."""
     chain: set[int] = set()
     while size > 0 and number > 1 and number not in chain | used:
         page = image.page(number)
@@ -306,7 +306,7 @@ def _value(kind: int, stored: bytes) -> Value:
 
 
 def _varint(content: bytes, at: int) -> tuple[int, int]:
-    """Decode a number of up to 64 bits; return it and the offset behind it."""
+    """Decode one of SQLite's variable-length integers; return it and the next offset."""
     number = 0
     for index in range(9):
         if at >= len(content):

@@ -68,7 +68,7 @@ class _TreeBuilder:
         self._root = self._entries.pop(ROOT_INODE, None)
 
     def _entry_of(self, row: Row, *, is_parent: bool) -> Entry:
-        """Return the entry of a row, with the likely values in place of invalid ones."""
+        """Convert a row to an entry, replacing invalid values with the most likely ones."""
         type_number, data = _number(row.type, 0) & _U8, row.data or b""
         is_known = type_number in tuple(EntryType)
         likely_type = EntryType.DIRECTORY if is_parent else EntryType.FILE
@@ -169,7 +169,7 @@ class _TreeBuilder:
             self._missing.append(top)
 
     def check_cycles(self) -> None:
-        """Cut each cycle of directories at its lowest inode."""
+        """Break each cycle of parent directories by rejecting its lowest inode."""
         settled: set[Inode] = set()
         for start in self._entries:
             trail: dict[Inode, None] = {}
@@ -185,7 +185,7 @@ class _TreeBuilder:
             settled.update(trail)
 
     def build_tree(self) -> None:
-        """Put each entry below the root, or else below its closest ancestor that is set aside."""
+        """Build the tree from the valid entries, and group the rest by rejected ancestor."""
         children: dict[Inode, list[Entry]] = defaultdict(list)
         for entry in self._entries.values():
             if entry.inode not in self._reasons:
@@ -227,7 +227,7 @@ class _TreeBuilder:
         return root.stamped(version, row.writer, row.mtime)
 
     def _check_version_row(self, row: Entry) -> None:
-        """Check the row of the root, and that no entry is ahead of its version."""
+        """Check the version row (the root), and that no entry exceeds the tree's version."""
         if row.name != ROOT_NAME:
             self._note(Kind.VERSION_ROW, row, "is the version row, but has another name")
             self._amend(row, f"gets the name {ROOT_NAME.decode()} again")
@@ -270,9 +270,9 @@ class _TreeBuilder:
 
 
 def _rank(pair: tuple[Row, Entry]) -> tuple[bool, int, int]:
-    """Return an entry's rank. Of two entries with one number or path, the higher one stays.
+    """Return the sort key that decides between entries with the same inode or path.
 
-    A whole row in a page that is in use wins against any other. Otherwise the higher version wins.
+    A complete, referenced row wins against any other. Otherwise the higher version wins.
     """
     row, entry = pair
     return not row.is_unreferenced and not row.missing_bytes, entry.version, entry.inode

@@ -48,7 +48,7 @@ PAUSE_S = 0.05
 
 _FLOCK = struct.Struct("hh4xqqi4x")
 
-_SHM_LOCK_BYTE = 128  # SQLite: a shared lock on this byte of the -shm says that somebody uses it
+_SHM_LOCK_BYTE = 128  # SQLite: a shared lock on this byte of the -shm means that it is in use
 
 # The errors of file systems without hard links, such as those of memory sticks.
 _WITHOUT_LINKS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
@@ -343,7 +343,7 @@ def _is_fresh(stamps: list[tuple[str, int, int, int]]) -> bool:
 
 
 def _is_in_use(original: Path) -> bool:
-    """Whether another process holds SQLite's lock on a log that is in use."""
+    """Whether another process has the database open, judging by SQLite's lock on its -shm file."""
     try:
         descriptor = os.open(_beside(original, "-shm"), os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:

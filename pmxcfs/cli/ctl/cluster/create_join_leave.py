@@ -224,10 +224,10 @@ def _with_vote(text: str, name: str) -> str:
 
 
 def _is_already_configured(invited_to: str, first_text: str) -> bool:
-    """Whether an earlier attempt has done everything but start the services.
+    """Whether an interrupted join has configured this host, but not started its services.
 
     A removed host that is invited again does not count. Its corosync.conf is older than the
-    cluster's, so corosync would end, and its other files may be as old.
+    cluster's, so corosync would exit, and its other files may be as old.
     """
     text = host.conf_text()
     if not (STATE_DIR / DATABASE_NAME).exists() or not _is_same_cluster(text, invited_to):

@@ -39,7 +39,7 @@ from pmxcfs.options import host_name
 from pmxcfs.process.files import write_atomically
 
 EDITOR = "editor"
-"""Debian's command for the editor that its user has chosen."""
+"""The fallback if $VISUAL and $EDITOR are unset: Debian's link to the default editor."""
 
 
 @dataclass(frozen=True, slots=True)

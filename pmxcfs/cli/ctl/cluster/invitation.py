@@ -32,7 +32,7 @@ class Invitation:
     guests: tuple[int, ...] = ()
 
     def encode(self) -> str:
-        """Return the invitation as text with a checksum. White space in it has no meaning."""
+        """Serialise the invitation with a checksum, in a form that survives changed white space."""
         fields = {**asdict(self), "key": base64.b64encode(self.key).decode(), "version": 1}
         body = json.dumps(fields, separators=(",", ":")).replace(" ", "\\u0020")
         return f"{_HEADER}\n{body}\n{_TRAILER}{_digest(body)}\n"

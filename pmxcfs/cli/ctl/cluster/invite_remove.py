@@ -23,8 +23,8 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
     if sys.stdout.isatty() and not is_shown:
         raise CommandError(
             "the invitation contains the cluster's key, so it is not shown on a terminal. Pipe "
-            f"it: {command_with()} | ssh {shlex.quote(name)} pmxcfs-ctl cluster join --yes\nTo "
-            f"show it anyway: {command_with('--show')}"
+            f"it: {command_with()} | ssh {shlex.quote(name)} pmxcfs-ctl cluster join --yes\n"
+            f"To show it anyway: {command_with('--show')}"
         )
 
     def add(text: str) -> str:

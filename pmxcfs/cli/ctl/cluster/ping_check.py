@@ -44,8 +44,8 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
             raise CommandError(
                 f"no packet from the cluster's corosync reaches {own.name}. Open UDP port {ports} "
                 f"between all hosts, and check that corosync runs on {others[0].name}. If the "
-                f"invitation was revoked, get a new one: {invite_command(cluster, own)}\nTo skip "
-                f"this check: {invite_command(cluster, own)} --force"
+                f"invitation was revoked, get a new one: {invite_command(cluster, own)}\n"
+                f"To skip this check: {invite_command(cluster, own)} --force"
             )
         if unlisted := sorted(senders - known.keys()):
             raise CommandError(

@@ -512,7 +512,7 @@ def notices_of_corosync_conf(status: NodeReport) -> Iterator[Advice]:
     if refused and refused.get("is_anothers"):
         yield _check_foreign_conf(refused, status)
     elif refused:
-        draft = quote_argument(f"/etc/pve/{refused['draft']}")
+        temporary = quote_argument(f"/etc/pve/{refused['draft']}")
         found = [
             f"{'' if each['line'] is None else 'line {line}: '.format(**each)}"
             f"{each['sentence']}; {each['remedy']}"
@@ -525,7 +525,7 @@ def notices_of_corosync_conf(status: NodeReport) -> Iterator[Advice]:
             f"{format_duration(status['now_s'] - refused['time_s'])} ago, as corosync could not "
             "work with it",
             tuple(found),
-            (f"editor {draft}", f"{EDIT} --file {draft}") if is_there else (EDIT,),
+            (f"editor {temporary}", f"{EDIT} --file {temporary}") if is_there else (EDIT,),
         )
     if conf.get("ignored") and not conf.get("tree_flaw"):
         sentence = "corosync.conf has lines that corosync ignores"

@@ -18,10 +18,10 @@ from pmxcfs.advice import Advice
 from pmxcfs.cli.output import printable
 
 PROBE_S_MAX: Final = 0.5
-"""A dead mount answers at once. This limits the wait for a mount that hangs."""
+"""The timeout for probing a mount that hangs. A dead mount fails immediately."""
 
 _OUR_KIND: Final = [b"fuse", b"/dev/fuse"]
-"""The type and the source of the mount, with this daemon and with the C daemon."""
+"""The file system type and source of a pmxcfs mount in mountinfo, also for the C daemon."""
 
 _HOLDERS: Final = (
     (r"/lxc/(\d+)\b", "container {}", "pct reboot {}"),

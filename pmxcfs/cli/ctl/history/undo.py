@@ -171,7 +171,7 @@ def _given_target(
 
 
 def _expand_glob(scope: bytes, timeline: Timeline, mount: Mount) -> list[bytes]:
-    """Return the recorded paths that match a pattern; any other path stands for itself.
+    """Expand a glob pattern against the recorded paths; return other paths unchanged.
 
     After ``rm *.conf`` the shell finds no match, and passes the pattern on.
     """
