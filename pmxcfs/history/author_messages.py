@@ -60,7 +60,10 @@ class AuthorAnnouncer:
                     for note in decode(event.sender.node_id, event.data):
                         self._record(note)
                 except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
-                    log.debug("ignored a message about authors", sender=event.sender.node_id)
+                    log.debug(
+                        "ignored a malformed message of the authors group",
+                        sender=event.sender.node_id,
+                    )
 
     def _send(self, notes: list[AuthorNote]) -> None:
         for note in notes:

@@ -200,7 +200,7 @@ class StepCoalescer:
             return [earlier]
         if earlier is not None and earlier.before is None:
             # Renamed or removed right after its creation: a temporary file leaves no revision.
-            assert before is not None, "the earlier step has made it"
+            assert before is not None, "the earlier step has created this entry"
             is_beside = replaced is not None and replaced.parent == before.parent
             if is_beside or is_temporary_file(old) or (after is None and not before.size):
                 del self._steps[earlier]

@@ -405,7 +405,11 @@ def set_aside(path: Path, reason: Exception) -> None:
     for suffix in ("", *_LOGS):
         with suppress(OSError):
             Path(f"{path}{suffix}").rename(aside + suffix)
-    log.warning("the history is unusable, and was set aside", kept=aside, reason=str(reason))
+    log.warning(
+        "history.db is damaged: renamed it, and starting a new history",
+        kept=aside,
+        reason=str(reason),
+    )
 
 
 def _packed(content: bytes) -> bytes:

@@ -260,7 +260,10 @@ def record_history(
         yield recorder
     finally:
         if not recorder.stop(END_S_MAX):
-            log.warning("the last changes may be missing from the history")
+            log.warning(
+                "the history was not flushed in time at shutdown: the last changes may be missing "
+                "from it"
+            )
 
 
 def _delete_private(path: Path) -> None:

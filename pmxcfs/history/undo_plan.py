@@ -197,7 +197,9 @@ class Planner:
         if not may_overwrite:
             return Refusal(Cause.NEEDS_CONSENT, "it has a later change that the history lacks")
         if step.changes_type and not request.is_exact:
-            return Refusal(Cause.NEEDS_CONSENT, "a file and a directory have changed places")
+            return Refusal(
+                Cause.NEEDS_CONSENT, "a file was replaced by a directory, or a directory by a file"
+            )
         are_risks_accepted = is_named and (request.is_forced or not needs_force)
         if risks and not are_risks_accepted:
             return Refusal(Cause.NEEDS_CONSENT, "; ".join(risks))

@@ -31,7 +31,7 @@ def _option_label(line: bytes) -> bytes:
         return _DESCRIPTION
     option = _OPTION.fullmatch(line)
     if option is None:
-        raise ValueError("this is not an option")
+        raise ValueError("the line is not an option of the form 'key: value'")
     coupled = _COUPLED_OPTION.fullmatch(option[1])
     return b"option " + (coupled[1] or coupled[2] if coupled else option[1])
 
@@ -54,7 +54,7 @@ def _known_host_label(line: bytes) -> bytes:
 def _ssh_key(line: bytes) -> re.Match[bytes]:
     key = _SSH_KEY.search(line)
     if key is None:
-        raise ValueError("this is not an SSH key")
+        raise ValueError("the line contains no SSH public key")
     return key
 
 

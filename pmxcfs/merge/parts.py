@@ -105,7 +105,7 @@ def _sections(path: bytes, content: bytes) -> Iterator[Part]:
 def _section(path: bytes, text: bytes, lines: list[bytes]) -> Part:
     header = _HEADER.fullmatch(lines[0])
     if header is None or not all(line[:1].isspace() for line in lines[1:]):
-        raise ValueError("this is not a section")
+        raise ValueError("the lines are not a section header with indented settings")
     settings = []
     for line in sorted(lines[1:], key=_key_of):
         key, *value = line.strip().split(None, 1)

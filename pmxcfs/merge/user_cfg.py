@@ -69,7 +69,7 @@ def _parts_of(*fields: bytes) -> Iterator[Part]:
                 for role in _listed(roles):
                     yield _permission(propagates, re.sub(rb"/+", b"/", path), holder, role)
         case _:
-            raise ValueError("this is not a line of user.cfg")
+            raise ValueError("the line is not a user, token, group, pool, role or ACL entry")
 
 
 def _definition(fields: tuple[bytes, ...], *names: Thing) -> Part:

@@ -78,8 +78,8 @@ class Admission:
                     return
                 case JoinDecision.RESET if self._driver.waiting is None:
                     log.warning(
-                        "the tree is another cluster's: keeping it beside the database, to join "
-                        "this cluster without it",
+                        "the local tree belongs to another cluster: saving it as a kept tree, and "
+                        "joining this cluster with an empty one",
                         cluster=None if running is None else running.name,
                     )
                     self._driver.reset_for_join(text)
@@ -88,8 +88,8 @@ class Admission:
                 case JoinDecision.WAIT if not is_logged:
                     is_logged = True
                     log.warning(
-                        "not joining: corosync runs in a cluster that the tree does not belong to. "
-                        "Restart corosync",
+                        "not joining the group: corosync runs in a cluster that the local tree "
+                        "does not belong to. Restart corosync",
                         cluster=None if running is None else running.name,
                     )
             await trio.sleep(RETRY_S)

@@ -179,7 +179,7 @@ class Committer:
         batch, self.waiting = self.waiting, None
         assert batch is not None
         if batch.failures:
-            log.info("the waiting changes are in the database now")
+            log.info("the queued changes have been written to the database")
         self._replica.memdb.redo(batch.changes, self._clock())
         return batch.effects
 

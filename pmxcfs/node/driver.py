@@ -238,7 +238,7 @@ class Driver:
         size_bytes = len(operation.data) if isinstance(operation, Write) else 0
         if self.caller_count >= CALLERS_MAX or self._callers_bytes + size_bytes > WAITING_BYTES_MAX:
             log.warning(
-                "too many changes are waiting for the group: refusing more",
+                "too many local changes are waiting for corosync: refusing further ones with EBUSY",
                 count=self.caller_count,
             )
             raise OperationError(EBUSY)
@@ -293,7 +293,8 @@ class Driver:
             self._queued_bytes += sum(map(_size_bytes, events))
             if self._queued_bytes > WAITING_BYTES_MAX:
                 log.warning(
-                    "too many changes are waiting for the database", size_bytes=self._queued_bytes
+                    "too many changes are waiting for the database: refusing them",
+                    size_bytes=self._queued_bytes,
                 )
                 self.stop_waiting()
         self._pump()
@@ -444,9 +445,9 @@ class Driver:
         culprits = self.replica.monitor.culprits if self.waiting is None else ["our database"]
         result = self.give_up(ticket, operation)
         log.warning(
-            "gave up waiting: the change may have been made"
+            "a change timed out: it may or may not have been applied"
             if result == -EIO
-            else "gave up waiting: the change was not made",
+            else "a change timed out before it was sent: it was not applied",
             operation=type(operation).__name__,
             waits_for=culprits,
             waited_s=round(self.replica.monitor.own_message_s_max),

@@ -106,7 +106,7 @@ class SharedSync:
             del self.waiting[caller]
         if timeout.cancelled_caught:
             log.warning("the disk did not finish a sync in time", waited_s=SYNC_WAIT_S_MAX)
-            raise TemporaryStorageError("the disk does not answer")
+            raise TemporaryStorageError("the disk sync timed out")
         if call.error is not None:
             raise call.error
 
@@ -342,7 +342,7 @@ class FsyncDriver:
         if now_s - self._logged_at_s >= LOG_PERIOD_S:
             self._logged_at_s = now_s
             log.warning(
-                "fsync gave up waiting for a majority of the nodes to store the changes",
+                "fsync timed out waiting for a majority of the nodes to store the changes",
                 waits_for=self._node.missing_nodes(ticket),
                 waited_s=round(self._wait_s_max),
                 waiting=len(self._callers),
@@ -430,7 +430,9 @@ class Fsyncs:
         """
         dropped_at_s, self.dropped_at_s = self.dropped_at_s, None
         if dropped_at_s is not None and trio.current_time() - dropped_at_s < DROPPED_S_MAX:
-            log.warning("fsync fails once: a synchronisation has dropped acknowledged changes")
+            log.warning(
+                "failing one fsync with EIO: a synchronisation has dropped acknowledged changes"
+            )
             raise OperationError(EIO)
         if self.majority is None:
             await self._wait_for_local_disk()

@@ -140,7 +140,9 @@ def open_journal(
         path.with_name(path.name + BASE_SUFFIX).unlink(missing_ok=True)
     except TemporaryStorageError as error:
         storage.trouble = error
-        log.warning("cannot write to the database yet", error=str(error))
+        log.warning(
+            "cannot write to the database at startup: retrying in the background", error=str(error)
+        )
     try:
         yield storage
     finally:

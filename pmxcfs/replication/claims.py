@@ -127,7 +127,7 @@ class Claims:
 def _failure(ticket: Ticket, claim: _Claim) -> list[Effect]:
     """Return effects that fail a claim (EIO), release its lock and invalidate the kernel cache."""
     log.warning(
-        "refused a lock or a guest's number: the other nodes may not have received the claim",
+        "refused a lock or a VMID: the other nodes may not have received the claim",
         path=claim.path.decode(errors="replace"),
     )
     removal = [RemoveLock(claim.path, claim.entry)] if is_lock_path(claim.path) else []

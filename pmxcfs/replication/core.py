@@ -79,7 +79,7 @@ class MessageChain:
     @property
     def point(self) -> Point:
         """The current point; only valid while the chain is open."""
-        assert self.is_open, "the chain has no point until the group is in sync"
+        assert self.is_open, "the hash chain is only valid while the group is in sync"
         self._hash_pending()
         return Point(self._hashed, self._digests[-1])
 
@@ -196,9 +196,9 @@ class GroupMembers:
     def add_state(self, sender: Member, state: bytes) -> None:
         """Store a member's state; raise ProtocolError for a non-member, or for a duplicate."""
         if sender not in self.all:
-            raise ProtocolError(f"state from {sender}, which is not a member")
+            raise ProtocolError(f"received a state from {sender}, which is not a member")
         if sender in self.states:
-            raise ProtocolError(f"second state from {sender}")
+            raise ProtocolError(f"received a second state from {sender}")
         if state:
             self.states[sender] = state
 
@@ -322,7 +322,10 @@ class Core:
             elif self.mode is Mode.SYNCED:
                 self.effects.append(self.message(effect.subtype, effect.payload, now_s))
             else:
-                self.log.warning("message not sent: not in sync", subtype=effect.subtype)
+                self.log.warning(
+                    "dropped an outgoing message: this node is not in sync with the group",
+                    subtype=effect.subtype,
+                )
 
     def message(
         self, subtype: int, payload: bytes, now_s: int, ticket: Ticket | None = None

@@ -327,7 +327,7 @@ class Application:
 
     def collect_update(self, payload: bytes) -> None:
         """Store an update until the commit; raise ProtocolError if it is malformed."""
-        raise ProtocolError("there are no updates in this group")
+        raise ProtocolError("received an update in a group that does not use updates")
 
     def commit(self, now_s: int) -> Sequence[Effect]:
         """Adopt the leader's state by applying the collected updates.
@@ -336,7 +336,7 @@ class Application:
             ProtocolError: the result differs from the leader's state.
             StorageError: the result cannot be stored.
         """
-        raise ProtocolError("there are no updates in this group")
+        raise ProtocolError("received an update in a group that does not use updates")
 
     def drop_sync(self) -> None:
         """Discard the collected updates and all other state of the current synchronisation."""

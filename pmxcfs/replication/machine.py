@@ -33,12 +33,14 @@ class WaitKind(Enum):
     """What this member is waiting for; the value is the log message."""
 
     MEMBERSHIP = "not a member of the group yet: corosync has not confirmed it"
-    DEPARTURE = "still in the group that we are leaving: corosync has not confirmed it"
-    RETURN = "left the group: we rejoin it when the database can be used"
-    START = "nobody has started the synchronisation"
+    DEPARTURE = "leaving the group: corosync has not confirmed it yet"
+    RETURN = "left the group: rejoining it once the database is writable"
+    START = "the coordinator has not started the synchronisation"
     STATES = "members have not sent their state"
-    UPDATES = "the leader has not finished its updates"
-    OWN_MESSAGE = "our own message has not come back: leaving the group to rejoin it"
+    UPDATES = "the leader has not finished sending its updates"
+    OWN_MESSAGE = (
+        "corosync has not delivered a message from this node: leaving the group to rejoin it"
+    )
 
 
 @value(frozen=True, slots=True)
@@ -154,7 +156,7 @@ class Machine:
         if core.me is None or core.mode >= Mode.LEAVE:
             return []
         if not core.members.all:
-            core.abandon(Mode.LEAVE, "a message before any configuration change")
+            core.abandon(Mode.LEAVE, "received a message before the first membership change")
             return self._take_effects()
         try:
             kind, subtype, version, time_s, count = wire.header_of(data)
@@ -186,7 +188,7 @@ class Machine:
 
     def fail(self) -> list[Effect]:
         """Leave the group permanently, because our database has failed."""
-        self.core.abandon(Mode.ERROR, "our database failed")
+        self.core.abandon(Mode.ERROR, "the local database failed")
         return self._take_effects()
 
     def leave(self, reason: str, errno: int = EBUSY) -> list[Effect]:
@@ -231,16 +233,16 @@ class Machine:
             self._synchronisation.begin(change, now_s)
             core.perform(core.application.on_members(core.members.all, now_s), now_s)
         elif core.mode is not Mode.START:  # in START, this is a late report that we have left
-            raise ProtocolError("the group's configuration does not list us")
+            raise ProtocolError("corosync no longer lists this process as a member of the group")
 
     def _receive_other_version(self, sender: Member, version: int) -> None:
         core = self.core
         if version > core.protocol_version + VERSIONS_AHEAD_MAX:
             raise ProtocolError(f"{sender} sent an invalid protocol version: {version}")
         if version > core.protocol_version:
-            core.abandon(Mode.VERSION_ERROR, f"{sender} speaks a newer protocol")
+            core.abandon(Mode.VERSION_ERROR, f"{sender} uses a newer protocol version")
         else:
-            core.log.warning("dropped a message in an older protocol", sender=sender)
+            core.log.warning("dropped a message with an older protocol version", sender=sender)
 
     def _receive_state(self, sender: Member, data: bytes, now_s: int) -> None:
         """Process a message of the protocol itself, by the table of modes and message types."""
@@ -273,15 +275,23 @@ class Machine:
                 # other members left before it was delivered.
                 if sender in core.members.all and sender != core.me:
                     raise ProtocolError(
-                        f"{sender} synchronises, but corosync has reported no change of members"
+                        f"{sender} started a synchronisation, but corosync reported no membership "
+                        "change"
                     )
             case (Mode.SYNCED, _) | (
                 Mode.START_SYNC | Mode.UPDATE,
                 MessageType.VERIFY_REQUEST | MessageType.VERIFY,
             ):
-                core.log.debug("ignored a message", type=header.type, mode=core.mode.name)
+                core.log.debug(
+                    "ignored a message that is irrelevant in this mode",
+                    type=header.type,
+                    mode=core.mode.name,
+                )
             case _:
-                raise ProtocolError(f"{sender} sent type {header.type} in mode {core.mode.name}")
+                raise ProtocolError(
+                    f"{sender} sent an unexpected message type {header.type} in mode "
+                    f"{core.mode.name}"
+                )
 
     def _send_failed(self, data: bytes) -> None:
         """Note that a message was not sent, and will not be delivered."""
@@ -292,14 +302,14 @@ class Machine:
         if kind != MessageType.NORMAL:
             self._state_failed(data)
             return
-        core.log.warning("a message could not be sent", subtype=subtype)
+        core.log.warning("a message could not be sent to the group", subtype=subtype)
         if count in core.repeated:
-            raise ProtocolError("a message could not be sent again")
+            raise ProtocolError("a message could not be retransmitted")
         core.effects += core.callers.fail(count)
 
     def _state_failed(self, data: bytes) -> None:
         header, _ = wire.decode_state(data)
-        self.core.log.warning("a message could not be sent", type=header.type)
+        self.core.log.warning("a message could not be sent to the group", type=header.type)
         # The others would misread our STATE without these. Outside a synchronisation, WAITING only
         # fails if corosync is gone or stuck, and leaving the group would delay the reconnection.
         precedes_state = header.type == MessageType.LINEAGE or (
@@ -310,7 +320,7 @@ class Machine:
         if header.type == MessageType.VERIFY_REQUEST:
             self._verification.cancel()
         elif header.type != MessageType.UPDATE:
-            raise ProtocolError(f"our message of type {header.type} could not be sent")
+            raise ProtocolError(f"a protocol message of type {header.type} could not be sent")
 
     def _reset(self, me: Member | None) -> None:
         """Clear all per-connection state, and fail all waiting callers."""

@@ -106,9 +106,9 @@ class Stalls:
     def culprits(self, wait: Wait) -> list[str]:
         """Return the names of the members that cause a wait, or "corosync" if no member does."""
         if wait.kind is WaitKind.RETURN:
-            return ["ourselves"]
+            return ["this node"]
         return [
-            f"{self.names.get(node_id) or 'a node without name'} (id {node_id}, pid {pid})"
+            f"{self.names.get(node_id) or 'an unnamed node'} (id {node_id}, pid {pid})"
             for node_id, pid in wait.members
         ] or ["corosync"]
 
@@ -412,7 +412,9 @@ class Monitor:
         wait = machine.waits_for
         is_late = self._stalls.observe(wait, passed_s)
         if is_late and wait is not None and wait.kind is WaitKind.OWN_MESSAGE:
-            self._effects += machine.leave("a message of ours does not come back", EIO)
+            self._effects += machine.leave(
+                "corosync has not delivered a message from this node", EIO
+            )
         if wait is not None and wait.kind in _SILENCES:
             self._rejoin_once(wait)
         elif machine.mode is Mode.SYNCED:
@@ -429,7 +431,7 @@ class Monitor:
         if self._has_rejoined or self._stalls.waited_s(wait) < SILENT_MEMBER_S_MAX:
             return
         self._has_rejoined = True
-        reason = "members are silent, and may not know that we are here"
+        reason = "members do not respond, and may not know that this node has joined"
         self._effects += self._machine.leave(reason, EIO)
 
     def _without_stale(self, event: GroupEvent) -> GroupEvent:
@@ -437,7 +439,7 @@ class Monitor:
         if isinstance(event, Delivered):
             if self._stale.receive(event.sender):
                 self._effects += self._machine.leave(
-                    f"{event.sender} counted as stale, but has sent a message"
+                    f"{event.sender} was considered a stale member, but has sent a message"
                 )
         elif isinstance(event, ConfigurationChange):
             members = self._stale.live_members(event.members)

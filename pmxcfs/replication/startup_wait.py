@@ -74,8 +74,8 @@ class StartupWait:
                 self.awaited = absent
                 return
             log.warning(
-                "accepting changes without having met the daemons of all hosts in the ring: "
-                "if those have newer changes, one side will have to be merged",
+                "accepting changes without having synchronised with all nodes in the ring: if "
+                "those have newer changes, the trees diverge and must be merged",
                 missing=sorted(absent),
                 waited_s=round(self.waited_s),
             )

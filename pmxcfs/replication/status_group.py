@@ -70,7 +70,7 @@ class StatusApplication(Application):
         try:
             return 0, self._take(sender, subtype, payload, now_s)
         except ProtocolError as error:
-            log.warning("ignored a status message", sender=sender, reason=str(error))
+            log.warning("ignored a malformed status message", sender=sender, reason=str(error))
         return 0, ()
 
     def state(self) -> bytes:
@@ -106,7 +106,7 @@ class StatusApplication(Application):
             case StatusSubtype.LOG:
                 self.status.log.receive(payload, now_s)
             case _:
-                raise ProtocolError(f"unknown subtype {subtype}")
+                raise ProtocolError(f"a status message has the unknown subtype {subtype}")
         return ()
 
 

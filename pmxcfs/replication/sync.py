@@ -115,10 +115,12 @@ class Deliveries:
         """
         members = self._core.members
         if message.sender not in members.all:
-            raise ProtocolError(f"message from {message.sender}, which is not a member")
+            raise ProtocolError(f"received a message from {message.sender}, which is not a member")
         self._size_bytes += _size_bytes(message)
         if self._size_bytes > HELD_BYTES_MAX:
-            raise ProtocolError(f"a synchronisation holds back {self._size_bytes} bytes")
+            raise ProtocolError(
+                f"too much is queued during a synchronisation: {self._size_bytes} bytes"
+            )
         if self._core.mode is Mode.UPDATE and message.sender in members.synced:
             self._following.append(message)
         else:
@@ -184,7 +186,7 @@ class Deliveries:
     def _send_again(self, message: HeldMessage) -> None:
         core = self._core
         if message.count in self._uncertain:
-            core.log.warning("not sending a message again: a former member may have applied it")
+            core.log.warning("not retransmitting a message: a former member may have applied it")
             core.effects += core.callers.fail(message.count)
         else:
             core.repeated.add(message.count)
@@ -238,7 +240,7 @@ class Synchronisation:
         core.members.states.clear()
         state = core.application.state()
         if not state:
-            raise ProtocolError("we have no state to send")
+            raise ProtocolError("this node has no state to send for the synchronisation")
         core.multicast(MessageType.STATE, state, now_s)
 
     def gather_state(self, sender: Member, state: bytes, now_s: int) -> None:
@@ -310,7 +312,9 @@ class Verification:
     def request(self, now_s: int) -> None:
         """Send the next VERIFY_REQUEST, unless the last one has not been delivered yet."""
         if self._request_count != self._last_id:
-            self._core.log.warning("verification delayed: the last request has not come back")
+            self._core.log.warning(
+                "checksum verification delayed: corosync has not delivered the previous request"
+            )
             return
         self._request_count += 1
         payload = wire.encode_verify_request(self._request_count)
@@ -344,9 +348,9 @@ class Verification:
         """
         request_id, checksum = wire.decode_verify(payload)
         if (request_id, epoch) != (self._last_id, self._epoch):
-            self._core.log.info("skipped an outdated verification", request_id=request_id)
+            self._core.log.info("skipped an outdated checksum verification", request_id=request_id)
         elif checksum != self._checksum:
-            raise ProtocolError(f"our checksum differs from that of {sender}")
+            raise ProtocolError(f"the checksum of the local tree differs from that of {sender}")
         else:
             self._core.log.info("verified: the trees are equal", request_id=request_id)
 

@@ -277,7 +277,7 @@ class TreeApplication(Application):
             StorageError: it is a tree that our next start would refuse; nothing has changed.
         """
         if self._leader_index is None:
-            raise ProtocolError("UPDATE_COMPLETE came although no update had begun")
+            raise ProtocolError("received UPDATE_COMPLETE without an update in progress")
         tree, changes = catch_up(self.memdb.tree, self._leader_index, self._updates.entries)
         ours = self.memdb.tree
         log.info("copied the tree of another node", changed=len(changes), version=tree.root.version)
@@ -285,7 +285,8 @@ class TreeApplication(Application):
             self.memdb.replace(tree, now_s)
         except StorageError as error:
             log.critical(
-                "the tree to copy is invalid, keeping ours: remove the invalid entry on another "
+                "the leader's tree is invalid, keeping the local one: remove the invalid entry on "
+                "another "
                 "node, then restart this one",
                 leader=self.leader.node_id if self.leader is not None else None,
                 error=str(error),
@@ -386,7 +387,7 @@ def _rewrite_messages(writes: Iterable[Write]) -> Iterator[Send]:
     for write in writes:
         if write.truncate:
             log.warning(
-                "writing content again that a synchronisation had dropped",
+                "rewriting file content that a synchronisation had rolled back",
                 path=write.path.decode(errors="replace"),
                 size_bytes=len(write.data),
             )

@@ -165,4 +165,4 @@ def decode_verify(payload: bytes) -> tuple[int, bytes]:
 
 def _require(holds: bool, data: bytes, what: str) -> None:
     if not holds:
-        raise ProtocolError(f"{len(data)} bytes are not a {what}")
+        raise ProtocolError(f"malformed {what}: {len(data)} bytes")

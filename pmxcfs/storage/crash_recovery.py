@@ -105,7 +105,7 @@ def set_aside_foreign_logs(database: Path, now_s: int) -> None:
     if not _log_of(database) and read_log(database, "-wal"):
         Path(f"{database}-wal").unlink()
     if database.stat().st_size == 0:
-        reason = "found logs without a database, and renamed them"
+        reason = "found a journal or write-ahead log without its database, and renamed them"
     elif has_foreign_log(database):
         reason = "the database was replaced after a crash: renamed the logs of the old one"
     else:
@@ -188,7 +188,7 @@ def replay(memdb: Memdb, database: Path, mark: int, now_s: int) -> list[Change]:
     if replayed.left_out:
         log.warning(
             "another program has changed the database since the daemon crashed: "
-            "the last changes before the crash no longer fit, and are left out",
+            "the last changes before the crash can no longer be applied, and are left out",
             kept=_keep_copy(Path(f"{database}{SUFFIX}.{now_s}"), content),
             **_facts_of(replayed.left_out),
         )

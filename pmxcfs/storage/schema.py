@@ -275,7 +275,9 @@ def examine(connection: apsw.Connection, connect: Callable[[], apsw.Connection])
     empty_pages = pages_without_rows(connection.pragma("page_size"))
     is_small = connection.pragma("page_count") <= empty_pages
     if not (is_small or connection.execute("SELECT 1 FROM tree LIMIT 1").get):
-        raise DamagedDatabaseError("its table is empty, but had rows")
+        raise DamagedDatabaseError(
+            "its table is empty, although the file's size shows that it had rows"
+        )
     with ThreadPoolExecutor(1) as thread:
         checking = thread.submit(_check_pages, connect)  # takes as long as reading the rows
         try:
@@ -315,5 +317,5 @@ def _each_row(connection: apsw.Connection) -> Generator[Row, None, None]:
         for row in cursor.execute(SELECT):
             left_bytes -= len(row[-2] or b"") + len(row[-1] or b"")
             if left_bytes < 0:
-                raise StorageError("the rows have more content than the file")
+                raise StorageError("the rows contain more data than the file can hold")
             yield row

@@ -273,7 +273,7 @@ class Writer:
         # transaction has removed them, since the journal would not match the database.
         self._transaction = None
         self.note([Change(change.after, change.before) for change in reversed(stored)])
-        raise TemporaryStorageError("refused changes have to be removed from the database")
+        raise TemporaryStorageError("refused changes have to be rolled back in the database")
 
     def _end(self) -> None:
         """Finish a transaction: let the journal drop the changes that the database now has."""

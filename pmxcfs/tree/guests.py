@@ -140,7 +140,7 @@ class GuestList:
                 self._enter(path)
         if twice:
             raise StorageError(
-                f"these VM ids have more than one configuration: {sorted(set(twice))}"
+                f"these VMIDs have more than one configuration: {sorted(set(twice))}"
             )
 
     def _enter(self, path: GuestPath) -> None:

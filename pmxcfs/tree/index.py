@@ -84,14 +84,14 @@ class Index:
         version, last_inode, writer, mtime, count, size = _HEADER.unpack_from(data)
         if size != len(data) or size != _HEADER.size + count * _ENTRY.size:
             raise ProtocolError(
-                f"an index of {len(data)} bytes claims {size} bytes and {count} entries"
+                f"an index of {len(data)} bytes declares {size} bytes and {count} entries"
             )
         digests, last = data[_HEADER.size :], -1
         if not digests or _INODE.unpack_from(digests) != (ROOT_INODE,):
-            raise ProtocolError("an index does not begin with the root")
+            raise ProtocolError("a tree index does not begin with the root")
         for inode, _ in _ENTRY.iter_unpack(digests):
             if inode <= last:
-                raise ProtocolError("an index is not sorted")
+                raise ProtocolError("a tree index is not sorted by inode")
             last = inode
         return cls(version, last_inode, writer, mtime, digests)
 
@@ -151,7 +151,7 @@ class TreeUpdate:
         self._size_bytes += _ENTRY_OVERHEAD_BYTES + len(payload)
         if self._size_bytes > UPDATES_BYTES_MAX:
             raise ProtocolError(
-                f"after {len(self.entries)} updates the leader's tree exceeds every limit"
+                f"after {len(self.entries)} updates the leader's tree exceeds the size limit"
             )
         self.entries.append(decode_update(payload))
 
@@ -185,11 +185,11 @@ def catch_up(
     try:
         result = Tree.from_entries(_entries_of(tree, leader, updates))
     except StorageError as error:
-        raise ProtocolError(f"the leader's tree is unsound: {error}") from error
+        raise ProtocolError(f"the leader's tree is invalid: {error}") from error
     result.digests = tree.digests
     result.undigested = tree.undigested.union([entry.inode for entry in updates])
     if index_of(result) != leader:
-        raise ProtocolError("our tree with the updates does not match the leader's index")
+        raise ProtocolError("the updated tree does not match the leader's index")
     return result, _differences(tree, result)
 
 

@@ -90,7 +90,8 @@ class LimitWarnings:
         self._reported[of] = max(reached, still_reported)
         if reached > still_reported:
             log.warning(
-                "the tree is close to a limit, at which this node refuses more content",
+                "the tree is close to its size limit, at which this node refuses writes with "
+                "ENOSPC",
                 of=of,
                 percent=reached,
                 used=used,

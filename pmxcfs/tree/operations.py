@@ -175,7 +175,8 @@ def decode_operation(subtype: int, payload: bytes) -> Operation:
     target_end = path_end + target_size
     if len(payload) != target_end + size:
         raise ProtocolError(
-            f"a file operation of {len(payload)} bytes claims {path_size} + {target_size} + {size}"
+            f"a file operation of {len(payload)} bytes declares sizes {path_size} + {target_size} "
+            f"+ {size}"
         )
     path = payload[_FILE_OPERATION_BYTES : path_end - 1]
     if not path_size or payload[path_end - 1] or 0 in path:
@@ -192,7 +193,7 @@ def decode_operation(subtype: int, payload: bytes) -> Operation:
         return Delete(path)
     if subtype == TreeSubtype.RENAME:
         return Rename(path, _text(payload[path_end:target_end]))
-    raise ProtocolError(f"no message of the configuration tree has subtype {subtype}")
+    raise ProtocolError(f"a message of the tree group has the unknown subtype {subtype}")
 
 
 def encode_update(entry: Entry) -> bytes:
@@ -227,7 +228,9 @@ def decode_update(payload: bytes) -> Entry:
     fields = _UPDATE.unpack_from(payload)
     parent, inode, version, writer, mtime, size, name_size, type_number = fields
     if len(payload) != _UPDATE.size + name_size + size:
-        raise ProtocolError(f"an update of {len(payload)} bytes claims {name_size} + {size}")
+        raise ProtocolError(
+            f"an update of {len(payload)} bytes declares sizes {name_size} + {size}"
+        )
     name_end = _UPDATE.size + name_size
     name = _text(payload[_UPDATE.size : name_end])
     try:
@@ -235,9 +238,9 @@ def decode_update(payload: bytes) -> Entry:
     except ValueError:
         raise ProtocolError(f"an update has the unknown type {type_number}") from None
     if entry_type is EntryType.DIRECTORY and size:
-        raise ProtocolError(f"an update gives the directory {inode} content")
+        raise ProtocolError(f"an update has content for the directory with inode {inode}")
     if (inode == ROOT_INODE) != (not name) or (not name and entry_type is EntryType.FILE):
-        raise ProtocolError(f"an update gives inode {inode} the name {name!r}")
+        raise ProtocolError(f"an update of inode {inode} has the invalid name {name!r}")
     return Entry(
         Inode(inode),
         Inode(parent),
@@ -256,7 +259,7 @@ def _pack_file_operation(
 ) -> bytes:
     """Return a payload; ``target`` is a C string or empty."""
     if 0 in path:
-        raise ValueError(f"{path!r} has a NUL")
+        raise ValueError(f"{path!r} contains a NUL byte")
     try:
         fields: bytes = _FILE_OPERATION.pack(len(data), offset, len(path) + 1, len(target), flags)
     except struct.error as error:
@@ -272,13 +275,13 @@ def _pack_lock(path: bytes, checksum: bytes) -> bytes:
 
 def _c_string(text: bytes) -> bytes:
     if 0 in text:
-        raise ValueError(f"{text!r} has a NUL")
+        raise ValueError(f"{text!r} contains a NUL byte")
     return text + b"\0"
 
 
 def _text(c_string: bytes) -> bytes:
     """Return the text of a C string, up to its first NUL."""
     if not c_string.endswith(b"\0"):
-        raise ProtocolError(f"a text is missing or does not end with a NUL: {c_string!r}")
+        raise ProtocolError(f"a C string is empty or not NUL-terminated: {c_string!r}")
     text = c_string[:-1]
     return text.partition(b"\0")[0] if 0 in text else text

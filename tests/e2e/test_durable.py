@@ -134,7 +134,7 @@ def test_fsync_times_out_with_eio_when_two_of_three_daemons_hang(lab, nodes):
         assert word == "EIO"
         assert FSYNC_WAIT_S - 1 < took_s < FSYNC_WAIT_S + SLACK_S
         text = lab.logs("node1")["pmxcfs"].read_text()
-        assert "fsync gave up waiting" in text
+        assert "fsync timed out waiting" in text
         assert "waits_for=['node2 (id 2)', 'node3 (id 3)']" in text
     lab.wait()
     assert save(nodes["node1"], "with-majority")[0] == "done"

@@ -127,7 +127,7 @@ def test_change_timeout_follows_the_corosync_token_timeout(pmxcfs_cluster, tmp_p
         leaping.leap()
         lab.glances(["node1"])  # it notices when it has something to do
         found = re.search(
-            r"gave up waiting.*waited_s=(\d+)", lab.logs("node1")["pmxcfs"].read_text()
+            r"a change timed out.*waited_s=(\d+)", lab.logs("node1")["pmxcfs"].read_text()
         )
         assert found
         return int(found[1])

@@ -22,5 +22,5 @@ def test_writes_fail_at_128_mib_and_succeed_again_below_it(new_daemon, binding):
     (daemon.mountpoint / "f1").unlink()
     assert put(one_more, b"x", 0) == 1
     daemon.stop()
-    levels = [line for line in daemon.complaints if "close to a limit" in line]
+    levels = [line for line in daemon.complaints if "close to its size limit" in line]
     assert ["80" in levels[0], "100" in levels[1], len(levels)] == [True, True, 2]

@@ -247,7 +247,7 @@ FILE_DAMAGES = [
         said="'cookies', which does not belong",
         is_readable=False,
     ),
-    rows("all rows deleted", Kind.NO_ROWS, "is empty, but had rows", "DELETE FROM tree"),
+    rows("all rows deleted", Kind.NO_ROWS, "shows that it had rows", "DELETE FROM tree"),
 ]
 
 SCHEMA_DAMAGES = damages_in("damaged_schemas.txt")

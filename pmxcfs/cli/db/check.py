@@ -115,7 +115,10 @@ def _read_rows(found: Examination, copy: Path) -> None:
             if not found.is_refused and (page_count := connection.pragma("page_count")):
                 found.rows = [Row(*values) for values in connection.execute(schema.SELECT)]
                 if not found.rows and page_count > schema.pages_without_rows(image.page_size):
-                    found.note(Kind.NO_ROWS, "its table is empty, but had rows")
+                    found.note(
+                        Kind.NO_ROWS,
+                        "its table is empty, although the file's size shows that it had rows",
+                    )
                 elif not found.rows:
                     sentence = "its table is empty; the daemon treats it as a new database"
                     found.note(Kind.NO_ROWS, sentence, Severity.WRONG)

@@ -249,7 +249,8 @@ class Past:
         if lost:
             # The trees have diverged in files that a merge would restore or report: keep ours.
             log.warning(
-                "a synchronisation drops changes that the winning tree may never have had",
+                "this node's tree has diverged from the leader's: the synchronisation drops local "
+                "changes",
                 winners=sorted(winners),
                 our_version=version,
                 version=theirs.root.version,

@@ -61,14 +61,16 @@ def decode(data: bytes) -> Message:
         ProtocolError: these bytes are not a message, or were corrupted in transit.
     """
     if len(data) < _HEAD.size:
-        raise ProtocolError(f"{len(data)} bytes are not a message of the fsync group")
+        raise ProtocolError(f"{len(data)} bytes are too short for a message of the fsync group")
     magic, version, kind = _HEAD.unpack_from(data)
     if magic != MAGIC:
-        raise ProtocolError(f"a message of the fsync group does not begin with {magic!r}")
+        raise ProtocolError(f"a message of the fsync group has the wrong magic number {magic!r}")
     if version > DURABILITY_PROTOCOL_VERSION:
-        raise NewerProtocolError(f"a message in version {version} of the fsync protocol")
+        raise NewerProtocolError(f"unsupported version {version} of the fsync protocol")
     if version != DURABILITY_PROTOCOL_VERSION or len(data) != MESSAGE_BYTES:
-        raise ProtocolError(f"{len(data)} bytes are not a message in version {version}")
+        raise ProtocolError(
+            f"an fsync message has an invalid size ({len(data)}) or version ({version})"
+        )
     if _CHECKSUM.pack(crc32(data[: _MESSAGE.size])) != data[_MESSAGE.size :]:
         raise ProtocolError("a message of the fsync group has a wrong checksum")
     if kind not in FsyncMessageType.__members__.values():

@@ -140,7 +140,7 @@ class FsyncProtocol:
         if position is None:
             return ["the group to be in sync"]
         return [
-            f"{self._names.get(node_id, 'a node without name')} (id {node_id}"
+            f"{self._names.get(node_id, 'an unnamed node')} (id {node_id}"
             f"{'' if node_id in self._guarantees.present else ', not in the group'})"
             for node_id in sorted(self._guarantees.votes.of)
             if self._position_of.get(node_id, -1) < position

@@ -159,8 +159,8 @@ class CommonTreeFiles:
                 self._delete({name}, versions[1 : 1 - PER_NODE_MAX])
         except (OSError, StorageError) as error:
             log.warning(
-                "cannot store the tree that other nodes have too: after a split, changes may have "
-                "to be merged by hand",
+                "cannot store a merge base for the absent nodes: after a network partition, "
+                "changes may have to be merged by hand",
                 error=str(error),
             )
 
@@ -195,7 +195,9 @@ class CommonTreeFiles:
             is_idle = len(bases) == 1 and _are_unchanged(loss.paths, bases[0], entries)
             _write_note(kept, replace(note, began_s=min(times, default=None), is_merged=is_idle))
         except (OSError, StorageError) as error:
-            log.warning("cannot prepare a merge", path=str(kept), error=str(error))
+            log.warning(
+                "cannot store the merge base of a kept tree", path=str(kept), error=str(error)
+            )
 
     def _source(
         self, fork: Fork, entries: Sequence[Entry], loss: Loss
@@ -292,7 +294,7 @@ def _decode_undos(data: bytes) -> tuple[bytes, list[Undo]]:
     place, undos = _ERA_BYTES, []
     while place < len(data):
         if place + _UNDO.size > len(data):
-            raise ProtocolError("the last undo is cut off")
+            raise ProtocolError("the last undo record is truncated")
         version, inode, size_bytes = _UNDO.unpack_from(data, place)
         place += _UNDO.size + size_bytes
         before = decode_update(data[place - size_bytes : place]) if size_bytes else None

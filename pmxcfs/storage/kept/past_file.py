@@ -108,7 +108,7 @@ class PastFile:
                 self._is_new = True
                 os.posix_fallocate(descriptor, 0, 2 * _SLOT_BYTES)
             if os.pwrite(descriptor, slot, self._free_slot * _SLOT_BYTES) < len(slot):
-                raise OSError("only a part was written")
+                raise OSError("the record was only partly written")
         finally:
             os.close(descriptor)
 
@@ -118,8 +118,8 @@ class PastFile:
             self._path.unlink()
         if not self._has_failed:
             log.warning(
-                "cannot record which changes other nodes have: after a restart, a tree that loses "
-                "may not be kept",
+                "cannot record which changes other nodes have: after a restart, a synchronisation "
+                "may replace this node's tree without keeping it",
                 path=str(self._path),
                 error=str(error),
             )

@@ -87,7 +87,7 @@ async def test_fsync_without_a_majority_times_out_with_eio(autojump_clock, scene
     assert outcomes == ["EIO"] * 3
     assert trio.current_time() == pytest.approx(10, abs=0.1)
     text = str(lines)
-    assert text.count("fsync gave up waiting for a majority") == 1
+    assert text.count("fsync timed out waiting for a majority") == 1
     assert "node2 (id 2)" in text
 
 

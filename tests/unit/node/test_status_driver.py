@@ -90,7 +90,7 @@ def test_driver_executes_send_and_leave_effects():
     driver.send_pending()
     assert len(group.sent) == 3
     driver.feed([Delivered(TWO, NormalHeader(1, 1, NOW_S, 1).encode())])
-    assert group.left == [True], "somebody speaks a newer protocol"
+    assert group.left == [True], "somebody uses a newer protocol version"
     heard = []
     driver.wiring = Wiring(on_change=lambda: heard.append(driver.node.status.membership.info))
     driver.learn_nodes(CLUSTER)

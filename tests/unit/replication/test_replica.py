@@ -102,4 +102,4 @@ def test_tree_near_its_limit_logs_one_warning(change, monkeypatch):
     with capture_logs() as lines:
         for line in (change + 900 * "x", "members 1 2", "agree"):
             list(player.play(line))
-    assert sum("is close to a limit" in line["event"] for line in lines) == 1
+    assert sum("is close to its size limit" in line["event"] for line in lines) == 1

@@ -25,5 +25,5 @@ def test_times_are_truncated_to_32_bits():
 )
 def test_short_messages_are_refused(decode, size):
     decode(bytes(size))
-    with pytest.raises(ProtocolError, match=f"^{size - 1} bytes are not a "):
+    with pytest.raises(ProtocolError, match=f"^malformed .*: {size - 1} bytes$"):
         decode(bytes(size - 1))

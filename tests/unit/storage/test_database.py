@@ -168,7 +168,7 @@ def test_rows_that_share_their_pages_cannot_fill_the_memory(path):
     for inode in (2, 3, 4):
         sql(path, f"{ROW} ({inode}, 0, {inode}, 0, 0, 8, 'f{inode}', zeroblob(61200))")
     path.write_bytes(with_one_content(path.read_bytes()))
-    with pytest.raises(StorageError, match="rows have more content than the file"):
+    with pytest.raises(StorageError, match="rows contain more data than the file"):
         Database(apsw.Connection(str(path)), NOW_S).load()
 
 

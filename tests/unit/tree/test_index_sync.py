@@ -226,7 +226,7 @@ def test_sync_updates_are_limited_to_four_times_the_tree_size_limit(
     for inode in (1, 2, 3):
         updates.collect(an_update(inode))
     with pytest.raises(
-        ProtocolError, match=r"^after 3 updates the leader's tree exceeds every limit"
+        ProtocolError, match=r"^after 3 updates the leader's tree exceeds the size limit"
     ):
         updates.collect(an_update(4))
     assert [entry.inode for entry in updates.entries] == [1, 2, 3]
