@@ -186,7 +186,7 @@ class _Mount(undo_apply.Mount):
         self._node, self.read_state = node, node.read_state
         self._author = ANN._replace(program="pmxcfs-ctl undo", session=f"task {node.now_s}")
 
-    def carry_out(self, steps):
+    def apply(self, steps):
         node = self._node
         author, node.author = node.author, self._author
         with patch.object(undo_apply, "Path"):  # the test's process keeps its name
