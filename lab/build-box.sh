@@ -72,7 +72,7 @@ make_root() {
 make_disk() {
     local disk=$WORK/disk.raw mb=$((1 << 20)) kernel
     kernel=$(ls "$ROOT/lib/modules")
-    chroot "$ROOT" mktirfs -o /boot/initrd -m no -M no --include-modules=virtio_pci,virtio_blk "$kernel"
+    env -u TMPDIR chroot "$ROOT" mktirfs -o /boot/initrd -m no -M no --include-modules=virtio_pci,virtio_blk "$kernel"
     printf 'default linux\nlabel linux\nkernel vmlinuz\ninitrd initrd\nappend %s\n' \
         "root=/dev/vda2 rw console=ttyS0 loglevel=4 $FOR_EMULATION" >"$WORK/syslinux.cfg"
     truncate -s "${DISK_GB}G" "$disk"
