@@ -55,7 +55,7 @@ class Author(NamedTuple):
 
     @property
     def is_web(self) -> bool:
-        """Whether it is a worker of the web interface, which serves everybody."""
+        """Whether this is a worker process of the web interface, which all users share."""
         return self.user is None and (self.program or "").endswith(" worker")
 
     @property

@@ -14,13 +14,13 @@ from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, Inode
 from pmxcfs.tree.paths import is_ha_state, is_recorded, is_temporary_file
 
 PAUSE_S: Final = 0.05
-"""A file that is left alone for this long has a finished state."""
+"""A save counts as finished once its file has not changed for this long."""
 
 LATE_S: Final = 2.0
 """A change that arrives this long after its sender's time took place at some time in between."""
 
 Key = tuple[int, ...]
-"""What identifies a change on all nodes: its writer, the tree's version, and its message's time."""
+"""The cluster-wide id of a change: its writer, the tree's version, and its message's time."""
 
 _CHANGE_BYTES: Final = 400
 _STAMP: Final = Struct("<QIII")

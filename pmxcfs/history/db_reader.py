@@ -33,7 +33,7 @@ READ_ERRORS = (apsw.Error, zlib.error)
 BUSY_TIMEOUT_MS = 5000
 
 CLOCK_TOLERANCE_MS = 1000
-"""A revision that seems to be later than the next one by more than this had a wrong clock."""
+"""If a revision is later than the next one by more than this, the clock was wrong."""
 
 _SELECT = """
 SELECT changes.id, coalesce(time_ms, time_s * 1000 + 999), since_ms, version, writer, name, action,

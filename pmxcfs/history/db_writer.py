@@ -36,7 +36,7 @@ ROW_BYTES = 300
 """The approximate size of a revision without its content, in all tables and indexes."""
 
 SHARES = {"changes": 4 / 16, "contents": 9 / 16, "private_contents": 3 / 16}
-"""The parts of the budget. A table that exceeds its part is cut to nine tenths of it."""
+"""Each table's share of the size limit. A table that exceeds it is pruned to 90 % of it."""
 
 PRIVATE_KEPT_S = 86_400
 EXPIRY_PERIOD_S = 600

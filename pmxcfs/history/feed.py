@@ -21,7 +21,7 @@ from pmxcfs.tree.paths import is_within
 from pmxcfs.tree.tree import Tree
 
 QUEUE_MAX: Final = 1024
-"""How many changes wait for one watcher."""
+"""The maximum number of changes that are queued for one watcher."""
 
 BATCH_DELAY_S: Final = 0.05
 """How long commits are batched before they are passed to the history and announced."""

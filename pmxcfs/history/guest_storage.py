@@ -88,13 +88,13 @@ def differences(old: Storage, latest: Storage) -> Iterator[str]:
 def destroyed(old: Storage) -> Iterator[str]:
     """Yield a sentence for each disk and snapshot of a guest that was destroyed."""
     for disk in old.disks.values():
-        yield f"{disk} does not come back if it was deleted with the guest"
+        yield f"{disk} is not restored if it was deleted with the guest"
     for name in old.snapshots:
-        yield f"snapshot {name} is listed again, but its data does not come back"
+        yield f"snapshot {name} is listed again, but its data is not restored"
 
 
 def rolled_back(old: Storage) -> Iterator[str]:
     """Yield a sentence for each disk of a guest that was rolled back to a snapshot."""
     for disk in old.disks.values():
         if disk.is_attached:
-            yield f"{disk} stays rolled back: data written after the snapshot does not come back"
+            yield f"{disk} stays rolled back: data written after the snapshot is not restored"

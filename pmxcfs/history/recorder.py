@@ -28,13 +28,13 @@ IDLE_S = 15.0
 END_S_MAX = 2.0
 
 QUEUE_BYTES_MAX = 96 * 2**20
-"""A longer queue becomes a gap. The thread is woken long before that."""
+"""The size limit of the queue; beyond it changes become a gap. The thread is woken much earlier."""
 
 REMEMBERED_MAX = 20_000
-"""How many changes wait for their authors, and how many authors for their changes."""
+"""The limit for stored changes whose author is not known yet, and for the reverse case."""
 
 AuthorNote = tuple[Author, list[Key]]
-"""An author, and exactly the changes that they have made."""
+"""An author, and the keys of the changes that this author has made."""
 
 
 class HistoryRecorder:
@@ -68,9 +68,9 @@ class HistoryRecorder:
         self._followed_s = time.time()
         self._queued_at_s = time.monotonic()
         self._stored_until_s: float | None = self._followed_s
-        """Unless it is checked already, the latest time that a stored revision can have."""
+        """The latest time that a stored revision can have; None once history.db was checked."""
         self._steady_s: float | None = self._followed_s
-        """Unless it is stored already, the time of the start or of the clock's last jump ahead."""
+        """The time of the start, or of the clock's last forward jump; None once it is stored."""
         self._in_sync_s: float | None = None
         self._revisions: dict[Key, tuple[int, list[Key]]] = {}
         self._late: list[tuple[int, list[Key]]] = []

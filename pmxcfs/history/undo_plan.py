@@ -316,7 +316,7 @@ class Planner:
         locks = {lock_of(self.timeline.text_of(change.after)) for change in changes}
         differences = list(guest_storage.differences(old, latest))
         if "destroyed" in locks:
-            step.warnings.append(f"{name} was destroyed, and its disks do not come back")
+            step.warnings.append(f"{name} was destroyed, and its disks are not restored")
             step.warnings += guest_storage.destroyed(old)
         elif "rollback" in locks:
             risks.append(f"{name} was rolled back to a snapshot, and undo changes no disk")
@@ -395,7 +395,9 @@ def _keep_parent(parent: UndoStep, child: UndoStep) -> None:
     if child.refusal.cause in (Cause.NEW, Cause.SWAP_FILE):
         parent.refusal = Refusal(Cause.NEW, "it is new")
     else:
-        parent.refusal = Refusal(Cause.NEEDS_CONSENT, "a file in it is left", (child.goal.path,))
+        parent.refusal = Refusal(
+            Cause.NEEDS_CONSENT, "a file in it is not removed", (child.goal.path,)
+        )
 
 
 def _is_same_type(path: bytes, other: bytes) -> bool:

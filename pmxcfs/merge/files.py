@@ -23,7 +23,7 @@ class File:
 
     @property
     def guest(self) -> GuestPath | None:
-        """The guest whose configuration it is."""
+        """The guest that this file configures; None if it is not a guest's configuration."""
         return parse_guest_path(self.path)
 
     @property

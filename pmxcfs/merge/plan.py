@@ -33,7 +33,7 @@ _NO_PART: Final = Part(b"", b"", ())
 
 
 class Removals(Enum):
-    """Whether a merge removes the files that the kept tree has removed, or does only that."""
+    """How a merge treats files that the kept tree has removed: leave, also remove, only remove."""
 
     LEAVE = auto()
     TOO = auto()
@@ -78,7 +78,7 @@ class MergeChange:
 
     @property
     def file(self) -> File:
-        """The file as it will be, or as it was."""
+        """The file after the change; for a removal, the file before it."""
         file = self.after or self.before
         assert file is not None, "a change has at least one side"
         return file

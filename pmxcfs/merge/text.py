@@ -9,7 +9,7 @@ from typing import Final
 from merge3 import Merge3
 
 LINES_MAX: Final = 20_000
-"""Comparing more lines than that could take minutes."""
+"""The longest file that is merged or diffed in order. Longer ones could take minutes."""
 
 _KEY: Final = re.compile(rb"\s*([\w-]+(?=:)|[\w -]+?(?= *=)|\[.*\])")
 

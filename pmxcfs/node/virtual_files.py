@@ -272,7 +272,7 @@ def status_files(
     different number.
     """
 
-    def lasting(name: bytes, create: Callable[[], bytes]) -> VirtualFile:
+    def cached(name: bytes, create: Callable[[], bytes]) -> VirtualFile:
         shown, text = -1, b""
 
         def read() -> bytes:
@@ -286,10 +286,10 @@ def status_files(
 
     return [
         *node_links(replica.node_name),
-        lasting(b".version", lambda: version_text(replica, status, process)),
-        lasting(b".members", lambda: members_text(status, is_quorate=replica.is_quorate_and_ready)),
-        lasting(b".vmlist", lambda: vmlist_text(replica)),
-        lasting(b".clusterlog", lambda: clusterlog_text(status)),
+        cached(b".version", lambda: version_text(replica, status, process)),
+        cached(b".members", lambda: members_text(status, is_quorate=replica.is_quorate_and_ready)),
+        cached(b".vmlist", lambda: vmlist_text(replica)),
+        cached(b".clusterlog", lambda: clusterlog_text(status)),
         read_only(b".rrd", lambda: rrd_text(status, now_s())),
         debug_switch(is_debug_on, set_debug),
     ]

@@ -35,11 +35,11 @@ log = get_logger("database")
 
 _MARK_AT = 60
 _MARK_BEFORE_AT = 68
-"""On the first page. Source: SQLite's file format, "User Version" and "Application ID"."""
+"""Offsets of the marks. Source: SQLite's file format, "User Version" and "Application ID"."""
 
 _LOG_HEADER_BYTES = 32
 _FRAME_HEADER_BYTES = 24
-"""Source: SQLite's file format, "WAL File Format"."""
+"""The header sizes of a write-ahead log. Source: SQLite's file format, "WAL File Format"."""
 
 PATHS_LOGGED_MAX = 20
 

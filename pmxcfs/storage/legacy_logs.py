@@ -28,7 +28,7 @@ _EMPTY_SECTOR = crc32(bytes(_SECTOR_BYTES))
 _SALT = slice(16, 24)
 _LOG_HEADER_BYTES = 32
 _FRAME = struct.Struct(">II8s8x")
-"""Source: SQLite's file format, "WAL File Format"."""
+"""The layout of a write-ahead log. Source: SQLite's file format, "WAL File Format"."""
 
 
 def is_of_this_boot(content: bytes) -> bool:

@@ -97,7 +97,7 @@ def test_undo_restores_the_state_before_a_command(shell, command):
 
     plan = shell.run(f"{CTL} undo {paths[0]}")[1]
     assert all(f"/etc/pve/{other}" in plan for other in paths[1:]), plan
-    assert ("disks do not come back" in plan) == ("destroy" in command), plan
+    assert ("disks are not restored" in plan) == ("destroy" in command), plan
     assert "--to" not in plan or "destroy" not in command, "that revision is a lock"
     assert re.search(r"by node1 bin (as root@pam )?\(", plan), plan
     whole = printed_commands(plan)[0 if "to undo all of it" in plan else -1]
@@ -137,7 +137,7 @@ def test_undo_lists_guest_volumes_and_needs_force_after_a_disk_move(shell):
 
     before, status, said = undo_after("qm destroy 200")
     assert (status, printed(shell, f"cat {path}")) == (0, before), said
-    assert f"{volume} does not come back" in said
+    assert f"{volume} is not restored" in said
 
 
 def record(command, paths, before, trace):
