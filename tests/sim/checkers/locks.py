@@ -4,7 +4,7 @@ A client makes the directory, works for a minute at most, and removes it. Others
 ask to unlock it, which is done once it has been unchanged for more than two minutes.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import dataclass, replace
 from errno import EEXIST
 
@@ -131,11 +131,15 @@ class LockAges(Checker):
 
 
 class OwnLock(Checker):
-    """Who makes a lock is never told that it was there because of its own request."""
+    """A mkdir never fails with EEXIST because of the directory that it has created itself.
+
+    The inode identifies that directory. A diverged node may have applied the request, while the
+    caller's node has another node's directory at the same path.
+    """
 
     def __init__(self):
         self._asked = Counter()
-        self._made = set()
+        self._made = defaultdict(set)
 
     def on_begun(self, request):
         if isinstance(request.operation, Mkdir):
@@ -143,14 +147,17 @@ class OwnLock(Checker):
 
     def on_applied(self, node, operation, before, after):
         if isinstance(operation, Mkdir):
-            writer = NodeId(node.running.replica.memdb.tree.root.writer)
-            self._made.add((writer, operation.path))
+            root = node.running.replica.memdb.tree.root
+            self._made[NodeId(root.writer), operation.path].add(root.version)  # the new inode
 
     def on_answered(self, node, request, result):
         if result != -EEXIST or not isinstance(request.operation, Mkdir):
             return
         name = (node.node_id, request.operation.path)
-        if self._asked[name] == 1 and name in self._made:
+        if self._asked[name] != 1 or name not in self._made:
+            return
+        existing = node.running.replica.memdb.tree.find(request.operation.path)
+        if existing is None or existing.inode in self._made[name]:
             self.refuse(f"node {node.node_id} meets its own {request.operation}")
 
     def on_settled(self, rings):
