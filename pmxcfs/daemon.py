@@ -75,7 +75,7 @@ def run(options: Options, ready: Callable[[], None]) -> ExitStatus:
     supervisor = systemd.supervisor()
     failures: list[BaseException] = []
     for reason in options.ignored:
-        log.warning("ignored an option: correct /etc/default/pmxcfs", reason=reason)
+        log.warning("ignored an invalid option: correct it in /etc/default/pmxcfs", reason=reason)
     if options.gather_writes:
         log.warning("--gather-writes no longer has any effect: remove it from the options")
     try:
@@ -227,7 +227,9 @@ def _run_rrd_writer(writer: RrdWriter) -> Iterator[None]:
         yield
     finally:
         if not writer.stop(LAST_METRICS_S_MAX):
-            get_logger("status").warning("some metrics were not written", values=len(writer))
+            get_logger("status").warning(
+                "some metrics were not written to RRD files before shutdown", values=len(writer)
+            )
 
 
 def _replica(options: Options, stored: OpenStorage) -> Replica:

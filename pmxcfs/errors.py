@@ -52,7 +52,7 @@ class FullDiskError(TemporaryStorageError):
     """The database's disk is full."""
 
 
-NO_THREAD = "cannot start a thread: this host has reached its limit of processes"
+NO_THREAD = "cannot start a thread: this host has reached its process limit"
 
 
 def is_thread_limit_error(error: BaseException) -> bool:

@@ -124,10 +124,10 @@ HISTORY_MIB_MAX = 2**20
 DESCRIPTION = "Mount the cluster file system, and replicate it to all nodes."
 EPILOG = """\
 All files are stored in STATE_DIR/config.db. If the tree has a corosync.conf, the daemon joins the
-cluster, and is read-only without quorum. Otherwise, or with --local, it runs standalone. To get at
+cluster, and is read-only without quorum. Otherwise, or with --local, it runs standalone. To recover
 the configuration of a dead node, run `pmxcfs -l` on a copy of its config.db.
 
-Exit status: 0 after a clean stop, 64 for wrong options, 65 for a damaged database (a restart does
+Exit status: 0 after a clean stop, 64 for invalid options, 65 for a damaged database (a restart does
 not help with either), 255 for any other failure.
 """
 
@@ -136,16 +136,20 @@ _FLAGS = (
     (
         "-f",
         "--foreground",
-        "stay in the foreground; by default it returns once the mount is ready",
+        "stay in the foreground; by default, fork and return once the mount is ready",
     ),
     ("-l", "--local", "run standalone and writable, even if the tree belongs to a cluster"),
 )
 _PATHS = (
     ("--mountpoint", MOUNTPOINT, "where to mount the file system"),
-    ("--state-dir", STATE_DIR, "directory of config.db and the files beside it"),
-    ("--run-dir", RUN_DIR, "directory of the sockets; the PID file is PATH.pid"),
+    ("--state-dir", STATE_DIR, "directory for config.db, its journal and the history"),
+    (
+        "--run-dir",
+        RUN_DIR,
+        "directory for the control and status sockets; the PID file is PATH.pid",
+    ),
     ("--corosync-conf", COROSYNC_CONF, "the host's copy of corosync.conf"),
-    ("--rrd-dir", RRD_DIR, "directory of the RRD files, which hold the data of graphs"),
+    ("--rrd-dir", RRD_DIR, "directory for the RRD files, which store metrics for graphs"),
     ("--rrdcached-socket", RRDCACHED_SOCKET, "socket of rrdcached"),
 )
 
@@ -178,7 +182,7 @@ def parse(arguments: list[str], *, is_service: bool = False) -> Options:
     ignored: list[str] = []
     if is_service:
         found, rest = _parse_leniently(arguments, ignored)
-        ignored += [f"there is no {word}" for word in rest]
+        ignored += [f"unknown argument {word}" for word in rest]
     else:
         found = _parse_or_exit(arguments)
     settings = vars(found)  # the parser names them like the fields of Options
@@ -288,7 +292,7 @@ def command_line() -> argparse.ArgumentParser:
         default=FuseBinding.LOWLEVEL,
         type=FuseBinding,
         choices=list(FuseBinding),
-        help="library that talks to the kernel; default: %(default)s, which is faster",
+        help="FUSE library to use; default: %(default)s, which is faster",
     )
     parser.add_argument("--gather-writes", action="store_true", help="no longer has any effect")
     parser.add_argument(
@@ -300,8 +304,8 @@ def command_line() -> argparse.ArgumentParser:
         "--ignore-chmod",
         dest="ignores_chmod",
         action="store_true",
-        help="let every chmod and chown succeed without effect, for tools that insist on them. "
-        "By default those that would take permissions away fail",
+        help="let every chmod and chown succeed without effect, for tools that require them. "
+        "By default, those that would remove permissions fail",
     )
     parser.add_argument(
         "--version", action=_Version, nargs=0, help="print version and revision, and exit"
@@ -326,7 +330,8 @@ def _local_address(text: str) -> LocalAddress:
         ) from None
     if not address.is_loopback:
         raise argparse.ArgumentTypeError(
-            f"other machines can reach {address}, and metrics have no password; use a loopback "
+            f"other machines can reach {address}, and metrics have no authentication; use a "
+            "loopback "
             "address like 127.0.0.1:19221, and put a proxy in front of it"
         )
     if not (port.isascii() and port.isdigit() and 0 < int(port) < 1 << 16):

@@ -31,7 +31,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "The QDevice gives {{ $labels.instance }} no vote: the cluster may not survive the next failure"
+          summary: "the QDevice does not vote for {{ $labels.instance }}: the next node failure may cost the cluster its quorum"
       - alert: PmxcfsReadOnly
         expr: pmxcfs_writable == 0
         for: 1m
@@ -61,7 +61,7 @@ groups:
         for: 10m # a node that gets another name has both for a while
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} nodes are called {{ $labels.instance }}: give each target its own label instance"
+          summary: "{{ $value }} nodes share the instance label {{ $labels.instance }}: give each scrape target its own"
       - alert: PmxcfsDatabaseRefuses
         expr: pmxcfs_database_writable == 0
         for: 30s
@@ -84,18 +84,18 @@ groups:
         expr: pmxcfs_unmerged_trees > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has changes that the cluster lacks: run pmxcfs-ctl merge there"
+          summary: "{{ $labels.instance }} has a kept tree with unmerged changes: run pmxcfs-ctl merge there"
       - alert: PmxcfsTreeNearlyFull
         expr: pmxcfs_tree_content_bytes / pmxcfs_tree_content_limit_bytes > 0.8 or pmxcfs_tree_entries / pmxcfs_tree_entries_limit > 0.8
         labels: {severity: warning}
         annotations:
-          summary: "the tree on {{ $labels.instance }} has reached 80 % of a limit"
+          summary: "the tree on {{ $labels.instance }} has reached 80 % of its size or entry limit"
       - alert: PmxcfsSlowDisk
         expr: rate(pmxcfs_database_commit_duration_seconds_sum[5m]) / rate(pmxcfs_database_commit_duration_seconds_count[5m]) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "a commit on {{ $labels.instance }} takes more than 100 ms on average"
+          summary: "a database commit on {{ $labels.instance }} takes more than 100 ms on average"
       - alert: PmxcfsCorosyncTakesNothing
         expr: rate(pmxcfs_group_messages_given_back_total[5m]) > 0
         for: 1m
@@ -107,24 +107,24 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} programs on {{ $labels.instance }} are waiting for their changes"
+          summary: "{{ $value }} programs on {{ $labels.instance }} are blocked in writes to /etc/pve"
       - alert: PmxcfsOldLock
         expr: pmxcfs_oldest_lock_age_seconds > 600
         labels: {severity: warning}
         annotations:
-          summary: "a lock has not been refreshed for ten minutes (seen on {{ $labels.instance }})"
+          summary: "a cluster lock has not been refreshed for ten minutes (seen on {{ $labels.instance }})"
       - alert: PmxcfsMetricsLost
         expr: rate(pmxcfs_rrd_updates_total{result="dropped"}[5m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "values for graphs are being dropped on {{ $labels.instance }}: check rrdcached"
+          summary: "RRD metrics for graphs are being dropped on {{ $labels.instance }}: check rrdcached"
       - alert: PmxcfsMemberHangs
         expr: pmxcfs_silent_members > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} members do not answer {{ $labels.instance }}, although they are in the group"
+          summary: "{{ $value }} daemons are in the process group but do not respond to {{ $labels.instance }}: they may be hanging"
       - alert: PmxcfsFsyncFails
         expr: sum by (instance) (rate(pmxcfs_fsync_waits_total{result!="done"}[5m])) > 0
         for: 1m
@@ -136,4 +136,4 @@ groups:
         for: 15m
         labels: {severity: info}
         annotations:
-          summary: "fsync on {{ $labels.instance }} covers only that node's disk"
+          summary: "fsync on {{ $labels.instance }} only makes changes durable on that node's disk, not on a majority"

@@ -80,7 +80,7 @@ RequestHandler = Callable[[Request], Awaitable[Reply] | AsyncGenerator[Reply, No
 def parse_request(line: bytes, *, is_root: bool) -> Request:
     """Parse a request; raise RefusedError if this version does not understand it."""
     if len(line) > REQUEST_BYTES_MAX:
-        raise RefusedError("bad-request", f"a request has at most {REQUEST_BYTES_MAX} bytes")
+        raise RefusedError("bad-request", f"the request is longer than {REQUEST_BYTES_MAX} bytes")
     try:
         value = json.loads(line.partition(b"\n")[0])
     except (ValueError, RecursionError):
@@ -124,7 +124,7 @@ class ControlServer:
             request = parse_request(line, is_root=is_root)
             if request.word not in self._answerers:
                 known = ", ".join(sorted(self._answerers))
-                raise RefusedError("unknown", f"unknown request; known ones: {known}")
+                raise RefusedError("unknown", f"unknown request; valid requests: {known}")
             answer = self._answerers[request.word](request)
             if isinstance(answer, AsyncGenerator):
                 patience.deadline = float("inf")
@@ -137,7 +137,9 @@ class ControlServer:
     def _place(self, *, is_root: bool) -> Iterator[None]:
         """Count a connection, or refuse it if there are too many. Root has a separate limit."""
         if self._clients[is_root] >= CLIENTS_MAX:
-            raise RefusedError("busy", f"there are {CLIENTS_MAX} clients already; try again")
+            raise RefusedError(
+                "busy", f"the control socket already has {CLIENTS_MAX} clients; try again"
+            )
         self._clients[is_root] += 1
         try:
             yield

@@ -189,7 +189,7 @@ class AdminHandlers:
         history.flush(tell)
         with trio.move_on_after(HISTORY_WAIT_S_MAX):
             await written.wait()
-        doubt = history.trouble if written.is_set() else "its disk is too slow"
+        doubt = history.trouble if written.is_set() else "the history's disk is too slow"
         if not driver.is_settled or driver.replica.refusal is not None:
             doubt = doubt or "this node is read-only or not in sync, see pmxcfs-ctl explain"
         counts = {"written": history.written, "missed": history.missed}

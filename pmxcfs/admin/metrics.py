@@ -65,23 +65,29 @@ def _node(components: Components) -> Families:
         "nodename": replica.node_name,
         "cluster": membership.info.name if membership.info is not None else "",
     }
-    yield InfoMetricFamily("pmxcfs", "The daemon, its node and cluster.", value=about)
+    yield InfoMetricFamily(
+        "pmxcfs", "The daemon's version, node name and cluster name.", value=about
+    )
     yield Gauge(
         "pmxcfs_standalone", "Whether this node runs without a cluster.", replica.is_standalone
     )
     if components.status.device_votes is not None:
         yield Gauge(
             "pmxcfs_quorum_device_votes",
-            "Votes that the quorum device gives; missing without a device.",
+            "Votes that the quorum device (QDevice) casts; absent if there is no device.",
             components.status.device_votes,
         )
-    yield Gauge("pmxcfs_members", "Members of the tree's group.", len(replica.members))
+    yield Gauge(
+        "pmxcfs_members",
+        "Daemons in the process group that replicates the tree.",
+        len(replica.members),
+    )
     invited = {host.node_id for host in tree_hosts(replica) if host.is_invited}
     nodes = tuple(node for node in membership.nodes if node.node_id not in invited)
     online = sum(membership.is_online(node.node_id) for node in nodes)
     yield gauges(
         "pmxcfs_nodes",
-        "Configured nodes.",
+        "Configured cluster nodes, by state.",
         "state",
         {"online": online, "offline": len(nodes) - online},
     )
@@ -89,11 +95,15 @@ def _node(components: Components) -> Families:
 
 def _health(state: NodeReport) -> Families:
     """Yield the health metrics, from the same report that ``pmxcfs-ctl status`` shows."""
-    yield Gauge("pmxcfs_writable", "Whether a write to the mount succeeds.", state["writable"])
+    yield Gauge(
+        "pmxcfs_writable", "Whether a write to the mount would succeed now.", state["writable"]
+    )
     yield Gauge("pmxcfs_quorate", "Whether this node has quorum.", state["quorum"]["quorate"])
     modes = {"tree": state["sync"]["mode"], "status": state["sync"]["status_group"]}
     synced = {group: mode == "synced" for group, mode in modes.items() if mode is not None}
-    yield gauges("pmxcfs_synced", "Whether this node is in sync with a group.", "group", synced)
+    yield gauges(
+        "pmxcfs_synced", "Whether this node is in sync with a process group.", "group", synced
+    )
     database = state["database"]
     yield Gauge(
         "pmxcfs_database_writable",
@@ -115,7 +125,7 @@ def _health(state: NodeReport) -> Families:
         unmerged = [tree for tree in state.get("lost_trees", ()) if not tree["is_merged"]]
         yield Gauge(
             "pmxcfs_unmerged_trees",
-            "Kept trees of this node with changes that the cluster lacks.",
+            "Kept trees on this node with changes that are not merged into the cluster yet.",
             len(unmerged) if state["mode"] == "cluster" else 0,
         )
 
@@ -124,21 +134,33 @@ def _tree(components: Components) -> Families:
     components.driver.read_clocks()
     replica = components.driver.replica
     tree = replica.memdb.tree
-    yield Gauge("pmxcfs_tree_version", "Version of the tree.", tree.root.version)
-    yield Gauge("pmxcfs_tree_entries", "Files and directories, including the root.", len(tree))
-    yield Gauge("pmxcfs_tree_entries_limit", "Limit of files and directories.", ENTRIES_MAX)
-    yield Gauge("pmxcfs_tree_content_bytes", "Size of all files.", tree.content_size_bytes)
     yield Gauge(
-        "pmxcfs_tree_content_limit_bytes", "Limit of the size of all files.", CONTENT_BYTES_MAX
+        "pmxcfs_tree_version",
+        "Version of the tree, which increases with each change.",
+        tree.root.version,
     )
-    yield Gauge("pmxcfs_locks", "Directories below priv/lock.", len(replica.memdb.locks))
+    yield Gauge(
+        "pmxcfs_tree_entries", "Number of files and directories, including the root.", len(tree)
+    )
+    yield Gauge(
+        "pmxcfs_tree_entries_limit", "Maximum number of files and directories.", ENTRIES_MAX
+    )
+    yield Gauge("pmxcfs_tree_content_bytes", "Total size of all files.", tree.content_size_bytes)
+    yield Gauge(
+        "pmxcfs_tree_content_limit_bytes", "Maximum total size of all files.", CONTENT_BYTES_MAX
+    )
+    yield Gauge(
+        "pmxcfs_locks",
+        "Number of cluster locks (directories below priv/lock).",
+        len(replica.memdb.locks),
+    )
     ages_s = [age_s for _, age_s in replica.memdb.locks.ages(int(time.time()))]
     yield Gauge(
         "pmxcfs_oldest_lock_age_seconds",
         "Time since the last refresh of the oldest lock.",
         max(ages_s, default=0),
     )
-    yield Gauge("pmxcfs_guests", "Guest configurations.", len(list(replica.memdb.guests)))
+    yield Gauge("pmxcfs_guests", "Number of guest configurations.", len(list(replica.memdb.guests)))
     yield Counter(
         "pmxcfs_applied_operations",
         "Changes applied to the tree, from all nodes.",
@@ -155,45 +177,45 @@ def _requests(components: Components) -> Families:
     fuse, ipc = components.operations.requests, components.handlers.requests
     yield request_durations(
         "pmxcfs_fuse_request_duration_seconds",
-        "Duration of the kernel's requests.",
+        "Duration of FUSE requests.",
         fuse,
     )
-    yield request_errors("pmxcfs_fuse_request_errors", "Failed requests of the kernel.", fuse)
+    yield request_errors("pmxcfs_fuse_request_errors", "Failed FUSE requests.", fuse)
     yield counters(
         "pmxcfs_kernel_invalidations",
-        "How often the kernel was told to drop cached data.",
+        "Cache invalidations sent to the kernel.",
         "what",
         {"attributes": components.operations.inodes.notifications, "names": 0},
     )
     yield request_durations(
         "pmxcfs_ipc_request_duration_seconds",
-        "Duration of management tools' requests.",
+        "Duration of IPC requests from management tools.",
         ipc,
     )
     yield counters(
         "pmxcfs_ipc_remembered_answers",
-        "Requests of management tools that the IPC proxy answered from its cache.",
+        "IPC requests that the IPC proxy answered from its cache.",
         "request",
         components.ipc.page.counts(),
     )
-    yield request_errors("pmxcfs_ipc_request_errors", "Failed requests of management tools.", ipc)
+    yield request_errors("pmxcfs_ipc_request_errors", "Failed IPC requests.", ipc)
 
 
 def _database(components: Components) -> Families:
     driver, storage = components.driver, components.storage
     yield histogram(
         "pmxcfs_database_commit_duration_seconds",
-        "How long it takes to store changes, which usually go to the journal.",
+        "Time to commit a batch of changes, usually to the journal.",
         driver.committer.durations,
     )
     yield histogram(
         "pmxcfs_database_sync_duration_seconds",
-        "How long it takes to sync the journal to disk.",
+        "Time to sync the journal to disk.",
         components.syncs.durations,
     )
     yield histogram(
         "pmxcfs_database_checkpoint_duration_seconds",
-        "How long it takes to write the journal's changes to the database.",
+        "Time to checkpoint the journal's changes into the database.",
         storage.durations,
     )
     yield Counter(
@@ -203,7 +225,7 @@ def _database(components: Components) -> Families:
     )
     yield Gauge(
         "pmxcfs_database_log_bytes",
-        "Size of the changes in the journal that the database may lack.",
+        "Size of the changes in the journal that may not be in the database yet.",
         storage.journal.size_bytes,
     )
 
@@ -213,13 +235,13 @@ def _fsync(components: Components) -> Families:
     majority, guarantee = fsyncs.majority, fsyncs.guarantee
     yield gauges(
         "pmxcfs_fsync_promise",
-        "Which disks a successful fsync currently covers.",
+        "The current fsync guarantee: 1 for the disks that a successful fsync makes durable.",
         "disks",
         {each.name.lower(): each is guarantee for each in Guarantee},
     )
     yield histogram(
         "pmxcfs_fsync_wait_duration_seconds",
-        "Duration of fsync.",
+        "Time that fsync calls waited for the disks of this node and the others.",
         Durations() if majority is None else majority.waits,
     )
     yield counters(
@@ -230,7 +252,7 @@ def _fsync(components: Components) -> Families:
     )
     yield Gauge(
         "pmxcfs_silent_members",
-        "Members that did not answer the last query. C daemons are not counted.",
+        "Group members that did not respond to the last liveness query. C daemons are not counted.",
         0 if majority is None else majority.count_silent(),
     )
 
@@ -250,10 +272,13 @@ def _groups(components: Components) -> Families:
         ),
         "delivered": (
             "pmxcfs_group_messages_delivered",
-            "Delivered messages, including our own.",
+            "Messages that corosync delivered, including this node's own.",
         ),
         "retries": ("pmxcfs_group_send_retries", "How often corosync returned TRY_AGAIN."),
-        "given_back": ("pmxcfs_group_messages_given_back", "Messages that were not sent."),
+        "given_back": (
+            "pmxcfs_group_messages_given_back",
+            "Messages that could not be sent to corosync.",
+        ),
     }
     for field, (name, text) in texts.items():
         values = {group: getattr(counts, field) for group, counts in traffic.items()}
@@ -274,13 +299,13 @@ def _queues(components: Components) -> Families:
     for group, counts in _traffic(components).items():
         lengths[f"outbox_{group}"] = counts.waiting
         lengths[f"under_way_{group}"] = counts.under_way
-    yield gauges("pmxcfs_queue_length", "Length of the queues.", "queue", lengths)
+    yield gauges("pmxcfs_queue_length", "Current length of each internal queue.", "queue", lengths)
 
 
 def _rrd(components: Components) -> Families:
     rrd = components.rrd
     counts = {name: getattr(rrd, name) for name in ("written", "refused", "dropped")}
-    yield counters("pmxcfs_rrd_updates", "Values for RRD files, by result.", "result", counts)
+    yield counters("pmxcfs_rrd_updates", "RRD file updates, by result.", "result", counts)
 
 
 def _disk() -> Families:

@@ -59,7 +59,11 @@ class MetricsListener:
         if not version.startswith(b"HTTP/1."):
             return _response("400 Bad Request", b"this is not an HTTP/1 request\n")
         if method not in (b"GET", b"HEAD"):
-            return _response("405 Method Not Allowed", b"only GET\n", ("Allow: GET, HEAD",))
+            return _response(
+                "405 Method Not Allowed",
+                b"only GET and HEAD are supported\n",
+                ("Allow: GET, HEAD",),
+            )
         if path.partition(b"?")[0] != PATH:
             return _response("404 Not Found", b"metrics are at " + PATH + b"\n")
         text = await self._text()

@@ -45,7 +45,7 @@ async def accept_clients(
         await sleep_until_tick(IDLE_PERIOD_S)
         with suppress(OSError):
             listeners = await listen()
-            log.info("listening on the socket now", **place)
+            log.info("listening on the socket after a retry", **place)
     await trio.serve_listeners(partial(_serve_until_gone, serve), listeners)
 
 

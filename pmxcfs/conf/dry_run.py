@@ -198,7 +198,11 @@ def _logged_errors(corosync: "subprocess.Popen[bytes]") -> str:
     errors += re.findall(r"^(?:parser? error|corosync:).*", log, re.MULTILINE)
     said = [each.strip(" .") for each in dict.fromkeys(errors) if "exiting with status" not in each]
     status = corosync.poll() or 0
-    end = f"it crashed with signal {-status}" if status < 0 else f"it gave no reason ({status})"
+    end = (
+        f"it crashed with signal {-status}"
+        if status < 0
+        else f"it exited with status {status} and no error message"
+    )
     return "; ".join(said[:3]) or end
 
 

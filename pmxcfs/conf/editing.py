@@ -39,7 +39,7 @@ class ConfError(CommandError):
 def template(name: str, uuid: str) -> str:
     """Return the corosync.conf of a new cluster, with an empty node list."""
     if not _WORD.fullmatch(name):
-        raise ConfError(f"{name!r} cannot be the name of a cluster: use one word")
+        raise ConfError(f"{name!r} is not a valid cluster name: use one word")
     return _TEMPLATE.format(name=name, uuid=uuid)
 
 
@@ -90,7 +90,7 @@ def with_node(text: str, name: str, addresses: Sequence[str], *, is_invited: boo
         raise ConfError(f"the cluster has {count}: give {name} one address for each link")
     for word in (name, *addresses):
         if not _WORD.fullmatch(word):
-            raise ConfError(f"{word!r} cannot be the name or the address of a host")
+            raise ConfError(f"{word!r} is not a valid host name or address")
     node_id = max((host.node_id for host in hosts), default=0) + 1
     lines = [
         "  node {",

@@ -121,7 +121,7 @@ def _why_lost(host: Host, new: Configuration, presence: ClusterView) -> str | No
     before, after = host.by_link, later.by_link
     working = before.keys() & after.keys() - presence.down_links.get(host.node_id, set())
     if not working and host.node_id != presence.own_id:
-        return "none of the links that are connected to it now would be left"
+        return "none of its currently connected links would remain"
     moved = [after[link] for link in sorted(working) if after[link] != before[link]]
     if (
         moved
@@ -160,18 +160,18 @@ def quorum_shortfall(
     needed = 1 if is_two_node else expected // 2 + 1
     if votes >= needed:
         return None
-    return f"the nodes that are present would have {votes} of {expected} votes, and need {needed}"
+    return f"the running nodes would have {votes} of {expected} votes, and need {needed}"
 
 
 def changes_to_confirm(old: Configuration, new: Configuration) -> Iterator[str]:
     """Yield a warning for each change that is valid, but that an operator should confirm."""
     if old.is_encrypted and not new.is_encrypted:
-        yield "without encryption, anyone in the network can join, and become root on all nodes"
+        yield "without encryption, anyone on the network can join, and become root on all nodes"
     elif old.encryption[0] != new.encryption[0] == "none":
-        yield "without a cipher, anyone in the network can read all files"
+        yield "without a cipher, anyone on the network can read all files"
     for host in old.hosts:
         if (renamed := successor(host, new)) is not None and renamed.name != host.name:
-            yield f"{host.name} would be listed as {renamed.name}, which has to be its host's name"
+            yield f"{host.name} would be listed as {renamed.name}, which must match its host name"
         later = new.host(host.name)
         for other in old.hosts if later is not None else ():
             if other != host and later and not set(later.addresses).isdisjoint(other.addresses):

@@ -94,7 +94,7 @@ def _check_sections(configuration: Configuration) -> Iterator[tuple[ConfProblem,
             yield ConfProblem(section.line, sentence, _UNKNOWN), True
     lists = [each for each in configuration.text.sections if each.path == "nodelist"]
     if len(lists) > 1:
-        sentence = "a second nodelist replaces the first nodes of the one before"
+        sentence = "a second nodelist overwrites nodes of the first nodelist"
         yield ConfProblem(lists[1].line, sentence, "write all nodes into one nodelist { }"), False
 
 
@@ -111,7 +111,7 @@ def _check_hosts(configuration: Configuration) -> Iterator[ConfProblem]:
     for node, host in zip(configuration.nodes, configuration.hosts, strict=True):
         if host.name in seen and "name" in node:
             sentence = f"two nodes have the name {excerpt(host.name)}"
-            yield ConfProblem(node["name"].line, sentence, "give each the name of its host")
+            yield ConfProblem(node["name"].line, sentence, "give each node its host name")
         seen.add(host.name)
         for address in addresses_of(node).values():
             if address.value in names and address.value != host.name:
@@ -123,7 +123,10 @@ def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
     """Report two_node with 3+ nodes. Corosync claims to ignore it, but obeys it in a partition."""
     count = len(configuration.hosts)
     if count > 2 and configuration.number("quorum.two_node"):
-        sentence = f"with two_node and {count} nodes, each part of a cut network can be writable"
+        sentence = (
+            f"with two_node and {count} nodes, both sides of a network partition can be writable "
+            "(split brain)"
+        )
         line = configuration.settings["quorum.two_node"].line
         yield ConfProblem(line, sentence, "delete this line")
 
@@ -179,7 +182,7 @@ def _why_unused(section: str, key: str, configuration: Configuration) -> str | N
     if (is_for_knet and transport != "knet") or (key == "mcastaddr" and transport != "udp"):
         return f"with the transport {transport}"
     if key == "two_node" and configuration.number("quorum.auto_tie_breaker"):
-        return "beside auto_tie_breaker"
+        return "together with auto_tie_breaker"
     if key == "votes" and section == "quorum":
         return "if there is a nodelist"
     return None

@@ -287,12 +287,12 @@ def _problem_of_encoding(text: bytes) -> ConfProblem | None:
     """Return a problem if corosync cannot read the file's encoding or line endings."""
     if text.startswith(codecs.BOM_UTF8):
         return ConfProblem(
-            None, "the text begins with a byte-order mark", "save it as UTF-8 without one"
+            None, "the file begins with a byte-order mark", "save it as UTF-8 without one"
         )
     if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or b"t\0o\0t\0e\0m\0" in text:
-        return ConfProblem(None, "the text is UTF-16", "save it as UTF-8")
+        return ConfProblem(None, "the file is encoded as UTF-16", "save it as UTF-8")
     if b"\r" in text and b"\n" not in text:
-        return ConfProblem(None, "the lines end in CR", "save the text with LF line ends")
+        return ConfProblem(None, "the lines end in CR", "save the file with LF line endings")
     return None
 
 
@@ -300,7 +300,7 @@ def _sections(text: bytes) -> Section | ConfProblem:
     open_sections = [Section("", 1)]
     for number, line in enumerate(text.split(b"\n"), start=1):
         if b"\0" in line:
-            return ConfProblem(number, "the line has a NUL in it", "delete that character")
+            return ConfProblem(number, "the line contains a NUL byte", "delete that character")
         if len(line) > LINE_BYTES_MAX:
             sentence = f"the line is longer than {LINE_BYTES_MAX} bytes"
             return ConfProblem(number, sentence, "shorten or split it")
@@ -321,7 +321,7 @@ def _sections(text: bytes) -> Section | ConfProblem:
         last = open_sections[-1]
         name = last.path.rpartition(".")[2]
         return ConfProblem(
-            last.line, f"section `{name}` has no end", "write a line `}` where it ends"
+            last.line, f"section `{name}` is not closed", "write a line `}` where it ends"
         )
     return open_sections[0]
 
@@ -345,16 +345,14 @@ def _item(words: str, within: Section, line: int) -> Setting | Section | ConfPro
         if not key and not prefix:  # in a section, only 3.1.10 refuses it
             return ConfProblem(line, "this value has no key", "write `key: value`")
         if not KEY.fullmatch(prefix + key) or not 3 <= len(prefix + key) <= PATH_CHARACTERS_MAX:
-            sentence = f"`{excerpt(prefix + key)}` cannot be a key"
+            sentence = f"`{excerpt(prefix + key)}` is not a valid key"
             return ConfProblem(
                 line, sentence, "write letters, digits, `_` and `-` before the colon"
             )
         return Setting(key, value, line)
     if words == "}":
         if not within.path:
-            return ConfProblem(
-                line, "this `}` ends a section that has not begun", "delete this `}`"
-            )
+            return ConfProblem(line, "this `}` has no matching `{`", "delete this `}`")
         return None
     if "}" in words:
         return ConfProblem(line, "there is text beside `}`", "put `}` on a line of its own")

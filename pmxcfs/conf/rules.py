@@ -93,7 +93,7 @@ def _check_totem(configuration: Configuration) -> Iterator[ConfProblem]:
     totem = next((each for each in configuration.text.sections if each.path == "totem"), None)
     if totem is None:
         yield ConfProblem(
-            None, "there is no section totem", "write `totem {`, `version: 2` and `}`"
+            None, "there is no totem section", "write `totem {`, `version: 2` and `}`"
         )
         return
     if configuration.number("totem.version") != 2:
@@ -138,7 +138,7 @@ def _check_nodes(configuration: Configuration) -> Iterator[ConfProblem]:
     nodes = configuration.nodes
     if not nodes:
         remedy = "write nodelist { } with a node { } for each host: name, nodeid and ring0_addr"
-        yield ConfProblem(None, "there is no list of nodes", remedy)
+        yield ConfProblem(None, "there is no nodelist", remedy)
         return
     kept = {each for host in configuration.hosts for each in host.addresses}
     for node in (node for listed in configuration.node_lists for node in listed.values()):
@@ -168,7 +168,8 @@ def _check_node(node: Node, host: Host, configuration: Configuration) -> Iterato
     for link, address in addresses.items():
         if link >= LINKS_MAX:
             sentence = (
-                f"there can be {LINKS_MAX} links, from ring0_addr to ring{LINKS_MAX - 1}_addr"
+                f"there can be at most {LINKS_MAX} links, from ring0_addr to "
+                f"ring{LINKS_MAX - 1}_addr"
             )
             yield ConfProblem(address.line, sentence, "use a lower number")
         yield from _check_address(address, configuration)
@@ -264,14 +265,18 @@ def _check_links(configuration: Configuration) -> Iterator[ConfProblem]:
         line = min(
             addresses_of(node)[link].line for node in nodes for link in addresses_of(node) if link
         )
-        yield ConfProblem(line, f"{transport} can only use one link", "write `transport: knet`")
+        yield ConfProblem(
+            line, f"the transport {transport} can only use one link", "write `transport: knet`"
+        )
     if transport == "udp" and not (
         configuration.value("totem.cluster_name")
         or {"mcastaddr", "broadcast"} & configuration.links.get(0, {}).keys()
     ):
         line = configuration.settings["totem.transport"].line
         yield ConfProblem(
-            line, "udp needs a cluster_name", "write `cluster_name: NAME` in totem { }"
+            line,
+            "the transport udp needs a cluster_name",
+            "write `cluster_name: NAME` in totem { }",
         )
     for link, settings in configuration.links.items():
         known = [each for key, each in settings.items() if key in _LINK_KEYS]
@@ -290,15 +295,21 @@ def _check_families(addresses: Sequence[Setting | None]) -> Iterator[ConfProblem
     for setting, version in versions[1:]:
         if version != versions[0][1]:
             sentence = f"{setting.value} is IPv{version}, and {versions[0][0].value} is not"
-            yield ConfProblem(setting.line, sentence, "use one kind of address for each link")
+            yield ConfProblem(setting.line, sentence, "use one address family for each link")
 
 
 def _check_link(settings: Mapping[str, Setting], transport: str) -> Iterator[ConfProblem]:
     ttl, priority = settings.get("ttl"), settings.get("knet_link_priority")
     if ttl is not None and transport != "udp" and as_number(ttl.value) != 1:
-        yield ConfProblem(ttl.line, f"{transport} has no ttl", "delete this line")
+        yield ConfProblem(
+            ttl.line, f"the transport {transport} does not support ttl", "delete this line"
+        )
     if priority is not None and transport != "knet" and as_number(priority.value) != 1:
-        yield ConfProblem(priority.line, f"{transport} has no link priority", "delete this line")
+        yield ConfProblem(
+            priority.line,
+            f"the transport {transport} does not support link priorities",
+            "delete this line",
+        )
 
 
 # Timeouts of the totem protocol, all in milliseconds.
@@ -348,15 +359,17 @@ def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
         for key in ("two_node", "last_man_standing", "auto_tie_breaker", "allow_downscale"):
             if is_on(key):
                 yield ConfProblem(
-                    line(key), f"{key} and a device exclude each other", "delete this line"
+                    line(key), f"{key} cannot be combined with a quorum device", "delete this line"
                 )
         device = configuration.settings.get("quorum.device.votes")
         device_votes = configuration.number("quorum.device.votes")
         if device is None and (expected or sum(votes) != len(votes)):
-            sentence = "the device needs `votes`, because node votes or expected_votes are set"
+            sentence = (
+                "the quorum device needs `votes`, because node votes or expected_votes are set"
+            )
             yield ConfProblem(line("device.model"), sentence, "write `votes: 1` in device { }")
         elif device is not None and device_votes and expected and expected - device_votes < 2:
-            sentence = "the device has too many votes for these expected_votes"
+            sentence = "the quorum device has too many votes for these expected_votes"
             yield ConfProblem(device.line, sentence, "delete the line `expected_votes`")
     elif (
         sum(votes) % 2

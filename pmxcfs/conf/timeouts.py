@@ -87,7 +87,7 @@ def _check_failover(
     if 0 < (written_ms := configuration.number("totem.token")) < TOKEN_MS_MIN:
         yield ConfProblem(
             configuration.line("totem.token"),
-            f"token is {written_ms} milliseconds, so a busy node can be taken for a failed one",
+            f"token is {written_ms} milliseconds, so a busy node can be mistaken for a failed one",
             f"write `token: {TOKEN_MS_MIN}` or more",
         )
     if consensus_ms < token_ms:

@@ -98,7 +98,7 @@ class ConfValidator:
     ) -> None:
         draft = path.decode(errors="replace")
         self.refusal = Refusal(draft, tuple(found), int(time.time()), in_use, is_anothers)
-        why = "it is another cluster's" if is_anothers else "corosync could not work with it"
+        why = "it belongs to another cluster" if is_anothers else "corosync could not work with it"
         log.warning(
             f"refused a new corosync.conf, as {why}",
             draft=draft,

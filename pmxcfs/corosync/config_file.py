@@ -59,13 +59,18 @@ CHUNK_PAUSE_S_MAX = 0.5
 class PublishResult(Enum):
     """Whether a configuration was written to the host, or why not. The values are log messages."""
 
-    EMPTY = "the tree has no such file"
-    SAME = "the host has the same text"
-    BROKEN = "corosync could not work with the tree's corosync.conf, the host keeps its own"
-    LACKING = "this host lacks something for the tree's corosync.conf, and keeps its own until then"
-    NO_VERSION = "the tree's corosync.conf has no config_version above 0, the host keeps its own"
+    EMPTY = "the tree has no corosync.conf"
+    SAME = "the host's corosync.conf is up to date"
+    BROKEN = "corosync could not work with the tree's corosync.conf; the host's copy is unchanged"
+    LACKING = (
+        "the tree's corosync.conf needs a key, user or directory that this host lacks; the "
+        "host's copy is unchanged until it exists"
+    )
+    NO_VERSION = (
+        "the tree's corosync.conf has no config_version above 0; the host's copy is unchanged"
+    )
     OLDER = "the host's corosync.conf is newer than the tree's"
-    REMOVED = "the tree's corosync.conf does not list this host, which keeps its own"
+    REMOVED = "the tree's corosync.conf does not list this host; the host's copy is unchanged"
     WRITTEN = "wrote corosync's configuration"
 
 
@@ -231,7 +236,7 @@ class Publisher:
 
     def _warn_late(self) -> None:
         log.warning(
-            "writing corosync's configuration waits for the host's disk",
+            "writing corosync's configuration is blocked by a slow disk",
             path=str(self._path),
             waited_s=WRITE_S_MAX,
         )
@@ -265,7 +270,7 @@ class Publisher:
         write_atomically(kept, host_text, MODE)
         report = log.warning if version_of(host_text) >= version_of(text) else log.info
         report(
-            "the host's corosync.conf was not the cluster's: replaced, and kept beside it",
+            "the host's corosync.conf differed from the cluster's: replaced it, and saved a backup",
             kept=str(kept),
             tree_version=version_of(text),
             host_version=version_of(host_text),

@@ -131,7 +131,7 @@ class CpgHandle(Handle[CpgEvent]):
 
 def _cpg_name(name: bytes) -> "CData":
     if len(name) > lib.CPG_MAX_NAME_LENGTH:
-        raise ValueError(f"a group's name has at most {lib.CPG_MAX_NAME_LENGTH} bytes: {name!r}")
+        raise ValueError(f"a group name can have at most {lib.CPG_MAX_NAME_LENGTH} bytes: {name!r}")
     return ffi.new("struct cpg_name *", (len(name), name.ljust(lib.CPG_MAX_NAME_LENGTH, b"\0")))
 
 

@@ -61,14 +61,14 @@ _MEANING = {
     Code.LIBRARY: "corosync is not running or the connection broke",
     Code.TIMEOUT: "corosync does not answer: it hangs, or its machine is overloaded",
     Code.TRY_AGAIN: "corosync is busy",
-    Code.BUSY: "our last request about the group is not done yet",
-    Code.INTERRUPT: "a change of members or a signal interrupted the request",
+    Code.BUSY: "the previous join or leave request is still in progress",
+    Code.INTERRUPT: "a membership change or a signal interrupted the request",
     Code.INVALID_PARAM: "corosync refused an argument",
-    Code.NO_MEMORY: "no memory, or /dev/shm is full",
+    Code.NO_MEMORY: "out of memory, or /dev/shm is full",
     Code.BAD_HANDLE: "the connection is closed",
     Code.ACCESS: "corosync does not allow this user to connect",
     Code.NOT_EXIST: "no such group, key or service",
-    Code.EXIST: "we are in the group already",
+    Code.EXIST: "this daemon is already in the group",
     Code.TOO_BIG: "the message is too big",
 }
 

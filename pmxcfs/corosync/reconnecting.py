@@ -107,7 +107,7 @@ class ServiceClient:
                 raise others from None
         finally:
             if not await close_with_timeout(handle, CLOSE_S_MAX):
-                self._log.warning("corosync does not answer, cutting the connection")
+                self._log.warning("corosync does not answer, aborting the connection")
 
     def note_left(self) -> None:
         """Record that this node leaves the group. The backoff grows with each repeated leave."""
@@ -117,7 +117,7 @@ class ServiceClient:
         self._left_at_s = now_s
         if self._leaves > 1:
             self._log.warning(
-                "left the group again, waiting before rejoining",
+                "left the process group repeatedly, backing off before rejoining",
                 times=self._leaves,
                 pause_s=self._pause_s(),
             )
@@ -134,22 +134,22 @@ class ServiceClient:
             self._failing_since_s = now_s
         is_normal = error.code == Code.LIBRARY and now_s - self._failing_since_s < ABSENCE_S_NORMAL
         if not (is_normal or self._has_warned):
-            self._log.warning("cannot use corosync, trying again until it works", error=str(error))
+            self._log.warning("corosync is unavailable, retrying", error=str(error))
             self._has_warned = True
         self._note_trouble(str(error))
 
     def note_silence(self) -> None:
         """Record that corosync has not accepted the connection yet; callable from any thread."""
-        self._note_trouble("corosync does not answer our attempt to connect")
+        self._note_trouble("corosync does not answer the connection request")
         self._log.warning(
-            "corosync does not answer, waiting for it to let us connect",
+            "corosync does not answer the connection request, still waiting",
             waited_s=ANSWER_S_MAX,
         )
 
     def note_success(self) -> None:
         """Record that the service is available."""
         if self._has_warned:
-            self._log.info("corosync works again")
+            self._log.info("corosync is available again")
         self._failing_since_s, self._has_warned = None, False
         self.trouble = None
 

@@ -331,7 +331,7 @@ class Sender:
         """Fail all queued messages. This does not change the order of later ones."""
         waiting = self._outbox.take_back()
         self._log.warning(
-            "corosync accepts no messages, so the waiting ones fail",
+            "corosync accepts no messages: failing all queued messages",
             messages=len(waiting),
             waited_s=STALL_S_MAX,
         )
@@ -350,7 +350,9 @@ class Sender:
         is_lost = error.code in (Code.LIBRARY, Code.BAD_HANDLE)
         self._is_open &= not is_lost
         failed = self._outbox.take_back() if is_lost else [self._outbox.pop()]
-        self._log.warning("could not send to the group", messages=len(failed), error=str(error))
+        self._log.warning(
+            "could not send messages to the process group", messages=len(failed), error=str(error)
+        )
         self._refuse(failed)
         return False
 

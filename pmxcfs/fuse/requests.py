@@ -186,7 +186,7 @@ def errno_of(error: Exception) -> int:
     """Return the errno for a failed request. An unexpected exception is logged, and gives EIO."""
     if isinstance(error, OperationError):
         return error.errno
-    log.error("a request of the kernel failed", exc_info=error)
+    log.error("a FUSE request failed unexpectedly", exc_info=error)
     return EIO
 
 

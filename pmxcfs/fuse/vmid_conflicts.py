@@ -34,9 +34,9 @@ class VmidConflictLog:
             self._logged_at_s.clear()
         self._logged_at_s[wanted.vmid] = now_s
         guest = guests.get(wanted.vmid)
-        assert guest is not None, "it conflicts"
+        assert guest is not None, "a conflicting guest must exist"
         place = f"nodes/{guest.node}/{DIRECTORY_OF_KIND[guest.kind].decode()}"
         log.warning(
-            f"guest {guest.vmid} is in {place}: move it, its number cannot be used twice",
+            f"VMID {guest.vmid} is already used in {place}: move that guest, or use another VMID",
             refused=path.decode(),
         )

@@ -88,7 +88,7 @@ class IpcService:
                 log.warning("the IPC service cannot start, retrying", error=self.trouble)
             except* Exception as failures:
                 # The file system is more important than this service.
-                self.trouble = "it failed"
+                self.trouble = "an unexpected error occurred, see the log"
                 log.exception("the IPC service failed, restarting it", exc_info=failures)
             self._is_settled.set()
             await trio.sleep(RESTART_PAUSE_S)
@@ -159,7 +159,7 @@ class IpcService:
     def _tell_end(self, process: _Process) -> None:
         status = process.returncode
         if status == EADDRINUSE:
-            self.trouble = f"another process already serves as {self._name}"
+            self.trouble = f"another process already uses the IPC name {self._name}"
             if not self._has_complained:
                 log.error(
                     "another process already serves IPC clients: stop it, or use --ipc-name",

@@ -94,7 +94,7 @@ async def _start(work: Callable[[], None]) -> None:
             if reserve is not None and reserve.takes(work):
                 return None
             if not is_logged:
-                log.warning("cannot start a thread, retrying until it works")
+                log.warning("cannot start a thread because of the process limit, retrying")
         is_logged = True
         await trio.sleep(THREAD_RETRY_S)
 

@@ -136,7 +136,7 @@ def _wait_for_lock(path: Path, wait_s: float, deed: str) -> ExitStack:
             raise StartError(f"{daemon} {deed}: stop it first")
         if not is_logged:
             log.info(
-                "another pmxcfs is running, waiting until it ends", pid=daemon.pid, wait_s=wait_s
+                "another pmxcfs is running, waiting for it to exit", pid=daemon.pid, wait_s=wait_s
             )
             is_logged = True
         time.sleep(_PAUSE_S)
@@ -195,7 +195,7 @@ def _replace(path: Path, old: int, opened: ExitStack) -> Daemon | None:
         return Daemon(None)  # another starting daemon is replacing it too
     except OSError as error:
         raise StartError(f"cannot replace {path}: {error.strerror}") from error
-    log.info("replaced the lock file, as other accounts could open it", path=path)
+    log.info("replaced the lock file, as other users could open it", path=path)
     return None
 
 
@@ -293,7 +293,7 @@ def _restrict(path: Path, mode: int) -> bool:
     if not found & ~mode:
         return False
     path.chmod(found & mode)
-    log.info("removed the permissions of other accounts", path=path, mode=f"{found & mode:04o}")
+    log.info("removed the permissions of other users", path=path, mode=f"{found & mode:04o}")
     return True
 
 

@@ -56,7 +56,7 @@ _STDERR = 2
 _FACILITY_DAEMON = 3
 _UNCOUNTED = (logging.DEBUG, logging.CRITICAL)  # debug was requested, critical is rare
 _NO_FIELD_LETTERS = re.compile(r"[^A-Z0-9_]")
-_LOST = "log lines were lost, because the log did not accept them"
+_LOST = "log lines were dropped, because the log output was blocked or closed"
 
 Write = Callable[[logging.LogRecord], object]
 

@@ -74,7 +74,7 @@ def check_other_daemon(options: Options) -> Iterator[Advice]:
         yield Advice(
             "other-daemon",
             f"{other} already uses {database}",
-            ("it has another --run-dir, or is the C daemon",),
+            ("that daemon uses another --run-dir, or is the C daemon",),
             (
                 f"fuser -v {shlex.quote(str(options.lock_file))}",
                 "ps -C pmxcfs -o pid,lstart,args",
@@ -163,7 +163,8 @@ async def own_address(
         return address
     if listed is not None and not is_removed:
         log.info(
-            "publishing the address in corosync.conf: the host's name has none", address=listed
+            "the host name does not resolve to a usable address: using the one from corosync.conf",
+            address=listed,
         )
         return listed
     if not options.has_given_name and not is_removed:
@@ -221,12 +222,12 @@ def _check_disk(directory: Path) -> Iterator[Advice]:
         return  # startup creates it, or reports why it cannot
     place = shlex.quote(str(directory))
     free_bytes = disk.f_bfree * disk.f_frsize
-    hint = "the first start needs room for a new database"
+    hint = "the first start needs free space for a new database"
     if disk.f_flag & os.ST_RDONLY:
         yield Advice(
             "disk-read-only",
             f"the disk of {directory} is read-only",
-            ("the kernel does that after an error of the disk",),
+            ("the kernel remounts a file system read-only after a disk error",),
             ("dmesg | tail -n 30", f"findmnt --target {place}"),
         )
     elif (directory / DATABASE_NAME).exists():

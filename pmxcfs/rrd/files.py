@@ -241,14 +241,14 @@ class RrdFiles:
         base = self._directory.resolve()
         path = (base / update.file).resolve()
         if not path.is_relative_to(base):
-            raise FileRefusedError(f"a link leads out of {base}")
+            raise FileRefusedError(f"a symbolic link points outside of {base}")
         try:
             if not path.exists():
                 self._take_room()
                 path.parent.mkdir(parents=True, exist_ok=True)
                 _create(path, update, now_s)
             elif not path.is_file():
-                raise FileRefusedError("it is not a regular file")
+                raise FileRefusedError("the path is not a regular file")
             else:
                 _check_columns(path, update)
         except OSError as error:
@@ -288,7 +288,7 @@ def _form_of(key: bytes) -> tuple[_ValueFormat, str]:
         raise ProtocolError("unknown kind of metrics")
     names = name.partition("/")[2].split("/")
     if len(names) != form.schema.names or not all(map(_NAME.fullmatch, names)):
-        raise ProtocolError("not a valid file name")
+        raise ProtocolError("the key is not a valid file name")
     return form, "/".join(names)
 
 
@@ -306,9 +306,9 @@ def _check_time(stamp: str, now_s: int) -> str:
     if stamp == _NOW:
         return str(now_s)  # rrdcached only accepts numeric timestamps
     if not _TIME.fullmatch(stamp):
-        raise ProtocolError(f"the time is {stamp[:40]!r}")
+        raise ProtocolError(f"invalid timestamp {stamp[:40]!r}")
     if float(stamp) > now_s + FUTURE_S_MAX:
-        raise ProtocolError(f"the time {stamp} is far in the future")
+        raise ProtocolError(f"the timestamp {stamp} is far in the future")
     return stamp
 
 
@@ -327,14 +327,14 @@ def _check_value(name: str, value: str, *, is_counter: bool) -> str:
         return value
     if value == _UNKNOWN or _NO_NUMBER.fullmatch(value):
         return _UNKNOWN
-    raise ProtocolError(f"{name} is {value[:40]!r}")
+    raise ProtocolError(f"invalid value for {name}: {value[:40]!r}")
 
 
 def _ascii(text: bytes) -> str:
     try:
         return text.decode("ascii")
     except UnicodeDecodeError:
-        raise ProtocolError("it is not ASCII") from None
+        raise ProtocolError("the key or value is not ASCII") from None
 
 
 def _check_columns(path: Path, update: ArchiveUpdate) -> None:

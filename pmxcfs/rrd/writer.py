@@ -136,7 +136,7 @@ class Rrdcached:
         try:
             return self._exchange(request)
         except EOFError as error:
-            raise ConnectionError("it hung up") from error
+            raise ConnectionError("rrdcached closed the connection") from error
 
     def _connect(self) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -155,7 +155,7 @@ class Rrdcached:
     def _line(self) -> str:
         while b"\n" not in self._rest:
             if len(self._rest) > ANSWER_BYTES_MAX:
-                raise ValueError("the answer has no end")
+                raise ValueError("rrdcached's response line is too long")
             piece = self._within_time().recv(ANSWER_BYTES_MAX)
             if not piece:
                 raise EOFError
@@ -303,7 +303,7 @@ class RrdWriter:
             )
         except NoRoomError as error:
             self._drop(
-                "no room for more RRD files; remove those of guests that are gone",
+                "no room for more RRD files; remove those of deleted guests",
                 reason=str(error),
                 key=name,
             )
@@ -311,7 +311,7 @@ class RrdWriter:
             self._retry_at_s = time.monotonic() + RETRY_S
             self._drop("rrdcached does not answer", reason=str(error))
         except Exception:
-            log.exception("metrics could not be written, which should not happen", key=name)
+            log.exception("unexpected error while writing metrics", key=name)
             self.refused += 1
 
     def _hand_over(self, path: Path, text: str) -> None:
@@ -335,7 +335,7 @@ class RrdWriter:
                 if time.monotonic() >= self._rrdcached.answered_s + RESTART_S_MAX:
                     raise
             if self._is_stopping.wait(RESTART_POLL_S):
-                raise NoResponseError("it has stopped, and this daemon is stopping too")
+                raise NoResponseError("rrdcached has stopped, and this daemon is stopping too")
 
     def _refuse(self, sentence: str, name: str, error: Exception) -> None:
         log.warning(sentence, key=name, reason=str(error))

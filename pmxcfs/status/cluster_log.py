@@ -111,7 +111,9 @@ class ClusterLog:
             self._insert(entry)
         else:
             node = entry.node.decode(errors="replace")
-            log.debug("ignoring a log entry that is not new", node=node, uid=entry.uid)
+            log.debug(
+                "ignoring a duplicate or outdated cluster log entry", node=node, uid=entry.uid
+            )
 
     def state(self) -> bytes:
         """Sort the log and return its ring, as it is sent to other members (131 072 bytes)."""
@@ -173,7 +175,7 @@ def _log_of(member: Member, ring: bytes) -> list[LogEntry]:
     try:
         return decode_ring(ring)
     except ProtocolError as error:
-        log.warning("ignoring a member's cluster log", member=member, reason=str(error))
+        log.warning("ignoring a member's invalid cluster log", member=member, reason=str(error))
         return []
 
 
@@ -271,7 +273,7 @@ def _walk(data: bytes, *, stops_early: bool) -> Iterator[LogEntry]:
         size = size_at(data, place)
         room -= size
         if place % _ALIGNMENT or room < 0:
-            raise ProtocolError(f"a link in the cluster log points to offset {place}")
+            raise ProtocolError(f"a link in the cluster log points to the invalid offset {place}")
         older = _LINKS.unpack_from(data, place)[0]
         is_last = place < older <= newest
         if not (is_last and stops_early):

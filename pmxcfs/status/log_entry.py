@@ -125,17 +125,19 @@ def decode_entry(data: bytes) -> LogEntry:
         raise ProtocolError(f"invalid log entry of {len(data)} bytes")
     _, _, uid, time_s, node, ident, pid, priority, *lengths = _HEADER.unpack_from(data)
     if _OVERHEAD_BYTES + sum(lengths) != len(data):
-        raise ProtocolError(f"a log entry of {len(data)} bytes states another length")
+        raise ProtocolError(
+            f"the header of a log entry does not match its size of {len(data)} bytes"
+        )
     return LogEntry(uid, time_s, node, ident, pid, priority, *_strings(data, lengths))
 
 
 def size_at(data: bytes, place: int) -> int:
     """Return the size of the entry at an offset of a ring; raise ProtocolError if it cannot fit."""
     if place + _HEADER.size > len(data):
-        raise ProtocolError(f"no room for a log entry at offset {place}")
+        raise ProtocolError(f"truncated log entry at offset {place}")
     size: int = _OVERHEAD_BYTES + sum(_HEADER.unpack_from(data, place)[8:])
     if size > ENTRY_BYTES_MAX or place + size > len(data):
-        raise ProtocolError(f"a log entry of {size} bytes at offset {place}")
+        raise ProtocolError(f"a log entry of {size} bytes at offset {place} is too large")
     return size
 
 

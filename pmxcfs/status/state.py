@@ -133,7 +133,7 @@ class ClusterStatus:
         """
         name = self.membership.name_of(node_id)
         if len(update.value) > VALUE_BYTES_MAX:
-            raise ProtocolError(f"a value of {len(update.value)} bytes")
+            raise ProtocolError(f"a status value of {len(update.value)} bytes is too large")
         if update.key == IP_KEY:
             decode_ip(update.value)
         if is_metrics(update):
@@ -160,7 +160,7 @@ class ClusterStatus:
         try:
             self._set_own(update, now_s)
         except LimitExceededError as error:
-            log.warning("rejected a value from a client", key=key, reason=str(error))
+            log.warning("rejected a status value from an IPC client", key=key, reason=str(error))
             raise OperationError(ENOMEM) from None
         except ProtocolError:
             raise OperationError(ENOMEM) from None

@@ -67,7 +67,9 @@ class Table:
         if not data:
             self.values.pop(key, None)
         elif size_bytes > TABLE_BYTES_MAX or (before is None and len(self.values) >= KEYS_MAX):
-            raise LimitExceededError(f"{self._owner} publishes too much, {len(self.values)} keys")
+            raise LimitExceededError(
+                f"{self._owner} exceeds the limit for status values, with {len(self.values)} keys"
+            )
         else:
             self.values[key] = Value(data, 0 if before is None else (before.version + 1) % 2**32)
         self._size_bytes = size_bytes
@@ -109,7 +111,9 @@ class Metrics:
         if key not in self._samples and len(self._samples) >= SAMPLES_MAX:
             self._drop_outdated(now_s)
             if len(self._samples) >= SAMPLES_MAX:
-                raise LimitExceededError(f"there are already metrics for {len(self._samples)} keys")
+                raise LimitExceededError(
+                    f"too many metrics: there are already {len(self._samples)} keys"
+                )
         self._samples[key] = _Sample(value.partition(b"\0")[0], now_s)
 
     def dump(self, now_s: int) -> Dump:

@@ -77,4 +77,4 @@ def test_flood_of_published_values_uses_bounded_memory_on_peers(lab, nodes, mixt
     said = attack(lab, mixture, "pve_kvstore_v1", "4", "1", str(FLOOD), "FLOOD")
     for name, pid in pids(lab, mixture).items():
         assert resident_bytes(lab, pid, name) - before[name] < GROWTH_BYTES_MAX
-        assert "publishes too much" in said[name]
+        assert "exceeds the limit for status values" in said[name]

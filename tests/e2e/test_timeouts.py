@@ -268,7 +268,7 @@ def test_daemon_rejoins_after_corosync_hang_without_sending_expired_changes(lab,
         assert ask(nodes["node2"], "late")[0] in ("EIO", "EBUSY")
 
         def has_given_up():
-            assert "cutting the connection" in log_of(lab, "node2") or "TIMEOUT" in log_of(
+            assert "aborting the connection" in log_of(lab, "node2") or "TIMEOUT" in log_of(
                 lab, "node2"
             )
 

@@ -66,7 +66,7 @@ class Daemon:
         Without what a test brought about by giving a guest's number to another one.
         """
         complaints = [line for line in self.log if any(word in line for word in _COMPLAINTS)]
-        return [line for line in complaints if "its number cannot be used twice" not in line]
+        return [line for line in complaints if "or use another VMID" not in line]
 
     @property
     def is_mounted(self):

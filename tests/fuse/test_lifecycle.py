@@ -360,7 +360,7 @@ def test_aborted_fuse_connection_exits_with_failure_and_restart_recovers(new_dae
     finally:
         subprocess.run(["umount", control], check=True)
     assert daemon.wait() == 255
-    assert any("cut the connection" in line for line in daemon.complaints)
+    assert any("was closed without an unmount" in line for line in daemon.complaints)
     daemon.start("-l")
     assert daemon.stop() == 0
 

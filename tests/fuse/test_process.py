@@ -162,7 +162,7 @@ def test_only_start_and_stop_have_real_time_priority(daemon, through, policy):
         with starting:
             assert starting.stderr is not None
             try:
-                assert any("waiting until it ends" in line for line in starting.stderr)
+                assert any("waiting for it to exit" in line for line in starting.stderr)
                 assert os.sched_getscheduler(starting.pid) == policy
             finally:
                 starting.kill()

@@ -31,6 +31,6 @@ def test_start_at_the_process_limit_reports_the_cause(new_daemon, threads):
         no_more_processes(starting.pid, but=threads),
     ):
         _, told = starting.communicate("\n", timeout=4 * WITHIN_S)
-    assert "this host has reached its limit of processes" in told
+    assert "this host has reached its process limit" in told
     assert "Traceback" not in told
     assert starting.returncode == 255

@@ -49,7 +49,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "127.0.0.1:19221", severity: warning}
             exp_annotations:
-              summary: "2 nodes are called 127.0.0.1:19221: give each target its own label instance"
+              summary: "2 nodes share the instance label 127.0.0.1:19221: give each scrape target its own"
   - name: nodes of one cluster keep different trees
     interval: 15s
     input_series:
@@ -121,7 +121,7 @@ tests:
         alertname: PmxcfsSlowDisk
         exp_alerts:
           - exp_labels: {instance: a1, severity: warning}
-            exp_annotations: {summary: a commit on a1 takes more than 100 ms on average}
+            exp_annotations: {summary: a database commit on a1 takes more than 100 ms on average}
       - {eval_time: 25m, alertname: PmxcfsSlowDisk, exp_alerts: []}
   - name: the tree fills, a lock is forgotten, callers wait, metrics are lost
     interval: 15s
@@ -146,22 +146,22 @@ tests:
         alertname: PmxcfsTreeNearlyFull
         exp_alerts:
           - exp_labels: {instance: a1, severity: warning}
-            exp_annotations: {summary: the tree on a1 has reached 80 % of a limit}
+            exp_annotations: {summary: the tree on a1 has reached 80 % of its size or entry limit}
       - eval_time: 5m
         alertname: PmxcfsOldLock
         exp_alerts:
           - exp_labels: {instance: a1, severity: warning}
-            exp_annotations: {summary: a lock has not been refreshed for ten minutes (seen on a1)}
+            exp_annotations: {summary: a cluster lock has not been refreshed for ten minutes (seen on a1)}
       - eval_time: 5m
         alertname: PmxcfsCallersWait
         exp_alerts:
           - exp_labels: {instance: a1, queue: callers, severity: warning}
-            exp_annotations: {summary: 200 programs on a1 are waiting for their changes}
+            exp_annotations: {summary: 200 programs on a1 are blocked in writes to /etc/pve}
       - eval_time: 9m
         alertname: PmxcfsMetricsLost
         exp_alerts:
           - exp_labels: {instance: a1, result: dropped, severity: warning}
-            exp_annotations: {summary: "values for graphs are being dropped on a1: check rrdcached"}
+            exp_annotations: {summary: "RRD metrics for graphs are being dropped on a1: check rrdcached"}
       - eval_time: 5m
         alertname: PmxcfsFsyncFails
         exp_alerts:
@@ -171,7 +171,7 @@ tests:
         alertname: PmxcfsFsyncWeak
         exp_alerts:
           - exp_labels: {instance: a2, disks: this_node, severity: info}
-            exp_annotations: {summary: fsync on a2 covers only that node's disk}
+            exp_annotations: {summary: "fsync on a2 only makes changes durable on that node's disk, not on a majority"}
   - name: a full disk raises alerts while small writes still succeed, and another one when they fail
     interval: 15s
     input_series:

@@ -62,7 +62,7 @@ def test_addresses_must_be_unique_and_one_per_link():
 
 @pytest.mark.parametrize("name", ["two words", "a\n}", "", "#a"])
 def test_name_that_would_break_the_syntax_is_refused(name):
-    with pytest.raises(conf.ConfError, match="cannot be the name"):
+    with pytest.raises(conf.ConfError, match="is not a valid"):
         conf.with_node(FOUNDED, name, ["10.97.0.2"])
 
 

@@ -12,7 +12,11 @@ from tests.unit.conf.slips import GOOD
     [
         ("secauth", "secuath", "write `secauth`"),
         ("quorum_votes", "quorum_vote", "write `quorum_votes`"),
-        ("provider", "two_node: 1\n  provider", "each part of a cut network can be writable"),
+        (
+            "provider",
+            "two_node: 1\n  provider",
+            "both sides of a network partition can be writable",
+        ),
         ("secauth: off", "tokne: 5000", "write `token`"),
         ("secauth: off", "two_node: 1", "`two_node` in totem { }; move it into quorum { }"),
         ("secauth: off", "secauth: yes", "treats `secauth: yes` as off"),

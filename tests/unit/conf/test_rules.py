@@ -79,12 +79,16 @@ def test_valid_configuration_has_no_problems(text):
         (("cipher: none", "cipher: aes256"), "crypto_cipher: aes256", "`crypto_hash: sha256`"),
         (("transport: knet", "transport: kent"), "transport: kent", "write `transport: knet`"),
         (("provider", "expected_votes: 7\n  provider"), "expected_votes: 7", "too few"),
-        (("provider: corosync_votequorum", f"two_node: 1\n  {DEVICE}"), "two_node: 1", "exclude"),
+        (
+            ("provider: corosync_votequorum", f"two_node: 1\n  {DEVICE}"),
+            "two_node: 1",
+            "cannot be combined",
+        ),
         (("secauth: off", "netmtu: 15"), "netmtu: 15", "crashes"),
         (("secauth: off", "window_size: 50000"), "window_size: 50000", "crashes"),
-        (("system {", "}\nsystem {"), "}", "has not begun"),
+        (("system {", "}\nsystem {"), "}", "has no matching `{`"),
         (("debug: off", "what"), "what", "corosync cannot read `what`"),
-        (("debug: off\n}", "debug: off"), "logging {", "section `logging` has no end"),
+        (("debug: off\n}", "debug: off"), "logging {", "section `logging` is not closed"),
     ],
 )
 def test_mistake_is_reported_with_its_line_and_remedy(replacement, place, words):
@@ -97,13 +101,13 @@ def test_mistake_is_reported_with_its_line_and_remedy(replacement, place, words)
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        (b"", "no section totem"),
+        (b"", "no totem section"),
         (b"\xef\xbb\xbf" + GOOD.encode(), "byte-order mark"),
         (GOOD.encode("utf-16"), "UTF-16"),
         (GOOD.replace("\n", "\r").encode(), "end in CR"),
         (GOOD.encode() + b"#" + b"x" * 510, "longer than 510 bytes"),
         (GOOD.encode() + b"a: \0", "NUL"),
-        (GOOD.replace("  version", "\u00a0 version").encode(), "cannot be a key"),
+        (GOOD.replace("  version", "\u00a0 version").encode(), "is not a valid key"),
     ],
 )
 def test_unparsable_content_is_reported(text, words):

@@ -154,7 +154,7 @@ async def disk(monkeypatch):
         (conf(1), conf(2), False, True, 0, "wrote"),  # another node made the change
         (None, conf(2), True, True, 0, "wrote"),  # corosync does not run yet
         (conf(3), conf(2), True, False, 0, "'host_version': 3"),
-        (conf(1), conf(2, "logging {"), True, False, 0, "`logging` has no end"),
+        (conf(1), conf(2, "logging {"), True, False, 0, "`logging` is not closed"),
         (conf(1), conf(2, host="other"), True, False, 1, "does not list this host"),
     ],
 )

@@ -247,7 +247,9 @@ async def test_rejoin_backoff_applies_only_if_the_member_was_not_alone(rig, is_a
             rig.handle.tell(WITHOUT_US)
             if number == 1:
                 await rig.requested("join", 2)
-    assert any("left the group again" in line["event"] for line in lines) is not is_alone
+    assert (
+        any("left the process group repeatedly" in line["event"] for line in lines) is not is_alone
+    )
 
 
 async def test_messages_delivered_after_leaving_are_ignored(rig):

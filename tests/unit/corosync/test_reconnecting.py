@@ -99,7 +99,9 @@ async def test_repeated_leaves_back_off_exponentially(autojump_clock):
     assert pauses_s == [1.0, 6.0, 12.0, 24.0, 48.0, 60.0, 60.0]
     told = [(line["log_level"], line["times"], line["pause_s"]) for line in lines]
     assert told == [("warning", times, pauses_s[times - 1]) for times in range(2, 8)]
-    assert {line["event"] for line in lines} == {"left the group again, waiting before rejoining"}
+    assert {line["event"] for line in lines} == {
+        "left the process group repeatedly, backing off before rejoining"
+    }
 
 
 async def test_long_membership_resets_the_backoff(autojump_clock):

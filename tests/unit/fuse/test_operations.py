@@ -82,8 +82,8 @@ async def test_vmid_in_use_is_logged_with_the_location_of_its_guest():
             with refused(EEXIST):
                 await scene.create(directory, name)
     assert [line["event"] for line in logs] == [
-        "guest 100 is in nodes/a/qemu-server: move it, its number cannot be used twice",
-        "guest 101 is in nodes/a/lxc: move it, its number cannot be used twice",
+        "VMID 100 is already used in nodes/a/qemu-server: move that guest, or use another VMID",
+        "VMID 101 is already used in nodes/a/lxc: move that guest, or use another VMID",
     ]
 
 

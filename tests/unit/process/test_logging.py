@@ -182,7 +182,7 @@ def test_blocked_log_output_drops_lines_instead_of_blocking():
     outlet.flush()
     outlet.put(event("back"))
     outlet.flush()
-    (lost,) = [line for line in lines if "log lines were lost" in line]
+    (lost,) = [line for line in lines if "log lines were dropped" in line]
     assert len(lines) - 2 + int(lost.partition("count=")[2][:-1]) == QUEUE_MAX + 100
     assert lines[-1] == "[dcdb] warning: back"
 
@@ -254,7 +254,7 @@ def test_restarted_log_receives_new_lines_and_a_notice_of_lost_ones(tmp_path, li
     outlet.put(event("after its restart"))
     sentences = [fields_of(listener.recv(65_536))["PMXCFS_SENTENCE"] for _ in range(2)]
     assert sentences == [
-        "log lines were lost, because the log did not accept them",
+        "log lines were dropped, because the log output was blocked or closed",
         "after its restart",
     ]
 

@@ -20,9 +20,7 @@ STORAGE = b"pve-storage-9.0/n/s"
 FILE = "pve-storage-9.0/n/s"
 WITHIN_S = 20.0
 
-CROWDED = (
-    "metrics are not written: no room for more RRD files; remove those of guests that are gone"
-)
+CROWDED = "metrics are not written: no room for more RRD files; remove those of deleted guests"
 SILENT = "metrics are not written: rrdcached does not answer"
 EVERY_S = 0.005
 
@@ -384,7 +382,7 @@ def test_a_link_that_leads_out_of_the_directory_is_not_followed(scene, logs):
     scene.put()
     assert scene.counts == (0, 1, 0)
     assert list(outside.iterdir()) == []
-    assert "a link leads out" in logs[0]["reason"]
+    assert "a symbolic link points outside" in logs[0]["reason"]
 
 
 def test_replaced_rrd_file_is_checked_again(scene):

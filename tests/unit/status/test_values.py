@@ -170,7 +170,9 @@ def test_metrics_of_an_unknown_node_are_dropped(status):
 def test_number_of_keys_per_node_is_limited(status):
     for number in range(KEYS_MAX):
         status.receive(TWO, Update(b"kv/%d" % number, b"a"), NOW_S)
-    with pytest.raises(ProtocolError, match="node 2 publishes too much, 1024 keys"):
+    with pytest.raises(
+        ProtocolError, match="node 2 exceeds the limit for status values, with 1024 keys"
+    ):
         status.receive(TWO, Update(b"kv/more", b"a"), NOW_S)
     status.receive(TWO, Update(b"kv/0", b"bb"), NOW_S)
     status.receive(TWO, Update(b"kv/1", b""), NOW_S)
@@ -183,10 +185,10 @@ def test_bytes_of_values_per_node_are_limited(status):
     whole = bytes(VALUE_BYTES_MAX)
     for number in range(TABLE_BYTES_MAX // (VALUE_BYTES_MAX + 4)):
         status.receive(TWO, Update(b"%04d" % number, whole), NOW_S)
-    with pytest.raises(ProtocolError, match="publishes too much"):
+    with pytest.raises(ProtocolError, match="exceeds the limit for status values"):
         status.receive(TWO, Update(b"more", whole), NOW_S)
     status.receive(TWO, Update(b"more", b"a"), NOW_S)
-    with pytest.raises(ProtocolError, match="publishes too much"):
+    with pytest.raises(ProtocolError, match="exceeds the limit for status values"):
         status.receive(TWO, Update(b"more", whole), NOW_S)
     status.receive(TWO, Update(b"0000", b"a"), NOW_S)
     status.receive(TWO, Update(b"more", whole), NOW_S)
@@ -201,7 +203,7 @@ def test_excess_metric_keys_are_refused_until_old_ones_expire(monkeypatch):
     for number in range(3):
         metrics.receive(b"%d" % number, b"1\0", NOW_S)
     metrics.receive(b"0", b"2\0", NOW_S)
-    with pytest.raises(ProtocolError, match="metrics for 3 keys"):
+    with pytest.raises(ProtocolError, match="already 3 keys"):
         metrics.receive(b"3", b"1\0", NOW_S + 300)
     metrics.receive(b"3", b"1\0", NOW_S + 301)
     assert metrics.dump(NOW_S + 301).text == b"3:1\n"

@@ -124,7 +124,7 @@ def test_refused_or_foreign_value_does_not_count_as_published(story):
     "line",
     [
         "Traceback (most recent call last):",
-        "[main] error: a request of the kernel failed (request=setattr)",
+        "[main] error: a FUSE request failed unexpectedly (request=setattr)",
         "[database] crit: the database failed: refusing changes until a restart (error=x)",
         "pmxcfs: file.c:7: function: Assertion `x' failed.",
     ],
