@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Hold docs/monitoring/alerts.yml against tests/monitoring/alerts.yml with Prometheus' own promtool.
+# Test docs/monitoring/alerts.yml against tests/monitoring/alerts.yml with Prometheus' own promtool.
 #
-# Debian has it in the package of the server, which would start one: it is unpacked below build/, not installed.
+# Debian ships promtool in the server's package. Installing that would start a server, so it is only unpacked in build/.
 # With --find-promtool this only prints its path.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -10,7 +10,7 @@ if [ -z "$promtool" ]; then
     folder=$PWD/build/promtool
     promtool=$folder/usr/bin/promtool
     if [ ! -x "$promtool" ]; then
-        command -v apt-get >/dev/null || { echo 'alerts: there is no promtool here: install Prometheus' >&2; exit 1; }
+        command -v apt-get >/dev/null || { echo 'alerts: promtool is missing: install Prometheus' >&2; exit 1; }
         echo 'alerts: fetching promtool' >&2
         rm -rf "$folder" && mkdir -p "$folder"
         download() { (cd "$folder" && apt-get -q -o APT::Sandbox::User=root download prometheus) >>"$folder.log" 2>&1; }

@@ -1,26 +1,26 @@
 #!/usr/bin/env bash
-# What can be said about the code without running it. All of it runs, even after a failure.
+# Run the static checks: ruff, mypy and the import contracts. All of them run, even if one fails.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 bin=$PWD/.venv/bin
 failed=()
 
-# look TITLE COMMAND...
-look() {
+# run_check TITLE COMMAND...
+run_check() {
     local title=$1
     shift
     printf -- '--- %s\n' "$title"
     "$@" || failed+=("$title")
 }
 
-look 'ruff check' "$bin/ruff" check .
-look 'ruff format' "$bin/ruff" format --check .
-look 'mypy --strict' "$bin/mypy" --strict
-look 'mypy for Debian 13' "$bin/mypy" --strict --python-version 3.13  # its package is compiled with these types
-look 'import layers' "$bin/lint-imports" --no-logo
+run_check 'ruff check' "$bin/ruff" check .
+run_check 'ruff format' "$bin/ruff" format --check .
+run_check 'mypy --strict' "$bin/mypy" --strict
+run_check 'mypy for Debian 13' "$bin/mypy" --strict --python-version 3.13  # its package is compiled with these types
+run_check 'import layers' "$bin/lint-imports" --no-logo
 
 if [ ${#failed[@]} -gt 0 ]; then
     printf 'check: failed: %s\n' "${failed[*]}" >&2
     exit 1
 fi
-printf 'check: all is well in %s s\n' "$SECONDS"
+printf 'check: passed in %s s\n' "$SECONDS"

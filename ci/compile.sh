@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Build pmxcfs with its busiest modules compiled by mypyc, into an environment of its own: build/compiled/bin/pmxcfs.
 #
-# Benchmarks and the lab's tests run it, and packages are built the same way. The checkout goes on running its sources,
-# so that nobody meets a compiled module that is older than its source. Nothing to do takes a second.
+# Benchmarks and the lab's tests run it, and packages are built the same way. The checkout keeps running from source,
+# so that a stale compiled module is never imported. If nothing has changed, this takes a second.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 readonly INTO=$PWD/build/compiled BIN=$PWD/.venv/bin LOG=$PWD/build/compile.log
@@ -17,13 +17,13 @@ echo "compile: mypyc and the C compiler take some three minutes; details go to $
 rm -f "$DONE"
 [ -x "$INTO/bin/python" ] || "$BIN/python" -m venv --without-pip "$INTO"
 site=$(packages_of "$INTO")
-# The checkout comes last: tests find their own modules there, and ours where they are compiled.
+# The checkout comes last: it provides the test modules, while pmxcfs comes from the compiled copy.
 printf '%s\n' "$(packages_of "$PWD/.venv")" "$PWD" "$PWD/packaging" >"$site/packages.pth"
-rm -rf "$site"/pmxcfs* build/lib.*  # modules that are gone must not come along
+rm -rf "$site"/pmxcfs* build/lib.*  # so that deleted modules are not installed again
 PMXCFS_MYPYC=1 "$BIN/python" -m pip --python "$INTO/bin/python" --disable-pip-version-check install \
     --no-index --no-deps --no-build-isolation --ignore-installed -v . >"$LOG" 2>&1 || {
     grep -E ': error:|Error' "$LOG" | tail -n 20 >&2 || true
-    echo "compile: failed; the whole output: $LOG" >&2
+    echo "compile: failed; the full output is in $LOG" >&2
     exit 1
 }
 # Compiled modules check their classes when they are imported. This also writes the bytecode of other packages.

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# A container engine for the lab: docker.sh start | stop | run COMMAND...
+# Manage a Docker engine for the lab: docker.sh start | stop | run COMMAND...
 #
-# start  installs docker.io and docker-compose where they are missing (Debian, root) and starts the engine if none
-#        answers: the service where there is systemd, else dockerd by hand.
-# stop   ends the dockerd that `start` began by hand in this checkout, if no container runs; no other engine. The
-#        packet filter forwards again as before, and docker0 goes; images stay.
-# run    start, COMMAND, and stop if this very run began the engine; the exit status is COMMAND's.
+# start  installs docker.io and docker-compose if they are missing (Debian, root), and starts the engine if none
+#        is running: through systemd if present, otherwise by running dockerd directly.
+# stop   stops only a dockerd that `start` ran directly from this checkout, and only if no container is running.
+#        It restores the iptables FORWARD policy and removes docker0. Images are kept.
+# run    start, COMMAND, and stop if this run started the engine; the exit status is COMMAND's.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 readonly RECORD=$PWD/build/dockerd.process LOG=$PWD/build/dockerd.log
@@ -17,7 +17,7 @@ answers() { docker info --format '{{.ServerVersion}}' >/dev/null 2>&1; }
 has_compose() { docker compose version >/dev/null 2>&1 || command -v docker-compose >/dev/null; }
 started_ticks() { sed 's/.*) //' "/proc/$1/stat" 2>/dev/null | cut -d' ' -f20; }
 
-# The record's second number tells our process from a later one with the same number.
+# The record includes the process's start time, which guards against PID reuse.
 our_pid() {
     local pid ticks
     read -r pid ticks _ 2>/dev/null <"$RECORD" && [ -n "$ticks" ] && [ "$(started_ticks "$pid")" = "$ticks" ] && echo "$pid"
@@ -33,7 +33,7 @@ start() {
     mkdir -p build
     install
     answers && return
-    [ "$(id -u)" = 0 ] || fail "no engine answers, and only root can start one."
+    [ "$(id -u)" = 0 ] || fail "no Docker engine is running, and only root can start one: use sudo"
     if [ -d /run/systemd/system ]; then
         systemctl start docker || fail "systemctl start docker failed: journalctl -u docker"
     else
@@ -48,14 +48,14 @@ start() {
         [ $SECONDS -lt $deadline ] || fail "dockerd does not answer after 60 s: $(tail -n 1 "$LOG" 2>/dev/null)"
         sleep 0.2
     done
-    say "the engine runs"
+    say "the engine is running"
 }
 
 stop() {
     local pid forward bridge
     pid=$(our_pid) || return 0
     if answers && [ -n "$(docker ps -q)" ]; then
-        say "containers run: the engine stays"
+        say "not stopping the engine, because containers are still running"
         return 0
     fi
     kill "$pid"

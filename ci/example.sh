@@ -20,7 +20,7 @@ if [ "$(cat "$DEPENDENCIES/.made-for" 2>/dev/null)" != "$pinned" ]; then
 fi
 
 echo "example: building our wheel, and installing it in $AWAY"
-printf '[build]\nbuild_base = %s\n' "$AWAY/build" >"$AWAY/build.cfg"  # or it takes along what `make compile` has left
+printf '[build]\nbuild_base = %s\n' "$AWAY/build" >"$AWAY/build.cfg"  # or the wheel would include the output of `make compile`
 DIST_EXTRA_CONFIG=$AWAY/build.cfg "$BIN/pip" wheel -q --no-deps --no-build-isolation -w "$AWAY" .
 "$BIN/python" -m venv --without-pip "$AWAY/venv"
 "$BIN/pip" --python "$AWAY/venv/bin/python" install -q --no-compile --no-index --find-links "$DEPENDENCIES" \

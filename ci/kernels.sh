@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Run a command under one of Debian's kernels: kernels.sh 6.1|6.12|newest COMMAND...
 #
-# qemu boots the kernel without KVM and without a network. Its root is this machine's, read-only, below a layer in memory.
+# qemu boots the kernel without KVM and without a network. Its root is this machine's, read-only, under a tmpfs overlay.
 # So the command finds this checkout and all programs, and changes nothing. The exit status is the command's.
 # This needs root on Debian. The kernel comes from the mirror that apt uses, and stays in build/kernels.
 set -euo pipefail
@@ -18,7 +18,7 @@ case $KERNEL in
 6.1) suites=bookworm ;;
 6.12) suites=trixie ;;
 newest) suites='trixie-backports unstable experimental' ;;
-*) fail "there is no kernel $KERNEL: choose 6.1, 6.12 or newest" ;;
+*) fail "unknown kernel $KERNEL: choose 6.1, 6.12 or newest" ;;
 esac
 
 architecture=$(dpkg --print-architecture)
@@ -134,6 +134,6 @@ timeout --foreground "$LIMIT_S" "${qemu[@]}" -accel tcg,tb-size=512 -m 2048 -nic
     -append "console=$console quiet loglevel=1 panic=-1 mitigations=off norandmaps init_on_alloc=0 tsc=reliable" \
     -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap \
     -virtfs "local,path=$job,mount_tag=job,security_model=none" </dev/null | sed -u 's/\r$//' || true
-[ -s "$job/status" ] || fail "the command has not ended under Linux $KERNEL: the machine has failed, or $LIMIT_S s are over"
+[ -s "$job/status" ] || fail "the command did not finish under Linux $KERNEL: the virtual machine crashed, or exceeded KERNEL_LIMIT_S=$LIMIT_S"
 say "Linux $KERNEL took $SECONDS s"
 exit "$(cat "$job/status")"

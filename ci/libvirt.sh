@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# libvirt.sh COMMAND...: run a command with a libvirt, a Vagrant home and labs of its own. Needs root.
+# libvirt.sh COMMAND...: run a command with a private libvirt, Vagrant home and lab directory. Needs root.
 #
 # libvirt runs in private namespaces, so the host's network, firewall, machines and labs are untouched, and no virtual
 # machine outlives the command. The guests reach no mirror, so they boot the box of `make box`. They use KVM if that
@@ -11,7 +11,7 @@ readonly FOLDER=$PWD/build/libvirt KVM_BOOTS_WITHIN_S=20
 say() { printf 'libvirt: %s\n' "$*" >&2; }
 fail() { say "$@"; exit 1; }
 
-# A /dev/kvm can exist and yet run nothing, as in some nested virtual machines.
+# A /dev/kvm can exist and still be unable to run guests, as in some nested virtual machines.
 kvm_boots() {
     [ -w /dev/kvm ] || return 1
     tar -C "$FOLDER" -xf "$1" box.img
@@ -61,7 +61,7 @@ ci/want.sh --packages vagrant vagrant-libvirt libvirt-daemon-system libvirt-clie
     dnsmasq-base iproute2 iptables rsync openssh-client
 box=$(lab/build-box.sh)
 exec 9>"$FOLDER.lock"
-flock -n 9 || fail "another run uses $FOLDER"
+flock -n 9 || fail "another run is using $FOLDER: wait until it has finished"
 rm -rf --one-file-system "$FOLDER"
 mkdir "$FOLDER"
 trap 'rm -rf --one-file-system "$FOLDER"/{box.img,home,var/lib}' EXIT

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Every scenario of the labs in clusters of both daemons; see docs/compatibility.md. Arguments go to pytest.
+# Run the lab scenarios in mixed clusters of our daemon and the C daemon; see docs/compatibility.md. Arguments go to pytest.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 
 if [ ! -x "${PMXCFS_REFERENCE:-}" ]; then
     cat >&2 <<'TEXT'
 make mixed: nothing was tested. Mixed clusters need the C daemon, which is not part of this repository.
-  Say where its executable is:  PMXCFS_REFERENCE=/path/to/pmxcfs make mixed
+  Set the path of its executable:  PMXCFS_REFERENCE=/path/to/pmxcfs make mixed
   How to get one: docs/compatibility.md.
 TEXT
     [ -z "${PMXCFS_REFERENCE:-}" ] || echo "  There is no executable at $PMXCFS_REFERENCE." >&2

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Make this checkout ready to build, test and run: Debian packages, .venv, the cffi extension.
 #
-# setup.sh lab: only what a lab on this machine needs, which takes less time. What is missing is installed when a target asks.
-# Python comes first, so that pip can work while apt brings the rest.
-# May be run twice, twice at once, and again after a kill -9 anywhere. Nothing to do takes under a second.
-# PYTHON=python3.12 chooses the interpreter; else it is the system's own, if it suits. SKIP_APT=1 leaves the system's packages to you.
+# setup.sh lab: a faster setup with only the dependencies of a local lab. Other targets install the rest when they need it.
+# Python is installed first, so that pip can run while apt installs the other packages.
+# It is idempotent, safe to run concurrently, and resumes after a kill -9. If nothing has changed, it takes under a second.
+# PYTHON=python3.12 chooses the interpreter; the default is the system's, if supported. SKIP_APT=1 installs no Debian packages.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 
@@ -20,7 +20,7 @@ pip_needs='ca-certificates python3 python3-venv'
 readonly STEPS=4
 LOG=/dev/null
 child=
-beside=  # what works in the background
+beside=  # the background jobs
 
 export LC_ALL=C.UTF-8 DEBIAN_FRONTEND=noninteractive
 export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_INPUT=1 PIP_ROOT_USER_ACTION=ignore
@@ -29,7 +29,7 @@ say() { printf '%s\n' "$*"; }
 step() { say "[$1/$STEPS] $2"; }
 is_root() { [ "$(id -u)" = 0 ]; }
 
-# fail SENTENCE [HINT...]: name what is missing, and stop.
+# fail SENTENCE [HINT...]: print the error and its hints, and exit.
 fail() {
     # shellcheck disable=SC2086  # one argument a process
     [ -z "$child$beside" ] || kill $child $beside 2>/dev/null
@@ -42,7 +42,7 @@ fail() {
 
 last_lines() { grep -v '^[[:space:]]*$' "$LOG" | tail -n "${1:-12}" | cut -c1-200 | sed 's/^/       | /' >&2; }
 
-# run LABEL COMMAND...: the output goes to the log, a sign of life to the screen, unless we are in the background.
+# run LABEL COMMAND...: log the command's output, and show progress unless this is a background job.
 # The lock (descriptor 9) stays with the command, so that a later run waits for it even if this script is killed.
 run() {
     local label=$1 began=$SECONDS shown=$SECONDS every=10 status
@@ -69,9 +69,9 @@ progress() {
     if [ -t 1 ]; then printf '\r\033[K%s' "$line"; else say "$line"; fi
 }
 
-stop() { fail "interrupted; run it again, it goes on where it must"; }
+stop() { fail "interrupted; run it again to resume"; }
 
-# --- 1: what the machine must have -------------------------------------------------------------------
+# --- 1: system requirements --------------------------------------------------------------------------
 
 fuse_opens() { [ -c /dev/fuse ] && (exec 8<>/dev/fuse) 2>/dev/null; }
 
@@ -99,7 +99,7 @@ missing_packages() {
     comm -23 <(wanted_packages | sort -u) <(sort -u <<<"$installed")
 }
 
-# install_packages PACKAGE...: what of these is missing.
+# install_packages PACKAGE...: install those that are missing.
 install_packages() {
     local missing
     [ -z "${SKIP_APT:-}" ] || return 0
@@ -109,14 +109,14 @@ install_packages() {
         fail "there is no apt-get: install this system's equivalent of these Debian packages, and run make with SKIP_APT=1:" "$(missing_packages | tr '\n' ' ')"
     is_root || fail "these Debian packages are missing and only root can install them:" \
         "sudo apt-get install --no-install-recommends $(missing_packages | tr '\n' ' ')"
-    # A service manager would start what comes with us on the host. Nobody asked for that.
+    # Prevent the new packages from starting their services on the host.
     grep -x -e corosync -e corosync-qdevice -e corosync-qnetd -e rrdcached <<<"$missing" >>"$SERVICES_TO_DISABLE"
     if [ -z "${updated:-}" ]; then
         updated=yes
         if [ -n "$(dpkg --audit 2>/dev/null)" ]; then
-            run "finishing an interrupted dpkg" dpkg --configure -a || say "      dpkg --configure -a failed; trying on"
+            run "finishing an interrupted dpkg" dpkg --configure -a || say "      dpkg --configure -a failed; continuing anyway"
         fi
-        run "apt-get update" apt-get -q update || say "      apt-get update failed; trying with the lists that are here"
+        run "apt-get update" apt-get -q update || say "      apt-get update failed; using the existing package lists"
     fi
     # shellcheck disable=SC2086  # one argument per package is meant
     if ! run "apt-get install, $(wc -l <<<"$missing") packages" env RUNLEVEL=1 apt-get -y -q \
@@ -133,7 +133,7 @@ keep_services_off_the_host() {
     if [ -d /run/systemd/system ]; then
         sort -u "$SERVICES_TO_DISABLE" | while read -r service; do
             systemctl disable --now "$service" >>"$LOG" 2>&1
-            say "      $service came with this setup: its service on this host is disabled (the lab and the tests start their own)"
+            say "      installed $service, and disabled its service on this host (the lab and the tests start their own)"
         done
     fi
     rm -f "$SERVICES_TO_DISABLE"
@@ -148,7 +148,7 @@ ensure_packages() {
     keep_services_off_the_host
 }
 
-# --- 3 and 4: .venv and what goes into it ------------------------------------------------------------
+# --- 3 and 4: .venv and its packages -----------------------------------------------------------------
 
 python_version() { "$1" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null; }
 python_place() { "$1" -c 'import sys; print(sys.base_prefix, sys.version)' 2>/dev/null; }
@@ -159,14 +159,14 @@ header = os.path.join(sysconfig.get_path("include"), "Python.h")
 sys.exit(not ((3, 11) <= sys.version_info < (3, 15) and os.path.exists(header)))' 2>/dev/null
 }
 
-# Debian builds its interpreter with the compiler's profiles. One of pyenv comes without: a change takes 1.3 times as long.
+# Debian's Python is built with profile-guided optimisation. With pyenv's, which is not, a change takes 1.3 times as long.
 choose_python() {
     PYTHON=${WANTED_PYTHON:-/usr/bin/python3}
     [ -n "$WANTED_PYTHON" ] || can_be_used "$PYTHON" || PYTHON=python3
 }
 
 check_python() {
-    command -v "$PYTHON" >/dev/null || fail "there is no $PYTHON." "Choose one: PYTHON=python3.12 make setup"
+    command -v "$PYTHON" >/dev/null || fail "$PYTHON was not found." "Choose one: PYTHON=python3.12 make setup"
     case $(python_version "$PYTHON") in
     3.11 | 3.12 | 3.13 | 3.14) ;;
     *) fail "$PYTHON is Python $(python_version "$PYTHON"); 3.11 to 3.14 is needed." \
@@ -174,7 +174,7 @@ check_python() {
     esac
 }
 
-# A venv is sound when nothing was killed while filling it, it is of our Python, and was made in this place.
+# A venv is reusable if no installation into it was killed, it has the chosen Python, and it was created at this path.
 venv_is_sound() {
     [ ! -e "$HALF_MADE" ] &&
         [ "$(python_place "$VENV/bin/python")" = "$(python_place "$PYTHON")" ] &&
@@ -184,10 +184,10 @@ venv_is_sound() {
 
 ensure_venv() {
     if venv_is_sound; then
-        say "      .venv stands (Python $(python_version "$PYTHON"))"
+        say "      .venv is usable (Python $(python_version "$PYTHON"))"
         return
     fi
-    [ ! -e "$VENV" ] || say "      .venv is half-made or not ours: making it anew"
+    [ ! -e "$VENV" ] || say "      .venv is incomplete, or was made for another Python or path: recreating it"
     rm -rf "$VENV"
     if ! run "python -m venv" "$PYTHON" -m venv "$VENV"; then
         last_lines
@@ -200,15 +200,15 @@ pip_install() {
     local label=$1
     shift
     run "pip install: $label" "$VENV/bin/python" -m pip install --progress-bar off "$@" && return
-    rm -f "$HALF_MADE"  # pip undoes what it could not finish; only a kill leaves half of something
+    rm -f "$HALF_MADE"  # pip rolls back a failed installation; only a kill leaves a partial one
     last_lines 20
     fail "pip could not install: $label."
 }
 
-# Nothing but what is pinned, with its hash: not even to build what comes as sources. The lists are whole, so pip
-# has nothing to resolve: where one package wants another's extra, it would look at releases newer than the pinned.
+# Install only pinned packages with hashes, also as build dependencies. The lists are complete, so pip's resolver is not
+# used: for a dependency on another package's extra, it would consider releases newer than the pinned one.
 
-# What a lab needs comes ready-made. Python compiles what is imported, when it is: most never is.
+# A lab's packages come as wheels. Bytecode is compiled on import, because most modules are never imported.
 install_wheels() {
     ensure_venv
     touch "$HALF_MADE"
@@ -224,7 +224,7 @@ install_unoptimized_pyfuse3() {
     CFLAGS='-O0 -g0' pip_install pyfuse3 --no-cache-dir --no-deps --no-build-isolation --require-hashes -r build/pyfuse3.txt
 }
 
-# in_background FUNCTION: with a log of its own. wait_for_background ends this script if it has failed.
+# in_background FUNCTION: run it with a separate log. wait_for_background ends this script if it has failed.
 in_background() {
     (trap 'kill $child; exit 1' TERM; LOG=${LOG%.log}-pip.log; "$1") &
     beside=$!
@@ -248,14 +248,14 @@ build_the_rest() {
     wait_for_background
     "$VENV/bin/python" -c "import apsw, pyfuse3, trio, pmxcfs._corosync, pmxcfs._libfuse${modules:-}" >>"$LOG" 2>&1 || {
         last_lines
-        fail "the Python packages are there, but do not import."
+        fail "the Python packages are installed, but cannot be imported."
     }
     rm -f "$HALF_MADE"
 }
 
 # --- the stamp ---------------------------------------------------------------------------------------
 
-# What the result depends on; pyproject.toml and the rest change rarely, so a matching stamp means "done".
+# A fingerprint of the inputs; pyproject.toml and the rest change rarely, so a matching stamp means "done".
 fingerprint() {
     {
         say "$ROOT"
@@ -266,7 +266,7 @@ fingerprint() {
 
 extension_is_built() { compgen -G "$ROOT/pmxcfs/_corosync*.so" >/dev/null && compgen -G "$ROOT/pmxcfs/_libfuse*.so" >/dev/null; }
 
-# What is enough for everything is enough for a lab.
+# A full setup also satisfies a lab setup.
 stamp_fits() {
     local now
     now=$(fingerprint)
@@ -282,8 +282,8 @@ is_done() {
 take_lock() {
     exec 9>>"$ROOT/build/setup.lock" || fail "cannot write $ROOT/build"
     flock -n 9 && return
-    say "setup: another one is at work in this checkout; waiting for it (at most 15 minutes)"
-    flock -w 900 9 || fail "the other setup did not end within 15 minutes." "Who holds it: fuser -v $ROOT/build/setup.lock"
+    say "setup: another setup is running in this checkout; waiting for it (at most 15 minutes)"
+    flock -w 900 9 || fail "the other setup did not end within 15 minutes." "To see which process holds the lock: fuser -v $ROOT/build/setup.lock"
 }
 
 main() {

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Stop what a CI run left behind, and nothing else: tidy.sh MARK DIRECTORY
+# Remove the labs, processes and mounts that one CI run has leaked: tidy.sh MARK DIRECTORY
 #
 # MARK: the run's processes inherited PMXCFS_CI_RUN=MARK; this script must not have it itself.
 # DIRECTORY: the run's TMPDIR; mounts below it are the run's.
-# What the tests leave is a defect of theirs: it is named, removed, and makes this script fail.
+# A leak is a bug in the tests: it is reported and removed, and makes this script fail.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 mark=$1
@@ -24,7 +24,7 @@ processes() {
 
 command_line() { tr '\0' ' ' <"/proc/$1/cmdline" 2>/dev/null; }
 
-# A lab's processes name its folder.
+# The command lines of a lab's processes contain its run directory.
 labs() {
     local pid
     for pid in $(processes); do command_line "$pid"; done |

@@ -58,7 +58,7 @@ class Machine:
         shutil.rmtree(self.disk)
 
     def path(self, inside):
-        """Return where the host sees a file of the machine's disk."""
+        """Return the host's path of a file on the machine's disk."""
         return self.disk / inside.lstrip("/")
 
     def attempt(self, command, cwd=CLONE):

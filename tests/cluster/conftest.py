@@ -1,4 +1,4 @@
-"""Three corosyncs for the tests that need no pmxcfs; whole again before every test."""
+"""Three corosync nodes for tests that need no pmxcfs. Partitions are healed before each test."""
 
 import pytest
 

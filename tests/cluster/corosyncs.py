@@ -1,4 +1,4 @@
-"""Real corosyncs without pmxcfs, one a node, and processes of ours beside them."""
+"""Runs real corosync nodes without pmxcfs, and test processes on those nodes."""
 
 import json
 import os
@@ -26,7 +26,7 @@ PREFIX = "cpg-test-"
 REPOSITORY = Path(__file__).parents[2]
 
 SETTLED_WITHIN_S = 60.0
-"""Corosync needed 33 s once to heal a split."""
+"""Generous, because corosync once needed 33 s to heal a partition."""
 
 EVENT_WITHIN_S = 20.0
 
@@ -58,7 +58,7 @@ class Corosyncs:
         self._lab.down()
 
     def make_whole(self):
-        """Heal all and wait until every corosync sees every other."""
+        """Heal all partitions, and wait until all nodes are in one ring."""
         self.partition(self.node_ids)
         for node_id in self.node_ids:
             self.resume(node_id)
@@ -89,7 +89,7 @@ class Corosyncs:
         return output
 
     def publish(self, node_id, text, *, notify):
-        """Bring a corosync.conf to a node as its daemon would; return the verdict."""
+        """Install a corosync.conf on a node as its daemon would; return the verdict."""
         module = [
             sys.executable,
             "-m",
@@ -141,7 +141,7 @@ class Corosyncs:
 
 
 class Process:
-    """A process on a node: lines of JSON in and out, all kept."""
+    """A process on a node that reads and writes JSON lines. All its output is recorded."""
 
     def __init__(self, argv):
         self._popen = subprocess.Popen(
@@ -158,7 +158,7 @@ class Process:
         self._popen.stdin.flush()
 
     def wait_until(self, is_true, what, within_s=EVENT_WITHIN_S):
-        """Look again after every line, until it is true."""
+        """Wait until a condition holds, checking it after each line of output."""
         with self._news:
             assert self._news.wait_for(is_true, within_s), f"{what}: not within {within_s} s"
 
@@ -201,7 +201,7 @@ class Process:
 
 
 class GroupProcess:
-    """A member of a group in a process of its own, with everything it was told."""
+    """A group member in a separate process, with a log of the events that it received."""
 
     def __init__(self, process, kill):
         self.process = process
@@ -272,7 +272,7 @@ class GroupProcess:
 
 
 def remove_abandoned_labs():
-    """Remove what test runs have left that were killed."""
+    """Remove the labs that killed test runs have left behind."""
     for name in existing_labs():
         if name.startswith(PREFIX):
             layout = Layout(name)

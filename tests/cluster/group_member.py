@@ -1,12 +1,12 @@
-"""A process that is a member of one group, for tests: orders on stdin, what it saw on stdout.
+"""A CPG member for tests. It reads commands from stdin, and writes its events to stdout.
 
 It runs inside a node, where corosync's sockets and shared memory are. One JSON object a line.
 
-Orders:
+Commands:
 
 * ``{"do": "send", "messages": [TEXT...]}``: multicast each; ``"pad": N`` makes them N bytes.
 * ``{"do": "leave", "permanently": BOOL}``.
-* ``{"do": "lag"}``: say how late the loop's clock has been at worst since the last such order.
+* ``{"do": "lag"}``: report the event loop's maximum lag since the previous such command.
 * ``{"do": "traffic"}``: say how many messages were sent, and how often corosync was too busy.
 * ``{"do": "cancel"}``: cancel the group's task and say how long it took to end.
 

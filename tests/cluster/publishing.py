@@ -1,4 +1,4 @@
-"""Publishes the corosync.conf on stdin to the node's own, for tests; prints the verdict."""
+"""Installs the corosync.conf from stdin on this node, as the daemon does; prints the verdict."""
 
 import sys
 from pathlib import Path
@@ -23,7 +23,7 @@ async def publish(text, notify):
 
 
 def verdict(last_logged, notify):
-    """A reload is only logged if it fails."""
+    """Derive the verdict from the last log line. A reload is only logged if it fails."""
     if last_logged == "wrote corosync's configuration":
         return "RELOADED" if notify else "WRITTEN"
     return "BROKEN" if last_logged.startswith("corosync could not work") else last_logged

@@ -1,6 +1,6 @@
-"""Finds out what real corosyncs do with texts of corosync.conf, on three hosts in namespaces.
+"""Starts real corosync with given configurations, on three hosts in network namespaces.
 
-It uses nothing of ``pmxcfs``, so it shares no assumption with the rules that it judges.
+It imports nothing from ``pmxcfs``, so it shares no assumption with the rules that it checks.
 """
 
 import json

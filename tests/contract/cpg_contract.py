@@ -1,10 +1,10 @@
-"""What a closed process group promises, as checks of what its members recorded.
+"""The guarantees of a closed process group (CPG), as checks of its members' event logs.
 
 The same checks judge real corosync and the simulator's stand-in for it. A log is everything one
 member was told, from its first configuration change on, in order. Messages must be unique over all
 members and logs, so that a test can tell one from another.
 
-The promises:
+The guarantees:
 
 * a member is told of itself before anything else, and of nothing after it has left;
 * every message comes from a present member, once, in the order in which its sender sent it;
@@ -37,7 +37,7 @@ class Epoch:
 
 @dataclass(slots=True)
 class TimeTogether:
-    """What a member was told while a certain other one was there without a gap."""
+    """The events that a member received during one uninterrupted membership of another member."""
 
     epochs: list[Epoch] = field(default_factory=list)
     has_parted: bool = False
@@ -53,7 +53,7 @@ class TimeTogether:
 
 
 def check_contract(logs, sent, *, is_settled):
-    """Assert everything below.
+    """Assert all guarantees of this module.
 
     Args:
         logs: what each member recorded.
@@ -73,7 +73,7 @@ def check_contract(logs, sent, *, is_settled):
 
 
 def check_membership(me, log):
-    """Assert that ``me`` hears only while a member, and only of senders that are members."""
+    """Assert that ``me`` receives messages only while it is a member, and only from members."""
     members = ()
     for place, event in enumerate(log):
         match event:
@@ -89,7 +89,7 @@ def check_membership(me, log):
 
 
 def check_own_messages(me, log, sent, *, is_complete):
-    """Assert that own messages came back once and in order: all of them, or all up to a point."""
+    """Assert that a member's own messages were delivered once and in order: all, or a prefix."""
     own = [event.data for event in _deliveries(log) if event.sender == me]
     expected = list(sent) if is_complete else list(sent)[: len(own)]
     assert own == expected, f"{me} sent {len(sent)}, got back {_difference(own, expected)}"
@@ -107,7 +107,7 @@ def check_sender_order(log, sender, sent):
 
 
 def check_same_order(log, other_log):
-    """Assert that what both have delivered came in one order."""
+    """Assert that two members delivered their common messages in the same order."""
     here = [event.data for event in _deliveries(log)]
     there = [event.data for event in _deliveries(other_log)]
     common = set(here) & set(there)
@@ -117,7 +117,7 @@ def check_same_order(log, other_log):
 
 
 def check_virtual_synchrony(me, log, other, other_log, *, is_settled):
-    """Assert that while two members stay together they are told the same.
+    """Assert that two members receive the same events for as long as they stay together.
 
     The epoch in which they part may end differently on the two sides. While the logs have not
     settled, any last epoch may be that one.
@@ -133,7 +133,7 @@ def check_virtual_synchrony(me, log, other, other_log, *, is_settled):
 
 
 def _times_together(me, other, log):
-    """Cut a log into the times with another member; what lies between them is left out."""
+    """Split a log into the periods in which another member was present."""
     times = [TimeTogether(has_parted=True)]
     for event in log:
         match event:

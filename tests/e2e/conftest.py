@@ -1,7 +1,7 @@
-"""Chooses the end-to-end tests of a run, and gives them labs from the lab's own pytest plugin.
+"""Selects the end-to-end tests of a run, and provides labs through the lab's pytest plugin.
 
-A test that needs no more than other projects get uses `pmxcfs_cluster` and `pmxcfs_nodes`. `lab`
-and `nodes` are for tests that also run in mixed clusters, or whose module prepares its lab once.
+Tests that only need the plugin's public API use `pmxcfs_cluster` and `pmxcfs_nodes`. `lab` and
+`nodes` are for tests that also run in mixed clusters, or whose module prepares its lab once.
 """
 
 import signal
@@ -21,11 +21,9 @@ def pytest_addoption(parser):
     parser.addoption(
         "--mixed",
         action="store_true",
-        help="give every test the clusters in which some nodes run the reference (`make mixed`)",
+        help="run the tests in clusters in which some nodes run the C daemon (`make mixed`)",
     )
-    parser.addoption(
-        "--thorough", action="store_true", help="also what takes too long for `make test`"
-    )
+    parser.addoption("--thorough", action="store_true", help="also run the tests marked thorough")
 
 
 def pytest_configure(config):
@@ -63,7 +61,7 @@ def pytest_collection_modifyitems(config, items):
 
 
 def _is_left_out(item, *, mixed, thorough):
-    """Whether a test is for longer runs only, or needs what the provider does not have."""
+    """Whether a test is only for longer runs, or needs a capability that the provider lacks."""
     wanted = {word for mark in item.iter_markers("lab_has") for word in mark.args}
     is_slow = item.get_closest_marker("mixed_only") is not None and not mixed
     is_long = item.get_closest_marker("thorough") is not None and not thorough
@@ -95,7 +93,7 @@ def make_lab(pmxcfs_clusters):
 
 @pytest.fixture(scope="module")
 def lab(pmxcfs_clusters, mixture):
-    """Three nodes with our daemon, or a mixture. A module that wants another lab overrides this."""
+    """A three-node lab with our daemon, or a mixed one. A module can override this fixture."""
     lab = pmxcfs_clusters.make(3, binaries=mixture.binaries())
     if mixture.theirs:
         mixture.join_in_order(lab)

@@ -1,4 +1,4 @@
-"""Judges the diagnosis: status, explain, metrics and alerts against a real write on each node.
+"""Checks status, explain, metrics and alerts against a real write on each node.
 
 Prometheus' own promtool evaluates the alerts, as if the measured state lasted for twenty minutes.
 """
@@ -26,7 +26,7 @@ _LOOKS = (
     *("journalctl ", "dmesg ", "df ", "fuser ", "ping ", "cat ", "ls ", "ps ", "ssh "),
     *("corosync-cfgtool -s", "pmxcfs-ctl status", "pmxcfs-db check"),
 )
-"""Advice that only shows something, here or on another node, where the judge asks by itself."""
+"""Prefixes of suggested commands that only display information, and are therefore skipped."""
 
 
 def judge(lab, seconds=0):
@@ -108,7 +108,7 @@ def advised_commands(cook, node, conditions=()):
 
 
 def follow_advice(cook, lab, conditions=()):
-    """Run what explain advises until all nodes are healthy; return the commands that it took."""
+    """Run the commands that explain suggests until all nodes are healthy; return them."""
     typed = []
 
     def is_healthy():

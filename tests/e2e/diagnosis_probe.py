@@ -1,4 +1,4 @@
-"""Runs on a node: asks status, explain and metrics, writes a file, and asks again.
+"""Runs on a node: queries status, explain and metrics, writes a file, and queries again.
 
     diagnosis_probe.py SECONDS PATIENCE
 
@@ -31,11 +31,11 @@ def ctl(*words):
             main()
         except SystemExit as end:
             return end.code, output.getvalue()
-    raise AssertionError("it always exits")
+    raise AssertionError("pmxcfs-ctl returned instead of raising SystemExit")
 
 
 def ask():
-    """Return what each output says. A daemon that does not answer counts as read-only."""
+    """Return the state that each output reports. An unresponsive daemon counts as read-only."""
     code, screen = ctl("status")
     explained = json.loads(ctl("explain", "--json")[1])
     metrics_code, text = ctl("metrics")
@@ -62,7 +62,7 @@ def write(within_s):
 
 
 def verdict_of(before, is_written, after):
-    """Judge a round. It proves nothing if the state changed while it ran."""
+    """Return the verdict of a round. It is inconclusive if the state changed during the round."""
     if before["writable"] != after["writable"]:
         return "changing"
     return "right" if {*after["writable"].values()} == {is_written} else "wrong"

@@ -1,12 +1,12 @@
-"""A process that joins a group of a real cluster, agrees with all, and then sends nonsense.
+"""A fuzzer that joins a group of a lab cluster, synchronises, and then sends malformed messages.
 
-Run on a node: GROUP SEED ROUNDS MESSAGES. In each round it answers the synchronisation with the
-state that somebody else has told, so that all come into sync with it, and then sends its messages:
-random bytes, and recorded messages that were cut, changed, or joined to others. With FLOOD as a
-fifth argument it publishes endless values instead.
+Run it on a node with the arguments GROUP SEED ROUNDS MESSAGES. In each round it answers the
+synchronisation with a copy of another member's state, so that all members get in sync. It then
+sends random bytes, and recorded messages that are truncated, mutated or concatenated. With FLOOD as
+a fifth argument, it instead publishes an endless stream of status values.
 
-It sends no header with a version that is a little newer than the group's: for that, all would have
-to leave for good.
+It never sends a header with a slightly newer protocol version, because all members would then leave
+the group permanently.
 """
 
 import json
@@ -32,7 +32,7 @@ VERSION_OF = {"pve_dcdb_v1": 1, "pve_kvstore_v1": 0}
 
 
 class Attacker:
-    """Its place in the group."""
+    """The fuzzer's membership in the group."""
 
     def __init__(self, group):
         self._group = group.encode() + b"\0"
@@ -57,14 +57,14 @@ class Attacker:
         return self._epoch
 
     def agree(self):
-        """Return once all others are there and everybody, ourselves too, has told a state."""
+        """Wait until all members are present, and each has sent its state, including this one."""
         deadline_s = time.monotonic() + STATE_WITHIN_S
         while not (len(self._members) == OTHERS + 1 and self._told == self._members):
             assert time.monotonic() < deadline_s, (self._members, self._told)
             self._listen()
 
     def send(self, data):
-        """Send, however long corosync is busy."""
+        """Send a message, retrying for as long as corosync is busy."""
         self._persist(lambda: self._handle.multicast(data))
         self._listen(wait_ms=0)
 
@@ -104,7 +104,7 @@ class Attacker:
                 self._tell()
 
     def _tell(self):
-        """Tell our state if that is due; corosync may be too busy for it now."""
+        """Send our state if it is due. If corosync is busy, it stays due."""
         if self._untold is None:
             return
         try:
@@ -117,7 +117,7 @@ class Attacker:
 
 
 def recorded(group):
-    """Return what the group was sent once, but for changes of corosync.conf."""
+    """Return the recorded messages of a group, except for changes of corosync.conf."""
     lines = lzma.decompress(RECORDED.read_bytes()).decode().splitlines()
     events = [json.loads(line) for line in lines]
     messages = [
@@ -129,7 +129,7 @@ def recorded(group):
 
 
 def nonsense(group, chance, epoch):
-    """Yield messages without end."""
+    """Yield an endless stream of malformed messages."""
     pool, version = recorded(group), VERSION_OF[group]
     while True:
         data = bytearray(_change(pool, chance, epoch))
@@ -167,7 +167,7 @@ def flood(chance):
 
 
 def main():
-    """Do as the arguments say."""
+    """Join the group, and send the messages that the arguments select."""
     group, seed, rounds, count = sys.argv[1], *map(int, sys.argv[2:5])
     chance = Random(seed)
     with Attacker(group) as attacker:

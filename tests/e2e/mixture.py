@@ -1,6 +1,6 @@
-"""Which nodes of a lab run the reference, and who is there first.
+"""The layouts of mixed clusters: which nodes run the C daemon, and which nodes start first.
 
-The scenarios that mixed clusters share with ours (`make mixed`) get their `lab` in each of these.
+In `make mixed`, each scenario that uses the fixture `lab` runs once with each layout.
 """
 
 import os
@@ -17,19 +17,19 @@ FIRST_CONTENT = (
     "mkdir -p /etc/pve/first/deep && echo one > /etc/pve/first/deep/file && "
     "head -c 300000 /dev/urandom > /etc/pve/first/big"
 )
-"""What those who are there first have before the others come."""
+"""The content that the first nodes create before the others join."""
 
 WITHIN_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class Mixture:
-    """Nodes of three that run the reference; the others run ours.
+    """The nodes of a three-node cluster that run the C daemon. The others run our daemon.
 
     Attributes:
-        theirs: their names, in order.
-        theirs_first: whether they make the cluster that the others join, or the other way round.
-            Whoever is first has all content, so leads the first synchronisation.
+        theirs: the names of these nodes, in order.
+        theirs_first: whether they create the cluster and ours join, or the reverse. The first nodes
+            have all content, so one of them leads the first synchronisation.
     """
 
     theirs: tuple[str, ...] = ()
@@ -49,7 +49,7 @@ class Mixture:
 
     @property
     def first(self):
-        """Who is there first."""
+        """The names of the nodes that create the cluster."""
         return self.theirs if self.theirs_first else self.ours
 
     def binaries(self):
@@ -57,7 +57,7 @@ class Mixture:
         return dict.fromkeys(self.theirs, os.environ["PMXCFS_REFERENCE"]) if self.theirs else {}
 
     def join_in_order(self, lab):
-        """Begin anew: some nodes make the cluster and fill it, the others join with nothing."""
+        """Rebuild the cluster: the first nodes create and fill it, and the others join empty."""
         for name in lab.plan.names:
             end(lab, name, [Service.PMXCFS])
             lab.exec(name, "sh", "-c", "rm -f /var/lib/pve-cluster/config.db*")
@@ -74,7 +74,7 @@ class Mixture:
         lab.trees_are_equal()
 
     def _found(self, lab):
-        """Begin without the others, for whom new nodes wait."""
+        """Bootstrap the cluster, because new nodes would otherwise wait for the absent ones."""
         done = lab.exec(self.first[0], "pmxcfs-ctl", "cluster", "create", "--anew")
         assert b"starts with the files" in done.stdout, done
 
@@ -87,4 +87,4 @@ MIXTURES = (
     Mixture(("node1", "node2"), theirs_first=True),
     Mixture(("node2", "node3"), theirs_first=False),
 )
-"""One and two of three; the lowest node, which starts synchronisations, is theirs, is ours."""
+"""One or two C daemons; the lowest node, which starts synchronisations, runs either daemon."""

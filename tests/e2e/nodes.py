@@ -1,6 +1,6 @@
-"""What tests do on the nodes of a lab: with files of the mount, services, and requests over IPC.
+"""Helpers for tests on lab nodes: files in the mount, services, and IPC requests.
 
-The mount of the C daemon may show a state that is a second old, so whoever reads there waits.
+The C daemon's mount may show a state that is up to a second old, so reads there have to poll.
 """
 
 import json
@@ -20,12 +20,12 @@ from tests.support import ipc_tool
 REPOSITORY = Path(__file__).parents[2]
 
 PROVIDER = os.environ.get("PROVIDER") or DEFAULT
-"""Whose nodes the tests run on; `make e2e PROVIDER=docker` chooses."""
+"""The provider that creates the nodes, as in `make e2e PROVIDER=docker`."""
 
 CAPABILITIES = PROVIDERS[PROVIDER].capabilities
 
 PYTHON = PROVIDERS[PROVIDER].python
-"""The interpreter on a node that has our packages, beside their programs."""
+"""The path, on a node, of the Python interpreter that has our packages."""
 
 Nodes = dict[str, Host]
 
@@ -44,7 +44,7 @@ else:
 
 
 def run(node, command, *arguments):
-    """Run a command on a node; the test fails if that does. Return what it wrote."""
+    """Run a command on a node, and return its output. The test fails if the command fails."""
     return node.run_expect([0], command, *arguments).stdout
 
 
@@ -69,7 +69,7 @@ def wait_for_text(node, path, text):
 
 
 def wait_for_size(node, path, size_bytes):
-    """Return once a node shows this size: who appends writes behind what his kernel knows."""
+    """Wait until a node shows this file size. An append uses the kernel's cached size."""
 
     def check():
         assert node.file(f"/etc/pve/{path}").size == size_bytes
@@ -78,12 +78,12 @@ def wait_for_size(node, path, size_bytes):
 
 
 def exists(node, path):
-    """Whether there is anything of that name on a node."""
+    """Whether a path exists on a node."""
     return bool(node.file(f"/etc/pve/{path}").exists)
 
 
 def wait_until_gone(node, path):
-    """Return once there is nothing of that name on a node."""
+    """Wait until a path no longer exists on a node."""
 
     def check():
         assert not exists(node, path), f"{path} is there"
@@ -109,7 +109,8 @@ def wait_for_quorum(lab, node, *, expected):
 def end(lab, node, services=ALL):
     """Stop services of a node cleanly, pmxcfs first.
 
-    The C daemon does not always end; it is killed then, as its service manager does. Ours has to.
+    The C daemon does not always exit on SIGTERM, and is then killed, as systemd would. Ours must
+    exit.
     """
     try:
         lab.stop(node, services)
@@ -136,9 +137,9 @@ def tell(lab, node, *arguments):
 
 
 def ask(lab, node, questions, uid=0, gid=0):
-    """Ask the IPC service of a node as whatever user.
+    """Send IPC requests to a node as the given user.
 
-    Return errno and payload of each answer, or the errno with which we are not let in.
+    Return the errno and payload of each answer, or the errno with which the connection is refused.
     """
     program = Path(ipc_tool.__file__).read_text()
     asked = json.dumps([(number, payload.hex()) for number, payload in questions]).encode()

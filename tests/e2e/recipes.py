@@ -1,10 +1,10 @@
-"""Recipes of the documents, carried out in a lab as they stand there.
+"""Runs the recipes of the documentation in a lab, exactly as they are written.
 
-A recipe is the indented code under a heading that follows ``<!-- recipe -->``, or, if it needs
-another lab, ``<!-- recipe: WHERE -->``. A line that begins with ``NODE# `` is a command for that
-node; what follows it, up to the next, is what it prints, where ``...`` stands for anything.
-``scp`` and ``ssh NODE COMMAND | COMMAND`` are done by what a lab has instead.
-``/root`` and ``/mnt``, which the nodes of a lab share with this machine, are other places.
+A recipe is the indented code under a heading that follows ``<!-- recipe -->``, or ``<!-- recipe:
+WHERE -->`` if it needs another kind of lab. A line that begins with ``NODE# `` is a command for
+that node. The lines up to the next command are its expected output, in which ``...`` matches
+anything. ``scp`` and ``ssh NODE COMMAND | COMMAND`` are emulated with the lab's own means.
+``/root`` and ``/mnt``, which lab nodes share with the host, are replaced by other paths.
 """
 
 import base64
@@ -31,15 +31,15 @@ _LOOKS = (
     *("pmxcfs-ctl status", "pmxcfs-ctl history", "pmxcfs-ctl diff"),
     *("pmxcfs-db check", "pmxcfs-db diff", "pmxcfs-db dump", "pmxcfs-db repair --dry-run"),
 )
-"""Commands that change nothing: they are repeated until they print what is expected."""
+"""Read-only commands, which are repeated until they print the expected output."""
 
 _MAY_LEAVE = ("pmxcfs-ctl merge",)
-"""Commands that fail if they leave something to people."""
+"""Commands that exit with an error if they leave conflicts for the operator."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A command for a node, and what it is to print, line by line."""
+    """A command for a node, and the lines of its expected output."""
 
     node: str
     command: str
@@ -47,20 +47,20 @@ class Step:
 
     @property
     def only_looks(self):
-        """Whether it changes nothing."""
+        """Whether the command is read-only."""
         return self.command.startswith(_LOOKS)
 
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """What stands under a heading."""
+    """The title and the steps of one recipe."""
 
     title: str
     steps: tuple[Step, ...]
 
 
 def recipes_in(document, where=""):
-    """Return the recipes of a document, in order: those that say where, or those that do not."""
+    """Return the recipes of a document that are marked with ``where``, in order."""
     mark = f"<!-- recipe: {where} -->" if where else "<!-- recipe -->"
     found = []
     for section in re.split(r"^#+ ", (REPOSITORY / "docs" / document).read_text(), flags=re.M)[1:]:
@@ -91,7 +91,7 @@ def _steps(lines):
 
 
 def for_node3(recipe):
-    """Return a recipe for node2 as one reads it for node3."""
+    """Return a recipe for node2, rewritten for node3."""
 
     def read(text):
         return text.replace("node2", "node3").replace("10.97.0.2", "10.97.0.3")
@@ -109,7 +109,7 @@ def for_node3(recipe):
 
 
 class Cook:
-    """Carries recipes out in a lab.
+    """Runs recipes in a lab.
 
     Args:
         lab: with the nodes that the recipes name.
@@ -121,7 +121,7 @@ class Cook:
         self._after_change = after_change
 
     def carry_out(self, recipe):
-        """Do every step, and see that it prints what the document says."""
+        """Run every step, and compare its output with the document."""
         for step in recipe.steps:
             self._do(step)
             if self._after_change is not None and not step.only_looks:
@@ -155,7 +155,7 @@ class Cook:
         assert ended.exit_status == 0 or may_fail, printed
 
     def shell(self, node, command, stdin=b""):
-        """Run a command on a node, with our programs in its path; all it says is its output."""
+        """Run a shell command on a node, with our programs in PATH and stderr sent to stdout."""
         path = f"{PROGRAMS}:{Path(PYTHON).parent}:$PATH"
         begin = f"exec 2>&1; PATH={path}; mkdir -p {HOME} && cd {HOME} && "
         line = begin + _at_home(command)
@@ -168,7 +168,7 @@ class Cook:
         return ended.stdout
 
     def connect(self, *nodes):
-        """Have programs on these nodes reach the others by ssh and scp."""
+        """Let programs on these nodes reach the other nodes with ssh and scp."""
         shell = f"{PYTHON} {REPOSITORY}/tests/e2e/remote_shell.py"
         for node in nodes:
             self.run(node, f"mkdir -p {PROGRAMS}")
@@ -196,7 +196,7 @@ def _at_home(text):
 
 
 def is_printed(printed, wanted):
-    """Whether a text is what a document says; at its end more may follow only after ``...``.
+    """Whether output matches a document's. Extra trailing output is only allowed after ``...``.
 
     Empty lines don't count, and a line ``...`` may stand for no line at all.
     """

@@ -1,4 +1,4 @@
-"""Calls the lab's command, as somebody does who starts a run."""
+"""Calls ``pmxcfs-lab`` as a user does who starts a run."""
 
 import subprocess
 import sys

@@ -1,7 +1,8 @@
-"""Makes a tree of a shape that a seed decides, on a mount: ``python -m tests.e2e.shaping SEED``.
+"""Builds a seeded random tree on a mount: ``python -m tests.e2e.shaping SEED``.
 
-Names of 1 to 255 bytes, UTF-8 or not, empty and large files, deep directories, guests, locks, odd
-times; much of it is moved, overwritten and removed again. What is refused is left out.
+The tree has names of 1 to 255 bytes, also invalid UTF-8, empty and large files, deep directories,
+guests, locks and unusual timestamps. Many entries are renamed, overwritten or removed again.
+Refused operations are skipped.
 """
 
 # Names that are not UTF-8 are bytes, which Path does not take.
@@ -20,7 +21,7 @@ GUEST_KINDS = (b"qemu-server", b"lxc")
 
 
 class Shaper:
-    """Changes a tree by chance."""
+    """Makes random changes to a tree."""
 
     def __init__(self, seed):
         self._chance = random.Random(seed)
@@ -28,7 +29,7 @@ class Shaper:
         self._directories = [MOUNT]
 
     def run(self):
-        """Make it."""
+        """Build the tree."""
         for path in (b"priv", b"priv/lock", b"nodes", b"nodes/a", b"nodes/b"):
             self._try(os.mkdir, MOUNT + b"/" + path)
         for node in (b"a", b"b"):
@@ -63,7 +64,7 @@ class Shaper:
             file.write(self._chance.randbytes(size))
 
     def _extend(self):
-        """Append, or extend by truncation; an empty file kills the reference when it is read."""
+        """Append, or extend by truncation. Reading an empty file crashes the C daemon."""
         path = self._path()
         with suppress(OSError), open(path, "ab") as file:
             file.write(b"more")

@@ -1,10 +1,10 @@
-"""A process on a node that writes or reads files, and tells in the end what and when.
+"""A process on a node that writes or reads files, and finally reports each result with its time.
 
-``stale_worker.py write|read NAME DIRECTORY``; it begins when it hears a line, ends when its input
-ends, and prints JSON: of a writer every write as (file, text, start, end), of a reader every run of
-reads that saw a text as (file, text, end of the first, start of the last), and how many there were.
-A text is one line over and over, so that a mixture of two shows both. Times are those of the
-machine's monotonic clock, which all nodes share.
+Usage: ``stale_worker.py write|read NAME DIRECTORY``. It starts after one line of input, stops at
+end of input, and prints JSON. A writer reports each write as (file, content, start, end). A reader
+reports each series of reads that saw the same content as (file, content, end of the first, start of
+the last), and the number of reads. The content is one repeated line, so that a torn read shows both
+versions. Times are from the machine's monotonic clock, which all nodes share.
 """
 
 import json
@@ -17,32 +17,32 @@ from collections.abc import Callable
 
 LINE_BYTES = 16
 LINES = {"small": 40, "pages": 700}
-"""So long are files that are written in place; names that begin so tell which it is."""
+"""The number of lines of the files that are written in place, by the prefix of their names."""
 
 READS_IN_A_ROW = (50, 500, 200)
-"""So often a file is read in each way, then comes the next way, or file."""
+"""The number of consecutive reads with each method, before the next method or file."""
 
 READS_PER_CHMOD = 37
-"""So often a reader sets the mode that a file has: the kernel takes attributes from the answer."""
+"""The reads between two no-op chmods, whose replies update the kernel's cached attributes."""
 
 Look = Callable[[], bytes]
 
 
 def text_of(writer, turn, kind):
-    """Return what a writer writes: the same line over and over."""
+    """Return the content for one write: the same line, repeated."""
     line = f"{writer}.{turn}".encode().ljust(LINE_BYTES - 1, b"-") + b"\n"
     return line * LINES.get(kind, 20 + turn % 30)
 
 
 def write_in_place(path, text):
-    """Overwrite a file that is as long."""
+    """Overwrite a file with content of the same length."""
     descriptor = os.open(path, os.O_WRONLY)
     assert os.pwrite(descriptor, text, 0) == len(text)
     os.close(descriptor)
 
 
 def replace(path, text):
-    """Put another file in the place of one."""
+    """Replace a file by renaming a new one over it."""
     with open(f"{path}.{sys.argv[2]}", "xb", buffering=0) as file:  # noqa: PTH123  (is fast)
         file.write(text)
     os.rename(file.name, path)  # noqa: PTH104
@@ -66,7 +66,7 @@ def write(name, directory, files, is_over):
 
 
 def looks_at(path):
-    """Yield the ways to read a file: anew, by an open descriptor, and by a mapping of it."""
+    """Yield the methods of reading a file: by reopening, by an open descriptor, and by mmap."""
 
     def anew():
         opened = os.open(path, os.O_RDONLY)
@@ -92,7 +92,7 @@ def looks_at(path):
 
 
 def read(name, directory, files, is_over):
-    """Read all files in turn; one run for each way, as long as it sees the same text."""
+    """Read all files in turn, and record a series for each method while the content is the same."""
     runs = []
     latest = {}
     count = 0
@@ -122,7 +122,7 @@ def read(name, directory, files, is_over):
 
 
 def main():
-    """Wait for the word, work, and tell."""
+    """Wait for the start signal, write or read, and print the report."""
     role, name, directory = sys.argv[1:]
     print("ready", flush=True)
     files = sys.stdin.readline().split()

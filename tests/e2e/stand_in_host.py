@@ -36,7 +36,7 @@ class StandIn:
         self._pid = pid
 
     def try_to(self, script, user="root", **variables):
-        """Run a shell script there, in the user's home."""
+        """Run a shell script in the namespace, in the user's home directory."""
         environment = {
             # The compiled environment has only our own commands, without pytest and Ansible.
             "PATH": f"{Path(sys.executable).parent}:{REPOSITORY}/.venv/bin:{SYSTEM_PATH}",

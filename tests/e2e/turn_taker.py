@@ -3,8 +3,8 @@
     turn_taker.py take FOLDER SEED RECORD TURNS    take turns until the record has so many
     turn_taker.py disturb FOLDER SEED              read without the lock until the input ends
 
-The record is a file of the host, which the holder of the lock reads and writes. Both programs end
-with a message and exit status 1 at the first thing that is wrong.
+The record is a file of the host, which the holder of the lock reads and writes. Both programs
+print a message and exit with status 1 at the first error.
 """
 
 import json
@@ -22,7 +22,7 @@ from pmxcfs_lab.runs import turns
 
 HELD_MAX = 8
 REST_S = 0.05 * (PATIENCE - 1)
-"""On a slow machine those who wait or disturb leave the processor to the holder of the lock."""
+"""A pause on slow machines, so that the other processes leave CPU time to the lock holder."""
 
 
 def take(folder, chance, record_file, turn_count):
@@ -47,7 +47,7 @@ def take(folder, chance, record_file, turn_count):
 
 
 def _take_turn(folder, chance, record):
-    """Sometimes change without a look, which would have told the kernel what is new."""
+    """Check and change the files. Sometimes skip the check, which refreshes the kernel cache."""
     model, node = record["model"], os.uname().nodename
     try:
         if chance.random() < 0.7:

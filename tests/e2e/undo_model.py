@@ -1,8 +1,9 @@
-"""A model test of ``undo``: people edit at random with real tools, and the tree is copied at times.
+"""A model test of ``undo``: users edit at random with real tools, and snapshots are taken.
 
-``undo --since MOMENT --exact`` on any node must give the copy of that moment, or name every path
-that differs. A plain ``undo`` after one more command must give the copy from before that command,
-if need be with the commands that it prints. The model knows nothing of how the history is kept.
+``undo --since MOMENT --exact`` on any node must restore the snapshot of that moment, or name every
+path that differs. A plain ``undo`` after one more command must restore the snapshot from before
+that command, if necessary through the commands that it prints. The model knows nothing about how
+the history is stored.
 
     python -m tests.e2e.undo_model --seed 1 --rounds 250 [--calm]
 """
@@ -30,7 +31,7 @@ ACCOUNTS = {"daemon": 1, "bin": 2}
 """Two accounts that every Debian has."""
 
 PAUSE_S = 0.15
-"""How long people pause around a moment."""
+"""The pause before and after a snapshot."""
 
 ACTION_PAUSE_S = 2.1
 """After this pause, the next command of a session is an action of its own."""
@@ -113,7 +114,7 @@ class Moment:
 
 
 class Model:
-    """Three nodes and their people. A calm one has one account and no faults."""
+    """Three nodes and their users. A calm model has one account and no faults."""
 
     def __init__(self, lab, seed, *, is_calm):
         self.lab, self.chance, self.seed, self.is_calm = lab, Random(seed), seed, is_calm
@@ -139,7 +140,7 @@ class Model:
         return status, output
 
     def play(self, rounds):
-        """Play scenes, each in directories of its own; fail at the first wrong answer."""
+        """Run scenarios, each in its own directories; fail at the first wrong result."""
         for scene in range(-(-rounds // ROUNDS_OF_A_SCENE)):
             self.top, self.story = f"s{self.seed}x{scene}", []
             self.places = [f"nodes/{self.top}{name}/qemu-server" for name in "ab"]
@@ -228,12 +229,14 @@ class Model:
         lost = set(before.values()) & set(wanted.values()) - set(after.values()) - NO_CONTENT
         self.require(status in (0, 1) and "Traceback" not in said, "undo failed")
         self.require(not silent, f"these differ silently: {sorted(silent)}")
-        self.require(status == 1 or not differing, "the exit status is 0")
+        self.require(status == 1 or not differing, "paths differ, but undo exited with 0")
         self.require(not lost, f"undo removed contents of that moment: {lost}")
-        self.require(all(before.get(p) == after.get(p) for p in named), "it changed what it left")
+        self.require(
+            all(before.get(p) == after.get(p) for p in named), "a skipped path has changed"
+        )
         if self.is_calm:
             refused = {path for path in named if not path.startswith("nodes/")}
-            self.require(not refused, f"it refused {sorted(refused)}")
+            self.require(not refused, f"undo refused {sorted(refused)}")
         self.tally.update(rounds=1, exact=not differing, named=len(named))
         self.tally["paths restored"] += sum(before.get(p) != after.get(p) for p in before | after)
 
@@ -262,14 +265,14 @@ class Model:
             self.tally["choices"] += 1
         after = self.copy()
         after.pop(f"{place}/a.bak", None)  # it is new
-        self.require((status, after) == (0, wanted), "it is not the tree before the mistake")
+        self.require((status, after) == (0, wanted), "undo did not restore the earlier tree")
         status, said = self.run(node, f"{CTL} undo --yes {place}")
         self.require(status == 1 and "itself an undo" in said, f"a second undo said: {said}")
         self.run(node, f"rm -r {place}")
         self.tally["plain undos"] += 1
 
     def judge_names(self):
-        """Let each account make a file on each node; every node must know who it was."""
+        """Create a file with each account on each node; every node must report the right author."""
         wanted = {f"by-{account}-on-{node}": account for node, account in self.shells}
         for node, account in self.shells:
             self.run(node, f"mkdir -p by; echo x | tee by/by-{account}-on-{node}", account)

@@ -1,4 +1,4 @@
-"""System calls as the tests want them."""
+"""Wrappers of system calls for the mount tests."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""What the tables of calls and errnos share: the row, the furniture, and proof of no change."""
+"""Helpers for table-driven tests that a system call fails with an errno, and changes nothing."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -11,11 +11,11 @@ from tests.fuse.daemon import NODE_NAME
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One assertion: a call in a furnished directory is refused with this errno.
+    """One test case: a call in a prepared directory fails with this errno.
 
     Attributes:
-        what: the call in words; names the test.
-        call: does it. Paths are relative to the furnished directory.
+        what: a description of the call, which names the test.
+        call: makes the call. Paths are relative to the prepared directory.
         expected: the errno.
         why: the rule behind it.
     """
@@ -32,7 +32,7 @@ def table(rows):
 
 
 def furnish(place, mount):
-    """Put into a directory what the tables name, and make the own node's directory."""
+    """Create the files that the tables refer to, and the local node's directory."""
     (mount / "nodes" / NODE_NAME).mkdir(parents=True, exist_ok=True)
     (place / "file").write_bytes(b"0123456789")
     (place / "other").write_bytes(b"other")
@@ -42,7 +42,7 @@ def furnish(place, mount):
 
 
 def seen(directory):
-    """Return all that is in a directory, and below."""
+    """Return a recursive snapshot of a directory."""
     found = {}
     for path in sorted(directory.rglob("*")):
         stat = path.stat()

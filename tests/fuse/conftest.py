@@ -1,6 +1,6 @@
-"""A real mount of the real daemon, standalone, one for each binding; each test gets a directory.
+"""Fixtures for a standalone daemon with a real mount, one per binding, and a directory per test.
 
-Every test ends with the check that the daemon is alive and complained of nothing.
+After each test, the daemon must be alive and must have logged no warning or error.
 """
 
 import itertools
@@ -56,7 +56,7 @@ def place(mount):
 
 @pytest.fixture
 def new_daemon(tmp_path, request):
-    """Return a maker of daemons that this test starts and stops as it likes.
+    """Return a factory for daemons that the test starts and stops itself.
 
     They have the default binding, unless the test uses the fixture ``binding``.
     """

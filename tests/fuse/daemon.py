@@ -1,4 +1,4 @@
-"""The daemon as a process, with its paths in one directory."""
+"""Runs the daemon as a subprocess, with all its paths in one directory."""
 
 import contextlib
 import hashlib
@@ -34,7 +34,7 @@ class Daemon:
         self.rrd_dir = directory / "rrd"
         self.rrdcached_socket = directory / "rrdcached.sock"
         self.environment = {}
-        """What it has beyond ours."""
+        """Additional environment variables for the daemon."""
         self.log = []
         self._process = None
         self._reader = None
@@ -46,7 +46,7 @@ class Daemon:
 
     @property
     def options(self):
-        """Return what gives it its own places."""
+        """Return the options that give the daemon its private paths and names."""
         return [
             *("--mountpoint", str(self.mountpoint)),
             *("--state-dir", str(self.state_dir)),
@@ -61,9 +61,9 @@ class Daemon:
 
     @property
     def complaints(self):
-        """Return what the daemon logged above the level of information.
+        """Return the warnings and errors that the daemon has logged.
 
-        Without what a test brought about by giving a guest's number to another one.
+        Warnings about a duplicate VMID are omitted, because tests provoke them.
         """
         complaints = [line for line in self.log if any(word in line for word in _COMPLAINTS)]
         return [line for line in complaints if "or use another VMID" not in line]
@@ -79,10 +79,10 @@ class Daemon:
         return self._process.pid
 
     def start(self, *options, without_network=False, through=()):
-        """Start and wait until it says that it is ready.
+        """Start the daemon, and wait until it logs that it is ready.
 
-        Without network it finds no corosync, whatever else runs on this machine. ``through`` is a
-        command that executes the daemon's.
+        With ``without_network`` it cannot reach any corosync on this machine. ``through`` is a
+        wrapper command that executes the daemon.
         """
         prefix = [*(["unshare", "--net"] if without_network else []), *through]
         self._process = subprocess.Popen(
@@ -99,12 +99,12 @@ class Daemon:
             if "] info: ready" in line or '"message": "ready"' in line:
                 break
         else:
-            raise AssertionError("did not start: " + "\n".join(self.log))
+            raise AssertionError("the daemon did not start: " + "\n".join(self.log))
         self._reader = threading.Thread(target=self._read, args=(self._process.stderr,))
         self._reader.start()
 
     def fail_to_start(self, *options):
-        """Start, expect a failure, and return what was said."""
+        """Start the daemon, expect it to fail, and return its error output."""
         ended = subprocess.run(
             [*self.command, *options],
             cwd=_REPOSITORY,
@@ -117,12 +117,12 @@ class Daemon:
         return ended.stderr
 
     def stop(self, number=signal.SIGTERM):
-        """Ask it to end; return its exit status."""
+        """Send the daemon a signal, and return its exit status."""
         os.kill(self.pid, number)
         return self.wait()
 
     def wait(self):
-        """Wait for its end; return its exit status."""
+        """Wait for the daemon to exit; return its exit status."""
         assert self._process is not None
         status = self._process.wait(WITHIN_S)
         if self._reader is not None:
@@ -132,20 +132,20 @@ class Daemon:
         return status
 
     def kill(self):
-        """End it without letting it clean up, if it runs."""
+        """Kill the daemon with SIGKILL, if it is running."""
         if self._process is not None:
             if self._process.poll() is None:
                 self._process.kill()
             self.wait()
 
     def detach(self):
-        """Take its mount away, if there is one."""
+        """Lazily unmount the daemon's mount, if there is one."""
         while self.is_mounted:
             subprocess.run(["umount", "--lazy", str(self.mountpoint)], check=True)
 
     @property
     def is_running(self):
-        """Whether it has not ended yet."""
+        """Whether the daemon's process is running."""
         return self._process is not None and self._process.poll() is None
 
     def assert_alive(self):
@@ -153,7 +153,7 @@ class Daemon:
         assert self._process.poll() is None, "\n".join(self.log)
 
     def status(self):
-        """Return what the status socket says."""
+        """Return the report from the daemon's status socket."""
         with contextlib.closing(socket.socket(socket.AF_UNIX)) as client:
             client.settimeout(WITHIN_S)
             client.connect(str(self.run_dir / "status.sock"))

@@ -41,7 +41,7 @@ class LoopbackGroup:
 
 
 class Node:
-    """The only node of a cluster. Calls into the mount run in threads, since this one answers."""
+    """A single-node cluster. Calls into the mount run in threads, because this thread serves it."""
 
     def __init__(self, mountpoint, binding):
         self.mountpoint = mountpoint
@@ -73,7 +73,7 @@ class Node:
                 mount.stop()
 
     async def elsewhere(self, *operations):
-        """Change the tree without any request of our kernel."""
+        """Change the tree as another node would, without a request from the local kernel."""
         for operation in operations:
             await self.driver.submit(operation)
 
@@ -97,17 +97,17 @@ class Node:
             await self.call(os.close, descriptor)
 
     async def read(self, name):
-        """Return what a program reads; None if there is no such file."""
+        """Read a file through the mount; return None if it does not exist."""
         with suppress(FileNotFoundError):
             return await self.call((self.mountpoint / name).read_bytes)
 
     async def stat(self, name):
-        """Return what lstat says; None if there is no such name."""
+        """Return the result of lstat through the mount, or None if the path does not exist."""
         with suppress(FileNotFoundError):
             return await self.call(os.lstat, self.mountpoint / name)
 
     def content(self, name):
-        """Return what the tree has."""
+        """Return a file's content directly from the tree."""
         return self.driver.replica.memdb.tree.find(name.encode()).data
 
     def count(self, *kinds):

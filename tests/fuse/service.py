@@ -1,4 +1,4 @@
-"""A daemon that a false systemd starts as its unit says, with a clock that can leap."""
+"""Runs the daemon under a fake systemd, as its unit file specifies, with a clock that can jump."""
 
 import socket
 import sys
@@ -40,22 +40,22 @@ class Service(Daemon):
         return ["env", "--ignore-environment", *environment, *bounded, *words]
 
     def leap(self):
-        """Let an hour pass at once."""
+        """Advance the daemon's clock by an hour."""
         self._leaping.leap()
-        self.status()  # it notices when it has something to do
+        self.status()  # wakes the daemon, so that it sees the new time
 
     def notice(self):
-        """Return the next notification of the service manager."""
+        """Return the daemon's next sd_notify message."""
         return self._manager.recv(4096).decode()
 
     def await_notice(self, word):
-        """Wait until it notifies the service manager of this."""
+        """Wait until the daemon sends this sd_notify message."""
         deadline_s = time.monotonic() + WITHIN_S
         while word not in self.notice().splitlines():
             assert time.monotonic() < deadline_s, f"no {word}"
 
     def forget_notices(self):
-        """Wait for nothing that was said before."""
+        """Discard the sd_notify messages received so far."""
         self._manager.setblocking(False)
         try:
             while self._manager.recv(4096):

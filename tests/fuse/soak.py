@@ -19,11 +19,11 @@ from tests.fuse.soak_model import Model, Mount, Operation, perform
 
 SHOWN_OPERATIONS = 25
 OPERATIONS_PER_DIRECTORY = 5000
-"""After so many everything is compared and removed, which bounds the length of a transcript."""
+"""The operations after which all files are compared and removed, to limit a transcript's length."""
 
 
 class SoakError(AssertionError):
-    """The mount answered otherwise than the model; ``lines`` replay it."""
+    """The mount's result differs from the model's. ``lines`` reproduce the failure."""
 
     def __init__(self, what, lines):
         last = "\n".join(lines[-SHOWN_OPERATIONS:])
@@ -32,7 +32,7 @@ class SoakError(AssertionError):
 
 
 class Soak:
-    """A directory of the mount, its model, and what was done to both."""
+    """A directory in the mount, its model, and the operations performed on both."""
 
     def __init__(self, directory):
         self.model = Model()
@@ -57,7 +57,7 @@ class Soak:
             raise SoakError(f"{operation}: {difference}", self.lines)
 
     def compare_all(self):
-        """Compare everything that there is, by name and by descriptor."""
+        """Compare all files, by name and by descriptor."""
         for operation in self._everything():
             self.perform(operation)
 
@@ -77,7 +77,7 @@ class Soak:
 
 
 def run(directory, seed, count):
-    """Let chance do so many operations in an empty directory, and compare all at the end.
+    """Perform random operations in an empty directory, and compare all files at the end.
 
     Raises:
         SoakError: something differs.
@@ -136,7 +136,7 @@ def _remove(directory):
 
 
 def soak(where, seed, count, *, keep=False):
-    """Do so many operations, in a new directory after every few thousand; say how far it is."""
+    """Perform operations, in a new directory after every few thousand, and print the progress."""
     done = part = 0
     while done < count:
         directory = where / f"soak-{seed}-{part}"
@@ -151,7 +151,7 @@ def soak(where, seed, count, *, keep=False):
 
 
 def main(arguments):
-    """Soak or replay; return the exit code."""
+    """Run a soak test or replay a transcript; return the exit status."""
     parser = argparse.ArgumentParser(prog="tests.fuse.soak", description=__doc__)
     parser.add_argument("directory", type=Path)
     parser.add_argument("--seed", type=int, default=0)

@@ -13,7 +13,7 @@ from tests.fuse.daemon import Daemon
 
 
 def main(arguments):
-    """Soak; return the exit code, which is 1 too if the daemon complained of anything."""
+    """Run the soak test; return its exit status, or 1 if the daemon logged a warning."""
     with tempfile.TemporaryDirectory(prefix="pmxcfs-soak-") as directory:
         daemon = Daemon(Path(directory))
         try:

@@ -1,6 +1,6 @@
-"""Chooses the next operation of a soak: likely sizes, likely offsets, and every limit now and then.
+"""Generates the soak test's operations: mostly typical sizes and offsets, sometimes a limit.
 
-It looks at the model, so that most operations make sense; those that don't are in it on purpose.
+It consults the model, so that most operations are valid. The invalid ones are deliberate.
 """
 
 from tests.fuse.soak_model import LIMIT_BYTES, Operation
@@ -9,7 +9,7 @@ NAMES = ("a", "b", "c", "d")
 SLOTS = range(6)
 
 REACH_BYTES = 160 * 1024
-"""Most offsets are below: beyond one request of 128 KiB, and not so far that it gets slow."""
+"""The bound for most offsets: more than one request of 128 KiB, but small enough to be fast."""
 
 EDGES = (4096, 65536, 128 * 1024, LIMIT_BYTES)
 
@@ -17,7 +17,7 @@ _ACCESS = ("r", "w", "rw", "rw", "rw")
 
 
 class Choice:
-    """Chance, with its favourites."""
+    """A weighted random generator of operations."""
 
     def __init__(self, chance):
         self._chance = chance
@@ -45,7 +45,7 @@ class Choice:
         self._weights = [weight for weight, _ in self._words.values()]
 
     def next(self, model):
-        """Return what to do next."""
+        """Return the next operation."""
         if not model.slots:
             return self._open(model)
         (word,) = self._chance.choices(list(self._words), self._weights)
@@ -105,7 +105,7 @@ class Choice:
         return lambda _: Operation(word, (self._name(),))
 
     def _slot(self, model):
-        """Return one that is in use, and the size of its file."""
+        """Return a slot with an open file, and the size of that file."""
         slot = self._chance.choice(sorted(model.slots))
         return slot, len(model.slots[slot].data)
 
@@ -116,7 +116,7 @@ class Choice:
         return self._chance.randrange(1_000_000)
 
     def _offset(self, size):
-        """Return a place in the file, at its end, at an edge, or where nothing can be."""
+        """Return an offset inside the file, at its end, at a boundary, or beyond the size limit."""
         kind = self._chance.random()
         if kind < 0.45:
             return self._chance.randint(0, size)
@@ -129,7 +129,7 @@ class Choice:
         return self._chance.choice((EDGES[3], EDGES[3], 2**31, 2**32)) + self._chance.randint(-9, 9)
 
     def _length(self):
-        """Return a few bytes mostly, some pages often, and more than a file can have rarely."""
+        """Return a length: mostly a few bytes, often some pages, rarely above the size limit."""
         kind = self._chance.random()
         if kind < 0.60:
             return self._chance.randint(0, 500)

@@ -11,7 +11,7 @@ import random
 from dataclasses import dataclass, field
 
 LIMIT_BYTES = 1024 * 1024
-"""No file is longer."""
+"""The maximum size of a file."""
 
 FLAGS = {
     "r": os.O_RDONLY,
@@ -28,9 +28,10 @@ Answer = int | bytes | None
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """A word and what it needs; ``str`` gives the line of a transcript, ``parse`` takes it back.
+    """An operation and its arguments. ``str`` formats it as a transcript line, ``parse`` reads one.
 
-    Files have names, open files have slots. Written data are made of a stamp, a number.
+    Files are identified by names, and open files by slots. Written data is derived from a number,
+    the stamp.
     """
 
     word: str
@@ -46,13 +47,13 @@ class Operation:
 
 
 def data_of(stamp, length):
-    """Return the bytes of a stamp, none of which is 0: zeros are what holes are made of."""
+    """Return the data for a stamp. It has no zero bytes, so that it differs from a hole."""
     unit = random.Random(stamp).randbytes(997).replace(b"\0", b"\1")
     return (unit * (length // len(unit) + 1))[:length]
 
 
 def perform(on, operation):
-    """Do an operation on one of the two.
+    """Perform an operation on the mount or on the model.
 
     Raises:
         OSError: it was refused.
@@ -246,10 +247,10 @@ class Model:
         _resize(file.data, size)
 
     def fsync(self, slot):
-        """Nothing that could be seen."""
+        """Do nothing, because fsync has no visible effect."""
 
     def fdatasync(self, slot):
-        """Nothing that could be seen."""
+        """Do nothing, because fdatasync has no visible effect."""
 
     def fsize(self, slot):
         return len(self.slots[slot].data)

@@ -1,4 +1,4 @@
-"""Management tools beside a daemon: clients of its IPC service, of any user."""
+"""Helpers that use a daemon's IPC service as any user, and inspect its processes."""
 
 import json
 import subprocess
@@ -19,7 +19,7 @@ def connect(daemon, buffer_bytes=1 << 20):
 
 
 def ask_as(uid, gid, daemon, questions):
-    """Return what somebody is answered, or the errno with which it is not let in."""
+    """Send IPC requests as a user; return the answers, or the errno of a refused connection."""
     script = Path(ipc_tool.__file__).read_text()
     asked = subprocess.run(
         [sys.executable, "-c", script, "ask", daemon.ipc_name, str(uid), str(gid)],

@@ -1,7 +1,7 @@
-"""What is published for the RRD files, and what is found in them; the same for both daemons.
+"""Metrics to publish, and a reader for the resulting RRD files, used with both daemons.
 
-Run beside the reference in standalone mode, as root in namespaces of its own, this records what it
-makes of the values:
+To record the C daemon's RRD files, run this as root beside a standalone C daemon, in private
+namespaces:
 
     python -m tests.golden.archives | xz > tests/golden/vectors/rrd.json.xz
 """
@@ -49,9 +49,9 @@ def _values_at(stamp, count, step):
 
 
 def found(base, now_s):
-    """Return what is below a directory: modes, owners, and all that a file says of itself.
+    """Return the modes, owners and RRD metadata of all files below a directory.
 
-    Where in a file the first row is, librrd decides by chance.
+    The position of the first row is omitted, because librrd chooses it at random.
     """
     return {
         str(path.relative_to(base)): _described(path, now_s) for path in sorted(base.rglob("*"))
@@ -79,7 +79,7 @@ def _described(path, now_s):
 
 
 def record():
-    """Publish everything through the daemon that runs here, and print what came of it."""
+    """Publish all metrics through the local daemon, and print the resulting files' data."""
     now_s = int(time.time())
     published = values(now_s)
     for key, text in published:
@@ -92,7 +92,7 @@ def record():
 
 
 def main(*arguments):
-    """Record; or, if told the time, print what is found at that time."""
+    """Make a recording or, if a time is given, print the files' data at that time."""
     if arguments:
         json.dump(found(BASE, int(arguments[0])), sys.stdout)
     else:

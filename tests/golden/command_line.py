@@ -11,7 +11,7 @@ from pmxcfs.cli.db.command_line import main as pmxcfs_db
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """How a call ended and what it printed."""
+    """The exit status and the output of a command."""
 
     status: int
     out: str

@@ -1,7 +1,7 @@
-"""Every class of damage that a database can have, each made from a sound one.
+"""Creates a database with each class of corruption, starting from an intact one.
 
-Rows are damaged with SQL, files with bytes. A database says what the daemon and ``check`` have to
-find, so that no class is left without a test.
+Rows are corrupted with SQL, and files by overwriting bytes. Each case states what the daemon and
+``check`` must report, so that every class has a test.
 """
 
 import re
@@ -69,7 +69,7 @@ def inode_of(path, name):
 
 
 def sql(path, *statements):
-    """Change rows behind the daemon's back."""
+    """Change rows directly with SQL."""
     connection = sqlite3.connect(path, isolation_level=None)
     connection.execute("PRAGMA ignore_check_constraints = 1")
     for statement in statements:
@@ -86,9 +86,9 @@ def patch(path, at, content):
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """One way to damage a sound database, and what has to be found.
+    """One way to corrupt an intact database, and the expected diagnosis.
 
-    ``is_readable`` is whether rows are left, ``said`` a part of what the daemon says.
+    ``is_readable`` is whether any rows remain. ``said`` is a part of the daemon's message.
     """
 
     name: str
@@ -168,7 +168,7 @@ def _only_the_header(path):
 
 
 def _without_its_log(path):
-    """Leave what a database is whose daemon never emptied its log."""
+    """Produce a database whose write-ahead log was never checkpointed, and is missing."""
     path.unlink()
     connection = sqlite3.connect(path)
     connection.execute("PRAGMA journal_mode = wal")

@@ -1,8 +1,8 @@
-"""A folder of recorded traffic: what each process of the reference heard and sent, and its trees.
+"""Reads recorded traffic of the C daemon: each process's received and sent messages, and trees.
 
-For each life of a daemon it has NODE-NUMBER.jsonl (what `tests/e2e/traffic_recorder.c` wrote),
-NODE-NUMBER-begin.db, unless it began with nothing, and NODE-NUMBER-end.db: its database before it
-was started and after it had ended. `corosync.conf` is the text that all hosts had.
+For each daemon process, the folder has NODE-NUMBER.jsonl (written by
+`tests/e2e/traffic_recorder.c`), NODE-NUMBER-begin.db (its database before the start, if it had one)
+and NODE-NUMBER-end.db (after its exit). `corosync.conf` is the configuration of all hosts.
 """
 
 import json
@@ -31,7 +31,7 @@ STATUS_GROUP = "pve_kvstore_v1"
 
 @dataclass(frozen=True)
 class Recording:
-    """One life of one daemon: who it was, all that it recorded, and its trees."""
+    """The recording of one daemon process: its identity, its events and its trees."""
 
     name: str
     me: Member
@@ -40,14 +40,14 @@ class Recording:
     end: Tree
 
     def of(self, group):
-        """Return what concerns one group until it left for good, and what the quorum was."""
+        """Return the quorum events, and a group's events until the process left permanently."""
         mine = [event for event in self.events if event.get("group") in (None, group)]
         last = max(place for place, event in enumerate(mine) if event["ev"] in ("join", "leave"))
         return mine[:last] if mine[last]["ev"] == "leave" else mine
 
 
 def recordings_in(folder):
-    """Yield the lives in a folder, node by node, in order."""
+    """Yield the recordings in a folder, node by node, in order."""
     for path in sorted(folder.glob("node*-*.jsonl")):
         events = [json.loads(line) for line in path.read_text().splitlines()]
         node_id = NodeId(int(path.name.removeprefix("node").partition("-")[0]))
@@ -60,7 +60,7 @@ def recordings_in(folder):
 
 
 def relive(recording, corosync_conf):
-    """Let a Replica have the life of a recorded process; return how often it sent what.
+    """Replay a recording through a Replica; return the counts of sent messages by type.
 
     Raises:
         AssertionError: it would have sent something else, or ended with another tree.
@@ -80,7 +80,7 @@ def relive(recording, corosync_conf):
 
 
 def relive_status(recording, cluster):
-    """Let a StatusNode have the life of a recorded process; return how often it sent what.
+    """Replay a recording through a StatusNode; return the counts of sent messages by type.
 
     Raises:
         AssertionError: it would have sent something else.
@@ -96,7 +96,7 @@ def _with_plain_quotes(message):
 
 
 def cluster_in(corosync_conf):
-    """Return what the daemons knew of the cluster of three."""
+    """Return the recorded daemons' information about their three-node cluster."""
     name, version = (
         re.findall(rb"^\s*%s: (\S+)" % key, corosync_conf, re.MULTILINE)[0].decode()
         for key in (b"cluster_name", b"config_version")

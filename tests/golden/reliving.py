@@ -1,8 +1,8 @@
-"""The recorded life of a process in the tree's group, relived by a Replica in its place.
+"""Replays a recorded C daemon process of the tree's group through a Replica.
 
-Every event that the process saw goes into the Replica; every message that it sent must be what the
-Replica wants sent next, byte for byte but for the times of its sender's clock. The recording gives
-the local operations and the moments of verification, for nobody else can know them.
+The Replica gets every event that the process received. Each message that the process sent must
+equal the Replica's next message byte for byte, except for timestamps. Local operations and the
+moments of verification are taken from the recording, since nothing else determines them.
 """
 
 from collections import Counter, deque
@@ -40,18 +40,18 @@ from tests.support.message_headers import decode_base, decode_normal
 RecordedEvent = dict[str, Any]
 
 SENT_WELL = 1
-"""What corosync answers to who sends, if it takes the message."""
+"""corosync's return code for an accepted message (CS_OK)."""
 
 
 @dataclass(frozen=True)
 class Life:
-    """What one process saw and sent, in order."""
+    """The events that one process received and sent, in order."""
 
     me: Member
     events: Sequence[RecordedEvent]
 
     def own_messages(self, kind):
-        """Yield the payloads of what it sent of one type."""
+        """Yield the payloads of the sent messages of one type."""
         for event in self.events:
             if event["ev"] == "send":
                 header, payload = decode_state(bytes.fromhex(event["hex"]))
@@ -122,12 +122,12 @@ class Process:
         self.sent[kind.name] += 1
 
     def next_to_send(self):
-        """Return what may be sent next: one message, or updates, which have no order."""
+        """Return the candidates for the next message: one message, or updates in any order."""
         updates = [*takewhile(is_update, self.to_send)]
         return updates or [self.to_send[0]]
 
     def cause(self, kind, data, now_s):
-        """Do what the world did to have this message sent."""
+        """Trigger the local operation or timer that caused this message."""
         if kind is MessageType.VERIFY_REQUEST:
             self.step(VerifyDue(), now_s)
         else:
@@ -144,7 +144,7 @@ class Process:
 
 
 def timeless(data):
-    """Return a message without what its sender took from its clock, which was a bit later."""
+    """Return a message without its timestamps, which differ in a replay."""
     if decode_base(data).type == MessageType.SYNC_START:  # its epoch has the time too
         return data[:8] + data[12:20] + data[24:]
     return data[:8] + data[12:]
@@ -163,12 +163,12 @@ def configuration_change(event):
 
 
 def change_offline(memdb, life, operations):
-    """Do what was done before the process joined, at the time that its first index tells."""
+    """Apply the changes made before the process joined, with the time from its first index."""
     time_s = Index.decode(next(life.own_messages(MessageType.STATE))).mtime
     for operation in operations:
         assert memdb.apply(operation, 0, time_s, time_s).result >= 0
 
 
 def import_of_corosync_conf(text):
-    """Return what a daemon does that finds the file on its host and not in its tree."""
+    """Return the operations with which a daemon imports the host's corosync.conf into its tree."""
     return [Create(b"corosync.conf"), Write(b"corosync.conf", 0, text)]

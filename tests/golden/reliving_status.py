@@ -1,8 +1,8 @@
-"""The recorded life of a process in the status group, relived by a StatusNode in its place.
+"""Replays a recorded C daemon process of the status group through a StatusNode.
 
-Every event that the process saw goes into the node; every message that it sent must be what the
-node wants sent next, byte for byte but for the header's time and for the bytes that the reference
-leaves to chance. What local clients asked for is taken from the messages it led to.
+The node gets every event that the process received. Each message that the process sent must equal
+the node's next message byte for byte, except for the header's time and the bytes that the C daemon
+leaves uninitialised. Requests of local clients are reconstructed from the messages they caused.
 """
 
 from collections import Counter, deque
@@ -29,19 +29,19 @@ from tests.support.message_headers import decode_base, decode_normal
 
 @dataclass(frozen=True)
 class StatusLife:
-    """What one process saw and sent, in order, and the steps of the recording."""
+    """The events that one process received and sent, in order, and the steps of the recording."""
 
     me: Member
     events: Sequence[RecordedEvent]
 
     def own(self, kind):
-        """Yield what it sent of one type."""
+        """Yield the sent messages of one type."""
         for event in self.events:
             if event["ev"] == "send" and decode_base(bytes.fromhex(event["hex"])).type == kind:
                 yield bytes.fromhex(event["hex"])
 
     def first_entry(self):
-        """Return what it logged when it started."""
+        """Return the cluster log entry that the process made at its start."""
         _, ring = decode_state(next(self.own(MessageType.STATE)))
         node = f"node{self.me.node_id}".encode()
         return next(
@@ -49,7 +49,7 @@ class StatusLife:
         )
 
     def first_ip(self):
-        """Return the address that it told first."""
+        """Return the first IP address that the process published."""
         updates = (decode_update(decode_normal(data)[1]) for data in self.own(MessageType.NORMAL))
         return next(update.value[:-1].decode() for update in updates if update.key == IP_KEY)
 
@@ -58,7 +58,7 @@ class StatusProcess:
     """A status node in the place of a recorded process."""
 
     def __init__(self, life, cluster, original):
-        """`original` tells what a client wrote from what was logged."""
+        """`original` maps a logged message to the text that the client had submitted."""
         self.life = life
         self.original = original
         self.start_s = self.now_s = life.first_entry().time_s
@@ -113,12 +113,12 @@ class StatusProcess:
         self.sent[kind.name] += 1
 
     def next_to_send(self):
-        """Return what may be sent next: one message, or the values, which have no order."""
+        """Return the candidates for the next message: one message, or values in any order."""
         values = [*takewhile(is_value, self.to_send)]
         return values or [self.to_send[0]]
 
     def ask_for(self, data):
-        """Do what the client did to whom this message is due."""
+        """Repeat the client request that caused this message."""
         header, payload = decode_normal(data)
         if header.subtype == StatusSubtype.UPDATE:
             update = decode_update(payload)
@@ -142,7 +142,7 @@ class StatusProcess:
 
 
 def definite(data):
-    """Return a message without its time and count, and without what the reference does not set."""
+    """Return a message without its time, its count and the C daemon's uninitialised bytes."""
     header, payload = data[:8], data[24:]
     if decode_base(data).type == MessageType.STATE:
         return header + data[16:32] + definite_ring(data[32:])

@@ -1,4 +1,4 @@
-"""What each recorded C daemon heard and sent in the status group, from start to stop."""
+"""Loads the messages that each recorded C daemon received and sent in the status group."""
 
 import json
 import lzma
@@ -19,16 +19,16 @@ ORIGINALS = {
     b"utf8 \\u00e4\\u20ac end": "utf8 ä€ end".encode(),
     b"L" * 4026: b"L" * 5000,
 }
-"""What clients wrote that was logged in another form."""
+"""The original text of client messages that were logged in an altered form."""
 
 
 def original(message):
-    """Return what a client wrote that is logged as this."""
+    """Return the text that a client submitted for this logged message."""
     return ORIGINALS.get(message, message)
 
 
 NOT_JSON, JSON = b"back\\ tab", b"back\\\\ tab"
-"""The only bytes that differ: the reference's cluster log cannot be read by any parser there."""
+"""The only bytes that differ: the C daemon's cluster log is invalid JSON at this place."""
 
 
 def lives_of(node):

@@ -1,4 +1,4 @@
-"""What each recorded C daemon heard and sent in the tree group, from start to stop."""
+"""Loads the messages that each recorded C daemon received and sent in the tree's group."""
 
 import json
 import lzma

@@ -1,4 +1,4 @@
-"""Packages that have the place of the C daemon's, and the C daemon itself in one."""
+"""Builds stand-ins for Proxmox's pve-cluster package, with a dummy daemon or the real C daemon."""
 
 import os
 import shutil
@@ -62,7 +62,7 @@ def pack_the_c_daemon(machine):
 
 
 def libraries_of(program):
-    """Return what it is linked with, except for the C library."""
+    """Return the shared libraries of an executable, except for the C library."""
     listed = subprocess.run(["ldd", program], capture_output=True, text=True, check=True).stdout
     found = [Path(line.split()[2]) for line in listed.splitlines() if "=> /" in line]
     return [path for path in found if not path.name.startswith(("libc.", "libm.", "libpthread"))]

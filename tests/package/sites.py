@@ -39,7 +39,7 @@ class Site:
         type_recipe(RECIPES[recipe] if isinstance(recipe, str) else recipe, self.machines.values())
 
     def cluster_of(self, count):
-        """Return so many new machines that are a cluster."""
+        """Return new machines that form a cluster."""
         machines = [self.add(number) for number in range(1, count + 1)]
         self.type("Create a cluster")
         for recipe in (RECIPES["Add a host"], for_node3(RECIPES["Add a host"]))[: count - 1]:
@@ -76,13 +76,13 @@ def type_recipe(recipe, machines):
 
 
 def are_well(*machines):
-    """Wait until these are writable, with all votes and without a concern."""
+    """Wait until these machines are writable, have all votes, and report no problem."""
     for machine in machines:
         machine.until("pmxcfs-ctl status && touch /etc/pve/probe")
 
 
 def refusal(machine, command):
-    """Return what a command says that has to fail."""
+    """Run a command that must fail, and return its output."""
     ended = machine.try_to(f"exec 2>&1; {command}")
     assert ended.returncode == 1, ended.stdout
     assert "Traceback" not in ended.stdout

@@ -58,7 +58,7 @@ def names(key, value):
 
 
 def command(facts, chance):
-    """Change some facts as one of Proxmox's commands would; it refuses what names nothing."""
+    """Change facts as one of Proxmox's commands would. Dangling references are refused."""
     pick, word = chance.choice, str(chance.randrange(10**9))
     vmid, user, group = pick(GUESTS), pick(USERS), pick(GROUPS)
     guest = facts.get(("guest", vmid)) or Guest(pick(NODES), word, "512")

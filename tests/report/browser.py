@@ -1,4 +1,4 @@
-"""A real browser without a screen, and a report in it."""
+"""Opens a lab report in a headless browser."""
 
 import shutil
 from contextlib import contextmanager
@@ -33,7 +33,7 @@ const text = (node) => {
 };
 return tips(document.body).map(text).join(" ").replace(/\s+/g, " ").trim();
 """
-"""The text of what hovers over a plot; plots live in shadow trees."""
+"""JavaScript that returns the text of a plot's tooltip. Plots are in shadow DOM trees."""
 
 MODEL = "Bokeh.documents[0].get_model_by_name"
 PLACE = """
@@ -63,11 +63,11 @@ for (const plot of Bokeh.index.roots[0].model.select(Bokeh.Models.get("Figure"))
 }
 return found;
 """
-"""What does not fit into the width of the page."""
+"""JavaScript that returns the elements that are wider than the page."""
 
 
 class Page:
-    """A report that is open."""
+    """A report that is open in the browser."""
 
     def __init__(self, driver):
         self._driver = driver
@@ -84,15 +84,15 @@ class Page:
         assert state.get("ready") == "yes", state
 
     def ask(self, script):  # noqa: ANN401  # whatever the page says
-        """Return what a piece of JavaScript returns."""
+        """Run JavaScript, and return its result."""
         return self._driver.execute_script(script)
 
     def find(self, css):
-        """Return the first such element."""
+        """Return the first element that matches a selector."""
         return self._driver.find_element(By.CSS_SELECTOR, css)
 
     def choose(self, name, option):
-        """Choose in one of the lists above the plots."""
+        """Select an option in one of the lists above the plots."""
         Select(self.find(f"select[name={name}]")).select_by_visible_text(option)
 
     @property
@@ -112,7 +112,7 @@ class Page:
 
     @contextmanager
     def width(self, width_px):
-        """Make the window so wide for a while."""
+        """Temporarily set the width of the window."""
         self._driver.set_window_size(width_px, HEIGHT_PX)
         try:
             yield
@@ -125,7 +125,7 @@ class Page:
         return [entry["message"] for entry in entries if entry["level"] in ("SEVERE", "WARNING")]
 
     def drag(self, plot, part_from, part_to):
-        """Drag over a plot, which is called by its title, from one part of its width to another."""
+        """Drag across the plot with this title, between two fractions of its width."""
         actions = ActionChains(self._driver)
         self._move(actions, plot, part_from)
         actions.click_and_hold()
@@ -133,7 +133,7 @@ class Page:
         actions.release().perform()
 
     def point(self, plot, part):
-        """Move the pointer to a part of a plot's width, in the middle of its height."""
+        """Move the pointer to a fraction of a plot's width, at half its height."""
         actions = ActionChains(self._driver)
         self._move(actions, plot, part)
         actions.perform()
@@ -144,11 +144,11 @@ class Page:
         pointer.move_to_location(round(x), round(y))
 
     def tooltip(self):
-        """Return the text of the hover that is shown, an empty one if none."""
+        """Return the text of the visible tooltip, or an empty string."""
         return str(self.ask(TOOLTIP))
 
     def picture(self, path, height_px=HEIGHT_PX):
-        """Save what the window shows."""
+        """Save a screenshot."""
         self._driver.set_window_size(WIDTH_PX, height_px)
         self._driver.save_screenshot(str(path))
 

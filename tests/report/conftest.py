@@ -1,4 +1,4 @@
-"""What the tests of the report share: one browser, one made-up run."""
+"""Fixtures for the report tests: one browser, and one synthetic run."""
 
 import pytest
 from pmxcfs_lab.runs.report import write_report
@@ -24,7 +24,7 @@ def report(tmp_path_factory):
 
 @pytest.fixture
 def page(chromium, report):
-    """The report, just opened; no test may make the browser complain."""
+    """The freshly opened report. A test fails if the browser logs an error or a warning."""
     chromium.complaints()
     chromium.open(report)
     yield chromium

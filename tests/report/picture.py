@@ -11,11 +11,11 @@ from .browser import browser
 TO = Path(__file__).parents[2] / "docs" / "report.png"
 HEIGHT_PX = 1740
 COLOURS = 192
-"""Enough for plots, and half of the size."""
+"""The size of the palette: enough for plots, and it halves the size of the file."""
 
 
 def main():
-    """Draw the run that is named."""
+    """Take a screenshot of the report of the run that is named on the command line."""
     if not sys.argv[1:]:
         sys.exit(__doc__)
     with browser() as page:

@@ -1,4 +1,4 @@
-"""Simulated nodes log nothing: a failing run is told by its transcript."""
+"""Disables logging for simulated nodes. A failing run is diagnosed from its transcript."""
 
 import pytest
 

@@ -1,8 +1,7 @@
-"""A daemon's storage under a random load, on a directory whose writes are recorded.
+"""Runs a daemon's storage layer under random load, in a directory whose writes are recorded.
 
-Everything is real but the clock, corosync, and the threads: whatever the writer's thread does on
-the disk, the event loop may make changes between any two of its operations. So a seed repeats a
-run.
+Only the clock, corosync and the threads are simulated. The event loop may make changes between any
+two disk operations of the writer thread. A seed therefore reproduces a run.
 """
 
 from contextlib import ExitStack, nullcontext
@@ -40,7 +39,7 @@ from pmxcfs.tree.tree import Tree
 State = frozenset[Entry]
 
 QUIET_S = 10.0
-"""After so long without a change the database alone has everything."""
+"""After this long without a change, the database must be complete without the journal."""
 
 NAMES = [b"a", b"b", b"c", b"d", b"e", b"f"]
 
@@ -51,7 +50,7 @@ def options_for(directory):
 
 
 def state_of(tree):
-    """Return everything that a caller can see of a tree."""
+    """Return all attributes and contents of a tree that are visible to callers."""
     if tree.root.version == 1:  # its time stamp is lost with the first restart
         return frozenset()
     return frozenset(tree.entries())
@@ -59,7 +58,7 @@ def state_of(tree):
 
 @dataclass(slots=True)
 class Past:
-    """All states that the tree has had, or was about to have."""
+    """All states that the tree has had, or that were about to be stored."""
 
     states: list[State] = field(default_factory=list)
     dropped: dict[int, State] = field(default_factory=dict)
@@ -72,7 +71,7 @@ class Past:
 
 
 class _Replica:
-    """What a committer needs of a replica."""
+    """A stub with the parts of ``Replica`` that a committer uses."""
 
     def __init__(self, memdb):
         self.memdb = memdb
@@ -102,12 +101,12 @@ class _Replica:
 
 
 class Daemon:
-    """One life of the daemon, from its start to a clean end. The test cuts it off afterwards.
+    """One run of the daemon, from its start to a clean stop. The test truncates its record later.
 
     It adds these marks to the record: ``begins 5`` before it stores state 5, ``has 5`` when that
-    was acknowledged, ``synced 5`` when an fsync has returned that began after that, and ``quiet``
-    when the database alone should have everything. ``updating`` and ``updated`` enclose each update
-    of the database.
+    was acknowledged, ``synced 5`` when an fsync that began after that has returned, and ``quiet``
+    when the database should be complete without the journal. ``updating`` and ``updated`` enclose
+    each update of the database.
     """
 
     def __init__(self, directory, recorder, past, rng, steps):
@@ -122,7 +121,7 @@ class Daemon:
         self._failure = None
 
     def live(self):
-        """Start, work and stop."""
+        """Start the daemon, make random changes, and stop it."""
         with ExitStack() as stack:
             for module, name, value in (
                 (writer, "in_thread", self._in_thread),
@@ -166,7 +165,7 @@ class Daemon:
             self._recorder.mark("quiet")
 
     async def _in_thread(self, function, *arguments):
-        """Run what a thread would, while the event loop goes on."""
+        """Simulate a worker thread: run a function, and interleave actions of the event loop."""
         self._recorder.act_between(self._act_perhaps)
         try:
             with self._perhaps_locked():
@@ -186,11 +185,11 @@ class Daemon:
         try:
             if self._rng.random() < 0.15:
                 self._act()
-        except Exception as error:  # C can't pass it on
+        except Exception as error:  # it cannot propagate through the C callback
             self._failure = self._failure or error
 
     def _act(self):
-        """Do one thing that the event loop could do now."""
+        """Perform one random action that the event loop could perform now."""
         rng, committer = self._rng, self._committer
         if committer.waiting is not None:
             if rng.random() < 0.1:
@@ -226,7 +225,7 @@ class Daemon:
         self._commit(effects)
 
     def _synchronise(self):
-        """Take over what another node has, which no message describes."""
+        """Simulate a synchronisation: copy another node's tree, for which there is no message."""
         before = tuple(self._stored.memdb.tree.entries())
         changes = [change for _ in range(4) for change in self._apply(self._operation())]
         effects = [Commit(tuple(changes), is_copy=True)] if changes else []
@@ -263,7 +262,7 @@ class Daemon:
                 self._has(self._pending)
 
     def _retry(self):
-        """After an attempt of the writer."""
+        """Retry a waiting batch after the writer has tried to update the database."""
         if self._committer.retry():
             self._changed_s = trio.current_time()
             self._has(self._pending)

@@ -1,8 +1,7 @@
-"""What a directory's files are after a process, or the machine, was stopped at some instant.
+"""Models the files of a directory after a process kill or a power failure at any instant.
 
-A killed process leaves all that it has written. A power failure leaves what was synced. Of the rest
-it takes anything: single sectors, sizes, names and time stamps, each in any state since the last
-sync.
+After a kill, everything written survives. After a power failure, only synced data is certain to
+survive. Each unsynced sector, size, name and timestamp can be in any state since the last sync.
 """
 
 import os
@@ -14,12 +13,12 @@ _EMPTY = bytes(SECTOR_BYTES)
 
 
 def nothing_lost(part):
-    """The loss of a killed process."""
+    """The loss model of a killed process: every write survives."""
     return float("inf")
 
 
 class PowerFailure:
-    """A loss by chance: of everything, of all after one instant, by file, or by sector."""
+    """A random loss model: all unsynced data, all after one instant, per file, or per sector."""
 
     def __init__(self, rng, number):
         self._rng = rng
@@ -28,7 +27,7 @@ class PowerFailure:
         self._until = {}
 
     def __call__(self, part):
-        """Return the last record that this part has."""
+        """Return the number of the last record that survives for this part of a file."""
         if self.kind == "all":
             return -1
         if self.kind == "by sector" and part.startswith("data"):
@@ -52,7 +51,7 @@ class _Cell:
         self.now = value
 
     def sync(self, number):
-        """Forget what was replaced before a record."""
+        """Discard the values that were overwritten before a record."""
         self.former = [each for each in self.former if each[0] >= number]
 
     def until(self, number):
@@ -62,7 +61,7 @@ class _Cell:
 
 @dataclass(frozen=True, slots=True)
 class Left:
-    """What is left of a file."""
+    """The content and metadata of a file after a crash."""
 
     inode: int
     content: bytes
@@ -107,7 +106,7 @@ class _File:
         self._mtime_ns.set(mtime_ns, number)
 
     def sync(self, number, *, with_times):
-        """Make durable what was written before a record, as fsync or as fdatasync does."""
+        """Make the writes before a record durable, as fsync or fdatasync does."""
         if with_times or any(ended < number for ended, _ in self._size.former):
             self._mtime_ns.sync(number)
         self._size.sync(number)
@@ -119,7 +118,7 @@ class _File:
     def left(self, name, loss):
         until = loss(f"size of {name}")
         size_bytes = self._size.until(until)
-        # What was there before a file was made shorter never comes back with what came after.
+        # Data from before a truncation never reappears together with later data.
         first = max([at for at in self._shorter if at <= until], default=-1)
         last = min([at for at in self._shorter if at > until], default=float("inf")) - 1
         content = bytearray(size_bytes)
@@ -134,7 +133,7 @@ class _File:
 
 
 class Disk:
-    """The files of one directory, with everything that can still be lost.
+    """The files of one directory, with all unsynced changes that a crash can still lose.
 
     Args:
         files: by name, all of them durable.
@@ -150,7 +149,7 @@ class Disk:
         self.number = self._begin = 1
 
     def begin(self):
-        """Go on with another process's records."""
+        """Continue with the records of a new process."""
         self._begin = self.number + 1
 
     def perform(self, record):
@@ -181,7 +180,7 @@ class Disk:
                 self._names.sync(self._begin + record.place)
 
     def left(self, loss):
-        """Return what a cut leaves, by name."""
+        """Return the files that survive a crash, by name."""
         names = self._names.until(loss("names"))
         return {name: self._files[inode].left(name, loss) for name, inode in names.items()}
 
@@ -191,7 +190,7 @@ def _without(names, removed):
 
 
 def cut_short(record, rng):
-    """Return what a killed process leaves of its last write: whole pages; None if it has one."""
+    """Return a write torn at a page boundary, as a kill leaves it; None if it has one page."""
     last = (record.place + len(record.data) - 1) // PAGE_BYTES
     first = record.place // PAGE_BYTES + 1
     if record.kind != "w" or last < first:
@@ -201,7 +200,7 @@ def cut_short(record, rng):
 
 
 def lay_out(files, directory, inodes):
-    """Make a directory have these files, each with its inode and time stamp."""
+    """Create exactly these files in a directory, each with its inode and timestamp."""
     for old in directory.iterdir():
         old.unlink()
     for name, left in files.items():

@@ -1,7 +1,6 @@
-"""Records what this process writes to a directory, so that a test can cut it off at any instant.
+"""Records this process's writes to a directory, so that a test can simulate a crash at any point.
 
-The recorder is a library in C that has to be there from the start: ``run_recorded`` starts a module
-with it.
+The recorder is a C library that must be preloaded. ``run_recorded`` starts a module with it.
 """
 
 import ctypes
@@ -19,7 +18,7 @@ _Act = ctypes.CFUNCTYPE(None)
 
 
 class Record(NamedTuple):
-    """One operation.
+    """One recorded file operation.
 
     Attributes:
         kind: ``w`` a write, ``t`` a new size, ``o`` a file that was created or emptied, ``u`` a
@@ -56,7 +55,7 @@ def run_recorded(module, arguments, **options):
 
 
 class Recorder:
-    """Controls the library.
+    """Controls the preloaded recorder library.
 
     Args:
         directory: whose files are recorded, apart from SQLite's ``-shm``.
@@ -78,7 +77,7 @@ class Recorder:
         self._library.recorder_mark(text.encode(), ctypes.c_size_t(len(text)))
 
     def act_between(self, act):
-        """Call a function before each operation, or no longer; it may use the disk itself."""
+        """Set or clear a function that is called before each operation. It may use the disk."""
         self._act = _Act(act) if act is not None else _Act()
         self._library.recorder_between(self._act)
 

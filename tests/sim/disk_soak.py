@@ -1,8 +1,9 @@
-"""Cuts off a daemon's storage at random instants, and starts it again: ``--seed 7 --starts 5000``.
+"""Crashes a daemon's storage at random instants and restarts it: ``--seed 7 --starts 5000``.
 
-In each world a daemon lives several times on the same directory. At some instants of each life the
-process is killed, or the machine loses power, and what is left is started. At the last of them the
-next life begins, so that starts are cut off too. Sometimes people copy files before the start.
+In each world a daemon runs several times on the same directory. At some instants of each run, a
+kill or a power failure is simulated, and a daemon is started on the surviving files. The next run
+begins from the last such crash, so that recovery is interrupted too. Sometimes an operator copies
+files before the start.
 """
 
 import argparse
@@ -31,7 +32,7 @@ from tests.sim.progress import Progress
 from tests.support.log_capture import be_quiet, capture_logs
 
 HALF_BYTES = 64 * 1024
-"""Of the journal: small, so that it is often full."""
+"""The size of one half of the journal. It is small, so that the journal often fills up."""
 
 LIVES = 4
 STEPS_MAX = 25
@@ -53,19 +54,19 @@ WARNINGS_AFTER_A_COPY = ("the database was replaced after a crash", "another pro
 
 
 class DiskError(AssertionError):
-    """A start has failed, or served something else than it should."""
+    """A daemon has failed to start, or has served the wrong state."""
 
 
 @dataclass(frozen=True, slots=True)
 class Expected:
-    """Numbers of states: what was synced, what was acknowledged, and the last that was begun."""
+    """The numbers of the last synced, the last acknowledged and the last begun state."""
 
     synced: int = 0
     has: int = 0
     newest: int = 0
 
     def after(self, mark):
-        """Return what is expected after a mark in the record."""
+        """Return the expectation after a mark in the record."""
         verb, _, number = mark.partition(" ")
         match verb:
             case "begins":
@@ -79,7 +80,7 @@ class Expected:
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """What is left after an instant.
+    """The files that survive a crash at one instant.
 
     Attributes:
         possible: the numbers of the states that may be served.
@@ -94,10 +95,10 @@ class Cut:
 
 
 class World:
-    """One directory, and what happens to it.
+    """One state directory, with a series of daemon runs and crashes.
 
     Attributes:
-        starts: how many were tried.
+        starts: the number of daemon starts so far.
         trace: a checksum of the files that each of them has found, and of what it has served.
     """
 
@@ -119,7 +120,7 @@ class World:
         self._copies = []
 
     def live(self):
-        """Let a daemon live, and try what is left of it at some instants.
+        """Run a daemon, and test recovery from crashes at some instants of that run.
 
         Raises:
             DiskError: a start has failed, or served something wrong.
@@ -144,7 +145,7 @@ class World:
         self._go_on(cut, served)
 
     def _note(self, record):
-        """Follow the marks of the daemon."""
+        """Update the expectation from the daemon's marks."""
         if record.kind != "m":
             return
         mark = record.data.decode()
@@ -165,7 +166,7 @@ class World:
                 self._start("cp config.db", {state})
 
     def _cut(self, record):
-        """Stop the whole machine, or the process before a record or in it."""
+        """Simulate a power failure, or a kill before or during a recorded operation."""
         rng, disk, expected = self._rng, self._disk, self._expected
         if rng.random() < 0.5:
             loss = PowerFailure(rng, disk.number)
@@ -179,7 +180,7 @@ class World:
         return Cut("kill -9", disk, disk.left(nothing_lost), possible, self._boot)
 
     def _go_on(self, cut, served):
-        """Let the next life begin with what a cut has left."""
+        """Prepare the next run from the files that survived a crash."""
         has = self._past.add(served)
         # What a killed process has written can still be lost with the machine's power.
         synced = self._expected.synced if cut.boot == self._boot else has
@@ -192,10 +193,10 @@ class World:
         lay_out(cut.left, self._state, self._inodes)
 
     def _try(self, cut):
-        """Start what a cut has left, and again after people have copied files.
+        """Start a daemon on the surviving files, and again after an operator has copied files.
 
         Returns:
-            What was served, without people.
+            The state that was served before any copying.
         """
         self._lay_out(cut)
         served = self._start(cut.kind, {self._past.states[number] for number in cut.possible})
@@ -209,7 +210,7 @@ class World:
         return served
 
     def _try_full_disk(self, cut, served):
-        """Start without room for SQLite's files, and then with it."""
+        """Start a daemon on a full disk, and then again with free space."""
         self.starts += 1
         cause = f"{cut.kind} ({_files_in(self._state)}) and a start on a full disk"
         with patch.object(
@@ -225,7 +226,7 @@ class World:
         self._start(cause, {served})
 
     def _check_kept_tree(self, cut, served):
-        """Check that a tree which a synchronisation has replaced is there, if its result is."""
+        """Check that the tree that a synchronisation replaced is kept, if the new tree survived."""
         before = (self._past.states[number] for number in cut.possible if number < self._dropped)
         if not self._dropped or served in before:
             return
@@ -265,7 +266,7 @@ class World:
                     self._copies.append((served, copy))
 
     def _do(self, cut, commands, possible, *, replaces=False):
-        """Let people type commands, and start the daemon."""
+        """Run an operator's shell commands, and start the daemon."""
         before = _files_in(self._state)
         for command in commands:
             subprocess.run(
@@ -279,7 +280,7 @@ class World:
         self._start(cause, possible, EXPECTED_WARNINGS + WARNINGS_AFTER_A_COPY * replaces)
 
     def _start(self, cause, possible, expected_warnings=EXPECTED_WARNINGS):
-        """Start a daemon, and end it; return what it served."""
+        """Start and stop a daemon; return the state that it served."""
         self.starts += 1
         cause = f"after {cause} ({_files_in(self._state)}), a start"
         with capture_logs() as lines:
@@ -317,7 +318,7 @@ def _files_in(state):
 
 
 def run(seed):
-    """Let one world happen; return it.
+    """Run one world, and return it.
 
     Raises:
         DiskError: a start has failed, or served something wrong.

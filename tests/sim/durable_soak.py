@@ -15,11 +15,11 @@ BLACKOUTS = 0.2
 """The share of power cuts that hit all nodes, each with another part of its unsynced changes."""
 
 OTHERS = 80
-"""How often the usual weather decides, on the same scale."""
+"""The weight of the actions of the ordinary generator, on the same scale."""
 
 
 class DurableWeather:
-    """One choice after the other; each is a line of ``DurableWorld``."""
+    """Generates random actions for a ``DurableWorld``, one line at a time."""
 
     def __init__(self, rng):
         self._rng = rng
@@ -29,7 +29,7 @@ class DurableWeather:
         self._power = rng.choice((0, 1, 1, 4))
 
     def next_line(self, world):
-        """Return something that can happen in this world."""
+        """Return a random action that is possible in this world."""
         if self._next_lines:
             return self._next_lines.pop()
         while True:
@@ -71,7 +71,7 @@ def _is_fit(verb, node):
 
 
 def run_durable(seed, steps, node_count=3):
-    """Run one world; return what happened how often."""
+    """Run one world; return its event counts."""
     weather = DurableWeather(random.Random(seed))
     world, steps = live(seed, steps, node_count, weather, _mending, DurableWorld)
     return {
@@ -82,7 +82,7 @@ def run_durable(seed, steps, node_count=3):
 
 
 def _mending(world):
-    """Yield what a loss of all power and its repair are, then the end."""
+    """Yield the actions for a full power failure, the recovery, and the final settling."""
     yield "heal"
     for node_id in world.nodes:
         yield f"power-cut {node_id} 0"

@@ -1,4 +1,4 @@
-"""What a long run says of itself."""
+"""Progress reports for long simulator runs."""
 
 import sys
 import time
@@ -9,11 +9,11 @@ PERIOD_S = 5.0
 
 @dataclass(slots=True)
 class Progress:
-    """Says every few seconds, on standard error, how far a run has come and how fast it is.
+    """Prints a run's progress and speed to standard error every few seconds.
 
     Args:
         goal: how many steps the run wants to make.
-        what: what it counts.
+        what: the name of the unit that is counted.
     """
 
     goal: int
@@ -23,7 +23,7 @@ class Progress:
     _said_s: float = field(default_factory=time.monotonic)
 
     def note(self, count):
-        """Note that so many steps are made, all in all."""
+        """Record the total number of steps made so far."""
         now_s = time.monotonic()
         if now_s - self._said_s >= PERIOD_S:
             self._said_s = now_s
@@ -31,6 +31,6 @@ class Progress:
             print(f"{so_far}, {self.speed(count)}", file=sys.stderr, flush=True)
 
     def speed(self, count):
-        """Return how many steps there are in a second of this process's computing."""
+        """Describe the number of steps per second of this process's CPU time."""
         spent_s = time.process_time() - self._began_cpu_s
         return f"{count / spent_s:.0f} {self.what} per second of one core"

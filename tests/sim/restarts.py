@@ -31,7 +31,7 @@ WEIGHTS = {
 
 
 class RestartsLoseNothing(Checker):
-    """A synchronisation only ever replaces a tree by one that came from it, and keeps none."""
+    """A synchronisation only replaces a tree with a descendant of it, and keeps no tree."""
 
     def __init__(self, lineage):
         self._lineage = lineage
@@ -46,7 +46,7 @@ class RestartsLoseNothing(Checker):
 
 
 class RestartWorld(World):
-    """A world with one more claim, which only holds in the weather of this module."""
+    """A world with an additional invariant, which only holds if the only faults are restarts."""
 
     def __init__(self, node_count=3):
         super().__init__(node_count)
@@ -54,7 +54,7 @@ class RestartWorld(World):
 
 
 class RestartWeather(Weather):
-    """Daemons stop and start. Time only passes while nothing is under way, and nobody is late."""
+    """Generates daemon stops and starts. Time passes only when idle, and no daemon returns late."""
 
     def __init__(self, rng):
         super().__init__(rng, weights=WEIGHTS)
@@ -72,7 +72,7 @@ class RestartWeather(Weather):
 
 
 def run_restarts(seed, steps, node_count=3):
-    """Run one world; return what happened how often."""
+    """Run one world; return its event counts."""
     weather = RestartWeather(random.Random(seed))
     world, steps = live(seed, steps, node_count, weather, mending, RestartWorld)
     return {"steps": steps, "requests granted": world.checkers.success_count}

@@ -1,6 +1,6 @@
-"""Shows that each claim can fail: ``python -m tests.sim.selftest`` prints a table of planted bugs.
+"""Shows that each checker can fail: ``python -m tests.sim.selftest`` prints the planted bugs.
 
-It exits with 1 if a bug is not found by its claim, or a claim has no bug.
+It exits with 1 if a checker misses its bug, or if a checker has no planted bug.
 """
 
 import sys
@@ -37,7 +37,7 @@ LUCKY_WORLDS = {
     "count_what_came_during_a_sync": 29,
     "look_around_for_too_short_a_time": 13,
 }
-"""Where the search for a rare bug begins. If the simulator changes, it only takes longer."""
+"""The first world to try for each rare bug. If the simulator changes, the search takes longer."""
 
 BUGS = [
     *(
@@ -48,23 +48,23 @@ BUGS = [
     *((*bug, run_durable, 500) for bug in FSYNC_BUGS),
     *((*bug, run_status, 150) for bug in STATUS_BUGS),
 ]
-"""Each with its claim, what runs a world, and how many steps that has."""
+"""Each planted bug with its checker, the function that runs a world, and the steps per world."""
 
 
 def find(plant, claim, run, steps):
-    """Plant a bug, then run worlds until the claim finds it.
+    """Plant a bug, and run worlds until its checker detects it.
 
     Args:
         plant: patches the program.
-        claim: which the bug breaks.
-        run: runs one world by its seed, steps and nodes.
-        steps: of each world.
+        claim: the checker that must detect the bug.
+        run: runs one world, given its seed, steps and nodes.
+        steps: the number of steps per world.
 
     Returns:
-        After how many steps in all, or None if it does not.
+        The total number of steps until the detection, or None if the bug was missed.
 
     Raises:
-        SoakError: another claim, or something else, broke, which is no find.
+        SoakError: the run failed for another reason, which does not count as a detection.
     """
     with pytest.MonkeyPatch.context() as patch:
         plant(patch)
@@ -79,7 +79,7 @@ def find(plant, claim, run, steps):
 
 
 def claims_without_a_bug():
-    """Return the names of the claims that nothing has shown to be able to fail."""
+    """Return the names of the checkers that have no planted bug."""
     tried = {claim for _, claim, *_ in BUGS}
     of_the_tree = map(type, Checkers(node_count=3, now_s=lambda: 0).claims)
     claims = (*of_the_tree, FsyncedSurvives, RestartsLoseNothing, *STATUS_CLAIMS)

@@ -1,8 +1,8 @@
 """A long random run: ``python -m tests.sim.soak --seed 7 --steps 100000``.
 
-The same seed gives the same run. Without a number of nodes, worlds of 3, 4 and 5 take turns; in
-every other one corosync is too busy now and then. On a violation it prints the seed and the
-transcript, also shortened, and exits with 1.
+The same seed gives the same run. By default, worlds of 3, 4 and 5 nodes alternate; in every other
+one corosync is sometimes busy (TRY_AGAIN). On a violation it prints the seed, the transcript and a
+shortened transcript, and exits with 1.
 """
 
 import argparse
@@ -29,21 +29,21 @@ class SoakError(AssertionError):
 
 
 def live(seed, steps, node_count, weather, end, make=World, **options):
-    """Let chance rule in one world, then let it come to its end.
+    """Run random actions in one world, then remove all faults and let it settle.
 
     Args:
-        seed: what the weather was made of.
-        steps: how many things happen before the end.
+        seed: the seed of the generator.
+        steps: the number of random actions.
         node_count: how many nodes there are.
-        weather: chooses what happens.
-        end: yields what mends and settles a world.
+        weather: the generator of random actions.
+        end: yields the actions that remove all faults and settle a world.
         make: makes the world, with these options.
 
     Returns:
         The world, and how many steps there were in all.
 
     Raises:
-        SoakError: something went wrong.
+        SoakError: an invariant was violated, or an exception was raised.
     """
     lines = []
     try:
@@ -60,14 +60,14 @@ def live(seed, steps, node_count, weather, end, make=World, **options):
 
 
 def run(seed, steps, node_count, only=None, *, is_busy=False):
-    """Run one world; return what happened how often.
+    """Run one world; return its event counts.
 
     Args:
         seed: decides everything that happens.
-        steps: how many things happen.
+        steps: the number of random actions.
         node_count: how many nodes there are.
-        only: the claims to check, if not all.
-        is_busy: whether corosync takes no messages now and then.
+        only: the checkers to run, if not all.
+        is_busy: whether corosync sometimes refuses messages with TRY_AGAIN.
     """
     weather = Weather(random.Random(seed), is_busy=is_busy)
     world, steps = live(seed, steps, node_count, weather, mending, only=only)
@@ -79,7 +79,7 @@ def run(seed, steps, node_count, only=None, *, is_busy=False):
 
 
 def mending(world):
-    """Yield what ends all faults, and lets the world come to rest."""
+    """Yield the actions that remove all faults and let the world settle."""
     yield "heal"
     for node_id, node in world.nodes.items():
         if node.is_failed:
@@ -94,9 +94,9 @@ def run_worlds(module, arguments, run, steps, world_steps):
     Args:
         module: its name and its docstring, for the help.
         arguments: of the command.
-        run: runs one world by its seed, steps and nodes, and returns what happened how often.
-        steps: how many there are if the arguments do not say it.
-        world_steps: after so many a new world begins, so that transcripts have a bearable length.
+        run: runs one world by its seed, steps and nodes, and returns its event counts.
+        steps: the default total number of steps.
+        world_steps: the steps per world, which limits the length of transcripts.
     """
     parser = argparse.ArgumentParser(prog=module[0], description=module[1])
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))

@@ -1,6 +1,6 @@
 """A random run of the status group: ``python -m tests.sim.status_soak --seed 7 --steps 100000``.
 
-The same seed gives the same run, see ``tests.sim.soak``. A line for each thing that happens:
+The same seed gives the same run, see ``tests.sim.soak``. Each action is one line:
 
     publish 1 k0 v7     a client sets a value on node 1; ``-`` removes it
     log 1 text          a client logs something on node 1
@@ -10,7 +10,7 @@ The same seed gives the same run, see ``tests.sim.soak``. A line for each thing 
     crash 1, boot 1     corosync on its machine
     rejoin 1            the daemon leaves the group, and comes back at the next settle
     tick 5              time
-    settle              everything is mended and read, and the claims are checked
+    settle              all faults end, all events are read, and the invariants are checked
 """
 
 import random
@@ -37,14 +37,14 @@ WEIGHTS = {
 
 
 class StatusWeather:
-    """One choice after the other; each is a line."""
+    """Generates random actions for a ``StatusWorld``, one line at a time."""
 
     def __init__(self, rng):
         self._rng = rng
         self._numbers = count()
 
     def next_line(self, world):
-        """Return something that can happen."""
+        """Return a random action."""
         verb = self._rng.choices([*WEIGHTS], [*WEIGHTS.values()])[0]
         node_id, keep = self._rng.choice(world.node_ids), self._rng.randrange(5)
         match verb:
@@ -70,7 +70,7 @@ class StatusWeather:
 
 
 def run_status(seed, steps, node_count=3):
-    """Run one world; return what happened how often."""
+    """Run one world; return its event counts."""
     weather = StatusWeather(random.Random(seed))
     world, steps = live(seed, steps, node_count, weather, lambda world: ["settle"], StatusWorld)
     return {"steps": steps, "entries logged": world.logged}

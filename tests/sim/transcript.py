@@ -1,4 +1,4 @@
-"""A run written down, line by line, so that it can be run again.
+"""Transcripts: simulator runs as text, one action per line, which can be replayed.
 
 A file has a paragraph of ``#`` lines that says what it is about, then ``nodes N``, then the lines
 of ``tests.sim.world.vocabulary``. ``python -m tests.sim.transcript FILE`` runs one, and prints what
@@ -20,7 +20,7 @@ from tests.support.log_capture import be_quiet
 
 @dataclass(frozen=True, slots=True)
 class Transcript:
-    """How many nodes there are, and what happens; also what makes a world of them."""
+    """The number of nodes, the list of actions, and the factory that creates their world."""
 
     node_count: int
     lines: tuple[str, ...]
@@ -30,10 +30,10 @@ class Transcript:
         return "\n".join((f"nodes {self.node_count}", *self.lines)) + "\n"
 
     def run(self, narrator=None):
-        """Let it all happen; return the world as it is then.
+        """Replay all actions; return the resulting world.
 
         Raises:
-            AssertionError: an expectation or a claim is false; a note names the line.
+            AssertionError: an expectation or an invariant is violated; a note names the line.
         """
         world = self.make(self.node_count)
         if narrator is not None:
@@ -50,7 +50,7 @@ class Transcript:
 
 
 class Narrator(Checker):
-    """Prints what happens, and what the nodes say to that."""
+    """Prints each action, and the messages and answers of the nodes."""
 
     def __init__(self):
         self._states = {}
@@ -96,7 +96,7 @@ def parse(text):
 
 
 def shortened(transcript):
-    """Leave out what a failing run fails without, the same way; slow for long runs."""
+    """Remove the actions that are not needed to reproduce the same failure. Slow for long runs."""
     failure = _failure(transcript)
     chunk = max(1, len(transcript.lines) // 2) if failure else 0
     while chunk:

@@ -1,4 +1,4 @@
-"""Control groups of Linux, which limit what processes can have."""
+"""Limits the number of a process's threads and children with Linux control groups (cgroups)."""
 
 import os
 from contextlib import contextmanager
@@ -22,9 +22,9 @@ def parent_of_limits():
 
 @contextmanager
 def no_more_processes(pid, *, but=0):
-    """Let a process start neither a thread nor a child, even in place of one that has ended.
+    """Prevent a process from starting threads or children, even to replace one that has exited.
 
-    Except for ``but`` threads and processes, with the first one.
+    ``but`` is the number of threads and processes that are still allowed, including the first.
     """
     parent = parent_of_limits()
     assert parent is not None, 'mark the test with needs("pids")'

@@ -1,4 +1,4 @@
-"""The daemon with a clock that can leap, so that no test waits for what is done later."""
+"""Runs the daemon with a clock that can jump forward, so that tests need not wait for timers."""
 
 import sys
 
@@ -16,7 +16,7 @@ main()
 
 
 class LeapingDaemon:
-    """An executable in a directory, to be started instead of pmxcfs."""
+    """A wrapper script in a directory, which is started instead of pmxcfs."""
 
     def __init__(self, directory, python=sys.executable):
         self.program = directory / "pmxcfs"
@@ -26,6 +26,6 @@ class LeapingDaemon:
         self.program.chmod(0o755)
 
     def leap(self):
-        """Let an hour pass at once. The daemon notices when it has something to do."""
+        """Advance the clock by over an hour. The daemon notices that when it next wakes up."""
         with self.leaps.open("a") as leaps:
             leaps.write("+")

@@ -1,4 +1,4 @@
-"""A state directory as a killed daemon leaves it."""
+"""Creates the state directory that a killed daemon leaves behind."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Finds the links of a document that lead nowhere."""
+"""Finds broken links in a Markdown document."""
 
 import re
 
@@ -7,7 +7,7 @@ _CODE = re.compile(r"`[^`]*`|^ {4}[^\n]*$|^```.*?^```", re.M | re.S)
 
 
 def anchors_of(document):
-    """Return what the headings of a document can be linked to as."""
+    """Return the anchors of a document's headings."""
     found = set[str]()
     for heading in re.findall(r"^#+ (.*)$", document.read_text(), re.M):
         word = re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
@@ -19,7 +19,7 @@ def anchors_of(document):
 
 
 def dead_links(document):
-    """Yield the links to places in the repository that are not there."""
+    """Yield the links whose target in the repository does not exist."""
     for link in _LINK.findall(_CODE.sub("", document.read_text())):
         if "://" in link:
             continue

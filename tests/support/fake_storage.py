@@ -10,12 +10,12 @@ def database_in_memory(now_s=0):
 
 
 class Disk:
-    """Takes every change, until it is given a reason not to.
+    """A fake ``Writer`` that accepts every commit until ``refusal`` is set.
 
     Attributes:
-        commits: what it has taken.
-        refusal: what it answers instead.
-        probes: how often it was asked whether it works again.
+        commits: the accepted commits.
+        refusal: the error to raise instead of accepting a commit.
+        probes: the number of checks whether the disk works again.
     """
 
     def __init__(self):

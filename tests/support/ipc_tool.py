@@ -13,7 +13,7 @@ LOG = 7
 
 
 def log(text):
-    """Have the daemon log a text for root by the program e2e; return errno."""
+    """Add a cluster log entry with the user root and the tag e2e; return the errno."""
     ident, tag = b"root@pam\0", b"e2e\0"
     payload = bytes([6, len(ident), len(tag)]) + ident + tag + text.encode() + b"\0"
     return IpcConnection().ask(LOG, payload)[0]
@@ -26,7 +26,7 @@ def publish(key, value):
 
 
 def ask_many(service, uid, gid):
-    """Become somebody, ask what standard input has as JSON, and print the answers as JSON."""
+    """Switch to a user, send the JSON requests from stdin, and print the answers as JSON."""
     questions = json.load(sys.stdin)
     os.setgroups([])
     os.setresgid(int(gid), int(gid), int(gid))

@@ -1,4 +1,4 @@
-"""The log lines of a test, as values; or none at all."""
+"""Captures the daemon's log records in a test, or disables logging."""
 
 import logging
 from contextlib import contextmanager
@@ -22,7 +22,7 @@ class _Lines(logging.Handler):
 
 @contextmanager
 def capture_logs():
-    """Yield what is logged while the block runs: event, log_level and all facts."""
+    """Yield the records logged in the block, each with its event, log_level and other fields."""
     logger, handler = logging.getLogger(IDENTIFIER), _Lines()
     before = logger.handlers, logger.level, logger.propagate, logger.disabled
     logger.handlers, logger.propagate, logger.disabled = [handler], False, False
@@ -35,5 +35,5 @@ def capture_logs():
 
 
 def be_quiet(is_quiet=True):
-    """Let nothing be logged: making log lines takes longer than what they tell of."""
+    """Disable logging, which would take more time than the code under test."""
     logging.getLogger(IDENTIFIER).setLevel(logging.CRITICAL + 1 if is_quiet else logging.NOTSET)

@@ -1,4 +1,4 @@
-"""The headers of group messages as values, for tests that read messages or make them up."""
+"""Encodes and decodes the headers of group messages, for tests that inspect or craft messages."""
 
 from typing import NamedTuple
 

@@ -1,10 +1,10 @@
-"""Claims about the trees: that they are equal, and go forward only."""
+"""Invariants of the replicated tree: replicas converge, and versions only increase."""
 
 from tests.sim.checkers.checker import Checker
 
 
 class EqualAfterSettling(Checker):
-    """When nothing is under way, nodes that hear each other have the same tree."""
+    """After the cluster has settled, all nodes of a ring have the same tree."""
 
     def on_settled(self, rings):
         for ring in rings:
@@ -37,10 +37,10 @@ class VersionsRise(Checker):
 
 
 class ReadsNeverGoBack(Checker):
-    """What a client of one node has seen it never sees undone, unless another history won.
+    """Reads on one node are monotonic, unless a diverged history has won a synchronisation.
 
     A client reads between two steps of its node, also across a restart of the daemon. The longest
-    history wins, so not even a synchronisation takes it to a lower version.
+    history wins, so not even a synchronisation lowers the version that the client sees.
     """
 
     def __init__(self, lineage):

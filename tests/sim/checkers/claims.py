@@ -1,4 +1,4 @@
-"""The claim that a lock, or a guest's number, is only granted once the others have it."""
+"""The invariant that a lock or a VMID is only granted after the other members have received it."""
 
 import re
 
@@ -10,9 +10,9 @@ _GUEST = re.compile(rb"nodes/[^/]+/(?:qemu-server|lxc)/\d+\.conf")
 
 
 class ClaimsReachAll(Checker):
-    """No daemon goes on without a lock, or a new guest, that a member of its group was granted.
+    """No member of the group continues without a lock or a new guest that was granted in it.
 
-    It could grant the same to another caller.
+    Otherwise that member could grant the same lock or VMID to another caller.
     """
 
     def __init__(self):
@@ -40,7 +40,7 @@ class ClaimsReachAll(Checker):
     def on_answered(self, node, request, result):
         same = [other for other in node.requests if other.operation == request.operation]
         era, version, entry = self._applied.pop((node.node_id, request.operation), (None,) * 3)
-        if result < 0 or entry is None or same:  # of equal requests we can't tell which it was
+        if result < 0 or entry is None or same:  # equal requests cannot be told apart
             return
         if era == _era_of(node):
             self._granted.setdefault(era, []).append((version, request))
@@ -64,7 +64,7 @@ class ClaimsReachAll(Checker):
 
 
 def _era_of(node):
-    """Return what is equal on members that have agreed in the same synchronisation."""
+    """Return a key that is equal on all members of the same synchronisation."""
     return node.running.replica.chain.point_at(0)
 
 

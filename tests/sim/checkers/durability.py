@@ -1,4 +1,4 @@
-"""Claims about what is on the disk, and when."""
+"""Invariants about the content of the database, and when it is committed."""
 
 from collections import Counter
 
@@ -7,7 +7,7 @@ from tests.sim.checkers.checker import Checker
 
 
 class CommitBeforeAnswer(Checker):
-    """Who is told of a success finds it in the database, even if the node dies right then."""
+    """A change is committed to the database before its caller is told that it succeeded."""
 
     def __init__(self):
         self._applied = Counter()
@@ -32,7 +32,7 @@ class CommitBeforeAnswer(Checker):
 
 
 class DatabaseEqualsTree(Checker):
-    """The database has what the tree has."""
+    """The database has the same content as the tree in memory."""
 
     def on_committed(self, node):
         self._compare(node)

@@ -1,4 +1,4 @@
-"""The claim that what fsync acknowledged survives the loss of any minority, and of all power."""
+"""The invariant that fsynced changes survive the loss of any minority, and a full power failure."""
 
 from dataclasses import dataclass, field
 
@@ -10,20 +10,20 @@ from tests.sim.world.durable_node import DurableNode, Fsync
 
 @dataclass(slots=True, eq=False)
 class _Promise:
-    """What was acknowledged, and the nodes that had it and were overruled."""
+    """An acknowledged fsync, and the nodes whose copy of it lost a synchronisation."""
 
     fsync: Fsync
     overruled: set[NodeId] = field(default_factory=set)
 
 
 class FsyncedSurvives(Checker):
-    """What fsync acknowledged is on the synced disks of a majority, and in every later tree.
+    """A change that fsync acknowledged is synced on a majority of disks, and in every later tree.
 
-    One loss is the protocol's own: in a synchronisation the longest history wins, whatever is in
-    it. A node that was cut off with more messages of its own under way than the others made changes
-    since has the longer one. So a promise is dropped when it loses against a history that went
-    another way; it is broken when a tree without it wins that is merely older.
-    That a tree which loses is kept is the claim ``KeepsWhatItDrops``.
+    The protocol allows one exception: the longest history wins a synchronisation, whatever it
+    contains. An isolated node has the longer history if it had more own messages in flight than the
+    others have made changes since. So a guarantee is dropped if it loses to a diverged history, and
+    violated if it loses to a tree that is merely older. ``KeepsWhatItDrops`` checks that the losing
+    tree is kept.
     """
 
     def __init__(self, lineage, nodes, node_count):
@@ -51,8 +51,8 @@ class FsyncedSurvives(Checker):
         }
         if 2 * len(holders | promise.overruled | self._wiped) <= self._node_count:
             self.refuse(
-                f"node {fsync.node_id} acknowledges an fsync of {fsync.state}, which no power cut "
-                f"takes from nodes {sorted(holders)} only"
+                f"node {fsync.node_id} acknowledges an fsync of {fsync.state}, which is synced "
+                f"on nodes {sorted(holders)} only"
             )
         self.granted_count += 1
         if not self._wiped:
@@ -74,7 +74,7 @@ class FsyncedSurvives(Checker):
         return self._lineage.includes(before, state) and not self._lineage.includes(after, state)
 
     def on_wiped(self, node_id):
-        """The node has forgotten what it confirmed. ``KeepsWhatItDrops`` still holds."""
+        """Discard the confirmations of the wiped node. ``KeepsWhatItDrops`` still holds."""
         self._wiped.add(node_id)
         self._given.clear()
 
@@ -100,7 +100,7 @@ class FsyncedSurvives(Checker):
 
 
 class SameHistory(Checker):
-    """When nothing is under way, nodes that hear each other are at one point of one history."""
+    """After the cluster has settled, all nodes of a ring are at the same point of one history."""
 
     def on_settled(self, rings):
         for ring in rings:

@@ -1,4 +1,4 @@
-"""The claim that no VM id is ever there twice."""
+"""The invariant that VMIDs are unique."""
 
 import re
 from collections import Counter
@@ -9,7 +9,7 @@ _CONFIGURATION = re.compile(rb"nodes/[^/]+/(?:qemu-server|lxc|openvz)/(\d+)\.con
 
 
 class GuestsUnique(Checker):
-    """At every moment, on every node, a VM id has one configuration at most."""
+    """At any time and on every node, a VMID has at most one configuration file."""
 
     def on_applied(self, node, operation, before, after):
         path = getattr(operation, "target", operation.path)
@@ -26,4 +26,4 @@ class GuestsUnique(Checker):
         count_of = Counter(match[1] for match in matches)
         twice = [match[0] for match in matches if count_of[match[1]] > 1]
         if twice:
-            self.refuse(f"node {node.node_id} has one guest at {twice}")
+            self.refuse(f"node {node.node_id} has a duplicate VMID: {twice}")

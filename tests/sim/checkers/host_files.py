@@ -1,4 +1,4 @@
-"""The claim about each host's own corosync.conf, which the tree's is brought to."""
+"""The invariant of each host's local corosync.conf, which the daemon updates from the tree."""
 
 import re
 
@@ -6,9 +6,9 @@ from tests.sim.checkers.checker import Checker
 
 
 class HostFileFollows(Checker):
-    """A newer file is never replaced by an older one, nor a good one by a bad one.
+    """A host's file is never replaced by an older one, and a valid file never by an invalid one.
 
-    When nothing is under way, each host has the tree's file, unless its own is newer.
+    After the cluster has settled, each host has the tree's file, unless its own is newer.
     """
 
     def on_published(self, node, before, after):
@@ -30,7 +30,7 @@ class HostFileFollows(Checker):
 
 
 def _is_good(text):
-    """Whether corosync can read it: what is broken here lacks its braces."""
+    """Whether corosync can parse the file. The simulator's invalid files lack their braces."""
     return _version(text) > 0 and text.endswith(b"}")
 
 

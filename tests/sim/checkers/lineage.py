@@ -1,4 +1,4 @@
-"""Which state of the tree came from which: the family tree of all states on all nodes."""
+"""The true ancestry of all tree states on all nodes, as a reference for the checkers."""
 
 from dataclasses import dataclass
 
@@ -7,7 +7,7 @@ from pmxcfs.tree.index import tree_checksum
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """One content of the tree; equal on two nodes means that their trees are equal."""
+    """Identifies the content of a tree: two nodes with equal states have equal trees."""
 
     version: int
     checksum: bytes
@@ -17,14 +17,14 @@ class State:
 
 
 def state_of(tree):
-    """Return what a tree is right now."""
+    """Return the current state of a tree."""
     return State(tree.root.version, tree_checksum(tree))
 
 
 class Lineage:
-    """Remembers by which operation each state was made out of which.
+    """Records the parent of each state, and the operation that led from the parent to it.
 
-    A state has one parent, save for the rare case that an operation wipes out the only difference
+    A state has one parent, except in the rare case that an operation removes the only difference
     between two states.
     """
 
@@ -49,7 +49,7 @@ class Lineage:
         return False
 
     def ancestor(self, state, version):
-        """Return the state at a version from which ``state`` was made, None if it is not known."""
+        """Return the ancestor of ``state`` at a version, or None if it is unknown."""
         while state.version > version:
             origins = self._origins.get(state)
             if not origins:
@@ -58,7 +58,7 @@ class Lineage:
         return state
 
     def common_ancestor(self, one, other):
-        """Return the last state from which both were made, None if that is not known."""
+        """Return the last common ancestor of two states, or None if it is unknown."""
         while one is not None and not self.includes(other, one):
             one = self.ancestor(one, one.version - 1)
         return one
@@ -76,5 +76,5 @@ class Lineage:
         return False
 
     def forget(self):
-        """Start afresh, once all nodes are in one state: older ones no longer matter."""
+        """Discard the recorded states. Call this once all nodes are in the same state."""
         self._origins.clear()

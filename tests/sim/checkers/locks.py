@@ -1,7 +1,7 @@
-"""Claims about cluster locks: the directories directly below ``priv/lock``.
+"""Invariants of cluster locks, which are the directories directly below ``priv/lock``.
 
-A client makes the directory, works for a minute at most, and removes it. Others who find it there
-ask to unlock it, which is done once it has been unchanged for more than two minutes.
+A client creates the directory, works for at most a minute, and removes it. Other clients that find
+the directory request an unlock, which succeeds once it has been unchanged for over two minutes.
 """
 
 from collections import Counter, defaultdict
@@ -15,7 +15,7 @@ from tests.sim.checkers.checker import Checker
 from tests.sim.checkers.lineage import State
 
 HOLD_S_MAX = 60
-"""How long the clients of the reference work while they hold a lock."""
+"""The longest time for which Proxmox's clients hold a lock."""
 
 LIFETIME_S = 120
 
@@ -30,14 +30,14 @@ class _Tenure:
 
 
 class OneLockHolder(Checker):
-    """In one history a lock has one holder at most.
+    """Within one history, a lock has at most one holder.
 
-    Who was told that it made the directory holds the lock for a minute, or until somebody removes
-    the directory by name. Only then, or when it has expired, may another one be told the same.
+    A caller whose mkdir succeeded holds the lock for a minute, or until the directory is removed
+    explicitly. Only then, or after the lock has expired, may another caller's mkdir succeed.
 
-    Two holders are possible across histories: who was acknowledged and cut off before others had
-    the change has lost it (see ``AcknowledgedSurvives``). So it is the side that keeps a majority
-    for which a lock excludes.
+    Diverged histories can have two holders: a node that is isolated before the others receive its
+    acknowledged change loses that change (see ``AcknowledgedSurvives``). So mutual exclusion holds
+    on the side of a partition that keeps the majority.
     """
 
     def __init__(self, lineage, now_s):
@@ -62,13 +62,13 @@ class OneLockHolder(Checker):
             return
         state = self._made.get((node.node_id, path))
         if state is None:
-            return  # answered without having been applied, which is another claim's business
+            return  # answered but not applied, which another checker reports
         self._look_for_a_holder(path, state, f"node {node.node_id} is told that it made the lock")
         tenure = _Tenure(node.node_id, self._now_s(), state)
         self._tenures.setdefault(path, []).append(tenure)
 
     def forget(self, state):
-        """Start afresh, once all nodes are in this state: holders hold in it, or have lost it."""
+        """Reset once all nodes are in this state. A holder's lock is in it, or is lost."""
         self._made.clear()
         self._tenures = {path: list(self._standing(path)) for path in self._tenures}
         self._removals.clear()
@@ -86,7 +86,7 @@ class OneLockHolder(Checker):
                 self.refuse(f"{event} {path!r}, which node {tenure.node_id} holds since {age_s} s")
 
     def _standing(self, path):
-        """Yield the tenures that nothing has ended yet."""
+        """Yield the tenures of locks that have neither been released nor expired."""
         for tenure in self._tenures.get(path, ()):
             is_over = self._now_s() - tenure.since_s >= HOLD_S_MAX or any(
                 self._lineage.includes(removal, tenure.state)
@@ -97,10 +97,10 @@ class OneLockHolder(Checker):
 
 
 class LockAges(Checker):
-    """A request to unlock is granted exactly if the lock was unchanged for more than two minutes.
+    """An unlock request is granted if and only if the lock was unchanged for over two minutes.
 
-    They count from when this process first had the lock as it is; neither a synchronisation nor a
-    step of the machine's clock makes a difference.
+    The time counts from when this process first saw the lock in its current state. Neither a
+    synchronisation nor a step of the system clock affects it.
     """
 
     def __init__(self, now_s):
@@ -158,10 +158,10 @@ class OwnLock(Checker):
             return
         existing = node.running.replica.memdb.tree.find(request.operation.path)
         if existing is None or existing.inode in self._made[name]:
-            self.refuse(f"node {node.node_id} meets its own {request.operation}")
+            self.refuse(f"node {node.node_id} conflicts with its own {request.operation}")
 
     def on_settled(self, rings):
-        """Forget what can no longer be on its way."""
+        """Discard the requests that can no longer be in flight."""
         if len(rings) == 1:
             self._asked.clear()
             self._made.clear()

@@ -1,4 +1,4 @@
-"""The claim that a synchronisation drops no change without keeping its tree, and keeps no other."""
+"""The invariant that a synchronisation keeps a losing tree if and only if changes would be lost."""
 
 from collections import defaultdict
 from dataclasses import dataclass
@@ -10,10 +10,10 @@ from tests.sim.checkers.lineage import State
 
 @dataclass(slots=True)
 class _Replacement:
-    """A tree that was replaced, and how many had been kept before that.
+    """A tree that a synchronisation replaced, and the number of kept trees before that.
 
     Attributes:
-        base: the last state that both trees came from; None if that is forgotten.
+        base: the last common ancestor of both trees; None if it is no longer recorded.
     """
 
     before: State
@@ -24,15 +24,16 @@ class _Replacement:
 
 
 class KeepsWhatItDrops(Checker):
-    """A node that has merely missed changes keeps nothing; one that loses any keeps its tree.
+    """A node that only missed changes keeps no tree; a node that loses changes keeps its tree.
 
-    It also knows where the trees have parted. The judge knows that from the true family tree, and
-    compares the files of three states by their paths.
+    The node must also know where the trees diverged. The checker takes that from the true ancestry,
+    and compares the files of the three states by path.
 
-    A process that ends while its ring breaks may be ahead of the others, and can't say how it got
-    there. They are in doubt then, and keep their trees. One that dies between storing a copy and
-    its lineage leaves a gap: until all nodes have met again, they may only have an estimate.
-    A death also loses the fingerprints which show that two eras began with the same held messages.
+    There are exceptions. A process that exits while its ring breaks may be ahead of the others, and
+    cannot report its lineage; the others are then uncertain, and keep their trees. A process that
+    dies between storing a copy and storing its lineage leaves a gap, so nodes may only have an
+    estimate until all have been in sync again. A crash also loses the fingerprints which show that
+    two eras began with the same held messages.
     """
 
     def __init__(self, lineage):
@@ -82,7 +83,7 @@ class KeepsWhatItDrops(Checker):
         self._has_gap |= seen is not None and node.saved_state() != seen.before
 
     def forget(self):
-        """Start afresh, once all nodes are in one state."""
+        """Reset the checker once all nodes are in the same state."""
         self._has_gap = self._has_death = False
 
     def _was_made_twice(self, base, fork):
@@ -106,10 +107,10 @@ def files_of(tree):
 
 
 def lost_paths(base, ours, theirs):
-    """Return the paths that we have changed, and that they have otherwise; locks are left out.
+    """Return the paths that the loser has changed and that differ in the winner, except locks.
 
-    Where we have removed a file and they have made a new one, nothing is lost: both can have
-    happened in this order.
+    If the loser removed a file and the winner created a new one, nothing is lost: both changes
+    could have happened in that order.
     """
     lost = []
     for path in sorted(base.keys() | ours.keys()):

@@ -1,10 +1,10 @@
-"""Claims about who may apply what: members of the group, with quorum."""
+"""Invariants about which nodes may apply changes: only group members with quorum."""
 
 from tests.sim.checkers.checker import Checker
 
 
 class QuorateChanges(Checker):
-    """A node without quorum applies nothing but what a synchronisation brings."""
+    """A node without quorum changes its tree only through a synchronisation."""
 
     def on_applied(self, node, operation, before, after):
         if not node.running.replica.is_told_quorate:

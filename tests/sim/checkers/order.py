@@ -1,4 +1,4 @@
-"""Claims about the order in which changes are applied, and that each is applied once."""
+"""Invariants about the order of changes, and that each change is applied at most once."""
 
 from collections import Counter
 from errno import EACCES
@@ -8,9 +8,9 @@ from tests.sim.checkers.checker import Checker
 
 
 class AppliedOnce(Checker):
-    """No write is applied twice in the history of a tree, and none that was refused is applied.
+    """No write is applied twice in the history of a tree, and no refused write is applied.
 
-    Writes are told apart by what they write, so one that was begun twice is not looked at.
+    Writes are identified by their data, so a write that was submitted twice is ignored.
     """
 
     def __init__(self, lineage):
@@ -35,18 +35,18 @@ class AppliedOnce(Checker):
             self._refused.add(request.operation)
 
     def on_settled(self, rings):
-        """Forget what can no longer be on its way."""
+        """Discard the writes that can no longer be in flight."""
         if len(rings) == 1:
             self._begun.clear()
             self._refused.clear()
 
 
 class InOrder(Checker):
-    """What one node was asked for is applied in the order in which it was asked, on every node.
+    """Every node applies one node's requests in the order in which they were submitted (FIFO).
 
-    A member that is alone for a moment may go on with what is under way while it has sent again
-    what came before. Each caller waits for its answer, so for any one of them the order holds.
-    Writes are told apart by what they write.
+    A member that is briefly alone may apply messages in flight while it has resent earlier ones.
+    Each caller waits for its answer, so the order still holds per caller. Writes are identified by
+    their data.
     """
 
     def __init__(self):

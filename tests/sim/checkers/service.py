@@ -1,11 +1,11 @@
-"""Claims about those who wait."""
+"""Liveness invariants: callers get an answer."""
 
 from pmxcfs.replication.core import Mode
 from tests.sim.checkers.checker import Checker
 
 
 class EverybodyIsServed(Checker):
-    """When nothing is under way, every node is in sync and no caller waits."""
+    """After the cluster has settled, every node is in sync and no caller is waiting."""
 
     def on_settled(self, rings):
         for ring in rings:
@@ -21,7 +21,7 @@ class EverybodyIsServed(Checker):
 
 
 ANSWER_S_MAX = 30
-"""A caller whose change has not come back by then is told that nobody knows its outcome."""
+"""If corosync has not delivered a change by then, its caller learns that the outcome is unknown."""
 
 
 class AnsweredInTime(Checker):

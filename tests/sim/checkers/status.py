@@ -1,14 +1,14 @@
-"""What all nodes show alike of the status, once nothing is under way."""
+"""Invariants of the status group after the cluster has settled."""
 
 from pmxcfs.replication.core import Mode
 from tests.sim.checkers.checker import ViolationError
 
 
 def check_settled(world):
-    """Assert that all nodes show the same, once nothing is under way.
+    """Assert that all nodes show the same status after the cluster has settled.
 
     Raises:
-        ViolationError: they do not.
+        ViolationError: the nodes differ.
     """
     for claim in CLAIMS:
         sentence = claim(world)
@@ -17,7 +17,7 @@ def check_settled(world):
 
 
 def all_are_in_sync(world):
-    """Nobody waits for anybody."""
+    """No node is still synchronising."""
     for process in world.processes.values():
         if process.node.mode is not Mode.SYNCED:
             return f"{process.me} is in mode {process.node.mode.name}"
@@ -34,7 +34,7 @@ def entries_are_logged_once(world):
 
 
 def logs_are_equal(world):
-    """All have the same log, to the byte."""
+    """All nodes have byte-identical cluster logs."""
     logs = {process.me: process.node.status.log.state() for process in world.processes.values()}
     if len(set(logs.values())) > 1:
         texts = {
@@ -46,7 +46,7 @@ def logs_are_equal(world):
 
 
 def values_are_known(world):
-    """All show what a node's clients have set there; what they removed meanwhile may stay."""
+    """All nodes show the values that each node's clients have set. Removed values may remain."""
     for process in world.processes.values():
         for node_id, published in world.published.items():
             shown = _shown(process, node_id)
@@ -59,12 +59,12 @@ def values_are_known(world):
 
 
 def all_are_online(world):
-    """All take all for online."""
+    """Every node reports all nodes as online."""
     for process in world.processes.values():
         membership = process.node.status.membership
         online = {node_id for node_id in world.node_ids if membership.is_online(node_id)}
         if online != set(world.node_ids):
-            return f"{process.me} takes only {sorted(online)} for online"
+            return f"{process.me} reports only {sorted(online)} as online"
     return None
 
 

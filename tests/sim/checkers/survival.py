@@ -1,4 +1,4 @@
-"""The claim that nothing acknowledged is lost, and where the protocol itself ends it."""
+"""The invariant that acknowledged changes are not lost, and the protocol's limits on it."""
 
 from dataclasses import dataclass
 
@@ -10,7 +10,7 @@ from tests.sim.world.node import Request
 
 @dataclass(slots=True, eq=False)
 class _Promise:
-    """An acknowledged change: who went on with the writer, and who of them lacks it still."""
+    """An acknowledged change, the members that stayed with its writer, and which still lack it."""
 
     request: Request
     state: State
@@ -19,14 +19,14 @@ class _Promise:
 
 
 class AcknowledgedSurvives(Checker):
-    """A change that was acknowledged is never lost once a majority went on with it.
+    """An acknowledged change is never lost once a majority has committed it.
 
-    The promise is made when every member that stays with the writer has committed the change, if
-    they are a majority. It is void if the writer leaves, or dies, before that.
+    The guarantee begins when every member that stays with the writer has committed the change, if
+    they are a majority. It does not apply if the writer leaves or dies before that.
 
-    One loss is the protocol's own: after a split the longest history wins, whatever is in it. So a
-    promise is dropped when it loses against a history that went another way; it is broken when a
-    tree without it wins that is merely older, or when two promises exclude each other.
+    The protocol allows one exception: after a network partition the longest history wins, whatever
+    it contains. So a guarantee is dropped if it loses to a diverged history. It is violated if it
+    loses to a tree that is merely older, or if two guarantees are incompatible.
     """
 
     def __init__(self, lineage, node_count):
@@ -83,7 +83,7 @@ class AcknowledgedSurvives(Checker):
                 self._weigh(promise, before, after)
 
     def on_wiped(self, node_id):
-        """A majority may lack what it had. ``KeepsWhatItDrops`` still holds."""
+        """After a wipe, a majority may no longer have the change. ``KeepsWhatItDrops`` holds."""
         self.forget()
 
     def on_settled(self, rings):
@@ -96,7 +96,7 @@ class AcknowledgedSurvives(Checker):
                     self._break(promise, f"the majority settled on {healthy[0].state}")
 
     def forget(self):
-        """Start afresh, once all nodes are in one state."""
+        """Reset the checker once all nodes are in the same state."""
         self._pending.clear()
         self._given.clear()
 
@@ -107,7 +107,7 @@ class AcknowledgedSurvives(Checker):
                 self._given.append(promise)
 
     def _weigh(self, promise, before, after):
-        """A node that had the promised change takes over a tree: does that have it as well?"""
+        """Check that a tree which replaces one with a guaranteed change also has that change."""
         if self._lineage.includes(after, promise.state):
             return
         if self._lineage.includes(before, after):

@@ -1,4 +1,4 @@
-"""All claims together, what each of them hears, and the history that some of them need."""
+"""Combines the checkers: forwards events to them, and records the ancestry that some need."""
 
 from functools import partial
 
@@ -20,12 +20,12 @@ MOMENTS = [name for name in vars(Checker) if name.startswith("on_")]
 
 
 class Checkers(Checker):
-    """All claims together, or only some of them.
+    """All checkers, or a selection of them.
 
     Args:
         node_count: how many nodes there are.
         now_s: the true time, whatever the nodes' clocks say.
-        only: the claims to check, if not all.
+        only: the checkers to run, if not all.
     """
 
     def __init__(self, node_count, now_s, only=None):
@@ -64,7 +64,7 @@ class Checkers(Checker):
                 setattr(self, moment, partial(self._tell, moment))
 
     def add(self, *claims):
-        """Check these claims too."""
+        """Add further checkers."""
         self.claims += claims
         self._hearers = {
             moment: [getattr(claim, moment) for claim in self.claims if moment in vars(type(claim))]

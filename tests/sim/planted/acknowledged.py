@@ -1,4 +1,4 @@
-"""Bugs that lose what was acknowledged, each with the claim that finds it."""
+"""Planted bugs that lose acknowledged changes, each with the checker that detects it."""
 
 from pmxcfs.node.committer import Committer
 from pmxcfs.replication import claims, startup_wait
@@ -12,7 +12,7 @@ from tests.sim.restarts import RestartsLoseNothing
 
 
 def look_around_for_no_time(patch):
-    """What the reference does: a daemon is writable as soon as corosync has quorum."""
+    """Become writable as soon as corosync has quorum, as the C daemon does."""
     patch.setattr(startup_wait, "STARTUP_WAIT_S_MAX", 0.0)
 
 
@@ -39,7 +39,7 @@ def take_only_locks_for_claims(patch):
 
 
 def store_no_past(patch):
-    """A node only knows in memory who was absent."""
+    """Keep the record of absent nodes only in memory."""
     patch.setattr(Committer, "_store_past", lambda self, record: None)
 
 

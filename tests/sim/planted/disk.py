@@ -1,4 +1,4 @@
-"""Bugs of the storage that a start after a kill or a power failure shows.
+"""Planted storage bugs that show at the first start after a kill or a power failure.
 
 ``python -m tests.sim.planted.disk`` plants one after the other, and prints how each was found.
 """
@@ -20,7 +20,7 @@ WORLDS_MAX = 200
 
 
 def find(plant):
-    """Plant a bug, then run worlds until a start shows it; return how, or None if none does."""
+    """Plant a bug, and run worlds until a start fails; return the error, or None."""
     with pytest.MonkeyPatch.context() as patch:
         plant(patch)
         for number in range(WORLDS_MAX):

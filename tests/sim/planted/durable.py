@@ -1,4 +1,4 @@
-"""Bugs of what fsync waits for, each with the claim that finds it."""
+"""Planted bugs in the durability of fsync, each with the checker that detects it."""
 
 from pmxcfs.replication.core import MessageChain
 from pmxcfs.replication.fsync.guarantee import Votes
@@ -36,7 +36,7 @@ def be_content_with_any_other_node(patch):
 
 
 def believe_every_number(patch):
-    """A version number without the history that led to it."""
+    """Trust a version number without checking the history that led to it."""
 
     def holds(self, point):
         return (self.is_open and point.position <= self.position) or None
@@ -45,7 +45,7 @@ def believe_every_number(patch):
 
 
 def promise_what_is_not_in_the_tree(patch):
-    """Those who wait while another tree takes the place of theirs go on waiting for that one."""
+    """Let pending fsyncs continue on the new tree when a synchronisation replaces theirs."""
     begin = MessageChain.begin
 
     def begin_as_if_nothing_was_lost(self, agreement, *, is_replaced):

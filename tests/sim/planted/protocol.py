@@ -1,4 +1,4 @@
-"""Bugs of the group's protocol, each with the claim that finds it."""
+"""Planted bugs in the replication protocol, each with the checker that detects it."""
 
 from dataclasses import replace
 
@@ -67,7 +67,7 @@ def compare_versions_only(patch):
 
 
 def send_before_in_sync(patch):
-    """What the reference does: operations go out in the middle of a synchronisation."""
+    """Send operations in the middle of a synchronisation, as the C daemon does."""
 
     def admit(self, ticket, operation, now_s):
         refusal = self.refusal
@@ -127,7 +127,7 @@ def ignore_a_member(patch):
 
 
 def send_again_out_of_order(patch):
-    """And hold in the order in which it comes, which would hide it otherwise."""
+    """Resend out of order, and hold messages in arrival order, since sorting would hide the bug."""
     take_held = Deliveries._take_held
     patch.setattr(Deliveries, "_take_held", lambda self: take_held(self)[::-1])
 

@@ -1,4 +1,4 @@
-"""Bugs of the status group, each with the claim that finds it."""
+"""Planted bugs in the status group, each with the checker that detects it."""
 
 from pmxcfs.replication.core import GroupMembers
 from pmxcfs.replication.status_group import StatusApplication, StatusNode
@@ -27,7 +27,7 @@ def keep_ones_own_log(patch):
 
 
 def apply_own_entries_again(patch):
-    """A log that takes whatever comes to it for news."""
+    """Add every received entry to the cluster log, without checking for duplicates."""
     deliver = StatusApplication.deliver
 
     def deliver_own_too(self, *message):
@@ -51,7 +51,7 @@ def forget_what_could_not_be_sent(patch):
 
 
 def learn_only_who_comes(patch):
-    """A list of members that is made of the first one that was read."""
+    """Build the member list only from the first membership that was received."""
     learn = ClusterMembers.learn_online
 
     def learn_once(self, node_ids):
@@ -62,7 +62,7 @@ def learn_only_who_comes(patch):
 
 
 def wait_for_a_state_that_nobody_sends(patch):
-    """In a group of three and more."""
+    """Wait for a state message that is never sent, in groups of three or more."""
 
     def awaiting_always(self):
         missing = self.all - self.states.keys()

@@ -1,4 +1,4 @@
-"""Bugs of the disk, of memory and of the host's file, each with the claim that finds it."""
+"""Planted bugs in the database, the in-memory tree and the host's corosync.conf, with checkers."""
 
 from pmxcfs.corosync.config_file import PublishResult
 from pmxcfs.node.committer import Committer

@@ -1,4 +1,4 @@
-"""Bugs of the tree, its guests and its locks, each with the claim that finds it."""
+"""Planted bugs in the tree, its guests and its locks, each with the checker that detects it."""
 
 from pmxcfs.replication.tree_group import TreeApplication
 from pmxcfs.tree.apply import Workspace
@@ -27,7 +27,7 @@ def release_locks_at_once(patch):
 
 
 def restart_lock_timers(patch):
-    """What the reference does at every synchronisation."""
+    """Restart the lock timers at every synchronisation, as the C daemon does."""
     rebuild = LockTable.rebuild
 
     def rebuild_anew(self, locks, now_s):

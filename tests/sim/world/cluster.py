@@ -1,4 +1,4 @@
-"""A cluster of simulated nodes, and all that can happen to it."""
+"""A cluster of simulated nodes, with a method for each action and fault."""
 
 import math
 from errno import errorcode
@@ -20,12 +20,11 @@ SETTLING_ROUNDS_MAX = 100
 class World:
     """Nodes 1 to ``node_count``, their network and their clocks.
 
-    Each method is one thing that happens, and is over when it returns. A process that dies at a
-    crash point dies within the method that led it there. What is to happen to a process that does
-    not run does not happen.
+    Each method is one action, which is complete when the method returns. A process that reaches a
+    crash point dies within that method. Actions on a process that is not running are ignored.
 
     Attributes:
-        verbs: how lines of text name the methods.
+        verbs: maps the first word of a transcript line to a method.
     """
 
     verbs = VERBS
@@ -43,14 +42,14 @@ class World:
             self.restart(node_id)
         self.settle()
 
-    # What happens to nodes and to their network.
+    # Actions on nodes and their network.
 
     def deliver(self, node_id, count=1):
         """Let a node read up to ``count`` of the group's events in one batch."""
         self._let(node_id, lambda node: node.read(count))
 
     def tell_quorum(self, node_id, is_quorate):
-        """Let a node hear of quorum, true or not; ``settle`` tells everybody the truth."""
+        """Send a node a quorum notification, which may be wrong. ``settle`` corrects it."""
         self._let(node_id, lambda node: node.tell_quorum(is_quorate))
 
     def rejoin(self, node_id):
@@ -59,24 +58,24 @@ class World:
             self._let(node_id, lambda node: node.join())
 
     def partition(self, sides, keep=KEEP_ALL):
-        """Split the network, or mend it; every node is on one side."""
+        """Partition the network, or heal it. Every node must be on one side."""
         assert sorted(node for side in sides for node in side) == sorted(self.nodes), sides
         self.sides = [frozenset(side) for side in sides if side]
         self._form_rings(keep)
 
     def isolate(self, node_id, keep=KEEP_ALL):
-        """Cut one node off."""
+        """Isolate one node from the others."""
         self.partition([*(side - {node_id} for side in self.sides), {node_id}], keep)
 
     def mute(self, node_id):
-        """Lose what a node sends: it reads its own last messages, and is then cut off."""
+        """Deliver a node's pending messages only to itself, and then isolate it."""
         self.be_busy(node_id)
         self.deliver(node_id, KEEP_ALL)
         self.isolate(node_id, keep=0)
         self.be_free(node_id)
 
     def heal(self, keep=KEEP_ALL):
-        """Let all nodes hear each other."""
+        """Reconnect all nodes."""
         self.partition([self.nodes.keys()], keep)
 
     def kill(self, node_id):
@@ -92,7 +91,7 @@ class World:
         self.kill(node_id)
 
     def crash(self, node_id, keep=KEEP_ALL):
-        """Lose the machine's power; its disk has what was committed."""
+        """Cut the machine's power. Committed changes survive."""
         if self.nodes[node_id].process is not None:
             self.nodes[node_id].stop()
         self._stop_corosync(node_id, keep)
@@ -108,7 +107,7 @@ class World:
             self._let(node_id, lambda node: node.join())
 
     def disconnect(self, node_id, keep=KEEP_ALL):
-        """Let a node's corosync die under its process."""
+        """Kill a node's corosync while its daemon keeps running."""
         self._stop_corosync(node_id, keep)
         self._let(node_id, lambda node: node.lose_group())
 
@@ -119,21 +118,21 @@ class World:
             self._form_rings(keep)
 
     def doom(self, node_id, point):
-        """Let the process die as soon as it comes to this point."""
+        """Make the process crash when it next reaches this crash point."""
         self.nodes[node_id].crash_point = point
 
     def announce_again(self, node_id):
-        """Let everybody be told once more that a node's process has joined."""
+        """Repeat the notification that a node's process has joined."""
         process = self.nodes[node_id].process
         if process is not None and process.is_joined:
             self.cpg.announce_again(process.member)
 
     def be_busy(self, node_id):
-        """Let a node's corosync be too busy to take messages, until it is free or all settles."""
+        """Make a node's corosync refuse messages (TRY_AGAIN), until ``be_free`` or ``settle``."""
         self.cpg.set_busy(node_id, is_busy=True)
 
     def be_free(self, node_id):
-        """Let a node's corosync take messages again, and those that have waited."""
+        """Make a node's corosync accept messages again, including the queued ones."""
         self.cpg.set_busy(node_id, is_busy=False)
 
     def refuse_sends(self, node_id, how_many):
@@ -141,19 +140,19 @@ class World:
         self.nodes[node_id].refused_sends = how_many
 
     def set_disk(self, node_id, fault):
-        """Let a node's disk be busy, or broken, or well again; ``settle`` makes it well."""
+        """Make a node's disk busy, broken or healthy. ``settle`` makes it healthy."""
         self.nodes[node_id].disk_fault = fault
 
     def retry_disk(self, node_id):
-        """Let a daemon try a disk again that took nothing."""
+        """Make a daemon retry a disk that has refused a commit."""
         self._let(node_id, Node.retry_disk)
 
     def lose_patience(self, node_id):
-        """Let a daemon stop waiting for its disk."""
+        """Make a daemon's wait for its disk time out."""
         self._let(node_id, Node.lose_patience)
 
     def wipe(self, node_id):
-        """Lose the disk of a node whose process does not run."""
+        """Erase the disk of a node whose process is not running."""
         assert self.nodes[node_id].process is None, f"node {node_id} runs"
         self.nodes[node_id] = self._new_node(node_id)
         self.checkers.on_wiped(node_id)
@@ -163,7 +162,7 @@ class World:
         self._let(node_id, Node.verify)
 
     def tick(self, seconds):
-        """Let time go by on all nodes."""
+        """Advance the time on all nodes."""
         self.now_s += seconds
         for node_id in self.nodes:
             self._pass_time(node_id, seconds)
@@ -172,7 +171,7 @@ class World:
         """Set how far a node's clock is ahead of the others'."""
         self._skew_s[node_id] = seconds
 
-    # What callers on a node ask for. Paths are absolute, as seen in the mount.
+    # Requests of local callers. Paths are absolute, as seen in the mount.
 
     def write(self, node_id, path, text):
         """Replace a file's content; make the file first if this node does not have it.
@@ -209,10 +208,10 @@ class World:
             self.checkers.on_begun(request)
             self._let(node_id, lambda node: node.begin(request))
 
-    # What there is to see.
+    # Inspection.
 
     def rings(self):
-        """The nodes that run and have a corosync, by who hears whom."""
+        """The nodes whose daemon and corosync are running, grouped by ring."""
         by_ring = {}
         for node_id in self.cpg.nodes:
             if self.nodes[node_id].process is not None:
@@ -221,7 +220,7 @@ class World:
         return list(by_ring.values())
 
     def is_quorate(self, node_id):
-        """The truth about a node's quorum, whatever it was told."""
+        """Whether a node really has quorum, regardless of its last notification."""
         return 2 * len(self.cpg.ring_of(node_id)) > len(self.nodes)
 
     def may_rejoin(self, node_id):
@@ -248,20 +247,20 @@ class World:
         found = "waiting" if result is None else errorcode[-result] if result < 0 else str(result)
         assert found == text, f"node {node_id} was answered {found}, not {text}"
 
-    # Letting everything come to rest.
+    # Settling.
 
     def settle(self):
-        """Deliver all that is under way, tell everybody the truth, then check all claims."""
+        """Deliver all messages, correct all quorum notifications, and check all invariants."""
         for _ in range(SETTLING_ROUNDS_MAX):
             busy = [node_id for node_id in self.nodes if self._settle_node(node_id)]
             if not busy:
                 break
         else:
-            raise ViolationError(Checkers, f"no rest on nodes {busy}")
+            raise ViolationError(Checkers, f"nodes {busy} do not settle")
         self.checkers.on_settled(self.rings())
 
     def _settle_node(self, node_id):
-        """Do what is due on a node; return whether there was anything."""
+        """Perform a node's pending work; return whether there was any."""
         node = self.nodes[node_id]
         is_busy = self.cpg.is_busy(node_id)
         self.be_free(node_id)
@@ -315,7 +314,7 @@ class World:
             self._let(node_id, Node.learn_ring)
 
     def _let(self, node_id, act):
-        """Let a running process act, perhaps to its death."""
+        """Run an action on a node whose process is running, and handle a simulated crash."""
         if self.nodes[node_id].process is None:
             return
         try:

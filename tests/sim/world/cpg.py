@@ -1,17 +1,17 @@
-"""A closed process group without a network: rings are ordered logs, members have cursors.
+"""Simulates corosync's closed process group (CPG): rings are ordered logs, members have cursors.
 
-The rules are those of corosync. A ring has one ordered log; every member reads it at its own pace.
-A multicast takes its place in the log at once, unless corosync is too busy (TRY_AGAIN): then it
-waits on its node, in order, even while its sender reads on. When rings are re-formed, nodes that
-stay together first read the same prefix of their old log (beyond it only what they sent
-themselves), then are told who left, then who joined. A message is lost only to those whom its
-sender has left, or with its sender's machine.
+Each ring has one totally ordered log, which every member reads at its own pace. A multicast is
+appended at once, unless corosync is busy (TRY_AGAIN). It is then queued on its node, in order,
+while its sender continues to read. When rings are re-formed, nodes that stay together first read
+the same prefix of their old log, and beyond it only their own messages. They are then told who
+left, and then who joined. A message is only lost for nodes that were separated from its sender, or
+if the sender's machine fails.
 
-corosync only sends while it has the token. So once a node sends, all others have what it has read
-before. That is only modelled for messages that are sent for this reason; any other may be lost
-with all that came before it, which is worse than corosync.
+corosync only sends while it has the token. So once a node sends, all others have received what it
+has delivered before. This is only modelled for messages that are sent for that purpose. Any other
+message may be lost with all its predecessors, which is worse than real corosync.
 
-Everything is synchronous and nothing is random: the caller decides who reads when.
+Everything is synchronous and deterministic: the caller decides which node reads when.
 """
 
 from collections import deque
@@ -21,19 +21,19 @@ from pmxcfs.ids import Member, NodeId
 from pmxcfs.replication.events import ConfigurationChange, Delivered
 
 KEEP_ALL = 1 << 30
-"""As ``keep`` of a reform: nothing that was ordered is lost."""
+"""The value for ``keep`` in ``reform`` with which no ordered message is lost."""
 
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """A process joined at this place of the log."""
+    """A log entry: a process has joined."""
 
     member: Member
 
 
 @dataclass(frozen=True, slots=True)
 class Left:
-    """A process left, or died, at this place of the log."""
+    """A log entry: a process has left or died."""
 
     member: Member
 
@@ -59,7 +59,7 @@ def _replay(view, entries):
 
 @dataclass(slots=True)
 class Ring:
-    """Nodes that hear each other, and everything they have agreed upon since the ring formed."""
+    """A set of connected nodes, and their ordered log since the ring formed."""
 
     nodes: frozenset[NodeId]
     first_view: frozenset[Member] = frozenset()
@@ -69,7 +69,7 @@ class Ring:
 
 @dataclass(slots=True)
 class _Process:
-    """One member's place in its ring's log, and what it must still read of older rings."""
+    """One member's position in its ring's log, and its unread events from older rings."""
 
     member: Member
     view: frozenset[Member]
@@ -128,7 +128,7 @@ class SimulatedCpg:
             self.rings[member.node_id].log.append(Left(member))
 
     def announce_again(self, member):
-        """Tell everybody once more that a member has joined, as corosync may when rings merge."""
+        """Repeat the notification that a member has joined, as corosync may when rings merge."""
         process = self._process_on.get(member.node_id)
         if process is not None and process.member == member and not process.is_leaving:
             self.rings[member.node_id].log.append(Joined(member))
@@ -142,7 +142,7 @@ class SimulatedCpg:
         self._forget(process)
 
     def multicast(self, sender, data, *, proves_token=False):
-        """Send to all members; false (and silence, as in corosync) unless the sender has joined."""
+        """Send to all members. If the sender has not joined, drop the message and return false."""
         process = self._process_on.get(sender.node_id)
         if process is None or process.member != sender or process.is_leaving:
             return False
@@ -152,7 +152,7 @@ class SimulatedCpg:
         return True
 
     def set_busy(self, node_id, *, is_busy):
-        """Let a node's corosync take no messages; or take them again, and those that waited."""
+        """Make a node's corosync refuse messages, or accept them again and send the queued ones."""
         process = self._process_on.get(node_id)
         if is_busy and node_id in self.rings:
             self._busy.add(node_id)
@@ -166,14 +166,14 @@ class SimulatedCpg:
         return node_id in self._busy
 
     def has_unread(self, node_id):
-        """Whether ``deliver`` would return something."""
+        """Whether ``deliver`` would return an event."""
         process = self._process_on.get(node_id)
         if process is None:
             return False
         return bool(process.inbox) or process.cursor < len(self.rings[node_id].log)
 
     def deliver(self, node_id):
-        """Return what the process on this node reads next, or None."""
+        """Return the next event for the process on this node, or None."""
         process = self._process_on.get(node_id)
         if process is None:
             return None
@@ -189,7 +189,7 @@ class SimulatedCpg:
 
         Args:
             rings: the new rings, disjoint; every node named must run. Nodes not named keep theirs.
-            keep: of what no staying member has read yet, how many log entries are recovered.
+            keep: how many log entries are recovered that no remaining member has read yet.
         """
         plans = [(frozenset(nodes), self._groups(nodes)) for nodes in rings]
         for nodes, groups in plans:
@@ -271,10 +271,10 @@ class SimulatedCpg:
 
 
 def _place_behind_last_change(log):
-    """Return up to where nothing is ever lost.
+    """Return the log position before which no entry is ever lost.
 
-    Real corosync knows no such limit. With it, members that part agree on all changes before the
-    last one, which lets one contract judge both.
+    Real corosync has no such limit. With it, separated members agree on all membership changes
+    before the last one, so that the same contract tests apply to both.
     """
     places = [place for place, entry in enumerate(log) if not isinstance(entry, Delivered)]
     return places[-1] + 1 if places else 0

@@ -1,4 +1,4 @@
-"""A simulated cluster whose disks lose what was not synced, and in which callers fsync.
+"""A simulated cluster with fsync, whose disks lose unsynced data in a power failure.
 
 To ``tests.sim.world.vocabulary`` it adds:
 
@@ -20,14 +20,14 @@ from tests.sim.world.durable_node import DurableNode
 from tests.sim.world.vocabulary import VERBS, Verb, node
 
 SURE_CLAIMS = (DatabaseEqualsTree, EqualAfterSettling, EverybodyIsServed, KeepsWhatItDrops)
-"""Of the claims for disks that lose nothing, those that hold for others too."""
+"""The ordinary checkers whose invariants also hold if disks lose unsynced data."""
 
 
 class DurableWorld(World):
     """A world with a durability group beside the tree's, over the same rings.
 
     Attributes:
-        fsynced: the claim this world is for.
+        fsynced: the checker of fsync's guarantee.
     """
 
     verbs = VERBS | {
@@ -49,25 +49,25 @@ class DurableWorld(World):
         self._let(node_id, lambda node: self.durable(node_id).fsync())
 
     def give_up_fsync(self, node_id):
-        """Let a caller wait no more."""
+        """Make a caller's fsync time out."""
         self._let(node_id, lambda node: self.durable(node_id).give_up_fsync())
 
     def work_disk(self, node_id):
-        """Let a node's disk get on with a sync."""
+        """Begin or complete a sync of a node's disk."""
         if self.durable(node_id).has_disk_work:
             self._let(node_id, lambda node: self.durable(node_id).work_disk())
 
     def read_durable(self, node_id, count=1):
-        """Let a node read of the fsync group."""
+        """Deliver events of the fsync group to a node."""
         self._let(node_id, lambda node: self.durable(node_id).read_durable(count))
 
     def cut_power(self, node_id, keep=0):
-        """Lose a machine's power, and what it did not sync but for ``keep`` commits."""
+        """Cut a machine's power. Only ``keep`` of its unsynced commits survive."""
         self.crash(node_id)
         self.durable(node_id).lose_unsynced(keep)
 
     def durable(self, node_id):
-        """Return a node for what only this world knows of it."""
+        """Return a node as a ``DurableNode``."""
         node = self.nodes[node_id]
         assert isinstance(node, DurableNode)
         return node
@@ -97,7 +97,7 @@ class DurableWorld(World):
         return is_busy
 
     def _has_healthy_majority(self, node_id):
-        """Whether a node hears a majority of which none has given up, nor has it itself."""
+        """Whether a node is healthy, and its ring has a majority of healthy nodes."""
         ring = [self.nodes[other] for other in self.cpg.ring_of(node_id)]
         healthy = [node for node in ring if node.process and not node.is_failed]
         return self.nodes[node_id] in healthy and 2 * len(healthy) > len(self.nodes)
@@ -113,5 +113,5 @@ class DurableWorld(World):
         )
 
     def on_fsync(self, fsync):
-        """Tell the claim that a caller is told of a success."""
+        """Report a successful fsync to the checker."""
         self.fsynced.on_fsync(fsync)

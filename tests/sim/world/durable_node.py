@@ -1,4 +1,4 @@
-"""A simulated node with a disk that can lose what was not synced, and a second group for fsync."""
+"""A simulated node whose disk can lose unsynced data, and which has a second group for fsync."""
 
 import itertools
 from collections import deque
@@ -25,7 +25,7 @@ from tests.support.fake_storage import database_in_memory
 
 @dataclass(slots=True, eq=False)
 class Fsync:
-    """One fsync under way: what the node had when it was asked for, and how far it has come."""
+    """A pending fsync: the node's state when it was called, and its progress."""
 
     node_id: NodeId
     ticket: Ticket
@@ -37,7 +37,7 @@ class Fsync:
 
 @dataclass(slots=True)
 class _Sync:
-    """A sync of the disk that runs."""
+    """A disk sync in progress."""
 
     sync_point: SyncPoint | None
     commits: int
@@ -48,8 +48,8 @@ class DurableNode(Node):
     """A node of ``DurableWorld``.
 
     Attributes:
-        fsyncs: which local callers wait for.
-        is_in_group: whether the fsync group has our process.
+        fsyncs: the pending fsyncs of local callers.
+        is_in_group: whether the process has joined the fsync group.
     """
 
     def __init__(self, node_id, cpg, durable_cpg, clock, watcher, fsync_watcher):
@@ -68,12 +68,12 @@ class DurableNode(Node):
 
     @property
     def synced_state(self):
-        """What a power cut leaves at the least."""
+        """The synced state, which is certain to survive a power failure."""
         return state_of(Tree.from_entries(self._synced))
 
     @property
     def unsynced_count(self):
-        """How many commits a power cut may take."""
+        """The number of commits that a power failure can lose."""
         return len(self._unsynced)
 
     @property
@@ -82,7 +82,7 @@ class DurableNode(Node):
         return self._sync is not None or self._is_sync_wanted
 
     def start(self):
-        """Start the process, with a machine that knows nothing."""
+        """Start the process with a new state machine for the fsync group."""
         super().start()
         driver = self.running.driver
         self.machine = FsyncProtocol(driver.replica.chain, lambda: driver.is_settled)
@@ -90,7 +90,7 @@ class DurableNode(Node):
         driver.replica.chain.is_wanted = True
 
     def stop(self):
-        """Lose the process and whoever waits for it."""
+        """Discard the process and its pending fsyncs."""
         self._durable_cpg.kill(self.running.member)
         super().stop()
         self.fsyncs = []
@@ -98,7 +98,7 @@ class DurableNode(Node):
         self._sync, self._is_sync_wanted = None, False
 
     def join(self):
-        """Join the groups, or those of them that have not got us."""
+        """Join each group that the process is not yet a member of."""
         super().join()
         if not self.is_in_group:
             self.is_in_group = True
@@ -106,35 +106,35 @@ class DurableNode(Node):
             self._durable_cpg.join(self.running.member)
 
     def lose_group(self):
-        """Notice that corosync is gone."""
+        """Handle the loss of the connection to corosync."""
         self.is_in_group = False
         self.machine.learn_quorum(is_quorate=False)
         super().lose_group()
         self._perform(self.machine.step(Disconnected()))
 
     def tell_quorum(self, is_quorate):
-        """Hear from corosync's quorum service."""
+        """Deliver a notification of corosync's quorum service."""
         self.machine.learn_quorum(is_quorate)
         super().tell_quorum(is_quorate)
 
     def learn_names(self, node_ids):
-        """Hear from corosync's configuration which nodes the cluster has."""
+        """Deliver the node list of corosync's configuration."""
         super().learn_names(node_ids)
         names = {node_id: f"node{node_id}" for node_id in node_ids}
         self._perform(self.machine.learn_nodes(Votes(dict.fromkeys(node_ids, 1)), names))
 
     def pass_time(self, seconds):
-        """Let the process notice that time has gone by."""
+        """Deliver a timer tick to the process."""
         super().pass_time(seconds)
         self._perform(self.machine.pass_time(seconds))
 
     def on_progress(self):
-        """Driver: the database may have taken changes."""
+        """Re-check pending fsyncs after a commit. The driver calls this."""
         if not self.machine.is_idle:
             self._perform(self.machine.advance())
 
     def commit(self, changes, messages=()):
-        """Storage of the driver: what is committed is not yet synced."""
+        """Commit changes without syncing them (the driver's storage interface)."""
         try:
             super().commit(changes)
         finally:
@@ -150,11 +150,11 @@ class DurableNode(Node):
         self._perform(self.machine.ask(fsync.ticket))
 
     def ask_again(self):
-        """Let the machine alone notice that time has gone by."""
+        """Deliver a timer tick only to the state machine of the fsync group."""
         self._perform(self.machine.pass_time(ASK_PERIOD_S))
 
     def give_up_fsync(self):
-        """Let the oldest caller wait no more."""
+        """Make the oldest pending fsync time out."""
         if self.fsyncs:
             self.machine.withdraw(self.fsyncs.pop(0).ticket)
 
@@ -183,15 +183,15 @@ class DurableNode(Node):
                 return
             member = self.running.member
             if isinstance(event, ConfigurationChange) and member not in event.members:
-                continue  # late news of a ring of its own
+                continue  # a late notification of a single-node ring
             self._perform(self.machine.step(event))
 
     def has_unread_durable(self):
-        """Whether ``read_durable`` would bring anything."""
+        """Whether the fsync group has undelivered events for this node."""
         return self._durable_cpg.has_unread(self.node_id)
 
     def lose_unsynced(self, keep):
-        """Let the disk, whose machine is off, have no more than ``keep`` of the last commits."""
+        """Discard all but ``keep`` of the unsynced commits, while the machine is off."""
         assert self.process is None, f"node {self.node_id} runs"
         disks = [self._synced, *self._unsynced]
         self._synced = disks[min(keep, len(disks) - 1)]
@@ -215,7 +215,7 @@ class DurableNode(Node):
         self._is_sync_wanted |= any(not fsync.is_synced_here for fsync in self.fsyncs)
 
     def _acknowledge(self):
-        """Let go who was answered, after the node's own sync, as the driver does."""
+        """Complete the fsyncs that a majority has confirmed and the local disk has synced."""
         for fsync in list(self.fsyncs):
             if fsync.result is not None and fsync.is_synced_here:
                 self.fsyncs.remove(fsync)

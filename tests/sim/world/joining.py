@@ -1,7 +1,8 @@
-"""Hosts that people make into a cluster, in any order: files, corosyncs and daemons.
+"""Simulates operators who form a cluster by hand, with the steps in any order.
 
-Node 1 has founded a cluster and has files that must survive. The others are as Debian leaves them:
-corosync runs on the sample of its package, and their trees may have been in use.
+Node 1 has created a cluster, and has files that must survive. The other hosts are in Debian's
+default state: corosync runs with the package's sample configuration, and their trees may have been
+in use.
 """
 
 from pmxcfs.conf.cluster_identity import (
@@ -48,7 +49,7 @@ def listing(version, *numbers):
 
 
 class Hosts:
-    """The hosts, and what people do to them.
+    """The simulated hosts, with a method for each operator action.
 
     Args:
         count: how many there are.
@@ -84,7 +85,7 @@ class Hosts:
         return NOW_S + self._seconds
 
     def restart_corosync(self, node_id):
-        """Have corosync read the host's file."""
+        """Restart corosync, so that it reads the host's corosync.conf."""
         if node_id in self._cpg.nodes:
             self._cpg.stop_node(node_id)
             if self.nodes[node_id].process is not None:
@@ -146,7 +147,7 @@ class Hosts:
         self._form_rings()
 
     def settle(self):
-        """Let everybody join who may, and read what there is."""
+        """Let every eligible daemon join the group, and deliver all events."""
         is_busy = True
         while is_busy:
             is_busy = False
@@ -190,7 +191,7 @@ class Hosts:
         return cluster_of(node.host_file or b"")
 
     def _form_rings(self):
-        """Bring those together that list each other."""
+        """Form rings of the hosts whose configurations list each other."""
         lists = {}
         for node_id in self._cpg.nodes:
             cluster = cluster_of(self.running[node_id] or b"")
@@ -207,7 +208,7 @@ class Hosts:
 
 
 def slip(hosts, random):
-    """Do one of the steps of joining, on any host, at any time."""
+    """Perform a random step of the join procedure on a random host, as a careless operator may."""
     others = [each for each in hosts.nodes if each != FOUNDER]
     node_id = random.choice(others)
     step = random.choice(("list", "copy", "corosync", "daemon", "write", "lose", "founder"))

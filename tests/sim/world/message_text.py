@@ -1,4 +1,4 @@
-"""Messages and effects as people read them."""
+"""Formats messages and effects as readable text."""
 
 from dataclasses import fields
 from errno import errorcode
@@ -30,7 +30,7 @@ def text_of_operation(operation):
 
 
 def text_of_message(data):
-    """Return a message of the tree's group."""
+    """Format a message of the tree's group."""
     kind = decode_base(data).type
     if kind == MessageType.NORMAL:
         header, payload = decode_normal(data)
@@ -59,7 +59,7 @@ def text_of_result(result):
 
 
 def texts_of(effects):
-    """Yield what each effect does."""
+    """Yield a line of text for each effect."""
     for effect in effects:
         match effect:
             case events.Multicast(data):

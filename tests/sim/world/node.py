@@ -34,12 +34,12 @@ CRASH_POINTS = [
 
 
 class ProcessDied(BaseException):
-    """The process is gone in the middle of what it was doing: no error, and not to be handled."""
+    """A simulated crash of the process. The daemon's code must not catch it."""
 
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """What a local caller asked for, and the answer."""
+    """A local caller's request, and its result."""
 
     node_id: NodeId
     operation: Operation
@@ -50,7 +50,7 @@ class Request:
 
 
 class WatchedMemdb(Memdb):
-    """The real thing, which tells when the tree changes."""
+    """The real ``Memdb``, extended to report changes of the tree to the checkers."""
 
     def __init__(self, tree, now_s, node, watcher):
         self._watcher = None
@@ -76,12 +76,12 @@ class WatchedMemdb(Memdb):
 
 
 class WatchedReplica(Replica):
-    """The real thing; beside it stands what it has been told, for those who judge it.
+    """The real ``Replica``, extended to record its notifications for the checkers.
 
     Attributes:
-        is_told_quorate: the last that it heard of quorum.
-        is_listening: it was told of a connection since it last asked to leave.
-        view: who is in the group with it.
+        is_told_quorate: the last quorum notification.
+        is_listening: whether it has connected since it last asked to leave.
+        view: the members of the group.
     """
 
     def __init__(self, memdb, node, watcher):
@@ -98,7 +98,7 @@ class WatchedReplica(Replica):
         self._watcher = watcher
 
     def _react(self, event, now_s):
-        """Handle an event, perhaps some time after it came."""
+        """Handle an event, which the monitor may have delayed."""
         match event:
             case QuorumChanged(is_quorate):
                 self.is_told_quorate = is_quorate
@@ -118,14 +118,14 @@ class WatchedReplica(Replica):
 
 @dataclass(slots=True, eq=False)
 class Process:
-    """A running daemon; all of it is lost in a crash.
+    """The volatile state of a running daemon, which a crash loses.
 
     Attributes:
-        notices: events that are not the group's, but come before its next ones.
-        is_joined: whether the group has it, whatever it has read of that.
+        notices: other events, which are delivered before the group's next events.
+        is_joined: whether it is a group member, even if it has not yet been notified.
         is_gone_for_good: whether it has left and will not come back.
-        quorum_news: the last that it was sent about quorum.
-        ring_news: the last that it was sent about the ring.
+        quorum_news: the last quorum notification that was sent to it.
+        ring_news: the last ring notification that was sent to it.
     """
 
     member: Member
@@ -139,20 +139,20 @@ class Process:
 
 
 class Node:
-    """A machine with a disk, on which a process runs or does not.
+    """A simulated machine with a disk, and with a daemon process that may be running.
 
-    What it does it tells its watcher, which is a ``Checker``.
+    It reports its events to its watcher, which is a ``Checker``.
 
     Attributes:
         database: survives the process.
         process: None while it does not run.
         crash_point: where the process dies the next time it gets there.
         refused_sends: how many of the next sends the group refuses.
-        disk_fault: what the disk does instead of taking changes.
+        disk_fault: the fault with which the disk refuses commits.
         kept: how many trees were kept before they were dropped; they survive the process.
-        last_loss: what was known when the last of them was kept.
-        past_record: what is remembered beside the database.
-        store_for_merge: takes the effects that store what a merge needs.
+        last_loss: the information about the divergence of the last kept tree.
+        past_record: the content of ``config.db.past``.
+        store_for_merge: receives the effects that store kept trees and merge bases.
         host_file: the machine's own corosync.conf.
     """
 
@@ -181,22 +181,22 @@ class Node:
 
     @property
     def running(self):
-        """The process, which must run."""
+        """The process, which must be running."""
         assert self.process is not None, f"node {self.node_id} does not run"
         return self.process
 
     @property
     def is_failed(self):
-        """Whether the process runs but has given up on the cluster."""
+        """Whether the process is running, but has left the group permanently."""
         return self.process is not None and self.process.is_gone_for_good
 
     @property
     def state(self):
-        """What the tree is right now."""
+        """The current state of the tree."""
         return state_of(self.running.replica.memdb.tree)
 
     def saved(self):
-        """Return what the database has."""
+        """Return the content of the database."""
         if self._saved is None:
             self._saved = self.database.load()
         return self._saved
@@ -206,7 +206,7 @@ class Node:
         return state_of(self.saved())
 
     def has_moved(self):
-        """Whether the tree is not as it was when this was asked last."""
+        """Whether the tree has changed since the previous check."""
         tree = self.running.replica.memdb.tree
         last, self._last_seen = self._last_seen, (tree, tree.root.version)
         return last is None or last[0] is not tree or last[1] != tree.root.version
@@ -230,7 +230,7 @@ class Node:
         self.process = Process(member, replica, driver)
 
     def stop(self):
-        """Lose the process and whoever waits for it."""
+        """Discard the process, and orphan its pending requests."""
         self._watcher.on_stopped(self)
         self._has_committed = False
         for request in self.requests:
@@ -250,35 +250,35 @@ class Node:
         process.is_joined = True
 
     def lose_group(self):
-        """Notice that corosync is gone."""
+        """Handle the loss of the connection to corosync."""
         self._forget_group()
         self.running.quorum_news = False
         self.running.driver.feed([Disconnected(), QuorumChanged(False)])
 
     def shut_down(self):
-        """Leave the group as a daemon does that is told to stop."""
+        """Leave the group as a daemon does during a clean stop."""
         self.running.replica.on_stopping()
         self.running.driver.feed([Disconnected()])
 
     def learn_ring(self):
-        """Hear from corosync's quorum service which nodes are in the ring, if that is news."""
+        """Deliver a ring notification of corosync's quorum service, if the ring has changed."""
         ring = self._cpg.ring_of(self.node_id)
         if ring != self.running.ring_news:
             self.running.ring_news = ring
             self.running.driver.feed([RingChanged(ring)])
 
     def tell_quorum(self, is_quorate):
-        """Hear from corosync's quorum service."""
+        """Deliver a notification of corosync's quorum service."""
         self.running.quorum_news = is_quorate
         self.running.driver.feed([QuorumChanged(is_quorate)])
 
     def learn_names(self, node_ids):
-        """Hear from corosync's configuration which nodes the cluster has."""
+        """Deliver the node list of corosync's configuration."""
         names = {node_id: f"node{node_id}" for node_id in node_ids}
         self.running.driver.feed([NodeListChanged(names)])
 
     def pass_time(self, seconds):
-        """Let the process notice that time has gone by, and callers lose patience."""
+        """Deliver a timer tick to the process, and time out overdue requests."""
         self.running.driver.feed([TimePassed(seconds)])
         for request in list(self.requests):
             request.waited_s += seconds
@@ -286,20 +286,20 @@ class Node:
                 self._give_up(request)
 
     def keep(self, losing):
-        """Keeper of the driver: a tree is about to be dropped."""
+        """Keep a tree that is about to be replaced (the driver's storage interface)."""
         self._pass("keep-before")
         self.kept += 1
         self.last_loss = losing.loss
         self._pass("keep-after")
 
     def store_past(self, record):
-        """Keeper of the driver: what is known of the tree's past."""
+        """Store the record of ``config.db.past`` (the driver's storage interface)."""
         self._pass("mark-before")
         self.past_record = record
         self._pass("mark-after")
 
     def put(self, text, *, notify):
-        """Publisher of the driver: bring the host's corosync.conf up to the tree's."""
+        """Update the host's corosync.conf from the tree (the driver's publisher interface)."""
         self._pass("publish-before")
         before = self.host_file
         if decide_publish(text, before) is PublishResult.WRITTEN:
@@ -308,7 +308,7 @@ class Node:
         self._pass("publish-after")
 
     def verify(self):
-        """Let the hour strike."""
+        """Fire the hourly verification timer."""
         self.running.driver.feed([VerifyDue()])
 
     def read(self, count):
@@ -325,7 +325,7 @@ class Node:
         return len(events)
 
     def has_unread(self):
-        """Whether ``read`` would bring anything."""
+        """Whether the group has undelivered events for this node."""
         return bool(self.running.notices) or self._cpg.has_unread(self.node_id)
 
     def begin(self, request):
@@ -357,11 +357,11 @@ class Node:
         self.running.driver.retry()
 
     def lose_patience(self):
-        """Let the daemon no longer wait for its disk."""
+        """Make the daemon's wait for its disk time out."""
         self.running.driver.stop_waiting()
 
     def commit(self, changes, messages=()):
-        """Storage of the driver: the disk with its faults."""
+        """Commit changes, or fail with the injected disk fault (the driver's storage interface)."""
         self.probe()
         self._pass("commit-before")
         self.database.commit(changes)
@@ -369,17 +369,17 @@ class Node:
         self._pass("commit-after")
 
     def withdraw(self):
-        """Storage of the driver: the changes that wait were refused."""
+        """Withdraw waiting changes that were refused (the driver's storage interface)."""
 
     def probe(self):
-        """Storage of the driver: whether a commit would work."""
+        """Fail if a commit would fail (the driver's storage interface)."""
         if self.disk_fault == "busy":
             raise TemporaryStorageError("the disk is busy")
         if self.disk_fault == "broken":
             raise StorageError("the disk is broken")
 
     def multicast(self, data):
-        """Group of the driver: the network with its faults."""
+        """Send a message, subject to injected faults (the driver's group interface)."""
         self._watcher.on_sent(self, data)
         self._pass("send-before")
         if self.refused_sends:
@@ -391,12 +391,12 @@ class Node:
         self._pass("send-after")
 
     def multicast_all(self, messages):
-        """Group of the driver: the same with each of them."""
+        """Send several messages (the driver's group interface)."""
         for data in messages:
             self.multicast(data)
 
     def leave(self, *, permanently):
-        """Group of the driver: leave, and come back later unless for good."""
+        """Leave the group, and rejoin later unless permanently (the driver's group interface)."""
         self._pass("leave-before")
         process = self.running
         process.is_gone_for_good |= permanently
@@ -412,7 +412,7 @@ class Node:
         self._watcher.on_answered(self, request, result)
 
     def _give_up(self, request):
-        """Let a caller wait no longer, as ``Driver.submit`` does."""
+        """Time out a caller's request, as ``Driver.submit`` does."""
         result = self.running.driver.give_up(self._ticket_of[request], request.operation)
         request.was_withdrawn = result == -EBUSY
         self._answer(request, result)

@@ -1,6 +1,6 @@
-"""A simulated cluster of which only the status matters: real status nodes over a simulated group.
+"""A simulated cluster for the status group: real status nodes over a simulated CPG.
 
-What can happen in it is what can happen to the tree's group too, and what clients set and log.
+It has the same kinds of faults as the tree's simulator, plus clients that set values and log.
 """
 
 from itertools import count
@@ -34,7 +34,7 @@ VERBS = {
 
 
 class StatusProcess:
-    """One daemon's life on one node."""
+    """One daemon process on one node."""
 
     def __init__(self, node_id, pid, info, now_s):
         self.me = Member(node_id, pid)
@@ -48,12 +48,12 @@ class StatusProcess:
 
 
 class StatusWorld:
-    """Nodes 1 to N with a corosync and a daemon each. What cannot happen now does not.
+    """Nodes 1 to N, each with a corosync and a daemon. Impossible actions are ignored.
 
     Attributes:
         published: what each node's client has set last, while its daemon lives.
         logged: how many entries were logged.
-        verbs: how lines of text name the methods, see ``tests.sim.status_soak``.
+        verbs: maps transcript lines to methods, see ``tests.sim.status_soak``.
     """
 
     verbs = VERBS
@@ -91,7 +91,7 @@ class StatusWorld:
             self._perform(process, effects)
 
     def read(self, node_id, at_most=1):
-        """Let a daemon read of the group; return whether there was anything."""
+        """Deliver events of the group to a daemon; return whether there were any."""
         has_read = False
         for _ in range(at_most):
             process = self.processes.get(node_id)
@@ -117,7 +117,7 @@ class StatusWorld:
         self.partition([self.node_ids], keep)
 
     def kill(self, node_id):
-        """Let a daemon die, and its part of the status with it."""
+        """Kill a daemon, which loses its status data."""
         process = self.processes.pop(node_id, None)
         if process and process.is_joined:
             self.cpg.kill(process.me)
@@ -150,17 +150,17 @@ class StatusWorld:
             self.cpg.start_node(node_id)
 
     def rejoin(self, node_id):
-        """Let a daemon leave the group, as it does after nonsense, and come back when it is out."""
+        """Make a daemon leave the group, as after an invalid message, and rejoin afterwards."""
         process = self.processes.get(node_id)
         if process and process.is_joined:
             self.cpg.leave(process.me)
 
     def tick(self, seconds):
-        """Let time pass for everybody."""
+        """Advance the time on all nodes."""
         self.now_s += seconds
 
     def settle(self):
-        """Let everything be whole and delivered."""
+        """Remove all faults, and deliver all messages."""
         for node_id in self.node_ids:
             self.boot(node_id)
             self.restart(node_id)
@@ -174,7 +174,7 @@ class StatusWorld:
                     is_busy = True
 
     def settle_and_check(self):
-        """Let everything settle, then check all claims."""
+        """Settle the cluster, and check all invariants."""
         self.settle()
         check_settled(self)
 

@@ -1,9 +1,9 @@
-"""The one vocabulary for what happens in a cluster: a line of text for each thing.
+"""The language of simulator transcripts: each line is one action.
 
     write 1 /a v1           a caller on node 1; also mkdir, delete, rename 1 /a /b,
                             touch 1 /a 1700000000
     deliver 2 [3]           node 2 reads one event of the group, or three in one batch
-    settle                  everything under way is delivered, then all claims are checked
+    settle                  all messages are delivered, then all invariants are checked
     isolate 3 [keep 2]      the network; also partition 1,2|3 and heal
     mute 3                  what node 3 sends is lost: it reads its own messages, then is cut off
     quorum 2 off            node 2 is told so; it may be early, late or untrue until it settles
@@ -17,8 +17,8 @@
     expect 2 /a v1          a file's content; ``-`` for no such file
     answered 3 EACCES       the result of node 3's last request: a count, an errno or ``waiting``
 
-``keep N`` says how much of what nobody had read yet is recovered when rings change: the rest is
-lost to those whom its sender has left. Without it nothing is lost.
+``keep N`` is the number of unread messages that are recovered when rings change. The rest are lost
+for the nodes that were separated from their sender. Without ``keep`` nothing is lost.
 """
 
 from collections.abc import Callable
@@ -31,11 +31,11 @@ from tests.sim.world.node import CRASH_POINTS
 
 
 def perform(world, line):
-    """Let happen what a line says.
+    """Perform the action in a line.
 
     Raises:
-        ValueError: the line makes no sense.
-        AssertionError: what the line expects is not so, or a claim turned out to be false.
+        ValueError: the line cannot be parsed.
+        AssertionError: the line's expectation is not met, or an invariant is violated.
     """
     act, arguments = _parse(world.verbs, line)
     getattr(world, act)(*arguments)
@@ -43,7 +43,7 @@ def perform(world, line):
 
 @dataclass(frozen=True, slots=True)
 class Verb:
-    """A method of a world, and how to read the words behind the verb; some may be missing."""
+    """An action: a method of a world, and the parsers of its required and optional arguments."""
 
     act: str
     readers: tuple[Callable[[str], Any], ...] = ()
@@ -55,16 +55,16 @@ def _parse(verbs, line):
     name, *words = line.split()
     verb = verbs.get(name)
     if verb is None:
-        raise ValueError(f"no such thing can happen: {line}")
+        raise ValueError(f"unknown action: {line}")
     keep = KEEP_ALL
     try:
         if verb.takes_keep and words[-2:-1] == ["keep"]:
             words, keep = words[:-2], int(words[-1])
         arguments = [read(word) for read, word in zip(verb.readers, words, strict=False)]
     except (ValueError, KeyError) as error:
-        raise ValueError(f"cannot make sense of: {line}") from error
+        raise ValueError(f"invalid argument in: {line}") from error
     if not len(verb.readers) - verb.optional <= len(words) <= len(verb.readers):
-        raise ValueError(f"too few words or too many: {line}")
+        raise ValueError(f"wrong number of arguments: {line}")
     return verb.act, [*arguments, keep] if verb.takes_keep else arguments
 
 

@@ -1,7 +1,7 @@
-"""Chooses what happens next, from a seed: mostly work, sometimes a fault.
+"""Generates random actions from a seed: mostly requests, sometimes a fault.
 
-No two worlds have the same climate: in each, some things never happen and others happen often, for
-what is rare in all of them would never meet what is rare, too.
+Each world has its own weights (swarm testing): some actions never occur, and others often. With
+fixed weights, two rare faults would almost never coincide.
 """
 
 from pathlib import PurePosixPath
@@ -16,13 +16,13 @@ CLUSTER = "nodelist{;node{;nodeid:1;ring0_addr:a1;};};quorum{;provider:corosync_
 LOCKS = ("/priv/lock/a", "/priv/lock/b")
 
 FACTORS = (0, 0.5, 1, 1, 1, 3)
-"""By how much a world's climate differs from the usual one."""
+"""The factors by which a world's weights differ from the default weights."""
 
 LOCK_FACTORS = {"mkdir": 2, "touch": 3, "tick": 3, "skew": 4, "write": 0.5, "rename": 0.5}
-"""What there is more of where locks are used, or less."""
+"""Additional factors for the weights in worlds that use locks."""
 
 STEADY = frozenset(["deliver", "write", "tell_quorum", "restart", "rejoin", "reconnect"])
-"""What happens everywhere."""
+"""The actions that occur in every world."""
 
 WEIGHTS = {
     "deliver": 60,
@@ -57,11 +57,11 @@ WEIGHTS = {
 }
 
 BUSY_WEIGHTS = {"busy": 0.6, "free": 3}
-"""Where corosync is too busy now and then; the other runs stay what they were."""
+"""Additional weights for runs in which corosync is sometimes busy. Other runs are unaffected."""
 
 
 class Weather:
-    """One choice after the other; each is a line of ``tests.sim.world.vocabulary``."""
+    """Generates random actions, each a line of ``tests.sim.world.vocabulary``."""
 
     def __init__(self, rng, *, is_busy=False, weights=WEIGHTS):
         self.rng = rng
@@ -90,7 +90,7 @@ class Weather:
             self._files.append(CONFIGURATION)
 
     def next_line(self, world):
-        """Return something that can happen in this world."""
+        """Return a random action that is possible in this world."""
         if self._first_lines:
             return self._first_lines.pop(0)
         names, weights = list(self._weights), list(self._weights.values())
@@ -165,7 +165,7 @@ class Weather:
         return self._ask(world, "stop {}")
 
     def _mute(self, world):
-        """Cut a node off just after a caller has asked for something new there."""
+        """Isolate a node just after a caller has submitted a new request there."""
         node = self._pick(world, lambda node: node.running.replica.refusal is None)
         if node is None:
             return None
@@ -181,7 +181,7 @@ class Weather:
         return None if node is None else f"crash {node.node_id}{self._keep()}"
 
     def _wipe(self, world):
-        """Lose the disk of a node that is down."""
+        """Erase the disk of a node that is down."""
         down = [node for node in world.nodes.values() if node.process is None]
         return f"wipe {self.rng.choice(down).node_id}" if down else None
 
@@ -250,6 +250,6 @@ class Weather:
 
 
 def lines_to_make(paths):
-    """Return what makes the directories above these paths."""
+    """Return the actions that create the parent directories of these paths."""
     parents = {str(parent) for path in paths for parent in PurePosixPath(path).parents}
     return [*(f"mkdir 1 {parent}" for parent in sorted(parents - {"/"})), "settle"]

@@ -1,4 +1,4 @@
-"""What the tests of the tools share: a sound database, and the command line."""
+"""Fixtures for the command-line tools: an intact database, and a function that runs a command."""
 
 import pytest
 
@@ -15,13 +15,13 @@ NOW_S = 1_700_000_000
 
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch):
-    """Nobody writes to these files, so that a copy need not wait until they are old enough."""
+    """Skip the wait for files to stop changing before a copy. Nothing writes to them in tests."""
     monkeypatch.setattr(snapshots, "PAUSE_S", 0.0001)
 
 
 @pytest.fixture
 def make_tree():
-    """Return what makes a tree of files; a path without content is a directory."""
+    """Return a function that builds a tree of files. A path without content is a directory."""
 
     def make(files, now_s=NOW_S):
         memdb = Memdb(Tree.new(), 0)
@@ -63,13 +63,13 @@ def database(tree, tmp_path):
 
 @pytest.fixture
 def run(monkeypatch, capsys):
-    """Return what calls ``pmxcfs-db``."""
+    """Return a function that runs ``pmxcfs-db``."""
     return CommandLine(monkeypatch, capsys)
 
 
 @pytest.fixture
 def load():
-    """Return what loads a database as the daemon does."""
+    """Return a function that loads a database as the daemon does."""
 
     def load_tree(path):
         opened = Database.open(path, 0)

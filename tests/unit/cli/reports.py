@@ -101,7 +101,7 @@ WELL = {
 
 
 def status(**changes):
-    """Return the state of a node that is well, but for changes: ``part__key`` or ``part``."""
+    """Return a healthy node's status, with overrides that are named ``part__key`` or ``part``."""
     state = copy.deepcopy(WELL)
     if changes.get("mode") == "standalone":
         state.update(node_id=None, host_has_corosync_conf=False)

@@ -1,4 +1,4 @@
-"""Texts of corosync.conf as they leave an editor after a slip."""
+"""Generates variants of corosync.conf that contain a typical editing mistake."""
 
 import random
 import re
@@ -8,7 +8,7 @@ GOOD = (Path(__file__).parents[2] / "golden" / "vectors" / "corosync.conf").read
 
 
 def slips(text, seed):
-    """Yield texts without end, each with a description of its slip; the same for the same seed."""
+    """Yield an endless seeded series of configurations, each with a description of its mistake."""
     rng = random.Random(seed)
     lines = text.splitlines()
     while True:

@@ -1,4 +1,4 @@
-"""A file system without kernel and disk: real operations, a real driver, a group of one."""
+"""The FUSE operations with a real driver and a single-member group, but without kernel or disk."""
 
 from errno import ENOENT
 from stat import S_IFREG
@@ -44,7 +44,7 @@ class SpyDriver(Driver):
 
 
 class Scene:
-    """The operations and what is around them; paths are texts, for short tests."""
+    """The FUSE operations and their dependencies. Paths are strings, to keep tests short."""
 
     def __init__(self):
         self.version_text = b"version 1"
@@ -92,7 +92,7 @@ class Scene:
         return entry.data
 
     async def lookup(self, number, name):
-        """Find a name in a directory; the caller hears ENOENT if there is none."""
+        """Look up a name in a directory; fail with ENOENT if it does not exist."""
         found = self.fs.lookup(number, name)
         if found is None:
             raise OperationError(ENOENT)
@@ -141,7 +141,7 @@ class Scene:
 
 
 class refused:  # noqa: N801  (reads as a word in a with statement)
-    """Expect the kernel to be answered with this errno."""
+    """Expect the block to fail with this errno."""
 
     def __init__(self, errno):
         self._errno = errno

@@ -86,7 +86,7 @@ class Node:
         assert running is None or running.stop(60)
 
     def apply(self, operation):
-        """Make a change without telling the history."""
+        """Make a change without recording it in the history."""
         self.now_s += 0.001
         version, now_s = self.memdb.tree.root.version, int(self.clock.time())
         outcome = self.memdb.apply(operation, 2, now_s, now_s)
@@ -150,7 +150,7 @@ class Node:
         return result.exit_code, result.output
 
     def steps(self, *scopes, since=None, is_exact=False):
-        """Return the plan of an undo, or why the last action has more than one meaning."""
+        """Return the plan of an undo, or the reason why the last action is ambiguous."""
         with self._open_history(None) as (history, _):
             timeline = Timeline(history.revisions(), history.content)
             target = Since(since)

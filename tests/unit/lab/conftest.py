@@ -1,4 +1,4 @@
-"""A lab whose nodes exist on paper."""
+"""A fixture for a fake lab, which starts no processes."""
 
 import pytest
 from pmxcfs_lab.record import Layout

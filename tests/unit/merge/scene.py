@@ -83,7 +83,7 @@ def is_empty(plan):
 
 
 def changes(plan):
-    """Return what is where after the changes, for a plan without conflicts."""
+    """Return the resulting content by path, for a plan without conflicts."""
     assert plan.conflicts == ()
     return {
         change.file.path.decode(): change.after.content.decode()

@@ -15,7 +15,7 @@ ME, OTHER = Member(NodeId(1), Pid(101)), Member(NodeId(2), Pid(202))
 
 
 class Outbox:
-    """A group whose messages go nowhere until the test delivers them."""
+    """A fake group that holds sent messages until the test delivers them."""
 
     def __init__(self):
         self.sent = []

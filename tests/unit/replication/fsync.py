@@ -1,4 +1,4 @@
-"""Plays the fsync group of node 1 of 3, with a vote each; the script speaks for the others.
+"""Runs scripts against the fsync group of node 1 of 3 equal voters. Scripts act as the others.
 
     fsync 7                 a local caller waits for all present changes
     synced 7                its disk has them; without a number nobody had asked for that
@@ -29,7 +29,7 @@ def member(number):
 
 
 class FsyncPlayer:
-    """One member, its chain, and that of the others."""
+    """One member of the fsync group, with its own hash chain and that of the other members."""
 
     def __init__(self):
         self.ours, self.theirs = MessageChain(), MessageChain()
@@ -48,7 +48,7 @@ class FsyncPlayer:
         self._guarantee = self.machine.guarantee
 
     def play(self, line):
-        """Do what a line says, and yield what came of it."""
+        """Execute a script line, and yield its outputs."""
         yield from map(self._text, self._do(line))
         if line.startswith("who"):
             yield ", ".join(self.machine.missing_nodes(events.Ticket(int(line.split()[1]))))

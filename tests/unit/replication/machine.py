@@ -1,6 +1,6 @@
-"""Plays the machine of node 2; the script speaks for the other members and the application.
+"""Runs scripts against node 2's state machine. Scripts act as the peers and the application.
 
-    start UPDATE            with members 1, 2 and 3, of which 1 is the source. Also START_SYNC,
+    start UPDATE            with members 1, 2 and 3, of which 1 is the leader. Also START_SYNC,
                             SYNCED, in which a scene begins, and ``anew``: we are about to join
     members 1 2 +3          the group has these members from now on; 3 has joined
     1 3: STATE s            messages of members; also NORMAL 5 text, or a number for the type
@@ -43,7 +43,7 @@ class MachinePlayer:
         self._state = self._describe_state()
 
     def play(self, line):
-        """Do what a line says, and yield what came of it."""
+        """Execute a script line, and yield its outputs."""
         if line == "every message":
             with capture_logs():
                 outcomes = list(self._every_message())
@@ -184,7 +184,7 @@ class MachinePlayer:
         return f"{text}, waits for {what}{' of ' * bool(members)}{members}"
 
     def _every_message(self):
-        """Yield what each message of a member, of ourselves and of a stranger leads to."""
+        """Yield the outcome of each message type from a member, this node and a non-member."""
         for mode in MODES:
             found = {}
             for number in range(8):

@@ -1,4 +1,4 @@
-"""Plays a node with its tree; the script speaks for the others, who have one tree in common.
+"""Runs scripts against one replica. Scripts act as the other nodes, which share one tree.
 
     with 2 3                we are node 1 of 3, quorate and in sync with 2 and 3;
                             ``3 with 1 2 of 5`` is node 3 of 5
@@ -89,7 +89,7 @@ class ReplicaPlayer:
         self._epoch = wire.Epoch(1, START_S, member(1))
 
     def play(self, line):
-        """Do what a line says, and yield what came of it."""
+        """Execute a script line, and yield its outputs."""
         if line.startswith("undone draft"):
             with capture_logs():
                 self._undo_a_draft(*line.split(", ")[1:])
@@ -191,7 +191,7 @@ class ReplicaPlayer:
         return self._note(self.replica.step(event, self.now_s))
 
     def _note(self, effects):
-        """Remember what we send, since it comes back."""
+        """Record the messages that this node sends, so that they can be delivered to it later."""
         noted = []
         for effect in effects:
             parts = [effect]
@@ -209,7 +209,7 @@ class ReplicaPlayer:
         return self._step(ConfigurationChange(self._members, left, joined))
 
     def _come_back(self):
-        """Deliver what we have sent, and what we send because of that."""
+        """Deliver this node's pending messages, and any further ones that they cause."""
         effects = []
         while self.sent:
             data = self.sent.pop(0)
@@ -227,7 +227,7 @@ class ReplicaPlayer:
         return self._step(Delivered(sender, data))
 
     def _apply_there(self):
-        """Let the others apply what was delivered, which they hold until all agree."""
+        """Apply the held changes to the tree of the other nodes."""
         for sender, data in self._held:
             header, payload = decode_normal(data)
             operation = operations.decode_operation(header.subtype, payload)
@@ -256,7 +256,7 @@ class ReplicaPlayer:
         return self._step(Delivered(sender, header.encode() + payload))
 
     def _agree(self, *, is_interrupted=False):
-        """Speak for all others until everybody has the same tree."""
+        """Act as the other nodes in a synchronisation, until all have the same tree."""
         others = [one for one in self._members if one != self.me]
         if not others:
             return []

@@ -1,9 +1,9 @@
-"""Runs scripts: lines of input, and behind each ``->`` what came of it.
+"""Runs protocol scripts: lines of input, each followed by ``->`` and its expected output.
 
-A file of ``scripts`` has scenes. Each begins with ``==`` and its claim. The first word of a file's
-name says who plays: see ``machine.py``, ``replica.py`` and ``fsync.py`` beside this file.
+A file in ``scripts`` contains scenarios. Each begins with ``==`` and its title. The first word of
+the file's name selects the interpreter: ``machine.py``, ``replica.py`` or ``fsync.py``.
 
-``python -m tests.unit.replication.script`` writes all outputs anew. Read what it changes.
+``python -m tests.unit.replication.script`` regenerates all outputs. Review the resulting diff.
 """
 
 from pathlib import Path
@@ -25,7 +25,7 @@ PLAYERS = {
 
 
 def scenes():
-    """Yield file, claim and lines of all scenes; the claim is empty for what stands above them."""
+    """Yield the file, title and lines of each scenario. A file's preamble has an empty title."""
     for path in sorted(SCRIPTS.glob("*.txt")):
         head, *parts = path.read_text().split("\n== ")
         yield path, "", head.split("\n")
@@ -35,7 +35,7 @@ def scenes():
 
 
 def played(path, lines):
-    """Return the lines of a scene with the outputs that its inputs have now."""
+    """Run a scenario, and return its lines with the actual outputs."""
     player, result = PLAYERS[path.stem.split("_")[0]](), []
     for line in lines:
         given = line.split(" -> ")[0].rstrip()
@@ -51,7 +51,7 @@ def played(path, lines):
 
 
 def _laid_out(given, outputs):
-    """Yield an input with its outputs, of which a line has as many as fit."""
+    """Yield an input and its outputs, with as many outputs per line as fit."""
     line, arrow = given, " -> "
     for output in outputs:
         if arrow == "; " and len(line) + len(output) > WIDTH:
@@ -63,7 +63,7 @@ def _laid_out(given, outputs):
 
 
 def main():
-    """Write the outputs of all scripts anew."""
+    """Regenerate the expected outputs of all scripts."""
     texts = {}
     for path, claim, lines in scenes():
         text = texts.setdefault(path, [])

@@ -1,4 +1,4 @@
-"""A machine on a stage: its application follows a script, the test speaks for the other members."""
+"""A test harness for the state machine: a scripted application, with the test as the peers."""
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import Member, NodeId, Pid, value
@@ -33,13 +33,13 @@ CHECKSUM = b"c" * 32
 
 @value(frozen=True, slots=True)
 class Said(Effect):
-    """An effect of the application's, to be recognised."""
+    """A marker effect that the scripted application returns."""
 
     word: str
 
 
 class Script:
-    """An application that notes what it is asked, in ``calls``, and answers as the test set it."""
+    """A fake application that records its ``calls``, and returns the answers that the test set."""
 
     def __init__(self):
         self.is_idempotent = False
@@ -103,7 +103,7 @@ class Script:
 
 
 class Stage:
-    """The machine of ``ME``, connected. Whatever it wants done is returned and kept nowhere."""
+    """The connected state machine of ``ME``. Its effects are returned, and not executed."""
 
     def __init__(self):
         self.script = Script()
@@ -124,7 +124,7 @@ class Stage:
         return self.step(ConfigurationChange(members, joined=tuple(joined)))
 
     def hears(self, sender, data):
-        """Have a message delivered."""
+        """Deliver a message to the state machine."""
         return self.machine.on_message(sender, data, NOW_S)
 
     def sends(self, payload, ticket=None):
@@ -145,7 +145,7 @@ def protocol(kind, payload=b"", epoch=EPOCH, *, version=VERSION):
 
 
 def stage_in(mode):
-    """Return a stage in a mode, with members LOW, ME and HIGH; in UPDATE, HIGH is not synced."""
+    """Return a harness in a mode, with members LOW, ME and HIGH. In UPDATE, HIGH is out of sync."""
     stage = Stage()
     if mode is Mode.START:
         stage.members(LOW, HIGH)

@@ -1,4 +1,4 @@
-"""A run that a test makes up."""
+"""A fixture for a run that a test builds by hand."""
 
 import pytest
 

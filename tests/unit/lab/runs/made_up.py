@@ -1,4 +1,4 @@
-"""A made-up run that looks like one: nodes that are cut off, calls that wait, fail and get lost."""
+"""Generates a realistic synthetic run, with isolated nodes and slow, failed and lost calls."""
 
 import random
 from dataclasses import dataclass
@@ -17,7 +17,7 @@ CLIENTS = 8
 KINDS = {"write": 5, "rename": 4, "mkdir": 1, "rmdir": 1, "read": 8}
 
 NOTICED_S = 2.5
-"""A fault is noticed after this; calls meanwhile wait."""
+"""The time until a fault is detected. Calls block until then."""
 
 VIOLATIONS = (
     Violation("survival", 36.4, "/etc/pve/nodes/node1/v3: acknowledged, then gone", op=420),
@@ -27,7 +27,7 @@ VIOLATIONS = (
 
 @dataclass(frozen=True)
 class Trouble:
-    """A node that is isolated, or without its daemon."""
+    """A period in which a node is isolated, or its daemon is down."""
 
     kind: str
     node: str
@@ -36,7 +36,7 @@ class Trouble:
 
 
 def write_run(folder, *, seconds=150.0, per_s=30.0):
-    """Write the folder of such a run, with so many calls a second."""
+    """Write the folder of a synthetic run, with the given number of calls per second."""
     bad = []
     for turn in range(int(seconds // 75)):
         at = 75.0 * turn

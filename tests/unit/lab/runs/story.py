@@ -1,4 +1,4 @@
-"""Runs made up by hand: a few calls, faults and looks, and what the nodes show in the end."""
+"""Builds runs by hand from a few calls, faults, observations and the nodes' final state."""
 
 import hashlib
 
@@ -11,7 +11,7 @@ END_S = 300.0
 
 
 class Story:
-    """What happened in a run of three nodes; times are in seconds."""
+    """The events of a three-node run. Times are in seconds."""
 
     def __init__(self):
         self.names = ("node1", "node2", "node3")
@@ -48,7 +48,7 @@ class Story:
         )
 
     def update(self, number, began_s, outcome="ok"):
-        """Have a file updated; return the token of its text."""
+        """Record an update of a file; return the token of its content."""
         token = text.token("c1", number, 3)
         self.call("update", "f", began_s, began_s + 0.1, value=token, outcome=outcome)
         return token
@@ -64,13 +64,13 @@ class Story:
         self.looks.append(Observation(t, node, (1, 2, 3), quorate, sync, 1, 1, up))
 
     def ends_with(self, token, *nodes):
-        """Have the file end with this text, on these nodes or on all."""
+        """Set the file's final content, on these nodes or on all."""
         digest = hashlib.sha256(text.content(token)).hexdigest()
         for name in nodes or self.names:
             self.trees[name]["f"] = {"sha256": digest}
 
     def keeps(self, token, node="node1"):
-        """Have a node keep a tree with this text, and all nodes say so."""
+        """Record a kept tree with this content on a node, which all nodes report."""
         digest = hashlib.sha256(text.content(token)).hexdigest()
         self.kept[node] = {"config.db.lost-1": {"f": digest}}
         self.unmerged = dict.fromkeys(self.names, (node,))
