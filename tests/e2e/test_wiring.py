@@ -14,6 +14,7 @@ import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Capability, Service
 
+from pmxcfs.storage.kept.past_file import PastFile
 from tests.support.clock_jumps import LeapingDaemon
 
 from .nodes import stopped
@@ -115,6 +116,30 @@ def test_changes_count_as_unshared_until_another_node_has_them(pmxcfs_cluster):
     assert status_of(lab, "node1")["unshared_since"] is None
     restart_alone()
     assert status_of(lab, "node1")["unshared_since"] is None
+
+
+def test_a_clean_stop_stores_which_nodes_were_in_sync_and_which_were_absent(
+    pmxcfs_cluster, tmp_path
+):
+    lab = pmxcfs_cluster
+
+    def write_and_stop(name):
+        """Return the record that node1 leaves in config.db.past."""
+        lab.run("node1", "mkdir", f"/etc/pve/{name}")
+        lab.stop("node1", DAEMON)
+        stored = lab.run("node1", "cat", "/var/lib/pve-cluster/config.db.past")
+        (tmp_path / "config.db.past").write_bytes(stored)
+        return json.loads(PastFile(tmp_path / "config.db").read().partition(b"\n")[0])
+
+    record = write_and_stop("shared")
+    assert (record["is_open"], record["together"]) == (False, [2])
+
+    lab.start("node1", DAEMON)
+    lab.wait()
+    lab.stop("node2", DAEMON)  # its corosync still provides the quorum
+    record = write_and_stop("unshared")
+    assert (record["is_open"], record["together"]) == (False, [])
+    assert 2 in [node_id for node_id, *_ in record["left"]]
 
 
 def test_change_timeout_follows_the_corosync_token_timeout(pmxcfs_cluster, tmp_path):
