@@ -48,7 +48,7 @@ once, but when corosync delivers its message to this node, at its place in the t
 
     .venv/bin/python -m tests.sim.transcript tests/sim/transcripts/the_highest_version_wins.txt
 
-Edit the file and run it again: ``tests/sim/world/vocabulary.py`` lists the possible events. The
+Edit the file and run it again: ``tests/sim/world/actions.py`` lists the possible events. The
 scripts in ``tests/unit/replication/scripts`` specify how one node reacts to each message.
 
 **Further reading.**

@@ -14,8 +14,8 @@ import pytest
 
 from pmxcfs.conf.parser import settings_of
 from pmxcfs.conf.rules import problems
-from tests.cluster.real_starts import NAMES, outcomes
-from tests.unit.conf.slips import GOOD, slips
+from tests.cluster.corosync_trials import NAMES, outcomes
+from tests.unit.conf.editing_mistakes import GOOD, slips
 
 pytestmark = pytest.mark.needs("root", "corosync")
 

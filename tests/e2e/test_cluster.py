@@ -6,7 +6,7 @@ import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Service
 
-from tests.support.clock_jumps import LeapingDaemon
+from tests.support.clock_jumps import ClockJumpDaemon
 
 from .nodes import (
     PYTHON,
@@ -235,7 +235,7 @@ def test_published_values_are_sent_immediately(lab, nodes):
 
 def test_node_with_full_disk_does_not_rejoin_until_it_can_keep_its_tree(lab, nodes, tmp_path):
     """And it compares its tree with the others' every hour."""
-    node, leaping = nodes["node1"], LeapingDaemon(tmp_path, PYTHON)
+    node, leaping = nodes["node1"], ClockJumpDaemon(tmp_path, PYTHON)
 
     def let_hours_pass(until):
         """Return what it logs meanwhile."""
@@ -271,7 +271,7 @@ def test_node_started_on_full_disk_serves_reads_and_joins_when_space_is_freed(la
     lab.kill("node1", [Service.PMXCFS])
     run(node, f"{ON_SMALL_DISK} rm -f {STATE}/*-shm; ! cat /dev/zero >{STATE}/filler")
     try:
-        ours = LeapingDaemon(tmp_path, PYTHON).program  # also where node1 runs the C daemon
+        ours = ClockJumpDaemon(tmp_path, PYTHON).program  # also where node1 runs the C daemon
         lab.start("node1", [Service.PMXCFS], program=str(ours))
         run(node, "timeout 60 sh -c 'until test -e /etc/pve/.version; do sleep 0.1; done'")
         wait_for_text(node, "before", "the crash")

@@ -58,7 +58,7 @@ def test_database_of_one_implementation_loads_identically_in_the_other(
 ):
     reader = ours if maker is theirs else theirs
     serve(maker, {})
-    module = ("env", "-C", str(REPOSITORY), PYTHON, "-m", "tests.e2e.shaping", str(seed))
+    module = ("env", "-C", str(REPOSITORY), PYTHON, "-m", "tests.e2e.random_tree", str(seed))
     assert maker.exec(NODE, *module).exit_status == 0
     made = maker.trees()[NODE]
     if is_killed:

@@ -15,7 +15,7 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Capability, Service
 
 from pmxcfs.storage.kept.past_file import PastFile
-from tests.support.clock_jumps import LeapingDaemon
+from tests.support.clock_jumps import ClockJumpDaemon
 
 from .nodes import stopped
 
@@ -144,7 +144,7 @@ def test_a_clean_stop_stores_which_nodes_were_in_sync_and_which_were_absent(
 
 def test_change_timeout_follows_the_corosync_token_timeout(pmxcfs_cluster, tmp_path):
     """The daemon's clock leaps, and its log tells the limit that it had set."""
-    lab, leaping = pmxcfs_cluster, LeapingDaemon(tmp_path)
+    lab, leaping = pmxcfs_cluster, ClockJumpDaemon(tmp_path)
     restart(lab, "node1", program=str(leaping.program))
     lab.wait()
 

@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 from tests.fuse.daemon import WITHIN_S, Daemon
-from tests.support.clock_jumps import LeapingDaemon
+from tests.support.clock_jumps import ClockJumpDaemon
 
 UNIT = Path(__file__).parents[2] / "packaging/systemd/pve-cluster.service"
 
@@ -18,7 +18,7 @@ class Service(Daemon):
         super().__init__(directory, node_name)
         lines = UNIT.read_text().splitlines()
         self._unit = dict(line.split("=", 1) for line in lines if "=" in line and line[0] != "#")
-        self._leaping = LeapingDaemon(directory)
+        self._leaping = ClockJumpDaemon(directory)
         self._manager = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._manager.bind(str(directory / "notify"))
         self._manager.settimeout(WITHIN_S)

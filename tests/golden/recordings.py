@@ -16,14 +16,14 @@ from pmxcfs.status.state import ClusterInfo, ClusterNode
 from pmxcfs.storage.database import Database
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.golden.reliving import (
+from tests.golden.replay_status import StatusLife, StatusProcess
+from tests.golden.replay_tree import (
     Life,
     Process,
     RecordedEvent,
     change_offline,
     import_of_corosync_conf,
 )
-from tests.golden.reliving_status import StatusLife, StatusProcess
 
 TREE_GROUP = "pve_dcdb_v1"
 STATUS_GROUP = "pve_kvstore_v1"

@@ -20,9 +20,9 @@ from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.replication.wire import MessageType
 from pmxcfs.status.log_entry import decode_entry
 from pmxcfs.status.values import StatusSubtype
-from tests.golden import status_lives, tree_lives
-from tests.golden.reliving import Process
-from tests.golden.reliving_status import StatusProcess
+from tests.golden import status_recordings, tree_recordings
+from tests.golden.replay_status import StatusProcess
+from tests.golden.replay_tree import Process
 from tests.support.message_headers import decode_base, decode_normal
 
 VECTORS = Path(__file__).parent / "vectors"
@@ -56,7 +56,9 @@ class Asked:
 
     def __init__(self, step, tmp_path):
         status = StatusProcess(
-            next(status_lives.lives_of(1)), status_lives.CLUSTER, status_lives.original
+            next(status_recordings.lives_of(1)),
+            status_recordings.CLUSTER,
+            status_recordings.original,
         )
         status.relive(until=step)
         (self.now_s, _), *_ = exchanges()
@@ -116,14 +118,14 @@ def comparable(response):
     elif number == RequestId.GET_METRICS:
         payload = sorted(payload.split(b"\n"))
     elif number == RequestId.GET_LOG:
-        payload = payload.replace(status_lives.NOT_JSON, status_lives.JSON)
+        payload = payload.replace(status_recordings.NOT_JSON, status_recordings.JSON)
         size = 0
     return error, size, payload
 
 
 def pid_of_client():
     """Return the process id that asked in step 14, which its log entries tell."""
-    life = next(status_lives.lives_of(1))
+    life = next(status_recordings.lives_of(1))
     marks = [i for i, e in enumerate(life.events) if e["ev"] == "mark" and e["step"][:2] == "14"]
     for event in life.events[marks[0] :]:
         data = bytes.fromhex(event.get("hex", ""))
@@ -140,9 +142,9 @@ def tree_before(step, tmp_path):
     with lzma.open(VECTORS / "cpg/node1.jsonl.xz") as lines:
         events = [json.loads(line) for line in lines]
     (until,) = {e["t"] for e in events if e["ev"] == "mark" and e["step"].startswith(step)}
-    life = next(tree_lives.lives_of(1))
+    life = next(tree_recordings.lives_of(1))
     before = list(takewhile(lambda event: event["t"] < until, life.events))
-    memdb = tree_lives.first_memdb(1, tmp_path)
+    memdb = tree_recordings.first_memdb(1, tmp_path)
     process = Process(memdb, replace(life, events=before))
     process.relive()
     return process.replica

@@ -1,6 +1,6 @@
 """Replay of the recorded status group: our messages and status files match the C daemon's.
 
-See `reliving_status` for the method, and for the parts that are not deterministic.
+See `replay_status` for the method, and for the parts that are not deterministic.
 """
 
 import json
@@ -9,8 +9,8 @@ from collections import Counter
 import pytest
 
 from pmxcfs.node import virtual_files
-from tests.golden.reliving_status import StatusProcess
-from tests.golden.status_lives import (
+from tests.golden.replay_status import StatusProcess
+from tests.golden.status_recordings import (
     CLUSTER,
     JSON,
     NOT_JSON,

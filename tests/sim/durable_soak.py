@@ -8,7 +8,7 @@ import sys
 
 from tests.sim.soak import live, run_worlds
 from tests.sim.world.durable_cluster import DurableWorld
-from tests.sim.world.weather import Weather
+from tests.sim.world.random_actions import ActionGenerator
 
 WEIGHTS = {"answers": 40, "disk-works": 30, "fsync": 12, "power-cut": 1.5, "gives-up": 0.5}
 BLACKOUTS = 0.2
@@ -18,12 +18,12 @@ OTHERS = 80
 """The weight of the actions of the ordinary generator, on the same scale."""
 
 
-class DurableWeather:
+class DurableGenerator:
     """Generates random actions for a ``DurableWorld``, one line at a time."""
 
     def __init__(self, rng):
         self._rng = rng
-        self._weather = Weather(rng)
+        self._generator = ActionGenerator(rng)
         self._others = OTHERS * rng.choice((0.5, 1, 2))
         self._next_lines = []
         self._power = rng.choice((0, 1, 1, 4))
@@ -41,7 +41,7 @@ class DurableWeather:
         weights = {**WEIGHTS, "power-cut": WEIGHTS["power-cut"] * self._power}
         verb = self._rng.choices([*weights, ""], [*weights.values(), self._others])[0]
         if not verb:
-            return self._weather.next_line(world)
+            return self._generator.next_line(world)
         running = [
             world.durable(node_id) for node_id in world.nodes if world.nodes[node_id].process
         ]
@@ -72,8 +72,8 @@ def _is_fit(verb, node):
 
 def run_durable(seed, steps, node_count=3):
     """Run one world; return its event counts."""
-    weather = DurableWeather(random.Random(seed))
-    world, steps = live(seed, steps, node_count, weather, _mending, DurableWorld)
+    generator = DurableGenerator(random.Random(seed))
+    world, steps = live(seed, steps, node_count, generator, _mending, DurableWorld)
     return {
         "steps": steps,
         "fsyncs acknowledged": world.fsynced.granted_count,

@@ -10,7 +10,7 @@ import sys
 from tests.sim.checkers.checker import Checker
 from tests.sim.soak import live, mending, run_worlds
 from tests.sim.world.cluster import World
-from tests.sim.world.weather import Weather
+from tests.sim.world.random_actions import ActionGenerator
 
 BACK_WITHIN_S = 10
 
@@ -53,7 +53,7 @@ class RestartWorld(World):
         self.checkers.add(RestartsLoseNothing(self.checkers.lineage))
 
 
-class RestartWeather(Weather):
+class RestartGenerator(ActionGenerator):
     """Generates daemon stops and starts. Time passes only when idle, and no daemon returns late."""
 
     def __init__(self, rng):
@@ -73,8 +73,8 @@ class RestartWeather(Weather):
 
 def run_restarts(seed, steps, node_count=3):
     """Run one world; return its event counts."""
-    weather = RestartWeather(random.Random(seed))
-    world, steps = live(seed, steps, node_count, weather, mending, RestartWorld)
+    generator = RestartGenerator(random.Random(seed))
+    world, steps = live(seed, steps, node_count, generator, mending, RestartWorld)
     return {"steps": steps, "requests granted": world.checkers.success_count}
 
 

@@ -9,9 +9,9 @@ from functools import partial
 
 import pytest
 
+from tests.sim.checkers.combined import Checkers
 from tests.sim.checkers.fsynced import FsyncedSurvives
 from tests.sim.checkers.status import CLAIMS as STATUS_CLAIMS
-from tests.sim.checkers.together import Checkers
 from tests.sim.durable_soak import run_durable
 from tests.sim.planted.acknowledged import BUGS as ACKNOWLEDGED_BUGS
 from tests.sim.planted.acknowledged import RESTART_BUGS

@@ -12,9 +12,9 @@ from collections import Counter
 
 from tests.sim.progress import Progress
 from tests.sim.transcript import Transcript, shortened
+from tests.sim.world.actions import perform
 from tests.sim.world.cluster import World
-from tests.sim.world.vocabulary import perform
-from tests.sim.world.weather import Weather
+from tests.sim.world.random_actions import ActionGenerator
 from tests.support.log_capture import be_quiet
 
 NODE_COUNTS = (3, 4, 5)
@@ -28,14 +28,14 @@ class SoakError(AssertionError):
         self.transcript = transcript
 
 
-def live(seed, steps, node_count, weather, end, make=World, **options):
+def live(seed, steps, node_count, generator, end, make=World, **options):
     """Run random actions in one world, then remove all faults and let it settle.
 
     Args:
         seed: the seed of the generator.
         steps: the number of random actions.
         node_count: how many nodes there are.
-        weather: the generator of random actions.
+        generator: the generator of random actions.
         end: yields the actions that remove all faults and settle a world.
         make: makes the world, with these options.
 
@@ -49,7 +49,7 @@ def live(seed, steps, node_count, weather, end, make=World, **options):
     try:
         world = make(node_count, **options)
         while len(lines) < steps:
-            lines.append(weather.next_line(world))
+            lines.append(generator.next_line(world))
             perform(world, lines[-1])
         for line in end(world):
             lines.append(line)
@@ -69,8 +69,8 @@ def run(seed, steps, node_count, only=None, *, is_busy=False):
         only: the checkers to run, if not all.
         is_busy: whether corosync sometimes refuses messages with TRY_AGAIN.
     """
-    weather = Weather(random.Random(seed), is_busy=is_busy)
-    world, steps = live(seed, steps, node_count, weather, mending, only=only)
+    generator = ActionGenerator(random.Random(seed), is_busy=is_busy)
+    world, steps = live(seed, steps, node_count, generator, mending, only=only)
     return {
         "steps": steps,
         "requests granted": world.checkers.success_count,

@@ -36,7 +36,7 @@ WEIGHTS = {
 }
 
 
-class StatusWeather:
+class StatusGenerator:
     """Generates random actions for a ``StatusWorld``, one line at a time."""
 
     def __init__(self, rng):
@@ -71,8 +71,8 @@ class StatusWeather:
 
 def run_status(seed, steps, node_count=3):
     """Run one world; return its event counts."""
-    weather = StatusWeather(random.Random(seed))
-    world, steps = live(seed, steps, node_count, weather, lambda world: ["settle"], StatusWorld)
+    generator = StatusGenerator(random.Random(seed))
+    world, steps = live(seed, steps, node_count, generator, lambda world: ["settle"], StatusWorld)
     return {"steps": steps, "entries logged": world.logged}
 
 

@@ -4,8 +4,8 @@ import pytest
 
 from pmxcfs.ids import NodeId
 from tests.sim.durable_soak import run_durable
+from tests.sim.world.actions import perform
 from tests.sim.world.durable_cluster import DurableWorld
-from tests.sim.world.vocabulary import perform
 
 ONE, TWO, THREE = (NodeId(number) for number in (1, 2, 3))
 

@@ -10,10 +10,10 @@ from tests.sim.checkers.durability import DatabaseEqualsTree
 from tests.sim.checkers.guests import GuestsUnique
 from tests.sim.checkers.service import EverybodyIsServed
 from tests.sim.checkers.status import all_are_in_sync
+from tests.sim.world.actions import perform
 from tests.sim.world.cluster import World
+from tests.sim.world.random_actions import ActionGenerator
 from tests.sim.world.status_cluster import StatusWorld
-from tests.sim.world.vocabulary import perform
-from tests.sim.world.weather import Weather
 from tests.support.log_capture import capture_logs
 
 SOUND = (DatabaseEqualsTree, GuestsUnique)
@@ -45,10 +45,10 @@ def send_nonsense(cpg, sender, rng):
 @pytest.mark.parametrize("seed", range(12))
 def test_hostile_messages_leave_the_tree_consistent_and_all_members_rejoin(seed):
     rng = random.Random(f"hostile/{seed}")
-    world, weather = World(3, SOUND), Weather(rng)
+    world, generator = World(3, SOUND), ActionGenerator(rng)
     with capture_logs() as lines:
         for _ in range(300):
-            perform(world, weather.next_line(world))
+            perform(world, generator.next_line(world))
             if rng.random() < 0.1:
                 inject(world, rng)
     reasons = [line["reason"] for line in lines if line["event"] == "leaving the group"]

@@ -6,8 +6,8 @@ import pytest
 
 from pmxcfs.ids import NodeId
 from pmxcfs.replication.core import Mode
+from tests.sim.world.actions import perform
 from tests.sim.world.cluster import World
-from tests.sim.world.vocabulary import perform
 
 STORY = """
 write 1 /a v1

@@ -24,9 +24,9 @@ from tests.sim.checkers.checker import Checker
 from tests.sim.checkers.lineage import Lineage, state_of
 from tests.sim.checkers.losses import KeepsWhatItDrops, files_of
 from tests.sim.soak import live, mending
+from tests.sim.world.actions import perform
 from tests.sim.world.cluster import World
-from tests.sim.world.vocabulary import perform
-from tests.sim.world.weather import WEIGHTS, Weather
+from tests.sim.world.random_actions import WEIGHTS, ActionGenerator
 
 SPLITS = {**WEIGHTS, "split": 2, "mute": 1, "tick": 4, "doom": 0, "disk": 0, "tell_quorum": 3}
 """Quorum is told late, so that both sides of a split go on for a while."""
@@ -170,8 +170,10 @@ def test_merge_base_is_never_wrong_in_random_runs_and_mostly_exact(node_count, t
     counts = dict.fromkeys(("exact", "around", "none"), 0)
     for seed in range(8):
         (directory := tmp_path / str(seed)).mkdir()
-        weather = Weather(random.Random(f"bases/{seed}"), weights=SPLITS)
-        world, _ = live(seed, 600, node_count, weather, mending, StoringWorld, directory=directory)
+        generator = ActionGenerator(random.Random(f"bases/{seed}"), weights=SPLITS)
+        world, _ = live(
+            seed, 600, node_count, generator, mending, StoringWorld, directory=directory
+        )
         counts = {kind: counts[kind] + count for kind, count in world.bases.counts.items()}
     assert counts["exact"] > counts["around"] + counts["none"], counts
 

@@ -5,8 +5,8 @@ import pytest
 from tests.sim.checkers.checker import ViolationError
 from tests.sim.checkers.status import check_settled
 from tests.sim.status_soak import run_status
+from tests.sim.world.actions import perform
 from tests.sim.world.status_cluster import StatusWorld
-from tests.sim.world.vocabulary import perform
 
 
 @pytest.mark.parametrize("node_count", [3, 4, 5])

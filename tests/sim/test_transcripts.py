@@ -7,7 +7,7 @@ import pytest
 
 from tests.sim.soak import SoakError, run
 from tests.sim.transcript import Transcript, main, parse, shortened
-from tests.sim.world.weather import Weather
+from tests.sim.world.random_actions import ActionGenerator
 
 TRANSCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 
@@ -72,13 +72,13 @@ def test_failing_transcript_is_minimised():
 
 def test_the_same_seed_gives_the_same_run(monkeypatch):
     lines = []
-    next_line = Weather.next_line
+    next_line = ActionGenerator.next_line
 
     def note_line(self, world):
         lines.append(next_line(self, world))
         return lines[-1]
 
-    monkeypatch.setattr(Weather, "next_line", note_line)
+    monkeypatch.setattr(ActionGenerator, "next_line", note_line)
     run("twice", 200, 3)
     first = list(lines)
     lines.clear()

@@ -1,7 +1,7 @@
 """Transcripts: simulator runs as text, one action per line, which can be replayed.
 
 A file has a paragraph of ``#`` lines that says what it is about, then ``nodes N``, then the lines
-of ``tests.sim.world.vocabulary``. ``python -m tests.sim.transcript FILE`` runs one, and prints what
+of ``tests.sim.world.actions``. ``python -m tests.sim.transcript FILE`` runs one, and prints what
 the nodes send and answer; with ``--logs`` also what they log.
 """
 
@@ -12,9 +12,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tests.sim.checkers.checker import Checker
+from tests.sim.world.actions import perform
 from tests.sim.world.cluster import World
 from tests.sim.world.message_text import text_of_message, text_of_operation, text_of_result
-from tests.sim.world.vocabulary import perform
 from tests.support.log_capture import be_quiet
 
 

@@ -15,7 +15,7 @@ main()
 """
 
 
-class LeapingDaemon:
+class ClockJumpDaemon:
     """A wrapper script in a directory, which is started instead of pmxcfs."""
 
     def __init__(self, directory, python=sys.executable):

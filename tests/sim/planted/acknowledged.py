@@ -6,7 +6,7 @@ from pmxcfs.replication.claims import Claims
 from pmxcfs.replication.divergence import lineage, past
 from pmxcfs.replication.divergence.past import Past
 from pmxcfs.tree.operations import Mkdir
-from tests.sim.checkers.claims import ClaimsReachAll
+from tests.sim.checkers.grants import ClaimsReachAll
 from tests.sim.checkers.losses import KeepsWhatItDrops
 from tests.sim.restarts import RestartsLoseNothing
 

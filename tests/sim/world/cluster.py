@@ -8,10 +8,10 @@ from pmxcfs.replication.monitor import QUORUM_WAIT_S_MAX
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from tests.sim.checkers.checker import ViolationError
-from tests.sim.checkers.together import Checkers
+from tests.sim.checkers.combined import Checkers
+from tests.sim.world.actions import VERBS
 from tests.sim.world.cpg import KEEP_ALL, SimulatedCpg
 from tests.sim.world.node import Node, ProcessDied, Request
-from tests.sim.world.vocabulary import VERBS
 
 FIRST_MOMENT_S = 1_700_000_000
 SETTLING_ROUNDS_MAX = 100

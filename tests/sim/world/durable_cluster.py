@@ -1,6 +1,6 @@
 """A simulated cluster with fsync, whose disks lose unsynced data in a power failure.
 
-To ``tests.sim.world.vocabulary`` it adds:
+To ``tests.sim.world.actions`` it adds:
 
     fsync 1             a caller on node 1
     disk-works 2        node 2 begins a sync of its disk that is wanted, or ends it
@@ -14,10 +14,10 @@ from tests.sim.checkers.durability import DatabaseEqualsTree
 from tests.sim.checkers.fsynced import FsyncedSurvives, SameHistory
 from tests.sim.checkers.losses import KeepsWhatItDrops
 from tests.sim.checkers.service import EverybodyIsServed
+from tests.sim.world.actions import VERBS, Verb, node
 from tests.sim.world.cluster import World
 from tests.sim.world.cpg import KEEP_ALL, SimulatedCpg
 from tests.sim.world.durable_node import DurableNode
-from tests.sim.world.vocabulary import VERBS, Verb, node
 
 SURE_CLAIMS = (DatabaseEqualsTree, EqualAfterSettling, EverybodyIsServed, KeepsWhatItDrops)
 """The ordinary checkers whose invariants also hold if disks lose unsynced data."""

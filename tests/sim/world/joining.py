@@ -18,7 +18,7 @@ from pmxcfs.node.storage_lifecycle import load
 from pmxcfs.tree.operations import Create, Write
 from pmxcfs.tree.paths import COROSYNC_CONF
 from pmxcfs.tree.state import Memdb
-from tests.sim.checkers.together import Checkers
+from tests.sim.checkers.combined import Checkers
 from tests.sim.world.cpg import KEEP_ALL, SimulatedCpg
 from tests.sim.world.node import Node, Request
 from tests.support.fake_storage import database_in_memory

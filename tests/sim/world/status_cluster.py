@@ -16,8 +16,8 @@ from pmxcfs.replication.events import (
 from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.status.state import ClusterInfo, ClusterNode, ClusterStatus
 from tests.sim.checkers.status import check_settled
+from tests.sim.world.actions import Verb, node, sides
 from tests.sim.world.cpg import KEEP_ALL, SimulatedCpg
-from tests.sim.world.vocabulary import Verb, node, sides
 
 BEGAN_S = 1_700_000_000
 

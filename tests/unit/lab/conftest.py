@@ -3,7 +3,7 @@
 import pytest
 from pmxcfs_lab.record import Layout
 
-from .fake_provider import PaperLab
+from .fake_provider import FakeLab
 
 
 @pytest.fixture
@@ -13,4 +13,4 @@ def layout(tmp_path):
 
 @pytest.fixture
 def lab(layout):
-    return PaperLab(layout)
+    return FakeLab(layout)

@@ -9,7 +9,7 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from tests.unit.lab.fake_provider import PLAN
-from tests.unit.lab.runs.made_up import write_run
+from tests.unit.lab.runs.synthetic_run import write_run
 
 
 @pytest.fixture(autouse=True)

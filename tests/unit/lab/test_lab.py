@@ -5,7 +5,7 @@ from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.plan import Options, make_plan
 from pmxcfs_lab.record import LabRecord
 
-from tests.unit.lab.fake_provider import PLAN, PaperLab
+from tests.unit.lab.fake_provider import PLAN, FakeLab
 
 
 @pytest.fixture
@@ -70,7 +70,7 @@ def test_invalid_database_is_refused_before_anything_is_built(lab, tmp_path, con
 
 def test_only_if_orphaned_keeps_a_lab_with_a_live_owner(lab, layout):
     lab.up(PLAN, is_owned=True)
-    another = PaperLab(layout)
+    another = FakeLab(layout)
     assert not another.down(only_if_orphaned=True)
     assert layout.record.exists()
     lab.down()
@@ -78,7 +78,7 @@ def test_only_if_orphaned_keeps_a_lab_with_a_live_owner(lab, layout):
 
 def test_an_orphan_is_removed(layout):
     LabRecord(PLAN, "paper", is_complete=True, is_owned=True).write(layout.record)
-    assert PaperLab(layout).down(only_if_orphaned=True)
+    assert FakeLab(layout).down(only_if_orphaned=True)
 
 
 def test_services_are_stopped_in_reverse(lab):

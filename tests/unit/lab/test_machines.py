@@ -24,7 +24,7 @@ from pmxcfs_lab.providers.namespaces import NamespacesLab
 from pmxcfs_lab.record import LabRecord, Layout
 from typer.testing import CliRunner
 
-from tests.unit.lab.fake_provider import PLAN, PaperLab
+from tests.unit.lab.fake_provider import PLAN, FakeLab
 
 SHOWN = "MainPID={}\nControlPID=0\nExecMainCode={}\nExecMainStatus={}\nJob={}\n"
 NEVER_STARTED = SHOWN.format(0, 0, 0, "")
@@ -37,7 +37,7 @@ def layout(tmp_path):
 
 @pytest.fixture
 def paper(layout):
-    lab = PaperLab(layout)
+    lab = FakeLab(layout)
     lab.up(PLAN)
     return lab
 
@@ -234,7 +234,7 @@ def test_node_number_is_accepted_for_a_node_name(paper):
 def test_a_corosync_that_exits_is_reported_at_once_with_its_reason(layout, tmp_path):
     log = tmp_path / "log"
     log.write_text("--- lab: starting\nold\n--- lab: starting\nparse error in config\n")
-    lab = PaperLab(layout)
+    lab = FakeLab(layout)
     lab.exits.add("node2")
     lab.logs = lambda _: {"corosync output": log}
     with pytest.raises(LabError, match=r"corosync exited 255\. Its log ends with: parse error"):
@@ -271,7 +271,7 @@ def test_request_to_a_stopped_node_suggests_how_to_start_it(layout, image, comma
 def test_up_without_options_repairs_a_lab_with_its_existing_plan(
     layout, monkeypatch, words, is_repaired
 ):
-    lab = PaperLab(layout)
+    lab = FakeLab(layout)
     plan = make_plan("lab", 2, options=Options(token_ms=3000))
     lab.up(plan)
     lab.kill("node2")
@@ -291,7 +291,7 @@ def test_a_binary_that_a_machine_does_not_see_is_refused_with_advice(paper, layo
 
 def test_a_machine_that_is_off_can_be_removed(layout, monkeypatch):
     monkeypatch.setattr("pmxcfs_lab.configuring.publish", lambda *_: None)
-    lab = PaperLab(layout)
+    lab = FakeLab(layout)
     lab.up(PLAN)
     lab.asked.clear()
     lab.capabilities = NamespacesLab.capabilities

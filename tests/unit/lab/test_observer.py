@@ -3,7 +3,7 @@
 from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.record import Layout
 
-from .fake_provider import PaperLab
+from .fake_provider import FakeLab
 
 RUNS = {"pid": 1, "exit_status": None}
 MOUNT = {"quorate": True, "members": {"node1": {"online": 1}}}
@@ -26,7 +26,7 @@ def kinds(seen, *theirs):
     """Return the kinds of fingerprints that two nodes show, and whether files were read."""
     was_read = []
 
-    class Shown(PaperLab):
+    class Shown(FakeLab):
         plan = make_plan("test", 2, dict.fromkeys(theirs, "/their/binary"))
 
         def ask(self, node, verb, **arguments):

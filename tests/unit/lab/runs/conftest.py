@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.lab.runs.story import Story
+from tests.unit.lab.runs.handmade_run import Story
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from pmxcfs_lab.runs.runner import Injector, timed_of
 SCHEDULE = [(5.0, 15.0, Isolate("node3")), (12.0, 20.0, Kill("node1"))]
 
 
-class PaperLab:
+class FakeLab:
     """What `Injector` asks of a lab, which notes it."""
 
     def __init__(self):
@@ -69,7 +69,7 @@ class Stage:
 
 @pytest.fixture
 def stage(tmp_path):
-    lab = PaperLab()
+    lab = FakeLab()
     with RunWriter(tmp_path, Run(1, lab.plan.names, "paper", "", 0.0)) as writer:
         yield Stage(lab, tmp_path, writer)
 

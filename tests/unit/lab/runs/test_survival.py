@@ -4,7 +4,7 @@ import hashlib
 
 from pmxcfs_lab.runs import text
 
-from tests.unit.lab.runs.story import Story
+from tests.unit.lab.runs.handmade_run import Story
 
 
 def test_last_acknowledged_write_must_survive(story):

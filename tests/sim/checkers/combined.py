@@ -4,8 +4,8 @@ from functools import partial
 
 from tests.sim.checkers.agreement import EqualAfterSettling, ReadsNeverGoBack, VersionsRise
 from tests.sim.checkers.checker import Checker
-from tests.sim.checkers.claims import ClaimsReachAll
 from tests.sim.checkers.durability import CommitBeforeAnswer, DatabaseEqualsTree
+from tests.sim.checkers.grants import ClaimsReachAll
 from tests.sim.checkers.guests import GuestsUnique
 from tests.sim.checkers.host_files import HostFileFollows
 from tests.sim.checkers.lineage import Lineage

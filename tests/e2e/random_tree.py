@@ -1,4 +1,4 @@
-"""Builds a seeded random tree on a mount: ``python -m tests.e2e.shaping SEED``.
+"""Builds a seeded random tree on a mount: ``python -m tests.e2e.random_tree SEED``.
 
 The tree has names of 1 to 255 bytes, also invalid UTF-8, empty and large files, deep directories,
 guests, locks and unusual timestamps. Many entries are renamed, overwritten or removed again.

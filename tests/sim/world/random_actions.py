@@ -60,8 +60,8 @@ BUSY_WEIGHTS = {"busy": 0.6, "free": 3}
 """Additional weights for runs in which corosync is sometimes busy. Other runs are unaffected."""
 
 
-class Weather:
-    """Generates random actions, each a line of ``tests.sim.world.vocabulary``."""
+class ActionGenerator:
+    """Generates random actions, each a line of ``tests.sim.world.actions``."""
 
     def __init__(self, rng, *, is_busy=False, weights=WEIGHTS):
         self.rng = rng
