@@ -102,7 +102,7 @@ def test_an_interrupted_command_leaves_no_copy_behind(database, tmp_path, number
         "print(flush=True)\n"
         # A shell has it ignored by what it starts in the background, these tests included.
         "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
-        f"checking.place = lambda found: os.kill(os.getpid(), {int(number)})\n"
+        f"checking.check_rows = lambda found: os.kill(os.getpid(), {int(number)})\n"
         f"sys.argv = ['pmxcfs-db', 'check', {str(database)!r}]\n"
         "db.main()"
     )
