@@ -77,7 +77,7 @@ class CpgGroup(ServiceClient):
         self._delivered = 0
         self._is_member = self._is_alone = False
         self._leave_asked = trio.Event()
-        self._is_gone_for_good = False
+        self._has_left_permanently = False
 
     @property
     def traffic(self) -> MessageCounts:
@@ -94,7 +94,7 @@ class CpgGroup(ServiceClient):
 
     def leave(self, *, permanently: bool) -> None:
         """Leave, and rejoin unless ``permanently``; never blocks. Unsent messages fail."""
-        self._is_gone_for_good |= permanently
+        self._has_left_permanently |= permanently
         costs_others = not (permanently or self._is_alone)
         if costs_others and not self._leave_asked.is_set():
             self.note_left()
@@ -105,10 +105,10 @@ class CpgGroup(ServiceClient):
         """Stay in the group, and rejoin it whenever necessary. Leave it when cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._sender.report_refusals)
-            while not self._is_gone_for_good:
+            while not self._has_left_permanently:
                 await self.turn()
                 await self._admission()
-                if not self._is_gone_for_good:  # it may have been set while we waited
+                if not self._has_left_permanently:  # it may have been set while we waited
                     await self.attempt(CpgHandle(), self._be_member)
 
     async def _be_member(self, handle: CpgHandle) -> None:
@@ -180,7 +180,7 @@ class CpgGroup(ServiceClient):
 
     async def _leave_when_asked(self, handle: CpgHandle) -> None:
         await self._leave_asked.wait()
-        self._log.info("leaving the group", permanently=self._is_gone_for_good)
+        self._log.info("leaving the group", for_good=self._has_left_permanently)
         await self._request(handle, handle.leave, CLOSE_S_MAX)
 
     async def _request(

@@ -254,7 +254,7 @@ class Past:
                 winners=sorted(winners),
                 our_version=version,
                 version=theirs.root.version,
-                diverged_at=at_risk.certain,
+                parted_at=at_risk.certain,
                 entries=len(lost),
                 paths=[path.decode(errors="replace") for path in lost[:LOST_PATHS_LOGGED_MAX]],
             )
