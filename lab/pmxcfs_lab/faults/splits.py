@@ -47,7 +47,7 @@ class ForcedQuorum(Fault):
 
     def reconnect(self, lab: Lab) -> None:
         """Reconnect the network and restore the expected votes, so that one tree wins."""
-        Partition(self.groups).heal(lab)
+        lab.heal()  # other link faults too, since all nodes must see each other
         restore_quorum(lab)
 
 
