@@ -18,7 +18,7 @@ from pathlib import Path
 from random import Random
 
 from pmxcfs_lab.eventually import PATIENCE
-from pmxcfs_lab.runs import turns
+from pmxcfs_lab.runs import cache_consistency
 
 HELD_MAX = 8
 REST_S = 0.05 * (PATIENCE - 1)
@@ -51,9 +51,10 @@ def _take_turn(folder, chance, record):
     model, node = record["model"], os.uname().nodename
     try:
         if chance.random() < 0.7:
-            _compare(turns.look(folder, chance), model)
+            _compare(cache_consistency.look(folder, chance), model)
         for _ in range(chance.randint(1, 3)):
-            record["last"] = [*record["last"][-9:], f"{node} {turns.change(folder, model, chance)}"]
+            description = cache_consistency.change(folder, model, chance)
+            record["last"] = [*record["last"][-9:], f"{node} {description}"]
     except (OSError, AssertionError) as error:
         sys.exit("\n".join([*record["last"], f"{node}, turn {record['turns']}: {error}"]))
     record["turns"] += 1
@@ -79,9 +80,9 @@ def disturb(folder, chance):
     held = deque()
     while not select.select([sys.stdin], [], [], chance.choice((0, 0.001)) + 2 * REST_S)[0]:
         with suppress(FileNotFoundError):
-            held.append(os.open(folder / chance.choice(turns.FILES), os.O_RDONLY))
+            held.append(os.open(folder / chance.choice(cache_consistency.FILES), os.O_RDONLY))
         with suppress(FileNotFoundError):
-            for path in (folder / chance.choice(("", *turns.DIRECTORIES))).iterdir():
+            for path in (folder / chance.choice(("", *cache_consistency.DIRECTORIES))).iterdir():
                 path.stat()
         if held:
             os.pread(chance.choice(held), 100_000, 0)

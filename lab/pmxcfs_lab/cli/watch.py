@@ -18,9 +18,9 @@ from rich.text import Text
 from pmxcfs_lab.cli.view import make_table, open_chosen, out, overview
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.lab import Lab
-from pmxcfs_lab.runs.figures import duration_text
 from pmxcfs_lab.runs.run_data import Call, Outcome, calls_of
 from pmxcfs_lab.runs.run_format import HISTORY, CallEvent, read_run
+from pmxcfs_lab.runs.run_statistics import duration_text
 
 RUNS = Path("build/runs")
 RUN_IS_ALIVE_S = 15.0

@@ -19,9 +19,9 @@ from bokeh.plotting import figure
 from bokeh.themes import Theme
 from bokeh.transform import factor_cmap, factor_hatch
 
-from pmxcfs_lab.runs.figures import SYNCED, UNSEEN, Stretch, rates
 from pmxcfs_lab.runs.run_data import Call, Facts, Interval, Span
 from pmxcfs_lab.runs.run_format import Observation
+from pmxcfs_lab.runs.run_statistics import SYNCED, UNSEEN, Stretch, rates
 
 Style = dict[str, Any]
 """Keyword arguments for a Bokeh plot or glyph."""

@@ -12,7 +12,9 @@ from bokeh.embed import file_html
 from bokeh.resources import INLINE
 
 from pmxcfs_lab.runs import plots, run_format
-from pmxcfs_lab.runs.figures import (
+from pmxcfs_lab.runs.plots import THEME
+from pmxcfs_lab.runs.run_data import REFUSED, Call, Span, read_facts
+from pmxcfs_lab.runs.run_statistics import (
     SYNCED,
     UNSEEN,
     Stretch,
@@ -23,8 +25,6 @@ from pmxcfs_lab.runs.figures import (
     latencies,
     stretches,
 )
-from pmxcfs_lab.runs.plots import THEME
-from pmxcfs_lab.runs.run_data import REFUSED, Call, Span, read_facts
 from pmxcfs_lab.runs.validators import catalogue
 
 PAGE = Path(__file__).parent / "page"

@@ -24,7 +24,7 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from pmxcfs_lab.runs import text, turns
+from pmxcfs_lab.runs import cache_consistency, text
 from pmxcfs_lab.runs.session import IpcClient, Order, Session, padded
 
 BOUND_S = 45.0
@@ -206,7 +206,7 @@ class Turns(Traffic):
         while session.goes_on(self.every_s):
             name = f"{self.title}.{int((time.monotonic() - session.order.began_s) / self.era_s)}"
             self._take_turn(session, f"{text.LOCKS}/{name}", f"{text.FILES}/{name}")
-            path = f"{text.FILES}/{name}/{session.chance.choice(turns.FILES)}"
+            path = f"{text.FILES}/{name}/{session.chance.choice(cache_consistency.FILES)}"
             session.call("turn-peek", path, partial(self._peek, session, path, held))
 
     def _take_turn(self, session: Session, lock: str, folder: str) -> None:
@@ -214,16 +214,19 @@ class Turns(Traffic):
         if isinstance(session.call("lock", lock, lambda: (mount / lock).mkdir()), OSError):
             return
         found = session.call(
-            "turn-look", folder, lambda: turns.look(mount / folder, chance), shows=turns.digest
+            "turn-look",
+            folder,
+            lambda: cache_consistency.look(mount / folder, chance),
+            shows=cache_consistency.digest,
         )
         if not isinstance(found, OSError):
 
-            def change() -> turns.Model:
+            def change() -> cache_consistency.Model:
                 (mount / folder).mkdir(exist_ok=True)
-                turns.change(mount / folder, found, chance)
+                cache_consistency.change(mount / folder, found, chance)
                 return found
 
-            session.call("turn-change", folder, change, shows=turns.digest)
+            session.call("turn-change", folder, change, shows=cache_consistency.digest)
         session.call("unlock", lock, lambda: (mount / lock).rmdir())
 
     def _peek(self, session: Session, path: str, held: deque[int]) -> None:

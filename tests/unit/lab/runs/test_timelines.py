@@ -1,8 +1,8 @@
 """Observed node states as time intervals."""
 
 import pytest
-from pmxcfs_lab.runs.figures import SYNCED, UNSEEN, condition, stretches
 from pmxcfs_lab.runs.run_format import Observation
+from pmxcfs_lab.runs.run_statistics import SYNCED, UNSEEN, condition, stretches
 
 UP = {"corosync": True, "pmxcfs": True}
 

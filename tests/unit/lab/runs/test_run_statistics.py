@@ -6,8 +6,8 @@ from math import isnan, nan
 from typing import get_args
 
 import pytest
-from pmxcfs_lab.runs.figures import call_table, drawn, latencies, rates
 from pmxcfs_lab.runs.run_data import Call, Outcome
+from pmxcfs_lab.runs.run_statistics import call_table, drawn, latencies, rates
 
 numbers = count()
 
