@@ -35,9 +35,9 @@ mount -t tmpfs own $place; done; exec setpriv --bounding-set -sys_nice "$1" -f -
 
 
 def outcomes(program, questions):
-    """Return whether corosync works, for each pair of a text and the numbers of hosts to start.
+    """Return whether corosync works, for each pair of a configuration and the hosts to start.
 
-    It works on one host if it forms a ring, and on several if they share one with a quorum.
+    It works on one host if it forms a ring, and on several if they share a quorate ring.
     """
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "hosts").write_text(f"127.0.0.1 localhost\n{NAMES}")

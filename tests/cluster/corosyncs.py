@@ -148,7 +148,7 @@ class Process:
             argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
         self._news = threading.Condition()
-        self.lines = []  # grows only
+        self.lines = []  # append-only
         self._answers_read = Counter()
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
@@ -178,7 +178,7 @@ class Process:
         return values[0]
 
     def end(self, within_s=10.0):
-        """Close its input and wait; a process that does not end by itself is killed."""
+        """Close the process's input and wait for it to exit; kill it if it does not."""
         assert self._popen.stdin is not None
         assert self._popen.stdout is not None
         with suppress(BrokenPipeError):
@@ -253,7 +253,7 @@ class GroupProcess:
         return sum(isinstance(event, kind) for event in self.events)
 
     def send(self, prefix, count, pad=0):
-        """Multicast texts that no other member sends."""
+        """Multicast messages that no other member sends."""
         texts = [f"{prefix}-{number}" for number in range(count)]
         self.sent += [(f"{text}+{pad}" if pad else text).encode() for text in texts]
         self.process.order(do="send", messages=texts, pad=pad)
@@ -276,5 +276,5 @@ def remove_abandoned_labs():
     for name in existing_labs():
         if name.startswith(PREFIX):
             layout = Layout(name)
-            with suppress(LabError):  # somebody is building it at this moment: not abandoned
+            with suppress(LabError):  # the lab is being built right now, so it is not abandoned
                 NamespacesLab(layout).down(only_if_orphaned=True)

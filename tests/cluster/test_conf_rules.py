@@ -43,7 +43,7 @@ LINES = {
     "system {": "priority: max|high|-5|; state_dir: /nowhere|/run; sched_rr: no|off",
     "logging {": "syslog_facility: local3|LOCAL3|x; syslog_priority: INFO|loud; fileline: on|yes",
 }
-"""What can be added after the first line of a section: keys, each with its values."""
+"""The keys that can be inserted after a section's first line, each with its values."""
 
 REPLACED = {
     "10.97.0.2": "coro2|10g-node2|node2.example.org|10.97.2|10.97.0.256|10.97.0.2/24|10.97.0.2 # b"
@@ -62,7 +62,7 @@ REPLACED = {
 
 
 def generated(seed):
-    """Yield texts with up to three unusual settings, and every fourth time one with a slip."""
+    """Yield configurations with up to three unusual settings; every fourth has a mistake."""
     rng, slipped = random.Random(seed), slips(GOOD, seed)
     changes = [(old, new) for old, every in REPLACED.items() for new in every.split("|")]
     for opening, lines in LINES.items():
@@ -82,7 +82,7 @@ def generated(seed):
 def test_rejected_configurations_fail_with_real_corosync(program):
     refused = dict(islice((each for each in generated(SEED) if problems(each[1].encode())), TEXTS))
     starts = outcomes(program, [(text, [1]) for text in refused.values()])
-    # The first host can start although the text is of no use to another, or gives no quorum.
+    # The first host may start even if the configuration fails on another, or gives no quorum.
     started = [change for change, does in zip(refused, starts, strict=True) if does]
     counts = [min(3, len(settings_of(refused[each].encode()).hosts)) for each in started]
     asked = [(refused[c], [1, 2, 3][: max(2, n)]) for c, n in zip(started, counts, strict=True)]

@@ -15,11 +15,11 @@ HOST_FILE = "/etc/corosync/corosync.conf"
 
 @pytest.fixture
 def good(corosyncs):
-    """The text that all hosts have, and get back in the end."""
+    """The valid configuration that all hosts have. It is restored after the test."""
     text = corosyncs.run(1, "cat", HOST_FILE)
     yield text
     for node_id in corosyncs.node_ids:
-        corosyncs.run(node_id, "rm", HOST_FILE)  # or its higher version would count
+        corosyncs.run(node_id, "rm", HOST_FILE)  # otherwise its higher version would win
     restart_with(corosyncs, text)
 
 
@@ -40,7 +40,7 @@ def restart_with(corosyncs, text):
 
 def test_all_nodes_restart_with_each_accepted_configuration(corosyncs, good):
     def is_of_interest(text):
-        """Whether it still has all nodes, and a version with which it can be published."""
+        """Whether the configuration still has all nodes, and a version that can be published."""
         found = read(text.encode())
         return isinstance(found, Configuration) and found.version > 0 and len(found.nodes) == 3
 

@@ -13,7 +13,7 @@ from pmxcfs.replication.events import (
 pytestmark = [pytest.mark.everyday, pytest.mark.needs("root", "corosync")]
 
 LAG_S_MAX = 5.0
-"""The loop's clock may be this late on a loaded machine; a blocked loop would be for ever."""
+"""The event loop's allowed lag on a loaded machine. A blocked loop would lag forever."""
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ def watching(corosyncs):
 
 
 def quorate(process):
-    """The next change of quorum."""
+    """Return the next quorum change."""
     return bool(process.await_line("quorate", SETTLED_WITHIN_S))
 
 
@@ -74,7 +74,7 @@ def test_published_configuration_appears_in_cmap(corosyncs, watching):
 
 
 def await_cluster(watching, version, third_name):
-    """A reload changes one key after the other; wait for the last."""
+    """Wait until a reload is complete. It changes the keys one at a time."""
     while True:
         cluster = watching.await_line("cluster")
         if cluster["version"] == version and cluster["nodes"][2] == [3, third_name]:

@@ -141,19 +141,21 @@ def test_messages_deferred_by_busy_corosync_arrive_once_and_in_order(corosyncs, 
             assert numbers == sorted(set(numbers)), "once, and in order"
     for member in members:
         member.await_members(*(other.me for other in members))
-    # Corosync cuts large messages: a piece that comes before a merge makes one be heard by a side.
+    # Corosync fragments large messages. If a fragment precedes a merge, only one side receives the
+    # message.
     three.wait_for(
         lambda _: three.count(Delivered) >= 80 or changes_of(three.log) > before[2],
         "all messages, or a change of the group",
         SETTLED_WITHIN_S,
     )
-    logs = {member.me: member.log for member in members}  # read once: a change may still come
+    # Read once, because a membership change may still arrive.
+    logs = {member.me: member.log for member in members}
     if [changes_of(log) for log in logs.values()] == before:
         check_contract(logs, {member.me: member.sent for member in members}, is_settled=True)
 
 
 def changes_of(log):
-    """Return how often a member was told of another configuration."""
+    """Return the number of membership changes that a member has received."""
     return sum(isinstance(event, ConfigurationChange) for event in log)
 
 

@@ -8,7 +8,7 @@ pytestmark = pytest.mark.needs("root", "corosync")
 
 
 def await_return(member):
-    """Wait until a member that was disconnected knows that it is one again."""
+    """Wait until a disconnected member is notified that it has rejoined."""
 
     def is_back(events):
         since = events[events.index(Disconnected()) :]

@@ -22,7 +22,7 @@ async def _watch():
         nursery.start_soon(QuorumWatch(_say_quorate, on_ring=_say_ring).run)
         nursery.start_soon(ClusterMapWatch(_say_cluster).run)
         async for _ in trio.lowlevel.FdStream(sys.stdin.fileno()):
-            pass  # the end of the input is the only order
+            pass  # end of input is the only command
         nursery.cancel_scope.cancel()
 
 

@@ -25,10 +25,10 @@ Log = Sequence[Event]
 
 @dataclass(frozen=True, slots=True)
 class Epoch:
-    """A configuration and what was delivered in it.
+    """A configuration and the messages delivered in it.
 
-    Several changes with no message in between count as one: when rings merge, members are told of
-    each other one by one, and not in the same order.
+    Several changes with no message in between count as one: when rings merge, members learn of each
+    other one by one, and in different orders.
     """
 
     members: frozenset[Member]
@@ -96,7 +96,7 @@ def check_own_messages(me, log, sent, *, is_complete):
 
 
 def check_sender_order(log, sender, sent):
-    """Assert that a sender's messages came at most once and in its order, if maybe not all."""
+    """Assert that a sender's messages arrived at most once and in order. Gaps are allowed."""
     got = [event.data for event in _deliveries(log) if event.sender == sender]
     twice = [data for data, count in Counter(got).items() if count > 1]
     assert not twice, f"delivered more than once: {twice[:3]}"

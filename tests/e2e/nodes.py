@@ -59,7 +59,7 @@ def read(node, path):
 
 
 def wait_for_text(node, path, text):
-    """Return once a file has this text on a node."""
+    """Wait until a file has this content on a node."""
 
     def check():
         assert exists(node, path), f"{path} is missing"
@@ -97,7 +97,7 @@ def errno_of_create(node, path):
 
 
 def wait_for_quorum(lab, node, *, expected):
-    """Return once a node's daemon says that it has quorum, or has none."""
+    """Wait until a node's daemon reports the given quorum state."""
 
     def check():
         (row,) = lab.statuses([node])
@@ -132,7 +132,7 @@ def stopped(lab, *nodes, service=Service.PMXCFS):
 
 
 def tell(lab, node, *arguments):
-    """Have a management client publish a value on a node, or log a text (`ipc_tool`)."""
+    """Publish a value or log a message on a node, as a management client (`ipc_tool`)."""
     lab.run(node, PYTHON, "-c", Path(ipc_tool.__file__).read_text(), *arguments)
 
 

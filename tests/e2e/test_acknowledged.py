@@ -18,7 +18,7 @@ WITHIN_S = 60.0
 
 
 def causes(lab, node):
-    """Return the sentences with which a node explains that it is read-only, by their codes."""
+    """Return a node's explanations of why it is read-only, by code."""
     said = lab.exec(node, "pmxcfs-ctl", "explain", "--json").stdout
     return {cause["code"]: cause["sentence"] for cause in json.loads(said).get("causes", ())}
 
@@ -56,14 +56,14 @@ def test_two_node_cluster_with_one_daemon_down_is_writable_after_ten_seconds(mak
 
 
 def findings(lab, node):
-    """Return the sentences of all that needs attention on a node."""
+    """Return the messages of all findings that need attention on a node."""
     said = lab.exec(node, "pmxcfs-ctl", "explain", "--json").stdout
     return [concern["sentence"] for concern in json.loads(said)["concerns"]]
 
 
 @pytest.mark.lab_has(Capability.NAMESPACES)
 def test_all_nodes_report_who_must_merge_after_stale_tree_wins(lab, nodes, mixture):
-    """The losers are killed in between, so they have to know from their disks who was away."""
+    """The losing nodes are killed in between, so they must read from disk which node was absent."""
     loser = mixture.ours[0]
     stale = next(name for name in reversed(lab.plan.names) if name != loser)
     others = [name for name in lab.plan.names if name != stale]
@@ -93,7 +93,7 @@ def test_all_nodes_report_who_must_merge_after_stale_tree_wins(lab, nodes, mixtu
     eventually(all_name_the_loser, within_s=WITHIN_S)
     merged = lab.exec(loser, "pmxcfs-ctl", "merge", "--yes")
     assert b"made-without-it" in merged.stdout
-    if stale in mixture.ours:  # the reference does not say where its tree came from
+    if stale in mixture.ours:  # the C daemon does not report its tree's lineage
         wait_for_text(nodes[stale], "made-without-it", "acknowledged")
         assert [findings(lab, name) for name in mixture.ours] == [[]] * len(mixture.ours)
 

@@ -36,7 +36,7 @@ while not is_over.is_set():
     except OSError:
         pass
 """
-"""Change a file without a pause, whatever comes of it, until standard input ends."""
+"""A script that rewrites a file continuously, ignoring errors, until standard input ends."""
 
 EAGER = """
 import itertools
@@ -49,7 +49,7 @@ for number in itertools.count():
         print("begun", flush=True)
 print(number)
 """
-"""Create files until that is refused, and tell how many there are."""
+"""A script that creates files until that is refused, and prints their number."""
 
 SENT_WITHIN_S = 5.0
 
@@ -78,7 +78,10 @@ while sys.argv[1] not in said:
     said += log.read()
 print(said)
 """
-"""The daemon looks at its clock when somebody asks for something. Until it has said this."""
+"""A script that advances the daemon's clock until the daemon logs a given message.
+
+It also sends requests, because the daemon only reads its clock when it handles one.
+"""
 
 
 def test_appends_are_visible_on_all_nodes(lab, nodes):
@@ -109,7 +112,7 @@ def test_vmid_in_use_is_refused_on_another_node(lab, nodes):
 
 
 def cut_off_while_it_writes(lab):
-    """Cut node 3 off; return how many files it could create until it refused to."""
+    """Isolate node 3; return how many files it created before it became read-only."""
     argv = lab.attach_argv("node3", [PYTHON, "-c", EAGER])
     with subprocess.Popen(argv, stdout=subprocess.PIPE) as eager:
         assert eager.stdout is not None
@@ -124,7 +127,7 @@ def test_isolated_node_is_read_only_and_rejoins(lab, nodes, mixture):
     accepted = cut_off_while_it_writes(lab)
     lab.wait(["node1", "node2"])
 
-    # Its last messages came back to it alone. It accepts no more, and waits for news of quorum.
+    # Only node 3 received its last messages. It now blocks writes until quorum is reported.
     assert exists(nodes["node1"], f"eager{accepted - 3}")
     assert not exists(nodes["node3"], f"eager{accepted}")
     assert errno_of_create(nodes["node3"], "refused") == "EACCES"
@@ -222,7 +225,7 @@ def test_fsync_waits_for_a_majority_unless_only_one_daemon_is_left(lab, nodes):
 
 
 def test_published_values_are_sent_immediately(lab, nodes):
-    """Not with the group's next event, which may come ten seconds later."""
+    """They must not wait for the group's next event, which may come ten seconds later."""
     for key in ("kv/first", "kv/second"):
         tell(lab, "node1", "set", key, "value")
 
@@ -234,11 +237,11 @@ def test_published_values_are_sent_immediately(lab, nodes):
 
 
 def test_node_with_full_disk_does_not_rejoin_until_it_can_keep_its_tree(lab, nodes, tmp_path):
-    """And it compares its tree with the others' every hour."""
+    """The node also compares its tree with the other nodes' every hour."""
     node, leaping = nodes["node1"], ClockJumpDaemon(tmp_path, PYTHON)
 
     def let_hours_pass(until):
-        """Return what it logs meanwhile."""
+        """Advance the clock until the daemon logs `until`; return its log of that period."""
         words = PYTHON, LET_HOURS_PASS, until, str(leaping.leaps)
         return run(node, "timeout 60 %s -c %s %s %s", *words)
 

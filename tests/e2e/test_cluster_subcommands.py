@@ -14,7 +14,7 @@ def state_of(cook, node):
 
 
 def is_well(cook, *nodes):
-    """See that these nodes are writable, and have all votes."""
+    """Assert that these nodes are writable, and have all votes."""
     for node in nodes:
         text = state_of(cook, node)
         assert "state     writable" in text, text
@@ -31,7 +31,7 @@ def test_cluster_subcommands_can_be_interrupted_and_repeated(make_lab):
     cook = Cook(lab)
 
     def repeat(node, command, stdin=b""):
-        """Kill a command after ever longer times, until it has ended by itself."""
+        """Run and kill a command with increasing delays, until it finishes before the kill."""
         for tenths in range(10, 300, 15):
             ended = cook.shell(node, f"timeout -s KILL {tenths / 10} {command}", stdin)
             if ended.exit_status == 0:
@@ -86,7 +86,7 @@ def test_dead_host_is_removed_once_confirmed_off_and_can_rejoin(
     is_well(cook, "node1")
     cook.run("node1", "echo new >/etc/pve/greeting")
 
-    lab.start("node2")  # with the old corosync.conf, as when somebody has repaired it
+    lab.start("node2")  # with the old corosync.conf, as after a repair of the host
     invitation = cook.run("node1", "pmxcfs-ctl cluster invite node2 10.97.0.2")
     cook.run("node1", "ip link set eth0 down")
     cook.run("node2", "ip neigh flush dev eth0")

@@ -60,4 +60,4 @@ def test_write_path_runs_only_compiled_modules(make_lab, tmp_path):
         during = [(file, name) for at_s, file, name in calls if began_s < at_s < ended_s]
         cold.append({call for call in during if call[0] not in compiled})
     assert len(cold) == 4
-    assert set() in cold, cold  # one of them may meet what happens now and then
+    assert set() in cold, cold  # a single write may coincide with periodic work

@@ -26,13 +26,13 @@ def version_of(text):
 
 
 def version_in_use(lab, node):
-    """Return the version that a node's corosync works with."""
+    """Return the configuration version that a node's corosync uses."""
     shown = lab.exec(node, "corosync-cmapctl", "-g", "totem.config_version").stdout.decode()
     return int(shown.rpartition("=")[2])
 
 
 def publish(lab, node, text):
-    """Replace the tree's file as the tools do: write beside it, and rename."""
+    """Replace corosync.conf in the tree as the tools do: write a temporary file and rename it."""
     command = (
         "cat > /etc/pve/corosync.conf.new && mv /etc/pve/corosync.conf.new /etc/pve/corosync.conf"
     )
@@ -42,7 +42,7 @@ def publish(lab, node, text):
 
 @pytest.fixture
 def good(lab, nodes):
-    """The text that all hosts have. Afterwards they get it again, as a newer version."""
+    """The valid configuration of all hosts. It is restored afterwards, with a higher version."""
     text = host_text(lab, "node1")
     yield text
     newest = max(version_of(host_text(lab, name)) for name in nodes)
@@ -72,14 +72,14 @@ def test_newer_version_reaches_all_hosts_and_is_loaded(lab, good, writer):
 
 
 def test_publishing_returns_only_after_corosync_has_reloaded(lab, nodes, good):
-    """`pvecm qdevice setup` relies on that."""
+    """`pvecm qdevice setup` relies on this behaviour."""
     version = version_of(good) + 1
     publish(lab, "node2", with_version(good, version))
     assert version_in_use(lab, "node2") == version
 
 
 def test_missed_version_reaches_the_host_at_next_daemon_start(lab, nodes, good):
-    """Its corosync has run on: one that starts with an older version than the others' just ends."""
+    """Corosync keeps running, because it exits if it starts with an outdated version."""
     text = with_version(good, version_of(good) + 1)
     lab.kill("node2", [Service.PMXCFS])
     lab.wait(["node1", "node3"], within_s=SETTLES_WITHIN_S)
@@ -103,7 +103,7 @@ def test_host_file_is_only_replaced_by_a_newer_version(lab, nodes, good):
 
 
 def test_invalid_configuration_does_not_replace_the_host_file(lab, nodes, mixture, good):
-    """The reference writes whatever has a higher version; then its host needs a new one too."""
+    """The C daemon installs any file with a higher version, so its host needs a new one too."""
     broken = with_version(good, version_of(good) + 1)[:-3] + "\nnonsense\n"
     done = lab.exec("node3", "sh", "-c", "cat > /etc/pve/corosync.conf", stdin=broken.encode())
     assert done.exit_status == 0, done.stderr
@@ -117,7 +117,7 @@ def test_invalid_configuration_does_not_replace_the_host_file(lab, nodes, mixtur
 
 
 def after_all_that_was_published(lab, nodes):
-    """Return when no daemon can still be about to write a host's file: all have started anew."""
+    """Restart all daemons, so that none can still be about to write its host's corosync.conf."""
     for name in nodes:
         end(lab, name, [Service.PMXCFS])
         lab.start(name, [Service.PMXCFS])

@@ -91,7 +91,7 @@ with socket.socket(socket.AF_UNIX) as connection:
 
 
 def save(node, name, how="fsync"):
-    """Write a file and sync it; return "done" or the errno's name, and how long that took."""
+    """Write and fsync a file; return "done" or the errno's name, and the duration."""
     result = node.run("%s -c %s %s %s %s", PYTHON, SAVE, name, f"text of {name}", how)
     assert result.rc == 0, result.stderr
     word, took_s = json.loads(result.stdout)
@@ -168,8 +168,10 @@ def test_fsync_fails_on_an_isolated_node(lab, nodes):
 
 
 def test_fsynced_write_survives_loss_of_the_writing_node(lab, nodes):
-    """The two others are stopped at once: what they did not sync would still be on their disks
-    here, where no power is lost; the simulator takes that away too."""
+    """The two other nodes are stopped immediately.
+
+    No power is lost here, so their unsynced data survives. The simulator tests its loss too.
+    """
     wait_for_promise(nodes["node1"], "majority")
     assert save(nodes["node1"], "outlives")[0] == "done"
     lab.kill("node1")
@@ -195,7 +197,7 @@ def test_garbage_in_fsync_group_is_ignored_with_bounded_logging(lab, nodes):
 
 
 def test_fsync_falls_back_to_local_disk_after_long_absence_of_peers(lab, nodes):
-    """Corosync runs on all nodes, so they are quorate; the daemons of two do not."""
+    """Corosync runs on all nodes, so they are quorate, but two of the daemons are stopped."""
     wait_for_promise(nodes["node1"], "majority")
     for name in ("node2", "node3"):
         lab.stop(name, [Service.PMXCFS])

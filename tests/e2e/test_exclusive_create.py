@@ -52,7 +52,7 @@ for line in sys.stdin:
 
 @dataclass(frozen=True, slots=True)
 class Racer:
-    """A process on a node."""
+    """A process on a node that competes for a name."""
 
     name: str
     process: subprocess.Popen[str]
@@ -69,7 +69,7 @@ class Racer:
 
 
 class Race:
-    """Racers that wait for a name, and how often each of them won."""
+    """The competing processes, and the number of races that each has won."""
 
     def __init__(self, lab, nodes, script):
         script.write_text(RACER)
@@ -96,7 +96,7 @@ class Race:
             racer.process.communicate(timeout=ENDS_WITHIN_S)
 
     def run(self, call, path):
-        """Have all make the same name; return their answers by their names."""
+        """Make all racers create the same name; return each racer's result."""
         self._chance.shuffle(self._racers)
         for racer in self._racers:
             racer.tell(call, path)
@@ -105,13 +105,13 @@ class Race:
         return answers
 
     def alone(self, name, call, path):
-        """Have one of them do something; return its answer."""
+        """Make a single racer perform an operation; return its result."""
         (racer,) = (racer for racer in self._racers if racer.name == name)
         racer.tell(call, path)
         return racer.answer()
 
     def assert_many_won(self):
-        """Assert that nobody was always the first: there would have been no race."""
+        """Assert that the winner varied. Otherwise there was no real race."""
         winning_nodes = {name.partition("-")[0] for name in self.wins}
         assert len(winning_nodes) > 1, self.wins
 
@@ -123,7 +123,7 @@ def race(lab, nodes, tmp_path):
 
 
 def make_directory(nodes, path):
-    """Make a directory, and wait for it: other nodes may have it a moment later."""
+    """Create a directory, and wait until all nodes have it."""
     assert nodes["node1"].run("mkdir -p %s", path).rc == 0
     for node in nodes.values():
         eventually(partial(_assert_directory, node, path), within_s=SETTLES_WITHIN_S)
@@ -134,7 +134,7 @@ def _assert_directory(node, path):
 
 
 def the_winner(answers):
-    """Return who won; the test fails unless it was one, and all others heard EEXIST."""
+    """Return the winner. Fail unless there is exactly one, and all others got EEXIST."""
     winners = [name for name, answer in answers.items() if answer == "won"]
     assert len(winners) == 1, answers
     assert Counter(answers.values()) == {"won": 1, "EEXIST": len(answers) - 1}
@@ -161,7 +161,7 @@ def test_exactly_one_racer_takes_a_lock(lab, nodes, race):
 
 @pytest.mark.parametrize(("make", "remove"), [("mkdir", "rmdir"), ("create", "unlink")])
 def test_exactly_one_racer_gets_a_just_released_name(lab, nodes, race, make, remove):
-    """The last holder runs too: other nodes may not know for a second that the name is free."""
+    """The last holder competes too: other nodes may cache the old entry for a second."""
     make_directory(nodes, "/etc/pve/priv/lock")
     path = f"/etc/pve/priv/lock/again-{make}"
     for _ in range(ROUNDS):
@@ -171,7 +171,7 @@ def test_exactly_one_racer_gets_a_just_released_name(lab, nodes, race, make, rem
 
 
 def test_every_race_has_a_winner_while_a_member_restarts(lab, nodes, mixture, tmp_path):
-    """EBUSY, for an outcome that is unknown, is allowed then; a name that nobody made is not."""
+    """EBUSY (outcome unknown) is allowed, but a name must not exist without a creator."""
     make_directory(nodes, "/etc/pve/coming")
     rounds = 0
     with (
@@ -188,7 +188,8 @@ def test_every_race_has_a_winner_while_a_member_restarts(lab, nodes, mixture, tm
             assert counts["won"] == 1 or counts["EBUSY"], answers
             assert counts.keys() <= {"won", "EEXIST", "EBUSY"}, answers
             for name in (name for name, answer in answers.items() if answer == "won"):
-                race.alone(name, "unlink", path)  # else there are more than a probe can read
+                # Otherwise there are too many files for a probe to read.
+                race.alone(name, "unlink", path)
         restarts.result()
     race.assert_many_won()
     assert rounds > RESTARTS
@@ -197,7 +198,7 @@ def test_every_race_has_a_winner_while_a_member_restarts(lab, nodes, mixture, tm
 
 
 def _restart_often(lab, *, is_theirs):
-    """Stop a daemon and start it again."""
+    """Restart a daemon repeatedly."""
     for _ in range(RESTARTS):
         end(lab, "node3", [Service.PMXCFS])
         lab.start("node3", [Service.PMXCFS])
@@ -206,9 +207,9 @@ def _restart_often(lab, *, is_theirs):
 
 
 def _assert_in_sync(lab, node, *, is_theirs):
-    """Assert that a node takes part; its tree is not compared, since that changes all the time.
+    """Assert that a node is in sync. Its tree changes constantly, so it is not compared.
 
-    The reference does not tell its mode, only who is online.
+    The C daemon does not report its mode, only which nodes are online.
     """
     (row,) = lab.statuses([node])
     assert row.sync == (None if is_theirs else "synced")

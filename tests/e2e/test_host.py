@@ -54,7 +54,7 @@ OPEN_DEVICES = """
 mknod -m 666 /run/fuse c 10 229 && mount --bind /run/fuse /dev/fuse
 mknod -m 666 /run/tun c 10 200 && mount --bind /run/tun /dev/net/tun
 """
-"""As udev does on a desktop, but only in the stand-in."""
+"""A script that sets device permissions as udev does on a desktop, in the stand-in only."""
 
 USERS_TEST = """
 import pytest

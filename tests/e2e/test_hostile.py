@@ -18,16 +18,16 @@ BACK_WITHIN_S = 90.0
 LOGGED_MAX = 40 * LINES_MAX
 GROWTH_BYTES_MAX = 3 * TABLE_BYTES_MAX
 FLOOD = 3 * TABLE_BYTES_MAX * 2 // VALUE_BYTES_MAX
-"""Six times as many bytes as a node's table takes."""
+"""The size of the flood: six times the byte limit of a node's status table."""
 
 
 def pids(lab, mixture):
-    """Return the numbers of our daemons."""
+    """Return the process ids of our daemons."""
     return {name: lab.services(name)["pmxcfs"]["pid"] or 0 for name in mixture.ours}
 
 
 def attack(lab, mixture, *arguments):
-    """Send nonsense until it is over and all work as one; return what our daemons logged."""
+    """Send malformed messages, wait until the cluster recovers, and return our daemons' logs."""
     logs = {name: lab.logs(name)["pmxcfs"] for name in mixture.ours}
     sizes = {name: path.stat().st_size for name, path in logs.items()}
     before = pids(lab, mixture)

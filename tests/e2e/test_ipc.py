@@ -20,7 +20,7 @@ def lab(make_lab):
 
 
 def answer(lab, question):
-    """Ask once, and then until the proxy must know the answer; return the first one."""
+    """Repeat a request until the proxy must have cached it; return the first response."""
     answers = ask(lab, HERE, [question] * 5)
     assert isinstance(answers, list)
     return answers[0][1]
@@ -33,7 +33,7 @@ def run(lab, node, command):
 
 
 def await_shown(lab, file, text):
-    """Wait until the mount shows a text: from then on everybody has to."""
+    """Wait until the mount shows this content. From then on, IPC responses must show it too."""
 
     def check():
         assert text in run(lab, HERE, f"cat /etc/pve/{file}")

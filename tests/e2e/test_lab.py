@@ -22,12 +22,12 @@ MOMENTS = [
     "node2.process",
     "node2/agent/agent.sock",
 ]
-"""Files that appear one after the other while a lab of two nodes is built."""
+"""Files that appear in this order while a two-node lab is built."""
 
 
 @pytest.fixture
 def name():
-    """The name of a lab that is removed after the test, whatever became of it."""
+    """The name of a lab that is removed after the test, whatever its state."""
     name = f"e2e-{os.getpid()}-cli"
     yield name
     open_lab(name, print).down()
@@ -104,7 +104,7 @@ def killed_up(name, moment):
     ) as command:
 
         def check():
-            # The record of a process is made before the process.
+            # A process's record file is created before the process starts.
             if is_process:
                 assert processes.pid_of(layout.run / moment)
             else:

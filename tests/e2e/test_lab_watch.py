@@ -28,7 +28,7 @@ class Screen:
         self._text = ""
 
     def wait_for(self, pattern):
-        """Return when something like this was shown after the last thing waited for."""
+        """Wait for output that matches a pattern, after the previous match."""
         deadline_s = time.monotonic() + SHOWN_WITHIN_S
         while not (found := re.search(pattern, self._text)):
             assert time.monotonic() < deadline_s, (pattern, self._text[-3000:])

@@ -70,7 +70,7 @@ def send(
     link=0,
     port=PORT,
 ):
-    """Send datagrams of 1000 bytes; return those that arrived, in the order in which they did."""
+    """Send datagrams of 1000 bytes; return those that arrived, in order of arrival."""
     receive = lab.attach_argv(to, [PYTHON, "-c", RECEIVE, str(port), str(QUIET_S)])
     with subprocess.Popen(receive, stdout=subprocess.PIPE, text=True) as receiver:
         assert receiver.stdout is not None
@@ -84,7 +84,7 @@ def send(
 
 
 def heard(lab):
-    """Return by node from which others anything arrives."""
+    """Return, for each node, the nodes from which it receives packets."""
     names = lab.plan.names
 
     def listen(name):

@@ -13,7 +13,7 @@ FOLDER = "priv/lock"
 SLACK_S = 20.0
 
 BREAK = "touch -c -d @0 %s"
-"""What a client does who waits for a lock."""
+"""The command with which a waiting client asks to break an expired lock."""
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def test_removed_lock_is_free_on_all_nodes(lab, nodes, lock):
 
 @pytest.mark.mixed_only
 def test_lock_expires_after_120_s_without_refresh_and_not_before(lab, nodes, lock):
-    """Every node asks for one of its own; the lock that its holder refreshes is asked for too."""
+    """Each node tries to break a separate lock, and also a lock that its holder refreshes."""
     free_after_s = {}
     taken_s = time.monotonic()
     for asker in nodes:

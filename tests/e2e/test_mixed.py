@@ -35,7 +35,7 @@ def _ends_with_equal_trees(lab):
 
 
 def write_everything(node, tag):
-    """Do each kind of change once, all below a folder of its own."""
+    """Perform each kind of change once, in a separate directory."""
     top = f"/etc/pve/{tag}"
     run(node, "mkdir -p %s/deep/er && echo one > %s/deep/er/file", top, top)
     run(node, "echo two >> %s/deep/er/file && : > %s/empty", top, top)
@@ -91,7 +91,10 @@ def test_restarted_daemon_catches_up_from_the_other_implementation(lab, nodes, r
 
 
 def test_file_with_size_but_no_content_does_not_prevent_rejoin(lab, nodes):
-    """Made by a truncation on the reference's node; it could not take it over from one of ours."""
+    """A truncation on the C daemon's node creates the file.
+
+    That daemon cannot copy it from ours.
+    """
     run(nodes[THEIRS], "touch /etc/pve/hollow && truncate -s 10 /etc/pve/hollow")
 
     def is_empty():

@@ -38,7 +38,8 @@ def test_newcomer_tree_never_replaces_the_cluster_tree(make_lab):
     lab = make_lab(2, options=Options(sample=True))
     cook = Cook(lab)
     one, two = "node1", "node2"
-    # The second host was in use, in the cluster of one that Debian's sample makes.
+    # The second host has been used before, in the single-node cluster of Debian's sample
+    # configuration.
     cook.run(two, "echo 10.97.0.2 node2 >/etc/hosts")
     cook.run(two, "cp /etc/corosync/corosync.conf /etc/pve/ && systemctl restart pve-cluster")
     eventually(lambda: cook.run(two, "touch /etc/pve/worthless"), within_s=WITHIN_S)
@@ -50,7 +51,8 @@ def test_newcomer_tree_never_replaces_the_cluster_tree(make_lab):
 
     assert write(lab, one, "/etc/pve/corosync.conf", conf(2, 1, 2)) == 0
     assert write(lab, two, "/etc/corosync/corosync.conf", conf(2, 1, 2)) == 0
-    cook.run(two, "systemctl start corosync; systemctl restart pve-cluster")  # it runs already
+    # corosync is already running.
+    cook.run(two, "systemctl start corosync; systemctl restart pve-cluster")
     cook.run(two, "systemctl restart corosync")
 
     def check():

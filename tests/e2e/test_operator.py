@@ -17,7 +17,7 @@ from .nodes import PYTHON, run, stopped, write
 
 WITHIN_S = 30.0
 ANSWER_S_MAX = 30.0
-"""Corosync gets some seconds of this at the most, Python's start on a busy machine the rest."""
+"""The time limit of a command: a few seconds for corosync, the rest for Python's startup."""
 
 CTL = f"{PYTHON} -m pmxcfs.cli.ctl.command_line"
 STATE = "/var/lib/pve-cluster"
@@ -26,7 +26,7 @@ ENDS = ("done", "gave_up", "failed")
 
 
 def ctl(node, arguments, user="root"):
-    """Ask on a node; return status and output. The test fails if that takes long."""
+    """Run pmxcfs-ctl on a node; return its exit status and output. Fail if it is slow."""
     began_s = time.monotonic()
     prefix = "" if user == "root" else f"setpriv --reuid={user} --regid={user} --clear-groups "
     result = node.run(f"{prefix}{CTL} {arguments}")
@@ -35,13 +35,13 @@ def ctl(node, arguments, user="root"):
 
 
 def explained(node):
-    """Return the causes that a node names, by their codes."""
+    """Return the causes that `explain` reports on a node, by code."""
     _, text = ctl(node, "explain --json")
     return {cause["code"]: cause for cause in json.loads(text)["causes"]}
 
 
 def wait_for_causes(node, *codes, within_s=WITHIN_S):
-    """Return the causes once they are these and no others."""
+    """Wait until a node reports exactly these causes, and return them."""
 
     def check():
         assert set(explained(node)) == set(codes)
@@ -60,7 +60,7 @@ def test_healthy_cluster_is_reported_as_writable(nodes):
 
 
 def metrics_of(node):
-    """Return the samples that a node tells Prometheus, by name with labels."""
+    """Return a node's Prometheus samples, keyed by name and labels."""
     status, text = ctl(node, "metrics")
     assert status == 0
     lines = [line for line in text.splitlines() if not line.startswith("#")]
@@ -145,7 +145,7 @@ def test_peer_that_hangs_while_in_sync_is_reported_immediately(lab, nodes):
     assert explained(nodes["node1"]) == {}
     with stopped(lab, "node3"):
         for asked in ("node1", "node2"):
-            # Who asks twice within a second is told what was found out for the first time.
+            # A second request within one second gets the cached result of the first.
             eventually(partial(is_named, asked), within_s=3)
             assert "ssh node3 pmxcfs-ctl status" in ctl(nodes[asked], "explain")[1]
 
@@ -175,7 +175,7 @@ def test_pending_fsync_is_shown_with_the_awaited_nodes(lab, nodes):
 
         eventually(is_shown, within_s=9)
 
-        def is_measured():  # metrics are made once a second
+        def is_measured():  # metrics are updated once a second
             now = metrics_of(nodes["node1"])
             assert now['pmxcfs_queue_length{queue="fsync"}'] == 1
             assert now['pmxcfs_fsync_promise{disks="majority"}'] == 1
@@ -199,7 +199,7 @@ def test_full_disk_is_reported_until_space_is_freed(lab, nodes):
         lab.start("node3", [Service.PMXCFS])
         lab.wait()
         victim.run(f"dd if=/dev/zero of={STATE}/filler bs=4k")
-        # That is more than the room which the journal has reserved.
+        # This exceeds the space that the journal has reserved.
         run(nodes["node1"], "head -c 1048576 /dev/zero > /etc/pve/large")
         [cause] = wait_for_causes(victim, "database-waits").values()
         assert "full" in cause["details"][0]

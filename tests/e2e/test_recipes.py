@@ -32,15 +32,15 @@ done
 pmxcfs-db snapshot {DATABASE} /root/before.db
 """
 START_QNETD = "corosync-qnetd-certutil -i && mkdir -p /run/corosync-qnetd && corosync-qnetd"
-"""What Debian's package does when it is installed."""
+"""The commands that Debian's corosync-qnetd package runs when it is installed."""
 
 SPOIL_A_PAGE = f"head -c 1024 /dev/zero | tr '\\0' x | dd of={DATABASE} bs=1024 seek=9 conv=notrunc"
-"""Of the middle of a database: its pages have 1024 bytes."""
+"""A command that corrupts a page (1024 bytes) in the middle of the database."""
 
 
 @pytest.fixture(scope="module")
 def hosts(make_lab):
-    """Three hosts as Debian leaves them: corosync runs on the sample of its package."""
+    """Three freshly installed Debian hosts, whose corosync runs with the sample configuration."""
     lab = make_lab(3, options=Options(sample=True))
     yield lab
     lab.down()
@@ -48,7 +48,7 @@ def hosts(make_lab):
 
 @pytest.fixture(scope="module")
 def cluster(make_lab):
-    """Three hosts as Debian leaves them, made into a cluster as the manual says."""
+    """Three freshly installed Debian hosts, joined into a cluster as the manual describes."""
     lab = make_lab(3, options=Options(sample=True))
     create, add, *_ = LIFE
     for recipe in (create, add, for_node3(add)):
@@ -59,7 +59,7 @@ def cluster(make_lab):
 
 @pytest.fixture
 def spare(make_lab):
-    """A host as Debian leaves it, and the database of the dead node1 of a cluster of three."""
+    """A freshly installed Debian host, and the database of node1 of a three-node cluster."""
     lab = make_lab(1, options=Options(sample=True))
     conf = editing.template("demo", "0" * 32)
     for number in (1, 2, 3):
@@ -73,13 +73,13 @@ def spare(make_lab):
 
 
 def spoil(cook, lab, node):
-    """Have a page of a node's database damaged."""
+    """Corrupt a page of a node's database."""
     lab.stop(node, [Service.PMXCFS])
     cook.run(node, SPOIL_A_PAGE)
 
 
 def die(cook, lab):
-    """Have a node die, and give its disk to another."""
+    """Make a node fail, and move its disk to another host."""
     lab.kill("node3", [Service.PMXCFS, Service.COROSYNC])
     disk = f"{OTHER_DISK}/var/lib/pve-cluster"
     lab.exec("node1", "mkdir", "-p", disk)
@@ -89,13 +89,13 @@ def die(cook, lab):
 
 
 def overwrite(cook, lab):
-    """Have a node replace a file that another one wrote."""
+    """Make a node overwrite a file that another node wrote."""
     draft = "/etc/pve/storage.cfg.new"
     cook.run("node2", f"echo changed >{draft} && mv {draft} /etc/pve/storage.cfg")
 
 
 def nothing(cook, lab):
-    """Nothing has to happen before this recipe."""
+    """Do nothing, for a recipe that needs no preparation."""
 
 
 ACCIDENTS = {
@@ -107,7 +107,7 @@ ACCIDENTS = {
     "Move its guests": die,
     "Read its disk": nothing,
 }
-"""What happens before each recipe for a cluster, in the order in which they are carried out."""
+"""The incident that precedes each cluster recipe, in the order in which the recipes run."""
 
 
 def test_the_document_has_all_recipes():
@@ -185,7 +185,7 @@ def test_documented_cluster_lifecycle_works(hosts):
     assert nodes == [b"node1/lxc/100.conf", b"node2/lxc/200.conf", b"node4/lxc/300.conf"]
     for recipe in rest:
         carry_out(cook, recipe)
-    cook.run("node2", "systemctl restart corosync")  # which reads the key that is on the disk
+    cook.run("node2", "systemctl restart corosync")  # makes corosync read the key from disk
     eventually(lambda: has_both_votes(cook), within_s=SETTLED_WITHIN_S)
     cook.run("node3", START_QNETD)  # the host that has left is the third machine
     cook.connect("node1", "node2", "node3")

@@ -43,14 +43,14 @@ class Recorder:
         self.lives = Counter()
 
     def start(self, *names):
-        """Begin a life of each of these daemons, and of corosync where it does not run."""
+        """Start a new recorded run of these daemons, and start corosync where it is not running."""
         for name in names:
             self.lives[name] += 1
             self._keep(name, "begin")
             self.lab.start(name)
 
     def end(self, *names, kill=()):
-        """End the life of each of these daemons, by SIGTERM, or by kill -9 of services."""
+        """Stop these daemons with SIGTERM, or kill the given services with SIGKILL."""
         for name in names:
             if kill:
                 self.lab.kill(name, kill)
@@ -59,7 +59,7 @@ class Recorder:
             self._keep(name, "end")
 
     def edit_alone(self, name, text):
-        """Change the tree of a node whose daemon does not run, in local mode."""
+        """Change the tree of a stopped node in local mode."""
         self.lab.start(name, [Service.PMXCFS], local=True)
         script = (
             "until mountpoint -q /etc/pve; do sleep 0.1; done; "
@@ -70,7 +70,7 @@ class Recorder:
         end(self.lab, name, [Service.PMXCFS])
 
     def finish(self):
-        """Give what each process has written down the name of its life."""
+        """Rename each process's recording after its daemon run."""
         for name in self.lab.plan.names:
             paths = sorted(self.traffic.glob(f"{name}-*.jsonl"))
             assert len(paths) == self.lives[name]
@@ -80,7 +80,7 @@ class Recorder:
         (self.folder / "corosync.conf").write_bytes(text)
 
     def _keep(self, name, word):
-        """Copy a database that nobody has open, with what is still in its log."""
+        """Copy a closed database, including the content of its write-ahead log."""
         path = self.folder / f"{name}-{self.lives[name]:02}-{word}.db"
         for suffix in ("", "-wal"):
             copied = self.lab.exec(name, "cat", f"{STATE}/config.db{suffix}")
@@ -95,7 +95,7 @@ class Recorder:
 
 @pytest.fixture
 def recorder(request, make_lab, tmp_path):
-    """Three nodes that were started once, together, with nothing."""
+    """Three empty nodes that have been started once, together."""
     traffic, library, program = (
         tmp_path / name for name in ("traffic", "traffic_recorder.so", "pmxcfs")
     )
@@ -118,7 +118,7 @@ def recorder(request, make_lab, tmp_path):
 
 
 class Hands:
-    """Random changes below a folder of one's own, and what the daemon refuses."""
+    """Makes random changes in its own directory, including ones that the daemon refuses."""
 
     def __init__(self, lab, rng):
         self._lab = lab
@@ -126,7 +126,7 @@ class Hands:
         self._number = 0
 
     def work(self, *names):
-        """Have these nodes change their trees side by side."""
+        """Make these nodes change their trees concurrently."""
         programs = {}
         for name in names:
             argv = self._lab.attach_argv(name, ["sh", "-c", self._script(name)])
@@ -160,7 +160,7 @@ CHANGES = (
     "mkdir /etc/pve/priv/lock/l{n}; touch -d @0 /etc/pve/priv/lock/l{n}; :",
     "mkdir {top}/a; rmdir {top}; mv {top}/a {top}/f0; :",
 )
-"""None extends an empty file by its size alone, which ends the reference at the next read."""
+"""No change extends an empty file by truncation: the next read would crash the C daemon."""
 
 
 @pytest.fixture
@@ -195,7 +195,7 @@ def test_fresh_recordings_replay_exactly(recorder, rng):
 
 
 def be_away(recorder, hands, name, *, kill=()):
-    """End a daemon, let the others go on, and start it again."""
+    """Stop a daemon, make changes on the other nodes, and restart it."""
     recorder.end(name, kill=kill)
     the_others_work(recorder.lab, hands, name)
     recorder.start(name)
@@ -220,7 +220,7 @@ def be_all_cut_off(lab):
 
 
 def lose_corosync(lab, hands, name):
-    """The daemon lives on, and joins anew."""
+    """Interrupt a node's corosync. The daemon keeps running, and rejoins the group."""
     lab.kill(name, [Service.COROSYNC])
     the_others_work(lab, hands, name)
     lab.start(name)
@@ -228,7 +228,7 @@ def lose_corosync(lab, hands, name):
 
 
 def make_two_trees_of_one_version(recorder, rng):
-    """Two nodes change as much alone, but not the same."""
+    """Make the same number of different changes on two nodes in local mode."""
     lab, names = recorder.lab, recorder.lab.plan.names
     assert lab.exec(names[0], "sh", "-c", "echo doomed > /etc/pve/doomed").exit_status == 0
     settle(lab)
@@ -246,7 +246,7 @@ def the_others_work(lab, hands, name):
 
 
 def relive_all(folder):
-    """Relive what a folder has; return how many messages of the tree's group were compared."""
+    """Replay all recordings in a directory; return the number of tree group messages compared."""
     corosync_conf = (folder / "corosync.conf").read_bytes()
     sent = Counter()
     for recording in recordings_in(folder):
@@ -256,7 +256,7 @@ def relive_all(folder):
 
 
 def break_a_lock(lab, holder, other):
-    """Ask for the lock of another node until the lowest one removes it."""
+    """Request the release of another node's lock until the lowest node removes it."""
     assert lab.exec(holder, "mkdir", "-p", LOCK).exit_status == 0
 
     def check():
@@ -272,7 +272,7 @@ def settle(lab):
 
 
 def tell(lab, rng):
-    """Have management clients log and publish things on all nodes that have quorum."""
+    """Log messages and publish values through IPC on all quorate nodes."""
     program = Path(ipc_tool.__file__).read_text()
     for name in lab.plan.names:
         number = rng.randrange(1000)

@@ -21,14 +21,17 @@ EARLIER = REPOSITORY / "tests" / "unit" / "lab" / "runs" / "earlier_run"
 SEED = 11
 
 SAYS_NOTHING = ("progress", "keeping", "merging")
-"""So short a run says little of progress. In it nobody edits on a node alone or forces quorum."""
+"""The checks that are inconclusive in this run.
+
+It is too short to judge progress, and has no local-mode edits or forced quorum.
+"""
 
 pytestmark = pytest.mark.lab_has(Capability.NAMESPACES)
 
 
 @dataclass(frozen=True, slots=True)
 class Performed:
-    """A run, and what the command said."""
+    """A finished run, and the output of its command."""
 
     folder: Path
     said: str
@@ -43,7 +46,7 @@ def seeded(tmp_path_factory):
     folder = tmp_path_factory.mktemp("runs") / "seeded"
     completed = perform(folder, "--scenario", BRISK.name, "--seed", str(SEED))
     if completed.returncode != 0:
-        # What does not hold comes last: of a long output often only the end is kept.
+        # Print the violations last, because long output is often truncated to its end.
         pytest.fail(completed.stderr + completed.stdout, pytrace=False)
     return Performed(folder, completed.stdout)
 

@@ -14,7 +14,7 @@ SOAKS_WITHIN_S = 60.0
 
 @pytest.mark.lab_has(Capability.SHARED_FOLDERS)
 def test_random_operations_on_one_node_replicate_to_all(lab, nodes, mixture):
-    """The soak itself compares the answers of ours with files in memory; the reference's differ."""
+    """The soak test compares our daemon's results with a model. The C daemon's results differ."""
     assert nodes["node1"].run("mkdir /etc/pve/soak").rc == 0
     for seed, writer in enumerate(islice(cycle(mixture.ours), WRITERS)):
         soak = (PYTHON, "-m", "tests.fuse.soak", "/etc/pve/soak", "--keep")

@@ -38,7 +38,7 @@ print(word, time.monotonic() - began_s)
 
 
 def haunt(lab, nodes, folder):
-    """Kill node 1 in such a way that the others go on seeing its daemon in the group."""
+    """Kill node 1 so that its daemon remains in the other nodes' group as a stale member."""
     preload, arm = folder / "ghost_maker.so", folder / "arm"
     source = str(Path(__file__).with_name("ghost_maker.c"))
     command = ["cc", "-shared", "-fPIC", "-o", str(preload), source, "-ldl", "-lpthread"]
@@ -55,7 +55,7 @@ def haunt(lab, nodes, folder):
 
 
 def _start_doomed(lab, node, preload, arm):
-    """Start node 1 alone, with a corosync that dies when it meets others while `arm` is there."""
+    """Start node 1 isolated. While the file `arm` exists, its corosync dies when rings merge."""
     lab.partition("1", "2,3")
     end(lab, "node1")
     command = (
@@ -88,7 +88,7 @@ def _is_haunted(node):
 
 @pytest.mark.thorough
 def test_stale_member_blocks_callers_only_until_timeout(lab, nodes, mixture, tmp_path):
-    """The C daemon waits for the ghost until its node is back, so a mixed cluster may not go on."""
+    """The C daemon waits for a stale member until its node returns, so mixed clusters may stall."""
     write(nodes["node2"], "before", "known to all")
     haunt(lab, nodes, tmp_path)
     answers = {}

@@ -20,12 +20,12 @@ from tests.e2e import stale_worker
 from .nodes import PYTHON
 
 LEGAL_FOR_S = max(1.0, CACHE_S)
-"""So long after a write was acknowledged what it replaced may still be read."""
+"""How long the old content may still be read after a write was acknowledged."""
 
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """One write of a text to a file, and when the call began and ended."""
+    """One write to a file, with its content and the start and end time of the call."""
 
     file: str
     text: str
@@ -35,7 +35,7 @@ class Written:
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """Reads of one text in a row: when the first ended and when the last began."""
+    """Consecutive reads of the same content: the end of the first and the start of the last."""
 
     file: str
     text: str
@@ -44,10 +44,10 @@ class Seen:
 
 
 def illegal(seen, writes):
-    """Say of each read what is wrong with it.
+    """Describe each read that returned stale or impossible content.
 
-    A text may be read from the start of its write until a second after the acknowledgement of one
-    that surely came later, because it began when the text's own write had been acknowledged.
+    Content may be read from the start of its write until a second after a later write was
+    acknowledged. A write counts as later if it began after the first was acknowledged.
     """
     by_text = {(write.file, write.text): write for write in writes}
     by_file = {}
@@ -77,7 +77,7 @@ DIRECTORY = Path("/etc/pve/stale")
 
 
 class Worker:
-    """A process on a node."""
+    """A reader or writer process on a node."""
 
     def __init__(self, lab, node, role, name):
         command = [PYTHON, stale_worker.__file__, role, name, str(DIRECTORY)]
@@ -102,7 +102,7 @@ class Worker:
 
 
 def _make_files(lab):
-    """Have every file in its first text; return the writes of that."""
+    """Create every file with its initial content; return these writes."""
     start_s = time.monotonic()
     made = []
     for turn, file in enumerate(FILES):
@@ -131,7 +131,7 @@ def test_no_read_is_stale_by_more_than_a_second(lab, nodes):
         ]
         for worker in (*writers, *readers):
             worker.begin()
-        time.sleep(STEP_S)  # this is how long they work, nobody waits for anything
+        time.sleep(STEP_S)  # the duration of the workload, not a wait for a condition
         told = [worker.end() for worker in (*writers, *readers)]
         writes += [Written(*write) for one in told for write in one.get("writes", ())]
         seen = [Seen(*run) for one in told for run in one.get("runs", ())]
@@ -145,7 +145,7 @@ def test_no_read_is_stale_by_more_than_a_second(lab, nodes):
 
 
 def _still_there(writes):
-    """Return the writes that later reads may see: those that none surely followed."""
+    """Return the writes that later reads may see, because no other write definitely followed."""
     last_start_s = {file: max(w.start_s for w in writes if w.file == file) for file in FILES}
     return [write for write in writes if write.end_s >= last_start_s[write.file]]
 
@@ -200,7 +200,10 @@ sys.stdin.readline()
 %s
 """
 TEXTS_MIN = 30
-"""Of a thousand or more; a member that gets no processor shows two to twenty."""
+"""The minimum number of distinct contents that the reader must see.
+
+A thousand or more are written. A daemon that is starved of CPU time shows two to twenty.
+"""
 
 
 def test_reader_sees_updates_during_continuous_writes(lab, nodes):
@@ -217,7 +220,7 @@ def test_reader_sees_updates_during_continuous_writes(lab, nodes):
 
 @pytest.mark.parametrize("call", ["utime(file)", "fchmod(file, 0o640)", "ftruncate(file, 4)"])
 def test_setattr_does_not_keep_stale_content_cached(lab, nodes, call):
-    """The kernel takes the time of the answer over, and asks for none that would differ."""
+    """The kernel adopts the mtime in the setattr reply, so later it detects no change."""
     path = "/etc/pve/flag"
     assert nodes["node1"].run(f"printf old1 >{path}").rc == 0
     lab.trees_are_equal()
@@ -230,8 +233,8 @@ def test_setattr_does_not_keep_stale_content_cached(lab, nodes, call):
         assert setter.stdout is not None
         assert setter.stdout.readline() == b"read\n"
         assert nodes["node1"].run(f"printf new1 >{path}").rc == 0
-        time.sleep(0.3)  # node 2 has it by now, and nobody there has looked
+        time.sleep(0.3)  # node 2 has the change by now, and has not read the file
         setter.communicate(b"\n", timeout=ENDS_WITHIN_S)
     assert setter.returncode == 0
-    time.sleep(1.2)  # longer than attributes are remembered
+    time.sleep(1.2)  # longer than the attribute cache timeout
     assert nodes["node2"].run(f"cat {path}").stdout == "new1"

@@ -13,7 +13,7 @@ WITHIN_S = 30.0
 
 
 def shown(node, name):
-    """Return one of the status texts, parsed."""
+    """Return the parsed content of a status file."""
     return json.loads(node.run("cat %s", f"/etc/pve/{name}").stdout)
 
 
@@ -24,7 +24,7 @@ def online(node):
 
 
 def starts(node):
-    """Return node and process of every start that a node's cluster log shows, newest first."""
+    """Return the node and pid of each daemon start in a node's cluster log, newest first."""
     return [(entry["node"], entry["pid"]) for entry in shown(node, ".clusterlog")["data"]]
 
 
@@ -45,7 +45,7 @@ def wait_for_equal_logs(nodes):
 
 
 def test_published_values_metrics_and_log_entries_are_equal_on_all_nodes(lab, nodes):
-    """A value, a metric and a log entry of a management client on each node."""
+    """A management client on each node publishes a value, a metric and a log entry."""
     now_s = str(int(time.time()))
     for name in lab.plan.names:
         tell(lab, name, "set", "kv/told", f"by {name}")
@@ -109,7 +109,7 @@ def test_stopped_daemon_is_offline_and_its_restart_is_logged_on_all_nodes(lab, n
 
 
 def test_restarts_within_one_second_are_all_logged(lab, nodes):
-    """Their numbers differ even if their times do not."""
+    """The log entries have different ids, even if their timestamps are equal."""
     before = wait_for_equal_logs(nodes)
     for _ in range(3):
         lab.kill("node3")

@@ -18,14 +18,14 @@ from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX, STALL_S_MAX
 from .nodes import PYTHON, stopped
 
 GONE_S_MAX = 4.0
-"""Who is killed or interrupted while its change waits is gone after a grace of one second."""
+"""The time in which a killed or interrupted caller must exit. The grace period is one second."""
 
 LOOK_S_MAX = 2.0
-"""A read that takes longer than this waits for somebody."""
+"""A read that takes longer than this counts as blocked."""
 
 SLACK_S = 3.0
 CROWD_S_MAX = 1.5 * OWN_MESSAGE_S_MAX
-"""Hundreds of threads are answered together; if they waited in turns, it took twice the bound."""
+"""The time limit for hundreds of concurrent callers. Timing out in turns took twice the bound."""
 
 EXIT_S_MAX = 10.0
 """The unit's TimeoutStopSec."""
@@ -85,7 +85,10 @@ else:
         thread.join()
     print(json.dumps([results, time.monotonic() - began_s]))
 """
-"""Writers of many files, and creators in one directory, which the kernel lets in one at a time."""
+"""A script that writes many files, and creates files in one directory.
+
+The kernel serialises the creations.
+"""
 
 
 CALLERS = {
@@ -93,7 +96,7 @@ CALLERS = {
     "write": "os.write(os.open('f', os.O_WRONLY), b'late')",
     "fsync": "os.fsync(os.open('f', os.O_RDWR))",
 }
-"""Each in a directory of its own: the kernel locks what a call changes, and the next one waits."""
+"""Each caller has its own directory, because the kernel's inode locks would serialise them."""
 CALLER = """
 import os, signal, sys
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -105,7 +108,7 @@ print("answered")
 
 
 def look(node):
-    """Read everything that can be read; return the sync word. The test fails if it takes long."""
+    """Read everything that is readable; return the sync state. Fail if that is slow."""
     result = node.run("timeout 20 %s -c %s", PYTHON, LOOK)
     assert result.rc == 0, result.stderr
     took_s, text, shortest, word = json.loads(result.stdout)
@@ -115,7 +118,7 @@ def look(node):
 
 
 def ask(node, name):
-    """Create a file; return "done" or the errno's name, and how long that took."""
+    """Create a file; return "done" or the errno's name, and the duration."""
     result = node.run("%s -c %s %s", PYTHON, ASK, name)
     assert result.rc == 0, result.stderr
     word, took_s = json.loads(result.stdout)
@@ -127,7 +130,7 @@ def is_busy(node):
 
 
 def start(lab, node, script, *arguments, output):
-    """Start a script on a node and leave it to itself; return its process id."""
+    """Start a script in the background on a node; return its process id."""
     command = f'{PYTHON} -c "$0" "$@" >{output} 2>&1 & echo $!'
     completed = lab.exec(node, "sh", "-c", command, script, *arguments)
     return int(completed.stdout)
@@ -165,7 +168,7 @@ def test_hung_daemon_does_not_block_reads_and_writes_fail_with_errno(lab, nodes)
 
         lab.start("node2", [Service.PMXCFS])
         eventually(lambda: look(nodes["node2"]), within_s=20)
-        eventually(lambda: is_busy(nodes["node2"]), within_s=20)  # it has looked around
+        eventually(lambda: is_busy(nodes["node2"]), within_s=20)  # the startup wait is over
         word, took_s = ask(nodes["node2"], "second")
         assert word == "EBUSY"
         assert took_s < STALL_S_MAX + SLACK_S
@@ -179,7 +182,7 @@ def test_hung_daemon_does_not_block_reads_and_writes_fail_with_errno(lab, nodes)
 
 
 def waits_in_the_kernel(lab, node, pid):
-    """Fail unless a process has asked the mount for something, and has no answer."""
+    """Fail unless a process is blocked in a request to the mount."""
     assert b"fuse" in lab.exec(node, "cat", f"/proc/{pid}/stack").stdout
 
 
@@ -235,7 +238,7 @@ def test_hung_corosync_times_out_writers_and_does_not_block_shutdown(lab, nodes)
         def victim_is_gone():
             assert is_gone(lab, "node1", victim)
 
-        eventually(victim_is_gone, within_s=SLACK_S)  # it may have asked after the crowd
+        eventually(victim_is_gone, within_s=SLACK_S)  # its request may be queued behind the others
         assert time.monotonic() - started_s < CROWD_S_MAX + 3 * SLACK_S
         assert "waits_for=['corosync']" in log_of(lab, "node1")
         look(nodes["node1"])
@@ -284,7 +287,7 @@ def test_daemon_rejoins_after_corosync_hang_without_sending_expired_changes(lab,
 def test_change_waits_for_corosync_to_evict_a_dead_node(
     make_lab,
 ):
-    """As in a cluster of 30 nodes, whose default timeouts are as long."""
+    """The timeouts are as long as the default ones of a 30-node cluster."""
     lab = make_lab(3, options=Options(token_ms=20_000))
     lab.kill("node3")
     began_s = time.monotonic()

@@ -19,7 +19,7 @@ from .nodes import PYTHON
 pytestmark = [pytest.mark.everyday, pytest.mark.lab_has(Capability.SHARED_FOLDERS)]
 
 TURNS = int(os.environ.get("TURNS") or 100)
-"""How often the lock goes from one node to the other."""
+"""How often the lock passes from one node to the other."""
 
 SEED = os.environ.get("SEED") or "1"
 READERS = 2

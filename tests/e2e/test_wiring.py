@@ -35,7 +35,10 @@ with socket.socket(socket.AF_UNIX) as client:
     client.sendall(b'{"version": 1, "request": "status"}\\n')
     print(client.makefile().readline())
 """
-"""Asks as `pmxcfs-ctl status --json` does, in a tenth of its time, and without asking corosync."""
+"""A script that gets the status as `pmxcfs-ctl status --json` does.
+
+It takes a tenth of the time, and does not query corosync.
+"""
 
 REFUSES_THE_STATUS_GROUP = """
 #define _GNU_SOURCE
@@ -63,7 +66,7 @@ def restart(lab, node, **how):
 
 @contextmanager
 def token_timeout(lab, timeout_ms):
-    """Change the timeout of running corosyncs: with a long one they need long to start."""
+    """Change the token timeout at run time, because a long one slows corosync's startup."""
 
     def change(to_ms):
         for node in lab.plan.names:
@@ -143,14 +146,14 @@ def test_a_clean_stop_stores_which_nodes_were_in_sync_and_which_were_absent(
 
 
 def test_change_timeout_follows_the_corosync_token_timeout(pmxcfs_cluster, tmp_path):
-    """The daemon's clock leaps, and its log tells the limit that it had set."""
+    """The daemon's clock is advanced, and its log then shows the timeout that it had set."""
     lab, leaping = pmxcfs_cluster, ClockJumpDaemon(tmp_path)
     restart(lab, "node1", program=str(leaping.program))
     lab.wait()
 
     def limit_s():
         leaping.leap()
-        lab.glances(["node1"])  # it notices when it has something to do
+        lab.glances(["node1"])  # the daemon reads its clock when it handles a request
         found = re.search(
             r"a change timed out.*waited_s=(\d+)", lab.logs("node1")["pmxcfs"].read_text()
         )

@@ -38,7 +38,8 @@ def take(folder, chance, record_file, turn_count):
             if record["turns"] >= turn_count:
                 return
             if record["holder"] != os.uname().nodename:
-                record_file.write_text(json.dumps({"turns": turn_count}))  # an error ends the other
+                # An error must stop the other process too.
+                record_file.write_text(json.dumps({"turns": turn_count}))
                 _take_turn(folder, chance, record)
                 record_file.write_text(json.dumps(record))
         finally:

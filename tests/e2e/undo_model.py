@@ -222,7 +222,7 @@ class Model:
         differing = {path for path in wanted | after if wanted.get(path) != after.get(path)}
         silent = differing - named
         if "created and removed during" in said and node in self.faulted:
-            # The node has never seen these, so it cannot name them. It has said so.
+            # The node has never seen these paths, so it cannot list them. It has warned about that.
             unseen = {path for path in silent if path not in after and path not in before}
             self.tally["paths that came and went in a gap"] += len(unseen)
             silent -= unseen

@@ -6,7 +6,7 @@ import pytest
 
 
 def put(path, data, offset, flags=os.O_WRONLY):
-    """Do one write(2) at an offset."""
+    """Call write(2) once at an offset."""
     descriptor = os.open(path, flags, 0o640)
     try:
         return os.pwrite(descriptor, data, offset)

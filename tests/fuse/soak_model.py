@@ -170,11 +170,11 @@ class _Open:
 
 @dataclass(slots=True)
 class Model:
-    """Files in memory, with the rules of the mount.
+    """An in-memory model of the mount's files.
 
-    ``seen`` is what the mount answered to the operation that is about to be done here. It decides
-    the one question that has two right answers: a write that crosses the limit may be refused as a
-    whole or be short, because the kernel cuts it into requests as it likes.
+    ``seen`` is the mount's result for the operation that the model performs next. It decides the
+    only case with two correct results: a write that crosses the size limit may fail or be short,
+    depending on how the kernel splits it into requests.
     """
 
     seen: Answer = None
@@ -214,7 +214,7 @@ class Model:
     def write(self, slot, length, stamp):
         file = self._writable(slot)
         if not length:
-            return 0  # the kernel does not even go to the end
+            return 0  # the kernel does not even seek to the end
         offset = len(file.data) if file.is_append else file.position
         count = self._put(file.data, offset, length, stamp)
         file.position = offset + count

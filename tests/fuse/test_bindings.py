@@ -24,7 +24,7 @@ def _fields(found):
 
 
 def _answers(root):
-    """Make calls of every kind; return what came of them."""
+    """Make every kind of call; return the results."""
     answers = []
 
     def ask(call):
@@ -136,7 +136,7 @@ async def test_internal_error_returns_eio_to_one_caller_only(node, monkeypatch):
 
 @pytest.mark.everyday
 def test_lock_refresh_works_at_any_fraction_of_a_second(mount):
-    """Just after a full second the kernel's own clock still shows the one before."""
+    """Just after a full second, the kernel's coarse clock still shows the previous second."""
     lock = mount / "priv/lock/refreshed"
     lock.parent.mkdir(parents=True, exist_ok=True)
     end_s = int(time.time()) + 3.05

@@ -1,7 +1,7 @@
 """Call-specific errors, as root: each row of the table expects one errno."""
 
 # ruff: noqa: PTH101, PTH104, PTH106, PTH108, PTH115
-# System calls as they are: the tables are about them.
+# The tables test system calls, so pathlib is not used.
 
 import contextlib
 import os
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.everyday
 
 MEBIBYTE = 1024 * 1024
 ROOT = ".."
-"""The root of the mount, seen from the furnished directory."""
+"""The root of the mount, relative to the prepared directory."""
 NO_MOUNT = "/dev/shm"
 
 
@@ -199,7 +199,7 @@ VIRTUAL = (
 
 @pytest.fixture
 def here(place, mount, monkeypatch):
-    """Return a furnished directory, which is also the working directory."""
+    """Return a directory with the tables' files, and make it the working directory."""
     furnish(place, mount)
     monkeypatch.chdir(place)
     yield place

@@ -5,7 +5,7 @@ last two also apply to the C daemon.
 """
 
 # ruff: noqa: PTH101
-# System calls as they are: the tables are about them.
+# The tables test system calls, so pathlib is not used.
 
 import ctypes
 import errno
@@ -60,7 +60,7 @@ def _chmod_changes_nothing():
             assert refusal(os.chmod, path, mode) == errno.EPERM
         assert Path(path).stat() == before
     draft = os.open("draft", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    os.fchmod(draft, 0o600)  # install says it once more, and the final mode later
+    os.fchmod(draft, 0o600)  # install(1) repeats this mode, and sets the final one later
     assert refusal(os.fchmod, draft, 0o400) == errno.EPERM
     os.close(draft)
 
@@ -71,7 +71,7 @@ def _chown_changes_nothing():
         os.chown("../.version", uid, gid)
     for uid, gid in ((0, 0), (1, -1), (-1, 0)):
         assert refusal(os.chown, "file", uid, gid) == errno.EPERM
-    os.chown(_private_file(), 0, 0)  # its group may do nothing anyway
+    os.chown(_private_file(), 0, 0)  # the group has no permissions anyway
     assert refusal(os.chown, _private_file(), 1, -1) == errno.EPERM
 
 

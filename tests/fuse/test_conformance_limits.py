@@ -60,7 +60,7 @@ def test_unicode_equivalent_names_are_distinct(place):
 
 
 def _descend(top, name, *, make):
-    """Return the descriptor of a directory DEPTH levels down, made on the way if it shall be."""
+    """Return the descriptor of a directory DEPTH levels down; optionally create the path."""
     here = os.open(top, os.O_DIRECTORY)
     for level in range(DEPTH):
         if make:

@@ -4,7 +4,7 @@ All calls run as root, so permissions play no role.
 """
 
 # ruff: noqa: PTH101, PTH104, PTH106, PTH108, PTH208
-# System calls as they are: the tables are about them.
+# The tables test system calls, so pathlib is not used.
 
 import os
 from collections.abc import Callable
@@ -41,7 +41,7 @@ EXISTING = {
     "rmdir": os.rmdir,
     "rename from": lambda path: os.rename(path, "renamed"),
 }
-"""Calls on something that must be there."""
+"""Calls that need an existing path."""
 
 MAKING = {
     "creat": lambda path: os.open(path, os.O_WRONLY | os.O_CREAT),
@@ -50,10 +50,10 @@ MAKING = {
     "mknod": os.mknod,
     "rename to": lambda path: os.rename("other", path),
 }
-"""Calls that put something where nothing is."""
+"""Calls that create a new entry."""
 
 EXCLUSIVE = {name: MAKING[name] for name in ("creat exclusively", "mkdir", "mknod")}
-"""Calls that never take what is there already."""
+"""Calls that fail if the entry exists."""
 
 LEADING_NOWHERE = (
     ("below a missing directory", "missing/x", ENOENT),
@@ -66,7 +66,7 @@ LEADING_NOWHERE = (
 )
 LAST_MISSING = (("under a missing name", "missing", ENOENT),)
 TOO_LONG = (("under a name of 1025 bytes", "n" * 1025, ENAMETOOLONG),)
-"""What no kernel could list shall not come into being."""
+"""Names that the kernel could not list must not be created."""
 
 THERE = ("file", "empty", "full", "/local", "/openvz", "/.version", "/nodes")
 
@@ -150,7 +150,7 @@ KINDS = (
 
 @pytest.fixture
 def here(place, mount, monkeypatch):
-    """Return a furnished directory, which is also the working directory."""
+    """Return a directory with the tables' files, and make it the working directory."""
     furnish(place, mount)
     monkeypatch.chdir(place)
     return place

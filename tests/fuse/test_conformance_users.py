@@ -109,7 +109,7 @@ def _table():
 
 @pytest.fixture(scope="module")
 def rights(shared_daemon):
-    """Return a furnished directory beside private ones; no row may change it."""
+    """Return a prepared directory next to private ones. No test case may change it."""
     mount = shared_daemon.mountpoint
     place = mount / "rights"
     place.mkdir()
@@ -122,9 +122,9 @@ def rights(shared_daemon):
 
 
 def answer_to(uid, call, directory):
-    """Make a call as another user whose only group has the same number; 0 is success.
+    """Make a call as another user, with the gid equal to the uid; return the errno or 0.
 
-    The process becomes that user by itself: Python may lie where only root gets to.
+    The process drops its privileges itself, because Python may be accessible only to root.
     """
     ended = subprocess.run(
         [sys.executable, "-I", "-S", "-c", CALLER, str(uid), call],

@@ -59,7 +59,7 @@ def test_standalone_host_refuses_the_node_list_of_an_existing_cluster(
     assert refusal(put, GOOD) == errno.EBADMSG
     assert conf not in daemon.mountpoint.iterdir()
     first = re.sub(r"(nodelist \{\s+node \{.*?\}).*?\n\}", r"\1\n}", GOOD, flags=re.DOTALL)
-    for text in (first, GOOD):  # a cluster of one, which grows
+    for text in (first, GOOD):  # a single-node cluster, which then grows
         put(text)
         assert conf.read_text() == text
     assert daemon.stop() == 0

@@ -37,7 +37,7 @@ WHILE_IT_RUNS = FOR_GOOD | {
 
 
 def created(directory, *ignored):
-    """Return mode and group of all that is below a directory; everything has to be root's."""
+    """Return the mode and group of all entries below a directory. Root must own them all."""
     found = {}
     for parent, folders, files in os.walk(directory):
         folders[:] = [name for name in folders if Path(parent, name) not in ignored]
@@ -76,7 +76,7 @@ def test_created_files_are_not_writable_by_others_and_secrets_not_readable(new_d
 
 
 def _as_it_was(*paths, base):
-    """Return the directories that the test, or the caller of the daemon, has made itself."""
+    """Return the directories that the test or the daemon's caller created, not the daemon."""
     return {
         str(path.relative_to(base)): (path.lstat().st_mode & 0o7777, path.lstat().st_gid)
         for path in paths

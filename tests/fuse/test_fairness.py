@@ -14,7 +14,7 @@ from tests.fuse.mounted_node import Node
 CALLERS = 8
 CALLS = 4
 IN_ONE_TURN_MAX = 2
-"""The last before something else runs, and the first after it: one of each pass of the loop."""
+"""One request per loop iteration: the last before another task runs, and the first after it."""
 
 
 def hold_the_loop():
@@ -22,7 +22,7 @@ def hold_the_loop():
 
 
 async def test_slow_requests_do_not_starve_the_event_loop(tmp_path, monkeypatch):
-    """Each holds the loop for a whole turn, and behind it others wait in the kernel."""
+    """Each request uses up a whole time slice, while further requests are queued in the kernel."""
     asked_in_turn = []
     turn = 0
 

@@ -28,13 +28,13 @@ KINDS = {
 
 
 class Disk:
-    """A small file system on a directory."""
+    """A small file system that is mounted on a directory."""
 
     def __init__(self, path):
         self.path = path
 
     def fill(self):
-        """Take all blocks, and then all room for new files, until nothing more comes free."""
+        """Use up all blocks and then all inodes, until no more space is freed."""
         names = (self.path / "filling" / str(number) for number in count())
         (self.path / "filling").mkdir()
         for block_bytes in (2**20, 4096, 4096):
@@ -129,7 +129,7 @@ def test_start_on_full_disk_serves_reads_and_accepts_changes_once_space_is_freed
     daemon.start("-l")
     files = {"old": "old", "recent": "recent"}
     assert files_of(daemon) == files
-    # A stop or a start can free enough for a change, as it removes logs.
+    # A stop or start removes logs, which can free enough space for a change.
     with contextlib.suppress(OSError):
         (daemon.mountpoint / "early").touch()
         files["early"] = ""
@@ -155,7 +155,7 @@ def test_start_on_full_disk_after_clean_stop_serves_reads_and_refuses_changes(di
 @pytest.mark.parametrize("disk", ON_LOOP_DEVICES[-1:], indirect=True)
 def test_daemon_survives_database_write_on_full_btrfs(disk, daemon):
     disk.fill()
-    (daemon.state_dir / "config.db").open("ab").close()  # makes it write the database now
+    (daemon.state_dir / "config.db").open("ab").close()  # triggers an immediate database update
 
     def has_tried():
         assert not daemon.is_running or any("stay in the journal" in line for line in daemon.log)

@@ -310,7 +310,7 @@ def test_undo_since_restores_the_earlier_state(ctl):
     for name in ("kept", "changed", "a/gone", "a/b/moved"):
         (place / name).write_text(f"{name}\n")
     before = contents(place)
-    time.sleep(1.1)  # a moment is a second
+    time.sleep(1.1)  # undo's times have a resolution of one second
     moment = time.strftime("%H:%M:%S")
     (place / "changed").write_text("other\n")
     (place / "a/b/moved").rename(place / "elsewhere")

@@ -25,7 +25,7 @@ from pmxcfs.tree.operations import Create
 from tests.fuse.mounted_node import ME
 
 GONE_WITHIN_S = OWN_MESSAGE_S_MAX / 3
-"""Far from the bound of those who were not interrupted, whatever else this machine does."""
+"""Well below the timeout of uninterrupted callers, even on a loaded machine."""
 
 CALLS = {
     "mkdir": "os.mkdir('d')",
@@ -52,7 +52,7 @@ except KeyboardInterrupt:
 
 
 class HeldGroup(Group):
-    """Keeps what is sent until it is asked to deliver it."""
+    """A fake group that holds sent messages until the test delivers them."""
 
     def __init__(self, node):
         self._node = node
@@ -86,7 +86,7 @@ async def held(node):
 
 
 async def start(node, group, call):
-    """Start a process that makes a call; return once its request waits."""
+    """Start a process that makes a call; return once its request is pending."""
     command = [sys.executable, "-c", CALLER, str(node.mountpoint), CALLS[call]]
     process = await trio.lowlevel.open_process(command, stdin=DEVNULL, stdout=PIPE, stderr=PIPE)
     with trio.fail_after(GONE_WITHIN_S):
@@ -95,7 +95,7 @@ async def start(node, group, call):
 
 
 async def words_of(process):
-    """Wait for its end; return what it said."""
+    """Wait for the process to exit; return its output."""
     assert process.stdout is not None
     with trio.fail_after(GONE_WITHIN_S):
         said = b"".join([piece async for piece in process.stdout])
@@ -123,7 +123,7 @@ async def test_sigint_interrupts_a_blocked_caller(node, call):
 
 @pytest.mark.parametrize("harmless", [signal.SIGCHLD, signal.SIGALRM])
 async def test_handled_signal_does_not_interrupt_a_change(node, monkeypatch, harmless):
-    """Clients take the cluster's locks under an alarm that they handle."""
+    """Clients take cluster locks with a SIGALRM handler installed."""
     seen = []
 
     def looking(thread, **how):
@@ -145,7 +145,7 @@ async def test_handled_signal_does_not_interrupt_a_change(node, monkeypatch, har
 
 
 async def test_priority_is_renewed_independently_of_signal_checks(node, monkeypatch):
-    """It lasts a shorter time than the grace after a signal."""
+    """The raised priority expires sooner than the grace period after a signal."""
     raised = trio.Semaphore(0)
     monkeypatch.setattr(CallbackScheduler, "raise_priority", lambda self: raised.release())
     monkeypatch.setattr(pyfuse3_binding, "GRACE_S", 1000)
@@ -160,7 +160,7 @@ async def test_priority_is_renewed_independently_of_signal_checks(node, monkeypa
 
 
 async def test_caller_killed_after_a_harmless_signal_exits(node):
-    """The kernel tells of one signal only."""
+    """The kernel sends only one interrupt per request."""
     async with held(node) as group:
         process = await start(node, group, "mkdir")
         process.send_signal(signal.SIGCHLD)
@@ -179,7 +179,7 @@ async def test_already_sent_change_of_a_killed_caller_is_applied(node):
 
 @pytest.mark.parametrize("name", [b"\xc3", b"a\rSigPnd:z", b"a\x0bSigBlk:z", b"a\nSigPnd:z"])
 def test_kill_detection_accepts_any_process_name(name):
-    """The kernel cuts names after 15 bytes, in the middle of a letter too."""
+    """The kernel truncates process names to 15 bytes, even within a multibyte character."""
     own_name = Path(f"/proc/{os.getpid()}/comm")
     before = own_name.read_bytes()
     own_name.write_bytes(name)

@@ -164,7 +164,7 @@ def test_www_data_has_read_only_access(daemon, guest):
     ]
     answers = ask_as(WWW_DATA, WWW_DATA, daemon, [*changes, *reads])
     assert isinstance(answers, list)
-    assert answers[:3] == [(EPERM, b"")] * 3  # before any look at the sizes
+    assert answers[:3] == [(EPERM, b"")] * 3  # permissions are checked before sizes
     assert [error for error, _ in answers[3:]] == [0, 0, 0]
 
 

@@ -31,7 +31,7 @@ WITHIN_S = 60
 MEMBERS, SET_STATUS, GET_STATUS, FILE = 2, 4, 5, 6
 
 DISCONNECT = -3
-"""The number with which libqb's clients say goodbye."""
+"""The request id with which libqb's clients disconnect."""
 
 KILLED = """
 import os, signal, sys
@@ -78,7 +78,7 @@ def eventually(check):
 
 @pytest.fixture
 def own_daemon(new_daemon):
-    """Return a daemon whose proxy may come to harm."""
+    """Return a separate daemon, whose proxy the test may damage."""
     daemon = new_daemon()
     daemon.start("-l")
     proxy = proxy_of(daemon)
@@ -150,16 +150,20 @@ def test_idle_client_does_not_block_others(daemon):
     silent = [socket.socket(socket.AF_UNIX) for _ in range(150)]
     for line in silent:
         line.connect(f"\0{daemon.ipc_name}".ljust(108, "\0"))
-    eventually(lambda: len(_readable(silent)) >= 150 - 128)  # turned away: that many are enough
+    # Rejected: the connection limit is reached.
+    eventually(lambda: len(_readable(silent)) >= 150 - 128)
     eventually(lambda: _can_connect(daemon))
-    eventually(lambda: len(_readable(silent)) == 150)  # nobody may say nothing for ever
+    eventually(lambda: len(_readable(silent)) == 150)  # idle connections time out
     for line in silent:
         line.close()
 
 
 @pytest.mark.parametrize(("requests", "flags"), [(1, socket.MSG_OOB), (2, 0)])
 def test_requests_without_their_wake_up_bytes_do_not_hang_the_proxy(own_daemon, requests, flags):
-    """libqb waits for one byte a request, for ever; an urgent byte wakes it and is not read."""
+    """libqb blocks for one wake-up byte per request.
+
+    An out-of-band byte wakes it, but is not read.
+    """
     client = connect(own_daemon)
     fd = _socket_descriptors(own_daemon)[-1]
     one, other_end = socket.socketpair()
@@ -174,7 +178,7 @@ def test_requests_without_their_wake_up_bytes_do_not_hang_the_proxy(own_daemon, 
 
 
 def test_a_hostile_client_may_end_the_proxy_but_not_the_file_system(own_daemon):
-    """Shared memory that shrinks under the proxy ends it: SIGBUS. The reference itself dies."""
+    """Truncating the shared memory kills the proxy with SIGBUS. The C daemon itself dies of it."""
     proxy = proxy_of(own_daemon)
     client = connect(own_daemon)
     for directory in shared_memory_of(proxy):
@@ -194,7 +198,7 @@ def test_a_hostile_client_may_end_the_proxy_but_not_the_file_system(own_daemon):
 @pytest.mark.parametrize("number", [0, 1, 2], ids=["write", "read", "size"])
 @pytest.mark.parametrize("value", [0x0007_FFFF, 0x7FFF_FFFF, 0xFFFF_FFFF])
 def test_corrupted_ring_pointers_do_not_affect_other_clients(pointed_at, ring, number, value):
-    """libqb follows them without a look: it reads and writes elsewhere in the proxy, or dies."""
+    """libqb does not validate the pointers, so it accesses other memory, or crashes."""
     daemon = pointed_at
     eventually(lambda: _is_listened(daemon))
     script = Path(ipc_client.__file__).read_text() + POINTING
@@ -211,7 +215,7 @@ def test_corrupted_ring_pointers_do_not_affect_other_clients(pointed_at, ring, n
 
 @pytest.fixture(scope="module")
 def pointed_at(tmp_path_factory):
-    """Return a daemon whose proxies may die one after the other."""
+    """Return a daemon whose proxy may crash repeatedly."""
     daemon = Daemon(tmp_path_factory.mktemp("pointed"))
     daemon.start("-l")
     yield daemon
@@ -221,7 +225,7 @@ def pointed_at(tmp_path_factory):
 
 
 def _ask_again(daemon, number, payload):
-    """Ask as tools do: again over a new connection, if one is lost."""
+    """Send a request as the tools do: reconnect and retry if the connection is lost."""
     for _ in range(2):
         eventually(lambda: _is_listened(daemon))
         with contextlib.suppress(OSError):
@@ -238,7 +242,7 @@ def _is_listened(daemon):
 
 
 def test_client_cannot_make_the_proxy_remove_arbitrary_files(own_daemon, tmp_path):
-    """libqb removes what its shared memory names, which clients can write; as root."""
+    """libqb, running as root, removes the files named in shared memory, which clients can write."""
     victim = tmp_path / "victim"
     victim.write_text("mine")
     client, proxy = connect(own_daemon), proxy_of(own_daemon)
@@ -246,7 +250,7 @@ def test_client_cannot_make_the_proxy_remove_arbitrary_files(own_daemon, tmp_pat
     for directory in shared_memory_of(proxy):
         for header in Path("/dev/shm", directory).glob("*-header"):
             with header.open("r+b") as file:
-                file.seek(12)  # behind three numbers: the names of header and data
+                file.seek(12)  # the header and data file names follow three integers
                 file.write((bytes(victim).ljust(4096, b"\0")) * 2)
     client.close()
     assert connect(own_daemon).ask(MEMBERS)[0] == 0
@@ -260,13 +264,13 @@ def test_the_proxy_sees_nothing_but_shared_memory(own_daemon):
     assert [path.name for path in root.iterdir()] == ["dev"]
     assert [path.name for path in (root / "dev").iterdir()] == ["shm"]
     capabilities = Path(f"/proc/{proxy}/status").read_text().partition("CapEff:")[2].split()[0]
-    assert int(capabilities, 16) == 0b1011  # to make, give away and remove files of clients
+    assert int(capabilities, 16) == 0b1011  # to create, chown and remove the clients' files
 
 
 def test_proxy_does_not_follow_symlinks_in_shared_memory(
     own_daemon,
 ):
-    """Else it gives the client any file of shared memory: corosync's, with all that is written."""
+    """Otherwise a client could get any shared memory file, such as corosync's with all writes."""
     mounts = Path(f"/proc/{proxy_of(own_daemon)}/mountinfo").read_text().splitlines()
     (options,) = [fields[5] for fields in map(str.split, mounts) if fields[4] == "/dev/shm"]
     assert "nosymfollow" in options.split(",")
@@ -308,7 +312,7 @@ def test_daemon_waits_for_an_ipc_name_that_is_in_use(tmp_path):
 
 
 def test_random_requests_cause_no_crash_or_leak(daemon):
-    """Requests of all numbers and sizes, with sizes in their headers that are lies."""
+    """The requests have arbitrary ids and sizes, and wrong sizes in their headers."""
     chance = random.Random(20261122)
     proxy, client = proxy_of(daemon), connect(daemon)
     canary = name(b"kv/canary")

@@ -22,7 +22,7 @@ REFUSED = "Operation not permitted"
 
 @pytest.fixture
 def node(new_daemon):
-    """Return a daemon under the name that the library knows, with something in its tree."""
+    """Return a daemon with the IPC name that the Perl library expects, and some files."""
     daemon = new_daemon()
     daemon.ipc_name = IPC_NAME
     daemon.rrd_dir.mkdir()
@@ -60,14 +60,14 @@ def call_everything(daemon, user, group):
 
 
 def check_reads(results):
-    """Check what root and www-data see alike."""
+    """Check the results that are the same for root and www-data."""
     assert results["update"] == (1, "")
     assert results["members"] == (NODE_NAME, "")
     assert results["nodes"] == ([NODE_NAME], "")
     guest = results["guests"][0]["100"]
     assert (guest["node"], guest["type"]) == (NODE_NAME, "qemu")
     assert results["file"] == ("user:root@pam\n", "")
-    assert results["empty file"] == ("", "")  # a reply of no bytes is undef with errno 0
+    assert results["empty file"] == ("", "")  # an empty reply is undef with errno 0
     assert results["missing file"] == (None, "")
     assert results["property"] == ({"100": {"name": "vm100"}}, "")
     assert results["properties"] == ({"100": {"name": "vm100", "memory": "512"}}, "")
@@ -83,10 +83,10 @@ def test_root_can_use_every_call(node):
     assert results["unpublished"] == ({}, "")
     assert results["tasks"] == ([{"upid": "x"}], "")
     sample = results["metrics"][0]["pve2.3-vm/100"]
-    assert (sample[:3], sample[-1]) == (["1000", "vm", "running"], None)  # U is unknown
+    assert (sample[:3], sample[-1]) == (["1000", "vm", "running"], None)  # U means unknown
     ((entry,), _) = results["logged"]
     assert (entry["user"], entry["tag"]) == ("root@pam", "pvetest")
-    assert entry["msg"] == 'say "hi" ä'  # escaped by the client, a JSON escape to the reader
+    assert entry["msg"] == 'say "hi" ä'  # the client's escape sequence is read as JSON
     assert results["private file"] == ("secret", "")
 
 

@@ -61,7 +61,7 @@ def test_signal_stops_daemon_cleanly_and_tree_persists(new_daemon, number):
 
 
 def test_empty_database_is_logged_unless_it_is_new(new_daemon):
-    """A copy of a young config.db has none if its -wal is missing."""
+    """A copy of a recently created config.db is empty if its -wal file is missing."""
     daemon = new_daemon()
     for mentions in (0, 1):
         daemon.start("-l")
@@ -78,7 +78,7 @@ def test_empty_database_is_logged_unless_it_is_new(new_daemon):
 
 
 def test_signals_during_shutdown_do_not_abort_it(new_daemon):
-    """Left behind would be a mount that answers nobody."""
+    """An aborted shutdown would leave a dead mount behind."""
     daemon = new_daemon()
     daemon.start("-l")
     (daemon.mountpoint / "f").write_bytes(b"text")
@@ -90,7 +90,7 @@ def test_signals_during_shutdown_do_not_abort_it(new_daemon):
 
 
 def test_a_database_may_be_a_link_to_another_disk(new_daemon, tmp_path):
-    """The reference takes it too; SQLite has the log beside the file, not beside the link."""
+    """The C daemon accepts this too. SQLite keeps its log next to the link's target."""
     daemon = new_daemon()
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
@@ -153,7 +153,7 @@ def test_a_mount_point_that_is_not_empty_is_refused(new_daemon):
 
 @pytest.mark.everyday
 def test_files_written_to_unmounted_etc_pve_are_moved_aside_and_logged(new_daemon, tmp_path):
-    """Any program that writes during a restart does that."""
+    """Any program that writes during a daemon restart creates such files."""
     own_etc = """
         mkdir "$0/upper" "$0/work"
         mount -t overlay -o "lowerdir=/etc,upperdir=$0/upper,workdir=$0/work" overlay /etc
@@ -178,7 +178,7 @@ def test_files_written_to_unmounted_etc_pve_are_moved_aside_and_logged(new_daemo
 
 @pytest.mark.everyday
 def test_etc_pve_is_an_ordinary_directory_after_a_stop(new_daemon, tmp_path):
-    """Repair scripts change its mode and remove it. Earlier releases have left it immutable."""
+    """Repair scripts change its mode and remove it. Earlier releases left it immutable."""
     own_etc = """
         mkdir "$0/upper" "$0/work"
         mount -t overlay -o "lowerdir=/etc,upperdir=$0/upper,workdir=$0/work" none /etc
@@ -216,7 +216,7 @@ def test_second_start_does_not_affect_the_running_daemon(new_daemon, taken):
     )
     held.rename(daemon.state_dir / taken)
     assert (daemon.mountpoint / "before").read_text() == "text"
-    if taken != "config.db":  # without which a daemon takes no more changes
+    if taken != "config.db":  # a daemon without config.db refuses changes
         (daemon.mountpoint / "after").write_text("text")
         assert daemon.complaints == []
     assert daemon.stop() == 0
@@ -302,9 +302,9 @@ def test_daemon_stops_while_files_and_directories_are_in_use(new_daemon):
 
 @pytest.fixture
 def load():
-    """Return what starts processes that use a directory until they fail.
+    """Return a function that starts processes which use a directory until they fail.
 
-    One replaces a file all the time, the others read, write and map what is there.
+    One process replaces a file continuously. The others read, write and map the files.
     """
     writers = []
 
@@ -321,7 +321,7 @@ def load():
 
     yield start
     ends = {writer.wait(WITHIN_S) for writer in writers}
-    # Who writes to a mapping of a file that nobody answers for gets a signal.
+    # Writing to a mapped file of a dead mount raises SIGBUS.
     assert ends <= {0, -signal.SIGBUS}
 
 
@@ -336,7 +336,7 @@ def test_daemon_stops_under_load(new_daemon, load):
 
 
 def test_daemon_can_be_killed_under_load(new_daemon, load):
-    """It could not: a thread of its own waited for a lock that only its end would have freed."""
+    """Regression: a daemon thread waited for a lock that only the daemon's exit would release."""
     daemon = new_daemon()
     for _ in range(5):
         daemon.start("-l")
@@ -348,7 +348,7 @@ def test_daemon_can_be_killed_under_load(new_daemon, load):
 
 
 def test_aborted_fuse_connection_exits_with_failure_and_restart_recovers(new_daemon, tmp_path):
-    """As a container's installer does it; systemd leaves a service alone that has ended well."""
+    """Container installers abort the connection. systemd does not restart after a clean exit."""
     daemon = new_daemon()
     daemon.start("-l")
     number = os.minor(daemon.mountpoint.stat().st_dev)

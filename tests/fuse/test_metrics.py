@@ -24,7 +24,7 @@ HOST = "127.0.0.1"
 
 
 class Scraped:
-    """One reading."""
+    """The result of one scrape."""
 
     def __init__(self, text):
         self.names = set()
@@ -129,7 +129,7 @@ def test_dashboard_and_alerts_use_metrics_that_exist(measured):
         word for text in _texts() for word in re.findall(r"\b(?:pmxcfs|process)_[a-z_]+\b", text)
     }
     assert len(words) > 25
-    assert words - names <= {"pmxcfs_quorum_device_votes"}  # there is no device here
+    assert words - names <= {"pmxcfs_quorum_device_votes"}  # this cluster has no quorum device
 
 
 def test_metric_names_use_base_units(measured):

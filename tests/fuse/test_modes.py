@@ -141,7 +141,7 @@ def test_without_quorum_everything_is_read_only_and_stays_readable(
         (os.utime, mount / "private"),
     ):
         assert refusal(call, *arguments) == errno.EACCES
-    descriptor = os.open(mount / "private", os.O_RDWR)  # what is refused is the change
+    descriptor = os.open(mount / "private", os.O_RDWR)  # opening succeeds; only changes are refused
     assert os.pread(descriptor, 10, 0) == b"text"
     assert refusal(os.pwrite, descriptor, b"x", 0) == errno.EACCES
     assert refusal(os.ftruncate, descriptor, 0) == errno.EACCES

@@ -60,7 +60,7 @@ async def test_remote_change_keeps_inode_number_and_sets_whole_second_mtime(node
 
 
 async def test_mtime_is_stable_while_the_file_is_unchanged(node):
-    """Else editors warn of a change as soon as another node saves any file."""
+    """Otherwise editors warn of a change whenever another node saves any file."""
     await node.elsewhere(Create(b"other"), Create(b"draft"))
     async with node.running():
         await node.call((node.mountpoint / "f").write_text, "text")
@@ -71,7 +71,7 @@ async def test_mtime_is_stable_while_the_file_is_unchanged(node):
 
 
 async def test_descriptor_sees_a_change_that_raced_with_open(node, monkeypatch):
-    """The notification comes before the kernel has the inode, so it reaches nothing."""
+    """The invalidation arrives before the kernel has the inode, so it has no effect."""
     lookup = PmxcfsOperations.lookup
 
     def change_before_the_answer(*asked):
@@ -136,7 +136,7 @@ async def test_a_file_that_takes_the_name_of_a_directory_is_found(node):
 
 
 async def test_type_change_racing_with_lookup_never_returns_estale(node, monkeypatch):
-    """The kernel tries again after ESTALE, but only once."""
+    """The kernel retries after ESTALE, but only once."""
     lookup = PmxcfsOperations.lookup
 
     def be_a_directory_for_the_lookup(*asked):
@@ -149,7 +149,7 @@ async def test_type_change_racing_with_lookup_never_returns_estale(node, monkeyp
 
     monkeypatch.setattr(PmxcfsOperations, "lookup", be_a_directory_for_the_lookup)
     async with node.running():
-        assert await node.read("f") is None  # as it was between the two
+        assert await node.read("f") is None  # the state between the two changes
 
 
 async def test_a_listing_shows_every_change(node):
@@ -170,7 +170,8 @@ async def test_a_listing_shows_every_change(node):
 
 
 async def test_long_listing_has_no_duplicates_despite_remote_changes(node):
-    names = [f"{number:03d}{'x' * 200}" for number in range(500)]  # it takes several requests
+    # The listing takes several requests.
+    names = [f"{number:03d}{'x' * 200}" for number in range(500)]
     await node.elsewhere(Mkdir(b"d"), *(Create(f"d/{name}".encode()) for name in names))
     async with node.running():
         entries = await node.call(os.scandir, node.mountpoint / "d")
@@ -202,7 +203,10 @@ async def test_synchronisation_invalidates_all_kernel_caches(node):
 
 
 async def test_mount_on_a_subdirectory_survives_invalidation(node):
-    """Services with InaccessiblePaths= have them: what they must not see would be there again."""
+    """Services with InaccessiblePaths= use such mounts.
+
+    Losing one would expose the hidden files.
+    """
     await node.elsewhere(Mkdir(b"secret"), Create(b"secret/key"), *OLD)
     hidden = node.mountpoint / "secret"
     async with node.running():

@@ -37,7 +37,7 @@ for line in sys.stdin:
 
 
 class Mapper:
-    """Another process with a file mapped: who touches a mapping here keeps us from answering."""
+    """A separate process that maps a file. A page fault in this process would block the mount."""
 
     def __init__(self, path, flags, kind):
         self._process = subprocess.Popen(
@@ -48,7 +48,7 @@ class Mapper:
         )
 
     def ask(self, expression):
-        """Have it evaluate an expression."""
+        """Evaluate an expression in the process."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._process.stdin.write(expression + "\n")
@@ -56,7 +56,7 @@ class Mapper:
         return self._process.stdout.readline().strip()
 
     def end(self):
-        """Have it close everything."""
+        """Make the process close its files and exit."""
         self._process.communicate(timeout=WITHIN_S)
         assert self._process.returncode == 0
 
@@ -204,7 +204,7 @@ async def test_symlink_target_is_cached(node):
 
 @pytest.mark.parametrize("call", [os.utime, lambda opened: os.ftruncate(opened, 3)])
 async def test_setattr_does_not_keep_stale_pages(node, call):
-    """The kernel adopts the time in the answer without a look at its pages."""
+    """The kernel adopts the mtime in the reply without invalidating its cached pages."""
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"old"))
     async with node.running(), node.opened("f", os.O_RDWR) as opened:
         assert await node.call(os.pread, opened, 9, 0) == b"old"

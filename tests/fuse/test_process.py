@@ -43,12 +43,12 @@ quorum {
 
 @pytest.fixture
 def daemon(new_daemon):
-    """One that has not started yet."""
+    """A daemon that has not been started yet."""
     return new_daemon()
 
 
 def start_in_background(daemon):
-    """Run the command until it returns."""
+    """Run the daemon's command, and wait until it has daemonised."""
     command = [word for word in daemon.command if word != "-f"]
     return subprocess.run(
         command, capture_output=True, text=True, timeout=2 * WITHIN_S, check=False
@@ -57,7 +57,7 @@ def start_in_background(daemon):
 
 @pytest.mark.everyday
 def test_command_daemonises_once_the_mount_is_usable(daemon):
-    """It holds no terminal, and stays in the directory where it was started."""
+    """The daemon has no controlling terminal, and keeps its working directory."""
     assert start_in_background(daemon).returncode == 0
     pid_file = daemon.run_dir.with_name("run.pid")
     pid = int(pid_file.read_text())
@@ -126,11 +126,12 @@ def test_sigpipe_is_ignored(daemon):
 def test_the_restart_flag_is_set_after_a_crash_and_after_a_stop(daemon):
     flag = daemon.run_dir / "cfs-restart-flag"
     daemon.start("-l")
-    assert not ask(daemon.run_dir, "status")["status"]["restart_flag"]  # no tool has to wait
+    # So that no tool waits for a restart.
+    assert not ask(daemon.run_dir, "status")["status"]["restart_flag"]
     daemon.kill()
     with flag.open() as seen_by_waiting_client:
         daemon.start("-l")
-        # A client that gives up only removes the flag if its own file still has a name.
+        # A client that times out only removes the flag if the file that it opened is still linked.
         assert os.fstat(seen_by_waiting_client.fileno()).st_nlink == 0
     flag.unlink()
     assert daemon.stop() == 0
@@ -155,7 +156,7 @@ def policies_of(pid):
 )
 def test_only_start_and_stop_have_real_time_priority(daemon, through, policy):
     if subprocess.run(["chrt", "--rr", "1", "true"], capture_output=True, check=False).returncode:
-        policy = os.SCHED_OTHER  # this host forbids it
+        policy = os.SCHED_OTHER  # this host forbids real-time scheduling
     daemon.state_dir.mkdir(0o700)
     with claim_database(daemon.state_dir / "config.db"):
         starting = subprocess.Popen([*through, *daemon.command], stderr=subprocess.PIPE, text=True)
@@ -181,7 +182,7 @@ def test_only_start_and_stop_have_real_time_priority(daemon, through, policy):
 
 @pytest.mark.everyday
 def test_external_database_reader_causes_no_data_loss(daemon):
-    """The reference loses rows here: it forks after opening, so it holds no locks."""
+    """The C daemon loses rows here: it forks after opening the database, so it holds no locks."""
     daemon.start("-l")
     for name in ("before", "after"):
         (daemon.mountpoint / name).write_text(name)
@@ -250,7 +251,7 @@ def test_member_joins_right_after_startup_and_reports_qdevice_votes(daemon, tmp_
 
 @pytest.mark.everyday
 def test_unshared_since_survives_a_restart(daemon):
-    """Or a synchronisation would drop them without keeping the tree."""
+    """Otherwise a synchronisation would drop the unshared changes without keeping the tree."""
     since = set()
     for name in ("corosync.conf", "a", "b"):
         daemon.start("-l")

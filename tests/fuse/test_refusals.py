@@ -25,7 +25,7 @@ def file(place):
 
 
 def test_there_are_no_extended_attributes(file):
-    for _ in range(2):  # the kernel answers the second time
+    for _ in range(2):  # the second time, the kernel answers without asking the daemon
         assert refusal(os.setxattr, file, "user.a", b"1") == errno.ENOTSUP
         assert refusal(os.getxattr, file, "user.a") == errno.ENOTSUP
         assert os.listxattr(file) == []

@@ -17,11 +17,11 @@ MESSAGES = 500
 
 
 class Publisher:
-    """A tool that publishes the metrics of one storage, a second after the other."""
+    """A client that publishes one storage's metrics, with timestamps one second apart."""
 
     def __init__(self, daemon):
         self._connection = IpcConnection(daemon.ipc_name.encode())
-        self.last_s = int(time.time())  # a new file takes nothing from before midnight
+        self.last_s = int(time.time())  # a new RRD file rejects values from before midnight
         self.file = daemon.rrd_dir / "pve-storage-9.0" / "n" / "s"
 
     def publish(self):
@@ -85,8 +85,8 @@ def rrdcached(daemon, tmp_path):
 @pytest.mark.needs("rrdcached")
 def test_hung_rrdcached_does_not_block_ipc_mount_or_shutdown(daemon, rrdcached, publisher):
     os.kill(rrdcached.pid, signal.SIGSTOP)
-    os.waitpid(rrdcached.pid, os.WUNTRACED)  # its last thread
-    for number in range(MESSAGES):  # one that waits takes two seconds
+    os.waitpid(rrdcached.pid, os.WUNTRACED)  # waits until its last thread has stopped
+    for number in range(MESSAGES):  # a blocked update would take two seconds
         publisher.publish()
         (daemon.mountpoint / "file").write_text(f"{number}")
 

@@ -41,7 +41,7 @@ def service(tmp_path_factory):
     with service_in(tmp_path_factory.mktemp("service")) as service:
         service.start()
         yield service
-        service.forget_notices()  # or the last one finds no room
+        service.forget_notices()  # otherwise the socket has no room for the last one
         assert service.stop() == 0
         service.await_notice("STOPPING=1")
         assert service.complaints == []
@@ -78,12 +78,12 @@ def test_repeat_count_is_logged_without_a_following_message(service):
 
 
 def metrics(service):
-    service.leap()  # or the text may be a second old
+    service.leap()  # otherwise the cached text may be a second old
     return ask(service.run_dir, "metrics")["metrics"]
 
 
 def test_garbage_collection_is_enabled_after_startup(service):
-    """A start does without that."""
+    """Garbage collection is disabled during startup."""
     count = 'python_gc_collections_total{generation="0"} '
     before = metrics(service).partition(count)[2].split()[0]
     for number in range(500):
@@ -125,7 +125,7 @@ def test_bracket_inside_a_guest_configuration_line_starts_no_section(service):
 
 
 def test_update_refused_by_rrdcached_is_written_directly_after_a_flush(service):
-    """It loses all values that it still has if the file gets a newer one before."""
+    """rrdcached loses its cached values if a newer one is written to the file first."""
     commands = []
 
     def refuse(listener):
@@ -162,7 +162,7 @@ def test_options_and_signals_have_their_effect(tmp_path):
         open_to_all.touch(0o644)
         options = ["--debug", "--ignore-chmod", "--keep-mounts", "--log-format=json", "--unknown"]
         service.start(*options)
-        os.kill(service.pid, signal.SIGHUP)  # from a script for rotating logs
+        os.kill(service.pid, signal.SIGHUP)  # as a log rotation script does
         file = service.mountpoint / "file"
         file.write_text("text")
         file.chmod(0o600)

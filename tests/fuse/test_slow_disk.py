@@ -17,13 +17,13 @@ from tests.fuse.tools import connect
 
 SYNC_MS = 5000
 PROMPT_S = 4.0
-"""A busy machine needs less, and one sync takes longer."""
+"""The time limit of a request: enough for a loaded machine, but shorter than one slow sync."""
 
 PAUSE_S = 1.0
-"""A single change comes some time after the last one."""
+"""The pause before a change, so that it is not batched with the previous one."""
 
 METRICS = 10
-"""Of all IPC requests, this one is always answered by the daemon itself."""
+"""An IPC request that the daemon always answers itself, never the proxy's cache."""
 
 LARGE = Content("60 MiB", 60, 2**20)
 
@@ -41,7 +41,7 @@ def seconds_of(work):
 
 @pytest.fixture(scope="module")
 def longest_s(tmp_path_factory):
-    """Return how long a single change took, and the longest of all requests around it."""
+    """Return the duration of a single change, and of the slowest concurrent request."""
     folder = tmp_path_factory.mktemp("slow-disk")
     disk, daemon = SlowDisk(folder), Daemon(folder)
     daemon.environment |= disk.environment
@@ -64,7 +64,7 @@ def longest_s(tmp_path_factory):
         disk.take(SYNC_MS)
         for other in others:
             other.start()
-        # Whoever touches the database has the daemon check it, and bring it up to date at once.
+        # Touching the database makes the daemon check and update it immediately.
         (daemon.state_dir / "config.db").touch()
         time.sleep(PAUSE_S)
         longest["change"] = seconds_of(lambda: file.write_text("new"))
@@ -83,7 +83,7 @@ def longest_s(tmp_path_factory):
 
 
 def test_fsync_waits_for_the_slow_disk(longest_s):
-    """So the disk was slow indeed."""
+    """This confirms that the disk really is slow."""
     assert longest_s["fsync"] >= SYNC_MS / 1000
 
 

@@ -18,7 +18,7 @@ def test_random_operations_match_the_in_memory_model(place, seed):
 
 
 def _spoil_writes(monkeypatch, place):
-    """Let every write flip one bit of a byte, if it has so many."""
+    """Make every write that is long enough flip one bit."""
     real = os.pwrite
 
     def spoiling(descriptor, data, offset):

@@ -19,7 +19,7 @@ from tests.fuse.calls import put, refusal
 from tests.fuse.daemon import Daemon
 
 PROMPT_S = 5
-"""What must not wait for the disk is done within this time; SQLite waits ten seconds for a lock."""
+"""The time limit for calls that must not wait for the disk. SQLite's lock timeout is 10 s."""
 
 SOON_S = 15
 
@@ -48,7 +48,7 @@ main()
 
 
 class FaultyDaemon(Daemon):
-    """A daemon whose syncs can fail, and that soon writes to its database."""
+    """A daemon with injectable sync failures, and a short delay before database updates."""
 
     def __init__(self, directory, failures_max=1):
         super().__init__(directory)
@@ -81,7 +81,7 @@ class FaultyDaemon(Daemon):
 
 @contextlib.contextmanager
 def running(daemon):
-    """Start it, standalone and with a file named ``kept``; in the end it is well and stops."""
+    """Run a standalone daemon with a file ``kept``. It must be healthy and stop at the end."""
     try:
         daemon.start("-l")
         (daemon.mountpoint / "kept").write_text("kept")
@@ -121,7 +121,7 @@ def locked(database):
 
 
 class Writer:
-    """Somebody who writes a file and waits for as long as it takes."""
+    """A client that writes a file, and blocks until the write returns."""
 
     def __init__(self, path, data=b"new"):
         self.error = None
@@ -150,7 +150,7 @@ def eventually(is_so, what):
 
 
 def look_around(daemon, names):
-    """Read, list, stat and ask the status socket, all of it promptly."""
+    """Assert that read, readdir, stat and the status socket all respond promptly."""
     start_s = time.monotonic()
     descriptor = os.open(daemon.mountpoint / "kept", os.O_RDONLY)
     assert os.pread(descriptor, 10, 0) == b"kept"
@@ -169,12 +169,12 @@ def look_around(daemon, names):
 
 
 def rows(database):
-    """Return the names that the database has on disk."""
+    """Return the names that are stored in the database on disk."""
     with contextlib.closing(sqlite3.connect(f"file:{database}?mode=ro", uri=True)) as connection:
         return {name for (name,) in connection.execute("SELECT name FROM tree WHERE inode > 0")}
 
 
-# locked
+# A locked database
 
 
 def test_locked_database_does_not_affect_callers(daemon):
@@ -224,7 +224,7 @@ def test_plain_copy_of_an_idle_database_is_a_valid_backup(daemon, tmp_path):
     assert (daemon.mountpoint / "new").read_text() == "new"
 
 
-# full
+# A full disk
 
 
 @pytest.fixture
@@ -244,7 +244,7 @@ def daemon_on_small_disk(small_disk, tmp_path):
 
 
 def fill(disk):
-    """Take all room that is left."""
+    """Fill the remaining disk space."""
     filler = disk / "filler"
     with filler.open("wb", buffering=0) as file, contextlib.suppress(OSError):
         while True:
@@ -269,7 +269,7 @@ def test_a_full_disk_is_an_error_and_no_restart_is_needed(small_disk, daemon_on_
     assert writer.error.errno == errno.EIO
     seen = {path.name for path in daemon.mountpoint.iterdir() if path.is_file()} & {"kept", "new"}
     assert (daemon.mountpoint / "kept").read_text() == "kept"
-    if "new" in seen:  # the creation found room for a few pages, the content did not
+    if "new" in seen:  # the file could be created, but its content did not fit
         assert (daemon.mountpoint / "new").read_bytes() == b""
     assert refusal((daemon.mountpoint / "late").touch) == errno.EIO
     filler.unlink()
@@ -299,7 +299,7 @@ def test_write_refused_by_full_disk_does_not_stay_in_the_page_cache(
     kept = os.open(daemon.mountpoint / "kept", os.O_RDWR)
     assert os.pread(kept, 10, 0) == b"kept"
     filler = fill(small_disk)
-    for refused in (b"x" * 900_000, b"late"):  # one request; the first one waits for room
+    for refused in (b"x" * 900_000, b"late"):  # one request each; the first waits for space
         assert refusal(os.pwrite, kept, refused, 0) == errno.EIO
         assert os.pread(kept, 10, 0) == b"kept"
         assert os.fstat(kept).st_size == 4
@@ -310,7 +310,7 @@ def test_write_refused_by_full_disk_does_not_stay_in_the_page_cache(
 
 
 def test_small_writes_stay_atomic_while_the_disk_fills_up(small_disk, daemon_on_small_disk):
-    """The log is emptied into the file now and then; both compete for the same room."""
+    """The write-ahead log is checkpointed regularly, and competes with the database for space."""
     daemon = daemon_on_small_disk
     (small_disk / "ballast").write_bytes(bytes(22 << 20))
     written = 0
@@ -330,7 +330,7 @@ def test_small_writes_stay_atomic_while_the_disk_fills_up(small_disk, daemon_on_
     assert {path.name: path.read_bytes() for path in daemon.mountpoint.glob("f*")} == before
 
 
-# broken
+# A broken disk
 
 
 @pytest.mark.parametrize("how", ["deleted", "replaced"])
@@ -360,7 +360,7 @@ def test_database_removal_is_detected_without_a_write_and_the_tree_is_kept(
     aside.rename(daemon.database)
 
 
-# synced
+# Syncs
 
 
 def sync_file(path):

@@ -22,7 +22,7 @@ TEXTS = {
 
 @pytest.fixture
 def backup(tmp_path, mount):
-    """Return a folder with files as they stand in the mount, owner, modes and times included."""
+    """Return a directory of files with the owners, modes and times that the mount uses."""
     folder = tmp_path / "backup"
     folder.mkdir(mode=0o755)
     for name, text in TEXTS.items():
@@ -42,7 +42,7 @@ def backup(tmp_path, mount):
 
 
 def run(*command):
-    """Run a tool, which must neither fail nor complain."""
+    """Run a tool, which must succeed without warnings."""
     words = [str(word) for word in command]
     done = subprocess.run(words, capture_output=True, text=True, check=False, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
@@ -63,7 +63,7 @@ def archive(backup):
     ids=["rsync", "cp", "tar"],
 )
 def test_backup_can_be_restored_with_standard_tools(backup, mount, restore):
-    for _ in range(2):  # also over what is there
+    for _ in range(2):  # the second run overwrites existing files
         restore(backup, mount)
         assert {name: (mount / name).read_text() for name in TEXTS} == TEXTS
 
@@ -99,7 +99,7 @@ def test_chmod_to_private_mode_fails_for_a_group_readable_file(place, tmp_path):
 
 
 def test_a_configuration_manager_copies_a_file(place, tmp_path):
-    """In the steps of ansible's modules: a draft beside the file, then modes by the umask."""
+    """As Ansible's modules do: write a temporary file next to the target, then apply the umask."""
     (tmp_path / "f").write_text("text")
     (tmp_path / "f").chmod(0o744)
     descriptor, draft = tempfile.mkstemp(dir=place)

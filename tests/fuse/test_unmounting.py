@@ -56,7 +56,7 @@ async def test_unanswered_request_does_not_block_unmount(node, monkeypatch, wait
 
 
 async def _mkdir(node, outcomes):
-    """Make a directory in another process: a thread of ours could not be killed in there."""
+    """Call mkdir in a child process, because a blocked thread could not be killed."""
     command = ["mkdir", str(node.mountpoint / "d")]
     ended = await trio.run_process(command, check=False, capture_stderr=True)
     outcomes.append(ended.returncode)

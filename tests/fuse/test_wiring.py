@@ -28,7 +28,7 @@ MIB = 2**20
 
 @pytest.fixture
 def daemon(new_daemon):
-    """One that has not started yet."""
+    """A daemon that has not been started yet."""
     return new_daemon()
 
 
@@ -41,7 +41,7 @@ def open_files_of(daemon):
 
 
 def listening_addresses_of(daemon):
-    """Return the addresses of its TCP listeners, as the kernel lists them."""
+    """Return the addresses of a process's TCP listeners, as the kernel lists them."""
     sockets = open_files_of(daemon)
     tables = [Path(f"/proc/{daemon.pid}/net/{name}") for name in ("tcp", "tcp6")]
     lines = [line for path in tables if path.exists() for line in path.read_text().splitlines()]
@@ -65,7 +65,7 @@ def test_by_default_nothing_listens_and_other_users_can_reach_nothing(daemon):
 
 
 def cause_a_debug_line(daemon):
-    """Hang up on the status socket before the daemon can answer."""
+    """Disconnect from the status socket before the daemon can answer."""
     os.kill(daemon.pid, signal.SIGSTOP)
     os.waitid(os.P_PID, daemon.pid, os.WSTOPPED)
     with socket.socket(socket.AF_UNIX) as client:
@@ -106,7 +106,7 @@ def test_journal_recovery_memory_is_returned_to_the_system(daemon):
         (daemon.mountpoint / "large").write_bytes(os.urandom(MIB))
     daemon.kill()
     daemon.start("-l", "--history=0")
-    assert resident_kib_of(daemon.pid) - empty_kib < 15 * 1024  # 22 MiB if glibc keeps it
+    assert resident_kib_of(daemon.pid) - empty_kib < 15 * 1024  # 22 MiB if glibc keeps freed memory
 
 
 def test_without_corosync_the_status_names_the_call_that_fails_for_each_service(daemon):
@@ -123,7 +123,7 @@ def test_without_corosync_the_status_names_the_call_that_fails_for_each_service(
 
 def test_options_reach_their_components(daemon):
     def look():
-        """Return whether it uses pyfuse3, whether it has a history, and what fsync guarantees."""
+        """Return whether pyfuse3 is used, whether there is a history, and the fsync guarantee."""
         libraries = Path(f"/proc/{daemon.pid}/maps").read_text()
         has_history = (daemon.state_dir / "history.db").exists()
         return "/pyfuse3/" in libraries, has_history, daemon.status()["fsync"]
@@ -133,7 +133,7 @@ def test_options_reach_their_components(daemon):
     assert look() == (True, False, "this node")
     assert daemon.stop() == 0
     daemon.start(without_network=True)
-    assert look() == (False, True, "nothing")  # it waits for a majority, and there is no corosync
+    assert look() == (False, True, "nothing")  # fsync needs a majority, but corosync is absent
 
 
 def test_unshared_marker_of_earlier_release_is_migrated_and_removed(daemon):

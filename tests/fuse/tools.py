@@ -56,6 +56,6 @@ def descriptors_of(pid):
 
 
 def resident_kib_of(pid):
-    """Return how much memory a process has."""
+    """Return the resident memory of a process."""
     status = Path(f"/proc/{pid}/status").read_text()
     return int(status.partition("VmRSS:")[2].split()[0])

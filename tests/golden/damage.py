@@ -40,9 +40,9 @@ FILES = {
 
 
 def make_sound(path):
-    """Make a database of several pages, with a file in overflow pages, and nothing in the log.
+    """Create an intact database with several pages, overflow pages, and an empty log.
 
-    Its pages are as large as those of the databases that the reference has made.
+    It has the same page size as the C daemon's databases.
     """
     with sqlite3.connect(path) as connection:
         connection.execute(f"PRAGMA page_size = {PAGE}")
@@ -61,7 +61,7 @@ def make_sound(path):
 
 
 def inode_of(path, name):
-    """Return the inode of the one entry of a name."""
+    """Return the inode of the only entry with this name."""
     with sqlite3.connect(path) as connection:
         ((inode,),) = connection.execute("SELECT inode FROM tree WHERE name = ?", [name])
     connection.close()
@@ -103,7 +103,7 @@ class Damage:
 
 
 def rows(name, kind, said, *statements, wrong=False):
-    """Damage made with SQL; ``{x}`` in a statement stands for the inode of the entry x."""
+    """Return a corruption made with SQL. ``{x}`` in a statement is the inode of the entry x."""
 
     def inflict(path):
         numbers = {
@@ -130,9 +130,9 @@ NUMBERED = {
 
 
 def damages_in(name):
-    """Read a file of damages: ``name: KIND: what the daemon says``, then the SQL that makes it.
+    """Parse a file of corruptions: ``name: KIND: daemon's message``, then the SQL to cause it.
 
-    What the daemon tolerates has that word behind the kind.
+    If the daemon tolerates a corruption, a word after the kind says so.
     """
     found = []
     for paragraph in re.split(r"\n(?=\S)", Path(__file__).with_name(name).read_text()):
@@ -188,7 +188,7 @@ def _destroy_a_leaf(path):
 
 
 def _flip_a_bit_of_a_leaf(path):
-    at = _leaf_page(path) * PAGE + 4  # the number of its cells
+    at = _leaf_page(path) * PAGE + 4  # the page's cell count
     patch(path, at, bytes([path.read_bytes()[at] ^ 4]))
 
 

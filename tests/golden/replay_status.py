@@ -146,7 +146,8 @@ def definite(data):
     header, payload = data[:8], data[24:]
     if decode_base(data).type == MessageType.STATE:
         return header + data[16:32] + definite_ring(data[32:])
-    if decode_base(data).type == MessageType.SYNC_START:  # its epoch has the sender's clock too
+    # Its epoch also contains the sender's time.
+    if decode_base(data).type == MessageType.SYNC_START:
         return header + data[16:20] + data[24:]
     if decode_base(data).subtype == StatusSubtype.UPDATE:
         update = decode_update(payload)

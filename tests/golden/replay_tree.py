@@ -65,12 +65,12 @@ class Process:
     def __init__(self, memdb, life):
         self.life = life
         self.start_s = int(life.events[0]["t"])
-        fresh_memdb = Memdb(memdb.tree, self.start_s)  # whose locks all look new
+        fresh_memdb = Memdb(memdb.tree, self.start_s)  # all locks count as newly taken
         self.replica = Replica(fresh_memdb, node_name=f"node{life.me.node_id}", standalone=False)
         self.tickets = (Ticket(number) for number in count(1))
         self.waiting = set()
         self.to_send = deque()
-        self.remarks = deque()  # the reference sends none, so the recording does not deliver them
+        self.remarks = deque()  # not in the recording: the C daemon sends none
         self.sent = Counter()
 
     def relive(self):
@@ -136,7 +136,7 @@ class Process:
             self.submit(decode_operation(header.subtype, payload), header.time_s)
 
     def submit(self, operation, now_s):
-        if isinstance(operation, UnlockRequest):  # the reference sends one and then the mtime of 0
+        if isinstance(operation, UnlockRequest):  # the C daemon sends this, then sets mtime 0
             operation = SetMtime(operation.path, 0)
         ticket = next(self.tickets)
         self.waiting.add(ticket)
@@ -145,7 +145,7 @@ class Process:
 
 def timeless(data):
     """Return a message without its timestamps, which differ in a replay."""
-    if decode_base(data).type == MessageType.SYNC_START:  # its epoch has the time too
+    if decode_base(data).type == MessageType.SYNC_START:  # its epoch also contains a timestamp
         return data[:8] + data[12:20] + data[24:]
     return data[:8] + data[12:]
 

@@ -32,7 +32,7 @@ NOT_JSON, JSON = b"back\\ tab", b"back\\\\ tab"
 
 
 def lives_of(node):
-    """Yield the node's processes, each with what happened in the status group."""
+    """Yield the node's daemon processes, each with its events in the status group."""
     with lzma.open(VECTORS / f"cpg/node{node}.jsonl.xz") as lines:
         events = [json.loads(line) for line in lines]
     lives = []

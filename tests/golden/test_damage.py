@@ -42,7 +42,7 @@ def sound(tmp_path_factory):
 
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch):
-    """Nobody writes to these files, so that a copy need not wait until they are old enough."""
+    """Skip the wait for files to stop changing before a copy. Nothing writes to them here."""
     monkeypatch.setattr(snapshots, "PAUSE_S", 0.0001)
 
 

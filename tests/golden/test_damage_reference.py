@@ -26,7 +26,7 @@ def no_pause(monkeypatch):
 
 @pytest.fixture
 def on_the_reference():
-    """Yield what starts the reference on a database and runs a shell command beside it."""
+    """Yield a function that starts the C daemon on a database, and runs a shell command."""
     lab = [sys.executable, "-m", "pmxcfs_lab", "--lab", f"db{secrets.token_hex(3)}"]
     binary = f"1={os.environ['PMXCFS_REFERENCE']}"
 

@@ -71,7 +71,7 @@ def test_a_new_database_has_the_one_recorded_row(tmp_path):
 
 
 def rows_of(recorded):
-    """Return what the recording says is in the database."""
+    """Return the database's rows according to the recording."""
     rows = []
     for line in (recorded / "rows.txt").read_bytes().splitlines():
         inode, parent, version, writer, mtime, type_, name, content = line.split(b"|")
@@ -89,7 +89,7 @@ def rows_in(path):
 
 
 def declaration_in(path):
-    """Return what SQLite knows of the table, its settings and its checks."""
+    """Return the table's schema, and SQLite's settings and check results."""
     connection = apsw.Connection(str(path))
     columns = list(connection.execute("PRAGMA table_info(tree)"))
     sql = str(connection.execute("SELECT sql FROM sqlite_schema WHERE name = 'tree'").get)

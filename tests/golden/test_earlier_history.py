@@ -44,7 +44,7 @@ def test_a_history_of_an_earlier_release_opens_without_loss(kept):
 
 
 def test_an_earlier_release_can_continue_our_history(kept):
-    """These are its statements; it refuses files of another ``user_version``."""
+    """The test uses that release's SQL statements. It refuses a different ``user_version``."""
     node = Node(kept)
     node.save(b"priv/key", b"secret")
     node.do(Delete(b"priv/key"))

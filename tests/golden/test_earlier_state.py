@@ -19,7 +19,7 @@ STATES = Path(__file__).parent / "vectors/state"
 
 @pytest.mark.parametrize("state", ["crashed-in-a-burst", "001d7fa-crashed"])
 def test_writes_acknowledged_before_a_crash_are_recovered(tmp_path, state):
-    """It was in the middle of a burst: the database, its log and the redo log each have a part."""
+    """The daemon crashed during a burst, which is spread over the database, WAL and redo log."""
     unpack(STATES / f"{state}.tar.xz", tmp_path)
     answered = json.loads((tmp_path / "manifest.json").read_text())
     texts = {path: text for path, (_, text) in answered.items()}
@@ -40,7 +40,7 @@ def test_wal_of_earlier_release_is_not_applied_to_a_replaced_database(tmp_path):
 
 
 def contents_of(tree):
-    """Return the digest of each file, and what a directory has in its place."""
+    """Return the digest of each file by its path, or "dir" for a directory."""
     return {
         tree.path_of(entry.inode).decode(): "dir"
         if entry.is_directory

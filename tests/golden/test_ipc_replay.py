@@ -30,7 +30,7 @@ VECTORS = Path(__file__).parent / "vectors"
 GROUP_GID = 33
 BUFFER_BYTES = 1 << 20
 ASKED = 65
-"""How many requests each of the two made; all are compared."""
+"""The number of requests that each of the two clients made. All are compared."""
 
 UNORDERED = {
     RequestId.GET_VERSION,
@@ -38,11 +38,11 @@ UNORDERED = {
     RequestId.GET_GUEST_PROPERTY,
     RequestId.GET_GUEST_PROPERTIES,
 }
-"""The order of guests and keys is that of a hash table."""
+"""Responses whose guests and keys are in hash table order."""
 
 
 class Silence:
-    """A group in which nobody listens: what we tell was recorded elsewhere."""
+    """A group that discards messages. They are compared in another recording."""
 
     def multicast(self, data):
         pass
@@ -52,7 +52,7 @@ class Silence:
 
 
 class Asked:
-    """Node 1 as it is before the step, with a clock that follows the recording."""
+    """Node 1 in its state before the step, with a clock that follows the recording."""
 
     def __init__(self, step, tmp_path):
         status = StatusProcess(
@@ -94,7 +94,7 @@ class Exchange:
 
 
 def exchanges():
-    """Yield what was asked in steps 14 and 15, and when (UNIX seconds)."""
+    """Yield the requests of steps 14 and 15, with their times (Unix seconds)."""
     step, request = "", b""
     with lzma.open(VECTORS / "ipc/node1.jsonl.xz") as lines:
         for event in map(json.loads, lines):
@@ -107,7 +107,7 @@ def exchanges():
 
 
 def comparable(response):
-    """Return errno, size and payload of a response, free of what is left to chance."""
+    """Return the errno, size and payload of a response, without its nondeterministic parts."""
     number, size, error = (
         int.from_bytes(response[at : at + 4], "little", signed=True) for at in (0, 8, 16)
     )
@@ -124,7 +124,7 @@ def comparable(response):
 
 
 def pid_of_client():
-    """Return the process id that asked in step 14, which its log entries tell."""
+    """Return the pid of the client in step 14, taken from its log entries."""
     life = next(status_recordings.lives_of(1))
     marks = [i for i, e in enumerate(life.events) if e["ev"] == "mark" and e["step"][:2] == "14"]
     for event in life.events[marks[0] :]:

@@ -51,7 +51,7 @@ def test_sent_messages_match_those_of_the_c_daemon(node, tmp_path):
 
 @pytest.mark.parametrize("node", [1, 2, 3])
 def test_group_names_match_those_of_the_c_daemon(node):
-    """The last NUL is part of a name: without it, it is another group's."""
+    """The trailing NUL is part of the name. Without it, the name is that of another group."""
     with lzma.open(VECTORS / f"cpg/node{node}.jsonl.xz") as lines:
         joins = [event for event in map(json.loads, lines) if event["ev"] == "join"]
     names = {bytes.fromhex(event["group_hex"]): event["group_len"] for event in joins}
@@ -59,7 +59,7 @@ def test_group_names_match_those_of_the_c_daemon(node):
 
 
 def leaders_changes(life):
-    """Return what step 19 did offline; the contents are in the updates that followed."""
+    """Return the offline changes of step 19. Their contents come from the subsequent updates."""
     updates = [decode_update(payload) for payload in life.own_messages(MessageType.UPDATE)]
     content = {entry.name: entry.data for entry in updates}
     return [

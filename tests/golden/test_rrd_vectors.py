@@ -16,10 +16,10 @@ WITHIN_S = 30
 
 @pytest.fixture
 def recorded(monkeypatch):
-    """Return the record, in its time zone."""
+    """Return the recording, and switch to its time zone."""
     path = Path(__file__).with_name("vectors") / "rrd.json.xz"
     vector = json.loads(lzma.decompress(path.read_bytes()))
-    umask = os.umask(0o027)  # the daemon's
+    umask = os.umask(0o027)  # the daemon's umask
     with monkeypatch.context() as patch:
         patch.setenv("TZ", vector["zone"])
         time.tzset()
@@ -29,7 +29,7 @@ def recorded(monkeypatch):
 
 
 def written(directory, recorded):
-    """Write what was recorded into a directory."""
+    """Write the recorded metrics to RRD files in a directory."""
     writer = RrdWriter(directory, directory / "no.sock", clock=lambda: recorded["now_s"])
     for key, text in recorded["published"]:
         writer.put(key.removeprefix("rrd/").encode(), text.encode())

@@ -37,7 +37,7 @@ VIEWS = [
     ("13-node2", 2, "14"),
     ("13-node3", 3, "14"),
 ]
-"""Recorded views, their nodes, and the step that had not begun when they were recorded."""
+"""The recorded views, each with its node and the first step after its recording."""
 
 
 @pytest.mark.parametrize("node", [1, 2, 3])

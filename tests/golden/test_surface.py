@@ -21,7 +21,7 @@ APPS = {"pmxcfs-db": db, "pmxcfs-ctl": ctl, "pmxcfs-lab": lab}
 
 
 def accepted_by(program):
-    """Yield the lines that a program, or the Makefile, fulfils today, hidden options included."""
+    """Yield the surface lines that a program or the Makefile supports, with hidden options."""
     if program == "make":
         makefile = (ROOT / "Makefile").read_text()
         yield from (f"make {name}" for name in re.findall(r"^([a-z0-9-]+):", makefile, re.M))

@@ -14,7 +14,7 @@ VECTORS = Path(__file__).parent / "vectors"
 
 
 def lives_of(node):
-    """Yield the node's processes, each with what happened in the configuration tree's group."""
+    """Yield the node's daemon processes, each with its events in the tree group."""
     with lzma.open(VECTORS / f"cpg/node{node}.jsonl.xz") as lines:
         events = [json.loads(line) for line in lines]
     lives = []
@@ -31,7 +31,7 @@ def lives_of(node):
 
 
 def first_memdb(node, tmp_path):
-    """Return the tree with which the node's first recorded process began, imports aside."""
+    """Return the initial tree of the node's first recorded process, before any import."""
     names = {1: "01-empty-with-corosync.conf", 3: "10-node3-local-before-join"}
     if node not in names:
         return Memdb(Tree.new(), now_s=0)

@@ -30,7 +30,7 @@ class Guest(NamedTuple):
     node: str
     uuid: str
     memory: str
-    snapshots: tuple[str, ...] = ()  # the memory in each
+    snapshots: tuple[str, ...] = ()  # the memory setting of each snapshot
     is_locked: bool = False
     disks: frozenset[str] = frozenset()
 

@@ -36,7 +36,7 @@ def no_pause(monkeypatch):
 
 @dataclass(frozen=True, slots=True)
 class Sound:
-    """A closed database, and one with the log that it has while it is open."""
+    """An intact database, both closed and open with its write-ahead log."""
 
     file: bytes = field(repr=False)
     open_file: bytes = field(repr=False)
@@ -54,13 +54,13 @@ def sound(tmp_path_factory):
     database = Database.open(opened, 0)
     entries = tree.entries()
     database.commit([Change(None if one.inode != ROOT_INODE else one, one) for one in entries])
-    # Nobody else has these open, so that no lock of SQLite's can be lost.
+    # No other connection has these files open, so reading them cannot drop SQLite's locks.
     result = Sound(content, opened.read_bytes(), directory.joinpath("open.db-wal").read_bytes())
     database.close()
     return result
 
 
-# Any place, the header, and the beginning of a page, where a flip does most.
+# Offsets anywhere, in the header, and at the start of a page, where a bit flip does most harm.
 places = st.one_of(
     st.integers(0, 2**20),
     st.integers(0, 120),
@@ -92,7 +92,7 @@ def files(database, log=b""):
 
 
 def load(path):
-    """Return the tree that the daemon makes of a database, None if it refuses it."""
+    """Return the tree that the daemon loads from a database, or None if it refuses it."""
     try:
         database = Database.open(path, now_s=0)
         try:
@@ -106,10 +106,10 @@ def load(path):
 
 
 def check_agrees_with_the_daemon(path):
-    """Look at a database in both ways, and see that they say the same of it."""
+    """Assert that the check and the daemon reach the same verdict on a database."""
     examination = examine(path)
     if examination.is_readable:
-        repaired_tree(examination)  # which sees to it that the tree is sound
+        repaired_tree(examination)  # also verifies that the tree is consistent
     tree = load(path)
     kinds = {problem.kind for problem in examination.problems}
     is_refused = any(problem.severity is Severity.REFUSED for problem in examination.problems)

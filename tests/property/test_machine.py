@@ -67,7 +67,7 @@ protocol_messages = st.builds(
 
 @st.composite
 def mutated_messages(draw):
-    """Draw a message with a byte changed and perhaps its end cut off."""
+    """Draw a message with one byte changed, and possibly truncated."""
     data = bytearray(draw(normal_messages | protocol_messages))
     data[draw(st.integers(0, len(data) - 1))] = draw(st.integers(0, 255))
     return bytes(data[: draw(st.integers(0, len(data)) | st.just(len(data)))])
@@ -124,7 +124,7 @@ def test_state_headers_round_trip(header, payload):
 
 
 class Callers(RuleBasedStateMachine):
-    """Local callers whose messages come back, fail or vanish while all else happens too."""
+    """Local callers whose messages are delivered, fail or get lost among the other events."""
 
     def __init__(self):
         super().__init__()
@@ -134,7 +134,7 @@ class Callers(RuleBasedStateMachine):
         self.under_way = []
 
     def take(self, effects):
-        """Note the answers; what we multicast of our own protocol is as good as lost."""
+        """Record the answers. This node's own protocol messages are treated as lost."""
         self.answered += [effect.ticket for effect in effects if isinstance(effect, Answer)]
         for effect in effects:
             if isinstance(effect, Multicast) and decode_base(effect.data).type == 0:

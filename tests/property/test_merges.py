@@ -43,7 +43,7 @@ edits = st.lists(edit, max_size=6)
 
 
 class Side:
-    """A tree that is changed as programs do it; what is refused changes nothing."""
+    """A tree that is changed as programs would change it. Refused operations have no effect."""
 
     def __init__(self, tree, node_id=1):
         self.memdb = Memdb(Tree.from_entries(tree.entries()), now_s=0)
@@ -61,7 +61,7 @@ class Side:
     def change(self, verb, path, other):
         if verb == "remove":
             self.do(Delete(path))
-            self.do(Delete(dirname(path)))  # unless there is more in it
+            self.do(Delete(dirname(path)))  # refused unless the directory is empty
             return
         target = other if verb == "move" else path
         self.make_directory(dirname(target))
@@ -80,7 +80,7 @@ class Side:
             self.do(Mkdir(path))
 
     def save(self, files):
-        """Make these the files, as Proxmox VE would: by renames, also to move a guest."""
+        """Save these files as Proxmox VE would: with renames, which also move guests."""
         files = {path.encode(): text.encode() for path, text in files.items()}
         for path in self.files.keys() - files.keys():
             moved = [new for new in files if basename(new) == basename(path)]
@@ -89,7 +89,7 @@ class Side:
             self.change("save", path, text)
 
     def carry_out(self, plan):
-        """Do what a merge does; all of it must be possible."""
+        """Apply a merge plan. Every step must succeed."""
         for change in plan.changes:
             before, after = change.before, change.after
             if after is None:
@@ -109,7 +109,7 @@ class Side:
 
 
 class Split:
-    """Two sides that have run random commands of Proxmox VE, with their facts and trees."""
+    """Two sides of a partition that have run random Proxmox VE commands, with facts and trees."""
 
     def __init__(self, seed):
         chance = Random(seed)
@@ -149,7 +149,7 @@ class Split:
 
 
 def moved_and_set(base, *sides):
-    """Return the guests that have the node of one side, and the settings of the other."""
+    """Return the guests that have their node from one side, and their settings from the other."""
     if base is None or None in sides or {base.uuid} != {side.uuid for side in sides}:
         return []
     return [
@@ -259,7 +259,7 @@ def test_after_merging_all_kept_trees_only_reported_conflicts_are_missing(base, 
             is_there = any(new <= set(text.split()) for text in texts)
             is_moved = content in common.files.values()
             assert is_there or is_moved or path in named_in(plan), path
-        for path, content in before.items():  # the cluster loses nothing of its own
+        for path, content in before.items():  # the cluster loses none of its own changes
             is_changed = any(each.before and each.before.path == path for each in plan.changes)
             assert after.get(path) == content or is_changed, path
         assert plan_merge([common.tree], kept.tree, current.tree).changes == ()
@@ -297,7 +297,7 @@ def test_uncertain_merge_base_yields_only_changes_valid_for_the_true_base(
     plan = plan_merge([latest.tree, earliest.tree], kept.tree, current.tree, Removals.TOO)
     right = plan_merge([true.tree], kept.tree, current.tree, Removals.TOO)
     written, right_ones = ({each.after for each in its.changes} - {None} for its in (plan, right))
-    # What only the true base has, both sides have removed. If it is created again, it is new.
+    # Both sides have removed a name that only the true base has. If it is recreated, it is new.
     transient = names_in(true) - names_in(earliest) - names_in(latest) - names_in(current)
     for file in written - right_ones:
         assert transient & {file.key, *map(bytes, PurePosixPath(file.path.decode()).parents)}, file

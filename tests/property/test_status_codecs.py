@@ -69,7 +69,7 @@ def test_any_peer_log_entry_is_rendered_as_json(entry):
     status.log.receive(entry.encode(), 1_700_000_000)
     (shown,) = json.loads(virtual_files.clusterlog_text(status))["data"]
     assert shown["uid"] == entry.uid
-    shown["msg"].encode()  # no half of a surrogate pair, which other parsers refuse
+    shown["msg"].encode()  # no lone surrogates, which other parsers reject
 
 
 @given(st.text('ab \\"#é', max_size=50))

@@ -60,7 +60,7 @@ def indexes(draw):
 
 @st.composite
 def damaged(draw, whole):
-    """Return bytes that are nearly right: cut, lengthened or with some bytes replaced."""
+    """Return almost valid bytes: truncated, extended, or with some bytes replaced."""
     data = bytearray(draw(whole))
     for _ in range(draw(st.integers(0, 4))):
         position = draw(st.integers(0, len(data)))

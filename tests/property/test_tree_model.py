@@ -18,7 +18,7 @@ from tests.support.fake_storage import database_in_memory
 
 
 class Model:
-    """What a file system of these operations looks like to its users."""
+    """A model of the file system as its users see it."""
 
     def __init__(self):
         self.content = {(): None}
@@ -45,7 +45,7 @@ class Model:
         raise AssertionError(operation)
 
     def refusal_at(self, path):
-        """Return why nothing can be at a path."""
+        """Return the reason why no entry can exist at a path."""
         if not path:
             return -EACCES
         parent = path[:-1]
@@ -93,7 +93,7 @@ class Model:
             return result
         if path == target[:-1]:
             return -EINVAL
-        self.content.pop(target, None)  # even if refused now: a defect that all replicas share
+        self.content.pop(target, None)  # even if the rename fails: all replicas share this defect
         if self.is_full(path):
             return -ENOTEMPTY
         self.content[target] = self.content.pop(path)
@@ -212,7 +212,7 @@ def extends_nothing(tree, operation):
 
 
 def whole_state(tree):
-    """Return everything that two equal trees have in common."""
+    """Return all state that must be identical in two equal trees."""
     entries = list(tree.entries())
     children = {
         entry.inode: sorted(child.inode for child in tree.children(entry.inode))

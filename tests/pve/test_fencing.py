@@ -17,7 +17,7 @@ pytestmark = pytest.mark.needs("root", "fuse", "corosync", "perl")
 CALLS = Path(__file__).with_name("calls.pl")
 NODES = ("node1", "node2", "node3")
 FENCE_S = 60
-"""After so long without a sign of life, watchdog-mux lets the node be reset."""
+"""The time without a heartbeat after which watchdog-mux lets the node be reset."""
 
 PREPARE = """
 mkdir -p /run/lock/pve-manager /run/lock/qemu-server /var/log/pve/tasks /run/fed
@@ -34,7 +34,7 @@ class Client(socketserver.BaseRequestHandler):
                 print(time.monotonic(), file=times)
 socketserver.ThreadingUnixStreamServer("/run/watchdog-mux.sock", Client).serve_forever()
 """
-"""Takes the place of watchdog-mux, and notes when each of its clients feeds it."""
+"""A script that replaces watchdog-mux, and records when each client feeds the watchdog."""
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ def lab():
 
 
 def feedings(lab):
-    """Return for each client of a watchdog when it has fed it."""
+    """Return the times at which each client has fed its watchdog."""
     listing = "for file in /run/fed/*; do [ ! -s $file ] || echo $(cat $file); done"
     lines = [line for node in NODES for line in lab.run(node, "sh", "-c", listing).splitlines()]
     return [[float(word) for word in line.split()] for line in lines]
@@ -81,7 +81,7 @@ def test_no_node_is_fenced_by_a_restart_of_its_daemon(lab):
         list(pool.map(lambda node: restart(lab, node), NODES))
     wait_until_all_have_fed(lab)
 
-    lab.stop("node3", [Service.PMXCFS])  # so that the others wait for it as long as they ever do
+    lab.stop("node3", [Service.PMXCFS])  # causes the longest startup wait on the other nodes
     for node in NODES[:2]:
         restart(lab, node)
     lab.run("node1", "sh", "-c", "until touch /etc/pve/written; do sleep 0.1; done")

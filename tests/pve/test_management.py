@@ -40,7 +40,7 @@ class Cluster:
         )
 
     def run(self, node, *command):
-        """Return what a command prints, without what depends on Perl's version or the log."""
+        """Return a command's output, without the parts that depend on Perl's version or the log."""
         output, _ = self.start(node, *command).communicate(timeout=200)
         noise = re.compile(r" is experimental at |^setlogsock\(\)|^trying to acquire cfs lock")
         return "\n".join(line for line in output.splitlines() if not noise.search(line)).strip()
@@ -54,7 +54,7 @@ class Cluster:
         return self.run(node, "perl", "-e", program, "--", *words)
 
     def eventually(self, node, expected, *command):
-        """Wait until a command on a node prints this, as for what is pushed to all hosts."""
+        """Wait until a command on a node prints this text, as broadcast data arrives late."""
         deadline = time.monotonic() + WITHIN_S
         while (found := self.run(node, *command)) != expected:
             assert time.monotonic() < deadline, f"{command}: {found!r}, not {expected!r}"

@@ -86,7 +86,7 @@ def printed(shell, command):
 def test_undo_restores_the_state_before_a_command(shell, command):
     paths, reader = COMMANDS[command]
     before, read_before = files_of(shell), printed(shell, reader)
-    time.sleep(2.1)  # what a session does without such a pause is one action
+    time.sleep(2.1)  # without this pause, a session's commands form one action
     tracer = "strace -f -qq -y -xx -s 65536 -o /run/calls -e status=successful "
     is_recording = os.environ.get("RECORD_UNDO") == "1"
     status, said = shell.run(tracer * is_recording + command)
@@ -141,7 +141,7 @@ def test_undo_lists_guest_volumes_and_needs_force_after_a_disk_move(shell):
 
 
 def record(command, paths, before, trace):
-    """Keep the calls that change /etc/pve, and whether a task has made them."""
+    """Record the calls that change /etc/pve, and whether a task made them."""
     calls, tasks = [], set()
     for process, name, arguments in _CALL.findall(trace):
         texts = re.findall(r'["<]((?:\\x..)+)', arguments.replace("AT_FDCWD<", "", 2))

@@ -15,12 +15,12 @@ WIDTH_PX, HEIGHT_PX = 1280, 1600
 
 OPTIONS = (
     "--headless=new",
-    "--no-sandbox",  # root has none
+    "--no-sandbox",  # Chromium's sandbox does not work as root
     "--disable-gpu",
     "--disable-dev-shm-usage",
     "--hide-scrollbars",
     "--force-color-profile=srgb",
-    "--host-resolver-rules=MAP * ~NOTFOUND",  # without a network, as promised
+    "--host-resolver-rules=MAP * ~NOTFOUND",  # the report must work offline
     f"--window-size={WIDTH_PX},{HEIGHT_PX}",
 )
 
@@ -107,7 +107,7 @@ class Page:
         return int(self.ask(f"return chosenCalls({MODEL}('calls')).filter((is) => is).length"))
 
     def cut_off(self):
-        """Return which tables, titles and legends are wider than their place."""
+        """Return the tables, titles and legends that overflow their container."""
         return list(self.ask(CUT_OFF))
 
     @contextmanager

@@ -16,7 +16,7 @@ def chromium():
 
 @pytest.fixture(scope="session")
 def report(tmp_path_factory):
-    """The page of two and a half minutes with five nodes, four faults, two violations."""
+    """The report of a 150-second run with five nodes, four faults and two violations."""
     folder = tmp_path_factory.mktemp("run")
     write_run(folder)
     return write_report(folder)

@@ -182,7 +182,7 @@ class World:
     def _go_on(self, cut, served):
         """Prepare the next run from the files that survived a crash."""
         has = self._past.add(served)
-        # What a killed process has written can still be lost with the machine's power.
+        # The writes of a killed process can still be lost in a power failure.
         synced = self._expected.synced if cut.boot == self._boot else has
         self._disk, self._boot = cut.disk, cut.boot
         self._is_ready, self._is_updating, self._dropped = False, False, 0
@@ -252,7 +252,7 @@ class World:
                 is_killed = self._is_ready and cut.boot == self._boot
                 possible = {*self._past.states}
                 if is_killed and not (is_writing or self._is_updating):
-                    # A copy of the very bytes that are there changes nothing.
+                    # Copying identical bytes over the database changes nothing.
                     possible = {served if copy == cut.left["config.db"].content else state}
                 self._do(cut, commands, possible, replaces=True)
             case "look":
@@ -262,7 +262,7 @@ class World:
             case "snapshot" if "config.db" in cut.left and "config.db-journal" not in cut.left:
                 self._copy.unlink(missing_ok=True)
                 take_snapshot(self._state / "config.db", self._copy)
-                if copy := self._copy.read_bytes():  # else there was no database yet
+                if copy := self._copy.read_bytes():  # otherwise there was no database yet
                     self._copies.append((served, copy))
 
     def _do(self, cut, commands, possible, *, replaces=False):

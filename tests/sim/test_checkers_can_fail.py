@@ -11,7 +11,7 @@ from tests.sim.selftest import BUGS, claims_without_a_bug, find
 from tests.sim.soak import run
 
 RARE = measure_locks_by_a_clock_that_is_set
-"""The simulator needs many runs to meet this bug."""
+"""A planted bug that the simulator only triggers after many runs."""
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ NODES = [member.node_id for member in (ONE, TWO, THREE)]
 
 
 class Recorder:
-    """A group in which every member writes down what it hears."""
+    """A group in which every member records the events that it receives."""
 
     def __init__(self, nodes):
         self.cpg = SimulatedCpg()
@@ -59,7 +59,7 @@ class Recorder:
         del self.present[member.node_id]
 
     def check(self, *, is_settled):
-        """Check all logs; once settled, those that were not cut short by a death."""
+        """Check all logs. After settling, check only those of members that have not died."""
         cut_short = self.killed if is_settled else set()
         logs = {member: log for member, log in self.logs.items() if member not in cut_short}
         check_contract(logs, self.sent, is_settled=is_settled)

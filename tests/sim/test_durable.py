@@ -26,7 +26,7 @@ def test_seeded_runs_acknowledge_enough_fsyncs():
 
 
 def acknowledge(world, node_id, path, text):
-    """Write, let it be answered, and fsync until all is done."""
+    """Write a file, deliver the answer, and run an fsync to completion."""
     world.write(node_id, path, text)
     world.settle()
     world.fsync(node_id)
@@ -56,10 +56,10 @@ def test_unsynced_write_may_be_lost_in_cluster_wide_power_loss(world):
 
 
 def lose_to_a_node_that_was_cut_off(world):
-    """Let the majority's acknowledged change lose.
+    """Make a change that the majority has acknowledged lose a synchronisation.
 
-    Node 3 is cut off with five messages of its own under way, which only it still gets; they are
-    more changes than the majority makes before all meet again.
+    Node 3 is isolated with five of its own messages in flight, which only it receives. These are
+    more changes than the majority makes before the partition heals.
     """
     world.write(THREE, "/b", "v0")
     world.settle()
@@ -76,7 +76,7 @@ def lose_to_a_node_that_was_cut_off(world):
 
 
 def test_isolated_node_with_higher_version_overrides_fsynced_write_and_trees_are_kept(world):
-    """The corner that the source's rule leaves: the longest history wins, whatever is in it."""
+    """A corner case of the leader rule: the longest history wins, whatever it contains."""
     lose_to_a_node_that_was_cut_off(world)
     assert [world.text(node_id, "/a") for node_id in world.nodes] == [None, None, None]
     assert world.fsynced.overruled_count == 1
@@ -106,9 +106,11 @@ tick 130
 restart 4
 settle
 """
-"""Of four nodes three make a change and sync it. The third leaves for a moment, and in that moment
-the fourth comes back, with more changes of its own, and wins: two nodes are no majority, but the
-other two are none either, so nobody can have shown it that change."""
+"""Three of four nodes make a change and sync it, and then the third leaves briefly.
+
+Meanwhile the fourth returns with more changes of its own, and wins. Neither pair of nodes is a
+majority, so no node can have shown the change to the fourth.
+"""
 
 
 def test_fsynced_write_overridden_in_half_of_a_cluster_is_in_kept_trees():

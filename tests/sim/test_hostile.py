@@ -20,7 +20,7 @@ SOUND = (DatabaseEqualsTree, GuestsUnique)
 
 
 def nonsense(rng, seen):
-    """Return random bytes, or a message with some of its bytes changed, cut or added."""
+    """Return random bytes, or a message with some bytes changed, removed or added."""
     data = bytearray(rng.choice(seen) if seen and rng.random() < 0.8 else rng.randbytes(40))
     for _ in range(rng.choice((1, 1, 2, 5))):
         data[rng.randrange(len(data))] = rng.randrange(256)
@@ -29,14 +29,14 @@ def nonsense(rng, seen):
 
 
 def inject(world, rng):
-    """Let one process send nonsense in its own name."""
+    """Make one process send a malformed message as itself."""
     joined = [node for node in world.nodes.values() if node.process and node.process.is_joined]
     if joined:
         send_nonsense(world.cpg, rng.choice(joined).running.member, rng)
 
 
 def send_nonsense(cpg, sender, rng):
-    """Send something like one of the last messages."""
+    """Send a mutation of a recent message."""
     log = cpg.rings[sender.node_id].log
     seen = [entry.data for entry in log if isinstance(entry, Delivered) and entry.data]
     cpg.multicast(sender, nonsense(rng, seen[-30:]))
@@ -54,13 +54,13 @@ def test_hostile_messages_leave_the_tree_consistent_and_all_members_rejoin(seed)
     reasons = [line["reason"] for line in lines if line["event"] == "leaving the group"]
     assert all(len(reason.split()) > 2 for reason in reasons), reasons
     world.heal()
-    for _ in range(2):  # the second time for those whom a newer protocol had expelled
+    for _ in range(2):  # again for nodes that left because of a newer protocol version
         for node_id, node in world.nodes.items():
             if node.is_failed:
                 world.kill(node_id)
             world.restart(node_id)
         world.settle()
-    world.verify(min(world.nodes))  # who has another tree leaves, and takes over the right one
+    world.verify(min(world.nodes))  # a node with a different tree leaves and resynchronises
     world.settle()
     everybody = [list(world.nodes.values())]
     EqualAfterSettling().on_settled(everybody)

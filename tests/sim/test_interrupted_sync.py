@@ -20,7 +20,7 @@ write 1 /d/b v3
 settle
 restart 3
 """
-"""Node 3 comes back to two who have gone on; from here on it is brought up to date."""
+"""Node 3 rejoins two nodes that have made changes. Its synchronisation starts here."""
 
 INTERRUPTIONS = [
     "kill 1",
@@ -37,11 +37,11 @@ INTERRUPTIONS = [
 ]
 
 DELIVERIES = 40
-"""More than one synchronisation of three nodes takes."""
+"""More deliveries than a synchronisation of three nodes needs."""
 
 
 def _begin(world, deliveries):
-    """Tell the story, then let the nodes read by turns, one event each."""
+    """Run the scenario, then deliver events to the nodes in turn, one at a time."""
     for line in STORY.strip().splitlines():
         perform(world, line)
     turns = cycle(world.nodes)

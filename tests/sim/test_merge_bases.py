@@ -29,7 +29,7 @@ from tests.sim.world.cluster import World
 from tests.sim.world.random_actions import WEIGHTS, ActionGenerator
 
 SPLITS = {**WEIGHTS, "split": 2, "mute": 1, "tick": 4, "doom": 0, "disk": 0, "tell_quorum": 3}
-"""Quorum is told late, so that both sides of a split go on for a while."""
+"""Quorum is reported late, so both sides of a partition accept changes for a while."""
 
 
 def write(path, entries):
@@ -45,14 +45,14 @@ def contents_of(tree):
 
 
 class TrueBases(Checker):
-    """A base is the last common state; two bases are an earlier and a later state around it.
+    """A single merge base is the last common state; two bases are states before and after it.
 
-    A merge by these only takes over what the loser has changed since the true base, where the
-    winner has not. Every other change of the loser is named.
+    A merge with these bases only applies what the loser has changed since the true base and the
+    winner has not. Every other change of the loser is reported.
     """
 
     def __init__(self):
-        self._lineage = Lineage()  # the world's forgets what was before the last rest
+        self._lineage = Lineage()  # the world's lineage is reset whenever it settles
         self._replaced = {}
         self._contents = defaultdict(dict)  # the first tree is empty
         self.counts = {"exact": 0, "around": 0, "none": 0}
@@ -156,7 +156,7 @@ def after(tmp_path, node_count, story):
 
 
 def both_write(sides, loser, winner):
-    """Return the story of a split in which one side makes one change, and the other three."""
+    """Return a partition scenario in which one side makes one change, and the other three."""
     return f"""
         partition {sides}; deliver {loser} 99; deliver {winner} 99
         write {loser} /lost x; deliver {loser} 99
@@ -179,7 +179,7 @@ def test_merge_base_is_never_wrong_in_random_runs_and_mostly_exact(node_count, t
 
 
 def random_history(chance, node_count):
-    """Yield absences, flaps, restarts and quiet times, after which all nodes are back."""
+    """Yield absences, flapping links, restarts and idle periods. All nodes return at the end."""
     for _ in range(chance.randrange(8)):
         away, other = chance.sample(range(1, node_count + 1), 2)
         leave, back = chance.choice(
@@ -201,7 +201,7 @@ def test_changes_of_only_the_losing_side_are_merged_after_any_history(
 ):
     if not tells_lineage:
         monkeypatch.setattr(Past, "receive", lambda *_: None)
-        # A node that has only copied changes leaves it to their maker to keep them then.
+        # Without lineage, a node that only copied changes relies on their author to keep them.
         monkeypatch.setattr(KeepsWhatItDrops, "on_committed", lambda *_: None)
     for seed in range(int(os.environ.get("SEEDS", "10"))):
         (directory := tmp_path / str(seed)).mkdir()

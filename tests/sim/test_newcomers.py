@@ -22,7 +22,7 @@ def test_host_that_ran_the_sample_configuration_adopts_the_cluster_tree(options)
     hosts = Hosts(2, options, sample_files=30)
     hosts.list_hosts(FOUNDER, {1, 2})
     hosts.copy_conf(FOUNDER, TWO)
-    hosts.restart_daemon(TWO)  # corosync still runs on the sample
+    hosts.restart_daemon(TWO)  # corosync still uses the sample configuration
     hosts.write(TWO, b"too-early")
     hosts.restart_corosync(TWO)
     hosts.settle()
@@ -93,7 +93,7 @@ def test_cluster_of_newcomers_is_writable_once_all_are_present(options):
     [15, 150, 157, 205, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(400, 700))],
 )
 def test_no_order_of_steps_lets_a_newcomers_tree_win(seed, options):
-    """The first seeds are those in which a tree wins that is not held back."""
+    """With the first seeds, a newcomer's tree wins unless it is held back."""
     random = Random(seed)
     hosts = Hosts(3, options, sample_files=random.choice((0, 5, 50)))
     for _ in range(STEPS):

@@ -30,7 +30,7 @@ class MountedWorld(World):
         driver.wiring = replace(driver.wiring, cache=self.fs.inodes)
 
     def call(self, request):
-        """Do a request of the third node's kernel, letting that node read what it has to."""
+        """Perform a FUSE request on the third node, and deliver the events that it needs."""
         answers = []
         errors = []
         start(request, answers.append, errors.append)
@@ -42,7 +42,7 @@ class MountedWorld(World):
         return answers[0]
 
     def make(self, name, parent=ROOT_ID):
-        """Make a file through the mount, and have it open."""
+        """Create a file through the mount, and keep it open."""
         return self.call(self.fs.create(parent, name.encode(), stat.S_IFREG, 0)).number
 
     def number(self, node_id, path):
@@ -51,7 +51,7 @@ class MountedWorld(World):
         return entry.inode
 
     def come_together(self):
-        """End the partition; the third node takes over the others' tree."""
+        """Heal the partition. The third node copies the tree of the others."""
         self.write(ONE, "/more", "so that this is the tree that wins")
         self.settle()
         self.heal()
@@ -66,7 +66,7 @@ def world():
 
 async def test_open_file_never_affects_another_with_the_same_inode_number(world):
     world.isolate(THREE)
-    draft = world.make("draft")  # nobody has told it yet that quorum is lost
+    draft = world.make("draft")  # the node has not yet been notified that quorum is lost
     world.call(world.fs.write(draft, 0, b"before", False, 0))
     world.write(ONE, "/theirs", "kept")
     world.come_together()

@@ -12,7 +12,7 @@ from tests.sim.world.cluster import World
 ONE, TWO, THREE = (NodeId(number) for number in (1, 2, 3))
 
 EVERYTHING = 100
-"""More events than there are."""
+"""A count that exceeds the number of pending events."""
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ def test_node_with_failed_disk_leaves_permanently_and_others_continue(world):
 
 
 def test_temporary_file_renamed_during_a_partition_has_its_content_on_all_nodes(world):
-    """What was written to it reached its writer alone, and is undone; the rename reaches all."""
+    """The write reached only its sender and is rolled back, but the rename reaches all nodes."""
     world.write(THREE, "/file", "v1")
     world.write(THREE, "/draft", "")
     world.settle()
@@ -109,7 +109,7 @@ def test_rolling_restart_creates_no_kept_trees(world):
         for other in world.nodes:
             world.write(other, "/state", f"of {other}, {number}")
             world.settle()
-        world.write(node_id, "/last", str(number))  # which nobody answers, but others replace
+        world.write(node_id, "/last", str(number))  # overwritten by the other nodes' writes
         world.settle()
         node = world.nodes[node_id]
         node.running.replica.on_stopping()

@@ -12,7 +12,7 @@ from tests.sim.world.random_actions import ActionGenerator
 TRANSCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 
 OPEN_BUGS = set()
-"""Not mended yet; the day it is, the test says so."""
+"""Transcripts of unfixed bugs. They are strict xfails, so a fix is noticed."""
 
 
 def _parameter(path):

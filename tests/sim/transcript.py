@@ -113,7 +113,7 @@ def shortened(transcript):
 
 
 def _failure(transcript):
-    """Return what kind of failure a run ends in."""
+    """Return the kind of failure with which a run ends."""
     try:
         transcript.run()
     except Exception as error:

@@ -23,9 +23,9 @@ def apply(memdb, operation):
 
 
 def crash_after(path, *operations, brought=()):
-    """Run a daemon's storage that is killed when it has acknowledged these operations.
+    """Run a daemon's storage, and kill it once it has acknowledged these operations.
 
-    Those in ``brought`` came first, and are in the database already.
+    The operations in ``brought`` are applied first, and are already in the database.
     """
     if not (child := os.fork()):
         _run_until_killed(path, brought, operations)

@@ -33,7 +33,8 @@ LIMITS_S = {
     **dict.fromkeys(("unit", "property", "golden"), 5 * MINUTE_S),
     **dict.fromkeys(("sim", "fuse", "cluster", "report"), 10 * MINUTE_S),
     "e2e": 20 * MINUTE_S,
-    **dict.fromkeys(("bare", "package", "pve", "vagrant"), 4 * HOUR_S),  # they build packages
+    # These levels build packages.
+    **dict.fromkeys(("bare", "package", "pve", "vagrant"), 4 * HOUR_S),
 }
 """The limit for each test level. A healthy test on a loaded machine needs far less."""
 

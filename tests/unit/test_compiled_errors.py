@@ -18,7 +18,7 @@ def errors():
 
 
 def test_no_error_has_a_property():
-    """Compiled code finds it by reading the memory of an exception as that of another class."""
+    """Compiled code would look it up by reading the exception's memory as another class."""
     known = errors()
     assert len(known) > 10
     for error in known:

@@ -71,7 +71,7 @@ def test_usage_error_has_an_exit_status_distinct_from_crashes(arguments, status,
 )
 @pytest.mark.parametrize("is_first", [False, True])
 def test_service_ignores_and_reports_invalid_options(words, named, *, is_first):
-    """Else a change of the release would leave a node without its file system."""
+    """Otherwise an upgrade or downgrade could leave a node without its file system."""
     right = ["--history", "64", "--keep-mounts", "--ignore-chmod"]
     options = parse(["-f", *words, *right] if is_first else ["-f", *right, *words], is_service=True)
     assert (options.history_mib, options.ignores_chmod, options.is_local) == (64, True, False)

@@ -9,7 +9,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def words_with(**environment):
-    """Return what whoever builds is told."""
+    """Return the messages that the build prints."""
     ended = subprocess.run(
         [sys.executable, "setup.py", "--version"],
         cwd=ROOT,

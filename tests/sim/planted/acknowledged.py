@@ -25,7 +25,7 @@ def take_every_member_for_writable(patch):
 
 
 def wait_for_no_token(patch):
-    """The ECHO is sent, but the caller does not wait for it."""
+    """Send the ECHO, but do not make the caller wait for it."""
     patch.setattr(Claims, "hold_answers", lambda self, effects: list(effects))
 
 

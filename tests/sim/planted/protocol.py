@@ -111,7 +111,7 @@ def listen_after_leaving(patch):
 
 
 def ignore_a_member(patch):
-    """The state of the highest member is not waited for, and it counts as equal."""
+    """Treat the highest member as in sync, without waiting for its state."""
     compare_states = TreeApplication.compare_states
 
     def compare_the_others(self, states):

@@ -64,7 +64,7 @@ class Ring:
     nodes: frozenset[NodeId]
     first_view: frozenset[Member] = frozenset()
     log: list[LogEntry] = field(default_factory=list)
-    received: int = 0  # how many entries have reached all nodes, whether they are read or not
+    received: int = 0  # the number of entries that all nodes have received, read or not
 
 
 @dataclass(slots=True)
@@ -75,7 +75,8 @@ class _Process:
     view: frozenset[Member]
     cursor: int
     inbox: deque[CpgEvent] = field(default_factory=deque)
-    waiting: deque[tuple[bytes, bool]] = field(default_factory=deque)  # corosync was too busy
+    # Queued while corosync was busy.
+    waiting: deque[tuple[bytes, bool]] = field(default_factory=deque)
     is_leaving: bool = False
     has_left: bool = False
 
@@ -87,7 +88,7 @@ class SimulatedCpg:
         self.rings = {}
         self._process_on = {}
         self._busy = set()
-        self._read_on = {}  # how far processes that are gone had read
+        self._read_on = {}  # the log positions of processes that have exited
 
     @property
     def nodes(self):
@@ -120,7 +121,7 @@ class SimulatedCpg:
         ring.log.append(Joined(member))
 
     def leave(self, member):
-        """Let a process leave: it still reads up to the change that no longer lists it."""
+        """Remove a process from the group. It still receives the events up to its own leave."""
         process = self._process_on[member.node_id]
         if not process.is_leaving:
             process.is_leaving = True
@@ -134,7 +135,7 @@ class SimulatedCpg:
             self.rings[member.node_id].log.append(Joined(member))
 
     def kill(self, member):
-        """Let a process die: the others are told, and what it had sent is still delivered."""
+        """Kill a process. The others are notified, and its sent messages are still delivered."""
         process = self._process_on.get(member.node_id)
         if process is None or process.member != member:
             return

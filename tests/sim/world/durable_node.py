@@ -61,7 +61,7 @@ class DurableNode(Node):
         self._tickets = itertools.count(1)
         self._synced = _entries(self.database)
         self._unsynced = deque()
-        self._records = deque()  # of the past, before each unsynced commit
+        self._records = deque()  # the lineage record before each unsynced commit
         self._sync = None
         self._is_sync_wanted = False
         self.machine = FsyncProtocol(MessageChain(), lambda: False)
@@ -86,7 +86,7 @@ class DurableNode(Node):
         super().start()
         driver = self.running.driver
         self.machine = FsyncProtocol(driver.replica.chain, lambda: driver.is_settled)
-        driver.fsyncs.majority = self  # in the place of its own, which needs an event loop
+        driver.fsyncs.majority = self  # replaces the real one, which needs an event loop
         driver.replica.chain.is_wanted = True
 
     def stop(self):

@@ -202,7 +202,7 @@ class Node:
         return self._saved
 
     def saved_state(self):
-        """Return in which state the database is."""
+        """Return the state of the tree in the database."""
         return state_of(self.saved())
 
     def has_moved(self):
@@ -342,7 +342,7 @@ class Node:
             self._ticket_of[request] = ticket
 
     def report(self):
-        """Tell the watcher if there were commits since the last report."""
+        """Notify the watcher if there were commits since the last report."""
         if self._has_committed:
             self._has_committed = False
             self._watcher.on_committed(self)

@@ -198,4 +198,4 @@ class StatusWorld:
                     if process.is_joined:
                         self.cpg.leave(process.me)
                 case _:
-                    pass  # metrics go to files, which are not here
+                    pass  # metrics go to RRD files, which are not simulated

@@ -39,7 +39,7 @@ NOW_S = 1_700_000_000
 
 
 class Majority:
-    """Stands for the other nodes' part in fsync: node 2 does not answer."""
+    """A fake of the other nodes' part in fsync, in which node 2 does not answer."""
 
     guarantee = Guarantee.THIS_NODE
     waiting = stalled_s = None
@@ -52,7 +52,7 @@ class Majority:
 
 
 class Node:
-    """One node alone, with its answers."""
+    """A standalone node with its request handlers."""
 
     def __init__(self, directory, history=None):
         self.disk = Disk()

@@ -29,7 +29,7 @@ def free_port():
 
 @asynccontextmanager
 async def serving():
-    """Serve a text; give the port."""
+    """Serve a text over HTTP, and yield the port."""
     port = free_port()
     async with trio.open_nursery() as nursery:
         await nursery.start(MetricsListener(LocalAddress(HOST, port), text).run)
@@ -38,14 +38,14 @@ async def serving():
 
 
 async def ask(port, *pieces):
-    """Send pieces one by one, and return all that comes until the other side hangs up."""
+    """Send chunks one by one; return all data received until the server closes the connection."""
     with trio.fail_after(WITHIN_S):
         async with await trio.open_tcp_stream(HOST, port) as stream:
             try:
                 for piece in pieces:
                     await stream.send_all(piece)
                 return b"".join([piece async for piece in stream])
-            except trio.BrokenResourceError:  # it hung up without having read
+            except trio.BrokenResourceError:  # the server closed without reading
                 return b""
 
 
@@ -83,7 +83,7 @@ async def test_slow_clients_block_others_only_until_they_disconnect():
     async with serving() as port:
         slow = [await trio.open_tcp_stream(HOST, port) for _ in range(CLIENTS_MAX)]
         with trio.fail_after(WITHIN_S):
-            while await ask(port, ASK):  # until all of the slow ones have been accepted
+            while await ask(port, ASK):  # until all slow clients have been accepted
                 pass
         for stream in slow:
             await stream.aclose()

@@ -28,9 +28,9 @@ WITHIN_S = 20
 
 @pytest.fixture
 def run(tmp_path, monkeypatch, capsys):
-    """Return what calls pmxcfs-ctl for a daemon whose run directory is below tmp_path.
+    """Return a function that runs pmxcfs-ctl for a daemon with its run directory in tmp_path.
 
-    Corosync works and sees one vote of three.
+    Corosync is running, and sees one of three votes.
     """
     tool = tmp_path / "corosync-quorumtool"
     tool.write_text(
@@ -44,7 +44,7 @@ def run(tmp_path, monkeypatch, capsys):
 
 @contextmanager
 def daemon(tmp_path, *answers, requests=None):
-    """Answer one client, whatever it asks, with lines of JSON."""
+    """Answer one client with fixed JSON lines, regardless of its request."""
     (tmp_path / "run").mkdir()
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(tmp_path / "run/control.sock"))

@@ -20,7 +20,7 @@ CLUSTER = (
 
 @pytest.fixture
 def host(tmp_path, monkeypatch):
-    """Return the directories of a host alone on which a daemon would start."""
+    """Return the directories of a standalone host on which a daemon can start."""
     monkeypatch.setattr(start_checks, "FUSE_DEVICE", tmp_path / "fuse")
     (tmp_path / "fuse").touch()
     monkeypatch.setattr(start_checks, "GROUP_NAME", "root")

@@ -26,7 +26,7 @@ GUEST = "nodes/one/qemu-server/105.conf"
 
 
 class Scene:
-    """A node whose tree has lost, and the cluster's tree in a directory."""
+    """A node whose tree lost a synchronisation, and the cluster's tree in a directory."""
 
     def __init__(self, directory):
         self.state, self.mount = directory / "state", directory / "the mount"

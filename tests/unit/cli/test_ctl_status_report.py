@@ -14,7 +14,7 @@ show_advice(Advice("code", words, (words,), (words,)), "")
 
 
 def lines_on(columns):
-    """Return what a terminal of this width gets."""
+    """Return the lines that are printed on a terminal of this width."""
     ours, theirs = pty.openpty()
     environment = {**os.environ, "COLUMNS": str(columns), "TERM": "dumb"}
     subprocess.run([sys.executable, "-c", PROGRAM], stdout=theirs, env=environment, check=True)

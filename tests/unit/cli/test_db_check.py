@@ -96,7 +96,7 @@ def test_error_found_only_by_the_daemon_is_listed(database, monkeypatch):
     assert problem.sentence == "something new"
 
 
-# rivals
+# competing entries
 
 
 def placed(rows):

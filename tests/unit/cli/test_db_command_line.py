@@ -100,7 +100,7 @@ def test_an_interrupted_command_leaves_no_copy_behind(database, tmp_path, number
         "import os, signal, sys\n"
         "import pmxcfs.cli.db.check as checking, pmxcfs.cli.db.command_line as db\n"
         "print(flush=True)\n"
-        # A shell has it ignored by what it starts in the background, these tests included.
+        # Background jobs of a shell ignore SIGINT, and these tests may run as one.
         "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
         f"checking.check_rows = lambda found: os.kill(os.getpid(), {int(number)})\n"
         f"sys.argv = ['pmxcfs-db', 'check', {str(database)!r}]\n"

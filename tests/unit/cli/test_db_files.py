@@ -98,7 +98,8 @@ def test_check_warns_that_a_copy_by_sqlite_lacks_the_journal(run, database, how)
         closing(sqlite3.connect(database)) as source,
         closing(sqlite3.connect(copy := database.with_name("copy.db"))) as target,
     ):
-        source.execute("DELETE FROM tree WHERE length(data) > 1000")  # its name is no UTF-8
+        # This entry's name is not UTF-8.
+        source.execute("DELETE FROM tree WHERE length(data) > 1000")
         source.commit()
         if how == "backup":
             source.backup(target)

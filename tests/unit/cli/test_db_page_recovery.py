@@ -12,7 +12,7 @@ FRAME = 24 + 4096
 
 @pytest.fixture(scope="module")
 def recorded(tmp_path_factory):
-    """Return a database's file and its log of several commits."""
+    """Return a database file, and its write-ahead log with several commits."""
     path = tmp_path_factory.mktemp("log") / "x.db"
     connection = apsw.Connection(str(path))
     connection.pragma("journal_mode", "wal")
@@ -34,7 +34,7 @@ def rows_for_sqlite(tmp_path, file, log):
 
 
 def rows_with_our_pages(tmp_path, file, log):
-    """Count the rows of the database that results if our pages are put into the file."""
+    """Count the database's rows after writing the recovered pages into the file."""
     content = bytearray(file.ljust(log.page_count * 4096, b"\0"))
     for number, page in log.pages.items():
         content[(number - 1) * 4096 : number * 4096] = page

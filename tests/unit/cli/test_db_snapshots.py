@@ -51,7 +51,7 @@ class Owner:
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=ROOT
         )
         if manner == "forked":
-            self._process.wait(10)  # its locks go with it, not before
+            self._process.wait(10)  # its locks are only released when it exits
         self._expect("ready")
 
     def __enter__(self):
@@ -80,7 +80,7 @@ class Owner:
 
 @pytest.fixture(params=["with locks", "forked"])
 def owner(request, path):
-    """Yield a daemon with its locks, and one that went to the background after it opened."""
+    """Yield a daemon that holds its locks, or one that lost them by forking after the open."""
     with Owner(path, request.param) as owner:
         yield owner
 
@@ -191,7 +191,7 @@ def test_copy_failure_is_reported_with_its_reason(tmp_path, name, reason):
 
 @pytest.fixture
 def no_time(monkeypatch):
-    """Let every file look as if it had just been written."""
+    """Make every file appear to have just been written."""
     monkeypatch.setattr(snapshots, "PAUSE_S", 3600)
     monkeypatch.setattr("time.sleep", lambda seconds: None)
 

@@ -18,7 +18,7 @@ LOCK_NAME = ".pmxcfs.lockfile"
 
 
 def add_in_a_log(path, name):
-    """Commit a new file and leave it in the log, as a crash does."""
+    """Commit a new file, and leave it in the write-ahead log as a crash does."""
     child = os.fork()
     if child == 0:
         database = Database.open(path, 0)

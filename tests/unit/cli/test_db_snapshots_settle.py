@@ -11,7 +11,7 @@ from tests.support.crashed_state import crash_after
 
 @pytest.fixture
 def path(tmp_path):
-    """Return a database whose daemon has died with the making of "a" in the journal only."""
+    """Return the database of a crashed daemon. The creation of "a" is only in the journal."""
     path = tmp_path / "config.db"
     crash_after(path, Create(b"a"), brought=[Create(b"z"), Delete(b"z")])
     return path

@@ -42,7 +42,7 @@ def conf(version, extra="", host=HOST):
     [
         (conf(7), 7),
         (b"# copied, with config_version: 40\n" + conf(7), 7),
-        (conf(7, "totem {\n  config_version: 9\n}"), 9),  # corosync takes the last
+        (conf(7, "totem {\n  config_version: 9\n}"), 9),  # corosync uses the last value
         (conf(7, "logging {\n  config_version: 9\n}"), 7),
         (b"totem {\n  version: 2\n}", 0),
         (b"", 0),
@@ -66,7 +66,8 @@ def test_version_is_parsed_like_corosync(text, version):
         (conf(10), conf(9), PublishResult.WRITTEN),
         (conf(1), None, PublishResult.WRITTEN),
         (conf(1), b"", PublishResult.WRITTEN),
-        (conf(1), conf(2, "nonsense"), PublishResult.WRITTEN),  # with that, corosync does not start
+        # corosync cannot start with this file.
+        (conf(1), conf(2, "nonsense"), PublishResult.WRITTEN),
         (conf(3)[:-3], conf(2), PublishResult.BROKEN),
         (conf(3, "nonsense"), None, PublishResult.BROKEN),
         (conf(1, "nonsense"), conf(1, "nonsense"), PublishResult.SAME),
@@ -88,7 +89,7 @@ def host_path(tmp_path):
 
 @pytest.fixture(autouse=True)
 def reload_with(monkeypatch, tmp_path):
-    """Return a function that sets the command for a reload. At first it only notes that it ran."""
+    """Return a function that sets the reload command. The default only records that it ran."""
 
     def use(*command):
         monkeypatch.setattr(host_config, "RELOAD_COMMAND", command)
@@ -112,7 +113,7 @@ async def publisher(nursery, host_path):
 
 
 async def publish(publisher, text, *, notify=True):
-    """Publish a text, and return what was logged until the publisher was idle again."""
+    """Publish a configuration; return what was logged until the publisher was idle again."""
     with capture_logs() as lines:
         publisher.put(text, notify=notify)
         await publisher.in_effect()
@@ -121,7 +122,7 @@ async def publish(publisher, text, *, notify=True):
 
 
 class SlowDisk:
-    """Holds up each write of the host's file until the test lets it go on."""
+    """Blocks each write of the host's corosync.conf until the test releases it."""
 
     def __init__(self):
         self.texts = []
@@ -218,7 +219,7 @@ async def test_pending_newer_version_inherits_the_reload(publisher, host_path, d
 async def test_configuration_written_in_chunks_is_not_reported_as_invalid(publisher, monkeypatch):
     monkeypatch.setattr(host_config, "CHUNK_PAUSE_S_MAX", 1000)
     monkeypatch.setattr(host_config, "CALLER_S_MAX", 1000)
-    with trio.fail_after(20):  # the program does not wait for its own next piece
+    with trio.fail_after(20):  # the writer must not wait for its own next write
         assert await publish(publisher, conf(2)[:50]) == []
         lines = await publish(publisher, conf(2))
     assert [line["event"] for line in lines] == ["wrote corosync's configuration"]
@@ -230,7 +231,7 @@ async def test_configuration_written_in_chunks_is_not_reported_as_invalid(publis
 async def test_caller_waits_only_for_a_reload_and_with_a_timeout(
     autojump_clock, publisher, host_path, monkeypatch, notify, takes_s, waited_s
 ):
-    async def without_thread(call, *arguments):  # during which the clock would jump
+    async def without_thread(call, *arguments):  # the mock clock would jump during a thread
         await trio.lowlevel.checkpoint()
         return call(*arguments)
 
@@ -246,7 +247,7 @@ async def test_manually_edited_host_file_is_backed_up(publisher, host_path):
     by_hand = conf(1, "# by hand")
     host_path.write_bytes(by_hand)
     lines = await publish(publisher, conf(1))
-    lines += await publish(publisher, conf(2))  # replaces what came from the tree: nothing to keep
+    lines += await publish(publisher, conf(2))  # the old file came from the tree: no backup
     [kept] = kept_beside(host_path)
     assert kept.read_bytes() == by_hand
     assert [line["kept"] for line in lines if line["log_level"] == "warning"] == [str(kept)]
@@ -265,7 +266,7 @@ async def stop_while_writing(host_path, disk):
 
 
 async def test_corosync_is_reloaded_even_during_daemon_shutdown(host_path, disk, monkeypatch):
-    """The next start would find the same text on the host, and nothing to do."""
+    """The next start would find the host's file up to date, and skip the reload."""
     monkeypatch.setattr(host_config, "RELOAD_DELAY_S", 0.3)
     await stop_while_writing(host_path, disk)
     assert reloads(host_path) == 1

@@ -31,7 +31,7 @@ WITHOUT_US = ConfigurationChange((OTHER,), left=(ME,))
 
 @dataclass
 class World:
-    """What all connections of a test share: answers to requests, and what was requested."""
+    """The state that a test's connections share: prepared answers, and recorded requests."""
 
     calls: list[str] = field(default_factory=list)
     failures: dict[str, list[Code]] = field(default_factory=dict)
@@ -56,7 +56,7 @@ class World:
 
 
 class FakeHandle:
-    """A connection whose events are what a test puts in."""
+    """A fake connection that delivers the events which the test supplies."""
 
     me = ME
 
@@ -116,7 +116,7 @@ class FakeHandle:
 
 
 class Rig:
-    """A group that runs, its present connection, and the batches that its sink was given."""
+    """A running group member, its current connection, and the batches that its sink received."""
 
     def __init__(self, world):
         self.world = world
@@ -152,7 +152,7 @@ class Rig:
 
 @pytest.fixture(autouse=True)
 def clock():
-    """Stand still, so that nothing times out, however busy the machine is."""
+    """Return a frozen clock, so that nothing times out on a loaded machine."""
     return MockClock()
 
 
@@ -236,7 +236,7 @@ async def test_a_refused_join_is_tried_again_over_a_new_connection(rig):
 
 @pytest.mark.parametrize("is_alone", [False, True])
 async def test_rejoin_backoff_applies_only_if_the_member_was_not_alone(rig, is_alone):
-    """A node that is cut off for a moment, again and again, costs nobody a synchronisation."""
+    """A node that is briefly isolated again and again causes no synchronisation on other nodes."""
     with capture_logs() as lines:
         for number in (1, 2):
             await rig.requested("join", number)

@@ -22,7 +22,7 @@ def test_error_message_has_the_call_and_the_reason():
 
 
 class OpenHandle(CpgHandle):
-    """A connection with the number 7, and without a corosync."""
+    """A fake connection with the handle 7, which needs no corosync."""
 
     def __init__(self, end):
         super().__init__()
@@ -61,7 +61,7 @@ def test_a_group_name_that_is_too_long_is_a_programming_error(handle):
 
 
 def test_messages_are_sent_whole_with_agreed_ordering(handle, monkeypatch):
-    """With the number of it that the reference's calls were recorded with."""
+    """The guarantee has the same value as in the recorded calls of the C daemon."""
     calls = []
 
     def mcast(handle_id, guarantee, data, size_bytes):

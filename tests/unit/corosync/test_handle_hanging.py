@@ -19,7 +19,7 @@ from pmxcfs.corosync.handle import (
 
 
 class HangingHandle(Handle[None]):
-    """A connection whose requests hang until it is cut or the test lets them go."""
+    """A connection whose requests block until it is closed, or the test releases them."""
 
     def __init__(self):
         self.ours, self.theirs = socket.socketpair()

@@ -15,7 +15,7 @@ RING = frozenset({NodeId(1), NodeId(2)})
 
 
 class TellingHandle(QuorumHandle):
-    """A connection to a corosync that sees a majority, until the other end of a line closes."""
+    """A fake connection to a quorate corosync, which lasts until its peer closes."""
 
     def __init__(self):
         super().__init__()
@@ -47,7 +47,7 @@ def handle(monkeypatch):
 
 
 class Told:
-    """The reports of a watch, to be waited for."""
+    """Collects the reports of a quorum watch, so that a test can wait for them."""
 
     def __init__(self):
         self.send, self._receive = trio.open_memory_channel[bool](10)
@@ -95,7 +95,7 @@ async def test_the_loss_of_corosync_is_a_loss_of_quorum(handle, told):
 
 
 async def test_quorum_can_be_polled_synchronously(handle):
-    """The group's messages come by another way, and may be sooner than the word of quorum."""
+    """Group messages use another connection, and may arrive before the quorum notification."""
     listens, rings = trio.Event(), list[frozenset[NodeId]]()
     watch = QuorumWatch(lambda quorate: listens.set(), on_ring=rings.append)
     watch.look()

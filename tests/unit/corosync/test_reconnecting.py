@@ -12,7 +12,7 @@ from tests.support.log_capture import capture_logs
 
 
 async def connect(client):
-    """Make an attempt that reaches corosync, and ends at once."""
+    """Make a connection attempt that succeeds, and ends immediately."""
 
     async def use(handle):
         await trio.lowlevel.checkpoint()
@@ -23,7 +23,7 @@ async def connect(client):
 
 @pytest.fixture(autouse=True)
 def _without_threads(monkeypatch):
-    """The clock of a test would jump while a thread works."""
+    """Avoid worker threads, because the mock clock would jump while one runs."""
 
     async def call_here(call, *arguments):
         await trio.lowlevel.checkpoint()
@@ -105,7 +105,7 @@ async def test_repeated_leaves_back_off_exponentially(autojump_clock):
 
 
 async def test_long_membership_resets_the_backoff(autojump_clock):
-    """Counted from one leave to the next, of which a second was spent outside."""
+    """The time counts from one leave to the next, including one second outside the group."""
     with capture_logs() as lines:
         assert await _pauses_after_leaving(3, stays_s=BACKOFF_RESET_S - 1) == [1.0, 1.0, 1.0]
     assert lines == []
@@ -161,5 +161,5 @@ async def test_backoff_is_measured_from_the_leave_that_caused_it(autojump_clock)
     await client.turn()
     await trio.sleep(30 * 24 * 3600)
     began_s = trio.current_time()
-    await client.turn()  # we are back from a leave that cost nobody anything
+    await client.turn()  # rejoined after a leave that affected no other node
     assert trio.current_time() - began_s <= GAP_S

@@ -14,7 +14,7 @@ PIECE_BYTES = 100
 
 
 class Bell:
-    """Wakes whoever waits for something to become true."""
+    """Wakes the tasks that wait for a condition."""
 
     def __init__(self):
         self._event = trio.Event()
@@ -29,7 +29,7 @@ class Bell:
 
 
 class FakeCpg:
-    """Takes messages as a connection does, or refuses as it is told to."""
+    """A fake connection that accepts messages, or refuses them as the test specifies."""
 
     def __init__(self, bell):
         self.bell = bell
@@ -70,7 +70,7 @@ class FakeCpg:
 
 
 class Rig:
-    """A sender that is open, its connection, and what came back as failed."""
+    """An open sender, its connection, and the messages that were reported as failed."""
 
     def __init__(self, cpg):
         self.cpg = cpg

@@ -14,7 +14,7 @@ STEPS = ["put", "put all", "start", "start some", "undo", "deliver", "lose", "ta
 
 
 class Model:
-    """What waits and what is under way, as lists."""
+    """A list-based model of the queued messages and those in flight."""
 
     def __init__(self):
         self.waiting = []

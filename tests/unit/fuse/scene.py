@@ -27,7 +27,7 @@ OTHER = Member(NodeId(0), Pid(43))
 
 
 class SpyDriver(Driver):
-    """A driver that remembers what was sent to the members."""
+    """A driver that records the messages sent to the group."""
 
     def __init__(self, replica):
         super().__init__(replica, Disk(), lambda: NOW_S, lambda: NOW_S)
@@ -67,7 +67,7 @@ class Scene:
         self.driver.feed([QuorumChanged(is_quorate)])
 
     async def others(self, *operations):
-        """Do as another node would: change the tree without any request of our kernel."""
+        """Change the tree as another node would, without a request from the local kernel."""
         for operation in operations:
             await Driver.submit(self.driver, operation)
 
@@ -112,7 +112,7 @@ class Scene:
         return await self.fs.create(parent, name, S_IFREG | 0o640, CALLER)
 
     def before_next_delivery(self, *operations):
-        """Have the group deliver another node's changes before our next one."""
+        """Make the group deliver another node's changes before this node's next change."""
 
         def deliver():
             self.driver.before_delivery = lambda: None

@@ -38,7 +38,7 @@ async def test_remote_change_racing_with_own_write_still_replaces_the_inode_id(s
 
 
 async def test_inode_id_is_retired_if_its_write_reached_another_file(scene):
-    """Changes go by path. The kernel has cached the bytes for the file that is the backup now."""
+    """Changes are addressed by path. The kernel cached the data for what is now the backup file."""
     number = await scene.find("f")
     scene.before_next_delivery(Rename(b"f", b"f~"), Create(b"f"))
     await scene.write(number, 0, b"own")
@@ -47,7 +47,7 @@ async def test_inode_id_is_retired_if_its_write_reached_another_file(scene):
 
 
 async def test_change_racing_with_a_rename_is_applied_at_the_new_path(scene):
-    """A guest that is migrated while its configuration is being written."""
+    """This happens if a guest is migrated while its configuration is being written."""
     number = await scene.find("f")
     scene.before_next_delivery(Rename(b"f", b"g"))
     assert await scene.write(number, 3, b"er") == 2
@@ -108,7 +108,7 @@ async def test_open_file_follows_its_path_after_a_synchronisation(scene):
 
 @pytest.mark.parametrize(("mine", "theirs"), [("draft", "theirs"), ("a/conf", "b/conf")])
 async def test_open_file_never_affects_another_with_the_same_inode_number(mine, theirs):
-    """Nodes that are cut off from each other give the same numbers to different entries."""
+    """Partitioned nodes assign the same inode numbers to different entries."""
     scene = Scene()
     await scene.make(mine, b"mine")
     number, inode = await scene.find(mine), scene.entry(mine).inode
@@ -131,7 +131,7 @@ async def test_removed_directory_is_empty_and_refuses_new_entries(scene):
 
 
 async def test_overlong_name_is_omitted_from_the_listing(scene):
-    """Databases and members may have some."""
+    """Such names can come from a database or from another member."""
     long, longest = b"l" * (NAME_BYTES_MAX + 1), b"b" * NAME_BYTES_MAX
     await scene.others(Mkdir(b"d"), Create(b"d/" + long), Create(b"d/" + longest))
     assert names(scene, await scene.find("d")) == [b".", b"..", longest]

@@ -51,7 +51,7 @@ async def test_an_empty_file_grows_by_a_write_of_zeros():
 
 
 async def test_file_with_size_but_no_data_reads_as_zeros_and_is_fixed_by_truncation():
-    """Such a file is there for a moment only, until our own answer to it has come back."""
+    """Such a file only exists briefly, until this node's corrective write is delivered."""
     scene = Scene()
     await scene.make("f", b"")
     scene.driver.replica.memdb.apply(Write(b"f", 9, b"", truncate=True), 0, 0, 0)
@@ -96,7 +96,7 @@ async def test_existing_file_is_not_logged_as_a_vmid_in_use():
 
 
 def follow_with(scene, *changes):
-    """Have another node make these changes before our next request hears that it was done."""
+    """Apply another node's changes between our next request and its completion."""
 
     def make():
         scene.driver.before_answer = lambda: None
@@ -131,7 +131,7 @@ async def test_created_file_follows_an_immediate_remote_rename():
 
 
 async def test_setting_mtime_of_the_root_is_accepted_and_ignored():
-    """Who restores a whole tree, as rsync and tar do, sets its time in the end."""
+    """Tools that restore a whole tree, such as rsync and tar, set the root's mtime at the end."""
     scene = Scene()
     assert (await scene.setattr(ROOT_ID, mtime_s=1)).mtime_s == 0
     assert scene.driver.sent == []
@@ -139,7 +139,7 @@ async def test_setting_mtime_of_the_root_is_accepted_and_ignored():
 
 @pytest.mark.parametrize("how", ["write", "truncate"])
 async def test_fsync_fails_at_once_after_a_refused_write_and_only_then(how):
-    """An editor that waited for quorum there would put the old text over what others have saved."""
+    """An editor that waited for quorum in fsync would overwrite newer changes with old content."""
     scene = Scene()
     await scene.make("f", b"text")
     number = await scene.find("f")

@@ -15,11 +15,11 @@ from pmxcfs.loop.coroutines import Future
 from tests.unit.fuse.scene import Scene
 
 NOBODY = 0
-"""A thread that is not there."""
+"""The id of a thread that does not exist."""
 
 
 class Kernel:
-    """Requests of a kernel that is not there: a number each, and what it was answered."""
+    """A fake kernel that numbers its requests, and records the replies."""
 
     def __init__(self, monkeypatch):
         self.answers = {}
@@ -88,7 +88,7 @@ async def test_failing_reply_returns_eio(kernel):
 
 
 async def test_failing_callback_still_replies_with_eio(kernel, monkeypatch):
-    monkeypatch.setattr(kernel.operations, "fsync", None)  # it cannot be called
+    monkeypatch.setattr(kernel.operations, "fsync", None)  # calling it raises an error
     lowlevel.answer_with(kernel.requests)
     lib.pmxcfs_on_fsync(ffi.NULL, 2)
     assert kernel.refused == [EIO]

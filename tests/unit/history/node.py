@@ -163,7 +163,7 @@ class Node:
             return Planner(timeline, self.read_state).plan(Request(target, scopes, is_exact))
 
     def undone(self, *scopes, **options):
-        """Return what an undo would write to each path; else its verb, or why it refuses."""
+        """Return what an undo would write to each path, its other operation, or why it refuses."""
         steps = self.steps(*scopes, **options)
         if isinstance(steps, Ambiguity):
             return steps

@@ -55,14 +55,14 @@ def test_tasks_and_workers_are_identified_by_their_process_title(title, program,
 
 
 class Processes:
-    """What the kernel says of processes that are not there."""
+    """Fake /proc entries for processes that do not exist."""
 
     def __init__(self, directory):
         self.directory = directory
         self.authors = AuthorTracker(str(directory))
 
     def add(self, number, name, line, parent=1, owner=0):
-        """Add one; without a line, its memory is locked, and who reads the line waits."""
+        """Add a process. Without a command line, reading its cmdline blocks as on locked memory."""
         place = self.directory / str(number)
         place.mkdir()
         place.joinpath("loginuid").write_text(f"{NO_LOGIN}")
@@ -124,7 +124,7 @@ def test_program_and_action_are_known_without_the_command_line(processes, name, 
     processes.add(7, name, None)
     processes.directory.joinpath("7/loginuid").write_text("1000")
     author = processes.caller(7).author
-    processes.directory.joinpath("7/cmdline").write_text("late\0")  # the lock is free again
+    processes.directory.joinpath("7/cmdline").write_text("late\0")  # unblocks the reader
     assert (author.program, author.session) == (program, session)
 
 

@@ -24,7 +24,7 @@ def hides_private(path):
 
 
 class Node:
-    """A tree with a tap; operations of a batch are applied before the tap hears of them."""
+    """A tree with a history tap, which is notified only after a whole batch is applied."""
 
     def __init__(self):
         self.memdb = Memdb(Tree.new(), NOW_S)

@@ -31,7 +31,7 @@ GUESTS = tuple(b"nodes/%s/lxc/%d.conf" % (n, vmid) for n in (b"a", b"b") for vmi
 
 @dataclass
 class Command:
-    """What somebody has run. It is ``ordinary`` if a plain undo must not ask about it."""
+    """A command that a user has run. It is ``ordinary`` if a plain undo must not ask about it."""
 
     name: str
     before: dict
@@ -65,7 +65,7 @@ class Model:
         self.commands.append(Command(name, self.node.files()))
         self.story.append(name)
 
-    # What people do
+    # User actions
 
     def act(self):
         chance, node = self.chance, self.node
@@ -144,7 +144,7 @@ class Model:
             self.node.pause(60)
             self.remove(path) if self.chance.random() < 0.4 else self.node.save(path, text)
 
-    # The judge
+    # Checks
 
     def run(self, line):
         self.begin(line)
@@ -205,7 +205,7 @@ class Model:
             self.require(is_restored or is_moved_guest(path, wanted, after), "it is not restored")
 
     def judge_choice(self, command, is_named):
-        """A choice gives a state that the named paths have had, or reports what it leaves."""
+        """Check that a choice restores an earlier state of the paths, or reports what it skips."""
         trees = [each.before for each in self.commands]
         before = self.node.files()
         said = self.run(command)[1]

@@ -19,8 +19,8 @@ CONFIG = (
 @pytest.mark.parametrize(
     ("names", "found"),
     [
-        ([b"name"], [(b"name", b"second")]),  # the search ends with the first repetition
-        ([b"name", b"end"], [(b"name", b"third")]),  # or with as many as were asked for
+        ([b"name"], [(b"name", b"second")]),  # the search stops at the first repeated key
+        ([b"name", b"end"], [(b"name", b"third")]),  # or when all requested keys are found
         ([b"name", b"name"], [(b"name", b"second"), (b"name", b"second")]),
         ([b"end", b"lock"], [(b"end", b"1"), (b"lock", b"tab")]),
         ([b"tags"], []),
@@ -92,4 +92,4 @@ def test_reading_many_configurations_yields_to_other_tasks(monkeypatch):
             pauses += 1
     assert pauses == 100 // module.GUESTS_PER_CLOCK_CHECK
     assert len(json.loads(text)) == 100
-    properties.text(memdb.tree, memdb.guests, [b"name"])  # nothing is new, so at once
+    properties.text(memdb.tree, memdb.guests, [b"name"])  # fully cached, so it does not pause

@@ -10,7 +10,7 @@ MEMBERS = encode_response(RequestId.GET_MEMBERS)[:16]
 
 
 class Rig:
-    """A daemon that counts what it is asked, and the answers of its proxy."""
+    """A fake daemon that counts its requests, and the response cache of its proxy."""
 
     def __init__(self):
         self.daemon = SharedPage()
@@ -52,7 +52,7 @@ def test_responses_are_cached_per_privilege_and_buffer_size(rig):
         (RequestId.VERIFY_TOKEN, b""),
         (RequestId.GET_FILE, b"//priv/authkey.key\0"),
         (RequestId.GET_FILE, b"nodes/x/priv/key"),
-        (99, b""),  # a request that somebody adds
+        (99, b""),  # a request type that may be added later
     ],
 )
 def test_writes_secrets_and_time_dependent_requests_are_not_cached(rig, request_id, payload):

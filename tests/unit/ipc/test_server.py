@@ -33,7 +33,7 @@ def echo(client, request):
 
 
 def ask(count, payload):
-    """Ask so many things that the proxy cannot know, as long as none is asked again."""
+    """Send distinct requests, so that the proxy cannot answer any from its cache."""
     connection = IpcConnection(NAME.encode())
     for number in range(count):
         question = b"%d" % number + payload
@@ -117,7 +117,7 @@ async def test_proxy_out_of_descriptors_stays_idle_while_clients_wait(nursery, m
 
 
 def _rests(pid):
-    """Raise unless a process sleeps whenever we look."""
+    """Raise an error unless a process is sleeping at every sample."""
     states = {
         Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] for _ in range(500)
     }
@@ -167,7 +167,7 @@ async def test_proxy_inherits_neither_working_directory_modules_nor_secrets(
 
 
 async def test_request_flood_does_not_starve_other_tasks(monkeypatch):
-    """However many clients ask at once: who reads /etc/pve must not wait for all of them."""
+    """Readers of /etc/pve must not wait for all IPC clients, however many there are."""
     monkeypatch.setattr(daemon_channel, "TIME_SLICE_S", 0.0)
     turns = []
     answered = []
@@ -198,7 +198,7 @@ async def test_request_flood_does_not_starve_other_tasks(monkeypatch):
 
 
 async def test_partial_response_is_completed_before_the_next_begins(nursery):
-    """Otherwise many questions drop what was read for each other, and none ends."""
+    """Otherwise concurrent requests evict each other's cached data, and none completes."""
     pieces = []
 
     def answer(client, request):

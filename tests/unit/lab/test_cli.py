@@ -19,7 +19,7 @@ def _no_labs(tmp_path, monkeypatch):
 
 
 def run(capsys, *arguments):
-    """Run the program, which must fail; return what it said."""
+    """Run the program, which must fail; return its error output."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("sys.argv", ["pmxcfs-lab", *arguments])
         with pytest.raises(SystemExit) as caught:
@@ -76,7 +76,7 @@ def test_suggested_commands_can_be_pasted():
 
 
 def test_run_refuses_an_existing_lab(capsys, monkeypatch):
-    """It would remove that in the end, with all its data."""
+    """A run removes its lab at the end, which would destroy the existing lab's data."""
     monkeypatch.setattr(runs, "existing_labs", lambda: ["mine"])
     monkeypatch.setenv("LAB", "mine")
     said = run(capsys, "run", "--minutes", "1")

@@ -21,7 +21,7 @@ def test_broken_docker_engine_is_reported(runs, problem, tmp_path):
     with socket.socket(socket.AF_UNIX) as engine:
         if runs:
             engine.bind(path)
-            engine.listen()  # and that is all
+            engine.listen()  # but never answers
         ended = subprocess.run(
             [sys.executable, "-c", PROGRAM, "--provider", "docker", "up"],
             capture_output=True,

@@ -44,7 +44,7 @@ def paper(layout):
 
 @pytest.fixture
 def systemd(tmp_path, monkeypatch):
-    """A folder for units, with a `systemctl` that shows the file "shown" as pve-cluster's state."""
+    """A unit directory, and a fake `systemctl` that reads pve-cluster's state from "shown"."""
     program = tmp_path / "systemctl"
     program.write_text(f'#!/bin/sh\ncd {tmp_path}; [ "$1" != show ] || cat corosync shown\n')
     program.chmod(0o755)
@@ -57,7 +57,7 @@ def systemd(tmp_path, monkeypatch):
 
 @pytest.fixture
 def images(tmp_path, monkeypatch, layout):
-    """An empty store, whose builds only note their packages."""
+    """An empty image store, whose builds only record their package lists."""
 
     def build(folder, recipe, log, say):
         (folder / "var/lib/dpkg").mkdir(parents=True)
@@ -79,7 +79,7 @@ def images(tmp_path, monkeypatch, layout):
         ((7, 0, 0, ""), {"pid": 7, "exit_status": None}),
         ((0, 1, 64, ""), {"pid": None, "exit_status": 64}),
         ((0, 2, 9, ""), {"pid": None, "exit_status": 137}),
-        ((0, 2, 9, 12), {"pid": None, "exit_status": None}),  # it is about to start again
+        ((0, 2, 9, 12), {"pid": None, "exit_status": None}),  # the service is about to restart
     ],
 )
 def test_the_state_of_a_unit_is_reported_like_that_of_a_process(systemd, shown, state):

@@ -92,7 +92,7 @@ def test_partition_sides_are_derived_from_the_rules():
 
 
 class Wires:
-    """A switch whose ports are sockets, and a clock that stands still until told."""
+    """A switch with sockets as ports, and a clock that only the test advances."""
 
     def __init__(self, count):
         self.now_s = 0.0

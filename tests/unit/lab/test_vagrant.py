@@ -38,7 +38,7 @@ if name == "sudo":
 
 
 class Host:
-    """A machine whose vagrant, ssh and sudo are made up."""
+    """A host with fake vagrant, ssh and sudo commands."""
 
     def __init__(self, folder):
         self._folder = folder
@@ -51,7 +51,7 @@ class Host:
             program.chmod(0o755)
 
     def set(self, **answers):
-        """Have programs, and verbs of vagrant, answer (status, output, errors)."""
+        """Set the (status, stdout, stderr) of programs and of vagrant's subcommands."""
         self.answers |= answers
         (self._folder / "answers").write_text(json.dumps(self.answers))
 

@@ -8,7 +8,7 @@ from tests.support.coroutines import start
 
 
 class Story:
-    """What became of a coroutine."""
+    """Records the outcome of a coroutine."""
 
     def __init__(self, coroutine):
         self.done = []

@@ -28,12 +28,12 @@ def in_loop(test):
 
         event_loop.run(within_time)
 
-    run.__signature__ = inspect.signature(test)  # pytest reads there which fixtures it takes
+    run.__signature__ = inspect.signature(test)  # pytest finds the test's fixtures here
     return run
 
 
 class Pipe:
-    """What is written to one end is served at the other."""
+    """A pipe whose read end is served by the event loop."""
 
     def __init__(self):
         self.reader, self.writer = os.pipe()
@@ -98,7 +98,7 @@ async def test_tasks_run_while_descriptors_are_busy(pipes):
     pipe, _ = pipes
 
     def never_done():
-        return True  # leaves what there is to read
+        return True  # leaves the data unread
 
     async with trio.open_nursery() as nursery:
         pipe.write(b"a")

@@ -16,7 +16,7 @@ def policy():
 
 @pytest.fixture
 def corosync(monkeypatch, tmp_path):
-    """Return a function that starts something with corosync's PID file, and a policy."""
+    """Return a function that starts a fake corosync with a PID file and a scheduling policy."""
     started = []
 
     def start(policy=os.SCHED_RR):
@@ -33,7 +33,7 @@ def corosync(monkeypatch, tmp_path):
 
 
 def policies(monkeypatch, prepare=lambda: None):
-    """Return the loop's policy at a raised priority, of a thread started then, and later."""
+    """Return the policies of the raised loop, of a thread that it starts, and of the loop later."""
     now_s = 1.0
     for module in (priority, event_loop):
         monkeypatch.setattr(module, "monotonic", lambda: now_s)
@@ -45,7 +45,7 @@ def policies(monkeypatch, prepare=lambda: None):
         seen.append(policy())
         await in_thread(lambda: seen.append(policy()))
         now_s += priority.PRIORITY_S + 1
-        for _ in range(2):  # the loop looks at its clock
+        for _ in range(2):  # lets the loop read its clock
             await in_thread(lambda: None)
         seen.append(policy())
 
@@ -53,7 +53,7 @@ def policies(monkeypatch, prepare=lambda: None):
         prepare()
         event_loop.run(main)
 
-    thread = threading.Thread(target=run)  # the policy is that of a thread
+    thread = threading.Thread(target=run)  # scheduling policies are per thread
     thread.start()
     thread.join()
     return seen
@@ -82,7 +82,7 @@ def test_loop_yields_to_corosync_on_a_single_processor(corosync, monkeypatch, pr
 
 @pytest.mark.needs("root")
 def test_loop_has_no_real_time_priority_unless_corosync_does(corosync, monkeypatch):
-    assert policies(monkeypatch) == ORDINARY  # there is none
+    assert policies(monkeypatch) == ORDINARY  # corosync is not running
     corosync(os.SCHED_OTHER)
     assert policies(monkeypatch) == ORDINARY
 

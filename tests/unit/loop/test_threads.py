@@ -59,7 +59,7 @@ run(main)
 
 
 def output_without_processes(program):
-    """Return what a program prints that reads a line, and has no more processes then."""
+    """Return the output of a program that cannot create threads after reading its first line."""
     with subprocess.Popen(
         [sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as running:
@@ -73,7 +73,7 @@ def output_without_processes(program):
 
 @pytest.mark.slow
 def test_stalled_loop_needs_no_new_thread():
-    """As a disk that stands still holds it up."""
+    """A hung disk can stall the loop in this way."""
     assert output_without_processes(HELD_UP) == "ended\n"
 
 

@@ -26,7 +26,7 @@ OPTION = re.compile(r"(?<![\w/.-])--?[a-z][a-z-]*")
 
 
 def told_by(program, *command):
-    """Return the options in the table of options of the help text."""
+    """Return the options that the help text lists."""
     ended = subprocess.run(
         [sys.executable, "-m", MODULES[program], *command, "--help"],
         capture_output=True,
@@ -37,14 +37,14 @@ def told_by(program, *command):
     )
     found = set()
     for line in ended.stdout.splitlines():
-        # Both parsers and rich's frames: options stand first on their line.
+        # In both parsers' help, also inside rich's frames, options are first on their line.
         if match := re.match(r"[\s│*]*((?:--?[a-z][\w-]*(?:,| /)?\s*)+)", line):
             found.update(OPTION.findall(match[1]))
     return found
 
 
 def in_page(text):
-    """Return what is set in bold at the beginning of a tagged paragraph."""
+    """Return the bold terms that begin the tagged paragraphs of a man page."""
     lines = text.split("\n")
     tags = [after for before, after in itertools.pairwise(lines) if before == ".TP"]
     names = re.findall(r"\\fB(.*?)\\fR", "\n".join(tags))
@@ -105,7 +105,7 @@ def test_each_shell_completes_every_option_and_command(program):
 
 
 def completed(program, *words):
-    """Ask bash what it would offer for the last word."""
+    """Return bash's completions for the last word."""
     script = (
         shells.bash(PROGRAMS[program]())
         + f"COMP_WORDS=({' '.join(repr(word) for word in (program, *words))})\n"
@@ -128,7 +128,8 @@ def test_bash_offers_commands_then_their_options_then_values():
 def test_zsh_and_fish_completions_have_valid_syntax(shell, tmp_path):
     if shutil.which(shell) is None:
         for surface in PROGRAMS.values():
-            shlex.split(getattr(shells, shell)(surface()))  # their quotes are those of all shells
+            # Quoting works the same in all these shells.
+            shlex.split(getattr(shells, shell)(surface()))
         return
     for program, surface in PROGRAMS.items():
         script = tmp_path / program

@@ -21,7 +21,7 @@ def small(monkeypatch):
 
 
 async def wait_with(driver, nursery, operation):
-    """Have a caller wait for an answer, which is that there is no such file."""
+    """Make a caller wait for an answer, which will be ENOENT."""
 
     async def call():
         with pytest.raises(OperationError):

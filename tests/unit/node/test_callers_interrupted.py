@@ -16,7 +16,7 @@ from tests.unit.node.scene import ME, OTHER, Outbox, clustered
 
 
 class Caller:
-    """A program that makes a file."""
+    """A caller that creates a file."""
 
     def __init__(self, driver):
         self.results = []

@@ -25,7 +25,7 @@ NOW_S = 1_700_000_000
 
 
 class Disk:
-    """A storage that notes what it is asked for, and refuses it when told to."""
+    """A fake storage that records its calls, and fails them on demand."""
 
     def __init__(self):
         self.asked = []
@@ -53,7 +53,7 @@ class Disk:
 
 
 class Scene:
-    """A committer, and the effects of one change that the tree in memory has already."""
+    """A committer, and the effects of one change that is already applied in memory."""
 
     def __init__(self):
         self.disk = Disk()

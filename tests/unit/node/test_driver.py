@@ -35,7 +35,7 @@ from tests.unit.node.scene import (
 
 
 class Cache:
-    """A kernel cache that remembers what was invalidated."""
+    """A fake kernel cache that records invalidations."""
 
     def __init__(self):
         self.invalidated = []
@@ -116,7 +116,7 @@ async def test_cache_is_invalidated_per_change_and_entirely_on_quorum_change():
 
 @pytest.mark.parametrize("fraction_s", [0.0, 0.2, 0.4, 0.6, 0.8])
 async def test_lock_never_expires_early_at_any_clock_phase(monkeypatch, fraction_s):
-    """Somebody asks for it again and again, by the clocks of a daemon."""
+    """A client repeatedly requests the lock's release, and the daemon's own clocks are used."""
     passed_s = 0.0
     monkeypatch.setattr(time, "clock_gettime", lambda _: 50 + fraction_s + passed_s)
     driver = standalone(Disk(), lambda: NOW_S + 0.1 + passed_s, steady_s)
@@ -130,7 +130,7 @@ async def test_lock_never_expires_early_at_any_clock_phase(monkeypatch, fraction
 
 
 def lose_tree(driver):
-    """Have a synchronisation replace the tree."""
+    """Make a synchronisation replace the tree."""
     driver.replica.step = lambda event, now_s: [ChangesDropped()]
     driver.feed([QuorumChanged(True)])
 

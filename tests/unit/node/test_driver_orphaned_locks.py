@@ -16,7 +16,7 @@ LOCK = b"priv/lock/storage-a"
 
 
 class Cluster:
-    """A node alone in its group, whose messages are delivered when the test wants it."""
+    """A node that is alone in its group, and whose messages the test delivers."""
 
     def __init__(self):
         self.outbox = Outbox()
@@ -31,7 +31,7 @@ class Cluster:
         return start(self.driver.submit(operation), results.append, results.append), results
 
     def deliver(self):
-        """Bring back what was sent, and what is sent because of that."""
+        """Deliver the sent messages, and any further ones that they cause."""
         while self.delivered < len(self.outbox.sent):
             message = self.outbox.sent[self.delivered]
             self.delivered += 1
@@ -82,7 +82,7 @@ async def test_a_lock_that_could_not_be_removed_is_removed_later(cluster, is_tak
     runner, results = cluster.ask(Delete(LOCK))
     runner.interrupt()
     assert errno_of(results) in (EBUSY, EINTR)
-    if is_taken_again:  # by others, while we were away
+    if is_taken_again:  # by another node, while this one was absent
         memdb = cluster.driver.replica.memdb
         for operation in (Delete(LOCK), Mkdir(LOCK)):
             memdb.apply(operation, 2, 0, 0)
@@ -93,7 +93,7 @@ async def test_a_lock_that_could_not_be_removed_is_removed_later(cluster, is_tak
 
 
 async def test_lock_retaken_before_the_cleanup_arrives_is_kept(cluster):
-    """The removal is on its way; others are before it in the group's order."""
+    """The removal is in flight, and other nodes' messages are ordered before it."""
     others = Cluster()
     for operation in (Mkdir(LOCK), Delete(LOCK), Mkdir(LOCK)):
         others.ask(operation)
@@ -111,7 +111,7 @@ async def test_lock_retaken_before_the_cleanup_arrives_is_kept(cluster):
 
 
 async def test_no_cleanup_is_sent_if_another_node_already_holds_the_lock(cluster):
-    """We lag behind: ours was made, has expired, and is another node's, all in one piece."""
+    """This node lags: one batch creates its lock, expires it, and grants it to another node."""
     others = Cluster()
     for operation in (Mkdir(LOCK), Delete(LOCK), Mkdir(LOCK)):
         others.ask(operation)

@@ -26,7 +26,7 @@ CLUSTER = ClusterInfo(
 
 
 class Disk:
-    """Syncs when the test lets it; ``error`` is what comes of it."""
+    """A fake disk whose sync completes when the test allows it, with the result ``error``."""
 
     def __init__(self):
         self.may_end = trio.Semaphore(0)
@@ -41,7 +41,7 @@ class Disk:
 
 
 class Scene:
-    """A driver in a group of three; the test speaks for the others."""
+    """A driver in a group of three. The test acts as the other two members."""
 
     def __init__(self, members=(ME, TWO, THREE)):
         self.sent = []
@@ -147,7 +147,7 @@ async def test_failed_sync_for_a_peer_sends_no_confirmation_and_is_retried(scene
 
 
 def answer_roll(scene, *members):
-    """Bring our call back, and the answers of these members."""
+    """Deliver this node's roll call, and the answers of these members."""
     call = next(each for each in reversed(scene.sent) if each.type is FsyncMessageType.CALL)
     answer = Message(FsyncMessageType.HERE, call.point).encode()
     scene.driver.feed([Delivered(ME, call.encode())])

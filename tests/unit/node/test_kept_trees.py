@@ -24,7 +24,7 @@ LOSING = KeepTree(
 
 
 class Parts:
-    """Stands for both drivers: takes the function, the lines of the cluster log, and values."""
+    """A fake of both drivers, which records the callback, cluster log entries and values."""
 
     def __init__(self):
         self.replica = Replica(a_memdb(), node_name="node1", standalone=False)
@@ -55,7 +55,7 @@ async def test_merge_state_is_stored_before_shutdown_and_announced_in_the_cluste
         b"this node has changes that the cluster does not have: run pmxcfs-ctl merge on it"
     ]
     assert len(list(tmp_path.glob("config.db.common-*-2"))) == 1
-    store(LOSING)  # too late, and no error
+    store(LOSING)  # a late call is ignored
 
 
 async def test_a_tree_that_an_earlier_process_has_kept_is_published_until_it_is_dismissed(

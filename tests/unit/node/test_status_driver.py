@@ -30,7 +30,7 @@ def test_status_works_locally_without_a_group():
 
 
 class Archive:
-    """Keeps what it gets."""
+    """A fake archive that records what it receives."""
 
     def __init__(self):
         self.kept = []
@@ -66,7 +66,7 @@ async def test_client_changes_are_flushed_soon_and_at_shutdown(autojump_clock):
 
 
 class Recorder:
-    """A group that notes what is asked of it."""
+    """A fake group that records its calls."""
 
     def __init__(self):
         self.sent = []

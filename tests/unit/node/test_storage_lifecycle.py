@@ -37,7 +37,7 @@ class Scene:
 
     @contextlib.asynccontextmanager
     async def running(self):
-        """Run the node; in the end it has closed its database."""
+        """Run the node. Its database is closed when the block ends."""
         database = Database.open(self.path, 0)
         memdb = Memdb(database.load(), 0)
         with (
@@ -55,7 +55,7 @@ class Scene:
                 yield driver
 
     def saved(self, path=None):
-        """Return the names in the file itself."""
+        """Return the names that are stored in the database file."""
         with contextlib.closing(apsw.Connection(str(path or self.path))) as connection:
             rows = connection.execute("SELECT name FROM tree WHERE inode > 0").fetchall()
         return {name for (name,) in rows}
@@ -68,7 +68,7 @@ class Scene:
 
 @pytest.fixture
 def scene(tmp_path, monkeypatch):
-    """Time alone brings no look at the database, which would notice other programs, too."""
+    """Return a scene without timed database updates, which would also detect external changes."""
     monkeypatch.setattr(writer, "QUIET_S", 3600)
     monkeypatch.setattr(writer, "BEHIND_S_MAX", 3600)
     return Scene(tmp_path / "config.db")
@@ -130,7 +130,7 @@ async def test_a_removed_journal_is_created_again(scene):
 
 @pytest.mark.parametrize("is_noticed", [False, True])
 async def test_backup_copied_over_the_database_is_left_unchanged(scene, tmp_path, *, is_noticed):
-    """By ``cp BACKUP config.db``. The node's own tree is kept."""
+    """The operator runs ``cp BACKUP config.db``. The node's own tree is saved as a kept tree."""
     backup = tmp_path / "backup.db"
     write_database(backup, Tree.new().entries())
     async with scene.running() as driver:

@@ -27,7 +27,7 @@ def options(tmp_path):
 
 
 def start(options):
-    """Load the database as a start does."""
+    """Load the database as the daemon does at startup."""
     database = Database.open(options.database, now_s=0)
     try:
         return load(database, options)
@@ -68,7 +68,7 @@ def test_existing_database_imports_nothing(options):
 
 
 def test_import_of_corosync_conf_is_atomic(options, monkeypatch):
-    """Else a crash on the way would leave a cluster with an empty configuration."""
+    """Otherwise a crash during the import would leave the cluster with an empty configuration."""
     commit, calls = Database.commit, []
 
     def crash_after_the_first(database, changes):
@@ -109,7 +109,7 @@ def test_unreadable_corosync_conf_fails_the_start(options, monkeypatch):
 @pytest.mark.parametrize(
     ("operation", "is_cluster"),
     [
-        (Create(b"corosync.conf"), True),  # an empty one, too
+        (Create(b"corosync.conf"), True),  # an empty file counts too
         (Mkdir(b"corosync.conf"), False),
         (Create(b"corosync.conf.new"), False),
         (None, False),

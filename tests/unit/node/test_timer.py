@@ -9,7 +9,7 @@ from pmxcfs.replication.replica import VerifyDue
 
 
 class Listener:
-    """Notes what it is told; waits for something as long as the test says so."""
+    """Records timer ticks, and requests them for as long as the test specifies."""
 
     def __init__(self, *, needs_time):
         self.needs_time = needs_time
@@ -47,7 +47,7 @@ async def test_new_wait_is_timed_from_its_start(autojump_clock, nursery):
     await trio.sleep(3.1)
     assert [passed_s for _, passed_s in listener.told] == pytest.approx([0.5, 1.0, 1.0])
     listener.needs_time = False
-    await trio.sleep(1.0)  # the step that was under way
+    await trio.sleep(1.0)  # lets the current period finish
     listener.told.clear()
     await trio.sleep(IDLE_PERIOD_S / 5)
     assert not listener.told

@@ -25,7 +25,7 @@ ln -sf /bin/true /usr/lib/pmxcfs/bin/python
 touch /usr/lib/pmxcfs/default-options
 exec "$@"
 """
-"""Run a command that may change anything: it does so in the directory ``$0``."""
+"""A script that runs a command with all its changes redirected to the directory ``$0``."""
 
 
 class Host:
@@ -55,13 +55,13 @@ class Host:
             systemctl.write('[ "$1" != is-active ] || echo failed\n')
 
     def pretend_to_have(self, version):
-        """Let dpkg say that this version of the package is installed."""
+        """Make dpkg report that this version of the package is installed."""
         program = self._programs / "dpkg-query"
         program.write_text(f"#!/bin/sh\nprintf {version}\n")
         program.chmod(0o755)
 
     def run(self, script, *arguments):
-        """Run a script as dpkg does; return what it tells the user."""
+        """Run a maintainer script as dpkg does; return its output."""
         paths = (PACKAGING / "debian/paths.sh").read_text()
         text = (PACKAGING / "debian" / script).read_text().replace("@PATHS@\n", paths)
         own = f"{self._programs}:{Path(sys.executable).parent}"
@@ -126,7 +126,7 @@ def test_an_upgrade_restarts_the_daemon_unless_the_new_one_refuses_the_database(
     [("0.1.0.post1700000000", True), ("0.1.0.post1798282294", False), ("0.11", False)],
 )
 def test_only_a_downgrade_to_the_first_releases_stops_the_daemon_early(host, new, is_earlier):
-    """Those cannot read the journal, so its changes are stored in the database first."""
+    """Those releases cannot read the journal, so its changes are stored in the database first."""
     host.pretend_to_have("0.10")
     crash_after(host.state / "config.db", Create(b"a"))
     host.run("prerm", "upgrade", new)
@@ -135,7 +135,7 @@ def test_only_a_downgrade_to_the_first_releases_stops_the_daemon_early(host, new
 
 
 def test_uninstall_keeps_only_a_modified_options_file(tmp_path):
-    """With this environment's packages instead of wheels, whose making takes minutes."""
+    """The test uses this environment's packages, because building wheels takes minutes."""
     pip = tmp_path / "wheels/venv/bin/pip"
     pip.parent.mkdir(parents=True)
     packages = next(path for path in sys.path if path.endswith("site-packages"))
@@ -163,7 +163,7 @@ def test_uninstall_keeps_only_a_modified_options_file(tmp_path):
     installed = {"pmxcfs", "pmxcfs-ctl", "pmxcfs.8", "pve-cluster.service", "60-pmxcfs"}
     assert installed <= files_after("install")
     daemon = next(root.rglob("lib/pmxcfs/bin/pmxcfs")).read_text()
-    assert daemon.splitlines()[0].endswith("/bin/python -I")  # nobody else's modules
+    assert daemon.splitlines()[0].endswith("/bin/python -I")  # isolated from other Python modules
     assert files_after("uninstall") == set()
     files_after("install")
     options = root / "etc/default/pmxcfs"
@@ -194,7 +194,7 @@ RestrictNamespaces=mnt
 SystemCallFilter=@system-service @mount
 Alias=pmxcfs.service
 """
-"""What the manual promises of the service, as far as only a real systemd shows it."""
+"""The unit's documented settings, whose effect only a real systemd could show."""
 
 
 def test_unit_matches_the_manual():

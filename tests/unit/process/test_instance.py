@@ -59,7 +59,7 @@ def predecessor(options):
 
 @contextmanager
 def locked_by_a_stranger(path, *, is_orphan=False):
-    """Have another account lock a path that it could open; an orphan's parent took the lock."""
+    """Lock a path as another user. With ``is_orphan``, the holder's parent took the lock."""
     descriptor = os.open(path, os.O_RDONLY)
     readable, writable = os.pipe()
     if not (child := os.fork()):
@@ -101,7 +101,7 @@ def test_no_other_account_can_keep_a_daemon_from_starting(options, monkeypatch, 
 
 @pytest.mark.needs("root")
 def test_formerly_world_accessible_lock_file_still_excludes_every_release(options):
-    """The C daemon and earlier releases open it once, and wait for that."""
+    """The C daemon and earlier releases open the file once, and wait for a lock on that inode."""
     options.lock_file.write_text("1000")
     options.lock_file.chmod(0o666)
     with options.lock_file.open() as earlier, instance.claim_directories(options):

@@ -38,7 +38,7 @@ def logging_restored():
 
 @pytest.fixture
 def written(capsys):
-    """Return what returns all that was written to standard error since the last call."""
+    """Return a function that returns the standard error output since its previous call."""
 
     def written():
         logs.flush()
@@ -90,7 +90,7 @@ def test_untrusted_values_are_escaped_and_truncated(
 
 
 class Limited:
-    """A limiter with a clock to turn, and the lines that it lets pass."""
+    """A rate limiter with a manual clock, and the lines that it lets through."""
 
     def __init__(self):
         self.now_s = 0.0
@@ -188,7 +188,7 @@ def test_blocked_log_output_drops_lines_instead_of_blocking():
 
 
 def fields_of(datagram):
-    """Read the journal's native protocol."""
+    """Parse a message in journald's native protocol."""
     fields = {}
     while datagram:
         head, _, rest = datagram.partition(b"\n")

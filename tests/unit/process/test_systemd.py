@@ -36,7 +36,7 @@ def test_an_abstract_socket_is_found():
 
 
 async def test_notification_refused_by_a_full_queue_is_resent(manager, autojump_clock):
-    """Else systemd would end a daemon that works, since it never heard that it is ready."""
+    """Otherwise systemd would kill a healthy daemon, because it missed the ready notification."""
     ours = ServiceManager(manager.getsockname(), watchdog_s=60)
     for _ in range(2000):
         ours.notify_stopping()

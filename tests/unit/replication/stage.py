@@ -116,11 +116,11 @@ class Stage:
         return self.machine.mode
 
     def step(self, event):
-        """Have the machine process an event."""
+        """Make the state machine process an event."""
         return self.machine.step(event, NOW_S)
 
     def members(self, *members, joined=()):
-        """Have the group change to ``members``."""
+        """Change the group's membership to ``members``."""
         return self.step(ConfigurationChange(members, joined=tuple(joined)))
 
     def hears(self, sender, data):
@@ -128,7 +128,7 @@ class Stage:
         return self.machine.on_message(sender, data, NOW_S)
 
     def sends(self, payload, ticket=None):
-        """Have a local caller send; return the message."""
+        """Send a message for a local caller; return the message."""
         given = None if ticket is None else Ticket(ticket)
         effect = self.machine.core.message(1, payload, NOW_S, given)
         return effect.data

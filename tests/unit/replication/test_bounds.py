@@ -13,7 +13,7 @@ LARGE = normal(1, bytes(2**20))
 
 def test_member_leaves_if_its_queue_exceeds_64_mib():
     stage = stage_in(Mode.UPDATE)
-    for _ in range(3):  # the end of a synchronisation makes room, and so does an interruption
+    for _ in range(3):  # completing or interrupting a synchronisation empties the queue
         for sender in (LOW, HIGH):
             assert [stage.hears(sender, LARGE) for _ in range(30)] == [[]] * 30
         stage.hears(LOW, protocol(MessageType.UPDATE_COMPLETE))

@@ -23,7 +23,7 @@ FILES = (Mkdir(b"priv"), Mkdir(b"priv/lock"), Mkdir(b"ha"), Create(b"f"), Create
 
 
 class Side:
-    """A node with its tree and its past; it begins in sync with node 2, in the era ``first``."""
+    """A node with its tree and lineage. It starts in sync with node 2, in the era ``first``."""
 
     def __init__(self):
         self.memdb = Memdb(Tree.new(), now_s=0)
@@ -52,18 +52,18 @@ class Side:
         return self
 
     def restart(self):
-        """Be killed, and start again."""
+        """Kill and restart the node."""
         self.past = Past(self.memdb.tree, self.record)
         return self
 
     def cover_traces(self, era):
-        """Replace all files, so that the tree says nothing of where it came from."""
+        """Replace all files, so that the tree's origin cannot be inferred from its entries."""
         for name in 20 * (b"f", b"g"):
             self.do(era, Create(b"draft"), Write(b"draft", 0, b"new"), Rename(b"draft", name))
         return self
 
     def lose_to(self, winner, *, is_told, winners=OTHER):
-        """Return what is known of the loss; None if the tree is not kept."""
+        """Lose a synchronisation; return the divergence, or None if the tree is not kept."""
         if is_told:
             self.past.receive(NodeId(2), encode_lineage(winner.past.lineage))
         effects = self.past.note_copy(self.memdb.tree, winner.memdb.tree, winners, NodeId(1), 0)
@@ -115,7 +115,7 @@ def test_last_change_before_a_partition_is_kept_if_the_winner_has_a_different_on
 
 @pytest.mark.parametrize(("writer", "is_kept"), [(1, True), (2, False)])
 def test_own_change_is_uncertain_if_a_winner_without_lineage_was_absent(writer, is_kept):
-    """Node 2 had it, and may have dropped it for the tree of node 3, as the reference does."""
+    """Node 2 had the change, but may have dropped it for node 3's tree, as the C daemon does."""
     ours = Side().do(b"first", Create(b"made"), writer=writer).restart()
     ours.past.absences.left[NodeId(3)] = Fork(ours.version - 1, ours.version - 1)
     winner = Side().part().cover_traces(b"theirs")

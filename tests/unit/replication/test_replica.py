@@ -21,7 +21,7 @@ from tests.unit.replication.replica import START_S, ReplicaPlayer, member
 
 
 def after(*lines):
-    """Return a node to which this has happened."""
+    """Return a node that has processed these events."""
     player = ReplicaPlayer()
     for line in lines:
         list(player.play(line))

@@ -71,7 +71,7 @@ def test_updates_during_a_synchronisation_reach_the_other_nodes(world):
     world.restart(THREE)
     while world.processes[ONE].node.mode is Mode.SYNCED:
         world.read(ONE)
-    world.read(ONE)  # the start, for which it sends its log
+    world.read(ONE)  # SYNC_START, which makes it send its log
     world.log(ONE, b"meanwhile")
     for key, value in ((b"new", b"1"), (b"old", b""), (b"again", b""), (b"again", b"2")):
         world.publish(ONE, b"kv/" + key, value)

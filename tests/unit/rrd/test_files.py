@@ -61,7 +61,7 @@ def test_a_wrong_count_of_columns_is_refused(key, fields):
 @pytest.mark.parametrize(
     "key",
     [
-        b"pve2-vm/100",  # never was a form
+        b"pve2-vm/100",  # never a valid key format
         b"pve2-node",
         b"pve2-node/",
         b"pve2-node/..",

@@ -26,7 +26,7 @@ EVERY_S = 0.005
 
 
 class Rrdcached:
-    """A real one that keeps what it gets until it ends."""
+    """A real rrdcached that caches all updates until it exits."""
 
     def __init__(self, base, parent, *options):
         self.socket = parent / "rrdcached.sock"
@@ -46,22 +46,22 @@ class Rrdcached:
             assert client.connect_ex(str(self.socket)) == 0
 
     def hang(self):
-        """Stop it with SIGSTOP; return when the last of its threads has stopped."""
+        """Stop rrdcached with SIGSTOP, and wait until all its threads have stopped."""
         os.kill(self.process.pid, signal.SIGSTOP)
         os.waitpid(self.process.pid, os.WUNTRACED)
 
     def write(self, file):
-        """Have it write what it keeps of a file."""
+        """Flush the cached updates of a file."""
         rrdtool.flushcached("--daemon", f"unix:{self.socket}", str(file))
 
     def stop(self):
-        """End it, which takes it a second; without a journal it writes all that it kept."""
+        """Terminate rrdcached, which takes a second. Without a journal it flushes all updates."""
         self.process.terminate()
         self.process.wait(WITHIN_S)
 
 
 class Scene:
-    """A directory for RRD files, and a writer that is started when asked for."""
+    """A directory for RRD files, and a writer that is started on demand."""
 
     def __init__(self, directory, monkeypatch):
         self.monkeypatch = monkeypatch
@@ -86,7 +86,7 @@ class Scene:
         return self.writer
 
     def put(self, age_s=0, key=STORAGE, text=None):
-        """Publish metrics and wait until it is settled what becomes of them."""
+        """Publish metrics, and wait until the writer has processed them."""
         self.put_only(age_s, key, text)
         eventually(self.is_settled, within_s=WITHIN_S, every_s=EVERY_S)
 
@@ -106,7 +106,7 @@ class Scene:
         return rrdtool.last(str(self.base / file))
 
     def minutes_known(self, file=FILE):
-        """Return of how many of the last 60 minutes a file has metrics."""
+        """Return how many of the last 60 minutes have metrics in a file."""
         window = ("--start", str(NOW_S - 3600), "--end", str(NOW_S))
         *_, rows = rrdtool.fetch(str(self.base / file), "AVERAGE", *window)
         return sum(row[0] is not None for row in rows)
@@ -133,7 +133,7 @@ def running(rrdcached):
 
 @pytest.fixture
 def journaling(scene):
-    """One as Debian sets it up: what it holds when it ends is in its journal only."""
+    """An rrdcached with Debian's settings: on exit, unflushed updates stay in its journal."""
     journal = scene.base.parent / "journal"
     journal.mkdir()
     yield from running(Rrdcached(scene.base, scene.base.parent, "-j", str(journal)))
@@ -141,7 +141,7 @@ def journaling(scene):
 
 @pytest.fixture
 def blind(scene):
-    """One that may not write below the directory of all RRD files."""
+    """An rrdcached that is not allowed to write to the RRD directory."""
     elsewhere = scene.base.parent / "elsewhere"
     elsewhere.mkdir()
     yield from running(Rrdcached(elsewhere, scene.base.parent))
@@ -178,7 +178,7 @@ def test_late_value_does_not_affect_other_values(scene, rrdcached, logs, too_lat
     scene.writer.start()
     for age_min in range(59, -1, -1):
         scene.put(60 * age_min)
-        if age_min == 30:  # a guest has moved, and both nodes tell of it
+        if age_min == 30:  # a guest has migrated, and both nodes report it
             scene.put(text=b"%.1f:10:5" % (NOW_S - 60 * age_min - too_late_s))
     assert scene.counts == (60, 1, 0)
     rrdcached.write(scene.base / FILE)
@@ -189,7 +189,7 @@ def test_late_value_does_not_affect_other_values(scene, rrdcached, logs, too_lat
 @pytest.mark.needs("rrdcached")
 @pytest.mark.parametrize("options", [(), ("-P", "UPDATE,FLUSH")])
 def test_only_invalid_values_of_a_batch_are_refused(scene, options):
-    """The first ones open the connection, the others are sent together if it takes batches."""
+    """The first values open the connection. The rest form a batch, if batches are supported."""
     with contextmanager(running)(Rrdcached(scene.base, scene.base.parent, *options)) as rrdcached:
         _check_many_values(scene, rrdcached)
 
@@ -263,7 +263,7 @@ def test_file_with_another_schema_is_refused_and_left_unchanged(scene, rrdcached
 def test_damaged_file_is_reported(scene, rrdcached, logs):
     file = scene.base / FILE
     file.parent.mkdir(parents=True)
-    file.touch()  # as a power cut leaves it
+    file.touch()  # an empty file, as after a power failure
     scene.writer.start()
     scene.put()
     assert scene.counts == (0, 1, 0)
@@ -426,7 +426,7 @@ def test_non_rrd_file_is_left_unchanged(scene, logs, make):
 
 
 class Impostor:
-    """Answers the first line of each client with the same bytes, then hangs up if told so."""
+    """A fake rrdcached that sends a fixed reply to each client, and optionally disconnects."""
 
     def __init__(self, path, answer, *, hangs_up):
         self._answer = answer
@@ -439,7 +439,7 @@ class Impostor:
         self._thread.start()
 
     def _serve(self):
-        with suppress(OSError):  # the end
+        with suppress(OSError):  # raised at shutdown
             while True:
                 client, _ = self._listener.accept()
                 client.recv(4096)

@@ -49,7 +49,7 @@ def test_daemon_started_twice_within_a_second_loses_no_entry():
 
 
 def test_restarted_daemon_with_lower_ids_continues_after_the_merged_log():
-    """The numbers of a predecessor that logged a lot are higher than where we begin."""
+    """A previous daemon that logged a lot has used higher ids than the new one starts with."""
     old, peer, new = ClusterLog(b"node1", 900_000), ClusterLog(b"node2"), ClusterLog(b"node1", 5)
     peer.receive(write(old, "last words").encode(), NOW_S)
     write(new, "start")

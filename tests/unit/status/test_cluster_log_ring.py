@@ -32,7 +32,7 @@ def test_entry_that_would_reach_the_end_wraps_around(spare, is_first):
 
 
 def test_the_oldest_entry_is_not_shown_if_its_link_is_stale():
-    """Its link leads to where the newest one is now; the reference stops before it."""
+    """The link points to the place of the newest entry. The C daemon stops before this entry."""
     round_length = (RING_BYTES - 8) // rounded_size(entry(1))
     ring = Ring(entry(uid) for uid in range(2 * round_length))
     walked, shown = list(ring.walk()), list(ring.walk(stops_early=True))

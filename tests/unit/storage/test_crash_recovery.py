@@ -23,7 +23,7 @@ SQL = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).execute(sys.argv[2]).fe
 
 
 def files_in(path):
-    """Return what a start serves."""
+    """Return the files that a daemon would serve after starting."""
     database = Database.open(path, 2)
     memdb = Memdb(database.load(), 2)
     try:
@@ -102,7 +102,7 @@ def test_empty_rollback_journal_is_removed(path):
 
 @pytest.mark.parametrize("recipe", ["cp -a", "cp -r"])
 def test_copy_of_the_whole_directory_has_all_changes(path, recipe):
-    """As of a virtual machine's disk, or on another host."""
+    """Examples are a snapshot of a virtual machine's disk, or a copy on another host."""
     crash_after(path, Create(b"b"), brought=[Create(b"a")])
     elsewhere = path.parent.with_name("elsewhere")
     subprocess.run([*recipe.split(), path.parent, elsewhere], check=True)
@@ -122,7 +122,7 @@ def test_check_and_snapshot_see_the_same_tree_as_the_next_start(path, tmp_path):
 
 
 def test_journal_is_not_applied_to_a_database_changed_by_another_program(path):
-    """Such as the C daemon, which does not know the journal."""
+    """One such program is the C daemon, which does not know the journal."""
     crash_after(path, Create(b"lost"), Rename(b"lost", b"gone"), brought=[Create(b"a")])
     other = Database.open(path, 3)
     memdb = Memdb(other.load(), 3)

@@ -84,7 +84,7 @@ def test_root_of_a_new_database_loads_without_mtime_until_the_first_change(path,
 
 
 def test_a_database_is_new_until_its_first_change(path):
-    """A first start that failed on a full disk has to take over corosync.conf the next time."""
+    """If the first start fails on a full disk, the next one must still import corosync.conf."""
     Database.open(path, NOW_S).close()
     database = Database.open(path, NOW_S + 100)
     assert database.was_new
@@ -173,14 +173,14 @@ def test_rows_that_share_their_pages_cannot_fill_the_memory(path):
 
 
 def with_one_content(file):
-    """Let all large rows of a small table point to the content of the first; cut off the others'.
+    """Point all large rows of a small table to the first row's content, and drop their own.
 
     See "B-tree Pages" in the description of SQLite's file format.
     """
     page = int.from_bytes(file[16:18], "big")
     table = bytearray(file[page : 2 * page])
     cells = struct.unpack_from(f">{int.from_bytes(table[3:5], 'big')}H", table, 8)
-    pointers = [slice(cell - 4, cell) for cell in cells[:-1]]  # each row ends before another
+    pointers = [slice(cell - 4, cell) for cell in cells[:-1]]  # each row ends where another begins
     first, second, *_ = sorted(int.from_bytes(table[at], "big") for at in pointers)
     for at in pointers:
         table[at] = first.to_bytes(4, "big")
@@ -283,7 +283,7 @@ def test_a_small_change_of_a_large_file_writes_few_pages(path, database):
     memdb = Memdb(database.load(), 0)
     change(database, memdb, Create(b"f"), Write(b"f", 0, bytes(1_000_000)))
     sql(path, "PRAGMA wal_checkpoint(TRUNCATE)")
-    change(database, memdb, SetMtime(b"f", NOW_S + 9))  # as long as the old mtime in its row
+    change(database, memdb, SetMtime(b"f", NOW_S + 9))  # same encoded length as the old mtime
     change(database, memdb, Write(b"f", 500_000, b"x"))
     assert path.with_name("config.db-wal").stat().st_size < 8 * 4096
 
@@ -417,7 +417,7 @@ def test_write_database_writes_data_once_and_enables_wal_mode(path):
     before_bytes = written_bytes()
     write_database(path, memdb.tree.entries())
     assert written_bytes() - before_bytes < 1.5 * 2**20
-    assert path.read_bytes()[18:20] == b"\2\2"  # how SQLite's header names the write-ahead log
+    assert path.read_bytes()[18:20] == b"\2\2"  # the header bytes that mean WAL mode
 
 
 def open_files():

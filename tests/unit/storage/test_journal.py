@@ -14,7 +14,7 @@ def message(number, size_bytes=10):
 
 
 class Scene:
-    """A journal, and the mark that its database has."""
+    """A journal, and the journal mark of its database."""
 
     def __init__(self, directory):
         self.path = directory / "config.db-redo"
@@ -23,7 +23,7 @@ class Scene:
         self.take_all()
 
     def take_all(self):
-        """Let the database have everything."""
+        """Mark all journal entries as stored in the database."""
         self.mark = self.journal.turn()
         self.release()
 
@@ -114,7 +114,7 @@ def test_records_of_an_earlier_use_are_never_returned(scene):
     for number in range(1, 9):
         scene.journal.append([message(number)])
     scene.take_all()
-    scene.take_all()  # the same half again
+    scene.take_all()  # switches back to the same half
     assert scene.lacking == []
     scene.journal.append([message(9)])
     assert scene.lacking == [9]

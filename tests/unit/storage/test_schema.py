@@ -67,7 +67,7 @@ def test_page_count_of_an_empty_table_matches_the_prediction(tmp_path, page_byte
 
 
 class _EndsTheSearch:
-    """A connection to a file whose damage ends the search before anything was found."""
+    """A connection to a file whose corruption aborts the query before it finds a row."""
 
     def execute(self, statement):
         if "quick_check" in statement:

@@ -46,5 +46,5 @@ def at(memdb, path):
 
 
 def snapshot(memdb):
-    """Return all entries, to compare with later."""
+    """Return all entries, for a later comparison."""
     return list(memdb.tree.entries())

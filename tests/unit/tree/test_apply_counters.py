@@ -7,7 +7,7 @@ from tests.unit.tree.scene import a_memdb, do, refusal
 
 
 def counted(memdb, operation):
-    """Return by how much an operation moves which counters."""
+    """Return how much an operation changes each counter."""
     before = dict(memdb.counters.count_of.items())
     memdb.apply(operation, 1, 1, 0)
     return {

@@ -68,7 +68,7 @@ def test_leader_election_fails_without_an_index():
 
 
 def a_pair():
-    """Return two equal trees, to be made different."""
+    """Return two equal trees, which the test then changes."""
     paths = ("nodes/", "nodes/a/", "file", "old", "moved", "gone/")
     first, second = a_memdb(*paths), a_memdb(*paths)
     assert index_of(first.tree) == index_of(second.tree)
@@ -89,7 +89,7 @@ def changed(memdb):
 
 
 def updates_from(leader, *others):
-    """Return what the leader sends, through the wire's form."""
+    """Return the leader's updates, encoded and decoded as on the wire."""
     inodes = differing_inodes(index_of(leader.tree), [index_of(tree) for tree in others])
     entries = [leader.tree.get(inode) for inode in inodes]
     return [decode_update(encode_update(entry)) for entry in entries if entry is not None]

@@ -31,7 +31,7 @@ ME = Member(NodeId(1), Pid(1))
 
 
 def tree_with(content_bytes):
-    """Return a tree with a file ``f`` of 1000 bytes and this much content in all."""
+    """Return a tree with a file ``f`` of 1000 bytes, and this total content size."""
     memdb = a_memdb("f")
     do(memdb, Write(b"f", 0, bytes(1000)))
     memdb.tree.content_size_bytes = content_bytes
@@ -88,7 +88,7 @@ def test_a_full_tree_can_be_changed_and_emptied(monkeypatch):
 def test_in_a_full_tree_locks_can_be_taken_and_files_replaced(
     monkeypatch,
 ):
-    """As the management tools do both, until a reserve is used up too."""
+    """The management tools need both. They work until the reserve is used up too."""
     tree = a_memdb("priv/", "priv/lock/", "a.cfg").tree
     lock, draft = Mkdir(b"priv/lock/a"), Create(b"a.cfg.tmp.123")
     others = (Create(b"b.cfg.tmp.123"), Create(b"a"), Create(b".a"), Mkdir(b"a.cfg.d"))

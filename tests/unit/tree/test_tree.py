@@ -109,7 +109,10 @@ UNSOUND = [
     ("a directory with a size", [ROOT, replace(A, size=1)], "directory and has content"),
     ("a directory with data", [ROOT, replace(A, data=b"x")], "directory and has content"),
 ]
-"""What no database can have, see tests/golden/damaged_rows.txt for that, but another member."""
+"""Invalid trees that another member can send, but no database can contain.
+
+For invalid databases, see tests/golden/damaged_rows.txt.
+"""
 
 
 @pytest.mark.parametrize(

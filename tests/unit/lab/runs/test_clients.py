@@ -37,7 +37,7 @@ def test_without_a_mount_every_call_is_refused(tmp_path, monkeypatch):
 
 
 def recorded(tmp_path, program):
-    """Run a client of one's own for a moment; return (phase, errno) of all moments."""
+    """Run a custom client briefly; return (phase, errno) of all recorded events."""
     path = tmp_path / "program.py"
     path.write_text(program)
     process = subprocess.run(

@@ -19,7 +19,8 @@ def moment(t, phase, errno=None):
         ([moment(2.0, "fail", "EACCES")], "fail", 2.0, "EACCES"),
         ([moment(2.0, "unknown", "EBUSY")], "unknown", 2.0, "EBUSY"),
         ([], "unanswered", inf, None),
-        ([moment(31.0, "unknown"), moment(40.0, "ok")], "ok", 40.0, None),  # as earlier labs had it
+        # The format of earlier releases.
+        ([moment(31.0, "unknown"), moment(40.0, "ok")], "ok", 40.0, None),
     ],
 )
 def test_call_has_its_written_value_and_last_outcome(answers, outcome, ended_s, errno):

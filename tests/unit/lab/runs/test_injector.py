@@ -15,7 +15,7 @@ SCHEDULE = [(5.0, 15.0, Isolate("node3")), (12.0, 20.0, Kill("node1"))]
 
 
 class FakeLab:
-    """What `Injector` asks of a lab, which notes it."""
+    """A fake lab that records the calls of `Injector`."""
 
     def __init__(self):
         self.plan = make_plan("lab", 3)
@@ -30,7 +30,7 @@ class FakeLab:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """A fault that notes what is done with it."""
+    """A fake fault that records the calls to it."""
 
     name: ClassVar[str] = "mark"
     letter: str
@@ -50,7 +50,7 @@ class Mark:
 
 
 class Stage:
-    """An injector on a paper lab, and what it recorded."""
+    """An injector on a fake lab, and the events that it recorded."""
 
     def __init__(self, lab, folder, writer):
         self.lab = lab

@@ -22,7 +22,7 @@ def call(began_s, ms, outcome="ok", errno=None, name="read"):
 
 @pytest.fixture(scope="module")
 def many():
-    """An hour of calls: most take 1 to 2 ms, every thousandth 500, some fail."""
+    """An hour of calls: most take 1 to 2 ms, every thousandth takes 500 ms, and some fail."""
     draw, calls = random.Random(1), []
     for number in range(COUNT):
         ms = 500.0 if number % 1000 == 500 else draw.uniform(1, 2)

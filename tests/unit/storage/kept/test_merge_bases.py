@@ -24,7 +24,7 @@ KEPT = "config.db.lost-20261122T203000"
 
 
 def tree_at(version, undoable=0):
-    """Return the entries of a tree that gets a file in each change, and the last undos."""
+    """Return the entries of a tree that gains one file per version, and its last undo records."""
     memdb = Memdb(Tree.new(), now_s=0)
     steps = [
         (number, memdb.apply(Create(b"%d" % number), 1, TIME + number, 0).changes)
