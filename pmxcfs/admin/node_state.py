@@ -34,8 +34,8 @@ from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.virtual_files import sync_word
 from pmxcfs.process.logging import is_debug_on
 from pmxcfs.replication.core import Mode
-from pmxcfs.replication.machine import WaitKind
 from pmxcfs.replication.replica import Replica
+from pmxcfs.replication.state_machine import WaitKind
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.status.state import ClusterMembers, ClusterNode
 from pmxcfs.storage.disk_space import FREE_BYTES_MIN

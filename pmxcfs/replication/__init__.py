@@ -56,7 +56,7 @@ scripts in ``tests/unit/replication/scripts`` specify how one node reacts to eac
 - ``replica.py``: one node and its tree: which writes it rejects, queues or sends
 - ``startup_wait.py``: why a starting daemon is read-only until it has synchronised with the others
 - ``claims.py``: why taking a lock or a VMID waits for an ECHO
-- ``machine.py``: the state machine (modes and message types), for any group
+- ``state_machine.py``: the state machine (modes and message types), for any group
 - ``sync.py``: the steps of a synchronisation, and the order of messages queued during it
 - ``core.py``: the state that these modules share
 - ``tree_group.py``, ``status_group.py``: the two replicated applications

@@ -31,7 +31,7 @@ from pmxcfs.replication.events import (
     GroupEvent,
     SendFailed,
 )
-from pmxcfs.replication.machine import Machine, Wait, WaitKind
+from pmxcfs.replication.state_machine import Machine, Wait, WaitKind
 
 STALL_S_MAX = 10.0
 """How long a step of a synchronisation may take before callers are refused. It takes milliseconds,

@@ -12,7 +12,7 @@ from pmxcfs.errors import WITHOUT_QUORUM, OperationError
 from pmxcfs.ids import Member, NodeId, value
 from pmxcfs.log import get_logger
 from pmxcfs.replication.core import MessageChain, Mode
-from pmxcfs.replication.divergence.past import Past
+from pmxcfs.replication.divergence.detector import Past
 from pmxcfs.replication.events import (
     Answer,
     ConfigurationChange,
@@ -25,7 +25,6 @@ from pmxcfs.replication.events import (
     SendFailed,
     Ticket,
 )
-from pmxcfs.replication.machine import Machine
 from pmxcfs.replication.monitor import (
     LastChange,
     Monitor,
@@ -33,6 +32,7 @@ from pmxcfs.replication.monitor import (
     NodeListChanged,
     TimePassed,
 )
+from pmxcfs.replication.state_machine import Machine
 from pmxcfs.replication.tree_group import TREE_PROTOCOL_VERSION, DiskState, TreeApplication
 from pmxcfs.tree.entry import is_lock_path
 from pmxcfs.tree.index import entry_checksum

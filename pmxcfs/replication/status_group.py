@@ -24,8 +24,8 @@ from pmxcfs.replication.events import (
     Send,
     Ticket,
 )
-from pmxcfs.replication.machine import Machine
 from pmxcfs.replication.monitor import CurrentWait, Monitor, MonitorEvent
+from pmxcfs.replication.state_machine import Machine
 from pmxcfs.status.log_entry import LogEntry
 from pmxcfs.status.state import ClusterStatus, is_metrics
 from pmxcfs.status.values import StatusSubtype, Update, decode_update, encode_log, encode_update

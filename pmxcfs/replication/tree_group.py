@@ -14,8 +14,8 @@ from pmxcfs.log import get_logger
 from pmxcfs.replication import wire
 from pmxcfs.replication.claims import Claims
 from pmxcfs.replication.core import MessageChain
+from pmxcfs.replication.divergence.detector import Past
 from pmxcfs.replication.divergence.lineage import encode_lineage
-from pmxcfs.replication.divergence.past import Past
 from pmxcfs.replication.events import (
     Application,
     Commit,

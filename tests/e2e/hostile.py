@@ -20,7 +20,7 @@ from random import Random
 from pmxcfs.corosync.cpg import CpgHandle
 from pmxcfs.corosync.handle import Code, CorosyncError
 from pmxcfs.replication.events import ConfigurationChange, Delivered
-from pmxcfs.replication.machine import VERSIONS_AHEAD_MAX
+from pmxcfs.replication.state_machine import VERSIONS_AHEAD_MAX
 from pmxcfs.replication.wire import MessageType
 from pmxcfs.status.values import VALUE_BYTES_MAX
 

@@ -15,7 +15,7 @@ from pmxcfs.ids import NodeId
 from pmxcfs.merge.paths import is_merged
 from pmxcfs.merge.plan import Removals, plan_merge
 from pmxcfs.node.kept_trees import do_job
-from pmxcfs.replication.divergence.past import Past
+from pmxcfs.replication.divergence.detector import Past
 from pmxcfs.replication.events import KeepTree, StoreCommonTree
 from pmxcfs.storage.kept.merge_bases import PER_NODE_MAX, bases_of, branch_of
 from pmxcfs.storage.kept.trees import KeptTrees

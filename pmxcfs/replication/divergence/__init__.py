@@ -1,6 +1,6 @@
 """Detects whether and where this node's tree has diverged from the one that replaces it.
 
-- ``past.py``: decides whether the tree is kept, and finds the fork. Start reading there.
+- ``detector.py``: decides whether the tree is kept, and finds the fork. Start reading there.
 - ``lineage.py``: the eras that led to a tree, and the fork of two lineages
 - ``absences.py``: the version at which each absent node left
 

@@ -33,8 +33,9 @@ three-way merge (``pmxcfs-ctl merge``).
 
 ``replication/divergence/`` decides whether a tree is kept, and finds the fork (no I/O):
 
-- ``past.py``: ``Past``, which ``tree_group.py`` and ``replica.py`` call for messages and events. It
-  returns the effects ``KeepTree``, ``StoreCommonTree``, ``DropCommonTrees`` and ``StorePast``
+- ``detector.py``: ``Past``, which ``tree_group.py`` and ``replica.py`` call for messages and
+  events. It returns the effects ``KeepTree``, ``StoreCommonTree``, ``DropCommonTrees`` and
+  ``StorePast``
 - ``lineage.py``: eras, and the fork of two lineages
 - ``absences.py``: the version at which each absent node left
 

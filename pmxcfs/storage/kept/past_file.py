@@ -1,10 +1,10 @@
 """The file ``config.db.past``, which persists the tree's lineage and when other nodes left.
 
-The record (see ``replication/divergence/past.py``) is replaced when an era begins or ends, and that
-must not make a write wait for a disk sync. So it is written in place, and synced later: with the
-journal or the database, whichever is synced first. A power failure must not destroy the last synced
-record, so the file has two slots. A slot holds a magic number, the record's sequence number, its
-length, a CRC-32 of these fields and the record, and the record itself. The valid slot with the
+The record (see ``replication/divergence/detector.py``) is replaced when an era begins or ends, and
+that must not make a write wait for a disk sync. So it is written in place, and synced later: with
+the journal or the database, whichever is synced first. A power failure must not destroy the last
+synced record, so the file has two slots. A slot holds a magic number, the record's sequence number,
+its length, a CRC-32 of these fields and the record, and the record itself. The valid slot with the
 higher sequence number is the current one.
 
 Earlier releases kept a version in ``config.db.unshared`` instead, which is read once.

@@ -3,8 +3,8 @@
 from pmxcfs.node.committer import Committer
 from pmxcfs.replication import claims, startup_wait
 from pmxcfs.replication.claims import Claims
-from pmxcfs.replication.divergence import lineage, past
-from pmxcfs.replication.divergence.past import Past
+from pmxcfs.replication.divergence import detector, lineage
+from pmxcfs.replication.divergence.detector import Past
 from pmxcfs.tree.operations import Mkdir
 from tests.sim.checkers.grants import ClaimsReachAll
 from tests.sim.checkers.losses import KeepsWhatItDrops
@@ -44,11 +44,11 @@ def store_no_past(patch):
 
 
 def keep_no_tree(patch):
-    patch.setattr(past, "lost_paths", lambda ours, theirs, fork: [])
+    patch.setattr(detector, "lost_paths", lambda ours, theirs, fork: [])
 
 
 def keep_every_tree(patch):
-    patch.setattr(past, "lost_paths", lambda ours, theirs, fork: [b"everything"])
+    patch.setattr(detector, "lost_paths", lambda ours, theirs, fork: [b"everything"])
 
 
 def trust_the_end_of_an_era(patch):

@@ -5,8 +5,8 @@ from dataclasses import replace
 from pmxcfs.replication import tree_group
 from pmxcfs.replication.core import GroupMembers, Mode, PendingCallers
 from pmxcfs.replication.events import Answer, Multicast
-from pmxcfs.replication.machine import Machine
 from pmxcfs.replication.replica import Replica
+from pmxcfs.replication.state_machine import Machine
 from pmxcfs.replication.sync import Deliveries, Synchronisation
 from pmxcfs.replication.tree_group import TreeApplication
 from pmxcfs.tree.index import Index

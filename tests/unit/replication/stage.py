@@ -12,7 +12,7 @@ from pmxcfs.replication.events import (
     MulticastAll,
     Ticket,
 )
-from pmxcfs.replication.machine import Machine
+from pmxcfs.replication.state_machine import Machine
 from pmxcfs.replication.wire import Epoch, MessageType, StateHeader
 from tests.support.message_headers import NormalHeader
 

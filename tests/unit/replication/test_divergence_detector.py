@@ -5,6 +5,7 @@ import pytest
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import NodeId
 from pmxcfs.merge.divergence import Fork
+from pmxcfs.replication.divergence.detector import Past
 from pmxcfs.replication.divergence.lineage import (
     ERAS_MAX,
     FINGERPRINTS_MAX,
@@ -12,7 +13,6 @@ from pmxcfs.replication.divergence.lineage import (
     decode_lineage,
     encode_lineage,
 )
-from pmxcfs.replication.divergence.past import Past
 from pmxcfs.replication.events import KeepTree
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
 from pmxcfs.tree.state import Memdb
