@@ -46,7 +46,7 @@ once, but when corosync delivers its message to this node, at its place in the t
 
 **Try it.** This starts three nodes in memory, and prints all their messages and replies::
 
-    .venv/bin/python -m tests.sim.transcript tests/sim/transcripts/the_highest_version_wins.txt
+    .venv/bin/python -m tests.sim.transcript tests/sim/transcripts/highest_version_wins.txt
 
 Edit the file and run it again: ``tests/sim/world/actions.py`` lists the possible events. The
 scripts in ``tests/unit/replication/scripts`` specify how one node reacts to each message.

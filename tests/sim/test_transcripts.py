@@ -28,7 +28,7 @@ def test_recorded_transcript_passes(path):
 
 
 def test_run_prints_the_messages_of_the_nodes(capsys):
-    main([str(next(path for path in TRANSCRIPTS if path.stem == "the_highest_version_wins"))])
+    main([str(next(path for path in TRANSCRIPTS if path.stem == "highest_version_wins"))])
     lines = capsys.readouterr().out.splitlines()
     last = lines[len(lines) - lines[::-1].index("restart 1") :]
     sent = [line for line in last if re.search("sends (?!LINEAGE|WAITING)", line)]
