@@ -1,4 +1,7 @@
-"""Reports the state of corosync.conf, in the tree and on the host, for ``pmxcfs-ctl``."""
+"""Reports the state of both copies of corosync.conf for ``pmxcfs-ctl``.
+
+One copy is in the replicated tree (/etc/pve), and one on the host (/etc/corosync).
+"""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -16,7 +19,7 @@ DIFFERENCES_MAX = 8
 
 @value(frozen=True, slots=True)
 class HostConf:
-    """The host's corosync.conf, and how well this host fits the one in the tree.
+    """The host's own corosync.conf, and the results of checking this host against both copies.
 
     Attributes:
         text: the file's content; None if there is none, or the disk did not answer.
@@ -36,7 +39,10 @@ class HostConf:
 
 
 def read_host_conf(path: Path, tree_text: bytes | None) -> HostConf:
-    """Read the host's corosync.conf and check its addresses. Blocks if the disk hangs."""
+    """Read the host's corosync.conf, and check that this host has its configured addresses.
+
+    The call blocks if the disk hangs.
+    """
     try:
         text = path.read_bytes()
     except OSError:
@@ -63,7 +69,11 @@ def conf_state(
     refused: RefusedConf | None,
     other_cluster: str | None = None,
 ) -> ConfReport:
-    """Return the report on the host's corosync.conf, and on the tree's copy if there is one."""
+    """Return the status report's section on corosync.conf.
+
+    The section covers the file in /etc/corosync, and the replicated file in /etc/pve if there is
+    one.
+    """
     text, on_host = without_bom(tree_text or b""), settings_of(host.text or b"")
     in_tree = settings_of(text)
     is_cluster = bool(in_tree.hosts) and not in_tree.is_sample
@@ -91,7 +101,7 @@ def conf_state(
 
 
 def differences(host_text: bytes, tree_text: bytes) -> Sequence[str]:
-    """Return the settings that differ between the host's file and the tree's."""
+    """Return the settings that differ between the host's corosync.conf and the replicated one."""
     if host_text == tree_text or not host_text or not tree_text:
         return ()
     here, there = (_flat(settings_of(text)) for text in (host_text, tree_text))

@@ -52,21 +52,30 @@ class Request:
     arguments: Mapping[str, Any] = field(default_factory=dict)
 
     def text(self, name: str) -> str:
-        """Return a string argument, or an empty string if it is missing. Refuse other types."""
+        """Return the request's string argument ``name``, or an empty string if it is missing.
+
+        Raise RefusedError if the argument has another type.
+        """
         value = self.arguments.get(name, "")
         if not isinstance(value, str):
             raise RefusedError("bad-request", f"{name} must be a string")
         return value
 
     def number(self, name: str, default: int, greatest: int) -> int:
-        """Return a numeric argument. Refuse anything but a number from 0 to ``greatest``."""
+        """Return the request's numeric argument ``name``, or ``default`` if it is missing.
+
+        Raise RefusedError unless the argument is a number from 0 to ``greatest``.
+        """
         value = self.arguments.get(name, default)
         if type(value) is not int or not 0 <= value <= greatest:
             raise RefusedError("bad-request", f"{name} must be a number from 0 to {greatest}")
         return value
 
     def flag(self, name: str) -> bool:
-        """Return a boolean argument, or false if it is missing. Refuse other types."""
+        """Return the request's boolean argument ``name``, or false if it is missing.
+
+        Raise RefusedError if the argument has another type.
+        """
         value = self.arguments.get(name, False)
         if not isinstance(value, bool):
             raise RefusedError("bad-request", f"{name} must be true or false")
@@ -95,7 +104,7 @@ def parse_request(line: bytes, *, is_root: bool) -> Request:
 
 
 async def send_line(line: Callable[[], bytes], client: trio.SocketStream) -> None:
-    """Serve a client of the status socket, which gets one line."""
+    """Send the one-line status to a client of the status socket."""
     with trio.move_on_after(CLIENT_WAIT_S_MAX):
         await client.send_all(line())
 
@@ -135,7 +144,10 @@ class ControlServer:
 
     @contextmanager
     def _place(self, *, is_root: bool) -> Iterator[None]:
-        """Count a connection, or refuse it if there are too many. Root has a separate limit."""
+        """Reserve a connection slot for a client; raise RefusedError if all slots are in use.
+
+        Connections of root count against a separate limit.
+        """
         if self._clients[is_root] >= CLIENTS_MAX:
             raise RefusedError(
                 "busy", f"the control socket already has {CLIENTS_MAX} clients; try again"

@@ -65,7 +65,7 @@ class AdminHandlers:
         self._metrics_made_s = -METRICS_FRESH_S
 
     def all(self) -> dict[str, RequestHandler]:
-        """Return the handler of each request of the control socket."""
+        """Return the handler for each request name that the control socket accepts."""
         return {
             "status": self._status,
             "unmerged": self._unmerged,
@@ -79,7 +79,7 @@ class AdminHandlers:
         }
 
     def line(self) -> bytes:
-        """Return the line that a client of the status socket reads."""
+        """Return the one-line JSON status that the status socket sends to each client."""
         driver, status = self._components.driver, self._components.status.node.status
         guarantee = driver.fsyncs.guarantee
         return virtual_files.status_line(
@@ -100,7 +100,10 @@ class AdminHandlers:
         return {"status": await self._state(sees_private=request.is_root)}
 
     async def _unmerged(self, request: Request) -> Reply:
-        """List the nodes that have an unmerged kept tree. Unlike ``status``, query no member."""
+        """List the nodes that have a kept tree (backup of a replaced tree) that is not merged yet.
+
+        Unlike the ``status`` request, this request sends no query to the other nodes.
+        """
         replica = self._components.driver.replica
         names = [*nodes_with_unmerged_trees(replica, self._components.status)]
         is_here = any(not tree["is_merged"] for tree in (await self._files()).lost_trees)
@@ -129,10 +132,10 @@ class AdminHandlers:
         return state
 
     def _on_present_clock(self, moment_s: int, present_s: int) -> int:
-        """Adjust an earlier timestamp if the system clock has been stepped since then.
+        """Correct a recorded timestamp if the system clock has been stepped since it was taken.
 
-        A step is assumed if the timestamp is before the daemon's start, or in the future. Smaller
-        steps go unnoticed.
+        A clock step is assumed if the timestamp is before the daemon's start, or in the future.
+        Smaller steps go unnoticed.
         """
         began_s, began_steady_s = self._began
         ran_s = int(steady_s()) - began_steady_s
@@ -141,7 +144,7 @@ class AdminHandlers:
         return moment_s + present_s - began_s - ran_s
 
     async def _files(self) -> DiskSnapshot:
-        """Return a snapshot of the files on disk, or an empty one if the disk hangs or fails."""
+        """Return the state of the database's files; it is empty if the disk hangs or fails."""
         components, replica = self._components, self._components.driver.replica
         entry = replica.memdb.tree.find(COROSYNC_CONF)
         text = None if entry is None else entry.data
@@ -162,7 +165,11 @@ class AdminHandlers:
         return {"debug": is_debug_on()}
 
     async def _bootstrap(self, request: Request) -> Reply:
-        """Make a newcomer stop waiting for absent nodes, which may have the cluster's tree."""
+        """Handle the ``bootstrap`` request: start the cluster with this node's new database.
+
+        A node with a new database (a newcomer) normally waits for the absent nodes, because they
+        may have the cluster's files. This request ends that wait.
+        """
         if not request.is_root:
             raise RefusedError("forbidden", "only root may bootstrap a cluster")
         may_bootstrap = self._components.driver.replica.may_bootstrap
@@ -173,7 +180,7 @@ class AdminHandlers:
         return {"metrics": (await self.metrics()).decode()}
 
     async def _history(self, request: Request) -> Reply:
-        """Write all pending changes to the history, and report whether it is complete."""
+        """Flush pending changes to the history database, and report whether any may be missing."""
         if not request.is_root:
             raise RefusedError("forbidden", "only root may use the history")
         history, driver = self._components.history, self._components.driver
@@ -252,7 +259,10 @@ class AdminHandlers:
 
 
 def _look(components: Components, tree_conf: bytes | None, merged: frozenset[str]) -> DiskSnapshot:
-    """Read the state of the database's files without opening it. A hanging disk blocks this."""
+    """Inspect the database's files and disk without opening the database.
+
+    The call blocks if the disk hangs.
+    """
     options, database = components.options, components.options.database
     space = os.statvfs(database.parent)
     kept = components.kept_trees.kept()

@@ -21,13 +21,16 @@ class QuorumReport(TypedDict):
 
 
 class NewcomerReport(TypedDict):
-    """The nodes that a newcomer waits for, because they may have the cluster's files."""
+    """The nodes that a node with a new database waits for: they may have the cluster's files."""
 
     waits_for: Sequence[str]
 
 
 class SyncReport(TypedDict):
-    """The state of the tree's group. ``leader`` is the node id of the member whose tree won."""
+    """The synchronisation state of the process group that replicates the tree.
+
+    ``leader`` is the node id of the member whose tree the last synchronisation chose.
+    """
 
     mode: str
     since_s: int | None
@@ -37,7 +40,7 @@ class SyncReport(TypedDict):
 
 
 class ClusterReport(TypedDict):
-    """The cluster as corosync knows it, and the versions of its configuration."""
+    """The cluster's identity according to corosync, and the versions of corosync.conf."""
 
     name: str
     config_version: int | None
@@ -115,7 +118,7 @@ class ConfReport(TypedDict, total=False):
 
 
 class MemberReport(TypedDict):
-    """A configured node.
+    """The status of one node that corosync.conf lists.
 
     Attributes:
         ip: the address that its host name resolves to, as in ``.members``.
@@ -207,7 +210,7 @@ class LockReport(TypedDict):
 
 
 class LocksReport(TypedDict):
-    """The cluster locks. Everyone gets the count, but only root gets the list in ``held``."""
+    """The cluster-wide locks. All users see their number; only root sees the list in ``held``."""
 
     count: int
     lifetime_s: int
@@ -215,7 +218,10 @@ class LocksReport(TypedDict):
 
 
 class WaitReport(TypedDict):
-    """A component of the daemon (``who``) that is waiting, and why. Only fsync has ``callers``."""
+    """A wait inside the daemon: which component (``who``) is blocked, and on what.
+
+    ``callers`` is only present when fsync calls are waiting.
+    """
 
     who: str
     kind: str
@@ -226,7 +232,7 @@ class WaitReport(TypedDict):
 
 
 class QueueReport(TypedDict):
-    """The numbers of local changes and of group events that are waiting."""
+    """The lengths of the daemon's queues of local changes and of process group events."""
 
     callers: int
     callers_max: int
@@ -236,7 +242,7 @@ class QueueReport(TypedDict):
 
 
 class KeptTreeReport(TypedDict):
-    """A kept tree that a synchronisation has replaced."""
+    """A kept tree: the backup of a file tree that a synchronisation has replaced."""
 
     path: str
     began_s: int | None

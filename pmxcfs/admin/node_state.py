@@ -257,7 +257,7 @@ def _member(
 
 
 def _is_this(node: ClusterNode, replica: Replica) -> bool:
-    """Whether this is our node; its configured name may differ from the host's."""
+    """Whether a node list entry is the local node; its name may differ from the host name."""
     if replica.node_id is None:
         return node.name == replica.node_name
     return node.node_id == replica.node_id

@@ -31,9 +31,10 @@ async def accept_clients(
     task_status: trio.TaskStatus[None],
     **place: object,
 ) -> NoReturn:
-    """Serve clients until cancelled. Report startup after the first attempt to listen.
+    """Listen on a socket, retrying after failures, and serve its clients until cancelled.
 
-    ``place`` holds the log details that identify the socket.
+    ``task_status`` is notified after the first attempt to listen, even if that attempt failed.
+    ``place`` holds the log fields that identify the socket.
     """
     listeners = []
     try:
@@ -85,7 +86,7 @@ async def _listen(path: Path, gid: int) -> list[trio.SocketListener]:
 
 
 async def read_until(client: trio.SocketStream, end: bytes, bytes_max: int) -> bytes:
-    """Read until ``end`` or more than ``bytes_max`` have arrived, or until end of file."""
+    """Read from a client until the delimiter ``end``, end of file, or over ``bytes_max`` bytes."""
     request = b""
     while end not in request and len(request) <= bytes_max:
         piece = await client.receive_some()

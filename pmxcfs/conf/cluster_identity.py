@@ -1,8 +1,8 @@
-"""Identifies clusters, so that a new node's tree does not replace the cluster's.
+"""Identifies clusters, so that a joining node's files do not replace the cluster's files.
 
-When nodes synchronise, the tree with the highest version wins, whichever node has it. Two rules
-keep a joining node's tree from winning, in whatever order its corosync and its daemon are
-configured and started:
+When nodes synchronise, all adopt the file tree with the highest version, whichever node has it. Two
+rules keep a joining node's tree from being chosen, in whatever order its corosync and its daemon
+are configured and started:
 
 - A new database that imports the host's corosync.conf is marked as a newcomer's. Such a tree loses
   against every other, and is read-only until its node has synchronised with an established node, or
@@ -33,7 +33,7 @@ class Cluster:
 
     @property
     def is_sample(self) -> bool:
-        """Whether all its hosts have loopback addresses, as in the sample that Debian installs."""
+        """Whether all hosts have loopback addresses, as in Debian's sample corosync.conf."""
         return is_sample(self.hosts)
 
     @property
@@ -43,7 +43,7 @@ class Cluster:
 
     @property
     def node_ids(self) -> frozenset[NodeId]:
-        """The ids of its hosts."""
+        """The node ids of the cluster's hosts."""
         return frozenset(NodeId(host.node_id) for host in self.hosts)
 
     def is_different_from(self, other: "Cluster") -> bool:
@@ -75,7 +75,7 @@ def cluster_of(text: bytes) -> Cluster | None:
 
 
 class JoinDecision(Enum):
-    """Whether a node may join the group with its tree."""
+    """Whether a node may join the cluster's process group with the files that it has."""
 
     JOIN = auto()
     RESET = auto()
@@ -85,7 +85,7 @@ class JoinDecision(Enum):
 
 
 def decide_join(own: Cluster | None, host: Cluster | None, running: Cluster | None) -> JoinDecision:
-    """Decide whether a node may join the group with its tree.
+    """Decide whether a node may join the cluster's process group with the files that it has.
 
     Args:
         own: the cluster of the tree's corosync.conf; None if it has none, or lists no hosts.
@@ -107,7 +107,10 @@ def decide_join(own: Cluster | None, host: Cluster | None, running: Cluster | No
 
 
 def is_changing_cluster(own: Cluster | None, host: Cluster | None) -> bool:
-    """Whether the host is about to join another cluster, and so keeps its own corosync.conf."""
+    """Whether the host's corosync.conf describes another cluster than the replicated one does.
+
+    The host is then about to join that cluster, so the daemon must not overwrite the host's file.
+    """
     if own is None or host is None or len(host.hosts) == 1:
         return False
     return own.is_different_from(host)
@@ -140,17 +143,21 @@ def is_removed(replica: Replica) -> bool:
 
 
 def awaited_names(replica: Replica) -> list[str]:
-    """Return the names of the nodes that a newcomer waits for, since they may have the files."""
+    """Return the names of the absent nodes that a node with a new database waits for.
+
+    The node waits because one of them may have the cluster's files.
+    """
     present = {member.node_id for member in replica.members} - {replica.node_id}
     absent = (host.name for host in tree_hosts(replica) if host.node_id not in present)
     return sorted(name for name in absent if name != replica.node_name)
 
 
 def may_bootstrap(replica: Replica, running: Cluster | None) -> bool:
-    """Whether this node should bootstrap the cluster: all nodes are present, and all are new.
+    """Whether this node should bootstrap the cluster: all nodes are present with new databases.
 
-    Corosync has to be ``running`` in the tree's cluster. With Debian's sample, every host sees only
-    itself, as node 1.
+    The cluster in which corosync is ``running`` must be the one in the replicated corosync.conf.
+    Otherwise the membership proves nothing: with Debian's sample configuration, every host sees
+    only itself, as node 1.
     """
     if not replica.is_newcomer or replica.mode is not Mode.SYNCED or not replica.members:
         return False

@@ -160,7 +160,10 @@ def _corosync(program: str, text: str) -> Iterator["subprocess.Popen[bytes]"]:
 
 
 def _sandboxed(text: str) -> bytes:
-    """Rewrite a configuration so that corosync changes no host file, but fails on missing ones."""
+    """Rewrite a corosync.conf for a dry run, so that corosync does not modify the host's files.
+
+    Corosync still fails if the configuration refers to a path that the host lacks.
+    """
     found, lines = parse(text), text.split("\n")
     state = path_of(found.value("system.state_dir") or str(CREATED_BY_SYSTEMD[1]))
     for section in found.text.everything():
@@ -192,7 +195,7 @@ def _run_tool(*command: str) -> "subprocess.CompletedProcess[str]":
 
 
 def _logged_errors(corosync: "subprocess.Popen[bytes]") -> str:
-    """Return the errors in corosync's log, or else how it ended."""
+    """Return the errors in corosync's log; without any, describe its exit status or signal."""
     log = _LOG.read_text(errors="replace").replace(f"{_CONF}:", "line ")
     errors = re.findall(r"\b(?:error|crit|alert|emerg) +\[[\w ]+\] (.*)", log)
     errors += re.findall(r"^(?:parser? error|corosync:).*", log, re.MULTILINE)

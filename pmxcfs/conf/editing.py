@@ -57,12 +57,12 @@ def parse(text: str) -> Configuration:
 
 
 def new_problems(text: str, in_use: str = "") -> list[str]:
-    """Return the fatal problems of a configuration, except those that ``in_use`` has too."""
+    """Return the fatal problems of a corosync.conf that the current one, ``in_use``, lacks."""
     return [str(problem) for problem in problems(encode(text), encode(in_use))]
 
 
 def raise_version(text: str, above: int = 0) -> str:
-    """Return the configuration with a config_version higher than its own and than ``above``."""
+    """Return the configuration with its config_version increased, to more than ``above``."""
     return with_version(text, max(parse(text).version, above) + 1)
 
 
@@ -79,7 +79,10 @@ def with_version(text: str, version: int) -> str:
 
 
 def with_node(text: str, name: str, addresses: Sequence[str], *, is_invited: bool = False) -> str:
-    """Return the configuration with a node added. It gets an unused id, and no vote if invited."""
+    """Return the configuration with a node added under an unused node id.
+
+    A node that is invited, and so has yet to join, gets no vote.
+    """
     hosts = parse(text).hosts
     for host in hosts:
         if taken := set(host.addresses) & set(addresses):

@@ -59,7 +59,10 @@ class ClusterView:
 
 
 def successor(host: Host, new: Configuration) -> Host | None:
-    """Find a host in a new configuration. Like corosync, match by name, then by address."""
+    """Return the entry for ``host`` in a new configuration, or None if it is not listed.
+
+    Like corosync, match by name first, and then by address.
+    """
     by_address = (each for each in new.hosts if not set(each.addresses).isdisjoint(host.addresses))
     return new.host(host.name) or next(by_address, None)
 

@@ -69,7 +69,7 @@ def ignored_lines(text: bytes) -> list[ConfProblem]:
 
 @lru_cache(maxsize=4)
 def _findings(text: bytes) -> list[tuple[ConfProblem, bool]]:
-    """Return the findings in the order of their lines, each with whether it is harmless."""
+    """Return the suspicious lines of a corosync.conf in order, each with whether it is harmless."""
     found = settings_of(text)
     mistakes = chain(_check_hosts(found), _check_quorum(found), _check_values(found))
     every = chain(((each, False) for each in mistakes), _check_sections(found), _check_keys(found))
@@ -120,7 +120,10 @@ def _check_hosts(configuration: Configuration) -> Iterator[ConfProblem]:
 
 
 def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
-    """Report two_node with 3+ nodes. Corosync claims to ignore it, but obeys it in a partition."""
+    """Report the option two_node in a cluster of three or more nodes.
+
+    Corosync claims to ignore the option there, but applies it during a network partition.
+    """
     count = len(configuration.hosts)
     if count > 2 and configuration.number("quorum.two_node"):
         sentence = (
@@ -132,7 +135,7 @@ def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
 
 
 def _check_values(configuration: Configuration) -> Iterator[ConfProblem]:
-    """Report values that fail only with some versions, or only under load."""
+    """Report values that make corosync fail only in some of its versions, or only under load."""
     settings = configuration.settings
     if (dscp := settings.get("totem.ip_dscp")) and not _DSCP.fullmatch(dscp.value):
         sentence = f"corosync 3.1.10 does not start with ip_dscp: {excerpt(dscp.value)}"

@@ -50,7 +50,7 @@ class ConfProblem:
 
 @value(frozen=True, slots=True)
 class Setting:
-    """A line ``key: value``."""
+    """One ``key: value`` line of a corosync.conf."""
 
     key: str
     value: str
@@ -59,7 +59,7 @@ class Setting:
 
 @dataclass(slots=True)
 class Section:
-    """The settings and sections between ``name {`` in ``line`` and ``}`` in ``last_line``.
+    """A section ``name { ... }`` of a corosync.conf, from ``line`` to ``last_line``.
 
     Its ``path`` joins its name to those of the enclosing sections with dots. The whole file is a
     section with an empty path.
@@ -103,23 +103,23 @@ class Host:
 
     @property
     def address(self) -> str:
-        """The address of its first link; empty if it has none."""
+        """The address of the host's first corosync link; empty if the host has no address."""
         return self.addresses[0] if self.addresses else ""
 
     @property
     def by_link(self) -> dict[int, str]:
-        """Its addresses by the number of their link."""
+        """The host's addresses, by corosync link number."""
         return dict(zip(self.links, self.addresses, strict=True))
 
     @property
     def is_loopback(self) -> bool:
-        """Whether its first address is a loopback address, as in Debian's sample file."""
+        """Whether the host's first address is a loopback address, as in Debian's sample file."""
         address = ip_of(self.address)
         return self.address == "localhost" if address is None else address.is_loopback
 
 
 def host_of(values: Mapping[str, str]) -> Host:
-    """Return the host with these settings, which come from a file or from a running corosync."""
+    """Build a ``Host`` from one node's settings in a corosync.conf or in a running corosync."""
     found = {int(ring[1]): values[key] for key in values if (ring := _RING.fullmatch(key))}
     links = tuple(sorted(found))
     addresses = tuple(found[link] for link in links)
@@ -135,7 +135,7 @@ def host_of(values: Mapping[str, str]) -> Host:
 
 
 def addresses_of(node: Node) -> dict[int, Setting]:
-    """Return the lines with a node's addresses, by the number of their link."""
+    """Return a node's ``ringN_addr`` settings, by link number N."""
     return {int(ring[1]): node[key] for key in node if (ring := _RING.fullmatch(key))}
 
 
@@ -220,7 +220,7 @@ class Configuration:
 
     @property
     def device_votes(self) -> int:
-        """The votes that the quorum device has while it works."""
+        """The number of votes that the quorum device (QDevice) casts when it is available."""
         return self.number("quorum.device.votes", len(self.hosts) - 1) if self.has_device else 0
 
     @property
@@ -258,7 +258,10 @@ def settings_of(text: bytes) -> Configuration:
 def without_inherited(
     found: Iterable[ConfProblem], text: bytes, known: Iterable[ConfProblem], in_use: bytes
 ) -> list[ConfProblem]:
-    """Filter out the problems that the configuration in use has too, in an identical line."""
+    """Return the problems of a new corosync.conf, minus those inherited from the current one.
+
+    A problem is inherited if the current configuration has it too, in an identical line.
+    """
 
     def essence(problem: ConfProblem, lines: Sequence[bytes]) -> tuple[str, bytes]:
         return problem.sentence, lines[problem.line - 1].strip() if problem.line else b""
@@ -275,7 +278,10 @@ def without_bom(text: bytes) -> bytes:
 
 
 def version_of(text: bytes) -> int:
-    """Return the ``config_version`` even of an invalid file; 0 if none. Comments are skipped."""
+    """Return the ``config_version`` of a corosync.conf, or 0 if it has none.
+
+    This also works on an invalid file. Comment lines are skipped.
+    """
     configuration = read(without_bom(text))
     if isinstance(configuration, Configuration):
         return configuration.version
@@ -327,7 +333,7 @@ def _sections(text: bytes) -> Section | ConfProblem:
 
 
 def _item(words: str, within: Section, line: int) -> Setting | Section | ConfProblem | None:
-    """Parse one line; return None if it ends a section."""
+    """Parse one line into a setting, a new section or a problem; None for a closing brace."""
     prefix = f"{within.path}." if within.path else ""
     name, opening, rest = words.partition("{")
     if opening:
@@ -393,7 +399,7 @@ def _configuration(root: Section) -> Configuration:
 
 
 def _add_link(section: Section, links: dict[int, dict[str, Setting]]) -> None:
-    """Add the settings of an ``interface``; without a number they are those of link 0."""
+    """Add the settings of an ``interface`` section to ``links``; the default link number is 0."""
     found = {each.key: each for each in section.settings}
     number = as_number(found.pop("linknumber").value) if "linknumber" in found else 0
     if found:
@@ -401,7 +407,7 @@ def _add_link(section: Section, links: dict[int, dict[str, Setting]]) -> None:
 
 
 def _subsystem(section: Section) -> dict[str, Setting]:
-    """Return the settings for one subsystem of corosync. If one is repeated, the first counts."""
+    """Return the logging settings for one corosync subsystem; of a repeated key, the first wins."""
     found = {each.key: each for each in reversed(section.settings)}
     place = "logging."
     if "subsys" in found:
@@ -410,7 +416,7 @@ def _subsystem(section: Section) -> dict[str, Setting]:
 
 
 def _nodes(nodelist: Section) -> dict[int, Node]:
-    """Return the nodes of a list. A node with a subsection counts twice, as in corosync."""
+    """Return the nodes of a ``nodelist``. As in corosync, a node with a subsection counts twice."""
     nodes: dict[int, Node] = {}
     place = 0
 

@@ -71,7 +71,10 @@ def problems(text: bytes, in_use: bytes = b"") -> list[ConfProblem]:
 
 @lru_cache(maxsize=4)
 def _steps(text: bytes) -> list[list[ConfProblem]]:
-    """Return the problems by validation stage, since early problems may cause later ones."""
+    """Return the problems of a corosync.conf, grouped by validation stage.
+
+    The stages are separate because a problem in an early stage may cause those in later stages.
+    """
     found = read(text)
     if isinstance(found, ConfProblem):
         return [[found]]
@@ -196,7 +199,7 @@ def _label(node: Node) -> str:
 
 
 def _version_of(address: str) -> int | None:
-    """Return 4 or 6 for a literal address, and None for a name."""
+    """Return the IP version (4 or 6) of a literal address, or None for a host name."""
     literal = ip_of(address)
     return None if literal is None else literal.version
 
@@ -222,7 +225,7 @@ def _check_address(setting: Setting, configuration: Configuration) -> Iterator[C
 
 
 def _has_family(hosts: Sequence[Host], key: str, version: int) -> bool:
-    """Whether some host has an IPv4 or IPv6 address on the link of a key such as ring0_addr."""
+    """Whether some host has an address of this IP version in ``key``, such as ring0_addr."""
     link = int(key.removeprefix("ring").removesuffix("_addr"))
     return any(_version_of(host.by_link.get(link, "")) == version for host in hosts)
 

@@ -39,7 +39,7 @@ def run_tool(*command: str) -> str | None:
 
 
 def votes_in(text: str) -> dict[str, int] | None:
-    """Return the expected, present and needed votes from the output of ``QUORUMTOOL``, if any."""
+    """Parse the expected, present and needed votes from corosync-quorumtool's output, if any."""
     votes = {}
     for key, label in _VOTES.items():
         found = re.search(rf"^{label}:\s+(\d+)", text, re.MULTILINE)
@@ -50,13 +50,13 @@ def votes_in(text: str) -> dict[str, int] | None:
 
 
 def device_votes_in(text: str) -> int:
-    """Return the votes that the quorum device gives, from the output of ``QUORUMTOOL``."""
+    """Parse the votes that the quorum device casts from corosync-quorumtool's output."""
     row = re.search(r"^\s*0\s+(\d+)\s+.*Qdevice", text, re.MULTILINE)
     return int(row[1]) if row else 0
 
 
 def device_votes(corosync_conf: Path) -> int | None:
-    """Return the votes that the quorum device gives now; None without one, or if it is unknown."""
+    """Return the votes that the quorum device casts now; None if unknown or there is no device."""
     if not settings_of(text_in_use(corosync_conf)).has_device:
         return None
     text = run_tool(*QUORUMTOOL) or ""
@@ -97,6 +97,9 @@ def down_links() -> dict[int, set[int]]:
 
 
 def reload() -> bool:
-    """Reload corosync on all nodes; return false if the local one has rejected its file."""
+    """Make corosync reload its configuration on all nodes.
+
+    Return false if the local corosync has rejected its corosync.conf.
+    """
     said = run_tool("corosync-cfgtool", "-R") or ""
     return not said.startswith("Reloading") or "Done" in said

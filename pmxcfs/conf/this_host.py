@@ -1,4 +1,8 @@
-"""Finds this host in a node list like corosync, and checks that it meets a file's requirements."""
+"""Checks a corosync.conf against the local host.
+
+The module finds the local host in the node list as corosync does, and reports the keys, users and
+directories that the configuration needs and the host lacks.
+"""
 
 import array
 import fcntl
@@ -46,7 +50,7 @@ def read_conf(path: Path) -> bytes:
 
 
 def text_in_use(host_file: Path) -> bytes:
-    """Return the host's corosync.conf; empty if it is missing, or Debian's sample."""
+    """Return the host's corosync.conf; empty if the file is missing or is only Debian's sample."""
     text = read_conf(host_file)
     return b"" if settings_of(text).is_sample else text
 
@@ -80,7 +84,7 @@ def own_host(hosts: Sequence[Host], *, may_resolve: bool = True) -> Host | None:
 
 
 def another_node(host_file: Path) -> str | None:
-    """Return the name of another node of the cluster, from the host's file; None if it is alone."""
+    """Return the name of another node in the host's corosync.conf; None if there is no other."""
     hosts = settings_of(text_in_use(host_file)).hosts
     own = own_host(hosts, may_resolve=False)
     return next((host.name for host in hosts if host != own), None)

@@ -1,7 +1,7 @@
-"""Computes corosync's timeouts, and finds values that it accepts although they are risky.
+"""Computes corosync's timeouts, and finds risky values that corosync accepts.
 
-An operator may have reasons for them. So ``cluster edit`` asks for confirmation, and ``explain``
-only lists them.
+An operator may have chosen a risky value on purpose. So ``pmxcfs-ctl cluster edit`` asks for
+confirmation instead of refusing it, and ``pmxcfs-ctl explain`` only lists it.
 
 Source: corosync.conf(5), and the defaults in corosync's exec/totemconfig.c.
 """
@@ -38,7 +38,10 @@ _DEFAULTS: Mapping[str, int] = {
 
 
 def timeouts_of(configuration: Configuration) -> dict[str, int]:
-    """Return the effective timeouts in milliseconds, in dependency order."""
+    """Return corosync's effective timeouts in milliseconds.
+
+    Each timeout is listed after those from which its default is computed.
+    """
 
     def number(key: str, default: float | None = None) -> int:
         path = f"totem.{key}"
@@ -61,7 +64,7 @@ def timeouts_of(configuration: Configuration) -> dict[str, int]:
 
 
 def risky_timeouts(text: bytes) -> list[ConfProblem]:
-    """Return the timeouts that detect a failed node too late, or mistake a healthy one for it."""
+    """Return the timeouts that detect a failed node too late, or declare a healthy node failed."""
     configuration = settings_of(text)
     times_ms = timeouts_of(configuration)
     found = [
@@ -100,7 +103,7 @@ def _check_failover(
 
 
 def _check_shorter_than_token(configuration: Configuration, token_ms: int) -> Iterator[ConfProblem]:
-    """Report timers that only work if they fire before the token counts as lost."""
+    """Report timers that must be shorter than corosync's token timeout, but are not."""
     paths = (f"totem.{key}" for key in ("token_retransmit", "hold", "join", "send_join"))
     settings = [configuration.settings.get(path) for path in paths]
     for link in configuration.links.values():

@@ -1,7 +1,8 @@
 """Validates a corosync.conf that is written through this node's mount, and records refusals.
 
-Only callers on this node are refused. An invalid file from another node is applied to the tree,
-because all members must apply it, but it is not written to any host.
+Only writes on this node can be refused. An invalid file from another node is applied to the
+replicated tree, because all nodes must apply the same changes, but it is not copied to
+/etc/corosync.
 """
 
 import time
@@ -73,14 +74,14 @@ class ConfValidator:
             self._refuse(path, found, in_use)
 
     def problems_of(self, text: bytes, present: bytes = b"") -> list[ConfProblem]:
-        """Return the fatal problems of a configuration, except those of the one in use."""
+        """Return the fatal problems of a new corosync.conf that the current one does not have."""
         text, used = without_bom(text), text_in_use(self.host_file) or without_bom(present)
         return problems(text, used) or missing_on_host(text, self.host_file.parent, used)
 
     def check_hosts(self, path: bytes, text: bytes, in_use: int, present: bytes) -> None:
-        """Refuse a file that lists other hosts if this host is not in a cluster; see ``check``.
+        """On a standalone node, refuse a corosync.conf that describes a cluster of other hosts.
 
-        This also applies to a file that is written in place.
+        This check also applies to a file that is written in place. See ``check`` for the arguments.
         """
         if not self.is_alone:
             return

@@ -27,7 +27,10 @@ APPENDED_UP_TO_BYTES = 200_000
 
 
 def look(folder: Path, chance: Random) -> Model:
-    """Read a folder into a model. If read, stat and readdir disagree, add an entry that says so.
+    """Read a folder's content into a dictionary (the model).
+
+    If read, stat and readdir contradict each other, the dictionary gets an entry that describes the
+    contradiction.
 
     The calls are made in random order, since one call can refresh the kernel's cache for the next.
     """
@@ -62,7 +65,10 @@ def look(folder: Path, chance: Random) -> Model:
 
 
 def change(folder: Path, model: Model, chance: Random) -> str:
-    """Apply one random change to a folder and to its model, and return its description."""
+    """Apply one random change to a folder and to the dictionary that models the folder.
+
+    Return a description of the change.
+    """
     while True:
         way = chance.choice(_WAYS)
         name, other = chance.sample(DIRECTORIES if way in _OF_DIRECTORIES else FILES, 2)
@@ -73,7 +79,7 @@ def change(folder: Path, model: Model, chance: Random) -> str:
 
 
 def digest(model: Model) -> str:
-    """Return a short hash of a model."""
+    """Return a short hash of the dictionary that models a folder's content."""
     return hashlib.sha256(repr(sorted(model.items())).encode()).hexdigest()[:16]
 
 

@@ -1,9 +1,10 @@
 """Decides which acknowledged changes must not be lost in a run with faults.
 
-A change that has reached a majority must survive. A change that a node made while it was
-partitioned, or that loses to a stale tree, may be missing, but only if its tree is kept and all
-nodes report that. The exceptions are changes without fsync in a power failure, and changes made
-through the C daemon.
+A change that has reached a majority of the nodes must survive. A change may be missing from the
+cluster if its node was partitioned, or if a stale tree with a higher version replaced the tree with
+the change. In both cases the replaced tree must be saved as a backup (a kept tree), and all nodes
+must report that backup. Nothing is guaranteed for changes without fsync in a power failure, or for
+changes made through the C daemon.
 
 Source: docs/guarantees.md, "Durability".
 """
@@ -64,14 +65,19 @@ class LossRules:
         ]
 
     def is_promised(self, call: Call) -> bool:
-        """Whether an unsynced change must survive: a majority has it, and no outage follows."""
+        """Whether a change must survive even without fsync.
+
+        That is the case if the change reached a majority of the nodes, and no later fault, such as
+        a power failure, destroyed the unsynced data of all nodes.
+        """
         outlives = all(outage_s < call.ended_s for outage_s in self._outages)
         return outlives and self.has_majority(call)
 
     def is_exclusive(self, call: Call) -> bool:
-        """Whether a lock or VMID that was granted must not be granted to another client too.
+        """Whether the lock or VMID that a call acquired must not be granted to another client too.
 
-        That also holds on a node that is being cut off, unless it runs the C daemon.
+        This guarantee also holds while the call's node is being partitioned from the others, unless
+        that node runs the C daemon.
         """
         outlives = all(outage_s < call.ended_s for outage_s in self._outages)
         is_split = self._has(SPLIT_BRAIN, call.node, call.began_s, call.ended_s + IN_FLIGHT_S)
@@ -83,7 +89,11 @@ class LossRules:
         return not any(self._cuts(call))
 
     def may_lose_to_a_stale_tree(self, call: Call) -> bool:
-        """Whether even a synced change may lose to a stale tree with a higher version."""
+        """Whether a change may be discarded even after fsync, because an outdated tree replaces it.
+
+        A synchronisation chooses the tree with the highest version. After some faults, that tree
+        lacks changes that the majority has acknowledged.
+        """
         return any(
             span.kind in ("stale_winner", "mute")
             and span.meets(call.began_s - NOTICED_AFTER_S, call.ended_s + IN_FLIGHT_S)
@@ -91,7 +101,11 @@ class LossRules:
         )
 
     def may_vanish(self, call: Call, *, is_synced: bool) -> bool:
-        """Whether a change is exempt from the guarantee, so that not even a kept tree needs it."""
+        """Whether a change may be lost completely, without even a copy in a backup (kept tree).
+
+        This applies to changes made through the C daemon, and to changes without fsync that precede
+        a power failure or the loss of a disk.
+        """
         if call.node in self._c_daemons:
             return True
         for span in self._spans:
@@ -109,20 +123,21 @@ class LossRules:
         return next((look.t for look in looks if not look.up.get("pmxcfs", True)), began_s)
 
     def may_drop_at(self, call: Call) -> float:
-        """Return the first time at which a node may have dropped a change.
+        """Return the earliest time at which the call's node may have discarded the call's change.
 
-        The next fsync on the node fails because of that. Later ones succeed without the change.
+        An fsync that succeeds after that time does not prove that the change is durable: only the
+        first fsync after the loss fails, and later ones succeed without the change.
         """
         cuts = (cut.kept_until_s for cut in self._cuts(call))
         outages = (outage_s for outage_s in self._outages if outage_s >= call.ended_s)
         return min((*cuts, *outages), default=float("inf"))
 
     def works_alone(self, call: Call) -> bool:
-        """Whether the call's node was running in local mode, so that its changes may be lost."""
+        """Whether the call's node ran in local mode (`pmxcfs -l`), which does not replicate."""
         return self._has({"edit_alone"}, call.node, call.began_s, call.ended_s)
 
     def reverts_between(self, node: str, began_s: float, ended_s: float) -> bool:
-        """Whether a node may have lost unsynced changes, and so shows an older state."""
+        """Whether a fault in this interval may have rolled a node back to an older state."""
         return self._has({*LOSE_UNSYNCED, "stale_winner"}, node, began_s, ended_s)
 
     def _has(self, kinds: Collection[str], node: str, began_s: float, ended_s: float) -> bool:
@@ -161,7 +176,7 @@ def _cuts_of(facts: Facts, node: str) -> Iterator[Cut]:
 
 
 def _cuts_off(span: Span, node: str, names: Sequence[str]) -> bool:
-    """Whether a fault can make this node lose its changes in flight."""
+    """Whether a fault can make a node lose changes that have not reached the other nodes yet."""
     if _is_pmxcfs_only(span):
         return False
     if span.kind in PARTITIONS:

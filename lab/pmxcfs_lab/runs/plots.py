@@ -162,7 +162,7 @@ def _rows(x: models.Range1d, title: str, names: Iterable[str], row_px: int) -> f
 
 
 def _hover(plot: figure, marks: list[DataRenderer], **rows: str) -> None:
-    """Add a tooltip with these rows to the given glyphs."""
+    """Add a tooltip to the given glyphs; each keyword argument is one row of the tooltip."""
     times: Style = dict.fromkeys(("@start", "@end"), "datetime")
     plot.add_tools(models.HoverTool(renderers=marks, tooltips=list(rows.items()), formatters=times))
 
@@ -226,14 +226,21 @@ def _times(parts: Sequence[Interval | Call]) -> Style:
 
 
 def _fault_plot(x: models.Range1d, faults: Sequence[Span]) -> figure:
-    """Return the plot of faults: one row per kind and node. A refused fault is a thin line."""
+    """Return the timeline of faults, with one row for each kind of fault and node.
+
+    A fault that the lab could not inject is drawn as a thin line.
+    """
     plot = _rows(x, "Faults", dict.fromkeys(fault.title for fault in faults), 22)
     _bars(plot, faults, ("title", "details", "state"), {"color": FAULT, "line_width": 2})
     return plot
 
 
 def _node_plot(x: models.Range1d, names: Sequence[str], nodes: Sequence[Stretch]) -> figure:
-    """Return the plot of nodes: condition as colour, members as text, and a line for the leader."""
+    """Return the timeline of the nodes' states.
+
+    A bar's colour shows the node's health, and its text lists the group's members. A line marks the
+    leader.
+    """
     plot = _rows(x, "Nodes and their members", names, 34)
     conditions = list(CONDITIONS)
     colours, hatches = zip(*CONDITIONS.values(), strict=True)

@@ -94,7 +94,7 @@ def page(folder: Path) -> str:
 def tiles(
     calls: Sequence[Call], faults: Sequence[Span], nodes: Sequence[Stretch]
 ) -> list[tuple[str, str, str]]:
-    """Return the summary tiles at the top of the page, each as (value, label, note)."""
+    """Return the key statistics for the top of the HTML report, each as (value, label, note)."""
     total, outcomes = len(calls), Counter(call.outcome for call in calls)
     open_ = outcomes["unknown"] + outcomes["unanswered"]
     median, late, slowest = map(duration_text, latencies(calls))

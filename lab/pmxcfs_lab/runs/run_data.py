@@ -1,4 +1,4 @@
-"""A run's recording in the form that validators use, and the type of their results."""
+"""Loads the recording of a run for the validators, and defines the type of their results."""
 
 import json
 import re
@@ -89,14 +89,17 @@ class Interval:
 
 @dataclass(frozen=True, slots=True)
 class Span(Interval):
-    """A fault from its injection until it was healed, or until the run's end."""
+    """The interval in which a fault was active: from its injection until it was healed.
+
+    If the fault was never healed, the interval lasts until the end of the run.
+    """
 
     fault: Mapping[str, Any]
     state: str = HEALED  # HEALED, NOT_HEALED or REFUSED
 
     @property
     def kind(self) -> str:
-        """The fault's name in the catalogue."""
+        """The name of the fault's type, such as `kill` or `isolate`."""
         return str(self.fault["name"])
 
     @property
@@ -106,19 +109,22 @@ class Span(Interval):
 
     @property
     def details(self) -> str:
-        """The fault's other fields, formatted for display: `service pmxcfs`."""
+        """The fault's parameters other than kind and node, for display: `service pmxcfs`."""
         rest = self.fault.keys() - {"name", "node"}
         fields = {key.strip("_"): value for key, value in self.fault.items() if key in rest}
         return re.sub('["{}:]', "", json.dumps(fields))
 
     def hits(self, node: str) -> bool:
-        """Whether the fault affects a node: its fields name that node, or no node at all."""
+        """Whether the fault affects this node. A fault that names no node affects all nodes."""
         named = re.findall(r'"(node\d+)"', json.dumps(self.fault))
         return node in named or not named
 
 
 def spans_of(events: Iterable[FaultEvent], end_s: float) -> list[Span]:
-    """Return all faults in chronological order. A refused fault has a duration of zero."""
+    """Return the interval of each fault, in chronological order.
+
+    A fault that the lab could not inject has a duration of zero.
+    """
     spans: list[Span] = []
     for event in events:
         if event.event == "heal":
@@ -150,7 +156,7 @@ class Facts:
         return [span for span in self.faults if span.state != REFUSED]
 
     def named(self, *names: str) -> list[Call]:
-        """Return the calls that have one of these names."""
+        """Return the clients' calls of the given operations, such as "read" or "lock"."""
         return [call for call in self.calls if call.name in names]
 
 
@@ -179,7 +185,7 @@ def read_facts(folder: Path) -> Facts:
 
 
 def digests(tree: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:
-    """Return the SHA-256 of all files of a node's tree by path."""
+    """Return a mapping from each file path in a node's tree to the file's SHA-256."""
     return {path: entry["sha256"] for path, entry in tree.items() if "sha256" in entry}
 
 
@@ -197,6 +203,6 @@ class Finding:
         self.violations.append(Violation(self.validator, t, text, node))
 
     def violated_by(self, call: Call, text: str, t: float | None = None) -> None:
-        """Record a violation that a call has revealed."""
+        """Record a violation of the invariant, together with the client call that revealed it."""
         t = call.ended_s if t is None else t
         self.violations.append(Violation(self.validator, t, text, call.node, call.id))

@@ -1,4 +1,4 @@
-"""The format of a run's folder.
+"""The file formats of the folder in which a fault-injection run is recorded.
 
 docs/lab.md lists the files. All times `t` are seconds since the run's start. Folders written by
 earlier releases lack the fields that were added since.
@@ -52,7 +52,7 @@ class Violation:
 
 @dataclass(frozen=True, slots=True)
 class Examined:
-    """How many items were checked against an invariant, and with what result."""
+    """The summary for one invariant: how many items were checked, and with what result."""
 
     validator: str
     about: str  # the invariant in one sentence
@@ -110,7 +110,7 @@ class Observation:
 
 @dataclass(frozen=True, slots=True)
 class FaultEvent:
-    """The injection, healing or refusal of a fault."""
+    """The record that a fault was injected, was healed, or could not be injected in this lab."""
 
     t: Seconds
     event: FaultPhase
@@ -133,7 +133,7 @@ class NodeAtTheEnd:
 
 @dataclass(frozen=True, slots=True)
 class Exit:
-    """The exit of a service, for any reason."""
+    """The record that a service on a node, such as pmxcfs or corosync, exited for any reason."""
 
     t: float  # when that was seen
     node: str
@@ -225,7 +225,7 @@ class RunWriter(ExitStack):
 
 
 def read_run(folder: Path) -> Run:
-    """Read run.json. Raise LabError if it is missing, damaged or of another format."""
+    """Read run.json. Raise LabError if it is missing, damaged or has another format version."""
     text, path = _read_file(folder, RUN), str(folder / RUN)
     found = _decode(text, dict[str, Any], path).get("format", "none")
     if found != FORMAT:  # checked first, since another format has other fields

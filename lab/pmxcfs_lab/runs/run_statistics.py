@@ -27,10 +27,10 @@ SYNCED, UNSEEN = "in sync", "gave no answer"
 
 
 def drawn(calls: Sequence[Call], named: Collection[int] = ()) -> list[Call]:
-    """Return a sample of the calls to plot, including those whose ids are in `named`.
+    """Return a sample of the clients' calls for the report's plots.
 
-    A page cannot draw a million markers. The sample keeps the calls that matter: those that a
-    violation refers to, failed ones, and the slowest.
+    A browser cannot draw a million markers. The sample keeps the calls that matter: failed calls,
+    the slowest calls, and the calls that a violation refers to, whose ids are in `named`.
     """
     chosen = set(named)
     for found in grouped(calls, attrgetter("outcome")).values():
@@ -97,7 +97,7 @@ def rates(calls: Sequence[Call], duration_s: float) -> dict[str, list[float]]:
 
 @dataclass(frozen=True, slots=True)
 class Stretch(Interval):
-    """An interval in which a node's condition did not change."""
+    """An interval in which a node's condition (its health label in the report) did not change."""
 
     node: str
     condition: str = UNSEEN  # a short label, such as "no quorum"
@@ -106,7 +106,10 @@ class Stretch(Interval):
 
 
 def condition(seen: Observation) -> str:
-    """Return the label for a node's condition: the most severe one that applies."""
+    """Return the report's health label for one sample of a node's state.
+
+    If several labels apply, the most severe one is returned.
+    """
     if not seen.up.get("corosync", True):
         return "corosync down"
     if not seen.up.get("pmxcfs", True):
@@ -117,7 +120,7 @@ def condition(seen: Observation) -> str:
 
 
 def stretches(observations: Iterable[Observation], until_s: float) -> list[Stretch]:
-    """Return each node's conditions from 0 to `until_s`, joining equal consecutive observations."""
+    """Return the intervals in which each node's health label was constant, up to `until_s`."""
     parts = []
     for node, looks in grouped(observations, attrgetter("node")).items():
         moments = [replace(looks[0], t=0.0), *looks, replace(looks[-1], t=until_s)]

@@ -29,7 +29,7 @@ class During:
     fault: Fault | str  # a `Fault`, or arguments of `pmxcfs-lab fault`: "isolate node=3"
 
     def resolved(self) -> tuple[float, float, Fault]:
-        """Return (start, end, fault). Raise LabError if `fault` is a string that is invalid."""
+        """Return (start, end, fault), parsing a `fault` string; raise LabError if it is invalid."""
         value = self.fault
         if isinstance(value, str):
             kind, *words = value.split()
@@ -47,7 +47,7 @@ class Chaos:
     overlap: float = 0.0  # probability that a fault begins before the previous one has healed
 
     def schedule(self, chance: Random, plan: Plan, seconds: float) -> tuple[During, ...]:
-        """Draw the faults of a run. The result depends only on the arguments."""
+        """Choose the random faults of a run. Equal arguments give an equal schedule."""
         found: list[During] = []
         at_s = QUIET_AT_THE_START_S + chance.uniform(*self.pause_s) / 2
         while True:
@@ -76,7 +76,10 @@ class Scenario:
     def schedule(
         self, seed: int, plan: Plan, seconds: float
     ) -> Sequence[tuple[float, float, Fault]]:
-        """Return (start, end, fault) in chronological order. The result is deterministic."""
+        """Return the run's faults as (start, end, fault), in chronological order.
+
+        Equal arguments give an equal schedule.
+        """
         faults = self.faults
         if isinstance(faults, Chaos):
             faults = faults.schedule(Random(f"{seed}/faults"), plan, seconds)

@@ -36,7 +36,9 @@ PAUSE_WITHOUT_MOUNT_S = 0.2
 
 
 class ClusterFiles:
-    """Paths in the mount: `mount / "lab/file"` returns one, or raises OSError if unmounted.
+    """Builds paths below /etc/pve for a client: `mount / "lab/file"` returns a `Path`.
+
+    The operator raises OSError if the file system is not mounted.
 
     While the daemon is not running, /etc/pve is an ordinary folder of the host. These paths go
     through a file descriptor of the mount, so that no client writes to that folder.
@@ -62,7 +64,7 @@ class ClusterFiles:
         return self._root is not None
 
     def close(self) -> None:
-        """Close a dead mount; the next call looks for a new one."""
+        """Close the descriptor of the mount, so that `is_there` opens the current mount again."""
         root, self._root = self._root, None
         if root is not None:
             os.close(root)
@@ -75,7 +77,7 @@ class ClusterFiles:
 
 
 class IpcClient:
-    """A client of the daemon's IPC service that connects on demand, and raises OSError."""
+    """A client of the daemon's IPC service. It connects on demand; failures raise OSError."""
 
     def __init__(self) -> None:
         self._connection: Any = None
@@ -108,7 +110,7 @@ def padded(name: str) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """The settings of a client."""
+    """The settings with which the runner starts one client process of a workload."""
 
     client: str  # its name
     node: str  # where it runs
@@ -122,7 +124,7 @@ class Order:
 
 
 class Session:
-    """Lets a client make calls, and records them."""
+    """A workload client's access to its node: performs file and IPC calls, and records them."""
 
     def __init__(self, order: Order) -> None:
         self.order = order
@@ -136,7 +138,10 @@ class Session:
         threading.Thread(target=self._wait_for_the_end, daemon=True).start()
 
     def goes_on(self, pause_s: float) -> bool:
-        """Sleep about `pause_s`, then wait for the mount. Return False once the run is over."""
+        """Pause between two iterations of a client, and return whether the run continues.
+
+        The pause lasts about `pause_s` seconds, and then until /etc/pve is mounted.
+        """
         if self._is_over.wait(pause_s * (0.5 + self.chance.random())):
             return False
         while not self.mount.is_there():
@@ -153,7 +158,10 @@ class Session:
         value: str | None = None,
         shows: Callable[[Result], str] | None = None,
     ) -> Result | OSError:
-        """Call `work` and record it in the history. Return its result, or its OSError."""
+        """Call `work`, and record its start and outcome in the run's history of calls.
+
+        Return the result of `work`. If it raises an OSError, return that error instead.
+        """
         event = {"id": self.number, "call": name, "path": path}
         self.number += 1
         self._write(event, "invoke", value=value)

@@ -1,6 +1,7 @@
-"""File contents that clients write. Each identifies its writer and call, and reveals truncation.
+"""Generates file contents that identify the writing client and call, and reveal truncation.
 
-The token "updates-node2.17.40" stands for a file of 40 lines, each of which is that token.
+A short token describes each content. For example, "updates-node2.17.40" is call 17 of the client
+updates-node2, and stands for a file of 40 lines, each of which is that token.
 """
 
 FILES = "lab"
@@ -13,22 +14,22 @@ TORN = "torn"
 
 
 def token(client: str, number: int, lines: int) -> str:
-    """Return the token for a client's write with this call number and line count."""
+    """Return the token (short content identifier) for a client, call number and line count."""
     return f"{client}.{number}.{lines}"
 
 
 def content(text: str) -> bytes:
-    """Return the file content that a token stands for."""
+    """Return the file content for a token (content identifier): the token on each line."""
     return f"{text}\n".encode() * int(text.rpartition(".")[2])
 
 
 def number(text: str) -> int:
-    """Return the call number in a token."""
+    """Return the number of the write call that a token (content identifier) names."""
     return int(text.rsplit(".", 2)[1])
 
 
 def recognised(found: bytes) -> str:
-    """Return the token of a file's content, or a "torn" marker if it matches no token."""
+    """Return the token that identifies a file's content, or a "torn" marker for corrupt content."""
     first = found.partition(b"\n")[0].decode(errors="replace")
     try:
         return first if content(first) == found else f"{TORN} {first[:60]}"

@@ -71,7 +71,7 @@ class Traffic:
         return self.on or names
 
     def shared(self, folder: str) -> list[str]:
-        """Return the files that a client keeps in its folder for others to read."""
+        """Return the files that this workload's client writes in `folder` for others to read."""
         return []
 
     def run(self, session: Session) -> None:
@@ -121,7 +121,10 @@ class Updates(Traffic):
 
 
 def deposits(every_s: float = 0.5) -> Updates:
-    """Return a workload that creates a new file each time, so that every lost update shows."""
+    """Return a workload that creates a new file with each write.
+
+    No write overwrites an earlier one, so every lost write is detected as a missing file.
+    """
     return Updates(every_s=every_s, files=0, lines=10, sync_one_in=10, name="deposits")
 
 
@@ -160,7 +163,8 @@ def _size(found: bytes) -> str:
 class Locks(Traffic):
     """Three clients contend for the same locks, hold each briefly, and release it.
 
-    A client that finds a lock taken asks the daemons to break it, which they do after 120 s.
+    A client that finds a lock held asks the daemons to expire the lock. They do so once the lock is
+    120 s old.
     """
 
     every_s: float = 0.15
@@ -271,7 +275,10 @@ class Guests(Traffic):
             )
 
     def _find(self, session: Session, name: str) -> str | None:
-        """Return the path of a guest's file, or None. A concurrent migration can hide it."""
+        """Return the path of a guest's configuration file, or None if it is not found.
+
+        The search can miss a file that another client is moving to another node.
+        """
         for node in session.order.nodes:
             folder = f"nodes/{node}/qemu-server"
             look = partial(session.mount.names, folder)
@@ -283,7 +290,7 @@ class Guests(Traffic):
 
 @dataclass(frozen=True, slots=True)
 class Claims(Traffic):
-    """Clients on all nodes race for the next lock, or VMID, of a sequence.
+    """Clients on all nodes race to acquire consecutively numbered locks or VMIDs.
 
     Nothing is ever released, so a double grant is detected however late the second request is.
     """
@@ -298,7 +305,7 @@ class Claims(Traffic):
                 number += 1
 
     def _is_taken(self, session: Session, number: int) -> bool:
-        """Try to claim a number. Return whether another client, or an earlier call, has it."""
+        """Try to acquire the lock or VMID with this number; return whether it was already taken."""
         if self.of_guests:
             path = f"nodes/{session.order.node}/qemu-server/{number}.conf"
             made = session.call("create", path, lambda: (session.mount / path).open("xb").close())
@@ -323,7 +330,7 @@ class Status(Traffic):
 
 @dataclass(frozen=True, slots=True)
 class Asks(Traffic):
-    """The first and the last node read files and lists through the IPC service."""
+    """A workload in which the first and the last node read files and lists through IPC."""
 
     def nodes(self, names: Sequence[str]) -> Sequence[str]:
         return self.on or sorted({names[0], names[-1]})
@@ -338,7 +345,7 @@ class Asks(Traffic):
 
 @dataclass(frozen=True, slots=True)
 class Program(Traffic):
-    """A custom client on every node: a Python file with a function `run(session)`."""
+    """A workload that runs a user's Python file on every node, by calling its `run(session)`."""
 
     path: str  # the file's path, which must also be valid on the nodes
     options: Mapping[str, Any] = field(default_factory=dict)  # becomes `session.order.options`
@@ -364,7 +371,7 @@ EVERYDAY: tuple[Traffic, ...] = (
 
 
 def orders_of(traffic: Sequence[Traffic], nodes: Sequence[str], seed: int) -> list[Order]:
-    """Return the settings of all clients of a run, with the files that readers read."""
+    """Return the settings of each client of a run, including the paths that other clients write."""
     places = [(kind, node) for kind in traffic for node in kind.nodes(nodes)]
     paths = [
         path for kind, node in places for path in kind.shared(f"{text.FILES}/{kind.title}-{node}")
@@ -385,7 +392,10 @@ def orders_of(traffic: Sequence[Traffic], nodes: Sequence[str], seed: int) -> li
 
 
 def values(keys: Sequence[str], nodes: Sequence[str]) -> dict[str, dict[str, str]]:
-    """Return the digest or errno of each published value, by publishing node and key."""
+    """Read the status values that nodes have published through IPC, by node and key.
+
+    Each result is a digest of the value, or the errno if the request failed.
+    """
     service = IpcClient()
 
     def shown(node: str, key: str) -> str:
@@ -399,7 +409,7 @@ def values(keys: Sequence[str], nodes: Sequence[str]) -> dict[str, dict[str, str
 
 
 def main() -> None:
-    """Run a client, or print published values."""
+    """Run a workload client, or print the status values that the nodes have published."""
     match sys.argv[1:]:
         case ["values", *words]:
             middle = words.index("--")

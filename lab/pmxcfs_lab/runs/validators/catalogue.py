@@ -42,7 +42,7 @@ def known(names: Sequence[str]) -> Sequence[str]:
 def examine(
     facts: Facts, names: Sequence[str] = ()
 ) -> tuple[tuple[Examined, ...], list[Violation]]:
-    """Check these invariants (default: all)."""
+    """Check the named invariants (default: all) against a run's recording."""
     invariants, violations = [], []
     for name in known(names) or BY_NAME:
         found = Finding(name)

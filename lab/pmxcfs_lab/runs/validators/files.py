@@ -16,15 +16,16 @@ from pmxcfs_lab.runs.run_data import Call, Facts, Finding, digests, grouped
 def survival(facts: Facts, finding: Finding) -> None:
     """An acknowledged change is never lost, unless its tree is kept and all nodes report it.
 
-    For each file, the cluster must have the last update that is guaranteed to survive, or a later
-    one. The last update that is not exempt from the guarantee, or a later one, must be in the
-    cluster or in a reported kept tree.
+    A kept tree is the backup of a tree that a synchronisation has replaced. Two checks apply to
+    each file. First, all nodes must have the last update that is guaranteed to survive, or a later
+    update. Second, the last update that may not be lost completely, or a later update, must be on
+    all nodes or in a kept tree that all nodes report.
     """
     durability, syncs = LossRules(facts), grouped(facts.named("fsync"), attrgetter("client"))
     trees = {name: digests(node.tree) for name, node in facts.final.nodes.items()}
 
     def is_synced(call: Call) -> bool:
-        """Whether an fsync succeeded after a change, while its node certainly still had it."""
+        """Whether the client's fsync succeeded after a change, before the change could be lost."""
         dropped_s = durability.may_drop_at(call)
         return any(
             sync.is_ok and call.ended_s <= sync.began_s and sync.ended_s <= dropped_s
@@ -66,7 +67,7 @@ def survival(facts: Facts, finding: Finding) -> None:
 
 
 def _is_missing(updates: Sequence[Call], found: Sequence[str | None]) -> bool:
-    """Whether any node finally lacks both a file's last acknowledged update and all later ones."""
+    """Whether some node ends the run without a file's last acknowledged update or a later one."""
     done = [number for number, call in enumerate(updates) if call.is_ok]
     return bool(done) and not {_digest(call) for call in updates[done[-1] :]}.issuperset(found)
 
@@ -95,7 +96,7 @@ def _digest(call: Call) -> str:
 
 
 def _kept_copies(facts: Facts, call: Call) -> Iterator[str]:
-    """Yield a description of each kept tree that contains a lost update."""
+    """Yield a description of each backup (kept tree) that contains an update the cluster lost."""
     for name, node in facts.final.nodes.items():
         for tree, files in node.kept.items():
             if files.get(call.path) == _digest(call):

@@ -28,7 +28,7 @@ State = tuple[str | None, frozenset[int]]
 
 
 class TooManyStatesError(Exception):
-    """There are too many possible orders to check."""
+    """The concurrent calls on one VMID have too many possible orders to check them all."""
 
 
 def guests(facts: Facts, finding: Finding) -> None:
@@ -59,7 +59,11 @@ def guests(facts: Facts, finding: Finding) -> None:
 
 
 def _is_sure(call: Call, durability: LossRules) -> bool:
-    """Whether an acknowledged call must have taken effect on all nodes. Removals are not claims."""
+    """Whether an acknowledged call on a guest's configuration must have taken effect everywhere.
+
+    Creating or migrating a guest acquires its VMID, which has a stronger guarantee than an ordinary
+    change. Destroying a guest is an ordinary change.
+    """
     return durability.is_promised(call) if call.name == "destroy" else durability.is_exclusive(call)
 
 
@@ -68,7 +72,7 @@ def _vmid(path: str) -> str:
 
 
 def _first_violation(calls: Sequence[Call], sure: Collection[int]) -> Call | None:
-    """Return the first call that fits no sequential order, or None if all calls fit one."""
+    """Return the first call that is not linearizable, or None if all calls are."""
     moments = [(call.began_s, 0, call.id, call) for call in calls]
     for call in calls:
         late_s = 0.0 if call.id in sure else STILL_IN_FLIGHT_S

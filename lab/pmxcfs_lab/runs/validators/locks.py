@@ -35,7 +35,7 @@ class Hold(Interval):
 
 
 def holds_of(facts: Facts, durability: LossRules) -> Mapping[str, list[Hold]]:
-    """Return all holds by lock, in order of time."""
+    """Return the intervals in which clients held each lock, by path, in chronological order."""
     found: list[Hold] = []
     taken: dict[tuple[str, str], Call] = {}
     for call in facts.calls:
@@ -85,7 +85,7 @@ def progress(facts: Facts, finding: Finding) -> None:
 def _due_s(left_s: float, facts: Facts) -> float:
     """Return the deadline by which another client must acquire an abandoned lock.
 
-    A fault may restart its timer, since a new daemon sees the lock for the first time.
+    A fault extends the deadline, because a restarted daemon starts the lock's expiry timer again.
     """
     due_s = left_s + FREE_WITHIN_S
     for span in facts.spans:
@@ -95,7 +95,7 @@ def _due_s(left_s: float, facts: Facts) -> float:
 
 
 def _free_again_at(left_s: float, holds: Sequence[Hold], facts: Facts) -> float:
-    """Return when an abandoned lock was, or must be, given to another client."""
+    """Return when another client acquired an abandoned lock, or the deadline if that is earlier."""
     taken_s = (hold.began_s for hold in holds if hold.taken.began_s > left_s)
     return min(_due_s(left_s, facts), *taken_s, float("inf"))
 
@@ -103,10 +103,11 @@ def _free_again_at(left_s: float, holds: Sequence[Hold], facts: Facts) -> float:
 def _check_starvation(
     path: str, holds: Sequence[Hold], calls: Sequence[Call], facts: Facts, finding: Finding
 ) -> None:
-    """Report starved clients: those that never acquired a lock, despite enough time.
+    """Report starved clients: those that never acquired a lock, although they tried long enough.
 
-    Time with a fault does not count, nor does time while a lock without a known holder has to
-    expire. A call with an unknown outcome may have created one at any time until its end.
+    Time during a fault does not count. Neither does time spent waiting for an orphaned lock to
+    expire. A call with an unknown outcome may have left an orphaned lock at any time until the call
+    ended.
     """
     is_open = ("unknown", "unanswered")
     left = [(call.began_s, call.ended_s) for call in calls if call.outcome in is_open]

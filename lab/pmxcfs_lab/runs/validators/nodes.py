@@ -38,9 +38,10 @@ def bounds(facts: Facts, finding: Finding) -> None:
 def equality(facts: Facts, finding: Finding) -> None:
     """All nodes show the same files after healing, and the same status, values and databases.
 
-    Published values are only in memory. When the daemon that published them ends, the other nodes
-    keep them, and nodes that join later do not get them. So they are only compared if the node's
-    last daemon has published values itself. Source: docs/protocol/status.md, "Key-value group".
+    The values are the key-value status data that nodes publish through IPC, and exist only in
+    memory. When the publishing daemon exits, the other nodes keep its values, but nodes that join
+    later do not get them. So a node's values are only compared if its most recently started daemon
+    has published some. Source: docs/protocol/status.md, "Key-value group".
     """
     final, nodes = facts.final, facts.final.nodes
     finding.examined = sum(len(node.tree) for node in nodes.values())
@@ -68,7 +69,10 @@ def equality(facts: Facts, finding: Finding) -> None:
 
 
 def _publishes_values(facts: Facts, node: str) -> bool:
-    """Whether the node's last daemon has published a value, so that all nodes must have it."""
+    """Whether the node's most recently started daemon has published a status value through IPC.
+
+    Only then must all nodes have the same values for this node.
+    """
     since_unix_s = facts.final.nodes[node].daemon_since_unix_s
     if since_unix_s is None:
         return True
@@ -80,7 +84,7 @@ def _publishes_values(facts: Facts, node: str) -> bool:
 
 
 def keeping(facts: Facts, finding: Finding) -> None:
-    """Changes that a synchronisation drops are kept in a file, and restarts leave none."""
+    """Changes that a synchronisation discards are backed up, and mere restarts discard nothing."""
     if facts.spans and all(map(_is_restart, facts.spans)):
         for name, seen in facts.final.nodes.items():
             finding.examined += 1

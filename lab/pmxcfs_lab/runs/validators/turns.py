@@ -13,8 +13,9 @@ from pmxcfs_lab.runs.run_data import Call, Facts, Finding, grouped
 def turns(facts: Facts, finding: Finding) -> None:
     """The holder of a lock sees the previous holder's changes, and no path is stale.
 
-    A read is excused if the last change before it failed or may be lost, or if one of the two
-    nodes runs another daemon: the C daemon and earlier releases don't promise this.
+    A read is not checked if the last change before it failed or may be lost. It is also not checked
+    if the reader's or the writer's node runs the C daemon or an earlier release, which do not give
+    this guarantee.
     """
     losses = LossRules(facts)
 
@@ -42,7 +43,7 @@ def turns(facts: Facts, finding: Finding) -> None:
 
 
 def _is_ours(facts: Facts, call: Call) -> bool:
-    """Whether the node of a call ran this daemon. One with a planted bug counts as ours."""
+    """Whether a call's node ran this release of the daemon, with or without an injected bug."""
     is_replaced = any(
         span.kind == "other_binary" and span.hits(call.node) and span.began_s <= call.ended_s
         for span in facts.spans
