@@ -19,14 +19,15 @@ ANCESTORS_MAX = 16
 
 
 class Author(NamedTuple):
-    """Who made a change, as far as the node on which it was made can tell.
+    """The program and person that made a change, as determined on the node where it was made.
 
     Attributes:
-        program: what the process runs, without anything that could be a secret.
-        login: the user id with which its person has logged in there.
-        user: the user of Proxmox VE, if the program says for whom it works.
-        account: the name of the login.
-        session: the same for all changes of one task, worker or login session of that node.
+        program: the program's name, without any arguments that could contain a secret.
+        login: the uid with which the person logged in on that node.
+        user: the Proxmox VE user, if the process title names one.
+        account: the account name of the ``login`` uid.
+        session: an identifier that is the same for all changes of one task, worker or login session
+            of that node.
         guess: who used the web interface at that time, if one of its workers made the change.
     """
 
@@ -39,7 +40,7 @@ class Author(NamedTuple):
 
     @property
     def is_task(self) -> bool:
-        """Whether this is a Proxmox task or an undo. All its changes form one action."""
+        """Whether the author is a Proxmox task or an undo, whose changes are undone together."""
         return (self.session or "").startswith("task ")
 
     @property
@@ -69,7 +70,10 @@ class Author(NamedTuple):
 
 
 def identify(processes: str, number: int, identity: Identity) -> Iterator[Author]:
-    """Yield increasingly complete authors of a process. All but the first may block."""
+    """Look up the program and user of a process, and yield an Author after each stage.
+
+    Each Author is more complete than the previous one. Only the first stage never blocks.
+    """
     if not identity:
         yield Author(None if number else "a process in another container")
         return
@@ -105,7 +109,10 @@ def account_of(login: int) -> str:
 
 
 def _login_of(processes: str, number: int) -> int | None:
-    """Return the uid of the login. Without auditing, it is taken from the ancestors."""
+    """Return the uid with which the user of a process logged in; None if there is no login.
+
+    If the kernel's audit login uid is not set, the uid is taken from the process or its ancestors.
+    """
     login = _number(f"{processes}/{number}/loginuid")
     for _ in range(ANCESTORS_MAX if login is None else 0):
         found = _STATUS.match(read_proc(f"{processes}/{number}/status"))  # stat may wait for exec

@@ -1,4 +1,4 @@
-"""Sends the authors of local changes to the other nodes, and receives the authors of theirs.
+"""Exchanges messages between nodes that say which program and user made each change.
 
 Source: docs/protocol/history.md, "Authors".
 """
@@ -25,7 +25,9 @@ AUTHORS_GROUP: Final = b"pmxcfs_authors_v1\0"
 
 
 class AuthorAnnouncer:
-    """Announces authors; ``record`` gets those of all nodes, and must not block.
+    """Tells the other nodes who made this node's changes, and receives their announcements.
+
+    The callback ``record`` is given each author, local or remote, and must not block.
 
     Attributes:
         multicast: sends a message to the group, once this node is in a cluster.
@@ -73,7 +75,10 @@ class AuthorAnnouncer:
             self.multicast(json.dumps({"authors": told}, separators=(",", ":")).encode())
 
     async def _guess(self, note: AuthorNote) -> None:
-        """Announce a worker's changes again, once the web server has logged their request."""
+        """Announce the changes of a web interface worker again, with the probable user.
+
+        The user is guessed from pveproxy's access log, after waiting for the request to be logged.
+        """
         author, keys = note
         await trio.sleep(REQUEST_S_MAX)
         guess = await in_thread(web_user, keys[-1][2], abandon_on_cancel=True)
@@ -82,7 +87,7 @@ class AuthorAnnouncer:
 
 
 def decode(sender: int, message: bytes) -> list[AuthorNote]:
-    """Parse a message. A node can only name the authors of its own changes."""
+    """Parse an announcement into authors and their changes, which all belong to ``sender``."""
     notes: list[AuthorNote] = []
     for fields, changes in json.loads(message)["authors"]:
         author = Author(*fields[: len(Author._fields)])

@@ -1,8 +1,9 @@
 """Tracks which local process has requested which change, without delaying the change.
 
-Many programs end right after their change, so the event loop reads at once what never blocks. A
-thread reads the rest: a command line waits for the lock of the process's memory, which may itself
-wait for our mount, and the name of an account may come from a server.
+Many programs exit right after their change, so the event loop immediately reads the /proc files
+that never block. A thread looks up the command line and the account name, which can block: reading
+a command line needs the process's memory lock, whose holder may be waiting for our mount, and an
+account name may come from a directory server.
 """
 
 from _thread import start_new_thread
@@ -31,7 +32,10 @@ _HELPERS: Final = ("mkdir", "touch", "sudo", "timeout")
 
 
 class Caller:
-    """A process that makes changes. ``findings`` yields increasingly complete authors."""
+    """A local process that changes the tree, with its author (program and user).
+
+    A background thread takes increasingly complete results of the author lookup from ``findings``.
+    """
 
     def __init__(self, findings: Iterator[Author], identity: Identity | None = None) -> None:
         self.author = next(findings)
@@ -59,7 +63,7 @@ class Caller:
 
 
 class LockHolder:
-    """The process that holds the locks which one caller takes."""
+    """The local process that holds a cluster lock, such as the script that ran ``mkdir``."""
 
     def __init__(self, processes: str, pid: int, caller: Caller) -> None:
         self.pid = pid
@@ -78,7 +82,9 @@ class LockHolder:
 
 
 class AuthorTracker:
-    """The callers of pending changes. They are only tracked while ``are_wanted`` is set.
+    """Remembers which local process requested each change that is still in progress.
+
+    Processes are only tracked while ``are_wanted`` is true.
 
     Attributes:
         lock_holders: who last took or refreshed each lock on this node, by its path.
@@ -98,7 +104,10 @@ class AuthorTracker:
         self._by_ticket[ticket] = self._caller_of(process)
 
     def note_lock(self, path: bytes, process: int) -> None:
-        """Note that a process, which still waits for the answer, has taken or refreshed a lock."""
+        """Record which process has taken or refreshed the lock at a path.
+
+        Call this before replying to the process, while it can still be looked up in /proc.
+        """
         caller = self._caller_of(process)
         if caller.holder is None and caller.identity:
             name, pid, parent = process_of(self._processes, process)

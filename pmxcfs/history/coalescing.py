@@ -1,7 +1,8 @@
-"""Coalesces commits into steps, each of which is stored as one revision.
+"""Combines related commits into *steps*, each of which becomes one revision in the history.
 
-The writes of one save are one step, and so is a temporary file that replaces its target. Locks and
-the status files of HA are left out, since they would push people's changes out of the history.
+All writes that belong to one save of a file form one step. Writing a temporary file and renaming it
+over its target is one step too. Changes of locks and of HA status files are left out, since they
+are so frequent that they would push people's changes out of the history.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -27,12 +28,12 @@ _STAMP: Final = Struct("<QIII")
 
 
 class AppliedCommit:
-    """The part of a commit that the history needs. It is small, since a burst queues thousands.
+    """The data of a commit that the history needs; kept small, as thousands may be queued.
 
     Attributes:
         time_s: when this node applied it, in UNIX seconds.
-        version: that of the tree afterwards; 0 if it is unchanged.
-        changes: those of all entries but the root.
+        version: the tree's version after the commit; 0 if the version is unchanged.
+        changes: the changes of all entries except the root.
         fork_version: if this is a synchronisation that drops changes of this node, a version that
             both trees are known to have had; else None.
     """
@@ -54,13 +55,16 @@ class AppliedCommit:
 
 
 class Step:
-    """A change of what is at a path, at some time from ``since_s`` to ``time_s``.
+    """A change of one path that is to be stored as one revision, such as one save of a file.
+
+    The change took place at some time between ``since_s`` and ``time_s``.
 
     Attributes:
         path: where the entry is or was; ``target`` is where a rename has put it.
         before: the entry before the step, or None if there was none or nobody knows it.
         after: the entry after the step, or None if it was removed.
-        keys: the changes that it consists of; none if a comparison has found it.
+        keys: the ids of the combined changes; empty if the step was found by comparing the tree
+            with the last recorded state.
         is_in_place: see ``Revision``.
     """
 
@@ -76,12 +80,13 @@ class Step:
 
 
 class StepCoalescer:
-    """A copy of the tree that follows its commits, and the steps that are not stored yet.
+    """Applies commits to its own copy of the tree, and combines them into future revisions.
 
     Attributes:
-        entries: the tree, and ``version`` its version.
+        entries: the entries of the copy, by inode; ``version`` is the copy's tree version.
         authors: who has made which change, as far as that was announced.
-        time_s: the time of the last change that was not part of a gap.
+        time_s: the time of the last change that was recorded individually, not found by a
+            comparison.
     """
 
     def __init__(self, entries: Iterable[Entry]) -> None:
@@ -101,7 +106,10 @@ class StepCoalescer:
         return steps
 
     def add(self, commit: AppliedCommit) -> None:
-        """Apply a commit to the copy of the tree. Unless it is a synchronisation, add its steps."""
+        """Apply a commit to the copy of the tree, and collect its changes as future revisions.
+
+        No steps are collected for a commit that results from a synchronisation.
+        """
         key, time_s, changes = commit.key, commit.time_s, commit.changes
         if not commit.is_copy:
             self.time_s = float(key[2]) if 0 < key[2] < time_s - LATE_S else time_s
@@ -120,11 +128,12 @@ class StepCoalescer:
                 self.entries[change.inode] = change.after
 
     def compare(self, manifest: Mapping[bytes, bytes], former: Iterable[Entry]) -> list[Step]:
-        """Return the steps that lead from a manifest to the tree.
+        """Return a step for each difference between the last recorded state and the tree.
 
         Args:
-            manifest: the stamp of each path that the history knows.
-            former: earlier entries, among which the lost contents are looked for.
+            manifest: the last recorded state: the ``stamp_of`` value of each path.
+            former: entries of an earlier tree, in which the previous contents of files are looked
+                up.
         """
         present = {
             path_of(one, self.entries.get): one for one in self.entries.values() if one.inode
@@ -148,25 +157,28 @@ class StepCoalescer:
         return steps
 
     def last_unchanged_version(self, manifest: Mapping[bytes, bytes]) -> int:
-        """Return the highest version of a file that is still as the manifest has it."""
+        """Return the highest version among the files that are unchanged since last recorded."""
         stamps = set(manifest.values())
         files = (entry for entry in self.entries.values() if not entry.is_directory)
         return max((entry.version for entry in files if stamp_of(entry) in stamps), default=0)
 
     def author_of(self, keys: list[Key]) -> Author | None:
-        """Return who has made all of these changes; None if that is unknown, or several have."""
+        """Return the author of these changes; None if unknown, or if their sessions differ."""
         is_one = all(self._are_of_one_session(key, keys[-1]) for key in keys[:-1])
         return self.authors.get(keys[-1]) if is_one else None
 
     def _are_of_one_session(self, key: Key, other: Key) -> bool:
-        """Whether two changes have the same node and session; only such can be one step."""
+        """Whether two changes come from the same node and session, so they may be combined."""
         one, two = self.authors.get(key), self.authors.get(other)
         return key[0] == other[0] and (one and one.session) == (two and two.session)
 
     def _steps_of(
         self, change: Change, replaced: Entry | None, key: Key, time_s: float
     ) -> list[Step]:
-        """Return the steps that a change begins or extends. A rename may replace a file."""
+        """Return the steps (future revisions) that a change creates or is added to.
+
+        ``replaced`` is the file that the change overwrote, if the change is a rename.
+        """
         before, after = change.before, change.after
         earlier = self._unfinished.pop(change.inode, None)
         old = self._recorded_path(before) if earlier is None else earlier.path
@@ -220,13 +232,19 @@ class StepCoalescer:
         return path if is_recorded(path) else b""
 
     def _removed_state(self, entry: Entry) -> bytes:
-        """Return the path of a removed status file of HA, which is restored with its directory."""
+        """Return the path of a removed entry if it is an HA status file; otherwise empty.
+
+        The removal of such a file is recorded so that undo can restore it with its directory.
+        """
         path = path_of(entry, self.entries.get)
         return path if path.endswith(b"_status") and is_ha_state(path) else b""
 
 
 def stamp_of(entry: Entry) -> bytes:
-    """Return a value that changes whenever a file does; empty for a directory."""
+    """Return a file's version, writer, mtime and size as bytes; empty for a directory.
+
+    The history compares these *stamps* to detect that a file has changed.
+    """
     if entry.is_directory:
         return b""
     return _STAMP.pack(entry.version, entry.writer, entry.mtime, entry.size)

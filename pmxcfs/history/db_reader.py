@@ -60,11 +60,11 @@ _LATER_TABLES = {
 
 
 class Revision(NamedTuple):
-    """A row of the history: a change that took place from ``since_ms`` to ``time_ms``.
+    """One recorded change, which took place between ``since_ms`` and ``time_ms``.
 
     Attributes:
-        since_ms: None if an earlier release has recorded it.
-        is_sync: whether it was found at the end of a gap.
+        since_ms: None if the revision was recorded by an earlier release.
+        is_sync: whether the change was only found by a comparison, after a gap in the recording.
         digest: SHA-256 of the file's content afterwards; None for directories and what is gone.
         replaced: SHA-256 of the content before; None if there was none.
         is_in_place: whether it wrote to a file that may still have been open since its previous
@@ -92,7 +92,10 @@ class Revision(NamedTuple):
 
 
 def connect(path: Path) -> apsw.Connection:
-    """Open an existing file, or raise apsw.Error; even readers write to its shared memory."""
+    """Open an existing history.db, or raise apsw.Error.
+
+    The connection is read-write, because even SQLite readers write to the shared-memory file.
+    """
     with ExitStack() as stack:
         connection = apsw.Connection(str(path), apsw.SQLITE_OPEN_READWRITE)
         stack.enter_context(closing(connection))
@@ -115,7 +118,10 @@ class History:
                 self._execute(f"CREATE TEMP TABLE {name} ({columns})")
 
     def revisions(self, path: bytes = b"", count: int = -1) -> list[Revision]:
-        """Return the last revisions of a path and all below it, and the gaps; oldest first."""
+        """Return the last ``count`` revisions at or below a path, oldest first.
+
+        The result includes the rows that mark gaps (periods in which changes were not recorded).
+        """
         values: dict[str, bytes | int]
         values = {"path": path, "from": path + b"/", "to": path + b"0", "count": count}
         rows = self._execute(_SELECT.format(condition=_NEAR if path else "1"), values)
@@ -137,7 +143,10 @@ class History:
         return self._execute("SELECT value FROM state WHERE key = ?", (key,)).get
 
     def content(self, digest: bytes | None) -> bytes | None:
-        """Return a recorded content, also a private one; None if it is not kept."""
+        """Return the recorded file content with this digest; None if it is not stored.
+
+        The contents of private files are searched too.
+        """
         for table in ("contents", "private_contents"):
             packed = self._execute(f"SELECT packed FROM {table} WHERE digest = ?", (digest,)).get
             if packed is not None:
@@ -148,10 +157,11 @@ class History:
 def _with_corrected_times(
     newest_first: list[Revision], clock_steps: list[tuple[int, int]]
 ) -> list[Revision]:
-    """Return revisions oldest first, none of them later than the next one or than the present.
+    """Return the revisions oldest first, with timestamps corrected where the clock was ahead.
 
-    A revision that was recorded by a clock that was ahead gets the period in which it must have
-    been made. ``clock_steps`` has the latest possible time of all revisions up to some numbers.
+    A revision whose time is later than the next revision's, or than the present, gets the period in
+    which it must have been made. Each pair in ``clock_steps`` is a revision number and the latest
+    possible time of all revisions up to that number.
     """
     latest_ms, revisions = int(time.time() * 1000), []
     for revision in newest_first:

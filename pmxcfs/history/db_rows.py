@@ -1,4 +1,4 @@
-"""Converts steps into the rows of history.db. A burst has thousands, so this is compiled."""
+"""Converts coalesced changes into rows of history.db. The module is compiled for speed."""
 
 from hashlib import sha256
 
@@ -9,7 +9,7 @@ from pmxcfs.tree.paths import is_secret
 
 
 class Rows:
-    """The rows of one transaction, which follow the revision ``last_id``.
+    """The rows to insert into history.db in one transaction, numbered from ``last_id`` + 1.
 
     Attributes:
         contents: the public contents by digest, each with the last revision that uses it.

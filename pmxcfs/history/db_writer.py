@@ -114,12 +114,13 @@ DELETE FROM changes WHERE path = :path AND action IN ('write', 'touch') AND id >
 
 
 class HistoryStore:
-    """The history, open for writing by one thread. After any error it must be opened anew.
+    """Write access to history.db for one thread. After any error, open a new instance.
 
     Args:
         path: the file is made if it is missing, and only its owner can read it.
-        budget_bytes: about how large it may become.
-        run_dir: where tools can ask the daemon to write what it has queued.
+        budget_bytes: the approximate size limit of the file.
+        run_dir: the daemon's run directory, stored so that tools can ask the daemon to flush the
+            history.
         name_of: returns the name of a node, by its id.
     """
 
@@ -151,7 +152,7 @@ class HistoryStore:
         self._has_manifest = self._state("manifest_id") == self._last_id
 
     def manifest(self) -> dict[bytes, bytes]:
-        """Return the stamp of each path, as of the last revision."""
+        """Return the last recorded state of the tree: the ``stamp_of`` value of each path."""
         self._check_room()
         return dict(self._execute("SELECT * FROM manifest")) if self._has_manifest else {}
 
@@ -163,9 +164,11 @@ class HistoryStore:
         version: int,
         time_s: float,
     ) -> int:
-        """Append steps with their authors, and return the number of the first.
+        """Store steps as new revisions with their authors; return the first revision's number.
 
-        ``named`` has authors of earlier revisions. Nothing is missing up to this version and time.
+        ``named`` has authors that were learned late, by the number of the already stored revision.
+        The history is marked as complete up to the tree version ``version`` and the time
+        ``time_s``.
         """
         with self._transaction(version=version):
             first = self._add(steps, authors)
@@ -175,12 +178,15 @@ class HistoryStore:
         return first
 
     def note_in_sync(self, time_s: float) -> None:
-        """Record that no change of the cluster is missing up to a time, such as a clean stop."""
+        """Record that this node had received all of the cluster's changes until ``time_s``.
+
+        This is called at a clean shutdown, to date the start of the period without recording.
+        """
         with self._transaction():
             self._note(in_sync_ms=int(time_s * 1000))
 
     def note_steady(self, time_s: float) -> None:
-        """Record since when the daemon has run without seeing the clock jump forward."""
+        """Record the time of the daemon's start, or of the clock's latest forward jump."""
         with self._transaction():
             self._note(steady_ms=int(time_s * 1000))
 
@@ -211,11 +217,11 @@ class HistoryStore:
         *,
         has_diverged: bool,
     ) -> None:
-        """Append a gap, and the steps in it that lead from the manifest to the tree.
+        """Record a gap (a period without recording), and the changes that were found after it.
 
         Args:
-            steps: the differences.
-            version: that of the tree.
+            steps: the differences between the last recorded state and the current tree.
+            version: the version of the current tree.
             time_s: when the gap has ended.
             fork: returns a version that the tree had in common with the recorded one.
             has_diverged: whether recorded changes were dropped, as after a network partition.
@@ -265,14 +271,20 @@ class HistoryStore:
         self._connection.close(True)
 
     def _start_of_gap(self, steps: Sequence[Step]) -> int | None:
-        """Return up to when nothing was missing; None if a file found in the gap is older."""
+        """Return when a gap in the recording began: the last time the history was complete.
+
+        Return None if that is unknown, or if a file that changed in the gap has an earlier mtime.
+        """
         files = (step.after for step in steps if step.after is not None and self._has_manifest)
         oldest_ms = min(((file.mtime + LATE_S) * 1000 for file in files), default=math.inf)
         times = (self._state("in_sync_ms"), self._state("complete_ms"))
         return max((each for each in times if each and each <= oldest_ms), default=None)
 
     def _time_after(self, column: str, at_most: int) -> int:
-        """Return the time just after the last ordinary revision with a value up to a limit."""
+        """Return the time just after the last revision whose ``column`` is at most ``at_most``.
+
+        Gaps, and the revisions that were found after them, are ignored.
+        """
         found: int | None = self._execute(_LAST_TIME.format(column), (at_most,)).get
         return found or self._state("begins_ms") or 0
 
@@ -289,7 +301,10 @@ class HistoryStore:
         self._tidy()
 
     def _convert_contents(self) -> None:
-        """Add row ids to the contents of earlier releases, so that a search reads no blobs."""
+        """Migrate the content tables of earlier releases to tables with row ids.
+
+        With row ids, SQLite can search for a digest without reading the stored contents.
+        """
         for table, age in _AGES.items():
             if self._execute("SELECT wr FROM pragma_table_list(?)", (table,)).get:
                 self._execute(
@@ -373,7 +388,11 @@ class HistoryStore:
                 surplus_bytes -= cast("int", size)
 
     def _cut_rows(self, surplus: int) -> None:
-        """Merge old revisions of the busiest file if that is enough; else drop the oldest."""
+        """Delete ``surplus`` revisions to save space.
+
+        If the most frequently changed file has enough revisions, its old ones are combined into
+        one. Otherwise the oldest revisions of the whole history are deleted.
+        """
         path, count, first = self._execute(_BUSIEST).get or (b"", 0, 0)
         nth = "SELECT id FROM changes {} ORDER BY id LIMIT 1 OFFSET ?"
         if count > 2 * surplus + 2:
@@ -386,7 +405,10 @@ class HistoryStore:
             self._execute(f"DELETE FROM changes WHERE id < ({nth.format('')})", (surplus,))
 
     def _tidy(self) -> None:
-        """Leave no trace of dropped contents: a digest is enough to test guesses of a password."""
+        """Erase the digests of deleted contents, compact the file, and recompute the space used.
+
+        The digests must be erased because a digest is enough to test guesses of a password.
+        """
         with self._transaction():
             for column in ("digest", "replaced"):
                 self._execute(_FORGET_DIGESTS.format(column), (UNKNOWN_DIGEST,))
@@ -413,7 +435,7 @@ def set_aside(path: Path, reason: Exception) -> None:
 
 
 def _packed(content: bytes) -> bytes:
-    """Compress a content. The window fits its size, since setting up a large one takes long."""
+    """Compress file content with a zlib window that fits it, as a large one is slow to set up."""
     window_bits = min(15, max(9, len(content).bit_length()))
     packer = zlib.compressobj(1, zlib.DEFLATED, window_bits, window_bits - 7)
     return packer.compress(content) + packer.flush()

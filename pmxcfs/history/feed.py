@@ -77,7 +77,10 @@ class Watcher:
         return taken
 
     def _view(self, change: PathChange) -> PathChange | None:
-        """Return the visible part of a change; a move to a private path appears as a deletion."""
+        """Return a change as this watcher may see it; None if it is hidden or not watched.
+
+        A move to a hidden path appears as a deletion, and a move from one appears as a creation.
+        """
         target = None if change.target is None or self._hides(change.target) else change.target
         if self._hides(change.path):
             if target is None:
@@ -90,7 +93,7 @@ class Watcher:
 
 
 class ChangeFeed:
-    """Distributes the changes of the tree. It does no work while there is no receiver.
+    """Passes each change of the tree to watching clients and the history, if there are any.
 
     Args:
         tree: returns the present tree, to which all changes are applied already.
@@ -98,7 +101,7 @@ class ChangeFeed:
         history: records the changes, unless that is turned off.
 
     Attributes:
-        authors: the mount notes here who asks for a change.
+        authors: the tracker in which the FUSE mount records the process that requests each change.
         announcer: tells the other nodes who has made a change; None without a history.
     """
 
@@ -120,7 +123,7 @@ class ChangeFeed:
 
     @contextmanager
     def watch(self, path: bytes, hides: Callable[[bytes], bool]) -> Iterator[Watcher]:
-        """Watch for the duration of the block."""
+        """Register and yield a Watcher for a path; unregister it when the ``with`` block ends."""
         watcher = Watcher(path, hides)
         self._watchers.append(watcher)
         self.authors.are_wanted = True
@@ -131,7 +134,7 @@ class ChangeFeed:
             self.authors.are_wanted = bool(self._watchers) or self._history is not None
 
     def put(self, effects: Sequence[Effect]) -> None:
-        """Report the commits among the effects that the driver has performed; never blocks."""
+        """Queue the Commit effects in ``effects`` for the watchers and the history; never block."""
         if not self.authors.are_wanted:
             return
         now_s = self._clock()
@@ -161,7 +164,10 @@ class ChangeFeed:
                 self._loop.call_later(BATCH_DELAY_S, self._on_time)
 
     def catch_up(self) -> bool:
-        """Pass all pending commits to the history; return whether their authors are announced."""
+        """Pass pending commits to the history, and send their authors to the other nodes.
+
+        Return false if some authors could not be sent yet, because their lookup is still running.
+        """
         self._record()
         return self.announcer is None or self.announcer.announce()
 
@@ -177,7 +183,11 @@ class ChangeFeed:
 
 
 def _fork_version(effects: Sequence[Effect]) -> int | None:
-    """If a synchronisation drops local changes, return a version that both trees have had."""
+    """Return the last tree version known to be shared before this node's tree diverged.
+
+    Return 0 if it is unknown, and None if the effects show no synchronisation that drops local
+    changes.
+    """
     for effect in effects:
         if isinstance(effect, KeepTree):
             loss = effect.loss

@@ -63,7 +63,7 @@ def switches_volume(old: Storage, latest: Storage) -> bool:
 
 
 def differences(old: Storage, latest: Storage) -> Iterator[str]:
-    """Yield a sentence for each disk and snapshot that does not fit the old configuration."""
+    """Yield a warning for each disk and snapshot that differs between two configurations."""
     for volume, disk in old.disks.items():
         now = latest.disks.get(volume)
         if now is None:

@@ -1,7 +1,8 @@
-"""Finds the last action on some paths, and decides whether "undo it" has only one meaning.
+"""Finds the last action (the changes of one command) on some paths, for ``undo PATH``.
 
-If it has, ``undo PATH`` goes back to the point just before that action, for all paths. Otherwise
-the operator chooses. An older action is never taken instead.
+If it is unambiguous what undoing that action means, ``undo PATH`` returns all the paths to their
+state just before the action. Otherwise the operator has to choose a point in the history. An older
+action is never undone instead.
 
 Source: docs/protocol/history.md, "The last action".
 """
@@ -17,7 +18,7 @@ from pmxcfs.tree.paths import is_ha_state, is_swap_file, is_temporary_file
 
 
 class Ambiguity(Enum):
-    """Why undoing the last action has no single meaning. The values are shown to the operator."""
+    """The reasons why ``undo PATH`` cannot tell what to revert, as shown to the operator."""
 
     NOT_RECORDED = "the last action is unknown"
     IN_GAP = "the last changes were made while this node was not recording"
@@ -30,7 +31,7 @@ class Ambiguity(Enum):
 
 
 class Action(NamedTuple):
-    """The changes that one action has made to some paths, oldest first."""
+    """The changes that one command, task or session made to the selected paths, oldest first."""
 
     changes: Sequence[Transition]
 
@@ -46,9 +47,10 @@ class Action(NamedTuple):
 
 
 def actions_on(timeline: Timeline, scopes: Collection[bytes]) -> list[Action]:
-    """Return the actions that have changed anything in the scopes; the one that ended last is last.
+    """Return the actions (changes grouped by command) at or below the paths in ``scopes``.
 
-    Editors write their swap files without being asked to, so those only count if they are named.
+    The actions are sorted by their last revision. Editors write swap files on their own, so a swap
+    file only counts if ``scopes`` lists its exact path.
     """
     paths = [path for path in timeline.below(scopes) if path in scopes or not is_swap_file(path)]
     by_action: dict[ActionId, list[Transition]] = {}
@@ -65,7 +67,7 @@ def in_order(changes: Iterable[Transition]) -> list[Transition]:
 def start_of_last_action(
     timeline: Timeline, actions: Sequence[Action], scopes: Collection[bytes], *, is_exact: bool
 ) -> Revision | Ambiguity:
-    """Return the first revision that a plain undo reverts, or why there is more than one meaning.
+    """Return the first revision that ``undo PATH`` reverts, or the reason why that is ambiguous.
 
     Args:
         timeline: the whole history.
@@ -103,9 +105,11 @@ def start_of_last_action(
 
 
 def last_step(timeline: Timeline, action: Action, scopes: Collection[bytes]) -> Revision | None:
-    """Return where the final step of the last action begins, if going back there may be useful.
+    """Return the revision that begins the final phase of an action, as another point to undo to.
 
-    The final step is what followed its last pause, or else its final removals, or its last save.
+    The final phase is the changes after the action's last long pause, or else its final removals,
+    or else its last save. Return None unless undoing only that phase would bring back content that
+    the action itself had written.
     """
     if resumptions := _resumptions(timeline, action):
         start = resumptions[-1]
@@ -146,6 +150,6 @@ def _unclear_extent(
 
 
 def _resumptions(timeline: Timeline, action: Action) -> list[Revision]:
-    """Return the revisions with which an action went on after a long pause."""
+    """Return the revisions in which an action continued writing a file after a long pause."""
     resumptions = timeline.resumptions[action.changes[0].action]
     return [each for each in resumptions if action.first.number < each.number <= action.last.number]

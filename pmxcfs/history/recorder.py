@@ -41,14 +41,14 @@ class HistoryRecorder:
     """Writes the history in a thread, until it is stopped.
 
     Args:
-        path: the file. If it is damaged, it is set aside, and a new one is begun.
-        open_store: opens it, in the thread; raises one of WRITE_ERRORS.
+        path: the path of history.db. A damaged file is renamed, and a new one is created.
+        open_store: opens history.db; it is called in the thread, and may raise one of WRITE_ERRORS.
         entries: the tree before the first change.
 
     Attributes:
         notes: the queue of authors, which are written with the next changes.
         written: how many revisions were stored.
-        missed: how many changes became part of a gap instead.
+        missed: how many changes could not be recorded individually.
         trouble: why the history cannot be written; empty if it can.
     """
 
@@ -97,7 +97,7 @@ class HistoryRecorder:
             self._work.notify()
 
     def note_in_sync(self, time_s: float) -> None:
-        """Record at the stop that this node had all changes of the cluster up to a time."""
+        """At shutdown, record that this node had received all cluster changes until ``time_s``."""
         self._in_sync_s = time_s
 
     def put(self, commits: list[AppliedCommit]) -> None:
@@ -174,7 +174,11 @@ class HistoryRecorder:
                 self._write()
 
     def _write(self, *, is_forced: bool = False) -> None:
-        """Store the steps, or end a gap with a comparison; a failure begins a gap."""
+        """Write the pending revisions to history.db.
+
+        If writing fails, a gap (a period without recording) begins. The next successful call ends
+        the gap by storing the differences between the last recorded state and the tree.
+        """
         steps, version = self._steps.take(), self._steps.version
         try:
             store = self._store = self._store or self._open_store()
@@ -225,7 +229,7 @@ class HistoryRecorder:
         )
 
     def _append(self, store: HistoryStore, steps: list[Step], version: int) -> None:
-        """Store steps with their authors, and the authors of those that were stored before."""
+        """Store new revisions, and add authors that arrived late to already stored revisions."""
         authors = [self._steps.author_of(step.keys) for step in steps]
         named = {number: self._steps.author_of(keys) for number, keys in self._late}
         self._late = []

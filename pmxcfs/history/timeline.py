@@ -50,7 +50,7 @@ _BUSY_AFTER, _BUSY_WITHIN_MS = 5, 75_000
 
 
 class Since(NamedTuple):
-    """The target of ``undo --since``: a moment."""
+    """The point to which ``undo --since`` goes back: a time in UNIX milliseconds."""
 
     moment_ms: int
 
@@ -96,7 +96,7 @@ class Transition(NamedTuple):
 
 
 class Goal(NamedTuple):
-    """The state that a path had at a target.
+    """The state that a path had at the undo target (the point in the history to go back to).
 
     Attributes:
         undone: the changes since then, oldest first; there is at least one.
@@ -110,7 +110,7 @@ class Goal(NamedTuple):
 
     @property
     def is_unchanged(self) -> bool:
-        """Whether the changes since the target have ended in the same state."""
+        """Whether the path's latest recorded state equals its state at the undo target."""
         return is_same(self.state, self.undone[-1].after)
 
 
@@ -159,11 +159,11 @@ class Timeline:
                 self._add(revision)
 
     def text_of(self, state: State) -> bytes:
-        """Return the content of a state; empty if it has none, or if that is not kept."""
+        """Return the file content for a path's state; empty if it is no file or is not stored."""
         return (self.content_of(state) or b"") if isinstance(state, bytes) else b""
 
     def below(self, scopes: Iterable[bytes]) -> list[bytes]:
-        """Return the changed paths at or below any of these. The root's path is empty."""
+        """Return the paths with recorded changes at or below any of ``scopes`` (empty: root)."""
         ordered, found = self._ordered_paths, set[bytes]()
         for scope in scopes:
             if not scope:
@@ -174,17 +174,20 @@ class Timeline:
         return sorted(found)
 
     def other_paths_of_guest(self, path: bytes) -> list[bytes]:
-        """Return the other changed paths of a guest's VMID; none if the path is not a guest's."""
+        """Return the other paths in the history with the same VMID as a guest's configuration.
+
+        The result is empty if ``path`` is not a guest configuration.
+        """
         guest = parse_guest_path(path)
         return [each for each in self._places[guest.vmid] if each != path] if guest else []
 
     def goals(self, scopes: Iterable[bytes], target: Target) -> list[Goal]:
-        """Return the state at a target, for each path in the scopes that has changed since."""
+        """Return the state at the undo target of each path in ``scopes`` that changed after it."""
         goals = (self._goal(self.paths[path], target) for path in self.below(scopes))
         return [goal for goal in goals if goal is not None]
 
     def hiding_gaps(self, target: Target) -> list[Revision]:
-        """Return the gaps that may hide changes since a target, of paths that cannot be named."""
+        """Return the recording gaps in which unknown paths may have changed after the target."""
         match target:
             case Since(moment_ms):
                 later = [gap for gap in self.gaps if gap.time_ms >= moment_ms]
@@ -195,10 +198,11 @@ class Timeline:
                 return []
 
     def just_before(self, revision: Revision, scopes: Collection[bytes]) -> Since | Before:
-        """Return the target just before a revision.
+        """Return the undo target that selects the state just before a revision.
 
-        That is a moment, which people can read and use on any node, unless no moment has the same
-        result: two revisions may share a millisecond, and a clock may have been wrong.
+        A time (``--since``) is preferred, since people can read it and use it on any node. The
+        revision number (``--before``) is returned if the time would give a different result: two
+        revisions may share a millisecond, and a clock may have been wrong.
         """
         exact = Before(revision.number)
         moment = Since(revision.time_ms if revision.since_ms is None else revision.since_ms)
@@ -284,7 +288,7 @@ class Timeline:
         changes.append(change)
 
     def _action_of(self, revision: Revision) -> ActionId:
-        """Return the action to which the next revision belongs."""
+        """Assign a revision to an action (the changes of one command); return the action's id."""
         if revision.is_sync:  # all changes that were found at the end of one gap are one action
             return ActionId(-1 - len(self.gaps))
         # A revision without an author continues the latest session of its node.
@@ -322,13 +326,13 @@ def is_same(one: State, other: State) -> bool:
 
 
 def is_replaced_by(removal: Revision, rename: Revision) -> bool:
-    """Whether a revision only removes the file onto which the next one renames another."""
+    """Whether ``removal`` only records that ``rename`` overwrote the file at its destination."""
     is_pair = (removal.action, removal.path) == ("delete", rename.target)
     return is_pair and removal.version == rename.version
 
 
 def _state(digest: bytes | None) -> State:
-    """Convert the digest of an existing entry, as history.db stores it."""
+    """Convert a digest from history.db to a path's state: directory, unknown, or the digest."""
     if digest is None:
         return DIRECTORY
     return UNKNOWN if digest == UNKNOWN_DIGEST else digest

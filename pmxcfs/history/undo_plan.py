@@ -1,8 +1,9 @@
 """Decides what an undo does at each path, what it refuses, and how to override each refusal.
 
-There are three levels of consent. A *risk* is accepted by naming the path, and then becomes a
-warning. Removing something needs ``--exact``. Switching a guest to another volume, or overwriting
-a change that the history lacks, needs ``--force``.
+Possibly harmful changes need the operator's consent, at one of three levels. A *risk*, such as
+replacing a key that is in use, is accepted by naming the exact path on the command line, and is
+then only shown as a warning. Removing a file or directory needs ``--exact``. Switching a guest to
+another volume, or overwriting a change that the history did not record, needs ``--force``.
 
 Source: docs/protocol/history.md, "The plan".
 """
@@ -47,7 +48,7 @@ class Request:
 
 
 class Cause(Enum):
-    """Why a path is left as it is."""
+    """The kind of reason for which an undo leaves a path unchanged."""
 
     NEW = auto()
     """The path was created after the target. This alone does not make an undo incomplete."""
@@ -62,7 +63,7 @@ class Cause(Enum):
 
 
 class Refusal(NamedTuple):
-    """The reason for leaving a path as it is.
+    """The reason why an undo leaves a path unchanged, with the explanation for the operator.
 
     Attributes:
         related: other paths that the reason is about, and that an override has to name too.
@@ -75,10 +76,10 @@ class Refusal(NamedTuple):
 
 @dataclass(slots=True)
 class UndoStep:
-    """The planned action for one path.
+    """The change that an undo plans to make at one path.
 
     Attributes:
-        present: what is there now, and ``text`` its content.
+        present: the current state of the path; ``text`` is its current content.
         content: what is to be written, if the goal is a file.
         refusal: why the path is left as it is; None if it is not.
         warnings: what the operator must know, whether or not the step is refused.
@@ -99,7 +100,7 @@ class UndoStep:
 
     @property
     def verb(self) -> str:
-        """The word with which the line of this step begins."""
+        """The first word of this step's output line: skip, leave, remove, restore or revert."""
         if self.refusal:
             return "skip" if self.refusal.cause is Cause.SWAP_FILE else "leave"
         if self.goal.state is ABSENT:
@@ -145,9 +146,10 @@ class Planner:
         return list(steps.values())
 
     def override(self, step: UndoStep, request: Request) -> Request | None:
-        """Return the narrowest request that carries out a refused step; None if there is none.
+        """Return the undo request with the fewest options that would perform a refused step.
 
-        Each candidate is planned, so the result is not refused in turn for a second reason.
+        Return None if no request can. Each candidate request is checked by planning it, so the
+        suggested request will not be refused for another reason.
         """
         assert step.refusal is not None
         paths, target = {step.goal.path, *step.refusal.related}, request.target
@@ -183,7 +185,7 @@ class Planner:
     # Checks of a single path
 
     def _check(self, step: UndoStep, request: Request, *, is_named: bool) -> Refusal | None:
-        """Load the content of a step, add its warnings, and return why it is refused."""
+        """Load the content to restore and add the step's warnings; return a refusal, if any."""
         if is_swap_file(step.goal.path) and not (is_named or request.is_exact):
             return Refusal(Cause.SWAP_FILE, "it is an editor's swap file")
         if step.goal.gap is not None:
@@ -234,10 +236,10 @@ class Planner:
     # Guests
 
     def _follow_guest(self, step: UndoStep, target: Target) -> Refusal | None:
-        """Handle a guest that was on another node at the target. An undo never moves a guest.
+        """Adjust a step for a guest that has moved to another node since the undo target.
 
-        At its old path the step is refused. At its present path, the goal becomes the
-        configuration that it had at the old one.
+        An undo never moves a guest. So a step for the guest's old path is refused, and a step for
+        its current path restores the configuration that the guest had at the old path.
         """
         goal, guest = step.goal, parse_guest_path(step.goal.path)
         if guest is None or ABSENT not in (goal.state, step.present):
@@ -271,7 +273,7 @@ class Planner:
     def _check_renumbered(
         self, step: UndoStep, named: set[bytes], steps: Mapping[bytes, UndoStep]
     ) -> Refusal | None:
-        """Refuse to restore a guest that keeps its disks under the VMID to which it was renamed."""
+        """Refuse to restore a guest's old VMID if its new VMID would still use the same disks."""
         other = step.goal.undone[-1].revision.target
         if step.present is not ABSENT or other is None or not parse_guest_path(step.goal.path):
             return None
@@ -284,7 +286,7 @@ class Planner:
         return Refusal(Cause.NEEDS_CONSENT, reason, (other,))
 
     def _guest_changes(self, goal: Goal) -> list[Transition]:
-        """Return the changes of a VMID on all nodes, from the first that a goal undoes."""
+        """Return the changes of a guest's VMID on all nodes, from the first undone change on."""
         places = [goal.path, *self.timeline.other_paths_of_guest(goal.path)]
         changes = in_order(each for path in places for each in self.timeline.paths[path])
         return [each for each in changes if each.revision.number >= goal.undone[0].revision.number]
@@ -346,7 +348,10 @@ class Planner:
         return not after or storage_of(before) != storage_of(after)
 
     def _latest_text(self, step: UndoStep) -> bytes:
-        """Return the present content, or the last that a removed file had without a task's lock."""
+        """Return the current content of the step's file, or its last content if it was removed.
+
+        Past contents with the ``lock:`` setting of a Proxmox task are skipped.
+        """
         if step.text:
             return step.text
         texts = (self.timeline.text_of(change.before) for change in reversed(step.goal.undone))
@@ -361,7 +366,7 @@ class Planner:
         goals: Mapping[bytes, Goal],
         steps: Mapping[bytes, UndoStep],
     ) -> Refusal | None:
-        """Return why a path that was created or renamed after the target is not removed."""
+        """Check the removal of a path that appeared after the undo target; return any refusal."""
         origin = self._origin(step.goal, goals)
         there = None if origin is None else goals.get(origin)
         origin_existed = there is None or there.state is not ABSENT
@@ -376,7 +381,10 @@ class Planner:
         return None if request.is_exact or only_moves_back else Refusal(Cause.NEW, "it is new")
 
     def _origin(self, goal: Goal, goals: Mapping[bytes, Goal]) -> bytes | None:
-        """Return where a file was before the action that renamed it; None if that created it."""
+        """Return the path from which a file was renamed to the goal's path.
+
+        Return None if the file was not renamed, or was created by the same command that renamed it.
+        """
         path = goal.path
         arrival = next((each for each in reversed(goal.undone) if each.before is ABSENT), None)
         while arrival is not None and arrival.revision.target == path:  # follow the renames back
@@ -389,7 +397,7 @@ class Planner:
 
 
 def _keep_parent(parent: UndoStep, child: UndoStep) -> None:
-    """Refuse to remove a directory if an entry in it is left."""
+    """Refuse to remove a directory if the undo leaves one of its entries in place."""
     if child.refusal is None or parent.refusal is not None:
         return
     if child.refusal.cause in (Cause.NEW, Cause.SWAP_FILE):

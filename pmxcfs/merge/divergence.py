@@ -27,10 +27,11 @@ class Fork:
 
 
 def lost_paths(ours: Tree, theirs: Tree, fork: Fork) -> list[bytes]:
-    """Return the paths that we have changed since the fork, and that differ in their tree.
+    """Return the paths whose local changes would be lost if ``theirs`` replaced ``ours``.
 
-    These are entries that we have created, written or moved, and those that we have removed. It is
-    no loss if their tree has the same content there, or a new file where we removed an old one.
+    Local changes are entries created, written, moved or removed in ``ours`` since the trees
+    diverged at ``fork``. A change is not lost if ``theirs`` has the same content at that path, or
+    has a new file where ``ours`` removed an old one.
     """
     lost: list[bytes] = []
     if fork.certain >= ours.root.version:
@@ -67,7 +68,7 @@ def last_proven(ours: Tree, theirs: Tree, at_most: int) -> int:
 
 
 def contradicts(ours: Tree, theirs: Tree) -> bool:
-    """Whether the trees prove that theirs does not descend from ours.
+    """Whether the entries prove that the tree ``theirs`` is not a later version of ``ours``.
 
     Each entry carries the tree version of its last change, and its inode number is the version at
     which it was created. So if their tree descends from ours, whatever it has from versions up to
@@ -82,7 +83,11 @@ def contradicts(ours: Tree, theirs: Tree) -> bool:
 
 
 def _contradicts(mine: Entry | None, theirs: Entry, reached: int) -> bool:
-    """Whether their entry, created at or before our version ``reached``, contradicts our tree."""
+    """Whether the other tree's entry proves that the other tree does not descend from ours.
+
+    ``theirs`` was created at or before ``reached``, our tree's version. ``mine`` is our entry with
+    the same inode.
+    """
     if mine is None or mine.type is not theirs.type:
         return True
     return mine != theirs and theirs.version <= max(reached, mine.version)

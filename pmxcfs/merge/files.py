@@ -1,4 +1,4 @@
-"""Puts the files of the base, the kept tree and the current one side by side.
+"""Matches up the files of a three-way merge: merge base, kept (losing) tree and current tree.
 
 A guest is the same file in two trees if it has the same VMID, and any other file if it has the
 same path. A file that the kept tree has renamed is recognised by its inode number.
@@ -35,7 +35,9 @@ class File:
 
 @dataclass(frozen=True, slots=True)
 class Versions:
-    """One file in three trees; None where it does not exist.
+    """A file's versions in the merge base, the kept (losing) tree and the current tree.
+
+    A version is None if the file does not exist in that tree.
 
     Attributes:
         is_base_known: if not, ``base`` is only the last version that both sides certainly had.
@@ -73,10 +75,11 @@ class Side:
 
 
 class ThreeTrees:
-    """A kept tree, the current one, and what is known about their merge base.
+    """The inputs of a three-way merge: the kept (losing) tree, the current tree and their base.
 
-    The base lies between an earliest and a latest tree, which are the same after an ordinary
-    partition. A file has a known base if it is the same at every point between these.
+    The merge base may only be known to lie between an earliest and a latest candidate tree. After
+    an ordinary network partition, both candidates are the same. A file's base is known if the file
+    is the same in every tree version between the candidates.
 
     Args:
         bases: the latest tree that may be the base, then the earliest. There may be one or none.
@@ -84,9 +87,11 @@ class ThreeTrees:
         current: the cluster's tree.
 
     Attributes:
-        has_base: whether both others descend from the earliest tree. If not, the base is empty.
+        has_base: whether ``kept`` and ``current`` descend from the earliest candidate. If not, the
+            base is empty.
         base_directories: the directories that both sides had.
-        possible_base_directories: those too that the cluster may have received before it diverged.
+        possible_base_directories: ``base_directories``, plus the directories that the cluster may
+            have received before it diverged.
     """
 
     def __init__(self, bases: Sequence[Tree], kept: Tree, current: Tree) -> None:
@@ -122,7 +127,7 @@ class ThreeTrees:
                 yield Versions(self._latest.files[old], kept[new], None)
 
     def _side_with_base(self, key: int | bytes) -> Side | None:
-        """Return a tree that has a file as it was in the base; None if that is unknown."""
+        """Return the candidate tree that has a file's merge base version; None if unknown."""
         earliest, latest = self._earliest, self._latest
         early, late, now = (side.entries.get(key) for side in (earliest, latest, self.current))
         if late is not None and late.version <= self._shared:
@@ -132,7 +137,7 @@ class ThreeTrees:
         return None if late or not self.has_base or self._may_predate(key) else latest
 
     def _may_predate(self, key: int | bytes) -> bool:
-        """Whether a file that neither candidate for the base has may be in a tree between them."""
+        """Whether a file that both merge base candidates lack may have existed between them."""
         first, last = self._earliest.tree.root.version, self._latest.tree.root.version
         if first == last:
             return False
@@ -144,7 +149,9 @@ class ThreeTrees:
         return is_renamed or was_received or may_be_replaced
 
     def _renamed(self) -> dict[int | bytes, int | bytes]:
-        """Return the new keys of files that the kept tree has renamed to an unused name.
+        """Map the old key (path or VMID) to the new one for files renamed in the kept tree.
+
+        Only renames to a previously unused name are included.
 
         A temporary file that was renamed to its final name counts as a new file.
         """

@@ -39,6 +39,9 @@ def is_same_guest(one: File | None, other: File | None) -> bool:
 
 
 def fits_any_node(old: File, new: File) -> bool:
-    """Whether a change leaves a guest's disks, devices and snapshots alone, as a move needs."""
+    """Whether a configuration change touches none of the guest's disks, devices or snapshots.
+
+    Only such a change can be merged with the other side's move of the guest to another node.
+    """
     lines = changed_lines(old.content, new.content)
     return not any(_OF_THE_HOST.match(line, 1) for line in lines)

@@ -18,7 +18,7 @@ _SSH_KEY: Final = re.compile(rb"(?:^|\s)(?:ssh|ecdsa|sk)-\S+\s+(AAAA[A-Za-z0-9+/
 
 
 def _by_label(content: bytes, label_of: Callable[[bytes], bytes]) -> Iterator[Part]:
-    """Yield the lines that have the same label as one part."""
+    """Group a file's lines by ``label_of(line)``, and yield each group as one mergeable part."""
     groups: defaultdict[bytes, list[bytes]] = defaultdict(list)
     for line in filter(bytes.strip, content.split(b"\n")):
         groups[label_of(line.strip())].append(line)

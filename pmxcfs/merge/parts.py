@@ -14,16 +14,17 @@ from pmxcfs.merge.settings import settings_to_take
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A part of a file.
+    """A piece of a file that is merged as a unit, such as one section, option or permission.
 
     Attributes:
-        label: identifies it among the parts of its file, and in the output.
+        label: the name that identifies the part within its file, and in the output.
         text: its lines, with their comments.
-        meaning: a normal form, which is the same for all ways to write it.
-        defines: what exists because of it.
-        names: what it refers to.
-        claims: what only one side may use or change.
-        holds: what belongs to it. A side that adds or removes one of these claims it.
+        meaning: the normalised content, which is the same for all equivalent spellings.
+        defines: the object that the part defines, such as a storage or a user.
+        names: the objects that the part refers to.
+        claims: the resources that only one side of the merge may use or change, such as a VLAN tag.
+        holds: the resources that the part owns, such as disks. Adding or removing one counts as a
+            claim.
     """
 
     label: bytes
@@ -61,7 +62,11 @@ class Format:
 
 
 def adds_nothing(part: Part | None, other: Part | None) -> bool:
-    """Whether a part means the same as another. It may lack comments, which Proxmox VE drops."""
+    """Whether ``part`` has the same meaning as ``other``, and no additional comments.
+
+    ``part`` may lack comments of ``other``, because Proxmox VE drops comments when it writes a
+    file.
+    """
     if part is None or other is None:
         return part is other
     return part.meaning == other.meaning and _comments(part) <= _comments(other)
@@ -121,7 +126,10 @@ def _section(path: bytes, text: bytes, lines: list[bytes]) -> Part:
 
 
 def _combine_sections(path: bytes, base: Part, kept: Part, current: Part) -> Part | None:
-    """Apply the kept section's changed settings to the current one, whose layout is preserved."""
+    """Merge two versions of a section setting by setting; return None on a conflict.
+
+    The settings changed in ``kept`` are applied to ``current``, whose layout is preserved.
+    """
     has_one_type = base.meaning[:1] == kept.meaning[:1] == current.meaning[:1] != ()
     if not has_one_type or _comments(kept) - _comments(base) - _comments(current):
         return None
@@ -138,7 +146,7 @@ def _combine_sections(path: bytes, base: Part, kept: Part, current: Part) -> Par
 
 
 def _by_key(settings: Iterable[bytes]) -> dict[bytes, list[bytes]]:
-    """Group the lines of a section by their key, which an array repeats."""
+    """Group a section's lines by their key; an array setting has several lines with one key."""
     lines: dict[bytes, list[bytes]] = {}
     for line in settings:
         lines.setdefault(_key_of(line), []).append(line)

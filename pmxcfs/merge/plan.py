@@ -1,4 +1,4 @@
-"""Plans the steps that bring a kept tree's changes into the cluster, and finds the conflicts."""
+"""Plans the three-way merge of a kept (losing) tree into the cluster's tree, with conflicts."""
 
 import re
 from collections import Counter
@@ -33,7 +33,11 @@ _NO_PART: Final = Part(b"", b"", ())
 
 
 class Removals(Enum):
-    """How a merge treats files that the kept tree has removed: leave, also remove, only remove."""
+    """Whether a merge deletes the cluster's copies of files that the kept (losing) tree removed.
+
+    LEAVE does not delete them. TOO deletes them and merges the other changes. ONLY applies just the
+    removals and the changes that depend on them.
+    """
 
     LEAVE = auto()
     TOO = auto()
@@ -41,7 +45,7 @@ class Removals(Enum):
 
 
 class Reason(Enum):
-    """Why a step is not applied; ``{}`` stands for the thing that it depends on."""
+    """The reasons why a change is not merged. ``{}`` is replaced by the object involved."""
 
     BOTH = "both sides have changed it"
     OVERLAP = "both sides have changed the same lines"
@@ -64,7 +68,7 @@ class Reason(Enum):
 
 @dataclass(frozen=True, slots=True)
 class MergeChange:
-    """A change of a file of the cluster.
+    """A change that the merge will make to one file in the cluster's tree.
 
     Attributes:
         before: the file as the cluster has it now; None if it has none.
@@ -86,13 +90,14 @@ class MergeChange:
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """A step that the operator has to resolve.
+    """A change that cannot be merged automatically, and that the operator has to resolve.
 
     Attributes:
-        versions: the file; the current one is what the cluster has after the merge.
-        label: the part of the file; empty if it is about the whole.
-        texts: that part in the base, or else in the cluster, and in the kept tree.
-        thing: what the reason is about.
+        versions: the file's three versions; ``current`` is the cluster's file after the merge.
+        label: the name of the conflicting part; empty if the whole file conflicts.
+        texts: the part's content in the merge base (in the cluster if the base is unknown), and its
+            content in the kept tree.
+        thing: the object that ``reason`` mentions, such as a user or a storage.
     """
 
     reason: Reason
@@ -103,7 +108,7 @@ class Conflict:
 
     @property
     def is_removal(self) -> bool:
-        """Whether this step would be taken with ``--removals``."""
+        """Whether this change is only held back because ``--removals`` was not given."""
         return self.reason in (Reason.REMOVAL, Reason.WITH_REMOVAL)
 
 
@@ -132,11 +137,11 @@ class MergePlan:
 
 @dataclass(slots=True, eq=False)
 class _Difference:
-    """A part that is not the same in all three trees.
+    """A part of a file that differs between merge base, kept (losing) tree and current tree.
 
     Attributes:
         is_step: whether the kept tree has changed it, and the cluster lacks that change.
-        reason: why this step is not taken; None if it is.
+        reason: why the change is not merged; None if nothing prevents merging it.
         combined: the part with the changes of both sides, if they are independent.
     """
 
@@ -158,17 +163,22 @@ class _Difference:
         return next(part.label for part in (self.kept, self.current, self.base) if part)
 
     def claims_of(self, side: Part | None) -> frozenset[Thing]:
-        """Return what one side claims by changing the base to this part, or by removing it."""
+        """Return the resources that one side's change needs exclusively, such as VLAN tags.
+
+        ``side`` is that side's version of the part, or None if the side removed the part. Resources
+        gained or lost compared with the merge base, such as disks, are included.
+        """
         before, after = self.base or _NO_PART, side or _NO_PART
         return after.claims | (before.holds ^ after.holds)
 
 
 @dataclass(frozen=True, slots=True)
 class _FilePlan:
-    """The differences in a file.
+    """The merge plan for one file: its three versions, and the parts in which they differ.
 
     Attributes:
-        whole: what it becomes if all steps are taken; the current file if parts have to be joined.
+        whole: the resulting file if all changes are merged; the current file if the result has to
+            be assembled from parts.
     """
 
     versions: Versions
@@ -178,7 +188,7 @@ class _FilePlan:
     current_parts: dict[bytes, Part] | None = None
 
     def result(self) -> File | None:
-        """Return the file as it will be after the steps that are taken."""
+        """Return the file as it will be after the merge; None if it will not exist."""
         versions, steps = self.versions, [each for each in self.differences if each.is_step]
         if self.whole != versions.current and all(step.is_taken for step in steps):
             return self.whole
@@ -192,7 +202,7 @@ class _FilePlan:
 def plan_merge(
     bases: Sequence[Tree], kept: Tree, current: Tree, removals: Removals = Removals.LEAVE
 ) -> MergePlan:
-    """Return what to do so that the current tree has the changes of the kept one too.
+    """Plan a three-way merge of the kept (losing) tree's changes into the current tree.
 
     Args:
         bases: the latest tree that may be the base, then the earliest. There may be one or none.
@@ -263,7 +273,10 @@ def _format_of(path: bytes, *contents: bytes) -> Format | None:
 
 
 def _by_parts(versions: Versions, trees: ThreeTrees) -> _FilePlan | None:
-    """Compare the parts of a file; None if it has none, or was removed or renamed."""
+    """Plan a file's merge part by part, such as by section; None if that is not possible.
+
+    For example, it is not possible if the file cannot be parsed, or was removed or renamed.
+    """
     base, kept, current, path = versions.base, versions.kept, versions.current, versions.path
     is_removed = base is not None and None in (kept, current)
     if is_removed or any(file and (file.guest or file.path != path) for file in (kept, current)):
@@ -295,7 +308,7 @@ def _by_parts(versions: Versions, trees: ThreeTrees) -> _FilePlan | None:
 
 
 def _as_a_whole(versions: Versions, trees: ThreeTrees) -> _FilePlan:
-    """Compare a file that is a single part."""
+    """Plan the merge of a file that is not split into parts."""
     base, kept, current = versions.base, versions.kept, versions.current
     outcome: File | Reason | None
     if not versions.is_base_known:
@@ -332,7 +345,10 @@ def _clash(kept: object, current: object, otherwise: Reason) -> Reason:
 
 
 def _moved_guest(base: File | None, kept: File, current: File) -> File | Reason:
-    """Combine a guest that one side has only moved with the settings of the other side."""
+    """Merge a guest that one side moved to another node and the other side reconfigured.
+
+    Return the merged configuration file, or the reason for a conflict.
+    """
     if base is None:
         return Reason.NUMBER
     if kept.key != current.key:
@@ -356,7 +372,7 @@ def _as_part(file: File | None, base: File | None) -> Part | None:
 
 
 def _has_place(versions: Versions, trees: ThreeTrees) -> bool:
-    """Whether the kept file can be put where it belongs."""
+    """Whether the cluster's tree allows writing the kept tree's version of a file at its path."""
     kept, current = versions.kept, versions.current
     return kept is None or (current and current.path) == kept.path or _is_free(kept.path, trees)
 
@@ -392,7 +408,10 @@ def _parents(path: bytes) -> Iterator[bytes]:
 
 
 def _decide(differences: Sequence[_Difference], removals: Removals) -> None:
-    """Hold back each step that conflicts with others, or was not asked for, and note why."""
+    """Set ``reason`` on each change that must not be merged.
+
+    These are changes that conflict with other changes, or that the ``removals`` mode excludes.
+    """
     steps = [each for each in differences if each.is_step]
     renewed = {
         pair_of(each.versions.path)
@@ -426,7 +445,11 @@ def _decide(differences: Sequence[_Difference], removals: Removals) -> None:
 
 
 def _spread(differences: Sequence[_Difference], naming: Reason, removing: Reason) -> None:
-    """Hold back steps that name a disputed thing or remove a named one, until none is left."""
+    """Propagate conflicts to dependent changes, until no further change is affected.
+
+    A change gets the reason ``naming`` if it refers to an object that will differ between the two
+    sides, and ``removing`` if it removes or replaces an object that the cluster still refers to.
+    """
     while True:
         disputed: dict[Thing, Thing | None] = {}
         in_use: set[Thing] = set()
@@ -452,7 +475,7 @@ def _spread(differences: Sequence[_Difference], naming: Reason, removing: Reason
 
 
 def _is_disputed(each: _Difference) -> bool:
-    """Whether the thing that a part defines will differ between cluster and kept tree."""
+    """Whether the object that a part defines, such as a user, will differ between the sides."""
     if any(file and file.guest for file in (each.versions.kept, each.versions.current)):
         return each.is_step or _is_replaced(each)
     return None in (each.base, each.kept, each.current) if each.is_step else each.current is None

@@ -1,4 +1,4 @@
-"""Finds what the entries of Proxmox VE's files define, name, claim and hold.
+"""Finds the dependencies between entries of Proxmox VE's files, to detect merge conflicts.
 
 An entry *names* what must exist for it: a permission names its user. It *claims* what no entry of
 the other side may use: a VLAN can only belong to one vnet. A guest *holds* its disks, and claims
@@ -105,7 +105,7 @@ def names_in(path: bytes, text: bytes) -> frozenset[Thing]:
 
 
 def spellings(thing: Thing | None) -> set[Thing]:
-    """Return all names by which an entry may refer to a thing."""
+    """Return all names by which a configuration may refer to an object, such as a storage."""
     if thing is None:
         return set()
     kind, name = thing
@@ -115,12 +115,15 @@ def spellings(thing: Thing | None) -> set[Thing]:
 
 
 def claims_in(path: bytes, text: bytes) -> frozenset[Thing]:
-    """Return the things that these lines of a file claim for one side, such as VLANs."""
+    """Return the resources in these lines that only one side may use, such as VLAN tags."""
     return _found(_CLAIMED_IN.get(path, {}), text)
 
 
 def names_and_claims(file: File, base: File | None) -> tuple[frozenset[Thing], frozenset[Thing]]:
-    """Return what a file names and claims. Guests and firewalls only count what is new."""
+    """Return the objects that a file refers to, and the resources that it needs exclusively.
+
+    For guest and firewall configurations, only lines that are new since ``base`` are considered.
+    """
     names, old = names_in(file.path, file.content), b"" if base is None else base.content
     if file.guest is not None:
         is_moved = base is not None and base.path != file.path
@@ -152,7 +155,10 @@ def held_by(file: File) -> frozenset[Thing]:
 
 
 def _scope_of(firewall: File) -> bytes:
-    """Return a firewall's scope. It uses its own aliases, IP sets and groups, or the cluster's."""
+    """Return the suffix that qualifies names defined in a firewall file; empty for cluster.fw.
+
+    A firewall can use its own aliases, IP sets and groups, or those of the cluster firewall.
+    """
     return b"" if firewall.path == b"firewall/cluster.fw" else b" in " + firewall.path
 
 

@@ -12,7 +12,7 @@ Value = TypeVar("Value")
 
 
 def _groups(*, single: bytes, coupled: tuple[bytes, ...] = ()) -> dict[bytes, bytes]:
-    """Map each setting to its group. Only one side may change the settings of a group."""
+    """Map each setting to its group of interdependent settings, which only one side may change."""
     return {key: group for group in (*single.split(), *coupled) for key in group.split()}
 
 
@@ -56,7 +56,10 @@ def settings_to_take(
     kept: Mapping[bytes, Value],
     current: Mapping[bytes, Value],
 ) -> list[bytes] | None:
-    """Return the settings to copy from the kept tree, or to remove; None on a conflict."""
+    """Return the keys of the settings to take from ``kept``; None if the two sides conflict.
+
+    A returned key that ``kept`` lacks is to be removed.
+    """
     differing = [key for key in {**kept, **current} if kept.get(key) != current.get(key)]
     ours = [key for key in differing if kept.get(key) != base.get(key)]
     theirs = [key for key in differing if current.get(key) != base.get(key)]

@@ -46,7 +46,7 @@ def merged_text(base: bytes, kept: bytes, current: bytes) -> bytes | None:
 
 
 def changed_lines(old: bytes, new: bytes) -> list[bytes]:
-    """Return the lines that a text has lost, after ``-``, and those it has gained, after ``+``."""
+    """Return the removed lines prefixed with ``-``, and the added lines prefixed with ``+``."""
     before, after = (
         Counter((heading, line.strip()) for heading, line in _lines(text)) for text in (old, new)
     )
@@ -86,7 +86,7 @@ def _marked(sign: bytes, lines: list[bytes]) -> list[bytes]:
 
 
 def _headings(lines: list[bytes]) -> list[bytes]:
-    """Return for each line the ``[heading]`` or section header above it; empty if it is one."""
+    """Return the heading of the section that each line is in; empty for a heading line itself."""
     heading, headings = b"", []
     for line, following in zip(lines, [*lines[1:], b""], strict=True):
         found = _HEADING.match(line + following)

@@ -45,7 +45,7 @@ PATHS_LOGGED_MAX = 20
 
 
 def read_log(database: Path, suffix: str = SUFFIX) -> bytes:
-    """Return a log beside a database, by default the journal; empty if there is none."""
+    """Return the content of a database's log file, by default the journal; empty if missing."""
     try:
         return Path(f"{database}{suffix}").read_bytes()
     except FileNotFoundError:
@@ -53,12 +53,15 @@ def read_log(database: Path, suffix: str = SUFFIX) -> bytes:
 
 
 def last_number(database: Path, mark: int) -> int:
-    """Return the highest sequence number in the journal's halves and the database's mark."""
+    """Return the highest journal sequence number used so far, in the journal or in ``mark``."""
     return max([mark, *(half.number for half in halves_in(read_log(database)))])
 
 
 def mark_in(database: Path) -> int:
-    """Return the mark in a database's file. No connection of this process may have it open."""
+    """Read the journal mark (the journal position that a database has reached) from its file.
+
+    No SQLite connection of this process may have the file open.
+    """
     with database.open("rb") as file:
         return _number_at(_MARK_AT, file.read(_MARK_AT + 4))
 
@@ -75,13 +78,19 @@ def has_foreign_log(database: Path) -> bool:
 
 
 def _log_of(database: Path) -> bytes:
-    """Return the write-ahead log, or nothing if it only changes the mark on the first page."""
+    """Return a database's write-ahead log; empty if the log only changes the first page.
+
+    Such a log only updates the journal mark (``user_version``), and contains no rows.
+    """
     log = read_log(database, "-wal")
     return b"" if {_number_at(0, frame) for frame in _frames_in(log)} == {1} else log
 
 
 def _marks_in(log: bytes) -> set[int]:
-    """Return the marks that a database with this log can have; none if the log has no mark."""
+    """Return the journal marks (``user_version``) that this write-ahead log's database can have.
+
+    The set is empty if the log contains no mark.
+    """
     pages = [frame[_FRAME_HEADER_BYTES:] for frame in _frames_in(log) if _number_at(0, frame) == 1]
     marked = [page for page in pages if _number_at(_MARK_AT, page)]
     before = {_number_at(_MARK_BEFORE_AT, page) for page in marked[:1]}
@@ -125,7 +134,7 @@ def left_out_journals(database: Path) -> list[Path]:
 
 
 def messages_of(journal: bytes) -> list[AppliedMessage]:
-    """Return the messages of a journal that its own database may have lacked."""
+    """Return the messages in a journal that may not have been written to its database yet."""
     halves = halves_in(journal)
     return unstored_messages(halves) if halves else legacy_logs.messages_in(journal)
 
@@ -161,7 +170,10 @@ class Replay:
 
 
 def apply_journal(content: bytes, memdb: Memdb, mark: int, now_s: int) -> Replay:
-    """Apply the messages of a journal that a database with this mark and tree lacks."""
+    """Apply to ``memdb`` the journal's messages that are not yet in the database.
+
+    ``mark`` is the database's journal mark: the journal position that the database has reached.
+    """
     halves = halves_in(content)
     messages = messages_after(halves, mark) if halves else legacy_logs.messages_in(content)
     replayed, root = Replay([], 0, ()), memdb.tree.root

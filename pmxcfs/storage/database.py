@@ -50,7 +50,7 @@ _SIGNS_OF_ANOTHER_FILE = (*_SIGNS_OF_DAMAGE, apsw.SQLError, DamagedDatabaseError
 
 
 class Database:
-    """The open database. Open it after any fork.
+    """An open connection to ``config.db``. Open it only after the process has forked.
 
     SQLite needs free disk space even to read a database normally. So on a full disk it is opened
     read-only, and reopened for writing by the first transaction that finds enough space.
@@ -183,7 +183,7 @@ class Database:
         self.mark = self.mark if mark is None else mark
 
     def fill(self, entries: Iterable[Entry]) -> None:
-        """Write a tree into a new database, without the log, which would write it twice.
+        """Write a tree into a new database, bypassing the write-ahead log to write it only once.
 
         A crash may leave a damaged file, so use this for temporary files only.
         """

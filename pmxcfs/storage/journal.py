@@ -53,7 +53,7 @@ _MODE = 0o600
 
 @value(frozen=True, slots=True)
 class Half:
-    """One half of the journal, as it was read from the file.
+    """One of the journal's two alternating buffers (halves), as read from the file.
 
     Attributes:
         is_first: whether all changes before this half were durable in the database.
@@ -67,13 +67,13 @@ class Half:
 
 
 def halves_in(content: bytes) -> list[Half]:
-    """Return the halves of a file that are in use, in order."""
+    """Parse a journal file; return its valid buffers (halves), sorted by sequence number."""
     found = [_half_in(memoryview(content)[at : at + HALF_BYTES]) for at in (0, HALF_BYTES)]
     return sorted((half for half in found if half is not None), key=lambda half: half.number)
 
 
 def belongs_to_mark(halves: Sequence[Half], mark: int) -> bool:
-    """Whether the journal was written for a database with this mark."""
+    """Whether a journal was written for the database whose journal position is ``mark``."""
     if not halves:
         return True
     if not mark:  # closed cleanly: only an empty journal can be left over
@@ -82,12 +82,15 @@ def belongs_to_mark(halves: Sequence[Half], mark: int) -> bool:
 
 
 def unstored_messages(halves: Sequence[Half]) -> list[AppliedMessage]:
-    """Return the messages that the database of this journal may not have contained."""
+    """Return the messages in a journal that may not have been written to its database yet."""
     return messages_after(halves, _oldest_mark(halves)) if halves else []
 
 
 def _oldest_mark(halves: Sequence[Half]) -> int:
-    """Return the lowest mark that the database can have. A lower one belongs to an old copy."""
+    """Return the lowest journal position (mark) that this journal's database can have.
+
+    A database with a lower mark is an old copy.
+    """
     last = halves[-1]
     if last.is_first:
         return last.number
@@ -95,7 +98,7 @@ def _oldest_mark(halves: Sequence[Half]) -> int:
 
 
 def messages_after(halves: Sequence[Half], mark: int) -> list[AppliedMessage]:
-    """Return the messages that a database with this mark lacks."""
+    """Return the journal's messages that a database at journal position ``mark`` lacks."""
     messages: list[AppliedMessage] = []
     before: Half | None = None
     for half in halves:
@@ -147,7 +150,9 @@ def _bytes_of(checksum: int) -> bytes:
 
 
 class Journal:
-    """The journal file, which need not exist. It accepts no changes before the first ``release``.
+    """Appends changes to the journal, a redo log with two alternating buffers (halves).
+
+    The file need not exist yet. No changes are accepted before the first call of ``release``.
 
     Attributes:
         size_bytes: the size of all records that the database may lack.
@@ -206,9 +211,10 @@ class Journal:
         return self._end - self._start > HALF_BYTES // 2
 
     def turn(self) -> int:
-        """Switch to the other half; return the mark for a database that has all changes so far.
+        """Switch appending to the journal's other buffer (half), and return its sequence number.
 
-        If the database still lacks changes of the other half, the journal accepts no changes until
+        That number is the mark to store in the database together with all changes so far. If the
+        other half still has changes that the database lacks, the journal accepts no changes until
         the database has caught up.
         """
         self._number += 1
@@ -218,7 +224,10 @@ class Journal:
         return self._number
 
     def release(self) -> None:
-        """Free the other half: the database has synced all changes up to the last ``turn``."""
+        """Allow the journal's inactive buffer (half) to be reused.
+
+        Call this once the database has synced all changes up to the last ``turn``.
+        """
         if self._descriptor < 0:
             return
         if self.is_open:
@@ -281,7 +290,7 @@ class Journal:
                 self._path.unlink()
 
     def _begin(self, *, is_first: bool) -> bool:
-        """Begin the other half; return false if the disk is full."""
+        """Start writing to the journal's other buffer (half); return false if the disk is full."""
         start = HALF_BYTES - self._start
         self._follows, self._checksum = self._checksum, self._number
         self._start, self._end = start, start + _HALF_HEADER_BYTES

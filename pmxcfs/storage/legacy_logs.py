@@ -69,7 +69,10 @@ def has_foreign_log(path: Path) -> bool:
 
 
 def _explains(log: bytes, before: "array[int]", now: "array[int]") -> bool:
-    """Whether the only differences to the earlier state of a database come from this log."""
+    """Whether a write-ahead log accounts for all differences between two states of a database.
+
+    ``before`` and ``now`` are the checksums of the database's sectors in the two states.
+    """
     written, sizes = dict[int, set[int]](), set[int]()
     page_bytes = int.from_bytes(log[8:12]) or 1
     sectors, frame_bytes = page_bytes // _SECTOR_BYTES, _FRAME.size + page_bytes

@@ -40,7 +40,11 @@ FAILURES_UNLOGGED_MAX = 10
 
 @dataclass(slots=True)
 class _Transaction:
-    """A database transaction: journalled changes (``behind``), then the ``waiting`` ones."""
+    """One write to the database.
+
+    It has the changes that are already in the journal (``behind``), followed by changes that could
+    not be journalled and whose callers wait for the database (``waiting``).
+    """
 
     behind: dict[Inode, Change]
     mark: int
@@ -49,7 +53,7 @@ class _Transaction:
 
 
 class Writer:
-    """A node's journal and database. While ``run`` is active, it writes the database in a thread.
+    """Stores changes in the journal and, while ``run`` is active, in the database from a thread.
 
     Attributes:
         durations: how long each attempt to write to the database took.
@@ -84,7 +88,8 @@ class Writer:
             messages: the messages that made them; None stands for changes without one.
 
         Raises:
-            TemporaryStorageError: they wait for the database. Retry after its next write attempt.
+            TemporaryStorageError: the changes could not be journalled, and are queued for the
+                database. Retry after the next attempt to write the database.
             StorageError: they were not stored, and never will be.
         """
         if changes is self._stored:
@@ -108,7 +113,7 @@ class Writer:
         )
 
     def withdraw(self) -> None:
-        """Drop the changes that wait, because their callers were refused."""
+        """Discard the changes that wait for the database, because their requests have failed."""
         self._waiting = self._stored = self._to_keep = None
 
     def probe(self) -> None:
@@ -117,11 +122,14 @@ class Writer:
             raise self.trouble
 
     def keep(self, to_keep: KeepTree) -> None:
-        """Schedule a kept tree to be saved before the next changes are stored."""
+        """Schedule saving a copy of the losing tree before the next changes overwrite it."""
         self._to_keep = to_keep
 
     def store_past(self, record: bytes) -> None:
-        """Store the record of ``Past``; it is synced before any change that follows it."""
+        """Write ``config.db.past``, the record used to find where two trees diverged.
+
+        The record is synced to disk before any later change is.
+        """
         self._kept_trees.past.store(record)
 
     def sync(self) -> None:
@@ -130,7 +138,7 @@ class Writer:
         self.journal.sync()
 
     def check_soon(self) -> None:
-        """Schedule an immediate check of the files, because another program has changed one."""
+        """Schedule a check of the database and journal files, which another program has touched."""
         self._wanted.set()
         self._urgent.set()
 
@@ -185,12 +193,15 @@ class Writer:
                 return
 
     def abandon_file(self) -> None:
-        """Stop writing, because the database was removed or replaced. Its tree has been kept."""
+        """Stop writing to a database that was removed or replaced, once the tree has been saved."""
         self._has_given_up = True
         self._database.abandon_file()
 
     def close(self) -> None:
-        """Write everything and remove the journal, or leave that to the next start."""
+        """Write all changes to the database, and remove the journal.
+
+        If the database cannot be written, the journal is left for the next start to replay.
+        """
         self.withdraw()
         is_needed = False
         try:
@@ -205,9 +216,11 @@ class Writer:
         self.journal.close(is_needed=is_needed)
 
     def _write_last(self) -> None:
-        """Write everything, and clear the mark unless rows remain in the write-ahead log.
+        """At shutdown, write all changes to the database, and reset its journal mark to 0.
 
-        A mark of 0 is not unique, so the next start could not tell which database the log is for.
+        The mark (the journal position that the database has reached) is not reset if rows remain in
+        the write-ahead log: 0 is not unique, so the next start could not tell which database the
+        log belongs to.
         """
         can_clear = True
         try:
@@ -222,7 +235,7 @@ class Writer:
             self._database.commit((), mark=0)
 
     async def _wait_until_due(self) -> None:
-        """Wait until changes have paused for a while, or somebody waits for the database."""
+        """Wait until the next database write is due: changes have paused, or a write is urgent."""
         if self.trouble is not None or self._transaction is not None:
             return
         await self._wanted.wait()
@@ -247,7 +260,7 @@ class Writer:
         return transaction
 
     def _write(self, transaction: _Transaction) -> None:
-        """Write to the disk; runs in a thread."""
+        """Commit a transaction, checkpoint the database and prepare the journal, in a thread."""
         database = self._database
         database.check()
         self._kept_trees.past.sync()

@@ -88,7 +88,9 @@ OBSERVED_PATHS = (
 
 
 class ChangeCounters:
-    """One unsigned 32-bit counter for each observed file; local to the process.
+    """Counts the changes of each well-known file in ``OBSERVED_PATHS``, within this process.
+
+    The counters are unsigned 32-bit numbers.
 
     Attributes:
         count_of: the counts by path, in the order of ``OBSERVED_PATHS``.
@@ -160,7 +162,7 @@ class Workspace:
         self.changes.append(Change(self.tree.remove(entry.inode), None))
 
     def finish(self, mtime: int, stored: Entry | None = None) -> None:
-        """Store a new or changed entry, then update the root, which completes every change."""
+        """Complete an operation: store its new or changed entry, if any, and update the root."""
         if stored is not None:
             self.changes.append(Change(self.tree.put(stored), stored))
         directory = EntryType.DIRECTORY
@@ -361,9 +363,10 @@ def _move_guest(work: Workspace, operation: Rename) -> None:
 
 
 def expired_lock(work: Workspace, request: UnlockRequest) -> Unlock | None:
-    """Return the Unlock to send if the requested lock is unchanged and has expired.
+    """Return the Unlock operation to send if the requested lock is unchanged and has expired.
 
-    Only timers are changed. Only the member with the lowest node id may act on the result.
+    This function changes only the lock timers, not the tree. Only the member with the lowest node
+    id may send the returned operation.
     """
     lock = _lock_as_named(work, request)
     if lock is None or not work.locks.has_expired(request.path, lock, work.now_s):
@@ -372,7 +375,7 @@ def expired_lock(work: Workspace, request: UnlockRequest) -> Unlock | None:
 
 
 def unlock(work: Workspace, operation: Unlock) -> int:
-    """Delete a lock if it has not changed since the request."""
+    """Delete an expired lock, unless the lock has changed since its release was requested."""
     is_named = _lock_as_named(work, operation) is not None
     return delete(work, operation) if is_named else 0
 

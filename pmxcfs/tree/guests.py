@@ -34,7 +34,7 @@ class GuestPath:
 
 @value(frozen=True, slots=True)
 class Guest:
-    """A registered guest; ``version`` increases with every registration in this process."""
+    """A guest in the guest list. ``version`` increases each time a guest is added or updated."""
 
     vmid: int
     node: str

@@ -173,7 +173,9 @@ def differing_inodes(leader: Index, others: Iterable[Index]) -> list[Inode]:
 def catch_up(
     tree: Tree, leader: Index, updates: Sequence[Entry]
 ) -> tuple[Tree, tuple[Change, ...]]:
-    """Build the leader's tree from ours and the updates; return it with the changes.
+    """Build the leader's tree from the local tree and the entries that the leader has sent.
+
+    Return the new tree, and the changes that turn the local tree into it.
 
     Our own tree is not modified. The changes are sorted by inode, with the root's at the end.
 
@@ -202,7 +204,10 @@ def _entries_of(tree: Tree, leader: Index, updates: Sequence[Entry]) -> Iterable
 
 
 def _as_on_the_leader(entry: Entry, digest: Digest | None) -> Entry:
-    """Return the entry as the leader has it: without zeros if it has a size but no content."""
+    """Return a received entry in the form that matches the leader's digest.
+
+    A file with a size but no content is sent as zeros, which have to be removed again.
+    """
     if entry.size and digest is not None and not any(entry.data):
         hollow = replace(entry, data=b"")
         if index_digest(hollow) == digest:

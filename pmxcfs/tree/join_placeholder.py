@@ -26,13 +26,17 @@ def has_corosync_conf(tree: Tree) -> bool:
 
 
 def is_placeholder(tree: Tree) -> bool:
-    """Whether this is a newcomer's tree: never synchronised with a cluster, and never changed."""
+    """Whether this is the unchanged initial tree of a node that has never synchronised."""
     root = tree.root
     return root.mtime == 0 and root.version == _VERSION and tree.find(COROSYNC_CONF) is not None
 
 
 def reset_for_join(tree: Tree, corosync_conf: bytes) -> tuple[Tree, tuple[Change, ...]]:
-    """Return a newcomer's tree with this corosync.conf, and the changes that lead to it."""
+    """Return the placeholder tree for joining a cluster, and the changes that lead to it.
+
+    The placeholder contains this corosync.conf, and loses against the cluster's tree in the first
+    synchronisation.
+    """
     size = len(corosync_conf)
     conf = Entry(
         Inode(_VERSION), ROOT_INODE, _VERSION, 0, 0, EntryType.FILE, COROSYNC_CONF, size,

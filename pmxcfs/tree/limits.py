@@ -100,5 +100,5 @@ class LimitWarnings:
 
 
 def _highest_below(percent: int) -> int:
-    """Return the highest level below this percentage, or zero."""
+    """Return the highest warning threshold below this percentage, or zero."""
     return max((level for level in _LEVELS_PERCENT if level < percent), default=0)

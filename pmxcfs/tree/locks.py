@@ -1,4 +1,4 @@
-"""Tracks who may refresh each lock, and how old it is by our own clock.
+"""Tracks which node may refresh each cluster lock, and the lock's age by the local clock.
 
 A lock is a directory in ``priv/lock``. Its age never depends on stored times, but counts from when
 this process first saw the lock in its current state.
@@ -18,10 +18,10 @@ _Sighting = tuple[Entry, int]
 
 
 class LockTable:
-    """Remembers when each lock was first seen in its current state, which is its whole entry.
+    """The expiry timers of the cluster locks. A timer restarts when its lock's entry changes.
 
-    ``now_s`` is our clock in seconds. If this clock can be set, ``follow`` has to be called with a
-    monotonic one, so that setting it does not change the ages of locks.
+    ``now_s`` is the local time in seconds. If that clock can be set, call ``follow`` with a
+    monotonic clock, so that setting the time does not change the ages of locks.
 
     Source: docs/protocol/filesystem.md, "Locks".
     """
@@ -32,7 +32,7 @@ class LockTable:
         self._has_followed = False
 
     def follow(self, steady_s: float, now_s: float) -> None:
-        """Use a monotonic clock, which shows ``steady_s`` when ours shows ``now_s``.
+        """Measure lock ages by a monotonic clock, which reads ``steady_s`` at time ``now_s``.
 
         Both have sub-second precision. Changes of less than a second in the offset between the
         clocks are ignored: rounding them each time could let locks expire early.

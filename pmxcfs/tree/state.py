@@ -170,7 +170,10 @@ class AppliedMessage:
         )
 
     def has_led_to(self, root: Entry) -> bool:
-        """Whether this message produced the tree with this root; false if it set the mtime."""
+        """Whether applying this message produced the tree with this root entry.
+
+        The result is false for a message that set an explicit mtime.
+        """
         return (self.version + 1, self.writer, self.time) == (root.version, root.writer, root.mtime)
 
 
@@ -179,9 +182,9 @@ def replay_messages(
 ) -> Iterator[Sequence[Change]]:
     """Replay messages on the tree they were first applied to; yield the changes of each.
 
-    On any other tree none is applied, not even later ones that seem to fit: programs can set times
-    (``cp -p``), so that another history may look the same there. The tree must have either none of
-    the messages or all.
+    If the first message does not fit the tree, no message is applied, even if later ones seem to
+    fit: programs can set mtimes (``cp -p``), so a different tree may have an identical root entry.
+    The tree must already contain either none of the messages or all of them.
 
     Raises:
         ProtocolError: a message is malformed.

@@ -113,7 +113,7 @@ class Tree:
             yield self._entries[inode]
 
     def put(self, entry: Entry) -> Entry | None:
-        """Add an entry, or replace the one that has its inode number, and return that.
+        """Add an entry, or replace the entry with the same inode; return the replaced entry.
 
         The caller ensures that no other entry has the same path.
         """

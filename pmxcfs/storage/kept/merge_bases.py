@@ -84,7 +84,7 @@ class Note:
 
 
 def note_of(kept: Path) -> Note | None:
-    """Return the note of a kept tree; None if an earlier release kept it."""
+    """Return a kept tree's metadata; None if it is unreadable or absent (earlier releases)."""
     try:
         found = json.loads(_beside(kept, NOTE).read_bytes())
         return Note(**{**found, "winner_ids": tuple(found["winner_ids"])})
@@ -121,7 +121,7 @@ def branch_of(kept: Path) -> str | None:
 
 
 def has_older_base(kept: Path) -> bool:
-    """Whether the base comes from an earlier release, which could choose too old a tree."""
+    """Whether a kept tree's merge base was stored by an earlier release, so may be too old."""
     return _beside(kept, BASE).exists() and not _beside(kept, FORK).exists()
 
 
@@ -137,13 +137,16 @@ def remove_tree(path: Path) -> None:
 
 
 class CommonTreeFiles:
-    """The common trees beside one database. All methods block on disk I/O, and raise nothing."""
+    """Manages *common trees*: snapshots taken when nodes left, used to build merge bases.
+
+    The files are in the database's directory. All methods block on disk I/O, and raise nothing.
+    """
 
     def __init__(self, database: Path) -> None:
         self._database = database
 
     def store(self, common: StoreCommonTree) -> None:
-        """Store a tree, in addition to those that are already stored for the same nodes."""
+        """Store a snapshot for the nodes that have left, in addition to their earlier ones."""
         names = {str(node_id) if node_id else _OTHERS for node_id in common.nodes}
         version = _root_of(common.entries).version
         try:
@@ -165,7 +168,7 @@ class CommonTreeFiles:
             )
 
     def drop(self, nodes: Iterable[NodeId], *, are_all: bool) -> None:
-        """Delete the trees for nodes that have a later one, or all trees if all nodes do."""
+        """Delete the snapshots for nodes that have caught up, or all snapshots if ``are_all``."""
         with suppress(OSError):
             stored = self._stored()
             everybody = {name for _, owners in stored for name in owners}
@@ -202,7 +205,11 @@ class CommonTreeFiles:
     def _source(
         self, fork: Fork, entries: Sequence[Entry], loss: Loss
     ) -> tuple[Iterable[Entry], Sequence[Undo]] | None:
-        """Return the kept tree or a common tree, with undo records that reach back to the fork."""
+        """Return a tree and the undo records that rewind it to where the two sides diverged.
+
+        The tree is the kept tree itself or a stored snapshot. Return None if neither can be rewound
+        that far.
+        """
         if _reaches(fork, _root_of(entries).version, loss.undos):
             return entries, loss.undos
         for version, owners in sorted(self._stored()):
@@ -214,7 +221,11 @@ class CommonTreeFiles:
         return None
 
     def _inherited(self, fork: Fork, loss: Loss) -> list[tuple[Entry, ...]]:
-        """Return the trees that an earlier release has stored for the winners, if they fit."""
+        """Return the snapshots of an earlier release that can serve as merge base candidates.
+
+        They must have been stored for the winning nodes, and span the version at which the sides
+        diverged.
+        """
         names = {_OTHERS, *map(str, loss.winners)}
         paths = {
             version: self._path(version, owners)
@@ -226,7 +237,10 @@ class CommonTreeFiles:
         return [read_database(paths[version]) for version in sorted({min(paths), max(paths)})]
 
     def _delete(self, names: set[str], versions: Collection[int]) -> None:
-        """Remove nodes from the names of some files, and delete those that are left without any."""
+        """Remove the nodes ``names`` from the file names of the snapshots at these versions.
+
+        A snapshot that no node needs any more is deleted.
+        """
         for version, owners in self._stored():
             if version in versions and owners <= names:
                 self._remove(version, owners)
@@ -247,7 +261,7 @@ class CommonTreeFiles:
         return _beside(self._database, f".common-{version}.undo")
 
     def _stored(self) -> list[tuple[int, set[str]]]:
-        """Return version and nodes of each stored tree."""
+        """Return the tree version of each snapshot file, and the nodes for which it was stored."""
         names = [
             path.name for path in self._database.parent.glob(f"{self._database.name}.common-*")
         ]
@@ -259,7 +273,7 @@ class CommonTreeFiles:
 
 
 def _reaches(fork: Fork, version: int, undos: Sequence[Undo]) -> bool:
-    """Whether the undo records can rewind a tree at ``version`` to both ends of a fork."""
+    """Whether undo records can rewind a tree at ``version`` to all versions in ``fork``'s range."""
     oldest = undos[0].version - 1 if undos else version
     return oldest <= fork.certain <= fork.possible <= version
 
@@ -281,7 +295,11 @@ def _root_of(entries: Iterable[Entry]) -> Entry:
 
 
 def _encode_undos(era: bytes, undos: Iterable[Undo]) -> bytes:
-    """Return an era's name (8 bytes), then version, inode, length and entry of each undo."""
+    """Encode the content of an ``.undo`` file.
+
+    It is the 8-byte id of an era (the period between two synchronisations), followed by the
+    version, inode, length and entry of each undo record.
+    """
     parts = [era]
     for undo in undos:
         before = b"" if undo.before is None else encode_update(undo.before)

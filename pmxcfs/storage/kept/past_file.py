@@ -33,7 +33,10 @@ _SLOT_BYTES: Final = 64 * 1024
 
 
 class PastFile:
-    """Reads and writes ``config.db.past``. Errors are only logged, since it is not essential."""
+    """Reads and writes ``config.db.past``, the record used to find where two trees diverged.
+
+    Errors are only logged, because the daemon can run without this file.
+    """
 
     def __init__(self, database: Path) -> None:
         self._path = database.with_name(database.name + PAST_SUFFIX)
@@ -44,7 +47,7 @@ class PastFile:
         self._has_failed = False
 
     def read(self) -> bytes:
-        """Return the record of the last process, empty if there is none; call this first."""
+        """Return the record that the previous daemon stored, or empty bytes; call this first."""
         try:
             content = self._path.read_bytes()
         except OSError:
@@ -56,7 +59,11 @@ class PastFile:
         return record
 
     def unshared_since(self) -> int | None:
-        """Return the first unshared version as an earlier release recorded it; 1 if unreadable."""
+        """Return the first tree version that other nodes may lack, from ``config.db.unshared``.
+
+        Only earlier releases wrote that file. Return None if it is missing, and 1 if it is
+        unreadable.
+        """
         try:
             text = self._unshared.read_bytes()
         except FileNotFoundError:
@@ -95,7 +102,7 @@ class PastFile:
                     self._synced_number, self._free_slot = number, 1 - self._free_slot
 
     def remove(self) -> None:
-        """Remove the files, because they describe another database."""
+        """Remove the ``.past`` and ``.unshared`` files, which describe a previous database."""
         for path in (self._path, self._unshared):
             with suppress(OSError):
                 path.unlink()
@@ -113,7 +120,10 @@ class PastFile:
             os.close(descriptor)
 
     def _give_up(self, error: OSError) -> None:
-        """Remove the file, because its old record would assign later changes to the wrong era."""
+        """Remove ``config.db.past`` after a write error, and log a warning.
+
+        The outdated record would attribute later changes to the wrong period of the tree's history.
+        """
         with suppress(OSError):
             self._path.unlink()
         if not self._has_failed:
@@ -127,7 +137,7 @@ class PastFile:
 
 
 def _record_in(slot: bytes) -> tuple[int, bytes]:
-    """Return the number of a slot's record, and the record; 0 if it has none."""
+    """Parse one of the file's two slots into sequence number and record; number 0 if invalid."""
     start = _HEAD.size + _CHECKSUM_BYTES
     if len(slot) < start or not slot.startswith(_MAGIC):
         return 0, b""

@@ -37,7 +37,9 @@ _ANY_DATE = "[0-9]" * 8 + "T" + "[0-9]" * 6
 
 
 class KeptTrees:
-    """The kept trees beside one database.
+    """Manages the kept trees: saved copies of trees that would otherwise have been lost.
+
+    They are the files ``config.db.lost-DATE`` in the database's directory.
 
     Attributes:
         rescued: the path where the in-memory tree was saved after the database failed.
@@ -57,7 +59,7 @@ class KeptTrees:
         self.past = PastFile(database)
 
     def keep(self, to_keep: KeepTree) -> None:
-        """Keep a tree, with its date in its name, unless it was kept already.
+        """Save a tree as ``config.db.lost-DATE``, unless this request was already carried out.
 
         Raises:
             TemporaryStorageError: the disk is full.
@@ -74,7 +76,10 @@ class KeptTrees:
         return [note.checksum for note in map(note_of, self.kept()) if note and note.is_unmerged]
 
     def rescue(self, entries: Sequence[Entry], now_s: int) -> None:
-        """Keep a tree that only exists in memory, and log what to do next; may run in a thread."""
+        """Save the in-memory tree after the database has failed, and log how to restore it.
+
+        This method may run in a thread.
+        """
         try:
             self.rescued = path = self._keep(entries, now_s)
         except StorageError as error:
@@ -95,7 +100,7 @@ class KeptTrees:
         )
 
     def warn_if_any(self) -> None:
-        """Log that there are kept trees beside a new database."""
+        """Warn if saved trees of a previous database exist; called when the database is new."""
         if kept := self.kept():
             self.was_new_beside_kept = True
             log.warning(
@@ -123,7 +128,7 @@ class KeptTrees:
         return path
 
     def kept(self) -> list[Path]:
-        """Return the kept databases, the oldest first."""
+        """Return the paths of the ``config.db.lost-DATE`` files, the oldest first."""
         return sorted(self._directory.glob(self._prefix + _ANY_DATE))
 
     def _free_path(self, now_s: int) -> Path:
@@ -134,7 +139,7 @@ class KeptTrees:
             now_s += 1
 
     def _drop_old(self, newest: Path) -> None:
-        """Remove the oldest by name, except for trees that are still to be merged.
+        """Delete the oldest saved trees beyond ``KEPT_MAX``, except those still to be merged.
 
         ``newest`` is never removed, since the clock may be wrong.
         """
