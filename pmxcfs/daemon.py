@@ -35,7 +35,7 @@ from pmxcfs.history.feed import ChangeFeed
 from pmxcfs.history.recorder import record_history
 from pmxcfs.ids import Pid
 from pmxcfs.ipc.handlers import Handlers
-from pmxcfs.ipc.server import IpcService
+from pmxcfs.ipc.proxy_supervisor import IpcService
 from pmxcfs.log import get_logger
 from pmxcfs.loop import event_loop
 from pmxcfs.node import virtual_files

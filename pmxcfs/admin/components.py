@@ -7,7 +7,7 @@ from pmxcfs.history.feed import ChangeFeed
 from pmxcfs.history.recorder import HistoryRecorder
 from pmxcfs.ids import value
 from pmxcfs.ipc.handlers import Handlers
-from pmxcfs.ipc.server import IpcService
+from pmxcfs.ipc.proxy_supervisor import IpcService
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.status_driver import StatusDriver

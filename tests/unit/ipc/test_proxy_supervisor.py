@@ -14,10 +14,10 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.ipc_client import IpcConnection
 
 from pmxcfs.ipc import daemon_channel
-from pmxcfs.ipc import server as module
+from pmxcfs.ipc import proxy_supervisor as module
 from pmxcfs.ipc.channel import REQUEST
 from pmxcfs.ipc.protocol import encode_response
-from pmxcfs.ipc.server import IpcService
+from pmxcfs.ipc.proxy_supervisor import IpcService
 from tests.fuse.tools import shared_memory_of
 from tests.support.log_capture import capture_logs
 
