@@ -28,7 +28,10 @@ UNREACHABLE = 255
 
 
 def shell_argv(lab: Lab, node: str, command: Sequence[str]) -> list[str]:
-    """Return the host command that runs `command` in a node's shell, or logs in if it is empty."""
+    """Return the host command that runs `command` in a shell on a node.
+
+    If `command` is empty, the host command opens a login shell.
+    """
     if not lab.plan.options.image:
         script = " ".join(command) or 'exec "$(command -v bash || echo sh)"'
         return lab.attach_argv(node, ["sh", "-c", f"cd; {script}"])
@@ -82,7 +85,10 @@ def _for_light_node(lab: Lab, _node: str) -> dict[str, object]:
 
 
 def main() -> None:
-    """Act as ssh: the last two arguments are the node and the command."""
+    """Run a command on a node as a substitute for ssh, when called by Ansible.
+
+    The last two command-line arguments are the node and the command.
+    """
     name, *_, node, command = sys.argv[1:]
     try:
         argv = shell_argv(open_lab(name, print), node, [command])

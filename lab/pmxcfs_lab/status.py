@@ -37,7 +37,7 @@ class NodeStatus:
 
 
 def read_probe(name: str, seen: Mapping[str, Any] | None) -> NodeStatus:
-    """Convert a probe's result to a `NodeStatus`. None means that the node did not respond."""
+    """Convert a probe's result to a `NodeStatus`. `seen` is None if the node did not respond."""
     if seen is None:
         return NodeStatus(name, corosync="no answer", pmxcfs="no answer")
     services, mount, daemon = seen["services"], seen["mount"], seen["daemon"]
@@ -86,7 +86,10 @@ def tree_digest(tree: Tree) -> str:
 
 
 def compared(rows: Sequence[NodeStatus]) -> list[NodeStatus]:
-    """Return the statuses with `equal` set for each node that has a fingerprint."""
+    """Return the statuses with `equal` set to whether a node has the most common tree.
+
+    `equal` is None for a node whose tree fingerprint is unknown.
+    """
     counted = Counter(row.fingerprint for row in rows if row.fingerprint)
     most = counted.most_common(1)[0][0] if counted else None
     return [
@@ -98,7 +101,9 @@ def compared(rows: Sequence[NodeStatus]) -> list[NodeStatus]:
 def why_not_settled(
     rows: Sequence[NodeStatus], *, local: bool = False, busy: bool = False
 ) -> str | None:
-    """Return why these nodes, and no others, do not yet form a cluster in sync, or else None.
+    """Return the reason why these nodes are not in sync yet, or None if they are.
+
+    Nodes are in sync when exactly these nodes form a quorate cluster and have equal trees.
 
     Standalone nodes (`local`) need only be mounted. While clients write (`busy`), the trees need
     not be equal.
@@ -137,7 +142,7 @@ def differences(tree_of: Mapping[str, Tree]) -> list[str]:
 
 
 def describe(lines: Sequence[str], shown_max: int = 10) -> str:
-    """Join the first lines, and add the number of omitted ones."""
+    """Join the first `shown_max` lines into one text, and append the number of omitted lines."""
     more = [f"and {len(lines) - shown_max} more"] if len(lines) > shown_max else []
     return "\n".join([*lines[:shown_max], *more])
 
@@ -145,7 +150,7 @@ def describe(lines: Sequence[str], shown_max: int = 10) -> str:
 def _describe_difference(
     entry: Mapping[str, object] | None, other: Mapping[str, object] | None
 ) -> str:
-    """Describe how an entry differs from the other one."""
+    """Describe how a tree entry on one node differs from the same path's entry on another node."""
     if entry is None:
         return "lacks it"
     if other is None:

@@ -34,7 +34,10 @@ FRAMES_PER_TICK = 1000
 
 
 def frame_at(virtual_s: float, frames_later: int = 0) -> int:
-    """Return the first frame number of the tick at `virtual_s`, plus `frames_later`."""
+    """Convert a virtual time to a frame number of the switch.
+
+    The result is the first frame number of the 10 ms tick at `virtual_s`, plus `frames_later`.
+    """
     return round(virtual_s * TICKS_PER_S) * FRAMES_PER_TICK + frames_later
 
 
@@ -76,14 +79,21 @@ class Port:
 
 @dataclass(slots=True)
 class DirectionState:
-    """The state of one link direction. With the same seed, its n-th frame is impaired alike."""
+    """The random generator and queueing state for traffic from one node to another.
+
+    With the same seed, the n-th frame in this direction gets the same impairment in every run.
+    """
 
     chance: Random
     free_s: float = 0.0  # when the rate-limited link has sent its backlog
     last_s: float = 0.0  # arrival time of the last frame that must stay in order
 
     def impair(self, quality: Quality, frame: bytes, now_s: float) -> list[tuple[float, bytes]]:
-        """Impair a frame. Return the arrival time and content of its zero, one or two copies."""
+        """Apply loss, delay, corruption and duplication to an Ethernet frame.
+
+        Returns the arrival time and content of each copy to deliver: none if the frame is dropped,
+        two if it is duplicated.
+        """
         lost, late, held, damaged, where, twice = (self.chance.random() for _ in range(6))
         if lost < quality.loss:
             return []
@@ -107,7 +117,7 @@ class DirectionState:
 
 
 class Switch:
-    """Forwards frames between ports, applying the link rules and their timetable."""
+    """Forwards Ethernet frames between ports, and applies current and scheduled link rules."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -130,7 +140,7 @@ class Switch:
         self._fired: list[dict[str, Any]] = []
 
     def fired(self, since: int = 0) -> list[dict[str, Any]]:
-        """Return the notes of the timetable entries applied so far, skipping the first `since`."""
+        """Return a record of each scheduled rule change applied so far, after the first `since`."""
         return self._fired[since:]
 
     def plug(self, interface: str, node: str, link: int, node_id: int) -> None:
@@ -145,14 +155,14 @@ class Switch:
         os.close(fd)
 
     def shape(self, key: str, rules: tuple[Rule, ...]) -> None:
-        """Replace the rules of a key; without rules the key is removed."""
+        """Replace the link rules of the fault identified by `key`. Empty `rules` remove them."""
         self._shapes.pop(key, None)
         if rules:
             self._shapes[key] = rules
         self._qualities = table(self._shapes)
 
     def shapes(self) -> dict[str, tuple[Rule, ...]]:
-        """Return all rules by their key."""
+        """Return all active link rules, grouped by the key of the fault that set them."""
         return self._shapes
 
     def capture(self, path: str | None) -> None:
@@ -170,7 +180,10 @@ class Switch:
                 self._receive(port, os.read(port.fd, FRAME_SIZE_MAX))
 
     def pass_time(self) -> float | None:
-        """Process due entries and frames. Return the seconds until the next call, or None."""
+        """Apply the scheduled rule changes and deliver the delayed frames that are due.
+
+        Returns the seconds until this method must be called again, or None if nothing is pending.
+        """
         now_s = self._clock()
         tick = int((now_s - self._began_s) * TICKS_PER_S)
         self._next_frame = max(self._next_frame, tick * FRAMES_PER_TICK)
@@ -190,7 +203,7 @@ class Switch:
         return {"virtual_t": frame // FRAMES_PER_TICK / TICKS_PER_S, "frame": frame}
 
     def _fire(self) -> None:
-        """Apply the timetable entries that are due before the next frame."""
+        """Apply the scheduled rule changes that are due before the next frame."""
         while self._entries and self._entries[0].frame <= self._next_frame:
             entry = self._entries.pop(0)
             self.shape(entry.key, entry.rules)

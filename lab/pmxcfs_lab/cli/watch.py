@@ -96,7 +96,10 @@ def last_calls(folder: Path) -> list[Call]:
 
 
 def frame(lab: Lab, run: Path | None) -> RenderableType:
-    """Render the screen, with the client calls of the given run or of the active one."""
+    """Render one screen of `watch`: the lab's status and the latest client calls.
+
+    The calls come from the scenario run in the folder `run`, or else from the run in progress.
+    """
     parts: list[RenderableType] = [*overview(lab), ""]
     if folder := run or active_run(RUNS):
         calls = last_calls(folder)

@@ -1,6 +1,6 @@
-"""Injects and heals faults, and checks the lab's health before and after each.
+"""Injects and heals faults, and checks the lab's health before and after doing so.
 
-The active ones are recorded in a file, so that another command can heal them.
+The active faults are recorded in a file, so that a later command can heal them.
 """
 
 import json
@@ -53,7 +53,7 @@ class Active:
                     )
 
     def heal(self, fault: Fault) -> None:
-        """Heal a fault. After the last active one, wait until all nodes are in sync."""
+        """Heal a fault. If no other fault remains active, wait until all nodes are in sync."""
         active = self.faults()
         if fault not in active:
             raise LabError(f'Lab "{self._lab.name}" does not have this fault: {to_json(fault)}.')

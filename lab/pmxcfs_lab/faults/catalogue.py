@@ -96,9 +96,10 @@ def to_words(fault: Fault) -> str:
 
 
 def draw(chance: Random, plan: Plan, kinds: Sequence[str] | None = None) -> Fault:
-    """Return a random fault of one of `kinds` (default: KINDS) that the plan supports.
+    """Return a random fault that a lab with this plan supports.
 
-    The result depends only on the state of `chance` and on the plan.
+    The fault is of one of `kinds`, by default of any kind in KINDS. The result depends only on the
+    state of the random generator `chance` and on the plan.
     """
     rest = [kind_named(name) for name in kinds or [kind.name for kind in KINDS]]
     while rest:
@@ -118,7 +119,10 @@ def kind_named(name: str) -> type[Fault]:
 
 
 def usage(kind: type[Fault]) -> str:
-    """Return a kind's usage line, default values first: `stop node=... [service=all|pmxcfs]`."""
+    """Return the usage line of a kind of fault, such as `stop node=... [service=all|pmxcfs]`.
+
+    The default value of each optional field is listed first.
+    """
     parts = []
     for field in fields(kind):
         values = [_format_value(field.default), *_choices(get_type_hints(kind)[field.name])]

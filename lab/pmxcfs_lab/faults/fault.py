@@ -43,9 +43,9 @@ class Fault:
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
-        """Return a random fault of this kind, or None if none should be drawn for this plan.
+        """Return a random fault of this kind, or None if the kind is not generated for this plan.
 
-        The same state of `chance` and an equal plan give an equal fault.
+        The result depends only on the state of the random generator `chance` and on the plan.
         """
         return None
 

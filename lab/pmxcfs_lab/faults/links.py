@@ -20,13 +20,20 @@ Delay = Annotated[float, Meta(ge=0, le=60_000)]
 
 
 class LinkFault(Fault):
-    """The base class of network faults, which are implemented as link rules."""
+    """The base class of network faults.
+
+    A network fault is a set of link rules, each of which drops or degrades the traffic from one
+    node to another.
+    """
 
     __slots__ = ()
     nodes_min = 2
 
     def rules(self, plan: Plan) -> tuple[Rule, ...]:
-        """Return the link rules that implement this fault; LabError if it does not fit the plan."""
+        """Return the link rules that implement this fault.
+
+        Raises LabError if the fault's fields are not valid for a lab with this plan.
+        """
         raise NotImplementedError
 
     def available(self, lab: Lab) -> str | None:
@@ -62,7 +69,7 @@ class Isolate(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Halves(LinkFault):
-    """A network partition into two halves. With an odd node count, one keeps the majority."""
+    """A network partition into two halves. With an odd node count, one half has the majority."""
 
     name = "halves"
     one: tuple[str, ...]  # the smaller side; the remaining nodes form the other side
@@ -119,10 +126,11 @@ class Bridge(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class MajorityRing(LinkFault):
-    """Every node reaches a majority, but no two nodes reach the same majority.
+    """A partial partition in which every node reaches a different majority of the nodes.
 
-    `ring` lists all nodes. Each receives only from its nearest neighbours in the ring, counting its
-    predecessor first, then its successor, and so on.
+    `ring` arranges all nodes in a circle. Each node receives traffic only from as many of its
+    nearest neighbours as it needs for a majority: first its predecessor, then its successor, and so
+    on.
     """
 
     name = "majority_ring"

@@ -67,7 +67,7 @@ class Stop(_DaemonFault):
 
 @dataclass(frozen=True, slots=True)
 class Hang(_DaemonFault):
-    """A daemon hangs: SIGSTOP, and SIGCONT when it heals."""
+    """A daemon is frozen with SIGSTOP. Healing resumes the daemon with SIGCONT."""
 
     name = "hang"
     service: Daemons = "pmxcfs"
@@ -82,7 +82,10 @@ class Hang(_DaemonFault):
 
 @dataclass(frozen=True, slots=True)
 class RestartStorm(NodeFault):
-    """A node's corosync is killed and restarted several times, each time once it responds."""
+    """A node's corosync is killed and restarted several times in a row.
+
+    Each new corosync process is killed as soon as it responds.
+    """
 
     name = "restart_storm"
     needs_corosync = True
@@ -100,7 +103,7 @@ class RestartStorm(NodeFault):
 
 @dataclass(frozen=True, slots=True)
 class RestartAll(Fault):
-    """pmxcfs is restarted on all nodes at about the same time, as a playbook does it."""
+    """pmxcfs is restarted on all nodes at about the same time, as by an Ansible playbook."""
 
     name = "restart_all"
     seed: int = 0  # chooses when each daemon stops (within 2 s) and its downtime (up to 3 s)
@@ -128,10 +131,11 @@ class RestartAll(Fault):
 
 @dataclass(frozen=True, slots=True)
 class EditAlone(NodeFault):
-    """A node leaves the cluster, runs standalone with `-l`, and has files written to it.
+    """A node leaves the cluster and runs standalone (`-l`), and files are written on that node.
 
-    Healing stops that daemon and starts the node as usual. This fault is never drawn at random: if
-    the node has made more changes than the others, its tree wins (docs/guarantees.md).
+    Healing stops the standalone daemon and starts the node in cluster mode. This fault is never
+    generated at random: if the node has made more changes than the other nodes, its tree replaces
+    theirs (docs/guarantees.md).
     """
 
     name = "edit_alone"
@@ -155,7 +159,7 @@ class EditAlone(NodeFault):
 
 @dataclass(frozen=True, slots=True)
 class ClockSkew(NodeFault):
-    """A daemon of a node is restarted with a wrong clock. Healing restarts it as usual."""
+    """A node's daemon is restarted with a wrong clock. Healing restarts it with the real clock."""
 
     name = "clock_skew"
     offset_s: int  # how far the clock is ahead (negative: behind); monotonic clocks stay right
@@ -194,7 +198,10 @@ class OtherBinary(NodeFault):
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
-        """Return this fault with an executable that the plan uses for another node, if any."""
+        """Return a fault that switches a random node to the executable of another node.
+
+        Return None if the plan offers no such executable.
+        """
         known = sorted({node.binary for node in plan.nodes if node.binary is not None})
         if not known:
             return None
@@ -221,10 +228,10 @@ class OtherBinary(NodeFault):
 
 @dataclass(frozen=True, slots=True)
 class OldConfiguration(NodeFault):
-    """A node restarts with an older corosync.conf than the others, so its corosync exits.
+    """A node restarts with an older corosync.conf than the other nodes, so its corosync exits.
 
-    It may have joined the ring before that, which leaves a stale member. Healing copies the
-    configuration of the others.
+    The node may briefly join the cluster first. The other nodes then still list its process as a
+    group member. Healing copies the current corosync.conf from another node.
     """
 
     name = "old_configuration"

@@ -16,8 +16,9 @@ VOTES_WITHIN_S = 30.0
 class ForcedQuorum(Fault):
     """A network partition with quorum forced on each side, which causes a split brain.
 
-    After healing, one tree wins, and `pmxcfs-ctl merge` is run on all nodes. This fault is never
-    drawn at random, because conflicting changes remain lost.
+    On healing, one side's tree replaces the others, and `pmxcfs-ctl merge` is run on all nodes to
+    recover the discarded changes. This fault is never generated at random, because conflicting
+    changes remain lost.
     """
 
     name = "forced_quorum"
@@ -46,7 +47,10 @@ class ForcedQuorum(Fault):
             lab.wait(side, busy=True)
 
     def reconnect(self, lab: Lab) -> None:
-        """Reconnect the network and restore the expected votes, so that one tree wins."""
+        """Reconnect the network and restore corosync's expected votes.
+
+        The nodes then synchronise, and all adopt the tree of one side.
+        """
         lab.heal()  # other link faults too, since all nodes must see each other
         restore_quorum(lab)
 
@@ -58,13 +62,13 @@ def force_quorum(lab: Lab, side: Sequence[str]) -> None:
 
 
 def restore_quorum(lab: Lab) -> None:
-    """Reset corosync's expected votes to all nodes, and wait until they are in sync."""
+    """Reset corosync's expected votes to the full cluster, and wait until the nodes are in sync."""
     force_quorum(lab, lab.plan.names)
     lab.wait(busy=True)
 
 
 def _wait_for_votes(lab: Lab, node: str, count: int) -> None:
-    """Wait until corosync reports `count` votes. It needs some seconds to notice a partition."""
+    """Wait until corosync reports `count` votes, which takes some seconds after a partition."""
 
     def reason() -> str | None:
         shown = lab.exec(node, "corosync-quorumtool", "-s", "-i").stdout.decode()

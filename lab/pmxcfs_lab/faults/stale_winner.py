@@ -1,7 +1,8 @@
-"""Failure sequences in which a tree that lacks acknowledged changes wins a synchronisation.
+"""Failure sequences after which the cluster adopts a tree that lacks acknowledged changes.
 
-During a sequence, the clients of a run make the changes that will be lost. At its end, one node
-has a higher tree version than the others, but lacks their changes.
+During a sequence, the test clients make the changes that will be lost. At the end, one node (the
+stale node) lacks those changes but has the highest tree version, so the other nodes copy its tree
+in the next synchronisation.
 
 Source: docs/guarantees.md, "How a change can still be lost".
 """
@@ -42,12 +43,15 @@ MANY_WRITES = 'for number in $(seq 500); do echo "$number" >/etc/pve/lead || exi
 
 @dataclass(frozen=True, slots=True)
 class StaleWinner(NodeFault):
-    """A node misses the others' changes but makes more of its own, so its tree wins on healing.
+    """A node misses the changes of the other nodes, but reaches a higher tree version.
 
-    `way` selects the failure sequence. With `late_daemons`, the node is started first after all
-    daemons were stopped. With `missing_daemon`, `empty_disk`, `quorum_device` and `forced_quorum`,
-    it gains quorum without any node that has the changes. With `hung_peers`, `power_of_others` and
-    `power_of_all`, the other nodes fall behind it.
+    On healing, the tree of this stale node therefore replaces the tree of the other nodes.
+
+    `way` selects the failure sequence. With `late_daemons`, the stale node is started first after
+    all daemons were stopped. With `missing_daemon`, `empty_disk`, `quorum_device` and
+    `forced_quorum`, the stale node gains quorum without any daemon that has the changes. With
+    `hung_peers`, `power_of_others` and `power_of_all`, the other nodes miss or lose many writes of
+    the stale node.
     """
 
     name = "stale_winner"
@@ -89,7 +93,11 @@ def _why_unsupported(way: Way, plan: Plan) -> str | None:
 
 
 class _FailureSequences:
-    """The failure sequences, one method each. The stale node has quorum with its `helpers`."""
+    """Implements each failure sequence of `StaleWinner` as one method.
+
+    `stale` is the node that misses changes. `helpers` are the nodes whose votes it needs for
+    quorum.
+    """
 
     def __init__(self, lab: Lab, stale: str) -> None:
         self.lab = lab
@@ -143,7 +151,10 @@ class _FailureSequences:
         self._start_the_others()
 
     def power_of_all(self) -> None:
-        """All nodes lose power. Only the stale node's unsynced writes survive; it boots last."""
+        """Cut the power of all nodes, so that only the stale node keeps its unsynced writes.
+
+        The other nodes restart first. The stale node stays down until the fault is healed.
+        """
         self._write_without_fsync()
         on_all(self.lab.plan.names, self.lab.kill)
         PowerOff((self.stale,), keep=1.0).inject(self.lab)
@@ -169,7 +180,10 @@ class _FailureSequences:
         self._let_clients_write(self.others)
 
     def _let_clients_write(self, nodes: Sequence[str]) -> None:
-        """Let the clients write, and make one synced change in case the lab has no clients."""
+        """Give the test clients time to write, then write and fsync one file.
+
+        That file ensures that there is a change even in a lab without clients.
+        """
         self.lab.wait(nodes, busy=True)
         time.sleep(WORK_S)
         self.lab.run(nodes[-1], "sh", "-c", "date >/etc/pve/synced && sync /etc/pve/synced")

@@ -1,7 +1,8 @@
-"""Schedules faults at exact moments of the switch's virtual time.
+"""Schedules faults at exact moments, which the lab's userspace Ethernet switch determines.
 
-The switch itself applies link faults, exactly between two frames. For other faults it only reports
-that they are due, and the caller injects them.
+The switch measures virtual time in frame numbers; see `pmxcfs_lab.switch`. It applies network
+faults itself, exactly between two frames. For other faults it only reports that they are due, and
+the caller injects them.
 """
 
 import time
@@ -34,17 +35,17 @@ class Timed:
 
 
 def draw_moment(chance: Random, virtual_s: float) -> int:
-    """Return a random frame number in the tick at `virtual_s`."""
+    """Return a random frame number within the switch's 10 ms tick at virtual time `virtual_s`."""
     return frame_at(virtual_s, chance.randint(0, FRAMES_LATER_MAX))
 
 
 def is_done_by_the_switch(fault: Fault) -> bool:
-    """Whether the switch applies this fault itself, which it does for link faults."""
+    """Return whether this is a network fault, which the lab's switch applies by itself."""
     return isinstance(fault, LinkFault)
 
 
 def begin(lab: Lab, seed: int, timetable: Sequence[Timed]) -> None:
-    """Restart virtual time, and give the lab's own switch a timetable.
+    """Reset the virtual time of the lab's switch, and load a schedule of faults into it.
 
     The seed determines which frames are dropped, delayed or otherwise impaired.
     """
@@ -52,17 +53,17 @@ def begin(lab: Lab, seed: int, timetable: Sequence[Timed]) -> None:
 
 
 def fired(lab: Lab, since: int = 0) -> list[dict[str, Any]]:
-    """Return the timetable events that have fired since `begin`, skipping the first `since`.
+    """Return the scheduled fault events that have occurred since `begin` was called.
 
-    Each is a dict with "event", "fault", "virtual_t" and "frame". Once its last event has fired, a
-    timetable gives an identical list in every run.
+    The first `since` events are skipped. Each event is a dict with "event", "fault", "virtual_t"
+    and "frame". The complete list for a given timetable is identical in every run.
     """
     notes: list[dict[str, Any]] = lab.switch().ask("fired", since=since)
     return notes
 
 
 def events(lab: Lab, within_s: float) -> Iterator[dict[str, Any]]:
-    """Yield timetable events as they fire; LabError if none fires for `within_s` seconds."""
+    """Yield scheduled fault events as they occur; LabError after `within_s` seconds without one."""
     seen, until_s = 0, time.monotonic() + within_s
     while time.monotonic() < until_s:
         for event in fired(lab, since=seen):

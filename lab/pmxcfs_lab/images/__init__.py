@@ -1,1 +1,1 @@
-"""Images: the root directories that machines boot."""
+"""Images: the root file systems from which nodes with their own systemd ("machines") boot."""

@@ -63,7 +63,7 @@ ERROR_LINES_MAX = 8
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """The Debian release of an image, and its apt sources and packages in addition to PACKAGES."""
+    """The specification of an image: its Debian release, and extra apt sources and packages."""
 
     release: str | None = None  # default: the host's, or else the newest
     sources: tuple[str, ...] = ()  # lines for sources.list, or files *.list and *.sources
@@ -87,7 +87,8 @@ class Recipe:
 def build(folder: Path, recipe: Recipe, log: Path, say: Say) -> None:
     """Build an image in a new folder.
 
-    If no package of the recipe brings a pmxcfs, the image gets that of this Python environment.
+    If none of the recipe's packages provides pmxcfs, the pmxcfs of the current Python environment
+    is installed.
     """
     if shutil.which("mmdebstrap", path=SYSTEM_PATH) is None:
         advice = "run `apt-get install mmdebstrap debian-archive-keyring`"
@@ -111,7 +112,10 @@ def describe(folder: Path) -> str:
 
 
 def _mmdebstrap(folder: Path, recipe: Recipe, scratch: Path) -> list[str]:
-    """Return the command that installs a recipe; its files are copied to a scratch folder."""
+    """Return the mmdebstrap command that builds the image specified by `recipe`.
+
+    Local files that the recipe names are copied to the folder `scratch`.
+    """
     sources = scratch / "sources"
     sources.mkdir()
     for number, source in enumerate(recipe.sources):

@@ -1,8 +1,9 @@
-"""Packages this Python environment's pmxcfs for an image, for users who have only the wheel.
+"""Builds a Debian package from the pmxcfs in this Python environment, to install in an image.
 
-The extensions were compiled for the host's interpreter and libraries. So the package has that
-interpreter, and the libraries that the image lacks. Its name and paths are those of the real
-Debian package, which therefore replaces it like any older version.
+This serves users who have only the wheel and no .deb. The extension modules were compiled for the
+host's interpreter and libraries, so the package includes that interpreter and any libraries that
+the image lacks. The package has the name and paths of the regular Debian package, so the regular
+package can be installed over it as an upgrade.
 """
 
 import os

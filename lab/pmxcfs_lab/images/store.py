@@ -1,7 +1,8 @@
-"""Stores built images by name, and resolves the image that a user names.
+"""Stores built images by name, and resolves the image name that a user passes.
 
-A name is a symlink to an immutable folder. Running machines use that folder as the lower layer of
-their overlay, so a rebuild gets a new folder, and the old one is kept until no lab uses it.
+Each name is a symlink to an immutable folder. Running nodes use that folder as the lower layer of
+their overlay file system. A rebuild therefore creates a new folder, and the old folder is kept
+until no lab uses it.
 """
 
 import fcntl
@@ -54,7 +55,10 @@ def names() -> list[str]:
 
 
 def build(name: str, recipe: building.Recipe, say: Say) -> Path:
-    """Build an image, replacing the one of that name only on success; return its folder."""
+    """Build an image and return its folder.
+
+    An existing image with this name is replaced only if the build succeeds.
+    """
     if LAB_NAME.fullmatch(name) is None:
         advice = "Use up to 32 lower-case letters, digits and dashes."
         raise LabError(f'"{name}" is not a valid name for an image.', advice)
@@ -63,7 +67,11 @@ def build(name: str, recipe: building.Recipe, say: Say) -> Path:
 
 
 def remove(name: str, say: Say) -> None:
-    """Remove an image. Labs that run on it keep its files until the next build or removal."""
+    """Remove an image.
+
+    If a lab still runs on the image, the files remain. A later build or removal deletes them once
+    they are unused.
+    """
     with _locked(say):
         is_known = name in names()
         if is_known:

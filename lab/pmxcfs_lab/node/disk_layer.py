@@ -77,11 +77,12 @@ class Unsynced:
 
 
 class Layer:
-    """The FUSE operations: they pass through to a folder, and inject the configured failures.
+    """The FUSE operations, which pass through to a backing folder and inject disk failures.
 
-    Changes reach the folder at once, and the replaced content is kept until the next fsync.
-    Directory changes behave as in a journalling file system: after a power failure, a prefix of
-    them survives, and the rest is rolled back.
+    Writes reach the backing folder at once, and the overwritten content is saved until the next
+    fsync so that a simulated power failure can restore it. Directory changes behave as in a
+    journalling file system: those up to some point survive a power failure, and all later ones are
+    rolled back.
     """
 
     use_ns = True  # times are whole nanoseconds
@@ -94,7 +95,10 @@ class Layer:
         self._changes: list[Callable[[], object]] = []  # undo functions for directory changes
 
     def cut_power(self, seed: int, keep: float) -> None:
-        """Simulate a power failure: keep a fraction of unsynced data, and fail all later calls."""
+        """Simulate a power failure, after which all file system calls fail.
+
+        `keep` is the fraction of unsynced data that survives.
+        """
         self._is_dead = True
         chance = Random(seed)
         for path in sorted(path for path in self._root.rglob("*") if path.is_file()):

@@ -1,4 +1,4 @@
-"""Forwards TCP connections from the host's loopback interface to a node's.
+"""Forwards TCP connections from the host's loopback interface to a node's loopback interface.
 
 A socket belongs to the network namespace in which it was created. So the host creates the listening
 sockets, and this module runs in the node's namespace. Link faults do not affect these connections.

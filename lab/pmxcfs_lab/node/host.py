@@ -1,4 +1,4 @@
-"""Protects the host from accidental changes by a node. It does not stop a deliberate attempt."""
+"""Protects the host from accidental changes by a node, but not from a malicious node."""
 
 import os
 import pwd
@@ -34,10 +34,11 @@ def shareable(paths: Iterable[str]) -> list[str]:
 
 
 def key_folders() -> list[Path]:
-    """Return the host's .ssh folders, which each node must cover with a private mount.
+    """Return the host's .ssh folders, which each node must hide behind a private mount.
 
-    `pvecm updatecerts` replaces root's authorized_keys, which would lock the host's owner out.
-    A missing folder is created empty: a node could otherwise create it, with a key in it.
+    On a node, `pvecm updatecerts` replaces root's authorized_keys, which would otherwise lock the
+    administrator out of the host. Missing .ssh folders are created empty so that they can be hidden
+    too: a node could otherwise create one on the host and put a key in it.
     """
     homes = {Path(user.pw_dir) for user in pwd.getpwall()}
     folders = []

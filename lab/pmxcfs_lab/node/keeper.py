@@ -1,4 +1,4 @@
-"""The keeper: the parent process of a machine, which restarts it when it reboots.
+"""The keeper: a supervisor process that starts a machine again when the machine reboots.
 
 In a PID namespace, reboot(2) kills process 1 with SIGHUP for a restart, and with SIGINT for a
 power-off; `unshare` passes that on. The arguments are the lab, the node, the folder for this
@@ -17,12 +17,15 @@ SUFFIX = ".keeper"
 
 
 def records(folder: Path, node: str) -> list[Path]:
-    """Return the PID files of a node's keepers. During a reboot there are two."""
+    """Return the PID files of a node's keeper (supervisor) processes.
+
+    During a reboot, both the old and the new keeper have a PID file.
+    """
     return list(folder.glob(f"{node}.*{SUFFIX}"))
 
 
 def main() -> None:
-    """Run the machine, and execute `pmxcfs-lab boot` if it exits in order to reboot."""
+    """Run the machine until it exits. If it exited to reboot, execute `pmxcfs-lab boot`."""
     lab, node, folder, *argv = sys.argv[1:]
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # `nohup` would hide how the machine ended
     record = processes.record_self(Path(folder, f"{node}.{os.getpid()}{SUFFIX}"))

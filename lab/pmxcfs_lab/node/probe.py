@@ -1,7 +1,7 @@
-"""Probes a node from the inside: corosync, the daemon's status, and the mounted tree.
+"""Inspects a node from the inside: corosync, the daemon's status, and the mounted tree.
 
-It works with every pmxcfs: this project's has a status socket, and the state of others is read from
-their mount.
+The probe works with any pmxcfs implementation. This project's daemon reports its state on a status
+socket. The state of other daemons, such as the C daemon, is read from their mount.
 """
 
 import hashlib
@@ -84,9 +84,10 @@ def daemon_status() -> dict[str, Any] | None:
 
 
 def mount_status() -> dict[str, object] | None:
-    """Return quorum and members from the mount's virtual files, or None if it is not mounted.
+    """Return quorum and members from the virtual files in /etc/pve, or None if it is not mounted.
 
-    Source: the write bit of `local` is the public quorum indicator.
+    Quorum is read from the symlink /etc/pve/local, whose write bit is set while the node is
+    quorate.
     """
     try:
         local = (MOUNT / "local").lstat()
@@ -102,9 +103,9 @@ def mount_status() -> dict[str, object] | None:
 
 
 def tree_entries(root: Path) -> dict[str, dict[str, object]]:
-    """Return every replicated entry below root by path: mode, owner, size, time, content digest.
+    """Return the mode, owner, size, mtime and content digest of each replicated entry, by path.
 
-    Entries that vanish meanwhile are left out.
+    Entries that are deleted during the scan of `root` are omitted.
     """
     entries = {}
     for folder, folders, files in os.walk(root):

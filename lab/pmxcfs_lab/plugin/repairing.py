@@ -45,7 +45,11 @@ def snapshot_of(lab: Lab) -> Snapshot:
 
 
 def repair(lab: Lab, within_s: float = SETTLED_WITHIN_S) -> None:
-    """Boot machines, end all faults, run all services in the usual way, and wait for sync."""
+    """Bring a cluster back to normal operation, and wait until its nodes are in sync.
+
+    This boots powered-off machines, heals all faults, and runs all services with their default
+    executable, arguments and environment.
+    """
     names = lab.plan.names
     if lab.plan.options.image:
         on_all([name for name in lab.plan.hosts if name not in lab.running()], lab.boot)
@@ -57,7 +61,10 @@ def repair(lab: Lab, within_s: float = SETTLED_WITHIN_S) -> None:
 
 
 def restore(lab: Lab, when_new: Snapshot) -> None:
-    """Repair a cluster and remove what was added to /etc/pve; LabError if it still differs."""
+    """Repair a cluster, and delete the files that a test added to /etc/pve.
+
+    Raises LabError if the cluster then still differs from the snapshot `when_new`.
+    """
     if lab.plan != when_new.plan:
         raise LabError("Nodes have joined or left.")
     repair(lab, RESTORED_WITHIN_S)

@@ -146,7 +146,7 @@ class DockerLab(Lab):
         return f"{self._project}-{node}"
 
     def _service(self, plan: Plan, node: NodePlan) -> dict[str, object]:
-        """Return a node's overrides for its service in docker-compose.yml."""
+        """Return the settings that override a node's service definition in docker-compose.yml."""
         state = self._make_folders(node.name)
         shared = {path for path in os.environ.get(MOUNTS, "").split(":") if path}
         if node.binary is not None:
@@ -170,7 +170,11 @@ def _compose_command() -> tuple[str, ...] | None:
 
 
 def _compose(words: Sequence[str], environment: Mapping[str, str], guard_fd: int) -> None:
-    """Run compose and wait for it. It inherits the lock `guard_fd`, in case it outlives us."""
+    """Run docker compose and wait for it to exit.
+
+    The compose process inherits the lab's lock `guard_fd`, so that the lab stays locked if compose
+    outlives this process.
+    """
     done = run_within(
         UP_WITHIN_S,
         [*(_compose_command() or ()), *words],

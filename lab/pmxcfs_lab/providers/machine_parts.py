@@ -1,4 +1,4 @@
-"""Prepares the host's resources for a machine in namespaces: files, ports and a cgroup."""
+"""Prepares the files, ports and cgroup that the host needs to boot a node from an image."""
 
 import json
 import os
@@ -74,7 +74,9 @@ def prepare(
 
 
 def listen(layout: Layout, node: str, stack: ExitStack, say: Say) -> dict[str, int]:
-    """Open the host ports that forward to a machine, and return their descriptors by its ports.
+    """Open listening sockets on the host for a machine's forwarded ssh and API ports.
+
+    Returns the sockets' descriptors, keyed by the port number on the machine.
 
     The port numbers of the previous boot are reused if they are free.
     """

@@ -185,7 +185,10 @@ class VagrantLab(Lab):
         return done
 
     def enter_argv(self, node: str, argv: Sequence[str]) -> list[str]:
-        """Return the ssh command for a node. It allocates a terminal only if stdout is one."""
+        """Return the ssh command that runs `argv` on a node.
+
+        ssh allocates a terminal only if this process's stdout is a terminal.
+        """
         if not self._config.is_file():
             raise LabError(f"{node} is not running.", "Start it with `pmxcfs-lab up`.")
         terminal = "-t" if sys.stdout.isatty() else "-T"
@@ -206,7 +209,10 @@ class VagrantLab(Lab):
         return answer["value"]
 
     def logs(self, node: str) -> Mapping[str, Path]:
-        """Return a VM's logs. They are copied anew if it is reachable, else older copies remain."""
+        """Copy a VM's logs to the host, and return their paths by name.
+
+        If the VM is unreachable, the earlier copies are returned.
+        """
         state = self._layout.node_state(node)
         (state / "log" / "corosync").mkdir(mode=0o755, parents=True, exist_ok=True)
         with suppress(LabError):
@@ -218,7 +224,10 @@ class VagrantLab(Lab):
 
     @contextmanager
     def _reserved_network(self) -> Iterator[str]:
-        """Yield the lab's subnet. A new subnet stays locked until the lab has recorded it."""
+        """Yield the lab's subnet, choosing a free subnet for a new lab.
+
+        A newly chosen subnet stays locked against other labs until it is stored in lab.json.
+        """
         root = self._layout.state_root
         labs = existing_labs(root, self._layout.run_root)
         records = {name: read_record(Layout(name, state_root=root).record) for name in labs}
@@ -281,7 +290,10 @@ class VagrantLab(Lab):
 
 
 def _attached_networks() -> Iterator[IPv4Network]:
-    """Yield the subnets of the host's interfaces, except VirtualBox's, which it keeps for reuse."""
+    """Yield the subnets that the host's network interfaces use.
+
+    VirtualBox's interfaces are skipped, because VirtualBox keeps them for reuse.
+    """
     for line in ROUTES.read_text().splitlines()[1:]:
         interface, destination, gateway, *_, mask = line.split()[:8]
         if int(gateway, 16) == 0 and int(mask, 16) and not interface.startswith("vboxnet"):
