@@ -119,7 +119,7 @@ def why_not_settled(
             (row.quorate, "not quorate"),
             (local or row.sync in (None, "synced"), f"sync state {row.sync}"),
             (local or is_in_group, f"members are {', '.join(row.members) or 'none'}"),
-            (local or busy or row.fingerprint, "its tree checksum is not available yet"),
+            (local or busy or row.fingerprint, "the tree checksum is not available yet"),
         ):
             if not is_met:
                 return f"{row.name}: {reason}"

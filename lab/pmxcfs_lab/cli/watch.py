@@ -44,7 +44,8 @@ def watch(
     run: Annotated[
         Path | None,
         typer.Option(
-            metavar="FOLDER", help=f"The folder of a run. Default: the current one below {RUNS}."
+            metavar="FOLDER",
+            help=f"The folder of the run to show. Default: the run in progress in {RUNS}.",
         ),
     ] = None,
     every: Annotated[float, typer.Option(metavar="SECONDS", help="How often to refresh.")] = 1.0,

@@ -143,7 +143,7 @@ class MajorityRing(LinkFault):
 
     def rules(self, plan: Plan) -> tuple[Rule, ...]:
         if sorted(self.ring) != sorted(plan.names):
-            raise LabError("A ring must contain every node of the lab once.")
+            raise LabError("The field `ring` must list every node of the lab exactly once.")
         count = len(self.ring)
         heard = [step for near in range(1, count) for step in (near, count - near)][: count // 2]
         return tuple(
@@ -229,7 +229,7 @@ class LinkQuality(LinkFault):
         if quality == Quality():
             raise LabError("Specify at least one impairment, for example loss=0.1.")
         if self.from_ == self.to != ALL_NODES:
-            raise LabError("from_ and to must be different nodes.")
+            raise LabError("The fields `from_` and `to` must name different nodes.")
         return tuple(
             Rule(sender, receiver, quality, self.link)
             for sender in (plan.names if self.from_ == ALL_NODES else (self.from_,))

@@ -214,7 +214,7 @@ class OtherBinary(NodeFault):
         if reason is None and lab.exec(self.node, "test", "-x", self.program).exit_status != 0:
             reason = f"{self.node} cannot run {self.program}."
             if lab.plan.options.image:
-                reason += f" Copy it to the machine, or name its folder in {MOUNTS} before `up`."
+                reason += f" Copy the file to the node, or add its folder to ${MOUNTS} before `up`."
         return reason
 
     def inject(self, lab: Lab) -> None:

@@ -70,7 +70,7 @@ def events(lab: Lab, within_s: float) -> Iterator[dict[str, Any]]:
             yield event
             seen, until_s = seen + 1, time.monotonic() + within_s
         time.sleep(EVENT_POLL_S)
-    raise LabError(f"No timetable event fired within {within_s:.0f} s.")
+    raise LabError(f"No scheduled fault began or ended within {within_s:.0f} s.")
 
 
 def _entry(timed: Timed, plan: Plan) -> TimetableEntry:

@@ -43,7 +43,7 @@ def find(text: str, say: Say) -> str:
     for layer in text.split(":"):
         if not layer or not Path(layer).is_dir():
             known = ", ".join(sorted({DEBIAN, *names()}))
-            advice = f"Name a root directory (unpack an archive first), or one of: {known}."
+            advice = f"Pass an unpacked root file system, or one of these images: {known}."
             raise LabError(f'There is no image or folder "{layer}".', advice)
     return absolute_image(text)
 

@@ -71,4 +71,4 @@ def _recording_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except LabError as error:
-        path.write_text(f"This could not be saved: {error}\n")
+        path.write_text(f"The content of this file could not be collected: {error}\n")

@@ -66,10 +66,13 @@ def restore(lab: Lab, when_new: Snapshot) -> None:
     Raises LabError if the cluster then still differs from the snapshot `when_new`.
     """
     if lab.plan != when_new.plan:
-        raise LabError("Nodes have joined or left.")
+        raise LabError("A test has added nodes to the cluster or removed nodes from it.")
     repair(lab, RESTORED_WITHIN_S)
     if _hosts(lab) != when_new.hosts:
-        raise LabError("A node's configuration has changed, or it has a new kept tree.")
+        raise LabError(
+            "A node's configuration has changed, or a node has saved a discarded tree "
+            "(config.db.lost-DATE)."
+        )
     for node, files in when_new.files.items():
         if added := lab.trees([node])[node].keys() - files.keys():
             topmost = [path for path in added if path.rpartition("/")[0] not in added]

@@ -100,7 +100,7 @@ class DockerLab(Lab):
             yield "docker compose", "run `apt-get install docker-compose`"
 
     def make_nodes(self, plan: Plan, guard_fd: int) -> None:
-        self._say("looking for the nodes' image (a first build takes minutes)")
+        self._say("preparing the nodes' container image (the first build takes minutes)")
         image = _build_image()
         self._layout.run.mkdir(mode=0o755, parents=True, exist_ok=True)
         services = {node.name: self._service(plan, node) for node in plan.nodes}
@@ -185,7 +185,11 @@ def _compose(words: Sequence[str], environment: Mapping[str, str], guard_fd: int
     )
     if done.returncode != 0:
         shown = "\n".join(done.stderr.strip().splitlines()[-3:])
-        advice = "Choose another lab with LAB=name." if OVERLAP in done.stderr else ""
+        advice = (
+            "The lab's subnet is in use. Choose another lab name with LAB=name."
+            if OVERLAP in done.stderr
+            else ""
+        )
         raise LabError(f"compose failed: {shown}", advice)
 
 

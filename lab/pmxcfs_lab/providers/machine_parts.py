@@ -20,12 +20,18 @@ from pmxcfs_lab.record import STATE_ROOT, Layout
 def missing(image: str, options: Options) -> Iterator[tuple[str, str]]:
     """Yield the prerequisites for booting that the image or the host lacks; see `Nodes.missing`."""
     if _cgroups() is None:
-        yield "cgroup2", "mount it on /sys/fs/cgroup"
+        yield "cgroup2", "mount the cgroup2 file system on /sys/fs/cgroup"
     state = STATE_ROOT if STATE_ROOT.exists() else STATE_ROOT.parent
     if subprocess.check_output(["stat", "--file-system", "--format=%T", state]) == b"overlayfs\n":
-        yield "storage outside of overlayfs", f"start the container with `--volume {STATE_ROOT}`"
+        yield (
+            "a file system other than overlayfs for its data",
+            f"start the container with `--volume {STATE_ROOT}`",
+        )
     if "," in image or "/" in image.split(":"):
-        yield "another folder as its image", "overlayfs cannot use / or a path with a comma"
+        yield (
+            "an image folder that overlayfs can mount",
+            "choose a folder other than /, with no comma in its path",
+        )
         return
     needs = {"lib/systemd/systemd": "systemd"}
     if not options.bare:
@@ -38,7 +44,7 @@ def missing(image: str, options: Options) -> Iterator[tuple[str, str]]:
         if not any(os.path.lexists(prefix / path) for prefix in prefixes):
             yield (
                 f"an image with /usr/{path}",
-                f"name a root directory that has {package} installed",
+                f"choose an image in which {package} is installed",
             )
 
 
@@ -87,7 +93,10 @@ def listen(layout: Layout, node: str, stack: ExitStack, say: Say) -> dict[str, i
         try:
             listener = socket.create_server((machines.HOST, before.get(port, 0)))
         except OSError:
-            say(f"{node}: port {before.get(port)} is taken; `pmxcfs-lab access` shows the new one")
+            say(
+                f"{node}: host port {before.get(port)} is in use, so another port is forwarded; "
+                f"`pmxcfs-lab access {node}` shows the new port"
+            )
             listener = socket.create_server((machines.HOST, 0))
         sockets[port] = stack.enter_context(listener)
     new = path.with_suffix(".new")

@@ -171,10 +171,10 @@ def test_draw_fails_if_no_requested_kind_is_available():
         (Halves(("node1", "node2")), "must list half"),
         (Partition((("node1",), ("node1", "node2"))), "two sides"),
         (Bridge("node1", ("node2",)), "at least 3 nodes"),
-        (OneWayLoss("node1", "node1"), "must be different nodes"),
+        (OneWayLoss("node1", "node1"), "must name different nodes"),
         (LinkQuality(), "at least one impairment"),
         (LinkQuality(loss=0.5, link=1), "no link 1"),
-        (LinkQuality(delay_ms=5.0), "can only drop frames"),
+        (LinkQuality(delay_ms=5.0), "packet loss is the only"),
     ],
 )
 def test_unavailable_fault_is_refused_with_a_reason_and_has_no_effect(lab, fault, reason):
@@ -186,7 +186,7 @@ def test_unavailable_fault_is_refused_with_a_reason_and_has_no_effect(lab, fault
 def test_a_side_or_a_ring_of_the_wrong_nodes_is_refused():
     with pytest.raises(LabError, match="cannot also be listed"):
         Bridge("node1", ("node1",)).rules(FIVE)
-    with pytest.raises(LabError, match="every node of the lab once"):
+    with pytest.raises(LabError, match="every node of the lab exactly once"):
         MajorityRing(("node1",)).rules(FIVE)
 
 

@@ -138,7 +138,7 @@ def test_a_machine_keeps_its_ports_unless_one_is_taken(layout):
     with socket.create_server(("127.0.0.1", first["22"])):
         second = ports()
     assert (second["22"] != first["22"], second["8006"]) == (True, first["8006"])
-    assert f"port {first['22']} is taken" in said[0]
+    assert f"port {first['22']} is in use" in said[0]
 
 
 def test_static_address_is_configured_only_for_ifupdown2():
@@ -166,7 +166,7 @@ def test_debian_is_built_once_and_wins_over_a_folder(images, tmp_path, monkeypat
 def test_an_unknown_image_is_refused_with_the_known_ones(images):
     with pytest.raises(LabError, match='no image or folder "ubuntu"') as caught:
         store.find("ubuntu", print)
-    assert "one of: debian" in caught.value.hint
+    assert "one of these images: debian" in caught.value.hint
 
 
 def test_a_failed_build_leaves_the_old_image_and_nothing_else(images):

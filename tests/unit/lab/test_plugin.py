@@ -41,7 +41,7 @@ def test_the_marker_takes_options_as_keywords_and_nodes_by_name_or_number():
         ({"nodes": "five"}, "not valid.*nodes"),
         ({"qdevice": "yes"}, "not valid.*qdevice"),
         ({"daemon": object()}, "not valid"),
-        ({"links": 3}, "1 to 2 links"),
+        ({"links": 3}, "links must be 1 to 2"),
         ({"binaries": {"node2": "/nonexistent"}}, "no file /nonexistent"),
         ({"binaries": {"node2": __file__}}, "not executable"),
         ({"databases": {"x": __file__}}, "is not a node"),
