@@ -197,7 +197,7 @@ class Planner:
         needs_force = self._check_storage(step, risks)
         may_overwrite = is_recorded or request.is_forced or isinstance(request.target, To)
         if not may_overwrite:
-            return Refusal(Cause.NEEDS_CONSENT, "it has a later change that the history lacks")
+            return Refusal(Cause.NEEDS_CONSENT, "it has a later change that is not in the history")
         if step.changes_type and not request.is_exact:
             return Refusal(
                 Cause.NEEDS_CONSENT, "a file was replaced by a directory, or a directory by a file"
@@ -227,7 +227,7 @@ class Planner:
         if is_credential(path) and step.present is not ABSENT:
             yield "it is a key or a certificate that is in use"
         if path == COROSYNC_CONF and step.content != (latest := self._latest_text(step)):
-            yield "it reconfigures the cluster, with a higher config_version"
+            yield "restoring it reconfigures the cluster, and raises config_version"
             step.content = _with_higher_version(step.content, latest)
         guest = parse_guest_path(path)
         if guest and DIRECTORY not in (wanted, step.present):
@@ -282,7 +282,10 @@ class Planner:
         disks = storage_of(step.content).disks.keys() & storage_of(self._look_at(other)[1]).disks
         if not (guest and stays and disks):
             return None
-        reason = f"it is now guest {guest.vmid}, and both would use {', '.join(sorted(disks))}"
+        reason = (
+            f"it is now guest {guest.vmid}, and the restored guest would share these disks "
+            f"with that guest: {', '.join(sorted(disks))}"
+        )
         return Refusal(Cause.NEEDS_CONSENT, reason, (other,))
 
     def _guest_changes(self, goal: Goal) -> list[Transition]:
@@ -299,14 +302,14 @@ class Planner:
             yield "is new, and may be running"
             return
         if lock := lock_of(step.content):
-            yield f"gets back the lock of a task ({lock})"
+            yield f"would be restored with the lock that a task held at that time ({lock})"
         changes = self._guest_changes(step.goal)
         if undone[0].path != path:
             yield f"was moved here from {_name(undone[0].path)}, and stays on this node"
         elif step.present is ABSENT and changes[-1].path != path:
             yield "was last on another node, and may be running there"
         if _is_other_guest(step.content, self._latest_text(step), changes):
-            yield "is another guest with the same VMID"
+            yield "was another guest at that time: its VMID has been reused"
 
     def _check_storage(self, step: UndoStep, risks: list[str]) -> bool:
         """Add warnings and risks about a guest's storage; return whether ``--force`` is needed."""
@@ -321,7 +324,9 @@ class Planner:
             step.warnings.append(f"{name} was destroyed, and its disks are not restored")
             step.warnings += guest_storage.destroyed(old)
         elif "rollback" in locks:
-            risks.append(f"{name} was rolled back to a snapshot, and undo changes no disk")
+            risks.append(
+                f"{name} was rolled back to a snapshot, but undo does not restore disk images"
+            )
             step.warnings += guest_storage.rolled_back(old)
         if not any(self._may_have_changed_storage(change) for change in changes):
             # An editor changes no storage, so the old configuration fits as well as it did before.
@@ -335,7 +340,10 @@ class Planner:
             risks.append(f"{name} would use {before} instead of {now}")
             return True
         if differences:
-            risks.append(f"{name} has other disks or snapshots now, and undo changes no storage")
+            risks.append(
+                f"{name} has other disks or snapshots now, and undo only restores the "
+                "configuration file, not the storage"
+            )
         return False
 
     def _may_have_changed_storage(self, change: Transition) -> bool:

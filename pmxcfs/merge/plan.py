@@ -54,7 +54,7 @@ class Reason(Enum):
     NUMBER = "both sides have given this VMID to a new guest"
     OTHER_GUEST = "one side may have given this VMID to another guest"
     LOCKED = "a task has locked this guest"
-    NO_PLACE = "the cluster lacks its directory, or has something else at this path"
+    NO_PLACE = "the cluster has removed the parent directory, or has something else at this path"
     PAIR = "both sides have renewed this key or its certificate"
     UNKNOWN_BASE = "it is not known which side has changed it"
     NEVER = "it is never merged"

@@ -116,7 +116,10 @@ def set_aside_foreign_logs(database: Path, now_s: int) -> None:
     if database.stat().st_size == 0:
         reason = "found a journal or write-ahead log without its database, and renamed them"
     elif has_foreign_log(database):
-        reason = "the database was replaced after a crash: renamed the logs of the old one"
+        reason = (
+            "the database was replaced after a crash: renamed the journal and write-ahead log "
+            "of the previous database"
+        )
     else:
         return
     kept, messages = [], messages_of(read_log(database))

@@ -258,7 +258,10 @@ class Journal:
                 os.close(descriptor)
                 raise
         except OSError as error:
-            log.warning("cannot create the journal: changes are slower", error=error.strerror)
+            log.warning(
+                "cannot create the journal: writes will be slower, as each waits for the database",
+                error=error.strerror,
+            )
             return
         # A deleted file stays open: another thread may be syncing it.
         self._descriptor, self.was_in_place = descriptor, True

@@ -196,7 +196,10 @@ def schema_faults(connection: apsw.Connection) -> list[str]:
         (root, sql) for kind, name, root, sql in objects if (kind, name) == ("table", TABLE)
     ]
     if not declarations:
-        return [f"it has no table {TABLE!r}, as if it had been copied without its -wal", *faults]
+        return [
+            f"it has no table {TABLE!r}; it may have been copied without its -wal file",
+            *faults,
+        ]
     ((root, sql),) = declarations
     return _declaration_faults(connection, root, sql) + faults
 

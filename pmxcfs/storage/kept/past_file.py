@@ -129,7 +129,7 @@ class PastFile:
         if not self._has_failed:
             log.warning(
                 "cannot record which changes other nodes have: after a restart, a synchronisation "
-                "may replace this node's tree without keeping it",
+                "may replace this node's tree without saving a copy of it",
                 path=str(self._path),
                 error=str(error),
             )

@@ -69,7 +69,9 @@ class KeptTrees:
             return
         path = self._keep(to_keep.entries, to_keep.now_s, to_keep.loss)
         self._last = to_keep
-        log.warning("kept the tree that a synchronisation replaced", path=str(path))
+        log.warning(
+            "saved a copy of this node's tree, which a synchronisation replaces", path=str(path)
+        )
 
     def unmerged(self) -> list[str]:
         """Return the checksums of the kept trees that may have changes which the cluster lacks."""
@@ -104,7 +106,8 @@ class KeptTrees:
         if kept := self.kept():
             self.was_new_beside_kept = True
             log.warning(
-                "the database is new and empty, but trees of an earlier one are kept beside it",
+                "the database is new and empty, but its directory contains saved copies of a "
+                "previous database",
                 newest=str(kept[-1]),
                 count=len(kept),
             )

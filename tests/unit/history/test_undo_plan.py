@@ -89,7 +89,7 @@ def changed_unrecorded(node, path):
         (b"user.cfg", by_two_people, "several people"),
         (b"priv/authkey.key", b"renewed", "a key or a certificate"),
         (b"f", replaced_by_a_directory, "was replaced by a directory"),
-        (b"f", changed_unrecorded, "a later change that the history lacks"),
+        (b"f", changed_unrecorded, "a later change that is not in the history"),
         (HERE, moved_and_removed, "on another node"),
         (HERE, created_again, "another guest"),
         (HERE, OLD + b"lock: migrate\n", "locked by a task"),

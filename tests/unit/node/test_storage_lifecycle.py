@@ -176,4 +176,4 @@ def test_start_with_a_new_database_logs_existing_kept_trees(tmp_path):
     KeptTrees(options.database).keep(KeepTree(tuple(Tree.new().entries()), 0))
     with capture_logs() as logs, open_storage(options):
         pass
-    assert "trees of an earlier one are kept beside it" in logs[0]["event"]
+    assert "saved copies of a previous database" in logs[0]["event"]
