@@ -21,7 +21,7 @@ _WIDTH_WITHOUT_TERMINAL = 1000
 
 
 def _escape_unencodable(error: UnicodeError) -> tuple[str | bytes, int]:
-    """Pass undecodable bytes through, and escape characters that the locale cannot encode."""
+    """Handle an encoding error on output: pass raw bytes through, and escape other characters."""
     try:
         return codecs.lookup_error("surrogateescape")(error)
     except UnicodeError:
@@ -158,7 +158,7 @@ _KIB = 1024
 
 
 def format_duration(seconds: float) -> str:
-    """Format a duration in its two largest units."""
+    """Format a duration using its two largest units, such as hours and minutes."""
     whole = max(0, int(seconds))
     if whole < _MINUTE_S:
         return f"{whole} s"
@@ -172,7 +172,7 @@ def format_duration(seconds: float) -> str:
 
 
 def format_bytes(count: int) -> str:
-    """Format a size with about three digits."""
+    """Format a byte count with a unit such as MiB, and about three significant digits."""
     value = float(count)
     for unit in _UNITS[:-1]:
         if value < _KIB:

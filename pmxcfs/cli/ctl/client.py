@@ -64,7 +64,10 @@ class UnreachableError(Exception):
 
 
 def ask(run_dir: Path, word: str, **arguments: object) -> JsonObject:
-    """Send a request and return its single response; raise the same errors as ``follow``."""
+    """Send a request to the daemon's control socket, and return its single response.
+
+    Raises the same errors as ``follow``.
+    """
     for answer in follow(run_dir, word, is_endless=False, **arguments):
         return answer
     raise UnreachableError(_hanging_advice(run_dir, "it closed the connection without an answer"))
@@ -79,7 +82,9 @@ def status_of(run_dir: Path) -> NodeReport:
 def follow(
     run_dir: Path, word: str, *, is_endless: bool = True, **arguments: object
 ) -> Iterator[JsonObject]:
-    """Send a request and yield the responses, without a timeout if ``is_endless``.
+    """Send a request to the daemon's control socket, and yield each response.
+
+    If ``is_endless`` is true, there is no timeout for the responses.
 
     Raises:
         UnreachableError: the daemon does not answer.
@@ -171,7 +176,10 @@ def _unreachable_advice(run_dir: Path, error: OSError) -> Advice:
 
 
 def startup_problems(options: Options) -> Iterator[Advice]:
-    """Yield every problem that would prevent a start, in the order of the daemon's checks."""
+    """Yield every problem that would prevent the daemon from starting.
+
+    The problems come in the order in which the daemon checks for them.
+    """
     # Imported late, because they load SQLite and the event loop.
     from pmxcfs.cli.db.check import damage_of
     from pmxcfs.process import start_checks
@@ -246,7 +254,7 @@ class CorosyncState:
 
 
 def query_corosync() -> CorosyncState:
-    """Return the state of corosync. This takes a few seconds at most, even if it hangs."""
+    """Query the state of this host's corosync; returns within seconds even if corosync hangs."""
     processes = _processes("corosync")
     pid = processes[0] if len(processes) == 1 else None
     if _process_state(pid) == "T":
@@ -264,7 +272,7 @@ def query_corosync() -> CorosyncState:
 
 
 def _settings_awaiting_restart() -> tuple[str, ...]:
-    """Return the settings in the host's corosync.conf that need a restart to take effect."""
+    """Return the changed corosync.conf settings that take effect only when corosync restarts."""
     used = running.settings("totem.", "system.")
     return (*awaits_restart(settings_of(text_in_use(COROSYNC_CONF)), used),) if used else ()
 
@@ -279,7 +287,7 @@ def _age_s(pid: int | None) -> float | None:
 
 
 def free_bytes_of(directory: Path) -> int | None:
-    """Return the free space of a file system; None if it does not answer."""
+    """Return the free bytes of a directory's file system; None if there is no response."""
     try:
         state = os.statvfs(directory)
     except OSError:

@@ -19,7 +19,7 @@ def since(moment_s: int | None, status: NodeReport) -> str:
 
 
 def votes(status: NodeReport, corosync: CorosyncState) -> tuple[int, int, int]:
-    """Return the present, the needed and the expected votes."""
+    """Return three vote counts: present now, needed for quorum, and expected in total."""
     if corosync.votes is not None:
         reported = corosync.votes
         return reported["present"], reported["needed"], reported["expected"]
@@ -31,7 +31,10 @@ def votes(status: NodeReport, corosync: CorosyncState) -> tuple[int, int, int]:
 
 
 def is_in_tree_group(status: NodeReport) -> bool:
-    """Whether this node is in the tree's process group, and so knows the group's members."""
+    """Whether this node has joined the corosync process group that replicates /etc/pve.
+
+    Only then does the node know which other nodes are in that group.
+    """
     return any(member["is_this_node"] and member["in_group"] for member in status["members"])
 
 
@@ -41,12 +44,12 @@ def is_only_invited(member: MemberReport) -> bool:
 
 
 def addresses_of(member: MemberReport) -> list[str]:
-    """Return corosync's addresses of a node. Older daemons only report its host address."""
+    """Return a node's corosync link addresses, or its host address if the daemon reports none."""
     return [*member.get("addresses", ())] or [each for each in (member["ip"],) if each]
 
 
 def problem_of(member: MemberReport, status: NodeReport) -> str:
-    """Return why a configured node is not fully taking part; empty if it has no problem."""
+    """Return why a configured node is not fully taking part in replication; empty if it is."""
     if member["is_this_node"]:
         return "" if member["in_group"] else "not in the process group: see pmxcfs-ctl explain"
     if is_only_invited(member):

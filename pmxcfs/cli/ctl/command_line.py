@@ -272,7 +272,7 @@ def _query_and_diagnose(run_dir: Path) -> tuple[NodeView, CorosyncState, Finding
 
 
 def _has_own_mount(state: NodeReport) -> bool:
-    """Whether the mount exists in the daemon's own mount namespace; only root can see that."""
+    """Whether the file system is mounted in the daemon's mount namespace. Requires root."""
     with suppress(OSError):
         mounts = Path("/proc", str(state["pid"]), "mountinfo")
         return mount_on(Path(state["mountpoint"]), mounts) is not None
@@ -280,7 +280,7 @@ def _has_own_mount(state: NodeReport) -> bool:
 
 
 def _explain_start(advice: Advice, options: Options, *, as_json: bool) -> None:
-    """Print that no daemon is running, how the last one exited, and what prevents a start."""
+    """Print that the daemon is not running, how it last exited, and what prevents its start."""
     if (ended := last_exit()) is not None:
         advice = replace(advice, details=(*advice.details[:1], ended))
     found = list(startup_problems(options))

@@ -103,7 +103,10 @@ def _member_status(member: MemberReport, problem: str, status: NodeReport) -> Te
 
 
 def _was_query_delivered(status: NodeReport) -> bool:
-    """Whether corosync delivered the status query to the members: this node has answered it."""
+    """Whether corosync delivered the status query that the daemon broadcast to all nodes.
+
+    The sender receives its own broadcast, so an answer from this node proves the delivery.
+    """
     return any(member["is_this_node"] and member["answers"] for member in status["members"])
 
 
@@ -141,7 +144,7 @@ def show_entry(entry: JsonObject) -> None:
 
 
 def show_values(tables: dict[str, JsonObject]) -> None:
-    """Print the published values of each node, with their sizes and versions."""
+    """Print the key-value status data that each node has published, with sizes and versions."""
     table = Table(box=None, pad_edge=False, header_style=QUIET)
     for name in ("node", "key", "version", "bytes"):
         table.add_column(name, justify="right" if name in ("version", "bytes") else "left")

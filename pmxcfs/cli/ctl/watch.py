@@ -23,7 +23,7 @@ RECONNECT_S: Final = 0.25
 
 
 class WatchCommand(TyperCommand):
-    """Keeps the words after ``--run`` from being parsed as options of ``watch``."""
+    """The ``watch`` subcommand, whose parser leaves the arguments after ``--run`` unparsed."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:  # noqa: ANN401
         """Parse the arguments up to ``--run``, and store the others in the context."""
@@ -86,7 +86,7 @@ def watch(
 
 
 def _events(run_dir: Path, scopes: Sequence[bytes], *, reconnects: bool) -> Iterator[JsonObject]:
-    """Yield the daemon's events for these paths, and ``DISCONNECTED`` when an outage begins.
+    """Yield the daemon's change events for these paths, and ``DISCONNECTED`` if it disconnects.
 
     Raises:
         UnreachableError: permission is denied; without ``reconnects``, any other reason too.

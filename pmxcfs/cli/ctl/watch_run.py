@@ -48,7 +48,10 @@ class WatchedFiles:
         self._mountpoint = mountpoint
 
     def includes(self, path: bytes) -> bool:
-        """Whether a path is watched. Temporary files, locks and HA status only are if named."""
+        """Whether a path is watched.
+
+        Temporary files, locks and HA status files are watched only if given on the command line.
+        """
         if path in self._scopes:
             return True
         is_below = any(is_within(path, scope) for scope in self._scopes)
@@ -59,7 +62,10 @@ class WatchedFiles:
         return os.fsencode(self._mountpoint.absolute()) + b"/" + path
 
     def read(self, paths: Iterable[bytes] | None) -> Checksums | None:
-        """Read these files, or all watched ones. Return None if the mount is absent or dead."""
+        """Return the checksums of these files, or of all watched files if ``paths`` is None.
+
+        Returns None if the file system is not mounted, or its daemon has exited.
+        """
         mount = mount_on(self._mountpoint)
         if mount is None:
             return None
@@ -89,9 +95,9 @@ class WatchedFiles:
 
 
 class PendingChanges:
-    """Collects, in a background thread, the watched files that may have changed.
+    """Collects, in a background thread, the watched files that may have changed (are pending).
 
-    It starts out disconnected. The daemon's first event then makes all files pending.
+    When the connection to the daemon is established, all watched files are marked as pending.
     """
 
     def __init__(self, events: Iterator[JsonObject], files: WatchedFiles) -> None:
@@ -105,11 +111,14 @@ class PendingChanges:
 
     @property
     def is_empty(self) -> bool:
-        """Whether the daemon is connected, and no file is pending."""
+        """Whether the daemon is connected, and no file is waiting to be checked for changes."""
         return self._is_connected and self._paths == set()
 
     def wait(self, timeout_s: float | None = None) -> None:
-        """Block until connected and a file is pending; re-raise the event thread's error."""
+        """Block until the daemon is connected and a watched file may have changed.
+
+        If the background thread that reads the events has failed, its exception is raised here.
+        """
         with self._changed:
             self._changed.wait_for(
                 lambda: self._error is not None or (self._is_connected and not self.is_empty),
@@ -119,7 +128,10 @@ class PendingChanges:
             raise self._error
 
     def take(self, deadline_s: float) -> set[bytes] | None:
-        """Wait for a pause or the deadline, and return the pending paths. None stands for all."""
+        """Wait for a pause in the events, or the deadline; return and clear the pending paths.
+
+        A result of None means that all watched files have to be checked.
+        """
         while (left_s := min(self._last_event_s + QUIET_S, deadline_s) - time.monotonic()) > 0:
             time.sleep(left_s)
         with self._changed:
@@ -127,7 +139,7 @@ class PendingChanges:
         return paths
 
     def add(self, paths: Iterable[bytes] | None) -> None:
-        """Make these paths pending, or all if None."""
+        """Mark these paths as possibly changed; None marks all watched files."""
         with self._changed:
             if paths is None or self._paths is None:
                 self._paths = None

@@ -35,7 +35,8 @@ _WITHOUT_LOG = b"\1"
 def examine(database: Path, *, is_complete: bool = False) -> Examination:
     """Check a database without changing it, even while its daemon runs, and return all problems.
 
-    With ``is_complete`` an empty tree is not taken as a sign of a missing log.
+    An empty database normally suggests that it was copied without its write-ahead log. Pass
+    ``is_complete`` to suppress that finding.
 
     Raises:
         StorageError: the file can't be read at all.
@@ -72,7 +73,7 @@ def sound_tree_of(database: Path) -> Tree:
 def damage_of(database: Path, *, other: str | None) -> Iterator[Advice]:
     """Yield advice if the daemon would refuse to start with this database.
 
-    ``other`` is the name of another node that may have the tree, if there is one.
+    ``other`` names another node of the cluster, if any, from which the files could be copied.
     """
     if not database.exists():
         return  # the daemon creates it at startup
@@ -102,7 +103,10 @@ def damage_of(database: Path, *, other: str | None) -> Iterator[Advice]:
 
 
 def _read_rows(found: Examination, copy: Path) -> None:
-    """Read the rows of a private copy, and check its pages. Its log may be merged into it."""
+    """Read the rows of a temporary copy of a database into ``found``, and check its pages.
+
+    This may modify the copy, by checkpointing its write-ahead log.
+    """
     image = Image.of(copy)
     _check_header(found, image, copy.stat().st_size)
     try:
@@ -154,7 +158,7 @@ def _check_header(found: Examination, image: Image, size: int) -> None:
 
 
 def _carve_rows(found: Examination, image: Image) -> None:
-    """Recover the rows from the pages."""
+    """Recover the rows of a damaged database by parsing its pages, and store them in ``found``."""
     carved = carve(image)
     found.lost_pages = [(number, image.page(number)) for number in carved.damaged_pages]
     found.rows = []
@@ -170,7 +174,7 @@ def _carve_rows(found: Examination, image: Image) -> None:
 
 
 def _bytes(value: Value) -> bytes | None:
-    """Return content as SQLite converts it to a blob."""
+    """Convert a column value to bytes, as SQLite's cast to BLOB does. NULL stays None."""
     return value if value is None or isinstance(value, bytes) else str(value).encode()
 
 
@@ -187,9 +191,9 @@ def _check_limits(found: Examination) -> None:
 def _incomplete_copy_warning(copy: Path) -> str | None:
     """Return the start of a warning if this looks like an incomplete copy of a live database.
 
-    A journal mark that is still set means that the journal was not copied: replaying it clears the
-    mark. A database restored from an SQL dump has no mark, but unlike a daemon's it is not in WAL
-    mode.
+    There are two signs. A non-zero journal mark (the database's reference to its redo journal)
+    means that the journal was not copied, since replaying the journal clears the mark. A database
+    that is not in WAL mode was restored from an SQL dump, since the daemon always uses WAL mode.
     """
     if mark_in(copy):
         return "it was copied from a running or crashed daemon without its journal, so it"
@@ -208,7 +212,10 @@ def _load_like_the_daemon(found: Examination, copy: Path) -> None:
 
 
 def _check_log(found: Examination, database: Path, *, is_complete: bool) -> None:
-    """Detect a foreign or missing write-ahead log. A new node has all its data in that log."""
+    """Report a write-ahead log that belongs to another database, or that seems to be missing.
+
+    A new node has all its data in that log, so a copy without the log looks empty.
+    """
     log = database.with_name(f"{database.name}-wal")
     with suppress(OSError):  # the daemon may just have removed a file
         if has_foreign_log(database):

@@ -1,7 +1,7 @@
-"""The files beside a database: what each is for, and whether it is still needed.
+"""Classifies the files in the database's directory by purpose, and by whether they are needed.
 
-Age is never a reason to remove one. A file is spare only if it has nothing that the tree lacks, or
-if it was merged.
+A file is never removed because of its age. It is classed as ``spare`` (safe to remove) only if the
+current database contains all its data, or if its changes were merged.
 """
 
 import re
@@ -43,9 +43,10 @@ class Need(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A file or directory beside the database. ``paths`` has it first, then its sidecar files.
+    """A file or directory in the database's directory, as listed by ``pmxcfs-db files``.
 
-    ``kind`` names it for programs, and ``purpose`` explains it to people.
+    ``paths`` holds the main path, followed by its sidecar files such as a write-ahead log. ``kind``
+    is a machine-readable category, and ``purpose`` is a description for the operator.
     """
 
     paths: tuple[Path, ...]
@@ -59,7 +60,10 @@ _Verdict = tuple[Need, str]
 
 
 def items_beside(database: Path) -> list[Item]:
-    """Return everything in the directory of a database, and of its target if it is a link."""
+    """List and classify all files in the directory of a database.
+
+    If the database is a symbolic link, the directory of the link's target is included.
+    """
     target = resolve_link(database)
     classifier = _Classifier(database, target)
     directories = {directory.resolve(): directory for directory in (target.parent, database.parent)}
@@ -93,7 +97,10 @@ def removable_item(name: str, items: list[Item]) -> Item:
 
 
 def remove(item: Item) -> None:
-    """Remove an item. Its main file goes first, as it would be misread without the others."""
+    """Delete a file or directory that ``pmxcfs-db files`` lists, with its sidecar files.
+
+    The main file is deleted first, because a database left without its logs would be misread.
+    """
     for path in item.paths:
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
@@ -119,7 +126,10 @@ class _Classifier:
         )
 
     def _kinds(self) -> Iterator[tuple[str, str, _Verdict | Callable[[Path], _Verdict]]]:
-        """Yield each kind, the pattern of its names, and its verdict or a function for it."""
+        """Yield each known kind of file, with a regex for its name and its classification.
+
+        The classification is a retention class with a description, or a function that returns both.
+        """
         name, history = re.escape(self._database.name), re.escape(HISTORY_NAME)
         needed = {
             "database": (f"{name}|{re.escape(self._link.name)}", "The tree of /etc/pve."),
@@ -243,7 +253,7 @@ def _classify_journal(path: Path) -> _Verdict:
 
 
 def _tree_in(database: Path) -> Tree | None:
-    """Return the tree of a database; None unless it is sound."""
+    """Load the file tree from a database; return None if the database is damaged or unreadable."""
     try:
         return sound_tree_of(database)
     except StorageError:
@@ -255,7 +265,10 @@ def _named(paths: list[bytes]) -> str:
 
 
 def _size_bytes(path: Path) -> int:
-    """Return the disk space that a file or directory takes, without the journal's holes."""
+    """Return the disk space allocated to a file or directory, as ``du`` counts it.
+
+    The apparent size would be misleading, because the journal is a sparse file.
+    """
     try:
         below = list(path.rglob("*")) if path.is_dir() and not path.is_symlink() else []
         return sum(each.lstat().st_blocks * 512 for each in (path, *below))

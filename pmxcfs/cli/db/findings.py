@@ -23,7 +23,7 @@ class Severity(StrEnum):
 
 
 class Kind(StrEnum):
-    """The classes of problems, with the names in ``check --json``."""
+    """The categories of database problems. The values appear in the output of ``check --json``."""
 
     NOT_A_DATABASE = "not-a-database"
     TRUNCATED = "truncated"
@@ -68,10 +68,10 @@ class DatabaseProblem:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A row exactly as it is stored.
+    """A row of the database's table, exactly as it is stored and not yet validated.
 
-    ``is_unreferenced`` means that the B-tree does not refer to it. ``missing_bytes`` is the length
-    of the content that could not be read.
+    ``is_unreferenced`` means that the row was found in a page outside the table's B-tree.
+    ``missing_bytes`` is the length of the content that could not be read.
     """
 
     inode: Stored
@@ -88,10 +88,10 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class RejectedEntry:
-    """An entry that a repair leaves out of the tree, with its descendants and the reason.
+    """A file or directory that a repair leaves out, with its descendants and the reason.
 
-    ``reason`` ends a sentence that begins with the entry. The entries in ``below`` have no fault of
-    their own, so their names are valid and unique.
+    ``reason`` is a phrase to print after the entry's label, such as "has no name". The descendants
+    in ``below`` are themselves valid, so their names are valid and unique.
     """
 
     entry: Entry
@@ -125,7 +125,7 @@ class Examination:
         severity: Severity = Severity.REFUSED,
         inode: int | None = None,
     ) -> None:
-        """Add a problem. By default it concerns the whole file, and prevents the daemon's start."""
+        """Record a problem. By default it affects the whole file, and is fatal to the daemon."""
         self.problems.append(DatabaseProblem(kind, severity, sentence, inode))
 
     @property
@@ -145,7 +145,7 @@ class Examination:
 
     @property
     def has_losses(self) -> bool:
-        """Whether the tree may lack something that the database had."""
+        """Whether the recovered file tree may lack data that the undamaged database had."""
         return bool(self.rejected_entries or self.lost_pages)
 
 

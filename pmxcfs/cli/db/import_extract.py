@@ -1,4 +1,4 @@
-"""Imports a directory of this machine as a tree, and extracts a tree to a directory.
+"""Converts between a local directory and a pmxcfs file tree, for ``import`` and ``extract``.
 
 Extracted files get mode 0600 and directories 0700, since there are private keys among them.
 """

@@ -163,7 +163,7 @@ class Image:
         return self._content[(number - 1) * self.page_size : number * self.page_size]
 
     def free_pages(self) -> set[int]:
-        """Return the unused pages, as far as their list is readable."""
+        """Return the numbers of the pages on SQLite's freelist, as far as it is readable."""
         free: set[int] = set()
         trunk = self.number(self.page(1), _AT_FREE)
         while 0 < trunk <= self.page_count and trunk not in free:
@@ -181,7 +181,10 @@ class Image:
 
 
 def _likely_page_size(content: bytes, declared: int) -> int:
-    """Return the page size with which most rows are readable; the header breaks a tie."""
+    """Guess a damaged database's page size: the size with which the most rows can be parsed.
+
+    In a tie, the size ``declared`` in the header wins.
+    """
     sample = content[:_SAMPLE_BYTES]
 
     def rows(page_size: int) -> int:
@@ -221,9 +224,9 @@ class Cell:
 
 
 def read_cell(image: Image, page: bytes, start: int, used: set[int]) -> Cell:
-    """Return the cell at offset ``start`` of a leaf page; raise DamagedError if there is none.
+    """Parse the cell at offset ``start`` of a leaf page; raise DamagedError if it is invalid.
 
-    Its overflow pages must not be among ``used``, which belong to something else.
+    ``used`` holds the pages that are already assigned, and so cannot be this cell's overflow pages.
     """
     size, at = _varint(page, start)
     rowid, at = _varint(page, at)
@@ -333,10 +336,10 @@ _FREE_BYTES_MIN = 4
 
 @dataclass(frozen=True, slots=True)
 class CarvedTable:
-    """The rows of a table, and the numbers of the damaged pages.
+    """The rows recovered from a table's raw pages, and the numbers of the damaged pages.
 
-    ``unreferenced`` are unreferenced rows: they were deleted, or their parent page is damaged. None
-    of them has the rowid of a row in ``rows``.
+    ``unreferenced`` holds the rows found outside the B-tree: they were deleted, or their parent
+    page is damaged. None of them has the rowid of a row in ``rows``.
     """
 
     rows: tuple[Cell, ...]
@@ -345,7 +348,7 @@ class CarvedTable:
 
 
 def carve(image: Image) -> CarvedTable:
-    """Return all rows of the table ``tree`` that can be found."""
+    """Recover as many rows of the SQL table ``tree`` as possible by parsing the raw pages."""
     schema = _Carver(image, seen=set())
     schema.follow(SCHEMA_ROOT)
     root, others = _roots(image, [cell.record for cell in schema.rows])
@@ -372,7 +375,7 @@ def _roots(image: Image, schema: Sequence[Record]) -> tuple[int, list[int]]:
 
 
 class _Carver:
-    """Collects rows from the pages of an image. ``seen`` has the pages already accounted for."""
+    """Recovers rows from the raw pages of a database. ``seen`` holds the pages visited so far."""
 
     def __init__(self, image: Image, seen: set[int]) -> None:
         self.rows: list[Cell] = []
@@ -395,7 +398,7 @@ class _Carver:
                 self._read_leaf(number, self.rows)
 
     def search(self) -> None:
-        """Read the leaves that no page read so far refers to."""
+        """Scan for leaf pages that were not reached through the B-tree, and recover their rows."""
         skipped = self.seen | self._image.free_pages() | {SCHEMA_ROOT}
         for number in range(1, self._image.page_count + 1):
             if number not in skipped and self._kind(number) == _LEAF:
@@ -428,7 +431,7 @@ class _Carver:
         return children[::-1]
 
     def _cell_offsets(self, number: int, kind: int) -> Iterator[int]:
-        """Yield the offsets of a page's cells; note it as damaged if it is of another kind."""
+        """Yield the offsets of a page's cells; mark it as damaged unless its type is ``kind``."""
         page, start = self._image.page(number), _start_of(number)
         if self._kind(number) != kind:
             self.damaged.add(number)

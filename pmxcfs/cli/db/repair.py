@@ -41,7 +41,7 @@ def repaired_tree(examination: Examination) -> Tree:
 
 
 def perform_repair(examination: Examination, target: Path) -> Path | None:
-    """Write the repaired database. Return the directory of what was left out, if there is one."""
+    """Write the repaired database; return its lost+found directory, or None if none is needed."""
     tree, side = repaired_tree(examination), lost_and_found_of(target)
     refuse_existing(target)
     if examination.has_losses:
@@ -51,7 +51,7 @@ def perform_repair(examination: Examination, target: Path) -> Path | None:
 
 
 def lost_and_found_of(target: Path) -> Path:
-    """Return the directory for everything that does not fit into a repaired database."""
+    """Return the path of the lost+found directory for the data that a repair leaves out."""
     return target.with_name(target.name + LOST_AND_FOUND_SUFFIX)
 
 
@@ -103,7 +103,7 @@ def _save_rejected(rejected: RejectedEntry, side: Path) -> Iterator[dict[str, ob
 
 
 def _free_path(entry: Entry, directory: Path) -> Path:
-    """Return an unused path that begins with the inode number."""
+    """Return an unused path in lost+found for an entry. The file name begins with its inode."""
     name = printable(entry.name).replace("/", "\\x2f")
     name = name.encode()[:_NAME_BYTES_KEPT].decode(errors="ignore")
     path = directory / f"{entry.inode}-{name}"

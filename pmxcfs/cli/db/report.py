@@ -43,7 +43,7 @@ class Difference:
 
     @property
     def manner(self) -> DifferenceKind:
-        """Return how the two sides differ."""
+        """Return the kind of difference: added, removed, changed content, or only metadata."""
         if self.before is None or self.after is None:
             return DifferenceKind.ADDED if self.before is None else DifferenceKind.REMOVED
         is_same = (self.before.type, self.before.data) == (self.after.type, self.after.data)
@@ -69,7 +69,7 @@ def compare(first: Tree, second: Tree) -> Iterator[Difference]:
 
 
 def text_difference(difference: Difference) -> list[str] | None:
-    """Return the lines of a unified diff without line ends; None if a side is not text."""
+    """Return a unified diff of a file as lines without newlines; None if a version is not text."""
     sides = [side.data if side else b"" for side in (difference.before, difference.after)]
     try:
         texts = [side.decode() for side in sides]
@@ -194,7 +194,7 @@ def show_plan(examination: Examination, side: Path) -> None:
 
 
 def _lines(text: str) -> list[str]:
-    """Return escaped lines, with a mark if the last one has no line end."""
+    """Split text into escaped lines for a diff, with a marker if the final newline is missing."""
     lines = [printable(line.encode()).replace("\\t", "\t") for line in text.split("\n")]
     if lines[-1]:
         return [*lines[:-1], lines[-1] + " \\ no line end"]
@@ -255,7 +255,7 @@ def _describe(rejected: RejectedEntry) -> str:
 
 
 def _names_of_nodes(tree: Tree) -> dict[int, str]:
-    """Return the names of nodes by their ids, as the tree's corosync.conf has them."""
+    """Map node ids to node names, according to the corosync.conf stored in the database."""
     conf = tree.find(COROSYNC_CONF)
     hosts = settings_of(b"" if conf is None else conf.data).hosts
     return {host.node_id: excerpt(host.name) for host in hosts if host.node_id}

@@ -1,7 +1,7 @@
-"""Checks the rows of a database, and builds the valid tree that is closest to them.
+"""Checks the rows of a database, and builds a valid file tree with as few changes as possible.
 
-Each rule both reports its problem and decides what a repair does about it: it corrects a value, or
-sets the entry aside with everything below it. So ``check`` and ``repair`` cannot disagree.
+Each rule both reports a problem and decides how a repair handles it: by correcting a value, or by
+moving the entry and its descendants to lost+found. So ``check`` and ``repair`` cannot disagree.
 """
 
 from collections import defaultdict
@@ -38,7 +38,7 @@ _LIMITS = {"writer": _U32, "mtime": _U32, "type": _U8}
 
 
 def check_rows(found: Examination) -> None:
-    """Check the rows, and fill in the problems, the recovered tree and the rejected entries."""
+    """Check the database rows in ``found``; add the problems and the repair plan to it."""
     builder = _TreeBuilder(found)
     builder.check_names()
     builder.check_parents()
@@ -148,7 +148,7 @@ class _TreeBuilder:
                 self._set_aside(Kind.DUPLICATE_NAME, entry, reason)
 
     def check_parents(self) -> None:
-        """Set aside the entries whose parent is not a directory."""
+        """Reject the entries whose parent is missing or is not a directory."""
         orphans: dict[Inode, list[Entry]] = defaultdict(list)
         for _, entry in sorted(self._entries.items()):
             parent = self._entries.get(entry.parent)
@@ -185,7 +185,7 @@ class _TreeBuilder:
             settled.update(trail)
 
     def build_tree(self) -> None:
-        """Build the tree from the valid entries, and group the rest by rejected ancestor."""
+        """Build the tree from the valid entries; list each rejected entry with its descendants."""
         children: dict[Inode, list[Entry]] = defaultdict(list)
         for entry in self._entries.values():
             if entry.inode not in self._reasons:
@@ -206,7 +206,11 @@ class _TreeBuilder:
                 tree.put(replace(entry, version=root.version))
 
     def _new_root(self, placed: list[Entry]) -> Entry:
-        """Return the root. If its version is invalid or too low, use the highest of any row."""
+        """Return the root entry for the recovered tree, which holds the tree's version.
+
+        If the stored version is invalid or too low, the highest version or inode of any row is
+        used.
+        """
         found, row = self._found, self._root
         stored = row.version if row else 0
         version = stored if 0 < stored <= VERSION_MAX else 1
@@ -249,13 +253,13 @@ class _TreeBuilder:
     def _note(
         self, kind: Kind, entry: Entry, reason: str, severity: Severity = Severity.REFUSED
     ) -> None:
-        """Report a problem; ``reason`` ends a sentence that begins with the entry."""
+        """Record a problem of an entry. ``reason`` is printed after the entry's label."""
         self._found.note(kind, f"{entry_label(entry)} {reason}", severity, entry.inode)
 
     def _set_aside(
         self, kind: Kind, entry: Entry, reason: str, severity: Severity = Severity.REFUSED
     ) -> None:
-        """Report a problem that keeps an entry out of the tree."""
+        """Record a problem of an entry, and exclude the entry from the recovered tree."""
         self._note(kind, entry, reason, severity)
         self._reasons.setdefault(entry.inode, reason)
 
@@ -319,7 +323,7 @@ def _check_guests(found: Examination) -> None:
 
 
 def _number(stored: Stored, default: int) -> int:
-    """Return a stored number, even if it was stored as another type."""
+    """Convert a column value of any type to an integer; return ``default`` if that fails."""
     try:
         return default if stored is None else int(stored)
     except (ValueError, OverflowError):

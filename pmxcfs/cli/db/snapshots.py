@@ -1,10 +1,10 @@
-"""Copies databases: for private reading, as snapshots, and to restore them.
+"""Copies databases: to read them safely, to take snapshots, and to restore snapshots.
 
-Opening a database with SQLite is not harmless: the last one to close it empties and removes the
-write-ahead log, and a C daemon in the background has lost the locks that would tell SQLite that it
-is still there. So the original is copied byte by byte, together with its log, and the copy is only
-used if nothing was written meanwhile. SQLite only makes the copy if another process holds SQLite's
-locks.
+Opening the original with SQLite is not safe. The last connection to close checkpoints and removes
+the write-ahead log, and SQLite cannot detect a C daemon, which loses its file locks when it forks
+into the background. So the original is copied byte by byte, together with its log, and the copy is
+only used if nothing was written meanwhile. SQLite's backup API is used only if another process
+holds SQLite's locks.
 
 A new file only gets its final name when it is complete. A database is only replaced or changed
 while its daemon does not run.
@@ -60,9 +60,9 @@ _SIDECARS = (".past", ".unshared")  # which changes other nodes may lack
 
 @contextmanager
 def private_copy(original: Path) -> Iterator[Path]:
-    """Yield a private copy that may be read and changed, and remove it afterwards.
+    """Yield a temporary copy of a database, which may be modified, and remove it afterwards.
 
-    It lies in a directory of its own below ``$TMPDIR``, which only its owner can enter.
+    The copy is in a new directory below ``$TMPDIR`` that only the current user can access.
     """
     with tempfile.TemporaryDirectory(prefix="pmxcfs-db-") as directory:
         copy = Path(directory) / "config.db"
@@ -73,8 +73,9 @@ def private_copy(original: Path) -> Iterator[Path]:
 def copy_database(original: Path, copy: Path) -> None:
     """Copy a database with all acknowledged changes; the copy may have a write-ahead log.
 
-    The journal is read first, so a change that the daemon moves to the database meanwhile is not
-    missed. Logs of another database are left out, because a start would set them aside too.
+    The redo journal is read first, so a change that the daemon moves to the database meanwhile is
+    not missed. Logs that belong to another database are not copied, as the daemon would not use
+    them either.
 
     Raises:
         StorageError: it cannot be read or written, or it keeps changing.
@@ -110,10 +111,10 @@ def take_snapshot(database: Path, target: Path) -> Path:
 
 
 def restore(snapshot: Path, database: Path) -> Path | None:
-    """Replace a database with a snapshot; return where the old one is kept, if there was one.
+    """Replace a database with a snapshot; return the old database's backup path, if it existed.
 
-    The old one keeps its log, under its new name. A crash meanwhile leaves the old database in
-    place. It may then lack its last changes, but the kept one has them.
+    The backup includes the old write-ahead log. After a crash during the restore, the old database
+    is still in place but may lack its last changes; the backup has them.
     """
     # A daemon's lock is in its state directory, even if the database there is only a link.
     link, database = database, resolve_link(database)
@@ -194,7 +195,7 @@ def temporary_file_for(target: Path) -> Iterator[Path]:
 
 
 def refuse_existing(target: Path) -> None:
-    """Raise StorageError if the target exists, or a file that SQLite would take for its log."""
+    """Raise StorageError if the target exists, or a leftover log of it such as TARGET-wal."""
     for path in (target, *(_beside(target, end) for end in LOGS_AND_INDEX)):
         if path.exists() or path.is_symlink():
             raise StorageError(f"{path} exists; nothing is overwritten. Use another name")
@@ -202,7 +203,7 @@ def refuse_existing(target: Path) -> None:
 
 @contextmanager
 def exclude_daemon(database: Path) -> Iterator[None]:
-    """Hold the daemon's locks, so that none can start; raise StorageError if one is running."""
+    """Hold the daemon's locks so that it cannot start; raise StorageError if it is running."""
     try:
         with claim_database(database):
             yield
@@ -211,14 +212,17 @@ def exclude_daemon(database: Path) -> Iterator[None]:
 
 
 def files_of(database: Path) -> list[Path]:
-    """Return the files of a database that exist."""
+    """Return the paths of a database file and its logs, omitting those that do not exist."""
     paths = [database, *(_beside(database, suffix) for suffix in LOGS)]
     return [path for path in paths if path.exists()]
 
 
 @contextmanager
 def private_connection(copy: Path) -> Iterator[apsw.Connection]:
-    """Open a private copy, with its log merged into it; SQLite's errors become StorageError."""
+    """Open a temporary copy of a database, and checkpoint its write-ahead log.
+
+    SQLite's errors are raised as StorageError.
+    """
     with _connection(copy, apsw.SQLITE_OPEN_READWRITE) as connection:
         _merge_log(connection)
         yield connection
@@ -230,10 +234,11 @@ def _merge_log(connection: apsw.Connection) -> None:
 
 
 def _copy_through_sqlite(original: Path, copy: Path) -> bool:
-    """Copy a database that another process has open; return false if none has.
+    """Copy a database with SQLite's backup API; return false if no other process has it open.
 
-    Nothing of the original is written, not even its ``-shm``: a connection that may write that file
-    would empty it wherever the other process has lost its locks, and might crash it.
+    The original is opened read-only, including its ``-shm`` file. A connection with write access
+    would truncate that file if the other process has lost its locks, which might crash that
+    process.
     """
     if not _is_in_use(original):
         return False
@@ -281,7 +286,7 @@ def _copy_as_one_file(original: Path, copy: Path) -> None:
 
 
 def _add_changes(journal: bytes, copy: Path) -> None:
-    """Apply the changes of a journal to a copy, unless the copy is damaged."""
+    """Replay the redo journal into a copy of the database, unless the copy is damaged."""
     if not (journal and copy.stat().st_size):
         return
     with ExitStack() as stack:
@@ -307,7 +312,7 @@ def _rename_no_replace(finished: Path, target: Path) -> None:
 
 
 def _keep(database: Path) -> Path | None:
-    """Hard-link a database, its logs and its sidecar files under a timestamped name."""
+    """Back up a database, its logs and its sidecar files as hard links with a timestamped name."""
     kept = database.with_name(f"{database.name}.{_now()}")
     endings = ("", *LOGS, SUFFIX, *_SIDECARS)
     present = [ending for ending in endings if _beside(database, ending).exists()]
@@ -318,7 +323,10 @@ def _keep(database: Path) -> Path | None:
 
 @contextmanager
 def _connection(path: Path | str, flags: int) -> Iterator[apsw.Connection]:
-    """Yield a hardened connection; raise StorageError with SQLite's message if SQLite fails."""
+    """Yield an SQLite connection that is hardened against untrusted database files.
+
+    SQLite's errors are raised as StorageError.
+    """
     try:
         connection = apsw.Connection(str(path), flags)
         try:

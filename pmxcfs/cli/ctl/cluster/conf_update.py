@@ -1,4 +1,7 @@
-"""Updates the cluster's corosync.conf under a lock, waits for the reload, and rolls back."""
+"""Updates the cluster's corosync.conf under a lock, and waits until corosync has reloaded it.
+
+If the reload fails, the previous configuration is restored.
+"""
 
 import errno
 import fcntl
@@ -37,7 +40,7 @@ RELOAD_PERIOD_S = 2.0
 
 
 def tree_text() -> str:
-    """Return the tree's corosync.conf; empty if there is none, or the daemon is not running."""
+    """Return the content of /etc/pve/corosync.conf; empty if it is missing or pmxcfs is down."""
     return host.conf_text(TREE_CONF) if host.is_mounted() else ""
 
 
@@ -78,7 +81,10 @@ def change(edit: Callable[[str], str], *, waits_for_reload: bool = True) -> str:
 
 
 def _require_loaded(text: str) -> None:
-    """Fail if corosync cannot reload the current file, as the next one would fail too."""
+    """Fail if corosync has not loaded the current corosync.conf, and cannot reload it.
+
+    Any further change would be based on that file, so its reload would fail too.
+    """
     version = parse(text).version
     if 0 < running.version() < version and not running.reload():
         raise CommandError(
@@ -89,7 +95,10 @@ def _require_loaded(text: str) -> None:
 
 
 def with_next_version(text: str) -> str:
-    """Return the configuration with a config_version above the tree's and the host's."""
+    """Return the configuration with its config_version raised for a new change.
+
+    The new version exceeds those of both /etc/pve/corosync.conf and this host's own copy.
+    """
     versions = (version_of(encode(each)) for each in (tree_text(), host.conf_text()))
     return editing.raise_version(text, above=max(versions))
 
@@ -109,7 +118,7 @@ def write_to_tree(text: str) -> None:
 
 
 def without_daemon() -> dict[int, str]:
-    """Return the names of the nodes that run corosync but no daemon, by their ids."""
+    """Map node id to name for the nodes on which corosync is running but pmxcfs is not."""
     found = host.status()
     members = [] if found is None or host.refuses_changes(found) else found["members"]
     return {
@@ -120,7 +129,7 @@ def without_daemon() -> dict[int, str]:
 
 
 def wait_until_on_host(text: str) -> None:
-    """Wait until the daemon has written this version, or a later one, to /etc/corosync."""
+    """Wait until the daemon has copied this corosync.conf, or a later one, to /etc/corosync."""
     version = parse(text).version
     host.wait_until(
         lambda: version_of(encode(host.conf_text())) >= version,
@@ -131,7 +140,10 @@ def wait_until_on_host(text: str) -> None:
 
 
 def wait_until_loaded(text: str) -> None:
-    """Wait until all online nodes have loaded this version; fail with those that have not."""
+    """Wait until corosync on all online nodes has loaded this version of corosync.conf.
+
+    On timeout, the error names the nodes that have not loaded it.
+    """
     version, names = parse(text).version, {each.node_id: each.name for each in parse(text).hosts}
     began_s = reloaded_s = time.monotonic()
     excused, is_refused = without_daemon(), False
@@ -182,7 +194,10 @@ def load_or_roll_back(text: str, before: str, staying: AbstractSet[int]) -> None
 
 
 def _check_ring(text: str, staying: AbstractSet[int]) -> None:
-    """Fail if nodes were cut off. A test write blocks until corosync has noticed that."""
+    """Fail if a new corosync.conf has disconnected any of the nodes in ``staying``.
+
+    A test write to /etc/pve comes first, since it blocks until corosync has noticed any lost node.
+    """
     try:
         os.utime(TREE_CONF)
     except OSError:
@@ -193,7 +208,11 @@ def _check_ring(text: str, staying: AbstractSet[int]) -> None:
 
 
 def _revert(text: str) -> None:
-    """Restore the old configuration, on this host first in case the tree is read-only."""
+    """Restore the previous corosync.conf in the cluster after a failed change.
+
+    This host's own copy is restored first, because the failed change may have made /etc/pve
+    read-only.
+    """
     write_atomically(CONF, encode(text), 0o644)
     if not host.is_writable():
         running.reload()
@@ -205,7 +224,7 @@ def _revert(text: str) -> None:
 def remove_vote(name: str) -> None:
     """Set the votes of a leaving node to 0; fail if the cluster would lose quorum.
 
-    The others would otherwise go on counting that vote.
+    Without this step, the remaining nodes would still expect the vote of the removed node.
     """
 
     def edit(text: str) -> str:
@@ -228,8 +247,9 @@ def remove_vote(name: str) -> None:
 def wait_until_removed() -> None:
     """Wait until the other nodes have dropped this host, after its removal from the node list.
 
-    This host's file does not change, so its daemon does not make corosync reload. That has to be
-    done here: a reload on one node makes all nodes read their files.
+    The corosync.conf of a removed host is not updated, so its daemon does not trigger a reload.
+    This function triggers the reload instead: a reload on one node makes all nodes reread
+    corosync.conf.
     """
 
     def is_removed() -> bool:

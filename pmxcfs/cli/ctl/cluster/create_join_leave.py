@@ -120,7 +120,7 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
 
 
 def _refuse_member_of_another(invited_to: str) -> None:
-    """Refuse to join if this host is a node of another cluster, which needs its vote."""
+    """Refuse to join while this host belongs to another cluster that depends on its vote."""
     text = conf_update.tree_text() or host.conf_text()
     own = settings_of(encode(text))
     me = this_host.own_host(own.hosts)
@@ -226,8 +226,9 @@ def _with_vote(text: str, name: str) -> str:
 def _is_already_configured(invited_to: str, first_text: str) -> bool:
     """Whether an interrupted join has configured this host, but not started its services.
 
-    A removed host that is invited again does not count. Its corosync.conf is older than the
-    cluster's, so corosync would exit, and its other files may be as old.
+    The result is false for a host that was removed and is invited again. Such a host has an older
+    corosync.conf than the cluster, with which corosync would exit, and its other files may be
+    outdated too.
     """
     text = host.conf_text()
     if not (STATE_DIR / DATABASE_NAME).exists() or not _is_same_cluster(text, invited_to):
@@ -248,7 +249,7 @@ def _is_same_cluster(one: str, other: str) -> bool:
 
 
 def _set_database_aside() -> Path | None:
-    """Move the database into a directory of its own, and return its new path."""
+    """Move this host's database to a backup directory before a join, and return its new path."""
     files = list(STATE_DIR.glob(f"{DATABASE_NAME}*"))
     if not files:
         return None
@@ -265,7 +266,7 @@ GUESTS = STATE_DIR / GUESTS_TO_JOIN
 
 
 def _own_guests() -> dict[Path, bytes]:
-    """Return the configurations of this host's guests, by their paths below its directory."""
+    """Read the configuration files of this host's guests, keyed by path below nodes/NAME."""
     home = MOUNTPOINT / "nodes" / host_name()
     return {path.relative_to(home): path.read_bytes() for path in host.guest_files(host_name())}
 
@@ -277,7 +278,10 @@ def _save_guests(guests: dict[Path, bytes]) -> None:
 
 
 def _copy_guests_to_cluster() -> None:
-    """Write this host's saved guests into the cluster's tree, and delete each copy after that."""
+    """Copy the guest configurations that were saved before the join into /etc/pve.
+
+    Each saved file is deleted once it has been copied.
+    """
     home = MOUNTPOINT / "nodes" / host_name()
     for path in sorted(GUESTS.glob("*/*.conf")):
         target, content = home / path.relative_to(GUESTS), path.read_bytes()
@@ -295,7 +299,7 @@ def _copy_guests_to_cluster() -> None:
 
 
 def _remove_conf_from_tree() -> None:
-    """Remove corosync.conf from the tree, by running a daemon in local mode for a moment."""
+    """Remove corosync.conf from /etc/pve, by briefly running the daemon in local mode."""
     program = shutil.which("pmxcfs")
     if program is None:
         raise CommandError("the program pmxcfs is not in the PATH")

@@ -105,12 +105,12 @@ def edit(request: Request) -> None:
 
 
 def _is_regular_file(path: Path) -> bool:
-    """Whether a file can be read again, unlike a pipe or /dev/stdin."""
+    """Whether the path is a regular file, which can be read twice, unlike a pipe or /dev/stdin."""
     return path.is_file() and not path.is_relative_to("/dev")
 
 
 def _current_conf(request: Request) -> str:
-    """Return the corosync.conf to edit; fail before the editor opens if it cannot be saved."""
+    """Return the corosync.conf to edit; fail at once if this node could not save the result."""
     if request.is_local:
         if not (text := host.conf_text()):
             raise CommandError(f"this host has no {CONF}")
@@ -149,7 +149,10 @@ def _open_editor(path: Path) -> None:
 
 
 def _is_unchanged(before: str, after: str) -> bool:
-    """Whether the configuration is unchanged, apart from a lower version as in a template."""
+    """Whether an edit left corosync.conf unchanged, ignoring a lower config_version.
+
+    A file that was generated from a template may have a lower version than the cluster's file.
+    """
     version = version_of(encode(before))
     is_older = 0 <= version_of(encode(after)) < version and not editing.new_problems(after)
     return version > 0 and before == (editing.with_version(after, version) if is_older else after)
@@ -224,7 +227,7 @@ def _add_trial(review: Review, after: str, in_use: str) -> None:
 def _add_consequences(
     review: Review, old: Configuration, new: Configuration, ring: set[int]
 ) -> None:
-    """Add the effects on the running cluster: restarts, lost nodes and loss of quorum."""
+    """Add to the review how the change affects the cluster: restarts, lost nodes, lost quorum."""
     own = this_host.own_host(old.hosts)
 
     @cache
@@ -258,7 +261,10 @@ def _add_consequences(
 
 
 def _apply(before: str, after: str, review: Review, request: Request, file: Path) -> None:
-    """Apply a validated configuration, or fail with the command to retry it from ``file``."""
+    """Apply a validated configuration, unless the review or the operator rejects it.
+
+    The error for a rejected configuration includes the command that retries it from ``file``.
+    """
     local = ["--local"] if request.is_local else []
     command = shlex.join(["pmxcfs-ctl", "cluster", "edit", *local, "--file", str(file)])
     is_agreed = request.is_agreed or request.is_forced
@@ -336,7 +342,10 @@ def _print_restarts(text: str, present: set[int]) -> None:
 
 
 def _write_to_host(after: str) -> None:
-    """Replace only the host's corosync.conf, with a higher version so that pmxcfs keeps it."""
+    """Replace corosync.conf in /etc/corosync on this host only, for ``cluster edit --local``.
+
+    The file gets a higher config_version, so that pmxcfs does not overwrite it with the cluster's.
+    """
     text = conf_update.with_next_version(after)
     write_atomically(CONF, encode(text), 0o644)
     out.print(f"{CONF} has version {parse(text).version}, on this host only.")

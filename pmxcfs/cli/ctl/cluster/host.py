@@ -43,7 +43,7 @@ def require_root() -> None:
 
 
 def refuse_on_proxmox(command: str) -> None:
-    """Fail on Proxmox VE, whose own tool also takes care of certificates and HA."""
+    """Fail on Proxmox VE, which needs ``pvecm`` since that also handles certificates and HA."""
     if shutil.which("pvecm") or Path("/usr/share/perl5/PVE/CLI/pvecm.pm").exists():
         raise CommandError(f"{host_name()} is a Proxmox VE host: use {command}")
 
@@ -55,12 +55,12 @@ def require_corosync() -> None:
 
 
 def conf_text(path: Path = CONF) -> str:
-    """Return a corosync.conf, by default the host's; empty if there is none."""
+    """Return the content of a corosync.conf, by default this host's; empty if it is missing."""
     return read_conf(path).decode(errors="surrogateescape")
 
 
 def own_address() -> str:
-    """Return the address at which others reach this host; fail if it has none, or several."""
+    """Return this host's IP address for cluster traffic; fail if it has none, or several."""
     own = [each for each in interface_addresses() if not (each.is_loopback or each.is_link_local)]
     own = [each for each in own if each.version == 4] or own
     found = [
@@ -74,10 +74,10 @@ def own_address() -> str:
 
 
 def is_unreachable(address: str) -> bool:
-    """Whether an address has no route, or is on the local network and nobody answers for it.
+    """Whether an IP address has no route, or is in the local network but does not answer ARP.
 
-    Firewalls may drop pings and connections, but no network works without ARP or neighbour
-    discovery. When in doubt, this returns false.
+    ARP (neighbour discovery for IPv6) is used because firewalls may drop pings and connections.
+    When in doubt, this returns false.
     """
     found = resolve(address)
     if found and all(each.version == 6 for each in found):
@@ -86,7 +86,10 @@ def is_unreachable(address: str) -> bool:
 
 
 def _is_unreachable_ipv6(address: str) -> bool:
-    """Send a datagram: the kernel reports an error for it if neighbour discovery fails."""
+    """Whether an IPv6 address has no route, or does not answer neighbour discovery.
+
+    The test sends a UDP datagram, for which the kernel reports an error in both cases.
+    """
     try:
         with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as probe:
             probe.setsockopt(socket.IPPROTO_IPV6, IPV6_RECVERR, 1)
@@ -117,7 +120,7 @@ def _is_unreachable_ipv4(address: str) -> bool:
 
 
 def systemctl(action: str, *units: str) -> None:
-    """Start or stop services; fail with systemd's reason."""
+    """Run a systemctl action on services; raise an error with systemd's message on failure."""
     ended = subprocess.run(
         ["systemctl", action, *units],
         stdin=subprocess.DEVNULL,
@@ -155,13 +158,16 @@ def is_mounted() -> bool:
 
 
 def guest_files(node: str = "*") -> list[Path]:
-    """Return the configurations of the guests on one node, or on all nodes."""
+    """Return the paths of the guest configuration files of one node, by default of all nodes."""
     patterns = (f"nodes/{node}/{kind}/*.conf" for kind in ("qemu-server", "lxc"))
     return [path for each in patterns for path in MOUNTPOINT.glob(each) if path.stem.isdecimal()]
 
 
 def start_if_stopped() -> None:
-    """Start the daemon, which an interrupted command may have stopped; fail if it does not run."""
+    """Start the daemon unless /etc/pve is mounted; fail if the mount is still missing then.
+
+    An interrupted cluster subcommand may have left the daemon stopped.
+    """
     if not is_mounted():
         systemctl("start", PMXCFS)
     if not is_mounted():
@@ -195,7 +201,7 @@ def is_writable() -> bool:
 
 
 def refuses_changes(found: NodeReport) -> bool:
-    """Whether a change would fail, rather than wait for a synchronisation to end."""
+    """Whether a write to /etc/pve would fail, rather than block until a synchronisation ends."""
     is_synchronising = found["sync"]["mode"] != "synced" and not found["sync"]["stuck"]
     may_wait = found["quorum"]["quorate"] and found["database"]["state"] == "writable"
     return not found["writable"] and not (is_synchronising and may_wait)

@@ -1,4 +1,4 @@
-"""The invitation that a member gives to a new host: the node list, and the cluster's key."""
+"""The invitation with which a new host joins a cluster: corosync.conf and the cluster's key."""
 
 import base64
 import hashlib
@@ -32,7 +32,7 @@ class Invitation:
     guests: tuple[int, ...] = ()
 
     def encode(self) -> str:
-        """Serialise the invitation with a checksum, in a form that survives changed white space."""
+        """Encode the invitation as text with a checksum. Re-wrapping the text is harmless."""
         fields = {**asdict(self), "key": base64.b64encode(self.key).decode(), "version": 1}
         body = json.dumps(fields, separators=(",", ":")).replace(" ", "\\u0020")
         return f"{_HEADER}\n{body}\n{_TRAILER}{_digest(body)}\n"

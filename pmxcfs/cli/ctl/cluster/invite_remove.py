@@ -19,7 +19,7 @@ NEW_KEY = "/root/authkey"
 
 
 def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
-    """Add a host without a vote, and print its invitation."""
+    """Add a host to corosync's node list with zero votes, and print its invitation to join."""
     if sys.stdout.isatty() and not is_shown:
         raise CommandError(
             "the invitation contains the cluster's key, so it is not shown on a terminal. Pipe "
@@ -58,7 +58,7 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
 
 
 def _check_addresses(addresses: list[str]) -> None:
-    """Refuse a name that does not resolve, because no corosync would start with it."""
+    """Reject an address that is an unresolvable host name, as corosync would not start with it."""
     for address in addresses:
         if not resolve(address):
             raise ConfError(f"`{address}` is neither an IP address nor a resolvable host name")
@@ -103,7 +103,10 @@ def _offer_new_key(removed: str) -> None:
 
 
 def _force_quorum(name: str, *, is_agreed: bool) -> None:
-    """Force quorum for the remaining nodes, once the operator confirms that the host is off."""
+    """Lower the expected votes to regain quorum, so that an offline host can be removed.
+
+    The operator must first confirm that the host ``name`` is switched off.
+    """
     votes = query_corosync().votes
     if votes is None:
         raise CommandError(f"corosync is not running on {host_name()}: pmxcfs-ctl explain says why")

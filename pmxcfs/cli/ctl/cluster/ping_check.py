@@ -23,10 +23,10 @@ TURN_S_MAX = 25.0
 
 
 def wait_for_turn(cluster: Configuration, own: Host) -> None:
-    """Wait until this host can start corosync with the node list of its invitation.
+    """Wait until this host can safely start corosync with the node list of its invitation.
 
-    Hosts that join at the same time go in the order of their invitations, since the earlier ones
-    do not know the later ones until they have joined.
+    Hosts that join at the same time must start in the order in which they were invited, because an
+    earlier invitation does not list the hosts that were invited later.
 
     Raises:
         CommandError: no node pings this host, or a node that the invitation does not list pings it.
@@ -64,7 +64,7 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
 
 
 def invite_command(cluster: Configuration, own: Host) -> str:
-    """Return the command that makes this host join with a new invitation."""
+    """Return the shell command that fetches a new invitation and joins this host with it."""
     member = next((each.name for each in cluster.hosts if each != own and each.votes), "MEMBER")
     invite = f"pmxcfs-ctl cluster invite {own.name} {' '.join(own.addresses)}"
     return f"ssh {member} {invite} | pmxcfs-ctl cluster join"
@@ -78,7 +78,10 @@ def _port_of(cluster: Configuration, link: int) -> int:
 def _ping_senders(
     cluster: Configuration, own: Host, silent_s_max: float
 ) -> AbstractSet[str] | None:
-    """Return the addresses that ping this host within one round; None if we cannot listen."""
+    """Return the addresses from which corosync pings arrive at this host.
+
+    Returns None if the pings cannot be observed, for example with a transport other than knet/UDP.
+    """
     transports = (
         link["knet_transport"] for link in cluster.links.values() if "knet_transport" in link
     )
@@ -96,7 +99,10 @@ def _ping_senders(
 
 
 def _listen(address: str, port: int, silent_s_max: float) -> set[str]:
-    """Return the addresses that send to a port. The raw socket does not disturb corosync."""
+    """Return the source addresses of UDP packets that arrive at a local address and port.
+
+    A raw socket is used, which does not take the packets away from a running corosync.
+    """
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     counts = Counter[str]()
     give_up_s = time.monotonic() + silent_s_max

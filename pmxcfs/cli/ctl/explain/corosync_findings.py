@@ -72,7 +72,10 @@ def causes_in_corosync(status: NodeReport, corosync: CorosyncState) -> Iterator[
 
 
 def _check_newcomer(status: NodeReport) -> Advice | None:
-    """Explain a new node's wait for its first sync; None if it is not new, or has no ring."""
+    """Explain that a newly joined node is read-only until it has received the cluster's files.
+
+    Returns None if the node is not new, or if corosync reports no members.
+    """
     newcomer = status.get("newcomer")
     if newcomer is None or not any(member["in_ring"] for member in status["members"]):
         return None
@@ -101,7 +104,10 @@ def _check_newcomer(status: NodeReport) -> Advice | None:
 
 
 def _check_other_cluster(status: NodeReport) -> Advice:
-    """Explain that corosync runs another cluster than the tree's, such as Debian's sample."""
+    """Explain that the running corosync belongs to a different cluster than this node's files.
+
+    This happens, for example, if corosync was started with Debian's sample configuration.
+    """
     conf = _conf(status)
     details = ["the node stays read-only, because the other nodes would not get its changes"]
     commands = [*_authkey_commands(status), "systemctl restart corosync"]
@@ -136,7 +142,7 @@ def _authkey_commands(status: NodeReport) -> list[str]:
 
 
 def _conf(status: NodeReport) -> ConfReport:
-    """Return the report about corosync.conf; an empty one if an old daemon does not send it."""
+    """Return the corosync.conf section of the status report; empty if the daemon is too old."""
     return status.get("corosync_conf", {})
 
 
@@ -191,7 +197,7 @@ def _check_hanging(corosync: CorosyncState, troubles: list[str]) -> Advice:
 
 
 def _check_other_address(addresses: Sequence[str], status: NodeReport) -> Advice:
-    """Explain why a host whose address was changed cannot reach the others."""
+    """Explain that this host lacks the address that corosync.conf lists, and so is isolated."""
     old = addresses[0]
     return Advice(
         "other-address",
@@ -292,7 +298,7 @@ def _what_restores_quorum(present: int, needed: int, absent: list[MemberReport])
 
 
 def concerns_with_corosync(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
-    """Yield problems of corosync's configuration, and of the quorum device."""
+    """Yield warnings about corosync's configuration and about the quorum device (QDevice)."""
     yield from _check_qdevice(status, corosync)
     conf = _conf(status)
     tree, host, used = _versions(status)
@@ -350,7 +356,7 @@ def concerns_with_corosync(status: NodeReport, corosync: CorosyncState) -> Itera
 
 
 def _versions(status: NodeReport) -> tuple[int | None, int | None, int | None]:
-    """Return the versions of corosync.conf in the tree, on the host, and in use."""
+    """Return the config_version in /etc/pve, in /etc/corosync, and in the running corosync."""
     cluster = status["cluster"]
     known = status.get("corosync_conf") or cluster
     if known is None:
@@ -380,7 +386,7 @@ def _check_qdevice(status: NodeReport, corosync: CorosyncState) -> Iterator[Advi
 
 
 def _check_unusable(status: NodeReport) -> Advice:
-    """Report that the tree has a corosync.conf which the hosts cannot use."""
+    """Report that /etc/pve/corosync.conf is invalid, and so was not installed on the hosts."""
     conf = _conf(status)
     flaw = conf.get("tree_flaw") or "it has no config_version"
     is_sound = conf.get("host_config_version") and not conf.get("host_flaw")
@@ -455,7 +461,7 @@ def _check_sample() -> Advice:
 
 
 def _check_missing_conf(status: NodeReport) -> Advice:
-    """Report that the tree has no corosync.conf, which a start needs to join the cluster."""
+    """Report that /etc/pve/corosync.conf is missing; without it the daemon starts standalone."""
     restore = f"cp {HOST_CONF} {TREE_CONF}"
     if status["mode"] == "cluster":
         return Advice(
@@ -488,7 +494,7 @@ def _check_missing_conf(status: NodeReport) -> Advice:
 
 
 def _check_foreign_conf(refused: RefusedConf, status: NodeReport) -> Advice:
-    """Report that the corosync.conf of another cluster was refused."""
+    """Report that the daemon rejected a corosync.conf because it belongs to another cluster."""
     ago = format_duration(status["now_s"] - refused["time_s"])
     me = quote_argument(status["node"])
     return Advice(
@@ -504,7 +510,11 @@ def _check_foreign_conf(refused: RefusedConf, status: NodeReport) -> Advice:
 
 
 def notices_of_corosync_conf(status: NodeReport) -> Iterator[Advice]:
-    """Yield notices of refused or replaced files, ignored lines, timeouts and invitations."""
+    """Yield informational findings about corosync.conf.
+
+    They cover a rejected or overwritten file, lines that corosync ignores, risky timeouts, and
+    invited hosts that have not joined yet.
+    """
     conf = _conf(status)
     if conf.get("is_sample") and conf.get("tree_config_version") is None:
         yield _check_sample()

@@ -34,7 +34,10 @@ _HOLDERS: Final = (
 
 
 def dead_mounts(mountpoint: Path) -> Iterator[Advice]:
-    """Yield advice for each holder of a dead mount. The daemon's own mount is never accessed."""
+    """Yield advice for each service or container that still uses an exited daemon's mount.
+
+    The mount of the running daemon is never accessed.
+    """
     own_mounts = list(_fuse_mounts(Path("/proc/self")))
     is_dead = {device: False for device, path in own_mounts if path == os.fsencode(mountpoint)}
     for process in _process_of_each_namespace():
@@ -70,7 +73,7 @@ def _holder_of(process: Path) -> tuple[str, list[str]]:
 
 
 def _process_of_each_namespace() -> Iterator[Path]:
-    """Yield the directory in /proc of one process for each mount namespace, ours first."""
+    """Yield /proc/PID of one process per mount namespace, this program's namespace first."""
     seen = set()
     pids = sorted(int(path.name) for path in Path("/proc").iterdir() if path.name.isdecimal())
     for name in ("self", *map(str, pids)):
@@ -84,7 +87,7 @@ def _process_of_each_namespace() -> Iterator[Path]:
 
 
 def _fuse_mounts(process: Path) -> Iterator[tuple[bytes, bytes]]:
-    """Yield device and path of the mounts of a process that pmxcfs may have made."""
+    """Yield device and path of each FUSE mount that a process sees and that may be a pmxcfs."""
     with suppress(OSError):
         for line in (process / "mountinfo").read_bytes().splitlines():
             place, _, kind = line.partition(b" - ")

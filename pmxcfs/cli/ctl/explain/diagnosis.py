@@ -76,7 +76,7 @@ class Findings:
 
 
 def findings(status: NodeView, corosync: CorosyncState) -> Findings:
-    """Return all findings about a node. It has causes if, and only if, it is read-only."""
+    """Diagnose a node. ``causes`` in the result is non-empty exactly if the node is read-only."""
     of_quorum = [*_check_startup_wait(status, corosync)] or causes_in_corosync(status, corosync)
     causes = [*_check_mount(status), *of_quorum]
     causes += [*_check_sync(status, is_cut_off=bool(causes)), *_check_database(status)]
@@ -97,7 +97,7 @@ def is_writable(status: NodeView, corosync: CorosyncState) -> bool:
 
 
 def _wait_sentence(wait: WaitReport) -> str:
-    """Return a sentence that says whom this node waits for, for how long, and why."""
+    """Return a sentence that says which nodes this node is waiting for, for how long, and why."""
     whom = join_words([str(each) for each in wait["waits_for"]])
     return f"waiting for {whom} for {format_duration(wait['waited_s'])}: {wait['what']}"
 
@@ -146,7 +146,7 @@ def _check_mount(status: NodeView) -> Iterator[Advice]:
 
 
 def _check_startup_wait(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
-    """Report that this daemon waits for other daemons, although corosync has quorum."""
+    """Report that this node has quorum, but stays read-only until it is in sync with the others."""
     wait = next((each for each in status["waits"] if each["who"] == "arrival"), None)
     if wait is None or status.get("newcomer") or corosync.state in ("dead", "hangs"):
         return
@@ -240,7 +240,10 @@ def _check_database(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_failure(status: NodeReport, began: str, details: tuple[str, ...]) -> Advice:
-    """Explain how to restart without losing changes that may only exist in the daemon's memory."""
+    """Return the advice for a failed database: how to restart the daemon without losing data.
+
+    The latest changes may exist only in the daemon's memory.
+    """
     database = status["database"]
     path, rescued = database["path"], database.get("rescued")
     saving, replacing = [], []
@@ -337,7 +340,7 @@ def _check_members(status: NodeReport, corosync: CorosyncState) -> Iterator[Advi
 
 
 def _check_clocks(status: NodeReport) -> Iterator[Advice]:
-    """Report clock skew, and blame the node whose clock differs from the most others."""
+    """Report clock skew between nodes, naming the node that disagrees with the most other nodes."""
     ahead_s = {
         member["name"]: member.get("clock_ahead_s") or 0
         for member in status["members"]
@@ -370,7 +373,7 @@ def _check_clocks(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_capacity(status: NodeReport) -> Iterator[Advice]:
-    """Report a tree near its limits, and a database disk that is full or slow."""
+    """Report if /etc/pve is near a capacity limit, or the database's disk is full or slow."""
     tree, database = status["tree"], status["database"]
     for of, used, limit in (
         ("entries", tree["entries"], tree["entries_max"]),
@@ -417,7 +420,7 @@ def _check_fsync(status: NodeReport) -> Iterator[Advice]:
 
 
 def _lists_other_cluster(status: NodeReport) -> bool:
-    """Whether corosync's node list is of another cluster than the one in this node's tree."""
+    """Whether the running corosync belongs to a different cluster than /etc/pve/corosync.conf."""
     return status.get("corosync_conf", {}).get("other_cluster") is not None
 
 
@@ -433,7 +436,10 @@ def _check_name(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_new_database(status: NodeReport) -> Iterator[Advice]:
-    """Report a new database on a standalone host whose old tree is still beside it."""
+    """Report that a standalone node started with a new database, although a saved copy exists.
+
+    The copy is a ``config.db.lost-DATE`` file with the node's earlier files, which can be restored.
+    """
     kept, path = status["kept_trees"], status["database"]["path"]
     is_new = status["database"]["was_new_beside_kept_trees"]
     if kept and is_new and status["mode"] == "standalone":
@@ -450,7 +456,7 @@ def _check_new_database(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
-    """Report unmerged changes in the kept trees of this node and of other nodes."""
+    """Report changes that any node lost in a synchronisation, and that are not merged back yet."""
     for name in status.get("unmerged_elsewhere", ()):
         yield Advice(
             "unmerged-elsewhere",
@@ -522,7 +528,10 @@ def _notices(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_never_synced(status: NodeReport) -> Iterator[Advice]:
-    """Report that a node with a new database may have lost changes that it acknowledged."""
+    """Report that this node may lack changes, as it has not yet synchronised with every node.
+
+    With a new or restored database, it may even lack changes that it once acknowledged.
+    """
     names = [str(each["name"]) for each in status["members"] if not each.get("was_in_sync", True)]
     if names and status["mode"] == "cluster" and status["writable"]:
         yield Advice(
@@ -534,7 +543,10 @@ def _check_never_synced(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_set_aside(status: NodeReport) -> Iterator[Advice]:
-    """Report journals, and files hidden by the mount, that were moved aside at startup."""
+    """Report the files that the daemon moved aside at startup, for the operator to review.
+
+    These are journals that could not be replayed, and files written to the unmounted /etc/pve.
+    """
     if journals := status.get("left_out_journals"):
         yield Advice(
             "left-out-journal",
@@ -574,7 +586,10 @@ def _check_stray_guests(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_stale_metrics(status: NodeReport) -> Iterator[Advice]:
-    """Report nodes that cannot be queried, such as C daemons, and whose metrics are stale."""
+    """Report nodes that have stopped sending metrics and do not support status queries.
+
+    Nodes that run the C daemon, for example, cannot be queried.
+    """
     for member in status["members"]:
         age_s, is_asked = member["metrics_age_s"], member["answers"] is not None
         if not member["in_group"] or is_asked or age_s is None or age_s < METRICS_AGE_S_NORMAL:

@@ -29,7 +29,7 @@ def concerns_with_locks(status: NodeReport) -> Iterator[Advice]:
 
 
 def notices_of_locks(status: NodeReport) -> Iterator[Advice]:
-    """Yield notices for expired locks of dead programs, and old locks with unknown holders."""
+    """Yield notices for expired locks of dead programs, and old locks whose holder may be dead."""
     for lock in _removable_locks(status):
         if _is_dead(lock) and lock["age_s"] > status["locks"]["lifetime_s"]:
             yield _check_dead(lock, status)
@@ -38,7 +38,10 @@ def notices_of_locks(status: NodeReport) -> Iterator[Advice]:
 
 
 def _removable_locks(status: NodeReport) -> list[LockReport]:
-    """Return all locks except HA's, whose expiry proves that their holder has been fenced."""
+    """Return the locks that an operator may remove: all except those of the HA manager.
+
+    HA locks must expire by themselves, since HA takes the expiry as proof that a node was fenced.
+    """
     return [
         each for each in status["locks"]["held"] if not each["path"].startswith("priv/lock/ha_")
     ]

@@ -192,11 +192,12 @@ def parse_since(text: str) -> int:
 
 
 def tree_path(path: str, mountpoint: Path, found: History | None = None) -> bytes:
-    """Convert a path from the command line into a path relative to the root of the tree.
+    """Convert a path from the command line into a path relative to the root of /etc/pve.
 
-    The conversion is lexical, also for the mount's symbolic links, because the mount may be absent
-    or hang. A relative path is resolved against the working directory if the result is in the
-    mount, unless the history only has records for it relative to the root.
+    The conversion is lexical, even for symbolic links such as ``local``, because the mount may be
+    absent or hang. A relative path is resolved against the working directory if the result is in
+    the mount. It is resolved against the mount's root otherwise, or if only that reading has
+    records in the history ``found``.
     """
     try:
         here = Path.cwd()
@@ -217,7 +218,9 @@ def tree_path(path: str, mountpoint: Path, found: History | None = None) -> byte
 
 @contextmanager
 def open_history(state_dir: Path) -> Iterator[tuple[History, bool]]:
-    """Open history.db; yield it and whether it is up to date. Print a warning if it is not.
+    """Open history.db, and yield the history and whether it includes the latest changes.
+
+    A warning is printed if the latest changes may be missing.
 
     Raises:
         CommandError: the history does not exist, or cannot be read.
@@ -245,7 +248,7 @@ def open_history(state_dir: Path) -> Iterator[tuple[History, bool]]:
 
 
 def change_of(timeline: Timeline, path: bytes, number: int | None) -> Transition:
-    """Return the change of a file in a revision, by default in its last one.
+    """Return the recorded change of a file with this revision number; by default its last change.
 
     Raises:
         CommandError: the file has no such revision.
@@ -277,7 +280,11 @@ def print_diff(path: bytes, old: bytes, new: bytes) -> None:
 
 
 def format_watched_change(change: Mapping[str, Any]) -> str:
-    """Format a change for ``watch``. Waits briefly for the web user in the access log."""
+    """Format a change as a line of ``watch`` output.
+
+    For a change made through the web interface, this waits briefly until the user's name appears in
+    the web server's access log.
+    """
     author = Author(change.get("program"), change.get("login"), change.get("user"))
     while author.is_web and not author.guess and time.time() < change["time_s"] + REQUEST_S_MAX + 1:
         time.sleep(0.1)
@@ -310,7 +317,10 @@ def _before_last_change(timeline: Timeline, path: bytes) -> State:
 
 
 def _public_content(found: History, path: bytes, state: State) -> bytes:
-    """Return the content for a state; raise CommandError if it is secret or was not kept."""
+    """Return the content of a file in a recorded state, for printing.
+
+    Raises CommandError if the file is private, or if the history has not stored that content.
+    """
     if state is DIRECTORY:
         raise CommandError(f"{printable(path)} is a directory: name a file")
     content = b"" if state is ABSENT or is_secret(path) else None
@@ -324,7 +334,10 @@ def _public_content(found: History, path: bytes, state: State) -> bytes:
 
 
 def _change_line(change: Mapping[str, Any], number: int) -> str:
-    """Format a change, given in its JSON form, with its revision or tree version."""
+    """Format a change, given as a JSON object, as one line of ``history`` or ``watch`` output.
+
+    ``number`` is the revision number for ``history``, and the tree version for ``watch``.
+    """
     node = change["node"] or ("-" if change["node_id"] is None else f"id {change['node_id']}")
     names = printable(change["path"].encode())
     if change["target"] is not None:

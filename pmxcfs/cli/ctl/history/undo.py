@@ -156,7 +156,7 @@ def undo(
 def _given_target(
     paths: Sequence[str], since: str | None, before: int | None, to: int | None
 ) -> Target | None:
-    """Return the target that the options give; None stands for the last action."""
+    """Return the rollback target given by --since, --before or --to; None if none is given."""
     if sum(option is not None for option in (since, before, to)) > 1:
         raise typer.BadParameter("use only one of --since, --before and --to")
     if to is not None and len(paths) != 1:
@@ -197,7 +197,7 @@ def _check_recorded(
     mount: Mount,
     revisions: Sequence[Revision],
 ) -> None:
-    """Raise CommandError for a mistyped path or revision, or if there is no last action."""
+    """Raise CommandError if the history lacks a given path or revision, or any action to undo."""
     has_target = isinstance(target, Since | Before) or bool(actions_on(timeline, scopes))
     for scope in scopes:
         if has_target and timeline.below([scope]):
@@ -219,7 +219,7 @@ def _check_recorded(
 def _last_action(
     timeline: Timeline, request: Request, report: Report, *, is_current: bool
 ) -> Request:
-    """Return the request that rolls back to just before the last action.
+    """Return the undo request that rolls the paths back to just before the last action on them.
 
     Raises:
         CommandError: the last action is ambiguous. The choices have been printed.
@@ -242,7 +242,11 @@ def _ambiguity_error(reason: Ambiguity) -> CommandError:
 
 
 def _makes_incomplete(step: UndoStep, scopes: Sequence[bytes]) -> bool:
-    """Whether a step is refused, and that makes the undo incomplete."""
+    """Whether this step of an undo is skipped for a reason that must be reported as a failure.
+
+    Skipping an editor's swap file, or a newer file that the operator did not name, is not a
+    failure.
+    """
     if step.refusal is None or step.refusal.cause is Cause.SWAP_FILE:
         return False
     is_named_file = step.goal.path in scopes and step.present is not DIRECTORY

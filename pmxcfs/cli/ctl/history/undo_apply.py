@@ -65,7 +65,7 @@ class Mount:
         return failures
 
     def _apply_step(self, step: UndoStep) -> None:
-        """Apply one step; raise CommandError if the path has changed since it was planned."""
+        """Apply one undo step; raise CommandError if its path was modified after planning."""
         path, wanted = step.goal.path, step.goal.state
         place, present = self._mountpoint / os.fsdecode(path), self.read_state(path)[0]
         if present == wanted:

@@ -1,4 +1,4 @@
-"""Prints the plan of an undo, with an override command for each path that it skips."""
+"""Prints the plan of an undo. For each skipped path it prints a command that includes it."""
 
 import os
 from collections.abc import Iterable, Sequence
@@ -28,7 +28,10 @@ _INDENT = " " * 9
 
 
 class Report:
-    """The output of one ``undo``. Suggested commands inherit ``--yes`` and directory options."""
+    """Prints the output of one ``pmxcfs-ctl undo`` run, including suggested follow-up commands.
+
+    The suggested commands repeat this run's ``--yes``, ``--state-dir`` and ``--mountpoint``.
+    """
 
     def __init__(
         self, planner: Planner, state_dir: Path, mountpoint: Path, *, is_agreed: bool
@@ -43,7 +46,10 @@ class Report:
         ]
 
     def command(self, request: Request, *, is_agreed: bool = False) -> str:
-        """Return the command line for a request, with an absolute time or revision."""
+        """Return the ``pmxcfs-ctl undo`` command line that carries out an undo request.
+
+        The target is written as an absolute time or a revision, so the command can be run later.
+        """
         match request.target:
             case Since(target_ms):
                 options = [f"--since '{format_time_with_zone(target_ms)}'"]
@@ -56,15 +62,15 @@ class Report:
         return self._line("undo", options, request.paths)
 
     def full_path(self, path: bytes) -> str:
-        """Return a path of the tree as an absolute one, quoted for the shell."""
+        """Convert a path relative to the mount into an absolute path, quoted for the shell."""
         return shell_quote(os.fsencode(self._mountpoint / os.fsdecode(path)))
 
     # The target
 
     def target(self, request: Request, steady_ms: int) -> bool:
-        """Print the rollback target; return whether the history is complete since then.
+        """Print the undo's target time or revision; return whether the history covers it.
 
-        ``steady_ms`` is the time since which the daemon's clock has run without a jump ahead.
+        ``steady_ms`` is the time since which the daemon's clock has not jumped forward.
         """
         timeline, target = self._timeline, request.target
         if isinstance(target, Since):
@@ -110,7 +116,10 @@ class Report:
     # The last action
 
     def last_action(self, action: Action, request: Request) -> None:
-        """Print the action to undo, and the command that includes its other paths."""
+        """Print the action that will be undone, and any paths it changed that were not requested.
+
+        If there are such paths, a command that undoes the whole action is suggested where possible.
+        """
         timeline = self._timeline
         echo(f"The last action: {_describe_action(action)}")
         if any(change.revision.author.session is None for change in action.changes):
@@ -146,7 +155,7 @@ class Report:
                 self._offer("to see what else has changed since", self._line("history", [], []))
 
     def choices(self, request: Request) -> None:
-        """List the last actions, each with the command that rolls back to before it."""
+        """List the most recent actions, each with the command that rolls back to just before it."""
         timeline, paths = self._timeline, request.paths
         actions = actions_on(timeline, self._with_moved_guests(request))
         echo("The last actions, latest first, with the commands that go back to before them:")
@@ -163,7 +172,7 @@ class Report:
             echo(f"\nFor earlier ones: {self._line('history', [], paths[:1])}")
 
     def _with_moved_guests(self, request: Request) -> list[bytes]:
-        """Return the requested paths, plus the paths that those guests had on other nodes."""
+        """Return the requested paths, plus the paths that their guests had on other nodes."""
         paths = request.paths
         return [
             *paths,
@@ -186,7 +195,7 @@ class Report:
     # The plan
 
     def plan(self, steps: Sequence[UndoStep], request: Request) -> None:
-        """Print the steps, and the paths that were created and removed after the target."""
+        """Print the steps of an undo, and the files it skips as both created and removed since."""
         for step in steps:
             path, wanted, undone, _ = step.goal
             name = printable(path) + "/" * (DIRECTORY in (wanted, step.present))
@@ -205,7 +214,7 @@ class Report:
         self._short_lived(request)
 
     def _details(self, step: UndoStep, *, is_alone: bool) -> None:
-        """Print the diff of a step, and mention intermediate revisions that it skips."""
+        """Print the diff of an undo step, and how many intermediate revisions the step skips."""
         path, wanted, undone, _ = step.goal
         between = [
             change.revision.number
@@ -228,7 +237,7 @@ class Report:
             print_diff(path, step.text, step.content)
 
     def _offer_override(self, step: UndoStep, request: Request) -> None:
-        """Print the command that overrides a refused step, or else an alternative to it."""
+        """Print the command that forces a skipped undo step, or else suggest an alternative."""
         assert step.refusal is not None
         cause, (path, _, undone, gap) = step.refusal.cause, step.goal
         if gap is not None:
@@ -254,7 +263,7 @@ class Report:
             self._offer(f"to find another revision{where}", self._line("history", [], [path]))
 
     def _move_back(self, step: UndoStep, other: bytes) -> None:
-        """Print how to move a guest back to its old node, which an undo never does."""
+        """Print the command that moves a migrated guest back to its old node. Undo never does."""
         old, new = (step.goal.path, other) if step.present is ABSENT else (other, step.goal.path)
         _, node, kind, name = old.split(b"/")
         if self._timeline.paths[old][-1].revision.author.is_proxmox:
@@ -267,7 +276,7 @@ class Report:
             self._offer("to move it back, if it is not running", move)
 
     def _short_lived(self, request: Request) -> None:
-        """List the files that were created and removed after the target, which are skipped."""
+        """List the files that were created and removed again after the undo's target time."""
         goals = [
             goal
             for goal in self._timeline.goals(request.paths, request.target)

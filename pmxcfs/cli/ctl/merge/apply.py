@@ -48,7 +48,7 @@ def apply_plan(plan: MergePlan, mountpoint: Path) -> list[tuple[MergeChange, str
 
 @contextmanager
 def _lock_of(change: MergeChange, mountpoint: Path) -> Iterator[None]:
-    """Hold the lock that Proxmox VE takes when it reads, changes and writes such a file."""
+    """Hold the cluster lock that Proxmox VE tools take before they modify this file."""
     path = change.file.path
     domain = re.match(rb"(ha|sdn)/", path)
     name = b"domain-" + domain[1] if domain else b"file-" + re.sub(rb"[./]", b"_", path)
@@ -73,7 +73,7 @@ def _lock_of(change: MergeChange, mountpoint: Path) -> Iterator[None]:
 
 
 def _apply_change(before: File | None, after: File | None, mountpoint: Path) -> None:
-    """Create, change, move or remove a file; raise OSError if it changed since the plan."""
+    """Create, change, move or remove a file; raise OSError if it was modified after planning."""
     expected = {} if after is None else dict.fromkeys([after.path])
     expected |= {} if before is None else {before.path: before.content}
     if any(_content_at(_path_in(path, mountpoint)) != text for path, text in expected.items()):
@@ -103,7 +103,7 @@ def _content_at(place: Path) -> bytes | None:
 
 
 def save_conflicts(conflicts: Iterable[Conflict], directory: Path) -> None:
-    """Write all versions of the files in conflict, in a directory for each side."""
+    """Save each conflicting file in three subdirectories: merge base, this node, and cluster."""
     directory.mkdir(mode=0o700, exist_ok=True)  # this protects all files below it
     for side in SIDES:
         (directory / side).mkdir(exist_ok=True)
@@ -118,7 +118,11 @@ def save_conflicts(conflicts: Iterable[Conflict], directory: Path) -> None:
 
 
 def merged_trees(mountpoint: Path) -> dict[str, list[str]]:
-    """Return the checksums of the trees that any node has merged, with branch and offered VMIDs."""
+    """Read the cluster-wide record of the kept trees (saved database copies) that were merged.
+
+    The result maps each tree's checksum to a list of words: the id of its side of the partition, if
+    known, and the VMIDs that were proposed for its conflicting guests.
+    """
     lines = (_content_at(_path_in(MERGED_TREES, mountpoint)) or b"").decode(errors="replace")
     return {words[0]: words[1:] for line in lines.splitlines() if (words := line.split())}
 
@@ -132,7 +136,10 @@ def free_vmids(guests: set[int], mountpoint: Path) -> Iterator[int]:
 def record_merged(
     checksum: str, branch: str | None, numbers: Iterable[int], mountpoint: Path
 ) -> None:
-    """Record in the cluster that a tree was merged, and the VMIDs proposed for its guests.
+    """Add a kept tree (saved database copy) to the cluster-wide record of completed merges.
+
+    ``branch`` identifies the tree's side of the partition. ``numbers`` are the new VMIDs that were
+    proposed for its conflicting guests.
 
     Raises:
         OSError: the node is read-only.

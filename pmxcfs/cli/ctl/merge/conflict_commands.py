@@ -70,7 +70,7 @@ def quote_path(path: Path) -> str:
 
 
 def _renumbered(versions: Versions, vmid: int, saved: Path) -> Iterator[tuple[Path, Path]]:
-    """Yield the old and new paths of a guest's configuration and of its firewall rules."""
+    """Yield the old and new paths of a guest's configuration and firewall file for a new VMID."""
     assert versions.kept is not None
     configuration = Path(os.fsdecode(versions.kept.path))
     yield configuration, configuration.with_stem(str(vmid))
@@ -80,7 +80,7 @@ def _renumbered(versions: Versions, vmid: int, saved: Path) -> Iterator[tuple[Pa
 
 
 def _resolution(conflict: Conflict, saved: Path, mountpoint: Path) -> tuple[str, str] | None:
-    """Return a heading, and the command that applies this node's side of a conflict."""
+    """Return a heading, and the command that resolves a conflict in favour of this node."""
     kept, current = conflict.versions.kept, conflict.versions.current
     place = mountpoint / os.fsdecode(conflict.versions.path)
     if conflict.versions.path == b"corosync.conf":

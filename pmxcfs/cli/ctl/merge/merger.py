@@ -1,4 +1,7 @@
-"""Finds the kept trees of this node, and merges or dismisses them."""
+"""Finds this node's kept trees, and merges them into the cluster or dismisses them.
+
+A kept tree is a copy of the node's database, saved before a synchronisation replaced it.
+"""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -39,7 +42,7 @@ class Merger:
     _totals: report.Totals = field(default_factory=report.Totals)
 
     def command(self, *options: str) -> str:
-        """Return the command line that runs this command with other options."""
+        """Return a ``pmxcfs-ctl merge`` command line with these options, as a suggestion."""
         words = ["pmxcfs-ctl merge", *options]
         if self.database.parent != STATE_DIR:
             words += ["--state-dir", quote_path(self.database.parent)]
@@ -48,7 +51,9 @@ class Merger:
         return " ".join(words)
 
     def merge(self, *, with_removals: bool) -> bool:
-        """Merge all kept trees, oldest first; return whether everything was merged.
+        """Merge all saved database copies (kept trees) into the cluster, oldest first.
+
+        Returns whether everything was merged.
 
         Raises:
             StorageError: the cluster's tree cannot be read.
@@ -75,7 +80,10 @@ class Merger:
         return all(results)
 
     def dismiss(self) -> bool:
-        """Mark the kept trees as handled without merging them; return whether all were."""
+        """Mark the unmerged kept trees (saved database copies) as handled, without merging them.
+
+        Returns false if any remain, because this is a dry run or the operator declined.
+        """
         paths = list(self._unmerged())
         for path in paths:
             report.show_tree(path, note_of(path))
@@ -94,7 +102,7 @@ class Merger:
         return True
 
     def _unmerged(self) -> Iterator[Path]:
-        """Yield the kept trees that neither this node nor another one has merged."""
+        """Yield the saved database copies (kept trees) that no node has merged yet."""
         merged = apply.merged_trees(self.mountpoint)
         for path in KeptTrees(self.database).kept():
             note = note_of(path)
@@ -104,7 +112,7 @@ class Merger:
                 note_merged(path, note)  # another node with the same tree has merged it
 
     def _merge(self, path: Path, removals: Removals) -> bool:
-        """Plan, confirm and apply the merge of one kept tree; return whether it is complete."""
+        """Plan, confirm and apply the merge of one saved database; return true if complete."""
         options = () if removals is Removals.LEAVE else ("--removals",)
         try:
             kept = sound_tree_of(path)
@@ -151,7 +159,10 @@ class Merger:
         return not plan.conflicts
 
     def _bases(self, path: Path, removals: Removals) -> list[Tree]:
-        """Return the possible merge bases of a kept tree; print why if there are none."""
+        """Return the candidate merge bases (common ancestors) of a saved database and the cluster.
+
+        If the stored bases are outdated or unreadable, this prints the reason and returns none.
+        """
         merged = apply.merged_trees(self.mountpoint).values()
         if removals is not Removals.ONLY and any(branch_of(path) in words for words in merged):
             # The cluster now has changes of this side, so the stored base is no longer valid.
@@ -164,7 +175,10 @@ class Merger:
             return []
 
     def _finish(self, path: Path, plan: MergePlan, guests: set[int], *, is_first: bool) -> None:
-        """Save a tree's conflicts, and clear its warning on all nodes."""
+        """Finish the merge of a saved database copy: save its conflicts, and record it as merged.
+
+        The record clears the warning about unmerged changes on all nodes.
+        """
         directory, note = _conflict_directory(path), note_of(path)
         vmids = apply.free_vmids(guests, self.mountpoint)
         vmid_conflicts = [each.versions for each in plan.conflicts if each.reason is Reason.NUMBER]
@@ -180,7 +194,11 @@ class Merger:
         self._totals.has_finished_any = True
 
     def _save_without_base(self, path: Path, plan: MergePlan) -> bool:
-        """Save all files that differ. The tree stays unmerged: another node may have a base."""
+        """Save all differing files for a manual merge, when the merge base is not known.
+
+        The saved database stays marked as unmerged unless the operator dismisses it, because
+        another node may have the merge base.
+        """
         directory = _conflict_directory(path)
         if self.is_dry_run:
             report.show_command("To save all versions of these files:", self.command("--yes"))
@@ -209,7 +227,7 @@ class Merger:
             report.show_command("To apply this node's removals too:", self.command("--removals"))
 
     def _ask(self, question: str, *options: str) -> bool:
-        """Ask for confirmation. If it is not given, print the command with ``--yes``."""
+        """Ask for confirmation; if declined, print the equivalent command with ``--yes``."""
         is_confirmed = False
         try:
             is_confirmed = typer.confirm(question, err=True)  # raises at the end of the input
@@ -222,5 +240,5 @@ class Merger:
 
 
 def _conflict_directory(kept: Path) -> Path:
-    """Return the directory in which the conflicts of a kept tree are saved."""
+    """Return the directory for the conflicting files from the merge of a saved database copy."""
     return kept.with_name(".merge-".join(kept.name.rsplit(".lost-", 1)))

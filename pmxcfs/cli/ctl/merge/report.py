@@ -21,7 +21,7 @@ _PUBLIC_KEYS = (b"priv/authorized_keys", b"priv/known_hosts")
 
 @dataclass(slots=True)
 class Totals:
-    """The totals of a merge: merged changes, remaining ones, and where conflicts were saved."""
+    """The totals of a merge: the counts of merged and open changes, and the conflict directory."""
 
     merged: int = 0
     left: int = 0
@@ -29,7 +29,7 @@ class Totals:
     has_finished_any: bool = False
 
     def add(self, merged: int, left: int, directory: Path | None = None) -> None:
-        """Add the result of one kept tree to the totals."""
+        """Add the numbers of merged and remaining changes of one saved database to the totals."""
         self.merged += merged
         self.left += left
         if left and directory is not None:
@@ -46,12 +46,12 @@ def show_totals(tally: Totals, *, is_dry_run: bool) -> None:
 
 
 def show_tree(path: Path, note: Note | None) -> None:
-    """Print the path of a kept tree, and when its changes were made."""
+    """Print the path of a saved database copy (kept tree), and when its changes were made."""
     out.print(f"{quote_path(path)} has changes that this node made{_when(note)}.")
 
 
 def show_plan(plan: MergePlan, path: Path, note: Note | None) -> None:
-    """Print what a merge of a kept tree would do, with a diff of each change."""
+    """Print what merging a saved database copy (kept tree) would do, with a diff of each change."""
     if not (plan.changes or plan.directories or plan.conflicts):
         which = "all relevant changes" if plan.superseded else "all changes"
         out.print(f"The cluster has {which} that this node made{_when(note)}.")
@@ -87,7 +87,7 @@ def show_plan(plan: MergePlan, path: Path, note: Note | None) -> None:
 
 
 def conflict_summary(conflicts: Iterable[Conflict]) -> str:
-    """Return the summary for ``left.txt``: each conflict, with this node's changes."""
+    """Return the list of conflicts, with this node's changes, that is saved in ``left.txt``."""
     return "".join(f"{line}\n" for line in _conflict_lines(conflicts, None))
 
 
