@@ -1,1 +1,1 @@
-"""The running node: receives events and requests, and carries out their effects in order."""
+"""The I/O side of the daemon: feeds events to the replication code and executes its effects."""

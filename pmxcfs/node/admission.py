@@ -43,7 +43,10 @@ def running_cluster(values: Mapping[str, Value]) -> Cluster | None:
 
 
 class Admission:
-    """Compares this node's tree with the cluster's configuration before each attempt to join.
+    """Decides whether this node may join the process group that replicates the tree.
+
+    Before each attempt to join, it checks that the local tree belongs to the cluster in which
+    corosync runs.
 
     Attributes:
         other_cluster: the name of the cluster that corosync runs, while this node must not join it.
@@ -95,7 +98,11 @@ class Admission:
             await trio.sleep(RETRY_S)
 
     async def run(self) -> None:
-        """Bootstrap the cluster once all of its nodes are present, and all are newcomers."""
+        """Make the first change of a new cluster, so that its nodes become writable.
+
+        This happens once all configured nodes are present and none of them has ever been in sync
+        with the cluster.
+        """
         replica = self._driver.replica
         while True:
             await self._is_new.wait()

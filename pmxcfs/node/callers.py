@@ -28,10 +28,10 @@ Begin = Callable[[Operation, Callable[[int], None]], object]
 
 
 class OrphanedLocks:
-    """The orphaned locks that this node has to remove, because their owners got an error.
+    """Removes locks that were left behind because their owners got an error instead of a result.
 
     Args:
-        begin: starts a change, as ``Driver.begin`` does.
+        begin: submits an operation for replication, as ``Driver.begin`` does.
 
     Attributes:
         kept: the locks whose removal was refused, by their paths.
@@ -67,7 +67,10 @@ class OrphanedLocks:
                 self.kept[operation.path] = entry
 
     def remove(self) -> None:
-        """Remove the remembered locks, unless others have taken them. The group must be working."""
+        """Send ``Unlock`` for each orphaned lock; locks taken again since are not affected.
+
+        Call this only while the group accepts changes.
+        """
         kept, self.kept = self.kept, {}
         for path, entry in kept.items():
             self._release(path, entry)

@@ -1,6 +1,6 @@
 """Connects this node to its cluster: groups, quorum, node list, and corosync.conf.
 
-Only a node in a cluster needs this, and corosync's libraries.
+A standalone node needs neither this module nor corosync's libraries.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -82,7 +82,7 @@ class ClusterConnection:
 
     @property
     def other_cluster(self) -> str | None:
-        """The name of the cluster that corosync runs, if the tree belongs to another one."""
+        """The name of corosync's cluster if the local tree belongs to another one, else None."""
         return self._admission.other_cluster
 
     def troubles(self) -> dict[str, Outage | None]:

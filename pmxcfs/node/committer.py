@@ -38,7 +38,7 @@ FAILURES_MAX = 60
 
 @dataclass(eq=False, slots=True)
 class Batch:
-    """Effects that wait for the database, with the error of the last attempt."""
+    """A batch of effects whose changes could not be stored yet, with the last storage error."""
 
     effects: list[Effect]
     changes: list[Change]
@@ -48,7 +48,7 @@ class Batch:
 
 
 class Committer:
-    """Commits the effects of a replica to its database.
+    """Writes the changes in a replica's effects to the database, and handles write errors.
 
     All methods return the effects that are to be performed now, in order.
 
@@ -146,11 +146,11 @@ class Committer:
         return self._failed(batch.effects if batch is not None else [], error)
 
     def _write(self, effects: list[Effect], changes: list[Change]) -> None:
-        """Commit the changes. If they replace a tree that has to be kept, save that first.
+        """Store the changes; if they replace a diverged tree, first save a copy of that tree.
 
-        A ``StorePast`` record is stored before the changes of its era, but after a tree copy that
-        it describes. So a crash in between never leaves a record of changes that the tree never
-        had.
+        The tree's ancestry record (``StorePast``) is stored before ordinary changes, but after a
+        tree that was copied from another node. A crash between the two writes therefore never
+        leaves a record of changes that the tree never had.
         """
         messages: list[AppliedMessage | None] = []
         before = after = b""
@@ -200,7 +200,7 @@ class Committer:
         return self._refused(effects, self._replica.on_disk_failed(self._clock()))
 
     def _refused(self, effects: list[Effect], consequences: list[Effect]) -> list[Effect]:
-        """Return the remaining effects after the changes were refused.
+        """Return the effects that must still be executed for a batch that could not be stored.
 
         Waiting callers get EIO, and requests to leave the group remain. Messages are dropped: a
         member is about to leave the group, and a standalone node sends none together with changes.

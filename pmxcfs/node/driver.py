@@ -72,14 +72,17 @@ class KernelCache(Protocol):
     """The kernel's cache of the tree. None of its methods blocks."""
 
     def invalidate(self, changes: Sequence[Change], ticket: Ticket | None) -> None:
-        """Invalidate what one operation has changed. It has a ticket if a local caller made it."""
+        """Invalidate the kernel's cached data for the entries that one operation has changed.
+
+        ``ticket`` identifies the local request that caused the operation; None if there is none.
+        """
 
     def invalidate_all(self) -> None:
-        """Invalidate everything, modes included."""
+        """Invalidate all cached entries and attributes, including file permissions."""
 
 
 class ConfPublisher(Protocol):
-    """Writes the tree's corosync.conf to the host."""
+    """Copies corosync.conf from the replicated tree to the host's file that corosync reads."""
 
     def put(self, text: bytes, *, notify: bool) -> None:
         """Queue this content for writing; with ``notify``, make corosync reload it."""
@@ -90,16 +93,18 @@ class ConfPublisher(Protocol):
 
 @value(frozen=True, slots=True)
 class Wiring:
-    """Where the effects of a driver go. ``daemon.py`` builds it. None of these may block.
+    """The components and callbacks through which a driver executes effects; none may block.
+
+    ``daemon.py`` creates this object.
 
     Attributes:
         group: carries the messages, and passes its events to the driver's ``feed``. A standalone
             node has none: it applies its changes at once.
-        on_change: called when something may have changed, before anybody is answered.
+        on_change: called when something may have changed, before any caller is answered.
         cache: the kernel's cache, which is invalidated after each change.
         on_commit: receives the effects of each batch that has changed the tree.
         publisher: writes each new corosync.conf to the host.
-        store_for_merge: stores what a later merge needs.
+        store_for_merge: stores the snapshots and records needed to merge diverged trees later.
         fsync_group: carries the messages of ``fsync``.
         on_fsync_wait: called before an ``fsync`` waits for other nodes, to start the timer.
     """
@@ -179,7 +184,7 @@ class Driver:
 
     @property
     def waiting(self) -> Batch | None:
-        """The batch that waits for the database. All later events wait behind it."""
+        """The batch of changes that could not be stored yet and blocks later events, or None."""
         return self.committer.waiting
 
     @property
@@ -194,7 +199,7 @@ class Driver:
 
     @property
     def next_ticket(self) -> Ticket:
-        """The ticket that the next change will get."""
+        """The request id (ticket) that the next submitted operation will get."""
         return Ticket(self._last_ticket + 1)
 
     def start_standalone(self, pid: Pid) -> None:
@@ -203,7 +208,10 @@ class Driver:
         self.feed((Connected(me), ConfigurationChange((me,), joined=(me,))))
 
     def begin(self, operation: Operation, on_result: Callable[[int], None]) -> Ticket:
-        """Start a change. ``on_result`` is called once, with a count or a negative errno."""
+        """Submit an operation without waiting for it, and return its request id (ticket).
+
+        ``on_result`` is called once, with the result (such as a byte count) or a negative errno.
+        """
         self._last_ticket = ticket = Ticket(self._last_ticket + 1)
         self._callers[ticket] = on_result
         self._inbox.append((ticket, operation))
@@ -271,7 +279,7 @@ class Driver:
         return result
 
     def end_overdue(self) -> None:
-        """Time out the callers that have waited for too long.
+        """Time out the local callers whose operations have not been delivered by their deadline.
 
         Call this about every second while there may be such callers.
         """
@@ -286,7 +294,8 @@ class Driver:
     def feed(self, events: Sequence[Event]) -> None:
         """Process events in order, and perform their effects.
 
-        If it is called from within an effect, or while a batch waits, it only queues them.
+        The events are only queued if this is called while an effect is being executed, or while
+        earlier changes are waiting for the database.
         """
         self._inbox.extend(events)
         if self.committer.waiting is not None:
@@ -304,7 +313,7 @@ class Driver:
         self._pump(self.committer.retry)
 
     def stop_waiting(self) -> None:
-        """Refuse the waiting batch, and all changes until ``retry`` succeeds."""
+        """Fail the changes waiting for the database, and refuse new ones until ``retry`` works."""
         self._pump(self.committer.stop_waiting)
 
     def on_storage_failed(self, error: StorageError) -> None:
@@ -326,7 +335,10 @@ class Driver:
         self._perform(self.replica.publication())
 
     def reset_for_join(self, corosync_conf: bytes) -> None:
-        """Replace a tree that belongs to another cluster with a newcomer's, and keep the old one.
+        """Reset the tree so that this node can join a different cluster.
+
+        The old tree is saved to a file and replaced with a placeholder that holds
+        ``corosync_conf``.
 
         Do not call this while the node is in a group, or a batch waits for the database.
         """
@@ -337,11 +349,14 @@ class Driver:
         )
 
     def bootstrap(self) -> None:
-        """Make the first change of a cluster in which all members are newcomers."""
+        """Make the first change of a new cluster, in which no node has been in sync before."""
         self._pump(lambda: self.replica.bootstrap(int(self._clock())))
 
     def _pump(self, begin: Callable[[], list[Effect]] | None = None) -> None:
-        """Carry out the effects of ``begin``, then process the queue until something must wait."""
+        """Execute the effects that ``begin`` returns, then process the queued events and requests.
+
+        Processing stops early if a batch of changes has to wait for the database.
+        """
         if self._is_pumping:
             return
         self._is_pumping = True
@@ -379,7 +394,10 @@ class Driver:
         self.end_overdue()
 
     def _perform(self, effects: Sequence[Effect]) -> None:
-        """Carry out effects after the commit. It avoids ``match``, which is slow if compiled."""
+        """Execute effects whose changes are already stored.
+
+        This uses ``isinstance`` because ``match`` is slow when compiled with mypyc.
+        """
         wiring = self.wiring
         group, cache = wiring.group, wiring.cache
         if wiring.on_change is not None:
@@ -435,7 +453,7 @@ class Driver:
             self.wiring.on_fsync_wait()
 
     def _withdraw(self, ticket: Ticket) -> bool:
-        """Withdraw a request; return false if it was sent."""
+        """Remove a queued request; return False if it has already been sent to the group."""
         kept = [item for item in self._inbox if not (isinstance(item, tuple) and item[0] == ticket)]
         was_queued = len(kept) < len(self._inbox)
         self._inbox = kept
@@ -457,5 +475,5 @@ class Driver:
 
 
 def _size_bytes(event: Event) -> int:
-    """Return the approximate memory of an event."""
+    """Return the approximate memory usage of an event, in bytes."""
     return _EVENT_OVERHEAD_BYTES + (len(event.data) if isinstance(event, Delivered) else 0)

@@ -62,7 +62,7 @@ SYNC_WAIT_S_MAX = 60
 
 
 class _SharedCall:
-    """One sync, shared by all callers that asked before it began."""
+    """One disk sync, whose result is shared by all callers that requested it before it began."""
 
     __slots__ = ("done", "error")
 
@@ -111,7 +111,7 @@ class SharedSync:
             raise call.error
 
     async def run(self) -> None:
-        """Sync whenever callers are waiting, until cancelled."""
+        """Sync the disk whenever callers are waiting for that; run until cancelled."""
         while True:
             await self._wanted.wait()
             call, self._next, self._wanted = self._next, _SharedCall(), trio.Event()
@@ -126,7 +126,7 @@ class SharedSync:
 
 @value(frozen=True, slots=True)
 class FsyncWait:
-    """The callers that are waiting in ``fsync``, and the nodes that the first one waits for."""
+    """Status of pending ``fsync`` calls: their number, and what the oldest one is waiting for."""
 
     callers: int
     waits_for: tuple[str, ...]
@@ -173,7 +173,7 @@ class FsyncDriver:
 
     @property
     def guarantee(self) -> Guarantee:
-        """What a successful ``fsync`` currently means."""
+        """The durability that a successful ``fsync`` guarantees now: majority or local disk."""
         return self._node.guarantee
 
     @property
@@ -191,12 +191,12 @@ class FsyncDriver:
 
     @property
     def callers(self) -> int:
-        """The number of waiting callers."""
+        """The number of local ``fsync`` calls that are waiting."""
         return len(self._callers)
 
     @property
     def waiting(self) -> FsyncWait | None:
-        """The waiting callers; None if there are none."""
+        """The status of the pending ``fsync`` calls; None if there are none."""
         if not self._callers:
             return None
         ticket, caller = next(iter(self._callers.items()))
@@ -315,7 +315,7 @@ class FsyncDriver:
         self._perform(effects)
 
     async def run(self) -> None:
-        """Sync the disk whenever others have asked for it, until cancelled."""
+        """Sync the local disk whenever the fsync protocol requests it; run until cancelled."""
         while True:
             await self._sync_wanted.wait()
             self._sync_wanted = trio.Event()
@@ -416,7 +416,7 @@ class Fsyncs:
 
     @property
     def guarantee(self) -> Guarantee:
-        """What a successful ``fsync`` currently means."""
+        """The durability that a successful ``fsync`` guarantees now: majority or local disk."""
         return Guarantee.THIS_NODE if self.majority is None else self.majority.guarantee
 
     async def wait(self) -> None:
@@ -453,7 +453,7 @@ class Fsyncs:
 
 
 def fsync_wait_of(durable: FsyncDriver | None, syncs: SharedSync) -> FsyncWait | None:
-    """Return who is waiting in ``fsync``; None if nobody is."""
+    """Return the status of the pending ``fsync`` calls; None if there are none."""
     if durable is not None:
         return durable.waiting
     if not syncs.waiting:

@@ -1,4 +1,6 @@
-"""Stores common trees in a worker thread, and announces unmerged kept trees to the cluster.
+"""Stores merge base snapshots in a worker thread, and announces unmerged trees to the cluster.
+
+A *kept tree* is the saved copy of a local tree that diverged and was replaced by the cluster's.
 
 While a node has unmerged kept trees, it publishes a value in the status group: its process id, then
 their checksums. Other nodes ignore the value once another process runs on that node.
@@ -41,7 +43,11 @@ LAST_JOBS_S_MAX = 10.0
 async def run_kept_trees(
     driver: Driver, status: StatusDriver, kept_trees: KeptTrees
 ) -> AsyncIterator[Callable[[MergeEffect], None]]:
-    """Yield a function that queues a ``MergeEffect``; publish which kept trees are unmerged."""
+    """Run the background task that stores the data needed to merge diverged trees.
+
+    Yields a function that queues a ``MergeEffect`` for that task. The task also tells the other
+    nodes which of this node's saved diverged trees have not been merged yet.
+    """
     put, take = trio.open_memory_channel[MergeEffect](math.inf)
     replica = driver.replica
     if replica.is_standalone and not has_corosync_conf(replica.memdb.tree):
@@ -90,7 +96,10 @@ async def run_kept_trees(
 
 
 def do_job(job: MergeEffect, kept_trees: KeptTrees) -> None:
-    """Perform a ``MergeEffect``, blocking on disk I/O. ``Writer`` has already saved a KeepTree."""
+    """Execute one queued ``MergeEffect``; this blocks on disk I/O.
+
+    ``KeepTree`` needs no action here, because ``Writer`` has already saved that tree.
+    """
     match job:
         case StorePast():
             kept_trees.past.sync()
@@ -101,13 +110,13 @@ def do_job(job: MergeEffect, kept_trees: KeptTrees) -> None:
 
 
 def merged_checksums(replica: Replica) -> frozenset[str]:
-    """Return the checksums of the trees that some node has merged."""
+    """Return the checksums of the saved diverged trees that any node has already merged."""
     entry = replica.memdb.tree.find(MERGED_TREES)
     return frozenset(() if entry is None else entry.data.decode(errors="replace").split())
 
 
 def nodes_with_unmerged_trees(replica: Replica, status: StatusDriver) -> list[str]:
-    """Return the names of the other nodes that have announced unmerged kept trees."""
+    """Return the names of the other nodes that report saved diverged trees awaiting a merge."""
     known = status.node.status
     pid_of = {member.node_id: str(member.pid) for member in replica.members}
     names = []

@@ -1,7 +1,7 @@
-"""Feeds events to the status node, and carries out its effects.
+"""Passes events to ``StatusNode``, which replicates status data, and executes its effects.
 
-Nothing here waits. Values of local callers are set at once, and sent to the other nodes shortly
-afterwards.
+No method blocks. Status values that local programs publish are set at once, and sent to the other
+nodes shortly afterwards.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -24,10 +24,10 @@ and corosync sends them together for the cost of one message.
 
 
 class StatusDriver:
-    """Drives this node's status values and cluster log, and the status group if there is one.
+    """Does the I/O for this node's status values and cluster log, and for their replication.
 
     Attributes:
-        wiring: has its group, if there is one, and what to call after a change.
+        wiring: the status process group (None on a standalone node), and the change callback.
         device_votes: the votes that corosync's quorum device gives; None without a device.
     """
 
@@ -62,22 +62,27 @@ class StatusDriver:
         self._note_change()
 
     def publish(self, key: bytes, value: bytes) -> None:
-        """Set a value of this node; an empty one removes it. ``send_pending`` sends it.
+        """Set one of this node's status values; an empty value removes the key.
+
+        The update is sent to the other nodes later, by ``send_pending``.
 
         Raises:
-            OperationError: EFBIG if the value is too long, ENOMEM if it does not fit its key.
+            OperationError: EFBIG if the value is too long, ENOMEM if the value is invalid for this
+                key or exceeds a storage limit.
         """
         self._keep_unsent(self.node.publish(key, value, self._clock()))
 
     def log(self, *, priority: int, ident: bytes, tag: bytes, text: bytes, pid: int) -> None:
-        """Add an entry to the cluster log, as ``StatusNode.log``; ``send_pending`` sends it."""
+        """Add an entry to the cluster log; ``send_pending`` later sends it to the other nodes."""
         now_s = self._clock()
         self._keep_unsent(
             self.node.log(priority=priority, ident=ident, tag=tag, text=text, pid=pid, now_s=now_s)
         )
 
     def send_time(self) -> None:
-        """Send our address again, so that the others can compare their clocks with its timestamp.
+        """Resend this node's IP address, so that other nodes can measure the clock offset.
+
+        They compare the timestamp of the message with their own clocks.
 
         Without pvestatd an idle node sends nothing else.
         """

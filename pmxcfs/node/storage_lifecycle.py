@@ -40,7 +40,7 @@ RETRY_PERIOD_S = 60.0
 
 @value(frozen=True, slots=True)
 class OpenStorage:
-    """The open database, its writer, and its tree with all changes of the journal."""
+    """The open database, its writer, and the in-memory tree after replaying the journal."""
 
     database: Database
     storage: Writer
@@ -81,7 +81,9 @@ def open_storage(options: Options) -> Iterator[OpenStorage]:
 
 
 def load(database: Database, options: Options) -> Memdb:
-    """Load the tree. A new one imports the host's corosync.conf, unless ``--local`` is given.
+    """Load the tree from the database.
+
+    A new database imports the host's corosync.conf, unless ``--local`` is given.
 
     Raises:
         StorageError: the rows do not form a valid tree.
@@ -153,7 +155,10 @@ def open_journal(
 async def run_storage(
     stored: OpenStorage, driver: Driver, syncs: SharedSync
 ) -> AsyncIterator[None]:
-    """Write to the open database, sync the journal, and keep the tree if the database is lost."""
+    """Run the background tasks that write the database and sync the journal during the block.
+
+    If the database fails or its file is removed, the in-memory tree is saved to a separate file.
+    """
     storage = stored.storage
     if isinstance(storage.trouble, FullDiskError):  # unlike a lock, that is not worth waiting for
         driver.committer.refuse(storage.trouble)
@@ -211,7 +216,10 @@ async def _keep_tree_on_failure(stored: OpenStorage, driver: Driver) -> None:
 
 
 async def _keep(stored: OpenStorage, driver: Driver) -> None:
-    """Save the tree once, and stop writing to the database if its file was replaced."""
+    """Save the in-memory tree to a rescue file, unless that has been done already.
+
+    If the database file was removed or replaced, also stop writing to it.
+    """
     if stored.kept_trees.rescued is None:
         entries = tuple(driver.replica.memdb.tree.entries())
         await in_thread(stored.kept_trees.rescue, entries, now_s())

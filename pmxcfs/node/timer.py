@@ -56,18 +56,18 @@ class TimeListener(Protocol):
 
 
 class Ticker:
-    """Reports the time to its listeners: every second while one is waiting, otherwise rarely."""
+    """Sends ``TimePassed`` to its listeners: each second while a timeout runs, else rarely."""
 
     def __init__(self, *listeners: TimeListener) -> None:
         self._listeners = listeners
         self._is_waiting = trio.Event()
 
     def speed_up(self) -> None:
-        """Start reporting every second, because something has begun to wait; never blocks."""
+        """Switch to one tick per second, because a timeout may have started; never blocks."""
         self._is_waiting.set()
 
     async def run(self) -> None:
-        """Report the time until cancelled."""
+        """Send ``TimePassed`` events to the listeners until cancelled."""
         while True:
             while any(listener.needs_time for listener in self._listeners):
                 began_s = trio.current_time()

@@ -184,7 +184,7 @@ def log_line(entry: LogEntry) -> str:
 
 
 def sync_word(mode: Mode) -> str:
-    """Return the name of a mode in JSON."""
+    """Return the name of a synchronisation mode as JSON output shows it, such as ``start-sync``."""
     return mode.name.lower().replace("_", "-")
 
 
@@ -209,7 +209,7 @@ def quote(text: bytes | str) -> str:
 
 
 def quote_message(entry: LogEntry) -> str:
-    """Return the text of a log entry as a JSON string, without escaping it twice."""
+    """Return a log entry's text as a JSON string, preserving escapes added when it was logged."""
     return f'"{_UNSAFE_IN_MESSAGE.sub(_escape, _decode(entry.message))}"'
 
 
@@ -227,7 +227,7 @@ def _escape(match: re.Match[str]) -> str:
 
 
 def node_links(node_name: str) -> tuple[VirtualLink, ...]:
-    """Return the links to the directories of this node."""
+    """Return the root directory's symlinks (``local``, ``lxc``, ...) into ``nodes/NODE_NAME``."""
     home = b"nodes/" + node_name.encode()
     kinds = (b"qemu-server", b"lxc", b"openvz")
     return (
@@ -237,7 +237,7 @@ def node_links(node_name: str) -> tuple[VirtualLink, ...]:
 
 
 def read_only(name: bytes, read: Callable[[], bytes]) -> VirtualFile:
-    """Return a read-only status file, for root and the group."""
+    """Return a virtual file with mode 0440 whose content comes from ``read``."""
     return VirtualFile(name, 0o440, read)
 
 
@@ -266,7 +266,7 @@ def status_files(
     now_s: Callable[[], int],
     generation: Callable[[], int],
 ) -> list[VirtualObject]:
-    """Return the virtual objects of the root directory, in the order of listings.
+    """Return the virtual files and symlinks of the root directory, in listing order.
 
     Programs poll some of them constantly. Their content is cached until ``generation`` returns a
     different number.

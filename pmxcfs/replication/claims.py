@@ -1,12 +1,12 @@
-"""Delays the reply to a lock or VMID claim until corosync's token has gone round the ring.
+"""Delays acknowledging a lock or VMID acquisition until the other nodes have received it.
 
 A *claim* is an operation that acquires an exclusive resource: a lock or a VMID. corosync delivers a
 node's own message locally before any other node has received it. If this node's outgoing packets
 are being lost, two nodes could both see their claim succeed.
 
-corosync only sends while it holds the token. So after a claim this node sends an ECHO, which needs
-no reply. When the ECHO is delivered, the token has passed all other nodes since the claim was sent.
-No other daemon is involved, so a hung daemon causes no delay.
+corosync only sends while it holds the token. So after a claim this node multicasts an ECHO, a
+marker message that needs no reply. When the ECHO is delivered, the token has passed all other nodes
+since the claim was sent. No other daemon is involved, so a hung daemon causes no delay.
 
 If the membership changes first, the claim is decided after the synchronisation, by another ECHO. By
 the time that is delivered, corosync has also reported whether this partition has quorum.
@@ -33,11 +33,12 @@ LogicalTime = tuple[int, int]
 
 @dataclass(slots=True)
 class _Claim:
-    """A claim that was applied, but not yet confirmed.
+    """A lock or VMID acquisition that was applied locally, but that other nodes may still lack.
 
     Attributes:
-        entry: the entry that it has created.
-        echo_at: an ECHO sent at or after this moment decides it; None until one is sent.
+        entry: the lock directory or guest configuration that the operation has created.
+        echo_at: an ECHO message sent at or after this logical time decides the claim; None until
+            one is sent.
         is_contested: whether the membership has changed since, so that the entry may be gone.
         is_lost: whether its ECHO may never be delivered.
     """
@@ -51,7 +52,9 @@ class _Claim:
 
 
 def claimed_path(operation: Operation, changes: Sequence[Change]) -> bytes | None:
-    """Return the path that an applied operation has claimed; None if it is not a claim.
+    """Return the path of the lock or guest configuration (VMID) that an operation has acquired.
+
+    The result is None if the operation acquires neither.
 
     Proxmox VE creates and moves guests by renaming. A rename over an existing file is just a save.
     """
@@ -65,7 +68,11 @@ def claimed_path(operation: Operation, changes: Sequence[Change]) -> bytes | Non
 
 
 class Claims:
-    """The claims of local callers that were applied, and are ``pending`` until an ECHO arrives."""
+    """Tracks local lock and VMID acquisitions (claims) whose callers have no answer yet.
+
+    A claim stays in ``pending`` until the delivery of a later ECHO message proves that the other
+    nodes have received it.
+    """
 
     def __init__(self) -> None:
         self.pending: dict[Ticket, _Claim] = {}
@@ -73,13 +80,13 @@ class Claims:
     def note_applied(
         self, ticket: Ticket, operation: Operation, changes: Sequence[Change], era: int
     ) -> None:
-        """Remember a local caller's operation if it is a claim."""
+        """Track a local caller's applied operation if it has acquired a lock or a VMID."""
         path, entry = claimed_path(operation, changes), changes[0].after
         if path is not None and entry is not None:
             self.pending[ticket] = _Claim(path, entry, era)
 
     def hold_answers(self, effects: Sequence[Effect]) -> list[Effect]:
-        """Return the effects without the answers to pending claims."""
+        """Return ``effects`` without the answers to unconfirmed lock or VMID acquisitions."""
         pending = self.pending
         return [
             effect
@@ -88,7 +95,11 @@ class Claims:
         ]
 
     def begin_waiting(self, now: LogicalTime) -> bool:
-        """Assign the next ECHO to claims that have none in this era; return whether to send one."""
+        """Return whether an ECHO message must be sent to confirm lock or VMID acquisitions.
+
+        Each acquisition for which no ECHO was sent since the last synchronisation is assigned to
+        the ECHO that the caller sends at ``now``.
+        """
         is_due = False
         for claim in self.pending.values():
             if claim.echo_at is None or claim.era != now[0]:
@@ -97,7 +108,10 @@ class Claims:
         return is_due
 
     def answer(self, echoed: LogicalTime, tree: Tree) -> list[Effect]:
-        """Answer the claims that an ECHO of the current era has decided."""
+        """Answer the lock and VMID acquisitions that preceded a just delivered ECHO message.
+
+        An acquisition fails if the membership has changed and its entry is no longer in ``tree``.
+        """
         effects: list[Effect] = []
         for ticket, claim in list(self.pending.items()):
             if claim.echo_at is None or claim.echo_at > echoed:
@@ -110,12 +124,18 @@ class Claims:
         return effects
 
     def note_send_failed(self) -> None:
-        """Note that a message was not sent, which may have been an ECHO."""
+        """Mark the acquisitions that await an ECHO as lost, because a message could not be sent.
+
+        The failed message may have been that ECHO.
+        """
         for claim in self.pending.values():
             claim.is_lost |= claim.echo_at is not None
 
     def fail(self, *, is_cut_off: bool) -> list[Effect]:
-        """Fail the claims whose ECHO may be lost, or all claims if this node is cut off."""
+        """Fail the lock and VMID acquisitions whose confirming ECHO message may be lost.
+
+        With ``is_cut_off`` (this node has left the group or refuses changes), fail all of them.
+        """
         effects: list[Effect] = []
         for ticket, claim in list(self.pending.items()):
             if is_cut_off or claim.is_lost:
@@ -125,7 +145,10 @@ class Claims:
 
 
 def _failure(ticket: Ticket, claim: _Claim) -> list[Effect]:
-    """Return effects that fail a claim (EIO), release its lock and invalidate the kernel cache."""
+    """Return the effects that fail a lock or VMID acquisition with EIO.
+
+    They also remove the lock, if the operation took one, and invalidate the kernel's cache.
+    """
     log.warning(
         "refused a lock or a VMID: the other nodes may not have received the claim",
         path=claim.path.decode(errors="replace"),

@@ -44,14 +44,14 @@ _MESSAGE: Final = Struct("<IIQ")
 
 @value(frozen=True, slots=True)
 class Point:
-    """A point in a chain: the number of applied messages, and their digest."""
+    """A position in the hash chain of applied messages: the message count, and the digest there."""
 
     position: int
     digest: bytes
 
 
 class MessageChain:
-    """A hash chain of the messages applied in the current era, i.e. since the last synchronisation.
+    """A hash chain over the messages applied since the last synchronisation (the current *era*).
 
     Attributes:
         era: the number of the current era. Positions of different eras cannot be compared.
@@ -73,20 +73,23 @@ class MessageChain:
 
     @property
     def position(self) -> int:
-        """The number of messages applied in this era."""
+        """The number of messages applied since the last synchronisation."""
         return self._hashed + len(self._pending)
 
     @property
     def point(self) -> Point:
-        """The current point; only valid while the chain is open."""
+        """The current position and digest of the hash chain; only valid while in sync."""
         assert self.is_open, "the hash chain is only valid while the group is in sync"
         self._hash_pending()
         return Point(self._hashed, self._digests[-1])
 
     def begin(self, agreement: bytes, *, is_replaced: bool) -> None:
-        """Begin an era. ``is_replaced`` says whether another member's tree has replaced ours.
+        """Restart the hash chain after a synchronisation, which begins a new era.
 
-        ``agreement`` has to be the same on all members that agree, and on no others.
+        ``is_replaced`` says whether another member's tree has replaced the local one.
+
+        ``agreement`` seeds the chain. It must be equal on all members that start from the same
+        state, and differ on all others.
         """
         self.era += 1
         self.replacements += is_replaced
@@ -97,11 +100,14 @@ class MessageChain:
         self._hashed = 0
 
     def end(self) -> None:
-        """End the era. The chain is invalid until the group is in sync again."""
+        """Mark the hash chain as invalid until the group is in sync again."""
         self.is_open = False
 
     def note(self, sender: Member, count: int) -> None:
-        """Record that message ``count`` of ``sender`` was applied. This runs for every change."""
+        """Append an applied message to the hash chain; ``count`` is its sequence number.
+
+        This is on the hot path of every change.
+        """
         if not self.is_wanted:
             return
         self._pending.append((sender, count))
@@ -109,7 +115,7 @@ class MessageChain:
             self._hash_pending()
 
     def point_at(self, position: int) -> Point | None:
-        """Return an earlier point; None if it is too old, or not reached yet."""
+        """Return the hash chain's digest at ``position``; None if it is too old or not reached."""
         self._hash_pending()
         index = position - self._hashed - 1 + len(self._digests)
         if not self.is_open or not 0 <= index < len(self._digests):
@@ -117,13 +123,13 @@ class MessageChain:
         return Point(position, self._digests[index])
 
     def holds(self, point: Point) -> bool | None:
-        """Whether a point is in our chain; None if we may not have reached it yet."""
+        """Whether the local hash chain has this digest at this position; None if not known yet."""
         if not self.is_open or point.position > self.position:
             return None
         return self.point_at(point.position) == point
 
     def _hash_pending(self) -> None:
-        """Compute the digests of the recorded messages, starting with that of the agreement."""
+        """Extend the hash chain by the messages that were recorded but not hashed yet."""
         if not self._digests:
             self._digests.append(blake2b(self.agreement, digest_size=DIGEST_BYTES).digest())
         for sender, count in self._pending:
@@ -134,7 +140,7 @@ class MessageChain:
 
 
 class Mode(IntEnum):
-    """The state of the synchronisation with the group. LEAVE and all later ones are errors."""
+    """A member's synchronisation state in its group. LEAVE and higher values are error states."""
 
     START = 0
     """Connecting: corosync has not reported the members yet."""
@@ -164,7 +170,7 @@ class Mode(IntEnum):
 
     @property
     def is_final(self) -> bool:
-        """Whether this process never rejoins the group."""
+        """Whether this is an error mode after which the process never rejoins the group."""
         return self > Mode.LEAVE
 
 
@@ -190,11 +196,14 @@ class GroupMembers:
 
     @property
     def awaiting(self) -> frozenset[Member]:
-        """The members whose state is missing."""
+        """The members that have not yet sent their STATE message in this synchronisation."""
         return self.all.difference(self.states)
 
     def add_state(self, sender: Member, state: bytes) -> None:
-        """Store a member's state; raise ProtocolError for a non-member, or for a duplicate."""
+        """Store the payload of a member's STATE message.
+
+        Raises ProtocolError if the sender is not a member, or has already sent its state.
+        """
         if sender not in self.all:
             raise ProtocolError(f"received a state from {sender}, which is not a member")
         if sender in self.states:
@@ -219,11 +228,13 @@ class PendingCallers:
 
     @property
     def oldest(self) -> int | None:
-        """The count of the first message that a caller waits for; None if there is none."""
+        """The sequence number of the oldest message that a caller waits for, or None."""
         return next(iter(self.ticket_of), None)
 
     def settle(self, count: int, result: int, repeated: Collection[int]) -> list[Answer]:
-        """Answer the caller of message ``count``, and fail the callers of earlier messages.
+        """Answer the caller of the delivered message with sequence number ``count``.
+
+        Callers of earlier messages get EBUSY, because those messages were lost.
 
         Callers of ``repeated`` (resent) messages keep waiting, because those are still in flight.
         """
@@ -238,18 +249,18 @@ class PendingCallers:
         return settled
 
     def fail(self, count: int) -> list[Answer]:
-        """Answer the caller of message ``count``, which is lost."""
+        """Return EBUSY to the caller whose message, with sequence number ``count``, was lost."""
         ticket = self.ticket_of.pop(count, None)
         return [] if ticket is None else [Answer(ticket, -EBUSY)]
 
     def fail_all(self, errno: int) -> list[Answer]:
-        """Answer all callers, since their messages are lost."""
+        """Fail all waiting callers with ``errno``, because their messages were lost."""
         lost, self.ticket_of = self.ticket_of, {}
         return [Answer(ticket, -errno) for ticket in lost.values()]
 
 
 class Core:
-    """The state of this member, which all parts of the machine share.
+    """The protocol state of this group member, shared by all parts of the state machine.
 
     Our own messages and epochs are each counted from 1 for the life of the process, also across
     rejoins.
@@ -290,12 +301,15 @@ class Core:
         return self.me is not None and self.me.node_id == self.members.coordinator_id
 
     def open_epoch(self, me: Member, now_s: int) -> None:
-        """Start a new local epoch, as every membership change does."""
+        """Create a new epoch (synchronisation id); this happens at every membership change."""
         self._epoch_count += 1
         self.epoch = Epoch(self._epoch_count, now_s & 0xFFFFFFFF, me)
 
     def abandon(self, mode: Mode, reason: str, errno: int = EBUSY) -> None:
-        """Fail all callers, leave the group and enter an error mode, unless ours is as severe."""
+        """Fail all waiting callers, leave the group, and enter the error mode ``mode``.
+
+        Does nothing if the current mode is already at least as severe.
+        """
         if mode <= self.mode:
             return
         self.log.warning("leaving the group", mode=mode.name, reason=reason)
@@ -306,7 +320,7 @@ class Core:
         self.effects.append(LeaveGroup(permanently=mode.is_final))
 
     def become_synced(self, effects: Sequence[Effect], now_s: int) -> None:
-        """Enter SYNCED, after the ``effects`` that led to it."""
+        """Enter the mode SYNCED, queue ``effects``, and notify the application if that is new."""
         was_synced = self.mode is Mode.SYNCED
         self.mode = Mode.SYNCED
         self.perform(effects, now_s)
@@ -342,11 +356,11 @@ class Core:
         return Multicast(header + payload)
 
     def multicast(self, kind: MessageType, payload: bytes, now_s: int) -> None:
-        """Multicast a protocol message (not NORMAL) in the current epoch."""
+        """Multicast a control message, tagged with the id of the current synchronisation."""
         self.effects.append(Multicast(self._state_header(kind, now_s) + payload))
 
     def multicast_all(self, kind: MessageType, payloads: Iterable[bytes], now_s: int) -> None:
-        """Multicast protocol messages in the current epoch; each is created when it is sent."""
+        """Multicast one control message per payload; each is only encoded when it is sent."""
         header = self._state_header(kind, now_s)
         self.effects.append(MulticastAll(_with_header(header, payloads)))
 
@@ -356,6 +370,9 @@ class Core:
 
 
 def _with_header(header: bytes, payloads: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the messages; mypyc would build a list from a generator expression."""
+    """Lazily yield each payload with ``header`` prepended.
+
+    This is a function because mypyc would turn a generator expression into a list.
+    """
     for payload in payloads:
         yield header + payload

@@ -16,7 +16,7 @@ from pmxcfs.tree.state import AppliedMessage
 
 @value(frozen=True, slots=True)
 class Connected:
-    """We are about to join the group as ``me``; earlier messages will not be delivered."""
+    """Event: this process is about to join the group as ``me``, and gets no earlier messages."""
 
     me: Member
 
@@ -37,7 +37,7 @@ class ConfigurationChange:
 
 @value(slots=True, unsafe_hash=True)
 class Delivered:
-    """A message, at its place in the total order. Own messages are delivered too."""
+    """Event: corosync has delivered a message in total order; it may be this node's own."""
 
     sender: Final[Member]
     data: Final[bytes]
@@ -79,7 +79,7 @@ class Multicast(Effect):
 
 @value(frozen=True, slots=True)
 class MulticastAll(Effect):
-    """Send messages in order. Each is created lazily when it is sent, to save memory.
+    """Multicast several messages in order; each is only created when sent, to save memory.
 
     Their failures are not reported, because the next ordinary message then fails as well.
     """
@@ -89,7 +89,7 @@ class MulticastAll(Effect):
 
 @value(slots=True, unsafe_hash=True)
 class Answer(Effect):
-    """Answer a local caller. ``result`` is zero, a count, or a negative errno."""
+    """Return a result to the local request ``ticket``: zero, a byte count, or a negative errno."""
 
     ticket: Final[Ticket]
     result: Final[int]
@@ -170,7 +170,7 @@ class PublishCorosyncConf(Effect):
 
 @value(frozen=True, slots=True)
 class RemoveLock(Effect):
-    """Remove this orphaned lock as soon as changes are accepted again."""
+    """Remove a lock whose acquisition was reported as failed, once changes are accepted again."""
 
     path: bytes
     entry: Entry
@@ -178,20 +178,24 @@ class RemoveLock(Effect):
 
 @value(frozen=True, slots=True)
 class ChangesDropped(Effect):
-    """Make the next ``fsync`` fail: a synchronisation dropped changes (temporary files count)."""
+    """Make the next ``fsync`` fail, because a synchronisation has discarded local changes.
+
+    Changes to temporary files count too.
+    """
 
 
 @value(frozen=True, slots=True)
 class Loss:
-    """What a later merge needs to know about a tree that lost a synchronisation.
+    """Metadata for merging a diverged local tree that was replaced by the leader's tree.
 
     Attributes:
         winners: the nodes that have the winning tree.
         winner_version: the version of that tree.
         fork: where the two trees diverged; None if that is unknown.
         undos: the undo records for the last changes of the kept tree.
-        eras: the names of the eras in the kept tree's lineage.
-        paths: the paths that it changed since the fork, and that differ in the winning tree.
+        eras: the names of the history segments (eras) that led to the replaced tree.
+        paths: the paths that the replaced tree changed after diverging, and that differ in the
+            winning tree.
         branch: the name of the era of its first change after the fork; empty if that is unknown.
     """
 
@@ -206,9 +210,9 @@ class Loss:
 
 @value(frozen=True, slots=True)
 class KeepTree(Effect):
-    """Save these entries as a kept tree before the next commit, which replaces them.
+    """Save a copy of the local tree (a *kept tree*) before the next commit replaces it.
 
-    ``loss`` is None if they belong to another cluster, so that there is nothing to merge.
+    ``loss`` is None if the tree belongs to another cluster, so that there is nothing to merge.
     """
 
     entries: tuple[Entry, ...]
@@ -235,7 +239,10 @@ class StoreCommonTree(Effect):
 
 @value(frozen=True, slots=True)
 class DropCommonTrees(Effect):
-    """Delete the common trees of these nodes, which have caught up; with ``are_all``, of all."""
+    """Delete the merge base snapshots stored for ``nodes``, which are in sync again.
+
+    With ``are_all``, delete the snapshots of all nodes.
+    """
 
     nodes: frozenset[NodeId]
     are_all: bool
@@ -243,9 +250,10 @@ class DropCommonTrees(Effect):
 
 @value(frozen=True, slots=True)
 class StorePast(Effect):
-    """Persist the state of ``Past``, which the next process passes to its ``Replica``.
+    """Persist the tree's ancestry record, which is needed to detect divergence after a restart.
 
-    It must be stored before the next commit, but after the commit of a preceding tree copy.
+    The record must be stored before the next commit. If a tree was just copied from the leader,
+    that copy must be committed first.
     """
 
     record: bytes
@@ -257,7 +265,7 @@ Delivery = tuple[int, Sequence[Effect]]
 
 @value(frozen=True, slots=True)
 class Comparison:
-    """The result of comparing all members' states.
+    """The result of comparing the states that all members sent during a synchronisation.
 
     Attributes:
         synced: the members that have the leader's state.
@@ -273,7 +281,7 @@ class Comparison:
 
 
 class Application:
-    """The state that a group replicates, as the protocol machine sees it.
+    """The interface through which the replication state machine accesses the replicated data.
 
     If a method raises ProtocolError, we leave the group and rejoin it with a full synchronisation.
     A StorageError from any of the methods makes us leave it permanently. Effects may contain Send,
@@ -310,15 +318,23 @@ class Application:
         raise NotImplementedError
 
     def on_extension(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
-        """Process an extension message (see ``wire.py``) in any mode; ignore an invalid one."""
+        """Process a message type that only this daemon knows (see ``wire.py``), in any mode.
+
+        An invalid message is ignored.
+        """
         return ()
 
     def state(self) -> bytes:
-        """Return a summary or a copy of the state for the other members; ProtocolError if none."""
+        """Return the payload of this member's STATE message: a summary or a copy of its data.
+
+        Raises ProtocolError if the state cannot be provided.
+        """
         raise NotImplementedError
 
     def compare_states(self, states: Mapping[Member, bytes]) -> Comparison:
-        """Decide which members are up to date; ``states`` has one per member, in their order.
+        """Compare the members' states, and decide which members are up to date.
+
+        ``states`` has one item per member, sorted by member.
 
         Raises:
             ProtocolError: a state is malformed.
@@ -326,7 +342,7 @@ class Application:
         raise NotImplementedError
 
     def collect_update(self, payload: bytes) -> None:
-        """Store an update until the commit; raise ProtocolError if it is malformed."""
+        """Buffer an UPDATE message until ``commit``; raise ProtocolError if it is malformed."""
         raise ProtocolError("received an update in a group that does not use updates")
 
     def commit(self, now_s: int) -> Sequence[Effect]:
@@ -350,7 +366,7 @@ class Application:
         raise NotImplementedError
 
     def on_agreed(self, now_s: int) -> Sequence[Effect]:
-        """Called when all members have our state, or are about to commit it."""
+        """Called when a synchronisation ends: all members have or are adopting our state."""
         return ()
 
     def on_synced(self, now_s: int) -> Sequence[Effect]:

@@ -50,7 +50,7 @@ REPEAT_S_MIN, REPEAT_S_MAX = 60.0, 3600.0
 
 @value(frozen=True, slots=True)
 class CurrentWait:
-    """A wait as it is shown to operators: its reason, who causes it, and its duration."""
+    """What a group is waiting for, for status output: the reason, the members, the duration."""
 
     kind: WaitKind
     waits_for: tuple[str, ...]
@@ -80,7 +80,7 @@ class Stalls:
     _warn_at_s: float = 0.0
 
     def observe(self, wait: Wait | None, passed_s: float) -> bool:
-        """Add the time since the last call; return whether the wait has just timed out."""
+        """Add ``passed_s`` to the group's waiting time; return whether it just timed out."""
         if wait != self._wait:
             self._wait, self._is_late = wait, False
             self._waited_s = self._warn_at_s = 0.0
@@ -100,11 +100,11 @@ class Stalls:
         return not was_late
 
     def waited_s(self, wait: Wait) -> float:
-        """Return the duration of the current wait."""
+        """Return for how many seconds ``wait`` has lasted; 0 if it is not the current wait."""
         return self._waited_s if wait == self._wait else 0.0
 
     def culprits(self, wait: Wait) -> list[str]:
-        """Return the names of the members that cause a wait, or "corosync" if no member does."""
+        """Return the names of the members being waited for, or "corosync" if there are none."""
         if wait.kind is WaitKind.RETURN:
             return ["this node"]
         return [
@@ -129,7 +129,10 @@ A new member's node normally appears within milliseconds.
 
 
 class StaleMembers:
-    """Detects members that are silent, and whose nodes are not in the ring.
+    """Detects stale members: dead processes that corosync still lists in the group.
+
+    A member counts as stale if it has sent nothing, and its node stays absent from corosync's
+    current membership (the ring).
 
     Attributes:
         ring: the nodes in the ring; empty while the quorum service is unavailable.
@@ -145,11 +148,11 @@ class StaleMembers:
 
     @property
     def are_suspected(self) -> bool:
-        """Whether a member is silent, and its node not in the ring."""
+        """Whether any member has sent nothing yet, while corosync does not reach its node."""
         return any(member.node_id not in self.ring for member in self.silent_s)
 
     def receive(self, member: Member) -> bool:
-        """Note a message from a member; return whether that member was considered stale."""
+        """Record that a member has sent a message; return whether it was presumed dead (stale)."""
         if member not in self.silent_s:
             return False  # all stale ones are among them
         del self.silent_s[member]
@@ -158,7 +161,7 @@ class StaleMembers:
         return was_stale
 
     def live_members(self, members: Iterable[Member]) -> tuple[Member, ...]:
-        """Return the members of a new configuration that are not stale."""
+        """Return the members after a membership change, except for those presumed dead (stale)."""
         listed = frozenset(members)
         self.found &= listed
         self.silent_s = {
@@ -169,9 +172,10 @@ class StaleMembers:
         return tuple(sorted(listed - self.found))
 
     def pass_time(self, passed_s: float, me: Member | None) -> None:
-        """Process the passing of time, and warn of members that have just become stale.
+        """Advance the timers of silent members, and warn about those now presumed dead (stale).
 
-        If our own node is missing from the ring too, that report cannot be used.
+        Nothing is done if corosync's list of reachable nodes (the ring) lacks even this node,
+        because the list is then unreliable.
         """
         if me is None or me.node_id not in self.ring:
             return
@@ -199,7 +203,7 @@ class LastChange:
         self.value: object = None
 
     def note(self, value: object, now_s: int) -> None:
-        """Record the value at ``now_s``; equal values must be the same object."""
+        """Record ``value``, and the time ``now_s`` if it has changed (compared by identity)."""
         if value is not self.value or self.since_s is None:
             self.value, self.since_s = value, now_s
 
@@ -212,7 +216,7 @@ wait for our state meanwhile."""
 class QuorumDelay:
     """Delays the events of one group until the quorum service has reported.
 
-    It needs ``pass_time``: without a clock, all events are due at once.
+    No event is delayed before the first call of ``pass_time``, since the delay could not time out.
     """
 
     def __init__(self) -> None:
@@ -247,7 +251,7 @@ class QuorumDelay:
             self._is_over |= bool(self.events)  # what follows was delivered without them
 
     def pass_time(self, passed_s: float) -> None:
-        """Advance the timer; after the timeout nothing is delayed until we rejoin."""
+        """Advance the wait for quorum. Once that times out, queued events are released."""
         self._has_clock = True
         if self.events:
             self._waited_s += passed_s
@@ -297,7 +301,9 @@ MonitorEvent = TimePassed | RingChanged | NodeListChanged
 
 
 class Monitor:
-    """Passes a group's events to the machine, delays early ones, and detects long waits.
+    """Passes a group's events to the state machine, and detects stalls.
+
+    Events that arrive before corosync has reported quorum are delayed.
 
     It needs ``TimePassed`` regularly. Without that it delays nothing, and never times out.
 
@@ -324,7 +330,10 @@ class Monitor:
 
     @property
     def allows_fast_path(self) -> bool:
-        """Whether the fast path applies: no member is silent, and no event is queued."""
+        """Whether delivered messages may bypass the monitor.
+
+        That is the case if every member has already sent a message, and no event is delayed.
+        """
         return not (self._stale.silent_s or self._delay.events)
 
     @property
@@ -337,7 +346,7 @@ class Monitor:
 
     @property
     def needs_time(self) -> bool:
-        """Whether anything is waiting, so that its duration has to be measured."""
+        """Whether a timeout is running, so that the monitor needs ``TimePassed`` events."""
         return (
             self._machine.waits_for is not None
             or self._machine.mode is not Mode.SYNCED
@@ -353,13 +362,13 @@ class Monitor:
 
     @property
     def culprits(self) -> list[str]:
-        """The names of the members that cause the current wait."""
+        """The names of the members that the group is waiting for."""
         wait = self._machine.waits_for
         return [] if wait is None else self._stalls.culprits(wait)
 
     @property
     def waiting(self) -> CurrentWait | None:
-        """The current wait."""
+        """What the group is waiting for, and for how long; None if it is not waiting."""
         wait = self._machine.waits_for
         if wait is None:
             return None
@@ -372,13 +381,13 @@ class Monitor:
 
     @property
     def ring(self) -> frozenset[NodeId]:
-        """The nodes in the ring, according to the last report."""
+        """The nodes that corosync currently reaches, as last reported by the quorum service."""
         return self._stale.ring
 
     def step(
         self, event: GroupEvent | MonitorEvent, now_s: int, *, is_quorate: bool
     ) -> list[Effect]:
-        """Process an event, unless it is delayed, and all delayed events that are due."""
+        """Process an event, or queue it until quorum is reported; also process due events."""
         machine = self._machine
         effects: list[Effect] = []
         if not isinstance(event, _GROUP_EVENTS):
@@ -388,7 +397,7 @@ class Monitor:
         return effects + self.catch_up(now_s, is_quorate=is_quorate)
 
     def catch_up(self, now_s: int, *, is_quorate: bool) -> list[Effect]:
-        """Process delayed events that are due."""
+        """Process the delayed events, if quorum has been reported or their delay has expired."""
         effects: list[Effect] = []
         for late in self._delay.due(is_quorate=is_quorate):
             effects += self._handle(self._without_stale(late), now_s)
@@ -424,7 +433,9 @@ class Monitor:
             self._effects += machine.leave("the group lists a member that no longer exists")
 
     def _rejoin_once(self, wait: Wait) -> None:
-        """Leave and rejoin once: corosync reports that even to members that missed our join.
+        """Leave and rejoin the group, at most once, if members have been silent for too long.
+
+        They may have missed this node's join, and corosync reports the new join to them.
 
         Source: docs/protocol/replication.md, "What corosync does not report".
         """
@@ -435,7 +446,11 @@ class Monitor:
         self._effects += self._machine.leave(reason, EIO)
 
     def _without_stale(self, event: GroupEvent) -> GroupEvent:
-        """Return an event without stale members."""
+        """Return the event with members that are presumed dead (stale) removed from it.
+
+        If such a member turns out to be alive by sending a message, leave the group to
+        resynchronise.
+        """
         if isinstance(event, Delivered):
             if self._stale.receive(event.sender):
                 self._effects += self._machine.leave(

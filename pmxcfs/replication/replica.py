@@ -62,7 +62,7 @@ class QuorumChanged:
 
 @value(frozen=True, slots=True)
 class VerifyDue:
-    """The checksums of all members' trees are to be compared."""
+    """Event: the periodic comparison of all members' tree checksums is due."""
 
 
 HandledEvent = GroupEvent | QuorumChanged | VerifyDue
@@ -75,7 +75,8 @@ class Replica:
     New operations are only sent while the group is in sync, since C daemons would let trees diverge
     otherwise, and never ahead of resent messages. Until then they are queued here.
 
-    ``past_record`` and ``unshared_since`` are what earlier processes have stored, see ``Past``.
+    ``past_record`` and ``unshared_since`` are the tree's ancestry as stored by an earlier process.
+    ``Past`` uses them to detect divergence.
 
     Attributes:
         application: applies messages to the tree, and counts them.
@@ -132,9 +133,10 @@ class Replica:
     def is_quorate_and_ready(self) -> bool:
         """Whether corosync has quorum, and this daemon is ready to accept changes.
 
-        It is not ready while it is a newcomer, or waits for the others (see ``StartupWait``). File
-        modes and the ``quorate`` of status files follow this; corosync's own quorum is
-        ``application.is_quorate``. Always true on a standalone node.
+        The daemon is not ready if it has never been in sync with its cluster, or is still waiting
+        for the other daemons (see ``StartupWait``). File modes and the ``quorate`` of status files
+        follow this; corosync's own quorum is ``application.is_quorate``. Always true on a
+        standalone node.
         """
         return self.startup_wait.is_complete and not self.is_newcomer
 
@@ -150,7 +152,7 @@ class Replica:
 
     @property
     def mode(self) -> Mode:
-        """The state of the synchronisation."""
+        """This node's synchronisation state in the group that replicates the tree."""
         return self._machine.mode
 
     @property
@@ -165,7 +167,7 @@ class Replica:
 
     @property
     def awaiting(self) -> frozenset[Member]:
-        """The members whose state is missing in the current synchronisation."""
+        """The members that have not yet sent their STATE message in the current synchronisation."""
         return self._core.members.awaiting if self.mode is Mode.START_SYNC else frozenset()
 
     @property
@@ -210,7 +212,7 @@ class Replica:
 
     @property
     def past_record(self) -> bytes:
-        """The serialised state of ``Past``, as ``StorePast`` would store it now."""
+        """The serialised ancestry of the tree, which is persisted to detect divergence."""
         past = self.application.past
         return b"" if past is None else past.record().record
 
@@ -228,7 +230,7 @@ class Replica:
         return effects
 
     def withdraw(self, ticket: Ticket) -> bool:
-        """Withdraw an operation that was not sent yet; return false if it was."""
+        """Remove a queued operation; return False if it has already been sent to the group."""
         kept = deque(item for item in self._held if item[0] != ticket)
         was_held = len(kept) < len(self._held)
         self._held = kept
@@ -263,7 +265,7 @@ class Replica:
         return self._finish(effects, now_s)
 
     def revert_past(self, record: bytes) -> None:
-        """Roll ``Past`` back to its last stored record, since later changes were rolled back."""
+        """Reset the tree's ancestry to the stored ``record``, after changes were rolled back."""
         if self.application.past is not None:
             self.application.restore_past(record)
 
@@ -285,7 +287,7 @@ class Replica:
         return self._finish(effects, now_s)
 
     def on_disk_writable(self, now_s: int) -> list[Effect]:
-        """Accept changes again."""
+        """Accept changes again, because the database has become writable."""
         self.application.disk = DiskState.WRITABLE
         return self._finish([], now_s)
 
@@ -294,7 +296,10 @@ class Replica:
         self._is_stopping = True
 
     def reset_for_join(self, corosync_conf: bytes, now_s: int) -> list[Effect]:
-        """Replace a tree that belongs to another cluster with a newcomer's, and keep the old one.
+        """Reset the tree so that this node can join a different cluster.
+
+        The old tree is saved to a file and replaced with a placeholder that holds
+        ``corosync_conf``.
 
         Call this only while this node is not in the group.
         """
@@ -304,24 +309,28 @@ class Replica:
 
     @property
     def may_bootstrap(self) -> bool:
-        """Whether this is a newcomer with quorum and in sync, so that ``bootstrap`` works."""
+        """Whether this node could make the first change of a new cluster (see ``bootstrap``).
+
+        It must still have the placeholder tree of a new node, have quorum, and be in sync.
+        """
         return self.is_newcomer and self.application.is_quorate and self._core.mode is Mode.SYNCED
 
     def bootstrap(self, now_s: int) -> list[Effect]:
-        """Bootstrap a cluster in which all members are newcomers, by making its first change.
+        """Make the first change of a new cluster, in which all members have placeholder trees.
 
-        Call this on one node, once no absent node can have a tree that should win.
+        Call this on one node only, and only once no absent node can have a real tree that the
+        members should copy instead.
         """
         if not self.may_bootstrap:
             return []
         return self._send(SetMtime(COROSYNC_CONF, now_s), now_s)
 
     def publication(self) -> list[Effect]:
-        """Return the effect that writes the tree's corosync.conf to the host at the start."""
+        """Return the effect that copies the tree's corosync.conf to the host at daemon startup."""
         return self.application.publication(notify=True)
 
     def _react(self, event: HandledEvent, now_s: int) -> list[Effect]:
-        """Process an event, which the monitor may have delayed."""
+        """Process a group, quorum or verification event, after any delay by the monitor."""
         if isinstance(event, QuorumChanged):
             self.application.is_quorate = event.quorate
             return []
@@ -340,7 +349,10 @@ class Replica:
         return [*before, *self._machine.step(event, now_s)]
 
     def _end_era(self, event: ConfigurationChange | Disconnected) -> list[Effect]:
-        """End the era, and note the remaining members, before any held message is applied."""
+        """Record a membership change or a disconnection in the tree's ancestry.
+
+        This must happen before any queued message is applied.
+        """
         past, me = self.application.past, self._core.me
         if past is None:
             return []
@@ -365,7 +377,10 @@ class Replica:
         return self._send_held(effects, now_s)
 
     def _update_startup_wait(self, now_s: int) -> list[Effect]:
-        """Decide whether this daemon still waits for the others, and announce any change."""
+        """Re-evaluate whether this daemon must stay read-only until it has synced with the others.
+
+        Returns the message that tells the group if that has changed.
+        """
         core = self._core
         in_sync = core.members.all if core.mode is Mode.SYNCED else frozenset()
         absent = self.monitor.ring.difference(member.node_id for member in in_sync)
@@ -375,7 +390,11 @@ class Replica:
         return self.application.announce_waiting(now_s) if is_in_group else []
 
     def _follow_claims(self, effects: list[Effect], now_s: int) -> list[Effect]:
-        """Hold back the answers to claims, and send the ECHO that decides them, or fail them."""
+        """Withhold the answers to lock and VMID acquisitions until other nodes have them.
+
+        Sends the ECHO message whose delivery confirms that, or fails the acquisitions if no
+        confirmation is possible.
+        """
         claims, mode = self._claims, self._core.mode
         effects = claims.hold_answers(effects)
         is_cut_off = self.refusal is not None or mode is Mode.START or mode.is_error
@@ -396,7 +415,9 @@ class Replica:
         return effects
 
     def _admit(self, ticket: Ticket, operation: Operation, now_s: int) -> list[Effect] | None:
-        """Send an operation or refuse it; None if it has to wait. Only this method decides that.
+        """Send or refuse a local operation, and return the effects; None if it must be queued.
+
+        This is the only place where that decision is made.
 
         Once it is sent, every member applies it, subject only to the rules of the tree.
         """
@@ -419,7 +440,7 @@ class Replica:
         return self._send(operation, now_s, ticket)
 
     def _send(self, operation: Operation, now_s: int, ticket: Ticket | None = None) -> list[Effect]:
-        """Send an operation to all members; without a group, apply it."""
+        """Multicast an operation to the group; a standalone node applies it directly instead."""
         subtype, payload = encode_operation(operation)
         core = self._core
         if not self.is_standalone or core.me is None:
@@ -440,7 +461,7 @@ class Replica:
         return True
 
     def _release(self, ticket: Ticket, operation: SetMtime, now_s: int) -> list[Effect]:
-        """Handle an mtime of 0, by which a program asks for the release of an expired lock."""
+        """Handle setting an mtime to 0, which on a lock requests its release if it has expired."""
         lock = self.memdb.tree.find(operation.path) if is_lock_path(operation.path) else None
         if lock is None or not lock.is_directory:
             return self._send(operation, now_s, ticket)

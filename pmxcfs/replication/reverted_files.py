@@ -1,4 +1,4 @@
-"""Protects a save that was in progress while a synchronisation rolled back its earlier writes."""
+"""Prevents corrupt files when a synchronisation rolls back part of a multi-step file save."""
 
 from collections import deque
 from collections.abc import Iterable, Sequence
@@ -22,7 +22,11 @@ _Stamp = tuple[Inode, int, int, int, Inode, bytes]
 
 @value(frozen=True, slots=True)
 class _Reverted:
-    """A reverted file: ``now`` is the leader's older state, and ``lost`` the acknowledged one."""
+    """A file that a synchronisation has rolled back.
+
+    ``now`` is the older state copied from the leader, and ``lost`` is the newer state that had been
+    acknowledged to the writer.
+    """
 
     now: Entry
     lost: Entry
@@ -30,7 +34,7 @@ class _Reverted:
 
 @value(frozen=True, slots=True)
 class _Rewrite:
-    """The content that a damaged file should have. It is written if the file is still ``entry``."""
+    """A pending repair: ``content`` is written to the file if it still matches ``entry``."""
 
     entry: Entry
     content: bytes
@@ -66,7 +70,9 @@ class RevertedFiles:
         self._may_have_messages_in_flight = False
 
     def begin(self, tree: Tree, changes: Iterable[Change], now_s: int) -> None:
-        """Find the files that a synchronisation has reverted; messages in flight arrive after this.
+        """Record the files whose local writes a synchronisation has just rolled back.
+
+        Messages that were in flight during the synchronisation are delivered after this call.
 
         ``changes`` lead from the old tree to the new one. ``now_s`` is a monotonic clock.
         """
@@ -90,7 +96,7 @@ class RevertedFiles:
         self._may_have_messages_in_flight = False
 
     def refuses(self, tree: Tree, operation: Operation, now_s: int) -> bool:
-        """Return whether a new local request depends on reverted content, and must not be sent.
+        """Return whether a local request must be refused because it builds on a rolled-back write.
 
         A rename is refused only once. A new request also cancels the repair of its files.
         """
@@ -133,19 +139,22 @@ class RevertedFiles:
         return has_damaged, writes
 
     def unfinished(self, tree: Tree) -> list[Write]:
-        """Return the probes that restart the repairs which another synchronisation interrupted."""
+        """Return the empty writes that restart file repairs interrupted by a synchronisation."""
         self.rewrites = {
             inode: item for inode, item in self.rewrites.items() if tree.get(inode) is not None
         }
         return [_probe(tree.path_of(inode)) for inode in self.rewrites]
 
     def _still_reverted(self, entry: Entry) -> _Reverted | None:
-        """Return the record of a reverted file, unless the file has changed since."""
+        """Return the rollback record of a file; None if there is none, or the file has changed."""
         file = self.files.get(entry.inode)
         return file if file is not None and file.now == entry else None
 
     def _begin_repair(self, operation: Operation, before: Entry, after: Entry) -> bool:
-        """If a message in flight has damaged a reverted file, record its repair and return true."""
+        """Schedule a repair if an in-flight operation has corrupted a rolled-back file.
+
+        Returns whether a repair was scheduled.
+        """
         file = self._still_reverted(before)
         if file is None:
             return False
@@ -160,7 +169,11 @@ class RevertedFiles:
         return False
 
     def _continue_repair(self, operation: Operation, before: Entry, after: Entry) -> bytes | None:
-        """Return the content to send, if this is the probe and it has found the file unchanged."""
+        """Return the content that repairs a corrupted file if it is safe to write now, else None.
+
+        It is safe if ``operation`` is the repair's probe (an empty write), and the file has not
+        changed since it was corrupted.
+        """
         item = self.rewrites.get(before.inode)
         if item is None or not isinstance(operation, Write):
             return None
@@ -183,7 +196,7 @@ class RevertedFiles:
 
 
 def _probe(path: bytes) -> Write:
-    """Return a write that changes nothing. Its delivery shows what the file contains by then."""
+    """Return an empty write, used to check at its delivery whether the file has changed."""
     return Write(path, 0, b"")
 
 

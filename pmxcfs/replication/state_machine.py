@@ -45,11 +45,12 @@ class WaitKind(Enum):
 
 @value(frozen=True, slots=True)
 class Wait:
-    """What this member waits for. Equal waits mean that there was no progress in between.
+    """Describes what blocks this member. Two equal values mean that no progress was made.
 
     Attributes:
         members: those whose message is missing; none if corosync has to act.
-        steps: a progress counter: protocol events processed, or the count of our missing message.
+        steps: a progress counter: protocol events processed, or the sequence number of this node's
+            undelivered message.
     """
 
     kind: WaitKind
@@ -91,7 +92,7 @@ class Machine:
 
     @property
     def mode(self) -> Mode:
-        """The state of the synchronisation."""
+        """This member's synchronisation state in the group."""
         return self.core.mode
 
     @property
@@ -101,7 +102,7 @@ class Machine:
 
     @property
     def waits_for(self) -> Wait | None:
-        """What blocks normal operation or a local caller; None if nothing, or in a final mode."""
+        """What this member is waiting for; None if nothing, or if it has left permanently."""
         core, members = self.core, self.core.members
         match core.mode:
             case Mode.START:
@@ -151,7 +152,7 @@ class Machine:
         return self._take_effects()
 
     def on_message(self, sender: Member, data: bytes, now_s: int) -> list[Effect]:
-        """Process a message at its place in the total order, even one of our own."""
+        """Process a message that corosync has delivered, which may be this node's own."""
         core = self.core
         if core.me is None or core.mode >= Mode.LEAVE:
             return []
@@ -209,7 +210,7 @@ class Machine:
             self.core.mode = Mode.START
 
     def _disconnect(self) -> None:
-        """Note that no messages are delivered until we connect again. An error mode stays."""
+        """Reset the state after a disconnection, and return to START unless in an error mode."""
         self._reset(None)
         if not self.mode.is_error:
             self.core.mode = Mode.START
@@ -245,7 +246,7 @@ class Machine:
             core.log.warning("dropped a message with an older protocol version", sender=sender)
 
     def _receive_state(self, sender: Member, data: bytes, now_s: int) -> None:
-        """Process a message of the protocol itself, by the table of modes and message types."""
+        """Dispatch a control message (any type but NORMAL) by its type and the current mode."""
         core, synchronisation, verification = self.core, self._synchronisation, self._verification
         header, payload = wire.decode_state(data)
         if header.type != MessageType.SYNC_START and header.epoch != core.epoch:
@@ -294,7 +295,7 @@ class Machine:
                 )
 
     def _send_failed(self, data: bytes) -> None:
-        """Note that a message was not sent, and will not be delivered."""
+        """Handle a message that could not be sent: fail its caller, or leave the group."""
         core = self.core
         if core.me is None or core.mode.is_error:
             return

@@ -1,4 +1,4 @@
-"""The status of the cluster on one node, replicated in the status group.
+"""Replicates the nodes' status values and the cluster log through the status process group.
 
 This node's values and log entries are applied locally at once, and then sent to the others. Log
 entries are queued while that is impossible, and values are resent in each synchronisation. This
@@ -37,7 +37,7 @@ STATUS_PROTOCOL_VERSION = 0
 
 @value(frozen=True, slots=True)
 class RecordMetrics(Effect):
-    """Write metrics of any node to their RRD file."""
+    """Effect: write a metrics update, from this or another node, to its RRD file."""
 
     update: Update
 
@@ -60,7 +60,7 @@ class StatusApplication(Application):
         now_s: int,
         ticket: Ticket | None = None,
     ) -> Delivery:
-        """Apply another member's message. Our own were applied before they were sent.
+        """Apply another member's status message; this node's own were applied before sending.
 
         An invalid message is logged and ignored.
         """
@@ -74,7 +74,7 @@ class StatusApplication(Application):
         return 0, ()
 
     def state(self) -> bytes:
-        """Return the whole cluster log."""
+        """Return the serialised cluster log, which members exchange in a synchronisation."""
         return self.status.log.state()
 
     def compare_states(self, states: Mapping[Member, bytes]) -> Comparison:
@@ -87,13 +87,13 @@ class StatusApplication(Application):
         )
 
     def on_members(self, members: frozenset[Member], now_s: int) -> Sequence[Effect]:
-        """Record which nodes are online; a comparison of states follows."""
+        """Record which nodes are online after a membership change."""
         self.status.log.note_time(now_s)
         self.status.learn_online({member.node_id for member in members})
         return ()
 
     def on_synced(self, now_s: int) -> Sequence[Effect]:
-        """Send this node's IP address."""
+        """Announce this node's IP address to the group once it is in sync."""
         address = self.status.own_address()
         return () if address is None else (Send(*encode_update(address)),)
 
@@ -122,7 +122,7 @@ START_PRIORITY = 6
 
 
 class StatusNode:
-    """The status of the cluster on this node, and its state in the status group.
+    """This node's copy of the cluster status, with the state machine that replicates it.
 
     Without a group, as in standalone mode, it only has the status of this node.
     """
@@ -144,7 +144,7 @@ class StatusNode:
 
     @property
     def mode(self) -> Mode:
-        """The state of the synchronisation."""
+        """This node's synchronisation state in the status group."""
         return self._machine.mode
 
     @property
@@ -154,11 +154,11 @@ class StatusNode:
 
     @property
     def waiting(self) -> CurrentWait | None:
-        """The group's current wait."""
+        """What the status group is waiting for, and for how long; None if it is not waiting."""
         return self._monitor.waiting
 
     def start_log(self, pid: Pid, now_s: int) -> None:
-        """Log the start of the daemon, since a log that is sent must not be empty."""
+        """Add a startup entry to the cluster log, since an empty log cannot be synchronised."""
         self.status.log.add(
             priority=START_PRIORITY,
             ident=START_IDENT,
@@ -173,10 +173,11 @@ class StatusNode:
         return self._finish(self._monitor.step(event, now_s, is_quorate=True), now_s)
 
     def publish(self, key: bytes, value: bytes, now_s: int) -> list[Effect]:
-        """Set a value of this node; an empty one removes it.
+        """Set one of this node's status values; an empty value removes the key.
 
         Raises:
-            OperationError: EFBIG if the value is too long, ENOMEM if it does not fit its key.
+            OperationError: EFBIG if the value is too long, ENOMEM if the value is invalid for this
+                key or exceeds a storage limit.
         """
         update = self.status.publish(key, value, now_s)
         self._unsent_updates.pop(update.key, None)

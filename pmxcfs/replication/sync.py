@@ -29,7 +29,10 @@ from pmxcfs.tree.index import Index
 
 @value(frozen=True, slots=True)
 class HeldMessage:
-    """A queued NORMAL message with its header fields; ``data`` is all of it, for resending."""
+    """An application message queued during a synchronisation, with its parsed header fields.
+
+    ``data`` is the complete encoded message, which is needed to resend it.
+    """
 
     sender: Member
     count: int
@@ -45,7 +48,7 @@ def _difference(one: int, other: int) -> int:
 
 
 def _by_count(one: HeldMessage, other: HeldMessage) -> int:
-    """Order messages by count alone, regardless of the sender, as the C daemon does."""
+    """Compare two messages by sequence number only, ignoring the sender, as the C daemon does."""
     return _difference(one.count, other.count)
 
 
@@ -64,7 +67,7 @@ class Deliveries:
     While we receive updates, the members in sync continue to apply each other's messages. We apply
     those (``_following``) right after the updates, in delivery order. All other messages
     (``_held``) wait until their sender and we have the same state. All members must apply them in
-    the same order: by count, and for equal counts in delivery order.
+    the same order: by sequence number (``count``), and for equal numbers in delivery order.
     """
 
     def __init__(self, core: Core) -> None:
@@ -102,13 +105,13 @@ class Deliveries:
             core.effects += core.callers.settle(count, result, core.repeated)
 
     def apply_held(self, message: HeldMessage, now_s: int) -> None:
-        """Apply a message that was held back."""
+        """Apply a message that was queued during a synchronisation."""
         self.apply(
             message.sender, message.count, message.subtype, message.time_s, message.data, now_s
         )
 
     def hold(self, message: HeldMessage) -> None:
-        """Hold back a message until its sender and we have the same state.
+        """Queue a message until both its sender and this node are in sync.
 
         Raises:
             ProtocolError: the sender is not a member, or too much is held already.
@@ -127,7 +130,9 @@ class Deliveries:
             insort_right(self._held, message, key=_BY_COUNT)
 
     def deliver_held(self, now_s: int) -> None:
-        """Apply held messages from members in sync, or queue them behind the updates.
+        """Apply the queued messages whose senders are now in sync.
+
+        If this node is still receiving the leader's updates, they are queued to run after those.
 
         Raises:
             ProtocolError: the application refuses a message.
@@ -147,28 +152,32 @@ class Deliveries:
         self._size_bytes = sum(map(_size_bytes, (*kept, *self._following)))
 
     def deliver_following(self, now_s: int) -> None:
-        """Apply the messages that follow the updates; raise ProtocolError if one is refused."""
+        """Apply the messages that in-sync members sent while this node was copying the leader.
+
+        Raises ProtocolError if the application refuses one of them.
+        """
         while self._following:
             self.apply_held(self._following.popleft(), now_s)
 
     def drop_following(self) -> None:
-        """Drop the messages queued behind the updates, because the update was interrupted."""
+        """Drop the messages queued to run after the leader's updates, which were interrupted."""
         self._size_bytes -= sum(map(_size_bytes, self._following))
         self._following.clear()
 
     def mark_own_uncertain(self) -> None:
-        """Mark our held messages as uncertain: members that just left may have applied them.
+        """Mark this node's queued messages as unsafe to resend, because members have just left.
 
-        After a network partition, the synchronisation may have finished on their side.
+        After a network partition, those members may have finished the synchronisation on their
+        side, and applied the messages.
         """
         if not self._core.application.is_idempotent:
             self._uncertain |= {held.count for held in self._held if held.sender == self._core.me}
 
     def send_own_again(self) -> None:
-        """Resend our own held messages for new members, and empty the queue of held messages.
+        """Resend this node's queued messages so that new members get them, and clear the queue.
 
-        Uncertain ones are not resent, and count as lost: a new member's tree may contain them
-        already, and no change may be applied twice.
+        Messages that a former member may have applied are not resent, and count as lost: a new
+        member's tree may contain them already, and no change may be applied twice.
         """
         for message in self._take_held():
             self._size_bytes -= _size_bytes(message)
@@ -177,7 +186,7 @@ class Deliveries:
         self._uncertain.clear()
 
     def clear(self) -> None:
-        """Drop all messages."""
+        """Drop all queued messages."""
         self._held.clear()
         self._following.clear()
         self._uncertain.clear()
@@ -198,14 +207,14 @@ class Deliveries:
 
 
 def _size_bytes(message: HeldMessage) -> int:
-    """Return the approximate memory of a held message."""
+    """Return the approximate memory usage of a queued message, in bytes."""
     return len(message.data) + _OVERHEAD_BYTES
 
 
 class Synchronisation:
     """The steps from a membership change until all members have the same state.
 
-    All of them raise ProtocolError where we cannot go on and must leave the group.
+    Each method raises ProtocolError if this node cannot continue and must leave the group.
     """
 
     def __init__(self, core: Core, deliveries: Deliveries) -> None:
@@ -229,7 +238,7 @@ class Synchronisation:
             self._deliveries.deliver_held(now_s)
 
     def answer_sync_start(self, sender: Member, epoch: Epoch, now_s: int) -> None:
-        """Adopt the epoch of a SYNC_START, and send our state in it."""
+        """Reply to SYNC_START: adopt its epoch (synchronisation id), and send this node's state."""
         core = self._core
         if sender.node_id != core.members.coordinator_id:
             core.log.warning(
@@ -244,7 +253,10 @@ class Synchronisation:
         core.multicast(MessageType.STATE, state, now_s)
 
     def gather_state(self, sender: Member, state: bytes, now_s: int) -> None:
-        """Store a member's state; after the last one, compare them, and send any updates."""
+        """Store a member's STATE message; once all have arrived, compare the states.
+
+        If this node turns out to be the leader, it sends the updates that the others need.
+        """
         core, members = self._core, self._core.members
         members.add_state(sender, state)
         if members.awaiting:
@@ -273,7 +285,10 @@ class Synchronisation:
         core.application.drop_sync()
 
     def release(self, now_s: int) -> None:
-        """Handle UPDATE_COMPLETE while in sync: apply the messages held for the updated members."""
+        """Handle UPDATE_COMPLETE on a member that was already in sync.
+
+        All members are up to date now, so the messages queued from the outdated ones are applied.
+        """
         core = self._core
         core.members.synced = core.members.all
         core.perform(core.application.on_agreed(now_s), now_s)
@@ -297,7 +312,7 @@ def _name_of_epoch(core: Core) -> bytes:
 
 
 class Verification:
-    """The hourly comparison of checksums: the ids of its requests, and our last checksum.
+    """Runs the hourly check that all members' trees have the same checksum.
 
     Requests are numbered for the life of the process, also across rejoins.
     """
@@ -321,12 +336,12 @@ class Verification:
         self._core.multicast(MessageType.VERIFY_REQUEST, payload, now_s)
 
     def cancel(self) -> None:
-        """Forget the last request and its checksum."""
+        """Abandon the checksum verification that is in progress, if any."""
         self._last_id = self._request_count
         self._epoch = None
 
     def take_checksum(self, sender: Member, epoch: Epoch, payload: bytes, now_s: int) -> None:
-        """Compute our checksum for a request, and send it if the request is ours.
+        """Handle VERIFY_REQUEST: compute the local checksum, and send it if this node asked.
 
         Raises:
             ProtocolError: the request is malformed.

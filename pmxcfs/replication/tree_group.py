@@ -56,7 +56,7 @@ TREE_PROTOCOL_VERSION = 1
 
 
 class DiskState(Enum):
-    """Whether this node's database stores changes."""
+    """Whether this node's database is writable, temporarily unwritable, or has failed."""
 
     WRITABLE = auto()
     REFUSING = auto()
@@ -69,10 +69,10 @@ class TreeApplication(Application):
     """Applies the group's messages to the tree, and synchronises trees when members join.
 
     Attributes:
-        is_standalone: whether there is no group, so that no synchronisation ever comes.
+        is_standalone: whether this node runs without a cluster, and so never synchronises.
         past: the tree's ancestry, for detecting divergence; None on a host that is in no cluster.
         startup_wait: whether this daemon still waits for the others, and which of them wait too.
-        claims: the claims of local callers that wait for an ECHO.
+        claims: the local lock and VMID acquisitions that other nodes may not have received yet.
         applied: the number of applied operations of all nodes.
         applied_bytes: the bytes that they wrote.
     """
@@ -112,7 +112,7 @@ class TreeApplication(Application):
         now_s: int,
         ticket: Ticket | None = None,
     ) -> Delivery:
-        """Apply an operation of ``sender``, with the sender's time ``time_s``.
+        """Apply a delivered operation to the tree, using the sender's timestamp ``time_s``.
 
         Raises:
             ProtocolError: the message is malformed, or this node is not quorate.
@@ -164,7 +164,7 @@ class TreeApplication(Application):
         return result, effects
 
     def _truncate_message(self, operation: Write) -> list[Effect]:
-        """Return a write that resets a file with a size, but without content, to size 0.
+        """Return an empty write that resets a file to size 0 if it has a size but no content.
 
         A C daemon creates such a file when a program extends an empty one by truncation. It crashes
         when that is read, and cannot copy the file from a node with this daemon. An empty write
@@ -181,16 +181,19 @@ class TreeApplication(Application):
         return [Send(*encode_operation(Write(operation.path, 0, b"")))]
 
     def echo(self, now_s: int) -> Multicast:
-        """Return an ECHO. Its delivery proves that corosync's token has since passed all nodes."""
+        """Return an ECHO message, whose delivery proves that all nodes got earlier messages."""
         self._echoed = (self._chain.era, self.memdb.tree.root.version)
         self._has_unannounced_copy = False
         return _extension(wire.MessageType.ECHO, wire.encode_echo(*self._echoed), now_s)
 
     @property
     def lacks_echo(self) -> bool:
-        """Whether an ECHO is due: the others may lack changes, and none is in flight to confirm.
+        """Whether an ECHO message must be sent to confirm that other nodes have all changes.
 
-        An ECHO after a tree copy also lets them delete the common tree stored for this node.
+        That is the case if some changes are unconfirmed, and no ECHO was sent for this version yet.
+
+        An ECHO is also due after this node has copied the leader's tree. It tells the other nodes
+        that they can delete the merge base stored for this node.
         """
         version = self.memdb.tree.root.version
         is_unconfirmed = self.past is not None and self.past.absences.is_unconfirmed(version)
@@ -198,9 +201,10 @@ class TreeApplication(Application):
         return is_due and self._echoed != (self._chain.era, version)
 
     def announce_waiting(self, now_s: int, *, is_new_group: bool = False) -> list[Effect]:
-        """Return a WAITING message if this daemon has begun or ceased to wait for the others.
+        """Return a WAITING message if this daemon's read-only startup wait has begun or ended.
 
-        It is repeated for a new group, whose members may not have received the last one.
+        A daemon that is still waiting repeats the message after a membership change
+        (``is_new_group``), since new members have not received it.
         """
         is_waiting = not self.startup_wait.is_complete
         if is_waiting == self._has_announced_waiting and not (is_waiting and is_new_group):
@@ -211,7 +215,7 @@ class TreeApplication(Application):
         return [_extension(wire.MessageType.WAITING, bytes([is_waiting]), now_s)]
 
     def on_extension(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
-        """Process an extension message. Ignore a malformed one, as other daemons ignore all."""
+        """Process a LINEAGE, WAITING or ECHO message; a malformed one is ignored."""
         past, chain = self.past, self._chain
         if past is None:
             return ()
@@ -230,11 +234,13 @@ class TreeApplication(Application):
         return ()
 
     def state(self) -> bytes:
-        """Return the index of the current tree."""
+        """Return the tree's encoded index (a digest per entry), which the members compare."""
         return index_of(self.memdb.tree).encode()
 
     def compare_states(self, states: Mapping[Member, bytes]) -> Comparison:
-        """Choose the leader; if it is this node, send what the others lack.
+        """Choose the member whose tree all will copy (the leader), from the members' indexes.
+
+        If this node is the leader, the result includes the entries that the other members lack.
 
         Raises:
             ProtocolError: a member sent something that is not an index.
@@ -258,7 +264,7 @@ class TreeApplication(Application):
         return Comparison(synced=synced, leader=leader, updates=_updates_of(wanted))
 
     def collect_update(self, payload: bytes) -> None:
-        """Store an entry from the leader until the commit.
+        """Buffer a tree entry received from the leader until ``commit`` applies all of them.
 
         Raises:
             ProtocolError: the payload is malformed, or there are more than a tree can have.
@@ -306,7 +312,7 @@ class TreeApplication(Application):
         ]
 
     def reset_for_join(self, corosync_conf: bytes, now_s: int) -> list[Effect]:
-        """Save the tree as a kept tree, and replace it with a newcomer's tree."""
+        """Save the tree to a file, and replace it with the placeholder tree of a joining node."""
         old = self.memdb.tree
         tree, changes = reset_for_join(old, corosync_conf)
         self.memdb.replace(tree, now_s)
@@ -316,7 +322,7 @@ class TreeApplication(Application):
         return [kept, Commit(changes, is_copy=True), InvalidateAll(), *forgotten]
 
     def restore_past(self, record: bytes) -> Past:
-        """Rebuild ``Past`` from a stored record and the current tree, as a new process would."""
+        """Reload the tree's ancestry (``Past``) from a stored record, as a restart would."""
         past = Past(self.memdb.tree, record)
         past.cluster_size = 0 if self.past is None else self.past.cluster_size
         self.past = past
@@ -333,7 +339,11 @@ class TreeApplication(Application):
         return tree_checksum(self.memdb.tree)
 
     def on_members(self, members: frozenset[Member], now_s: int) -> Sequence[Effect]:
-        """Handle a membership change: send WAITING and LINEAGE as needed, ahead of our STATE."""
+        """Handle a membership change: return the messages that must precede this node's STATE.
+
+        They announce that this daemon is still read-only (WAITING), and its tree's ancestry
+        (LINEAGE).
+        """
         self._members = members
         self.startup_wait.waiting_members &= members
         effects = self.announce_waiting(now_s, is_new_group=True)
@@ -345,14 +355,14 @@ class TreeApplication(Application):
         return effects
 
     def on_agreed(self, now_s: int) -> Sequence[Effect]:
-        """Note that all members have our tree, or are about to commit it."""
+        """Record in the tree's ancestry that all members now have this tree, or are copying it."""
         if self.past is None or self.me is None:
             return ()
         others = _nodes_of(self._members) - {self.me.node_id}
         return self.past.note_agreement(others, self._winners & others)
 
     def on_synced(self, now_s: int) -> Sequence[Effect]:
-        """Rewrite the files that still lack content after an earlier synchronisation."""
+        """Resume repairing the files whose content an earlier synchronisation rolled back."""
         writes = self.reverted.unfinished(self.memdb.tree) if self.is_quorate else []
         return [Send(*encode_operation(write)) for write in writes]
 
@@ -395,7 +405,7 @@ def _rewrite_messages(writes: Iterable[Write]) -> Iterator[Send]:
 
 
 def touches_corosync_conf(operation: Operation) -> bool:
-    """Whether an operation makes the nodes publish corosync.conf."""
+    """Whether an operation changes corosync.conf, so that each node must update its host copy."""
     if isinstance(operation, (Create, Write)):
         return operation.path == COROSYNC_CONF
     return isinstance(operation, Rename) and operation.target == COROSYNC_CONF

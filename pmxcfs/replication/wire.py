@@ -51,7 +51,10 @@ class MessageType(IntEnum):
 
 @value(frozen=True, slots=True)
 class Epoch:
-    """The identifier of a synchronisation: the owner's ``counter``-th configuration change.
+    """The identifier of a synchronisation.
+
+    It names the member that created it (``owner``), and how many membership changes that member has
+    seen (``counter``).
 
     16 bytes: counter, time, node id and process id, u32 each. Epochs are equal if all of them are.
     """
@@ -70,7 +73,7 @@ class Epoch:
 
 @value(frozen=True, slots=True)
 class StateHeader:
-    """The header of a protocol message (any type but NORMAL). ``type`` may be unknown."""
+    """The header of a control message (any type but NORMAL); ``type`` may be an unknown number."""
 
     type: int
     protocol_version: int
@@ -86,19 +89,19 @@ class StateHeader:
 
 
 def is_normal(data: bytes) -> bool:
-    """Whether a message begins like an application message; it may still be malformed."""
+    """Whether a message has the type NORMAL (application data); the rest is not validated."""
     return data[:2] == _TYPE.pack(MessageType.NORMAL)
 
 
 def encode_normal(subtype: int, protocol_version: int, time_s: int, count: int) -> bytes:
-    """Encode the header of an application message; ``count`` numbers its sender's messages."""
+    """Encode the header of an application message; ``count`` is the sender's sequence number."""
     return _NORMAL.pack(0, subtype, protocol_version, time_s & _U32_MAX, count)
 
 
 def encode_extension(
     kind: MessageType, protocol_version: int, time_s: int, payload: bytes
 ) -> bytes:
-    """Encode an extension message."""
+    """Encode an extension message, which has an all-zero epoch so that C daemons ignore it."""
     return _STATE.pack(int(kind), 0, protocol_version, time_s & _U32_MAX, 0, 0, 0, 0) + payload
 
 
@@ -108,21 +111,25 @@ def extension_payload(data: bytes) -> bytes | None:
 
 
 def encode_echo(era: int, version: int) -> bytes:
-    """Encode the payload of ECHO (16 bytes), which only has a meaning for its sender."""
+    """Encode an ECHO payload (16 bytes): the sender's synchronisation count and tree version.
+
+    Only the sender interprets the payload, when its own message is delivered back to it.
+    """
     return _ECHO.pack(era, version)
 
 
 def decode_echo(payload: bytes) -> tuple[int, int]:
-    """Return the era and the version in an ECHO (16 bytes)."""
+    """Return the sender's synchronisation count (era) and tree version from an ECHO payload."""
     _require(len(payload) == _ECHO.size, payload, "echo")
     era, version = _ECHO.unpack(payload)
     return era, version
 
 
 def header_of(data: bytes) -> tuple[int, int, int, int, int]:
-    """Return type, subtype, protocol version, time and, for an application message, its count.
+    """Return a message's type, subtype, protocol version, time and sequence number.
 
-    The count is -1 if the message is too short to have one.
+    The sequence number is only meaningful for an application message. It is -1 if the message is
+    too short to have one.
     """
     if len(data) >= NORMAL_BYTES:
         return _NORMAL.unpack_from(data)
@@ -152,7 +159,7 @@ def decode_verify_request(payload: bytes) -> int:
 
 
 def encode_verify(request_id: int, checksum: bytes) -> bytes:
-    """Encode the payload of VERIFY (40 bytes); ``checksum`` has 32."""
+    """Encode the payload of VERIFY (40 bytes): the request id, and the 32-byte checksum."""
     return _VERIFY.pack(request_id, checksum)
 
 

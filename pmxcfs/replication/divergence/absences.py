@@ -1,7 +1,8 @@
 """Records the tree version at which each absent node left the group.
 
-This decides for which nodes a common tree (a candidate merge base) has to be stored. It is also our
-only record of a winning node that does not send its lineage, such as a C daemon.
+These records determine for which nodes a snapshot must be stored as a candidate merge base. They
+are also the only way to estimate where the trees diverged if the other node does not send its
+tree's ancestry (lineage), as is the case with the C daemon.
 """
 
 from collections.abc import Mapping
@@ -36,7 +37,7 @@ class Absences:
         self._have_returned = False
 
     def is_unconfirmed(self, version: int) -> bool:
-        """Whether a node in sync may not have received everything up to this version yet."""
+        """Whether any in-sync node is not yet confirmed to have all changes up to ``version``."""
         return bool(self.in_sync) and (self._have_returned or self.confirmed < version)
 
     def confirm(self, version: int) -> None:
@@ -49,7 +50,7 @@ class Absences:
                 self.left.pop(node_id, None)
 
     def note_members(self, nodes: AbstractSet[NodeId], version: int) -> None:
-        """Process a membership change at a tree version; ``nodes`` are the other members now."""
+        """Record the tree version at which nodes have left; ``nodes`` are the other members now."""
         for node_id in self.in_sync - nodes:
             # A node that leaves again before its rejoin was confirmed keeps its old lower bound.
             earlier = self.left.get(node_id)
@@ -57,22 +58,23 @@ class Absences:
         self.in_sync = self.in_sync & nodes
 
     def note_agreement(self, nodes: AbstractSet[NodeId]) -> None:
-        """Record that a synchronisation has given these other nodes our tree, or is about to."""
+        """Mark ``nodes`` as in sync: they have this node's tree, or are copying it."""
         for node_id in nodes - self.in_sync:
             self.left.setdefault(node_id, self.left[OTHERS])
             self._have_returned = True
         self.in_sync = nodes
 
     def note_copy(self, version: int) -> None:
-        """Record that our tree was replaced by the leader's, so it has no unreplicated changes."""
+        """Record that the local tree was replaced by the leader's, so no change is local-only."""
         self.confirmed = version
         # This can make ``certain`` exceed ``possible``; ``seen_with`` skips such records.
         self.left = {node: Fork(version, fork.possible) for node, fork in self.left.items()}
 
     def seen_with(self, nodes: AbstractSet[NodeId]) -> int:
-        """Return the highest version that one of these absent nodes is known to have received.
+        """Return the highest tree version that any of these absent nodes is known to have had.
 
-        Nodes that left before we copied a newer tree do not count. The result is 0 if none counts.
+        Nodes that left before this node copied a newer tree are ignored. The result is 0 if all are
+        ignored.
         """
         forks = [self.left.get(node, self.left[OTHERS]) for node in nodes]
         return max((fork.certain for fork in forks if fork.certain <= fork.possible), default=0)

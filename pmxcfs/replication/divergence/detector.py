@@ -1,8 +1,9 @@
 """Detects whether this node's tree has diverged from the one that replaces it, and where.
 
-Both keeping and merging depend on the *fork*: the version at which our tree and the winning tree
-diverged. If that is our latest version, this node has merely missed changes. Otherwise its tree is
-saved as a kept tree, and the tree at the fork is the merge base.
+In a synchronisation, all members copy one *winning* tree. Saving the local tree and merging it
+later both depend on the *fork*: the version at which our tree and the winning tree diverged. If
+that is our latest version, this node has merely missed changes. Otherwise its tree is saved as a
+kept tree, and the tree at the fork is the merge base.
 
 The fork is computed from the lineages of both trees (``lineage.py``). If the winners do not send
 theirs, or there is a gap, it is estimated from the version at which they left (``absences.py``).
@@ -59,7 +60,9 @@ LOST_PATHS_LOGGED_MAX: Final = 20
 
 @value(frozen=True, slots=True)
 class _ForkEstimate:
-    """The fork, estimated separately for its two uses, which need different certainty.
+    """Two estimates of the version range in which the local and the leader's tree diverged.
+
+    Building a merge base and finding lost changes need different degrees of certainty.
 
     Attributes:
         for_base: the range from which the merge base is built; None if there is no reliable one.
@@ -72,7 +75,10 @@ class _ForkEstimate:
 
 
 class Past:
-    """The ancestry of this node's tree: its lineage, when other nodes left, and a short undo log.
+    """Tracks the ancestry of this node's tree, to detect divergence in a synchronisation.
+
+    It holds the tree's lineage (a list of *eras*, the periods between membership changes), the
+    versions at which other nodes left, and a short undo log.
 
     The methods are called in this cycle:
 
@@ -120,7 +126,11 @@ class Past:
 
     @property
     def _knows_all(self) -> bool:
-        """Whether every node has been in sync with this one. In the count, OTHERS stands for us."""
+        """Whether every configured node has been in sync with this one at some time.
+
+        The placeholder ``OTHERS`` adds one to the number of known nodes, which accounts for this
+        node itself.
+        """
         return len(self.absences.in_sync | self.absences.left.keys()) >= self.cluster_size > 0
 
     def has_met(self, node_id: NodeId) -> bool:
@@ -128,7 +138,7 @@ class Past:
         return self._has_met_all or node_id in self.absences.in_sync | self.absences.left.keys()
 
     def record(self) -> StorePast:
-        """Return the effect that persists this state for the next process."""
+        """Return the effect that persists the tree's ancestry, so that it survives a restart."""
         self._has_met_all |= self._knows_all
         facts = {
             "has_met_all": self._has_met_all,
@@ -139,10 +149,13 @@ class Past:
         return StorePast(json.dumps(facts).encode() + b"\n" + encode_lineage(self.lineage))
 
     def begin_era(self, agreement: bytes, tree: Tree, changes: Sequence[Change]) -> list[Effect]:
-        """Begin an era. ``tree`` already contains its first ``changes``; call ``note_change`` next.
+        """Begin a new era (history segment) at the first change after a synchronisation.
+
+        ``tree`` already contains ``changes``; call ``note_change`` next.
 
         Nodes that have left since the previous change will not receive these changes. So the tree
-        as it was before them is stored as a common tree: a candidate merge base for these nodes.
+        as it was before them is stored as a snapshot (*common tree*), a candidate merge base for
+        these nodes.
         """
         version, absences = self.lineage.version, self.absences
         name = self.lineage.begin(agreement)
@@ -162,7 +175,7 @@ class Past:
         return effects
 
     def note_change(self, changes: Sequence[Change], version: int) -> None:
-        """Record the changes of one operation, and the version that they have led to."""
+        """Add one operation's changes to the lineage and undo log; ``version`` is the new one."""
         self.lineage.note(changes, version)
         undo_log = self._undo_log
         undo_log.append((version, changes))
@@ -171,7 +184,7 @@ class Past:
             self._undo_log_bytes -= _replaced_bytes(undo_log.popleft()[1])
 
     def note_caught_up(self, node_id: NodeId) -> Sequence[Effect]:
-        """Record that a node has proved that it has our tree; drop its common trees."""
+        """Record that a node has this node's tree, and drop the merge bases stored for it."""
         if node_id in self._caught_up or node_id not in self.absences.in_sync:
             return ()
         self._caught_up.add(node_id)
@@ -182,7 +195,9 @@ class Past:
         return (DropCommonTrees(frozenset([node_id]), are_all),)
 
     def end_era(self, others: AbstractSet[NodeId] | None, *, saw_end: bool) -> list[Effect]:
-        """End the era, because the membership has changed, or this node has left the group.
+        """Close the current era (history segment), and return the effect that persists it.
+
+        Call this when the membership has changed, or this node has left the group.
 
         Args:
             others: the other nodes in the group now. None if this process is stopping: corosync
@@ -199,13 +214,17 @@ class Past:
         return [self.record()]
 
     def receive(self, node_id: NodeId, lineage: bytes) -> None:
-        """Store the lineage that another member has sent, until the synchronisation is over."""
+        """Store another member's encoded tree ancestry until the synchronisation is complete."""
         self._received_lineages[node_id] = lineage
 
     def note_agreement(
         self, others: AbstractSet[NodeId], equal: AbstractSet[NodeId]
     ) -> list[Effect]:
-        """Record that ``others`` have our tree or are copying it; ``equal`` ones already had it."""
+        """Record a completed synchronisation, and return the effects that persist the result.
+
+        The nodes in ``others`` have this node's tree or are copying it. Those in ``equal`` already
+        had it before the synchronisation.
+        """
         self.lineage.take(self._received_eras_of(self.lineage))
         self._received_lineages.clear()
         self.absences.note_agreement(others)
@@ -215,7 +234,10 @@ class Past:
     def note_copy(
         self, ours: Tree, theirs: Tree, winners: frozenset[NodeId], me: NodeId, now_s: int
     ) -> list[Effect]:
-        """Record that the winning tree replaces ours; keep ours if that would lose changes.
+        """Check for divergence when the leader's tree (``theirs``) replaces the local one.
+
+        If local changes would be lost, the local tree is saved for a later merge. ``winners`` are
+        the nodes that already have the leader's tree.
 
         Returns:
             The effects to perform before the copy is committed.
@@ -287,7 +309,11 @@ class Past:
     def _estimate(
         self, ours: Tree, theirs: Tree, by_lineage: Fork, winners: frozenset[NodeId], me: NodeId
     ) -> _ForkEstimate:
-        """Estimate the fork from incomplete lineages, the trees, and when the winners left."""
+        """Estimate where the two trees diverged when their recorded ancestry is incomplete.
+
+        The estimate also uses the trees' content, and the versions at which the nodes that have the
+        leader's tree (``winners``) left.
+        """
         version = ours.root.version
         # The lower bound from hard evidence: the lineages, or an entry identical in both trees.
         proven = max(by_lineage.certain, last_proven(ours, theirs, by_lineage.possible))
@@ -321,7 +347,7 @@ class Past:
         return _ForkEstimate(for_base=base, at_risk=likely)
 
     def _received_eras_of(self, lineage: Lineage) -> Iterable[Era]:
-        """Return the eras that other members have sent for the tree with this lineage."""
+        """Return the history segments received from members whose tree matches ``lineage``."""
         eras: list[Era] = []
         for data in self._received_lineages.values():
             try:
@@ -335,14 +361,20 @@ class Past:
 
 
 def _narrowed(fork: Fork, ours: Tree, theirs: Tree) -> Fork:
-    """Raise the lower bound of a range to the last entry that is identical in both trees."""
+    """Narrow the version range in which two trees diverged, using the entries they share.
+
+    The lower bound is raised to the version of the newest entry that is identical in both trees.
+    """
     if fork.certain >= fork.possible:  # it is known exactly
         return fork
     return Fork(max(fork.certain, last_proven(ours, theirs, fork.possible)), fork.possible)
 
 
 def _restore(record: bytes, lineage: Lineage) -> tuple[Mapping[NodeId, Fork], bool] | None:
-    """Restore ``lineage`` from a record; return ``Absences.left``, and whether all nodes were met.
+    """Restore ``lineage`` from the ancestry record that an earlier process has stored.
+
+    Returns the versions at which other nodes left, and whether every configured node has been in
+    sync with this one.
 
     The result is None if the record is invalid or belongs to another tree. The tree may be behind
     the record after a power failure, and ahead of it if the process died during an open era.
@@ -385,12 +417,15 @@ def _restore(record: bytes, lineage: Lineage) -> tuple[Mapping[NodeId, Fork], bo
 
 
 def _is_worth_keeping(path: bytes) -> bool:
-    """Whether a merge would restore or report a path. It ignores locks and temporary files."""
+    """Whether losing a change to this path justifies saving the diverged tree for a merge.
+
+    Locks and temporary files do not.
+    """
     return is_merged(path) or path == COROSYNC_CONF
 
 
 def _last_made_in_a_cluster(tree: Tree) -> int:
-    """Return the last version of a cluster's tree before ``pmxcfs -l`` changed it."""
+    """Return the tree's version before any changes made in local mode (``pmxcfs -l``)."""
     # Changes made in local mode have the writer 0.
     if tree.root.writer:
         return tree.root.version

@@ -41,12 +41,15 @@ _U32_MAX: Final = 2**32 - 1
 
 @value(frozen=True, slots=True)
 class Era:
-    """The changes between two membership changes, from version ``began_at`` to ``ended_at``.
+    """A period of a tree's history: the changes made between two membership changes.
+
+    It covers the tree versions from ``began_at`` to ``ended_at``.
 
     Attributes:
         saw_end: whether the node applied everything that corosync delivered in this era. If it
             stopped or crashed earlier, it has merely missed the rest.
-        fingerprints: those of the last tree states, ending with the state at ``ended_at``.
+        fingerprints: cheap checksums of the last tree states, ending with the state at
+            ``ended_at``.
     """
 
     name: bytes
@@ -56,12 +59,12 @@ class Era:
     fingerprints: tuple[int, ...]
 
     def fingerprint_at(self, version: int) -> int | None:
-        """Return the fingerprint of the state at a version, if it is known."""
+        """Return the tree's checksum (fingerprint) at ``version``; None if it was not recorded."""
         place = len(self.fingerprints) - 1 - (self.ended_at - version)
         return self.fingerprints[place] if 0 <= place < len(self.fingerprints) else None
 
     def until(self, version: int) -> "Era":
-        """Return this era without the changes after a version."""
+        """Return a copy of this history segment (era), truncated to end at ``version``."""
         if version >= self.ended_at:
             return self
         fingerprints = self.fingerprints[: version - self.ended_at]
@@ -69,7 +72,9 @@ class Era:
 
 
 class Lineage:
-    """The sequence of eras that produced a tree, with gaps where other programs have changed it.
+    """The ancestry of a tree, as a list of eras (periods between two membership changes).
+
+    The list has gaps where another program has changed the tree.
 
     Attributes:
         eras: those that have ended, the oldest first. Eras without a change are left out.
@@ -86,7 +91,11 @@ class Lineage:
         self._fingerprints: deque[int] = deque(maxlen=FINGERPRINTS_MAX)
 
     def begin(self, agreement: bytes) -> bytes:
-        """Begin the era of a synchronisation, before its first change; return its name."""
+        """Begin a new era (history segment) and return its name.
+
+        Call this before recording the first change after a synchronisation. The name is derived
+        from ``agreement``, which identifies that synchronisation.
+        """
         self.current = name = blake2b(agreement, digest_size=8).digest()
         self._began_at = self.version
         self._fingerprints.clear()
@@ -94,7 +103,7 @@ class Lineage:
         return name
 
     def note(self, changes: Sequence[Change], version: int) -> None:
-        """Record the changes of one operation, and the version that they have led to."""
+        """Update the tree's version and checksum (fingerprint) with one operation's changes."""
         total = self.fingerprint
         for change in changes:
             total += _share_of(change.after) - _share_of(change.before)
@@ -104,20 +113,23 @@ class Lineage:
         self._fingerprints.append(self.fingerprint)
 
     def end(self, *, saw_end: bool) -> None:
-        """End the current era, if there is one."""
+        """Close the current era (history segment), if any, and append it to the list of eras."""
         if self.current is not None:
             self.take(self.all_eras(saw_end=saw_end))
             self.current = None
 
     def all_eras(self, *, saw_end: bool = False) -> list[Era]:
-        """Return the eras, with the current one as if it ended now."""
+        """Return all eras (history segments), including the open one up to the current version."""
         if self.current is None:
             return self.eras
         fingerprints = tuple(self._fingerprints)
         return [*self.eras, Era(self.current, self._began_at, self.version, saw_end, fingerprints)]
 
     def take(self, eras: Iterable[Era]) -> None:
-        """Merge in eras of this tree, keeping the more detailed record of each; prune old ones."""
+        """Merge other records of this tree's eras (history segments) into the lineage.
+
+        Of two records of the same era, the more detailed one is kept. Old eras are pruned.
+        """
         by_name = {era.name: era for era in self.eras}
         for era in eras:
             if era.name not in by_name or _detail_of(era) > _detail_of(by_name[era.name]):
@@ -128,15 +140,18 @@ class Lineage:
 
 
 def until(eras: Iterable[Era], version: int) -> list[Era]:
-    """Return the eras without the changes after a version."""
+    """Return the eras (history segments) truncated so that none extends past ``version``."""
     return [era.until(version) for era in eras if era.began_at < min(version, era.ended_at)]
 
 
 def fork_of(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> tuple[Fork, bool]:
-    """Return where our tree, which is at ``version``, diverged from another one.
+    """Return the version range in which two trees diverged, given the ancestry of both.
 
-    The second result says whether the eras cover both trees. If not, one lineage has a gap right
-    after ``Fork.certain``, and the trees may have been identical for longer.
+    ``version`` is the current version of the local tree.
+
+    The second result says whether the recorded ancestry was sufficient to decide. If not, one
+    lineage has a gap right after ``Fork.certain``, and the trees may have been identical for
+    longer.
     """
     fork, is_complete = _fork_by_eras(ours, theirs, version)
     if fork.certain < fork.possible:
@@ -152,7 +167,7 @@ def fork_of(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> tuple[F
 
 
 def _recent_fingerprint(eras: Sequence[Era], version: int) -> int | None:
-    """Return the fingerprint at a version, if one of the recent eras has it."""
+    """Return the tree's checksum at ``version``; None if no recent history segment has it."""
     for era in eras[-RECENT_ERAS:]:
         if (fingerprint := era.fingerprint_at(version)) is not None:
             return fingerprint
@@ -160,7 +175,7 @@ def _recent_fingerprint(eras: Sequence[Era], version: int) -> int | None:
 
 
 def _fork_by_eras(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> tuple[Fork, bool]:
-    """Like ``fork_of``, but assume that eras with different names have different changes."""
+    """Like ``fork_of``, but assume that differently named history segments always differ."""
     certain, possible = 0, version
     by_name = {era.name: era for era in theirs}
     # Find the newest era in both lineages. If the trees diverged within it, that is the result.
@@ -182,7 +197,7 @@ def _fork_by_eras(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> t
 
 
 def _compare(one: Era, other: Era) -> tuple[int, int | None]:
-    """Compare two nodes' records of the same era.
+    """Compare two nodes' records of the same era (period between two membership changes).
 
     Returns:
         The version up to which they are certainly identical, and the one after which they differ.
@@ -204,12 +219,15 @@ def _compare(one: Era, other: Era) -> tuple[int, int | None]:
 
 
 def fingerprint_of(tree: Tree) -> int:
-    """Return the fingerprint of a tree (32 bits)."""
+    """Return a tree's fingerprint: a 32-bit checksum that can be updated incrementally."""
     return sum(_share_of(entry) for entry in tree.entries()) & _U32_MAX
 
 
 def _share_of(entry: Entry | None) -> int:
-    """Return an entry's term in the fingerprint. Hashing all content would slow every write."""
+    """Return an entry's contribution to the tree's checksum (fingerprint).
+
+    Only the metadata and the end of the content are hashed, to keep writes fast.
+    """
     if entry is None or entry.inode == ROOT_INODE:
         return 0
     fields = _ENTRY.pack(
@@ -227,7 +245,7 @@ def _brief(era: Era) -> Era:
 
 
 def encode_lineage(lineage: Lineage) -> bytes:
-    """Encode version and fingerprint of a tree, and its eras: less than 48 KiB."""
+    """Serialise a tree's ancestry: version, checksum and history segments (under 48 KiB)."""
     parts = [_HEAD.pack(lineage.version, lineage.fingerprint)]
     for era in lineage.all_eras():
         count = len(era.fingerprints)
@@ -237,7 +255,10 @@ def encode_lineage(lineage: Lineage) -> bytes:
 
 
 def decode_lineage(data: bytes) -> tuple[tuple[int, int], list[Era]]:
-    """Return the version, fingerprint and eras of a tree; raise ProtocolError if malformed."""
+    """Parse the output of ``encode_lineage``; raise ProtocolError if it is malformed.
+
+    The result is ``((version, fingerprint), eras)``.
+    """
     eras: list[Era] = []
     try:
         (version, fingerprint), place = _HEAD.unpack_from(data), _HEAD.size

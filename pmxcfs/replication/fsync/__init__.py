@@ -1,14 +1,16 @@
 """The protocol by which ``fsync`` finds out that a majority of the nodes has the changes on disk.
 
-The C daemon's protocol cannot carry this, so it uses a separate process group. Nothing is sent
-until a program calls ``fsync``. Like all of ``replication``, this package does no I/O.
+The C daemon's protocol has no messages for this, so a separate process group is used. Nothing is
+sent until a program calls ``fsync``. Like all of ``replication``, this package does no I/O.
 
 **The fsync path.** The mount calls ``Fsyncs.wait`` in ``node/fsync.py``, which does all I/O:
 
-1. ``FsyncProtocol.ask`` notes the current point in the chain of applied messages, and sends ASK.
+1. ``FsyncProtocol.ask`` notes the current position (point) in the hash chain of applied messages,
+   and sends ASK.
 2. This node syncs its disk, and so does every other member once it has reached that point.
 3. Each of them sends DURABLE.
-4. When nodes with more than half of the votes have the point, the caller is answered.
+4. When nodes with more than half of the votes have reported that point as durable, the caller is
+   answered.
 
 **Further reading.**
 

@@ -32,7 +32,7 @@ class Votes:
 
     @property
     def expected(self) -> int:
-        """All votes; 0 while the configuration is unknown."""
+        """The total number of votes in the cluster; 0 while the configuration is unknown."""
         return sum(self.of.values()) + self.others
 
     def are_majority(self, node_ids: Iterable[NodeId]) -> bool:
@@ -40,7 +40,10 @@ class Votes:
         return 2 * sum(self.of.get(node_id, 0) for node_id in set(node_ids)) > self.expected > 0
 
     def majority_position(self, position_of: Mapping[NodeId, int]) -> int:
-        """Return the highest chain position that a majority has on disk; -1 if there is none."""
+        """Return the highest message position that a majority has on disk; -1 if there is none.
+
+        ``position_of`` gives the position up to which each node has synced the messages to disk.
+        """
         holders: list[NodeId] = []
         for node_id in sorted(position_of, key=lambda node_id: -position_of[node_id]):
             holders.append(node_id)
@@ -75,14 +78,17 @@ class Guarantees:
 
     @property
     def now(self) -> Guarantee:
-        """What a successful ``fsync`` currently means."""
+        """The durability that a successful ``fsync`` guarantees now: majority or local disk."""
         if self.votes.are_majority(self.present):
             return Guarantee.MAJORITY
         return Guarantee.THIS_NODE if self._minority_s >= FALLBACK_DELAY_S else Guarantee.NOTHING
 
     @property
     def is_changing(self) -> bool:
-        """Whether too few nodes are present, but the fallback delay has not elapsed yet."""
+        """Whether the delay is running after which ``fsync`` only waits for the local disk.
+
+        The delay runs while the cluster has quorum, but the participating nodes have no majority.
+        """
         return self._are_too_few and self._minority_s < FALLBACK_DELAY_S
 
     def learn_quorum(self, is_quorate: bool) -> None:
@@ -91,7 +97,7 @@ class Guarantees:
         self.pass_time(0.0)
 
     def pass_time(self, passed_s: float) -> None:
-        """Process the passing of time, and log a changed guarantee."""
+        """Advance the timer for the local-disk fallback, and log if the guarantee has changed."""
         self._minority_s = self._minority_s + passed_s if self._are_too_few else 0.0
         if self.now is not Guarantee.NOTHING and self.now is not self._logged:
             self._log_guarantee()

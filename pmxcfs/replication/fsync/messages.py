@@ -40,7 +40,7 @@ class NewerProtocolError(ProtocolError):
 
 @value(frozen=True, slots=True)
 class Message:
-    """A message without its sender, which the group reports."""
+    """A message of the fsync protocol. It has no sender field, since corosync reports that."""
 
     type: FsyncMessageType
     point: Point

@@ -33,12 +33,12 @@ class Ping:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all called members have answered, or none was called."""
+        """Whether all pinged members have replied, or no ping is outstanding."""
         return self._call is None or (self._was_delivered and self._called <= self._here)
 
     @property
     def answers(self) -> dict[NodeId, bool]:
-        """Return which of the called nodes have answered; empty if that is unknown."""
+        """For each pinged node, whether it has replied; empty until the ping is delivered."""
         if not self._was_delivered:
             return {}
         return {member.node_id: member in self._here for member in self._called}
@@ -55,7 +55,7 @@ class Ping:
         return Message(FsyncMessageType.CALL, self._call).encode()
 
     def receive(self, sender: Member, me: Member | None, message: Message) -> None:
-        """Process a CALL message, or a HERE that replies to our own call."""
+        """Process a ping (CALL), or a reply (HERE) to this node's own ping."""
         if message.type is FsyncMessageType.HERE:
             if message.point == self._call:
                 self._here.add(sender)
@@ -65,12 +65,12 @@ class Ping:
             self._replies_due.append(message.point)
 
     def keep(self, members: Collection[Member]) -> None:
-        """Stop waiting for members that have left."""
+        """Stop expecting ping replies from anyone who is no longer in ``members``."""
         self._called = self._called.intersection(members)
         if not self._called:
             self._call, self._was_delivered = None, False
 
     def take_replies(self) -> list[bytes]:
-        """Return and clear the pending replies to other members' calls."""
+        """Return the unsent replies to other members' pings, and clear that queue."""
         owed, self._replies_due = self._replies_due, []
         return [Message(FsyncMessageType.HERE, point).encode() for point in owed]

@@ -1,9 +1,9 @@
 """The fsync protocol of one member, as a state machine: events in, effects out.
 
-A member that wants its changes to be durable sends ASK with a point in the message chain. Every
-member that has reached this point syncs its disk, and reports up to which point it is durable. All
-members receive all reports, so one request serves all waiting callers. Reports are only valid
-within one era, because a synchronisation could roll the changes back.
+A member that wants its changes to be durable sends ASK with a *point*: a position in the hash chain
+of applied messages. Every member that has reached this point syncs its disk, and reports up to
+which point it is durable. All members receive all reports, so one request serves all waiting
+callers. Reports are only valid until the next synchronisation, which could roll the changes back.
 
 Source: docs/protocol/replication.md, "Fsync group".
 """
@@ -43,11 +43,12 @@ log = get_logger("dcdb")
 
 @dataclass(slots=True)
 class PendingFsync:
-    """A pending ``fsync``.
+    """A local ``fsync`` call that has not been answered yet.
 
     Attributes:
         replacements: how often the tree had been replaced when it was called.
-        position: the last message whose changes have to be on disk; None until the chain is open.
+        position: the last message whose changes have to be on disk; None until the group is in
+            sync.
         is_on_disk: whether the local disk has been synced for this call.
     """
 
@@ -65,22 +66,25 @@ names a point that we no longer remember.
 
 @value(frozen=True, slots=True)
 class SyncDisk(Effect):
-    """Sync this node's disk: take a ``SyncPoint``, sync, then pass it to ``note_synced``."""
+    """Effect that asks the driver to sync this node's disk.
+
+    The driver calls ``sync_point``, syncs the disk, and passes the point to ``note_synced``.
+    """
 
 
 @value(frozen=True, slots=True)
 class SyncPoint:
-    """The point up to which the database had all changes when a sync of the disk began."""
+    """The position in the message order up to which one disk sync makes changes durable."""
 
     era: int
     position: int
 
 
 class FsyncProtocol:
-    """Tracks how far each node's disk is durable, and this node's pending ``fsync`` calls.
+    """Tracks which messages each node has on disk, and answers this node's ``fsync`` calls.
 
     Args:
-        chain: the messages of the tree's group; always the same object.
+        chain: the hash chain of the messages applied to the tree; always the same object.
         is_settled: returns whether the database has all messages of the chain.
         tree_nodes: returns the nodes in the tree's group. A node whose disk fails leaves that
             group, but stays in the fsync group. ``fsync`` does not wait for it.
@@ -118,12 +122,12 @@ class FsyncProtocol:
 
     @property
     def guarantee(self) -> Guarantee:
-        """What a successful ``fsync`` currently means."""
+        """The durability that a successful ``fsync`` guarantees now: majority or local disk."""
         return self._guarantees.now
 
     @property
     def needs_time(self) -> bool:
-        """Whether a caller is waiting, or the guarantee will change with time."""
+        """Whether timer events are needed: an ``fsync`` is pending, or the fallback delay runs."""
         return bool(self._waiters) or self._guarantees.is_changing
 
     @property
@@ -132,7 +136,7 @@ class FsyncProtocol:
         return not (self._waiters or self._asks)
 
     def missing_nodes(self, ticket: Ticket) -> list[str]:
-        """Return the nodes that a caller waits for, by name."""
+        """Describe what an ``fsync`` call is waiting for: node names, quorum, or a group sync."""
         waiter = self._waiters.get(ticket)
         position = None if waiter is None else waiter.position
         if not self._guarantees.is_quorate:
@@ -147,7 +151,7 @@ class FsyncProtocol:
         ]
 
     def ask(self, ticket: Ticket) -> list[Effect]:
-        """Begin an ``fsync``: answer the ticket when a majority has this node's present changes."""
+        """Begin an ``fsync``; it is answered once a majority has all current changes on disk."""
         self._waiters[ticket] = PendingFsync(self._chain.replacements)
         return self.advance()
 
@@ -157,11 +161,11 @@ class FsyncProtocol:
         return [] if call is None else [Multicast(call)]
 
     def withdraw(self, ticket: Ticket) -> None:
-        """Remove a caller that no longer waits."""
+        """Forget an ``fsync`` call whose caller has stopped waiting."""
         self._waiters.pop(ticket, None)
 
     def sync_point(self) -> SyncPoint | None:
-        """Return the point that a disk sync starting now will cover; None if that is unknown."""
+        """Return the message position that a disk sync starting now will cover; None if unknown."""
         if not self._has_all_messages():
             return None
         return SyncPoint(self._chain.era, self._chain.position)
@@ -182,7 +186,7 @@ class FsyncProtocol:
         return self.advance()
 
     def learn_nodes(self, votes: Votes, names: Mapping[NodeId, str]) -> list[Effect]:
-        """Process a new node list with votes."""
+        """Update the votes and names of the nodes after corosync's configuration has changed."""
         self._guarantees.votes, self._names = votes, names
         return self.advance()
 
@@ -191,7 +195,7 @@ class FsyncProtocol:
         self._guarantees.learn_quorum(is_quorate)
 
     def pass_time(self, passed_s: float) -> list[Effect]:
-        """Process the passing of time, as in ``monitor.TimePassed``."""
+        """Advance the retry and fallback timers by ``passed_s`` seconds."""
         self._note_present()
         self._guarantees.pass_time(passed_s)
         self._asked_ago_s += passed_s
@@ -217,7 +221,10 @@ class FsyncProtocol:
         return answers + self.advance()
 
     def advance(self) -> list[Effect]:
-        """Answer callers, sync the disk or ask the group, as needed after the chain has grown."""
+        """Return the effects that are due now: answers to callers, disk syncs, and messages.
+
+        Call this whenever the state may have changed, such as after a message was applied.
+        """
         self._note_present()
         if not self._has_all_messages():
             return self._answer_local()
@@ -231,21 +238,24 @@ class FsyncProtocol:
         return effects
 
     def _has_all_messages(self) -> bool:
-        """Whether the group is in sync, and local storage has all messages of the chain."""
+        """Whether the group is in sync, and local storage has every applied message."""
         return self._chain.is_open and self._is_settled()
 
     def _begin_era(self) -> None:
-        """Drop positions of an earlier era; the last reports may already belong to the new one."""
+        """Forget the nodes' durable positions if a synchronisation has restarted the hash chain.
+
+        The received reports are retained, since they may already refer to the new chain.
+        """
         if self._era != self._chain.era:
             self._era = self._chain.era
             self._position_of.clear()
             self._own = self._asked = -1
 
     def _assign_positions(self) -> list[Effect]:
-        """Give all callers a position in the open chain, and fail those that can never have one.
+        """Assign each pending ``fsync`` the message position that must become durable for it.
 
-        A new era starts with all changes that this node had before, unless another tree has
-        replaced ours. In that case it is unknown whether the callers' changes have survived.
+        A synchronisation preserves this node's changes, unless another member's tree replaces the
+        local one. In that case the calls fail, since their changes may have been lost.
         """
         chain, lost = self._chain, []
         for ticket, waiter in self._waiters.items():
@@ -290,7 +300,7 @@ class FsyncProtocol:
             self._reports[sender.node_id] = message.point
 
     def _warn_of(self, sender: Member, error: ProtocolError) -> None:
-        """Log an invalid message, once for each member, as more will follow."""
+        """Log a warning about an invalid message, but only for the first one from each member."""
         if sender not in self._warned_about:
             self._warned_about.add(sender)
             is_newer = isinstance(error, NewerProtocolError)
@@ -303,7 +313,7 @@ class FsyncProtocol:
             )
 
     def _accept_reports(self) -> None:
-        """Use the members' reports that belong to our chain."""
+        """Update each node's durable position from its report, if that matches our hash chain."""
         for node_id, point in self._reports.items():
             if self._chain.holds(point):
                 known = self._position_of.get(node_id, -1)
@@ -321,7 +331,7 @@ class FsyncProtocol:
         return self._answer(done, 0)
 
     def _answer_local(self) -> list[Effect]:
-        """Answer callers for whom this node's disk is enough."""
+        """Complete the locally synced ``fsync`` calls if the guarantee is the local disk only."""
         if self.guarantee is not Guarantee.THIS_NODE:
             return []
         return self._answer(
@@ -334,9 +344,9 @@ class FsyncProtocol:
         return [Answer(ticket, result) for ticket in tickets]
 
     def _report(self) -> list[Effect]:
-        """Report to members that have asked. If our disk lacks what they need, sync it first.
+        """Reply DURABLE to members' ASK requests, or first request a disk sync if one is needed.
 
-        After a new era has begun, local callers need this sync too.
+        After a synchronisation, pending local ``fsync`` calls also need another disk sync.
         """
         due = {member: point for member, point in self._asks.items() if self._chain.holds(point)}
         wanted = [point.position for point in due.values()]
@@ -355,9 +365,10 @@ class FsyncProtocol:
         return effects
 
     def _ask_others(self) -> list[Effect]:
-        """Send ASK for the newest point if callers are waiting; retry a pending ASK unchanged.
+        """Ask the other members to sync their disks (ASK) if local ``fsync`` calls are waiting.
 
-        If each retry asked for a newer point, a slow member could never answer any.
+        A retry repeats the position of the original request. If each retry asked for a newer
+        position, a slow member could never answer any of them.
         """
         positions = [each.position for each in self._waiters.values() if each.position is not None]
         if not positions or self._me not in self._members:
