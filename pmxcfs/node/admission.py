@@ -81,8 +81,8 @@ class Admission:
                     return
                 case JoinDecision.RESET if self._driver.waiting is None:
                     log.warning(
-                        "the local tree belongs to another cluster: saving it as a kept tree, and "
-                        "joining this cluster with an empty one",
+                        "this node's files belong to another cluster: saving them as "
+                        "config.db.lost-DATE, and joining the current cluster with an empty tree",
                         cluster=None if running is None else running.name,
                     )
                     self._driver.reset_for_join(text)
@@ -91,8 +91,9 @@ class Admission:
                 case JoinDecision.WAIT if not is_logged:
                     is_logged = True
                     log.warning(
-                        "not joining the group: corosync runs in a cluster that the local tree "
-                        "does not belong to. Restart corosync",
+                        "not joining the replication group: corosync is running with the "
+                        "configuration of a different cluster than this node's files belong to. "
+                        "Restart corosync",
                         cluster=None if running is None else running.name,
                     )
             await trio.sleep(RETRY_S)
@@ -110,7 +111,8 @@ class Admission:
                 is_due = may_bootstrap(replica, tree_cluster(replica))
                 if is_due and may_bootstrap(replica, await self._running()):
                     log.info(
-                        "all nodes of the cluster are new: bootstrapping it with this node's tree"
+                        "no node has been in sync with this cluster before: initialising the "
+                        "cluster with this node's tree"
                     )
                     self._driver.bootstrap()
                 await trio.sleep(BOOTSTRAP_PERIOD_S)

@@ -68,8 +68,9 @@ def open_storage(options: Options) -> Iterator[OpenStorage]:
             if database.was_new:
                 if had_file and len(memdb.tree) == 1:  # an unused node has no files either
                     log.info(
-                        "the database has no files: if it should have some, it was copied without "
-                        "its -wal; stop the daemon and restore a whole copy",
+                        "the database has no files: this is normal on an unused node. Otherwise "
+                        "the database was probably copied without its -wal file: stop the daemon "
+                        "and restore a complete copy",
                         path=str(path),
                     )
                 kept_trees.warn_if_any()
@@ -185,7 +186,9 @@ async def _watch(
         watch = DirectoryWatch(path.parent, [path.name, path.name + SUFFIX])
     except OSError as error:
         log.warning(
-            "cannot watch the database file: its removal will be noticed late", error=error.strerror
+            "cannot watch the database file for changes: if the file is removed or replaced, the "
+            "daemon will not notice that immediately",
+            error=error.strerror,
         )
         task_status.started()
         return

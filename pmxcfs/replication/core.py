@@ -365,7 +365,9 @@ class Core:
         self.effects.append(MulticastAll(_with_header(header, payloads)))
 
     def _state_header(self, kind: MessageType, now_s: int) -> bytes:
-        assert self.epoch is not None, "a configuration change must have started an epoch"
+        assert self.epoch is not None, (
+            "the synchronisation id (epoch) must have been set by a membership change"
+        )
         return StateHeader(kind, self.protocol_version, now_s, self.epoch).encode()
 
 

@@ -343,7 +343,9 @@ class Application:
 
     def collect_update(self, payload: bytes) -> None:
         """Buffer an UPDATE message until ``commit``; raise ProtocolError if it is malformed."""
-        raise ProtocolError("received an update in a group that does not use updates")
+        raise ProtocolError(
+            "received UPDATE or UPDATE_COMPLETE in a process group that does not use these messages"
+        )
 
     def commit(self, now_s: int) -> Sequence[Effect]:
         """Adopt the leader's state by applying the collected updates.
@@ -352,7 +354,9 @@ class Application:
             ProtocolError: the result differs from the leader's state.
             StorageError: the result cannot be stored.
         """
-        raise ProtocolError("received an update in a group that does not use updates")
+        raise ProtocolError(
+            "received UPDATE or UPDATE_COMPLETE in a process group that does not use these messages"
+        )
 
     def drop_sync(self) -> None:
         """Discard the collected updates and all other state of the current synchronisation."""

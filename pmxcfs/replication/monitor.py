@@ -188,8 +188,8 @@ class StaleMembers:
         new, self.found = found - self.found, self.found | found
         if new:
             self._log.warning(
-                "ignoring stale members of the group, whose nodes are not in the ring: "
-                "restart corosync on these nodes",
+                "ignoring stale members of the group: corosync still lists these processes, but "
+                "does not reach their nodes. Restart corosync on these nodes",
                 members=[f"node {member.node_id}, pid {member.pid}" for member in sorted(new)],
                 ring=sorted(self.ring),
             )

@@ -454,7 +454,8 @@ class Replica:
         if not self.application.reverted.refuses(self.memdb.tree, operation, steady_s):
             return False
         log.warning(
-            "refused a change: a synchronisation has reverted the content of its file",
+            "refused a write or rename: it depends on an earlier write to the file, which a "
+            "synchronisation has rolled back",
             operation=type(operation).__name__,
             path=operation.path.decode(errors="replace"),
         )

@@ -250,7 +250,10 @@ class Machine:
         core, synchronisation, verification = self.core, self._synchronisation, self._verification
         header, payload = wire.decode_state(data)
         if header.type != MessageType.SYNC_START and header.epoch != core.epoch:
-            core.log.debug("dropped a message of another epoch", type=header.type)
+            core.log.debug(
+                "dropped a control message that does not belong to the current synchronisation",
+                type=header.type,
+            )
             return
         core.steps += 1
         match core.mode, header.type:
@@ -284,7 +287,8 @@ class Machine:
                 MessageType.VERIFY_REQUEST | MessageType.VERIFY,
             ):
                 core.log.debug(
-                    "ignored a message that is irrelevant in this mode",
+                    "ignored a control message that does not apply in the current synchronisation "
+                    "state",
                     type=header.type,
                     mode=core.mode.name,
                 )

@@ -137,7 +137,7 @@ class StatusNode:
             self._machine,
             self._react,
             domain="status",
-            consequence="the values of other nodes are not updated",
+            consequence="the status data of other nodes is not updated",
         )
         self._unsent_updates: dict[bytes, Update] = {}
         self._unsent_entries: deque[LogEntry] = deque(maxlen=UNSENT_ENTRIES_MAX)

@@ -122,7 +122,7 @@ class Deliveries:
         self._size_bytes += _size_bytes(message)
         if self._size_bytes > HELD_BYTES_MAX:
             raise ProtocolError(
-                f"too much is queued during a synchronisation: {self._size_bytes} bytes"
+                f"too many messages queued during a synchronisation: {self._size_bytes} bytes"
             )
         if self._core.mode is Mode.UPDATE and message.sender in members.synced:
             self._following.append(message)
@@ -141,7 +141,10 @@ class Deliveries:
         kept = []
         for message in self._take_held():
             if message.sender not in members.all:
-                self._core.log.info("dropped a message of a former member", sender=message.sender)
+                self._core.log.info(
+                    "dropped a queued message because its sender has left the group",
+                    sender=message.sender,
+                )
             elif message.sender not in members.synced:
                 kept.append(message)
             elif self._core.mode is Mode.SYNCED:
@@ -195,7 +198,10 @@ class Deliveries:
     def _send_again(self, message: HeldMessage) -> None:
         core = self._core
         if message.count in self._uncertain:
-            core.log.warning("not retransmitting a message: a former member may have applied it")
+            core.log.warning(
+                "not retransmitting a queued change: a node that has left the group may have "
+                "applied it already, and it must not be applied twice"
+            )
             core.effects += core.callers.fail(message.count)
         else:
             core.repeated.add(message.count)
@@ -249,7 +255,9 @@ class Synchronisation:
         core.members.states.clear()
         state = core.application.state()
         if not state:
-            raise ProtocolError("this node has no state to send for the synchronisation")
+            raise ProtocolError(
+                "cannot take part in the synchronisation: this node's STATE message would be empty"
+            )
         core.multicast(MessageType.STATE, state, now_s)
 
     def gather_state(self, sender: Member, state: bytes, now_s: int) -> None:
@@ -307,7 +315,9 @@ class Synchronisation:
 
 
 def _name_of_epoch(core: Core) -> bytes:
-    assert core.epoch is not None, "a configuration change must have started an epoch"
+    assert core.epoch is not None, (
+        "the synchronisation id (epoch) must have been set by a membership change"
+    )
     return core.epoch.encode()
 
 

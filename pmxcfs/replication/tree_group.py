@@ -174,7 +174,8 @@ class TreeApplication(Application):
         if entry is None or not entry.size or entry.data:
             return []
         log.warning(
-            "another node enlarged an empty file without writing zeros: emptying it",
+            "another node extended an empty file without writing content: resetting the file to "
+            "size 0, because reading it would crash the C daemon",
             path=operation.path.decode(errors="replace"),
             size_bytes=entry.size,
         )
@@ -291,9 +292,9 @@ class TreeApplication(Application):
             self.memdb.replace(tree, now_s)
         except StorageError as error:
             log.critical(
-                "the leader's tree is invalid, keeping the local one: remove the invalid entry on "
-                "another "
-                "node, then restart this one",
+                "the tree received from the other nodes is invalid, so the local tree is "
+                "unchanged: remove the invalid entry on another node, then restart pmxcfs on this "
+                "node",
                 leader=self.leader.node_id if self.leader is not None else None,
                 error=str(error),
             )

@@ -265,10 +265,12 @@ def decode_lineage(data: bytes) -> tuple[tuple[int, int], list[Era]]:
         while place < len(data):
             name, began_at, ended_at, saw_end, count = _ERA.unpack_from(data, place)
             if count > FINGERPRINTS_MAX or len(eras) > ERAS_MAX:
-                raise ProtocolError("a lineage has too many eras or fingerprints")
+                raise ProtocolError(
+                    "the encoded ancestry of a tree has too many history segments or checksums"
+                )
             fingerprints = unpack_from(f"<{count}I", data, place + _ERA.size)
             eras.append(Era(name, began_at, ended_at, saw_end, fingerprints))
             place += _ERA.size + 4 * count
     except error as failure:
-        raise ProtocolError(f"{len(data)} bytes are not a valid encoded lineage") from failure
+        raise ProtocolError(f"{len(data)} bytes are not a valid encoded tree ancestry") from failure
     return (version, fingerprint), eras

@@ -265,8 +265,8 @@ class FsyncProtocol:
                 waiter.era, waiter.position = chain.era, chain.position
         if lost:
             log.warning(
-                "a synchronisation replaced the tree during an fsync: the synced changes "
-                "may be missing",
+                "failing fsync with EIO: this node's tree was replaced by another node's during "
+                "the call, so the caller's changes may be lost",
                 callers=len(lost),
             )
         return self._answer(lost, -EIO)
