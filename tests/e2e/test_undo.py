@@ -75,7 +75,7 @@ def test_a_node_that_was_offline_reports_the_gap_and_prints_a_command(lab):
         lab.wait()
         status, said = here.run(f"{CTL} undo --yes away.cfg")
         assert (status, here.run("cat away.cfg")[1]) == (1, "bad\n")
-        assert "node1 may have recorded it" in said
+        assert "node1 may have recorded" in said
         assert here.run_printed(printed_commands(said)[0])[0] == 0
         assert here.run("cat away.cfg")[1] == "good\n"
 

@@ -100,7 +100,7 @@ def test_undo_restores_the_state_before_a_command(shell, command):
     assert ("disks are not restored" in plan) == ("destroy" in command), plan
     assert "--to" not in plan or "destroy" not in command, "that revision is a lock"
     assert re.search(r"by node1 bin (as root@pam )?\(", plan), plan
-    whole = printed_commands(plan)[0 if "to undo all of it" in plan else -1]
+    whole = printed_commands(plan)[0 if "to undo the whole action" in plan else -1]
     status, said = shell.run_printed(f"{whole} --yes --exact")
     assert status == 0, said
     assert files_of(shell) == before

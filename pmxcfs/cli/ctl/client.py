@@ -33,7 +33,7 @@ LOGS = "journalctl -u pve-cluster -n 50"
 
 
 _PROCESS_STATES = {
-    "D": "it is blocked on a disk or in the kernel",
+    "D": "the process is blocked on a disk or in the kernel",
     "T": "it is stopped (SIGSTOP); kill -CONT resumes it",
     "t": "a debugger has stopped it",
     "Z": "it is a zombie: it has exited, but its parent has not reaped it",
@@ -41,15 +41,15 @@ _PROCESS_STATES = {
 
 _EXIT_STATUSES = {
     ExitStatus.CLEAN: "it was stopped, and exited cleanly",
-    ExitStatus.USAGE: "it rejected its options: see DAEMON_OPTS in /etc/default/pmxcfs",
-    ExitStatus.DAMAGED_DATABASE: "it found its database damaged",
-    ExitStatus.FAILURE: "it failed; the reason is in its log",
+    ExitStatus.USAGE: "pmxcfs rejected its options: see DAEMON_OPTS in /etc/default/pmxcfs",
+    ExitStatus.DAMAGED_DATABASE: "pmxcfs found that its database is damaged",
+    ExitStatus.FAILURE: "pmxcfs failed; the reason is in its log",
 }
 _SYSTEMD_RESULTS = {
-    "oom-kill": "the kernel killed it, for lack of memory",
-    "watchdog": "systemd killed it, since it no longer responded",
-    "timeout": "systemd killed it, since it took too long to start or stop",
-    "start-limit-hit": "it failed so often that systemd has given up",
+    "oom-kill": "the kernel killed pmxcfs, for lack of memory",
+    "watchdog": "systemd killed pmxcfs, since it no longer responded",
+    "timeout": "systemd killed pmxcfs, since it took too long to start or stop",
+    "start-limit-hit": "pmxcfs failed so often that systemd has stopped restarting it",
 }
 
 JsonObject = dict[str, Any]
@@ -70,7 +70,9 @@ def ask(run_dir: Path, word: str, **arguments: object) -> JsonObject:
     """
     for answer in follow(run_dir, word, is_endless=False, **arguments):
         return answer
-    raise UnreachableError(_hanging_advice(run_dir, "it closed the connection without an answer"))
+    raise UnreachableError(
+        _hanging_advice(run_dir, "the daemon closed the connection without an answer")
+    )
 
 
 def status_of(run_dir: Path) -> NodeReport:
@@ -103,7 +105,7 @@ def follow(
             for line in connection.makefile("rb"):
                 yield _parse_response(line)
         except TimeoutError:
-            sentence = f"it did not answer within {ANSWER_WAIT_S_MAX:.0f} s"
+            sentence = f"the daemon did not answer within {ANSWER_WAIT_S_MAX:.0f} s"
             raise UnreachableError(_hanging_advice(run_dir, sentence)) from None
         except OSError as error:
             raise UnreachableError(_unreachable_advice(run_dir, error)) from None
@@ -154,8 +156,8 @@ def _unreachable_advice(run_dir: Path, error: OSError) -> Advice:
             "no-socket",
             f"process {pid}, which the PID file names, has no {run_dir}/control.sock",
             (
-                "it is starting or stopping, it is the C daemon, or the socket was removed"
-                + _state_description(state),
+                "the daemon is starting or stopping, it is the C daemon, or the socket was "
+                "removed" + _state_description(state),
             ),
             (
                 f"ps -fp {pid}",
@@ -185,7 +187,7 @@ def startup_problems(options: Options) -> Iterator[Advice]:
     from pmxcfs.process import start_checks
 
     if os.geteuid() != 0:
-        sentence = "only root can check what prevents a start"
+        sentence = "only root can check what prevents pmxcfs from starting"
         yield Advice("not-root", sentence, (), ("sudo pmxcfs-ctl explain",))
         return
     yield from start_checks.check_host(options)

@@ -66,9 +66,9 @@ def problem_of(member: MemberReport, status: NodeReport) -> str:
             "process group"
         )
     if member["awaited"]:
-        return "its pmxcfs has not sent its state: it hangs, or its machine is overloaded"
+        return "its pmxcfs has not sent its state: it hangs, or its host is overloaded"
     if member["answers"] is False:
-        return "its pmxcfs does not answer: it hangs, or its machine is overloaded"
+        return "its pmxcfs does not answer: it hangs, or its host is overloaded"
     if not member["in_status_group"]:
         return "its metrics, address and log entries are missing"
     return ""

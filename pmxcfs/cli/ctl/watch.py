@@ -43,7 +43,10 @@ def watch(
         typer.Option("--run", help="Run the rest of the line as a command when files change."),
     ] = False,
     reconnects: Annotated[
-        bool, typer.Option("--reconnect", help="Wait for pmxcfs when it stops, and continue.")
+        bool,
+        typer.Option(
+            "--reconnect", help="If pmxcfs stops, wait until it is back and continue watching."
+        ),
     ] = False,
     as_json: AsJson = False,
     run_dir: RunDir = RUN_DIR,

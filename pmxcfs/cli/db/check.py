@@ -53,9 +53,9 @@ def examine(database: Path, *, is_complete: bool = False) -> Examination:
             _load_like_the_daemon(found, copy)
     if origin and len(found.tree) > 1 and found.is_sound:
         sentence = (
-            f"{origin} may lack the changes of the last minute before that, even synced ones. Its "
-            f"last change is from {format_time(found.tree.root.mtime)}. pmxcfs-db snapshot makes "
-            "complete copies"
+            f"{origin} may lack the changes of the last minute before the copy was made, even "
+            "those confirmed by fsync. Its last change is from "
+            f"{format_time(found.tree.root.mtime)}. pmxcfs-db snapshot makes complete copies"
         )
         found.note(Kind.NO_JOURNAL, sentence, Severity.WARNING)
     _check_log(found, database, is_complete=is_complete)
@@ -181,10 +181,13 @@ def _bytes(value: Value) -> bytes | None:
 def _check_limits(found: Examination) -> None:
     tree = found.tree
     if tree.content_size_bytes > CONTENT_BYTES_MAX:
-        sentence = f"all files have {tree.content_size_bytes} bytes, more than {CONTENT_BYTES_MAX}"
+        sentence = (
+            f"the files total {tree.content_size_bytes} bytes, more than the limit of "
+            f"{CONTENT_BYTES_MAX}"
+        )
         found.note(Kind.TOO_MUCH, sentence, Severity.WARNING)
     if len(tree) > ENTRIES_MAX:
-        sentence = f"there are {len(tree)} entries, more than {ENTRIES_MAX}"
+        sentence = f"there are {len(tree)} entries, more than the limit of {ENTRIES_MAX}"
         found.note(Kind.TOO_MUCH, sentence, Severity.WARNING)
 
 
@@ -199,7 +202,11 @@ def _incomplete_copy_warning(copy: Path) -> str | None:
         return "it was copied from a running or crashed daemon without its journal, so it"
     with copy.open("rb") as file:
         is_dump = file.read(_AT_LOG_MODE + 1)[_AT_LOG_MODE:] == _WITHOUT_LOG
-    return "it was made from a dump; if that is of a running daemon, it" if is_dump else None
+    return (
+        "it was made from a dump; if the daemon was running during the dump, the database"
+        if is_dump
+        else None
+    )
 
 
 def _load_like_the_daemon(found: Examination, copy: Path) -> None:
@@ -220,8 +227,8 @@ def _check_log(found: Examination, database: Path, *, is_complete: bool) -> None
     with suppress(OSError):  # the daemon may just have removed a file
         if has_foreign_log(database):
             sentence = (
-                f"{log.name} belongs to another database, which this one has replaced: "
-                "the next start renames it"
+                f"{log.name} belongs to an earlier database that was replaced: pmxcfs renames the "
+                "log at its next start"
             )
             found.note(Kind.FOREIGN_LOG, sentence, Severity.WARNING)
     if len(found.tree) <= 1 and not (is_complete or found.problems or log.exists()):

@@ -349,7 +349,8 @@ def repair(
         raise typer.Exit(EXIT_DIFFERENT)
     side = perform_repair(examination, target)
     out.print(
-        f"{target} is written" + (f"; entries that did not fit are in {side}" if side else "")
+        f"{target} is written"
+        + (f"; entries that could not be repaired are in {side}" if side else "")
     )
     _check_written(target)
 
@@ -357,7 +358,10 @@ def repair(
 @app.command(name="import")
 def import_directory(
     directory: Annotated[
-        Path, typer.Argument(metavar="DIR", help="The future contents of /etc/pve.")
+        Path,
+        typer.Argument(
+            metavar="DIR", help="The directory with the files that /etc/pve should contain."
+        ),
     ],
     database: Annotated[Path, typer.Argument(metavar="DB", help="The new database.")],
 ) -> None:
@@ -379,7 +383,7 @@ def import_directory(
     refuse_existing(database)
     tree, left_out = read_directory(directory, now_s=int(time.time()))
     for path in left_out:
-        notes.print(f"left out, because the daemon provides it: {printable(path)}")
+        notes.print(f"left out, because the daemon generates this path itself: {printable(path)}")
     build(tree, database)
     out.print(f"{database} has {len(tree)} entries")
 
@@ -390,7 +394,10 @@ def files(
         Path, typer.Argument(metavar="[DB]", help="The config.db of a daemon.")
     ] = STATE_DIR / DATABASE_NAME,
     is_cleaning: Annotated[
-        bool, typer.Option("--clean", help="Remove all files that are listed as spare.")
+        bool,
+        typer.Option(
+            "--clean", help="Remove all files that are no longer needed (listed as spare)."
+        ),
     ] = False,
     names: Annotated[
         list[str] | None,
@@ -445,9 +452,11 @@ def files(
         out.print(f"{word:8} {shown}  ({format_bytes(item.size_bytes)})")
         print_sentence(item.purpose, indent=" " * 9)
     if is_cleaning and not gone:
-        notes.print("There are no spare files, so nothing was removed.")
+        notes.print(
+            "There are no spare files (files that are no longer needed), so nothing was removed."
+        )
     elif any(item.need is Need.SPARE and item not in gone for item in items):
-        notes.print("To remove the spare files, add --clean.")
+        notes.print("To remove the files listed as spare, which are no longer needed, add --clean.")
 
 
 def _examine_readable(database: Path) -> "Examination":

@@ -82,7 +82,9 @@ def removable_item(name: str, items: list[Item]) -> Item:
             if item.need in (Need.NEEDED, Need.FOREIGN):
                 way = f"If you are sure: rm -r {shlex.quote(str(item.paths[0]))}"
                 if item.need is Need.NEEDED:
-                    way = "pmxcfs-db files --clean removes the spare files."
+                    way = (
+                        "pmxcfs-db files --clean removes only the files that are no longer needed."
+                    )
                 raise StorageError(
                     f"{name} is {item.need}, so nothing was removed. {item.purpose} {way}"
                 )
@@ -133,7 +135,10 @@ class _Classifier:
         name, history = re.escape(self._database.name), re.escape(HISTORY_NAME)
         needed = {
             "database": (f"{name}|{re.escape(self._link.name)}", "The tree of /etc/pve."),
-            "log": (f"{name}-(wal|shm|journal|redo|base)", "A log whose database is missing."),
+            "log": (
+                f"{name}-(wal|shm|journal|redo|base)",
+                "A write-ahead log or journal whose database file is missing.",
+            ),
             "lock": (
                 re.escape(LOCK_NAME),
                 "The lock file that prevents the start of a second daemon.",
@@ -146,7 +151,8 @@ class _Classifier:
             "past": (rf"{name}\.past", "The record of which changes other nodes may lack."),
             "common-tree": (
                 rf"{name}\.common-\d+[-.].+",
-                "The merge base for nodes that are offline. It is removed when they return.",
+                "The merge base for nodes that are offline. It is removed automatically when "
+                "those nodes return.",
             ),
         }
         for kind, (pattern, purpose) in needed.items():
@@ -160,14 +166,19 @@ class _Classifier:
         to_review = {
             "guests-to-join": (
                 GUESTS_TO_JOIN,
-                "Guests of this host that pmxcfs-ctl cluster join has not put into the cluster: it "
-                "was interrupted, or the cluster has other files with their names.",
+                "Guest configurations of this host that pmxcfs-ctl cluster join has not copied "
+                "into the cluster: the join was interrupted, or the cluster has different files "
+                "with the same names.",
             ),
             "lost-and-found": (
                 f".+{re.escape(LOST_AND_FOUND_SUFFIX)}",
                 "Entries that pmxcfs-db repair could not put into the repaired database.",
             ),
-            "conflicts": (rf"{name}\.merge-.+", "Both versions of files that were not merged."),
+            "conflicts": (
+                rf"{name}\.merge-.+",
+                "This node's and the cluster's versions of the files that pmxcfs-ctl merge could "
+                "not merge.",
+            ),
             "replaced-database": (
                 rf"{name}\.\d+T\d+Z",
                 "A database that pmxcfs-db restore has replaced, or a snapshot.",
@@ -198,7 +209,11 @@ class _Classifier:
             _tree_in(path),
         )
         if self._tree is None or kept is None:
-            return Need.REVIEW, f"{what} It cannot be compared, see pmxcfs-db check."
+            return (
+                Need.REVIEW,
+                f"{what} It cannot be compared with the current database, because one of the two "
+                "is damaged or unreadable; see pmxcfs-db check.",
+            )
         if note is not None and note.is_merged:
             return Need.SPARE, f"{what} It was merged."
         lacking = [
@@ -221,8 +236,8 @@ class _Classifier:
         names = {bytes(path.relative_to(directory)): path for path in files}
         lacking = [name for name, path in names.items() if not self._has(name, path)]
         if not lacking:
-            return Need.SPARE, f"{what} The tree has all of them."
-        return Need.REVIEW, f"{what} The tree lacks this version of {_named(lacking)}."
+            return Need.SPARE, f"{what} The current /etc/pve has identical copies of all of them."
+        return Need.REVIEW, f"{what} The current /etc/pve lacks this version of {_named(lacking)}."
 
     def _has(self, name: bytes, file: Path) -> bool:
         entry = None if self._tree is None else self._tree.find(name)

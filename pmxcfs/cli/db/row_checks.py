@@ -92,7 +92,7 @@ class _TreeBuilder:
         if entry.is_directory and data and entry.inode != ROOT_INODE:
             reason = f"is a directory and has content, {entry.size} bytes"
             self._note(Kind.DIRECTORY_WITH_CONTENT, entry, reason)
-            self._amend(entry, "is a directory, and loses its content")
+            self._amend(entry, "is a directory, so the repair moves its content to lost+found")
             self._set_content_aside(entry)
             return replace(entry, size=0, data=b"")
         return entry
@@ -117,7 +117,11 @@ class _TreeBuilder:
     def _check_entry(self, row: Row, entry: Entry) -> None:
         """Check the rules that concern an entry alone, such as those for its name and size."""
         if row.is_unreferenced:
-            self._note(Kind.CUT_OFF, entry, "is in an unused part of the file")
+            self._note(
+                Kind.CUT_OFF,
+                entry,
+                "was found in an unused part of the database file, and may have been deleted",
+            )
         if row.missing_bytes:
             reason = f"lacks the last {row.missing_bytes} bytes of its content"
             self._set_aside(Kind.CUT_OFF, entry, reason)
@@ -202,7 +206,7 @@ class _TreeBuilder:
         for entry in placed:
             tree.put(entry)
             if entry.version > root.version:
-                self._amend(entry, f"gets the version {root.version}, it had {entry.version}")
+                self._amend(entry, f"gets the version {root.version} instead of {entry.version}")
                 tree.put(replace(entry, version=root.version))
 
     def _new_root(self, placed: list[Entry]) -> Entry:
@@ -244,10 +248,13 @@ class _TreeBuilder:
             return
         for entry in self._entries.values():
             if entry.inode > row.version:
-                reason = f"has a number above the version of the tree, {row.version}"
+                reason = f"has an inode number above the version of the tree, {row.version}"
                 self._note(Kind.INODE_ABOVE_VERSION, entry, reason)
             if entry.version > row.version:
-                reason = f"has version {entry.version}, the tree only {row.version}"
+                reason = (
+                    f"has version {entry.version}, which is higher than the tree's version "
+                    f"{row.version}"
+                )
                 self._note(Kind.VERSION_ABOVE_VERSION, entry, reason, Severity.WRONG)
 
     def _note(
@@ -266,7 +273,7 @@ class _TreeBuilder:
     def _set_content_aside(self, directory: Entry) -> None:
         content = replace(directory, type=EntryType.FILE)
         self._found.rejected_entries.append(
-            RejectedEntry(content, "is a directory and had this as its content")
+            RejectedEntry(content, "is a directory but had file content, which is saved here")
         )
 
     def _amend(self, entry: Entry, correction: str) -> None:

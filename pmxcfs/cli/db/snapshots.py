@@ -93,7 +93,9 @@ def copy_database(original: Path, copy: Path) -> None:
         except OSError as error:
             raise StorageError(f"cannot copy {original}: {error.strerror or error}") from error
         time.sleep(PAUSE_S)
-    raise StorageError(f"{original} keeps changing; stop the daemon, or try again")
+    raise StorageError(
+        f"{original} keeps changing while it is being copied; stop the daemon, or try again"
+    )
 
 
 def take_snapshot(database: Path, target: Path) -> Path:
@@ -151,8 +153,9 @@ def settle(database: Path) -> int:
             if replayed.left_out:
                 raise StorageError(
                     f"{database} was changed after the crash, by another program: {left} has "
-                    f"{len(replayed.left_out)} changes that it may lack. The next start sets that "
-                    "file aside, and pmxcfs-db files then names their paths"
+                    f"{len(replayed.left_out)} changes that the database may lack. At its next "
+                    "start pmxcfs moves that journal aside, and pmxcfs-db files then lists the "
+                    "affected paths"
                 )
             opened.commit(replayed.changes, mark=0)
             opened.checkpoint()

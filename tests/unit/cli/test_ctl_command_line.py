@@ -221,12 +221,12 @@ def test_hung_daemon_is_distinguished_from_a_missing_one(run, tmp_path, monkeypa
             result = run("status")
             assert result.status == 2
             assert "pmxcfs is running, but does not answer" in result.out
-            assert "it did not answer within" in result.out
+            assert "the daemon did not answer within" in result.out
             os.kill(stopped.pid, signal.SIGSTOP)
             os.waitpid(stopped.pid, os.WUNTRACED)
             result = run("status")
         assert result.status == 2
-        assert "it did not answer" not in result.out
+        assert "the daemon did not answer" not in result.out
         assert f"kill -CONT {stopped.pid}" in result.out
     finally:
         stopped.kill()

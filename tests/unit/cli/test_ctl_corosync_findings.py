@@ -155,7 +155,7 @@ def test_a_dead_corosync_is_not_asked_to_reload():
 def test_a_starting_corosync_does_not_promise_quorum():
     corosync = CorosyncState("works", 11, votes=LONELY.votes, age_s=1.0)
     [cause] = found(corosync, absent=(2, 3)).causes
-    assert "if it finds enough" in cause.details[0]
+    assert "if corosync finds enough" in cause.details[0]
 
 
 def test_missing_authkey_yields_advice_to_copy_it(tmp_path):

@@ -207,7 +207,7 @@ def test_file_changed_after_planning_is_skipped_and_reported(scene, monkeypatch)
     (scene.mount / "storage.cfg").write_text("just now")
     status, output = scene.merge("--yes")
     assert status == 1
-    assert "not merged: storage.cfg: it was changed after the merge was planned" in output
+    assert "not merged: storage.cfg: the file was changed after the merge was planned" in output
     assert (scene.text("storage.cfg"), scene.text("new")) == ("just now", "1")
     assert not (note_of(scene.kept) or pytest.fail("no note")).is_merged
 

@@ -211,7 +211,7 @@ def test_constantly_written_database_is_copied_using_sqlite_locks(
 def test_constantly_written_database_without_locks_is_refused(path):
     with Owner(path, "forked") as owner:
         owner.add("one")
-        with pytest.raises(StorageError, match="keeps changing; stop the daemon"):
+        with pytest.raises(StorageError, match="keeps changing while it is being copied"):
             names_in(path)
 
 

@@ -171,7 +171,7 @@ def test_a_bad_edit_before_a_migration_is_undone_where_the_guest_is_now(node):
     node.pause()
     migrate(node)
     status, said = node.run(f"undo --yes {THERE.decode()}")
-    assert (status, "to move it back, on b: qm migrate 100 a\n" in said) == (1, True)
+    assert (status, "to move the guest back, run on b: qm migrate 100 a\n" in said) == (1, True)
     assert printed_commands(refused(node, moment, HERE.decode()))[0].endswith(THERE.decode())
     by_old_path = node.run(f"undo --yes {HERE.decode()}")[1]
     assert printed_commands(by_old_path)[-2] == printed_commands(said)[-2]

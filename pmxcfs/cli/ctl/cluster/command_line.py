@@ -42,7 +42,11 @@ def create(
     is_anew: Annotated[
         bool,
         typer.Option(
-            "--anew", help="On a new node: stop waiting for the cluster's files, and use its own."
+            "--anew",
+            help=(
+                "On a newly joined node: stop waiting to receive the cluster's files, and start "
+                "the cluster with this node's files instead."
+            ),
         ),
     ] = False,
 ) -> None:
@@ -143,10 +147,17 @@ def edit(
         bool, typer.Option("--dry-run", help="Only validate; exit with 1 on errors or warnings.")
     ] = False,
     is_forced: Annotated[
-        bool, typer.Option("--force", help="Apply it even if the cluster would lose quorum.")
+        bool,
+        typer.Option(
+            "--force", help="Apply the configuration even if the cluster would lose quorum."
+        ),
     ] = False,
     is_local: Annotated[
-        bool, typer.Option("--local", help="Edit this host's file, if no node is writable.")
+        bool,
+        typer.Option(
+            "--local",
+            help="Edit only this host's own corosync.conf, for when no node is writable.",
+        ),
     ] = False,
 ) -> None:
     """Edit the cluster's corosync.conf.

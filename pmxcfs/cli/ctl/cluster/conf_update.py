@@ -185,8 +185,8 @@ def load_or_roll_back(text: str, before: str, staying: AbstractSet[int]) -> None
         except CommandError as error:
             raise CommandError(
                 f"the old configuration could not be restored on all nodes: {error}. This host "
-                f"has it in {CONF}: copy that to the other hosts, and restart corosync on all of "
-                "them"
+                f"has the old configuration in {CONF}: copy that file to the other hosts, and "
+                "restart corosync on all of them"
             ) from None
         raise CommandError(
             "the change was reverted: corosync uses the old configuration again"
@@ -204,7 +204,9 @@ def _check_ring(text: str, staying: AbstractSet[int]) -> None:
         raise CommandError(f"{host_name()} became read-only with the new configuration") from None
     gone = staying - host.ring()
     if names := [each.name for each in parse(text).hosts if each.node_id in gone]:
-        raise CommandError(f"corosync lost {join_words(names)} with the new configuration")
+        raise CommandError(
+            f"corosync lost contact with {join_words(names)} after loading the new configuration"
+        )
 
 
 def _revert(text: str) -> None:
@@ -262,7 +264,7 @@ def wait_until_removed() -> None:
     host.wait_until(
         is_removed,
         "the other nodes to drop this host",
-        "see pmxcfs-ctl status there, then run the command again",
+        "check pmxcfs-ctl status on the other nodes, then run the command again",
     )
 
 

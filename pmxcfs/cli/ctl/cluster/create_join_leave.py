@@ -85,7 +85,7 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
             numbers = ", ".join(map(str, taken))
             raise CommandError(
                 f"the cluster has other guests with the VMIDs {numbers}. Give this host's guests "
-                f"free ones (mv OLD.conf NEW.conf below {MOUNTPOINT}/nodes/{me}), then: "
+                f"unused VMIDs (mv OLD.conf NEW.conf below {MOUNTPOINT}/nodes/{me}), then: "
                 f"{ping_check.invite_command(cluster, node)}"
             )
         question = f"Add this host, {me}, to the cluster {name}?"
@@ -128,7 +128,7 @@ def _refuse_member_of_another(invited_to: str) -> None:
     if me is not None and others and not _is_same_cluster(text, invited_to):
         raise CommandError(
             f"{host_name()} is a node of another cluster, {own.value('totem.cluster_name')}, with "
-            f"{join_words(others)}. Take it out of that one first: pmxcfs-ctl cluster leave"
+            f"{join_words(others)}. Leave that cluster first: pmxcfs-ctl cluster leave"
         )
 
 
@@ -151,7 +151,7 @@ def leave(*, is_agreed: bool) -> None:
     _remove_corosync_state()
     host.systemctl("start", PMXCFS)
     out.print(
-        f"{me} is not in a cluster. Its copies of the others' files are in {MOUNTPOINT}/nodes."
+        f"{me} is not in a cluster. Its copies of the other nodes' files are in {MOUNTPOINT}/nodes."
     )
 
 
@@ -182,8 +182,9 @@ def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> N
     for address in node.addresses:
         if not this_host.has_address(address):
             raise CommandError(
-                f"no interface of this host has the address {address}, which corosync.conf has for "
-                f"{node.name}: pmxcfs-ctl cluster remove {node.name} on a member, and invite again"
+                f"no interface of this host has the address {address}, which corosync.conf has "
+                f"for {node.name}: run pmxcfs-ctl cluster remove {node.name} on a node of the "
+                "cluster, and invite this host again"
             )
     others = [each for each in cluster.hosts if each != node]
     for address in (address for each in others for address in each.addresses):

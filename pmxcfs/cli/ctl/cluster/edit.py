@@ -201,7 +201,9 @@ def _review(before: str, after: str, *, is_local: bool) -> Review:
     if old.hosts and not review.refusals:
         _add_consequences(review, old, new, ring)
     elif not is_local and not review.refusals:
-        review.restarts.append("it does not run with the cluster's configuration")
+        review.restarts.append(
+            "this host's corosync is not running with the cluster's configuration"
+        )
     return review
 
 
@@ -217,11 +219,15 @@ def _add_trial(review: Review, after: str, in_use: str) -> None:
             f"corosync does not start with the old configuration either: {trial.failure}"
         )
     elif trial.failure:
-        review.refusals.append(f"this host's corosync does not start with it: {trial.failure}")
+        review.refusals.append(
+            f"this host's corosync does not start with the new configuration: {trial.failure}"
+        )
     if trial.danger:
-        review.dangers.append(f"this host's corosync was tested with it, and {trial.danger}")
+        review.dangers.append(
+            f"this host's corosync was tested with the new configuration, and {trial.danger}"
+        )
     if trial.reload_refusal:
-        review.restarts.append(f'it refuses the reload with "{trial.reload_refusal}"')
+        review.restarts.append(f'corosync refuses the reload with "{trial.reload_refusal}"')
 
 
 def _add_consequences(
@@ -246,7 +252,9 @@ def _add_consequences(
     if changed := impact.needs_restart(old, new):
         review.restarts.append(f"it reads {join_words(changed)} only at startup")
     if 0 < running.version() < old.version:
-        review.restarts.append(f"it has not yet loaded version {old.version} either")
+        review.restarts.append(
+            f"the running corosync has not loaded the previous change (version {old.version})"
+        )
     lost = impact.cut_off_hosts(old, new, presence)
     review.lost = {*lost}
     review.doubts += [*lost.values(), *impact.changes_to_confirm(old, new)]
@@ -272,7 +280,9 @@ def _apply(before: str, after: str, review: Review, request: Request, file: Path
         raise CommandError(f"nothing was changed. Correct the errors in {file}, then: {command}")
     if request.is_dry_run:
         if review.dangers and not request.is_forced:
-            raise CommandError(f"this may stop the cluster. To use it anyway: {command} --force")
+            raise CommandError(
+                f"this configuration may stop the cluster. To use it anyway: {command} --force"
+            )
         if (review.doubts or review.restarts) and not is_agreed:
             raise CommandError(f"there are warnings. To use it anyway: {command} --yes")
         out.print("The configuration can be used. Nothing was changed, as this is a dry run.")
@@ -313,7 +323,9 @@ def _publish(before: str, after: str, review: Review) -> None:
         conf_update.load_or_roll_back(text, used, staying)
     out.print(f"corosync uses version {parse(text).version} of {TREE_CONF}.")
     if unread := query_corosync().awaits_restart:
-        out.print(f"It still has to be restarted on all nodes, for {join_words(unread)}.")
+        out.print(
+            f"corosync still has to be restarted on all nodes, to apply {join_words(unread)}."
+        )
     if absent := _absent(text, staying):
         out.print("Each offline host needs the new file before its corosync can join again:")
         for each in absent:
@@ -331,7 +343,10 @@ def _absent(text: str, present: set[int]) -> list[Host]:
 
 def _print_restarts(text: str, present: set[int]) -> None:
     """Print the commands that restart corosync on all hosts with the new configuration."""
-    out.print("To use it, run these commands. Nodes may be read-only until the last has restarted:")
+    out.print(
+        "To activate the new configuration, run these commands. Nodes may be read-only until "
+        "corosync has restarted on all of them:"
+    )
     for each in _absent(text, present):
         out.print(f"    scp {CONF} {quote_argument(each.name)}:{CONF.parent}/")
     own = this_host.own_host(hosts := parse(text).hosts)

@@ -69,7 +69,9 @@ def own_address() -> str:
     if len(found) != 1:
         which = f"has several addresses ({', '.join(found)})" if found else "has no address"
         command = command_with("--address", found[0] if found else "ADDRESS")
-        raise CommandError(f"this host {which}. Name the one for the cluster: {command}")
+        raise CommandError(
+            f"this host {which}. Specify the address that the cluster should use: {command}"
+        )
     return found[0]
 
 

@@ -35,8 +35,8 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
         if node.addresses != tuple(addresses):
             known = " ".join(node.addresses)
             raise CommandError(
-                f"{name} is in the cluster with the address {known}. If it has another one now: "
-                f"pmxcfs-ctl cluster remove {name}, then invite it again"
+                f"{name} is in the cluster with the address {known}. If its address has changed, "
+                f"run pmxcfs-ctl cluster remove {name}, then invite it again"
             )
         return text
 
@@ -50,7 +50,9 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
     cluster = parse(text)
     names_key = cluster.value("totem.keyfile") or cluster.value("totem.key")
     if cluster.is_encrypted and not key and not names_key:
-        raise CommandError(f"{host_name()} has no {KEY} to pass on: run this on another node")
+        raise CommandError(
+            f"{host_name()} has no {KEY} to put into the invitation: run this on another node"
+        )
     guests = sorted(int(path.stem) for path in host.guest_files() if path.parts[-3] != name)
     invitation = Invitation(name, int(time.time()), text, key, tuple(guests))
     sys.stdout.write(invitation.encode())
@@ -90,7 +92,10 @@ def _offer_new_key(removed: str) -> None:
     text = conf_update.current_conf()
     if not parse(text).is_encrypted:
         return
-    out.print(f"{removed} still has the cluster's key. If others can use it, replace the key:")
+    out.print(
+        f"{removed} still has the cluster's key. If that host is no longer trusted, replace the "
+        "key:"
+    )
     others = [node.name for node in parse(text).hosts if node.name != host_name()]
     copying = [f"scp {NEW_KEY} {shlex.quote(other)}:{KEY.parent}/" for other in others]
     for command in (

@@ -50,8 +50,8 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
         if unlisted := sorted(senders - known.keys()):
             raise CommandError(
                 f"the invitation is out of date: it does not list {join_words(unlisted)}, whose "
-                f"corosync pings {own.name}. Get a new one: {invite_command(cluster, own)}\n"
-                "If that host is in another cluster, which still lists this one: "
+                f"corosync pings {own.name}. Get a new one: {invite_command(cluster, own)}\nIf "
+                "the pings come from another cluster that still lists this host: "
                 f"{invite_command(cluster, own)} --force"
             )
         absent = earlier - {known[each] for each in senders}

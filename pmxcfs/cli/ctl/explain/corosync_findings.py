@@ -57,7 +57,10 @@ def causes_in_corosync(status: NodeReport, corosync: CorosyncState) -> Iterator[
         yield Advice(
             "corosync-starts",
             f"corosync started {corosync.age_s:.0f} s ago, and is looking for the other nodes",
-            ("this takes a few seconds; the node becomes writable if it finds enough of them",),
+            (
+                "this takes a few seconds; the node becomes writable if corosync finds enough "
+                "nodes for quorum",
+            ),
             ("pmxcfs-ctl status   # again in a few seconds", LOGS),
         )
     elif is_cut_off:
@@ -85,7 +88,7 @@ def _check_newcomer(status: NodeReport) -> Advice | None:
         return Advice("newcomer", "this node is about to receive the cluster's files", (), ())
     is_outdated = not listed_names.issuperset([*names, str(status["node"])])
     running = [
-        "corosync runs with another configuration, which has only "
+        "corosync is running with a different configuration, whose node list has only "
         f"{join_words(sorted(listed_names))}"
     ]
     return Advice(
@@ -93,7 +96,7 @@ def _check_newcomer(status: NodeReport) -> Advice | None:
         f"this node is new in its cluster, and waits for the files of {join_words(names)}",
         (
             *(running if is_outdated else []),
-            "it becomes writable as soon as it reaches a node that has the cluster's files",
+            "this node becomes writable as soon as it reaches a node that has the cluster's files",
         ),
         (
             *(["systemctl restart corosync"] if is_outdated else []),
@@ -115,7 +118,8 @@ def _check_other_cluster(status: NodeReport) -> Advice:
         details.append(f"{TREE_CONF} has neither the name nor an address of this host")
         commands = [
             f"grep -E 'name:|_addr:' {TREE_CONF}",
-            "hostnamectl set-hostname NAME   # and give the host that node's address",
+            "hostnamectl set-hostname NAME   # use a node name from corosync.conf, and give this "
+            "host that node's address",
             "systemctl restart pve-cluster corosync",
             "pmxcfs-ctl cluster leave   # or to use these files without a cluster",
         ]
@@ -217,7 +221,7 @@ def _check_other_address(addresses: Sequence[str], status: NodeReport) -> Advice
                 f"ssh -t {quote_argument(other['name'])} {EDIT}   # or configure the new address"
                 for other in _other_members(status)[:1]
             ),
-            f"{EDIT} --local   # the same, if no node is writable",
+            f"{EDIT} --local   # or configure the new address here, if no node is writable",
         ),
     )
 
@@ -328,7 +332,7 @@ def concerns_with_corosync(status: NodeReport, corosync: CorosyncState) -> Itera
         yield Advice(
             "corosync-conf-lack",
             f"this host cannot use the cluster's corosync.conf: {conf['lack']}",
-            ("pmxcfs installs the file within seconds once this host has what is missing",),
+            ("pmxcfs installs the file within seconds once the problem on this host is fixed",),
             (*_authkey_commands(status), f"{EDIT}   # or to change the configuration"),
         )
     elif host and host > tree:
@@ -343,7 +347,7 @@ def concerns_with_corosync(status: NodeReport, corosync: CorosyncState) -> Itera
             "corosync-conf",
             f"corosync has to be restarted: it reads {join_words(corosync.awaits_restart)} only "
             "at startup",
-            ("nodes may be read-only until the last one has restarted",),
+            ("nodes may be read-only until corosync has restarted on all of them",),
             ("systemctl restart corosync   # on all nodes",),
         )
     elif conf.get("host_flaw") and corosync.state == "works":
@@ -439,7 +443,8 @@ def _check_edited_host(status: NodeReport) -> Advice:
         f"{HOST_CONF} was edited on this host, and differs from the cluster's",
         (
             *_conf(status)["differences"],
-            "the next start of pmxcfs replaces it, and keeps a copy beside it",
+            "at its next start pmxcfs overwrites the edited file, and keeps a backup in the same "
+            "directory",
         ),
         (
             f"{EDIT}   # to make the change for all nodes",
@@ -452,7 +457,7 @@ def _check_sample() -> Advice:
     return Advice(
         "sample",
         "corosync has Debian's sample configuration: this host is not in a cluster",
-        ("its address there is 127.0.0.1, so no other host can join",),
+        ("the sample gives this host the address 127.0.0.1, so no other host can join",),
         (
             "pmxcfs-ctl cluster create NAME",
             "pmxcfs-ctl cluster join --help   # or to join a cluster",
@@ -479,13 +484,13 @@ def _check_missing_conf(status: NodeReport) -> Advice:
         (
             "/etc/pve has no corosync.conf, so other nodes do not get the changes that are made "
             "here",
-            "when it rejoins the cluster, the tree with more changes wins; the other one is kept "
-            "beside the database",
+            "when this node rejoins the cluster, the version of /etc/pve with more changes wins; "
+            "the other version is saved in the database's directory",
         ),
         (
             f"{restore}   # if the node belongs to a cluster",
             "systemctl restart pve-cluster",
-            f"rm {HOST_CONF}   # if it no longer does",
+            f"rm {HOST_CONF}   # if the node no longer belongs to a cluster",
         ),
     )
 
@@ -547,7 +552,7 @@ def notices_of_corosync_conf(status: NodeReport) -> Iterator[Advice]:
         yield Advice(
             "invited",
             f"{member['name']} was invited, and has not joined yet",
-            ("it has no vote until then, so it does not affect quorum",),
+            ("an invited host has no vote until it joins, so it does not affect quorum",),
             (
                 f"pmxcfs-ctl cluster remove {quote_argument(member['name'])}   # to revoke the "
                 "invitation",
@@ -559,6 +564,6 @@ def notices_of_corosync_conf(status: NodeReport) -> Iterator[Advice]:
         yield Advice(
             "corosync-conf-replaced",
             f"this host's corosync.conf differed from the cluster's, and was replaced on {when}",
-            ("remove the copy when you no longer need it",),
+            ("a backup of the replaced file was kept; remove it when you no longer need it",),
             (f"diff {quote_argument(kept)} {HOST_CONF}", f"rm {quote_argument(kept)}"),
         )

@@ -50,8 +50,8 @@ CLOCK_S_NORMAL = 60
 """The tolerated clock skew. Messages can be late by seconds, and locks expire after 120 s."""
 
 _STRAY_FILES = (
-    "files written there now are not in the cluster: the next start moves them aside, and "
-    "pmxcfs-db files lists them"
+    "files written to the unmounted directory are not replicated: pmxcfs moves them aside at its "
+    "next start, and pmxcfs-db files lists them"
 )
 
 
@@ -127,7 +127,8 @@ def _check_mount(status: NodeView) -> Iterator[Advice]:
             f"the mount on {place} is only visible to pmxcfs, which runs in a private mount "
             "namespace",
             (
-                "settings like PrivateTmp=, ProtectHome= and ProtectSystem= cause that",
+                "settings like PrivateTmp=, ProtectHome= and ProtectSystem= in the systemd unit "
+                "create a private mount namespace",
                 _STRAY_FILES,
             ),
             (
@@ -156,7 +157,8 @@ def _check_startup_wait(status: NodeReport, corosync: CorosyncState) -> Iterator
         f"this daemon has just started or regained quorum, and waits for the pmxcfs of {whom}",
         (
             _wait_sentence(wait),
-            "it becomes writable as soon as it is in sync with them, or after 10 s without them",
+            "this node becomes writable as soon as it is in sync with those nodes, or after 10 s "
+            "without them",
         ),
         _commands_for(wait, status),
     )
@@ -250,7 +252,7 @@ def _check_failure(status: NodeReport, began: str, details: tuple[str, ...]) -> 
     others = [each for each in status["members"] if each["in_ring"] and not each["is_this_node"]]
     if others:
         absent = [str(each["name"]) for each in status["members"] if not each["in_ring"]]
-        kept = "without a database this node copies the tree of the others"
+        kept = "when started without a database, this node copies all files from the other nodes"
         if absent:
             kept += (
                 f"; start {join_words(absent)} first, which may have changes that the running "
@@ -260,7 +262,10 @@ def _check_failure(status: NodeReport, began: str, details: tuple[str, ...]) -> 
         aside = f"mkdir -p /root/damaged && mv --backup=numbered {path}* /root/damaged/"
         replacing = [f"{writable} && {aside}"]
     elif rescued is None:
-        kept = "the tree is in memory only: without a copy a restart may lose it"
+        kept = (
+            "the tree is in memory only: copy /etc/pve before you restart pmxcfs, or the files "
+            "may be lost"
+        )
         saving = ["cp -r /etc/pve /root/pve-before-restart"]
         replacing = [
             f"pmxcfs-db check {path}",
@@ -445,8 +450,12 @@ def _check_new_database(status: NodeReport) -> Iterator[Advice]:
     if kept and is_new and status["mode"] == "standalone":
         yield Advice(
             "new-database",
-            "pmxcfs started with a new database, and an earlier tree is kept beside it",
-            ("pmxcfs-db restore keeps the new database too, with the changes made since then",),
+            "pmxcfs started with a new database, but a saved copy of the earlier /etc/pve exists "
+            "in the database's directory",
+            (
+                "pmxcfs-db restore brings back the earlier files, and keeps the new database and "
+                "its changes as a backup",
+            ),
             (
                 "systemctl stop pve-cluster",
                 f"pmxcfs-db restore {kept[-1]} {path}",
@@ -461,7 +470,10 @@ def _check_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
         yield Advice(
             "unmerged-elsewhere",
             f"{name} has changes that the cluster does not have: run pmxcfs-ctl merge there",
-            ("a synchronisation replaced its tree, and a copy is kept on that node",),
+            (
+                "a synchronisation replaced that node's files with the cluster's; the node has "
+                "saved a copy of its own",
+            ),
             (f"ssh -t {quote_argument(name)} pmxcfs-ctl merge",),
         )
     trees = [tree for tree in status.get("lost_trees", ()) if not tree["is_merged"]]
@@ -473,7 +485,10 @@ def _check_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
             "unmerged",
             f"{status['node']} has changes made {when} that the cluster does not have: run "
             "pmxcfs-ctl merge",
-            ("other nodes made more changes meanwhile, so their tree won",),
+            (
+                "other nodes made more changes in the same period, so their version of /etc/pve "
+                "replaced this node's",
+            ),
             ("pmxcfs-ctl merge",),
         )
 
@@ -520,7 +535,9 @@ def _notices(status: NodeReport) -> Iterator[Advice]:
         yield Advice("unshared", sentence)
     conf = status.get("corosync_conf")
     if status["forced_local"] and (conf is None or conf["tree_config_version"] is not None):
-        yield Advice("local", "started with --local: other nodes do not get its changes")
+        yield Advice(
+            "local", "pmxcfs was started with --local: other nodes do not get this node's changes"
+        )
     if status["restart_flag"]:
         yield Advice("restart-flag", "the restart flag is set: tools wait for pmxcfs to return")
     if status["debug"]:
@@ -538,7 +555,7 @@ def _check_never_synced(status: NodeReport) -> Iterator[Advice]:
             "not-met",
             f"{join_words(names)} may have changes that are missing here, as this node has not "
             "been in sync with all nodes yet",
-            ("its database is new or restored, or another daemon has used it before",),
+            ("this node's database is new or restored, or was last used by a different daemon",),
         )
 
 
@@ -598,6 +615,6 @@ def _check_stale_metrics(status: NodeReport) -> Iterator[Advice]:
             "silent",
             f"{member['name']} has sent no metrics for {format_duration(age_s)}: its pvestatd is "
             "not running, or its pmxcfs hangs",
-            ("it runs another daemon or version, which cannot be queried",),
+            ("that node runs the C daemon or another pmxcfs version, which cannot be queried",),
             (ssh_command(member, "systemctl status pvestatd pve-cluster"),),
         )

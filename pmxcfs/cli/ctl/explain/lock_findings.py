@@ -56,7 +56,11 @@ def _check_dead(lock: LockReport, status: NodeReport) -> Advice:
     return Advice(
         "lock-holder-dead",
         f"the lock {lock['path']} is held by {holder_of(lock)}",
-        (_expiry(lock, status), "to free it now, make sure that no child process still uses it"),
+        (
+            _expiry(lock, status),
+            "before you remove the lock, make sure that no child process of its holder still "
+            "relies on it",
+        ),
         (_removal(lock, status),),
     )
 
@@ -77,7 +81,7 @@ def _check_old(lock: LockReport, status: NodeReport) -> Advice:
 def _expiry(lock: LockReport, status: NodeReport) -> str:
     left_s = status["locks"]["lifetime_s"] - lock["age_s"]
     when = f"expires in {format_duration(left_s)}" if left_s >= 0 else "has expired"
-    return f"it {when}; after that the next Proxmox tool that needs it takes it over"
+    return f"the lock {when}; an expired lock is taken over by the next Proxmox tool that needs it"
 
 
 def _removal(lock: LockReport, status: NodeReport) -> str:

@@ -105,7 +105,9 @@ def _timestamp_seconds(found: re.Match[str], now_s: float) -> float:
         choices = " or ".join(
             repr(format_time_with_zone(int(each) * 1000)) for each in sorted(past)
         )
-        raise ValueError(f"that local time occurred twice: write {choices}")
+        raise ValueError(
+            f"that local time occurred twice, because the clocks were set back: write {choices}"
+        )
     return min(times) + second % 1
 
 

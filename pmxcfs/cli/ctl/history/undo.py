@@ -54,8 +54,8 @@ def undo(
         typer.Option(
             "--exact",
             help=(
-                "Also remove files that were created since then. If the last action was an undo, "
-                "revert it."
+                "Also remove files that were created after the target time or revision. If the "
+                "last action was an undo, revert it."
             ),
         ),
     ] = False,
@@ -64,8 +64,9 @@ def undo(
         typer.Option(
             "--force",
             help=(
-                "Restore a named guest even if that changes a volume assigned by Proxmox VE, and "
-                "overwrite changes that are not in the history."
+                "Restore a guest configuration that is given as a PATH even if that changes a "
+                "disk volume assigned by Proxmox VE. Also overwrite changes that are not in the "
+                "history."
             ),
         ),
     ] = False,

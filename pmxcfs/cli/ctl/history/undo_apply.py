@@ -52,7 +52,9 @@ class Mount:
         for count, step in enumerate((*others, *reversed(removals)), 1):
             try:
                 if failures and step.goal.state is ABSENT and step.present is not DIRECTORY:
-                    raise CommandError("no removal after a failed step")  # noqa: TRY301
+                    raise CommandError(  # noqa: TRY301
+                        "files are not removed once an earlier step of the undo has failed"
+                    )
                 self._apply_step(step)
             except (OSError, CommandError) as error:
                 reason = error.strerror if isinstance(error, OSError) else str(error)
@@ -71,7 +73,7 @@ class Mount:
         if present == wanted:
             return
         if present != step.present:
-            raise CommandError("it was changed after the undo was planned")
+            raise CommandError("the file was changed after the undo was planned")
         if wanted is ABSENT or step.changes_type:
             (place.rmdir if present is DIRECTORY else place.unlink)()
         if wanted is DIRECTORY:

@@ -105,7 +105,10 @@ class Report:
             )
             if target_ms < steady_ms:
                 is_known = False
-                echo("That may be wrong, because the clock may have been set forward again since.")
+                echo(
+                    "That may be wrong: if the clock was later set forward again, some of those "
+                    "revisions may be newer than the given time."
+                )
                 self._offer("to find a revision for --before", self._line("history", [], []))
         if not is_known and isinstance(target, Since):
             self._offer(
@@ -124,8 +127,8 @@ class Report:
         echo(f"The last action: {_describe_action(action)}")
         if any(change.revision.author.session is None for change in action.changes):
             echo(
-                "Its author is unknown, so all changes that its node made without a pause count "
-                "as one action."
+                "The action's author is unknown, so all changes that the same node made without "
+                "a pause count as one action."
             )
         untouched = [path for path in request.paths if not timeline.goals([path], request.target)]
         if untouched:
@@ -150,7 +153,7 @@ class Report:
             goals = timeline.goals(paths, Before(first.number))
             if all(change.action == number for goal in goals for change in goal.undone):
                 whole = self._rollback_command(first, replace(request, paths=paths))
-                self._offer("to undo all of it", whole)
+                self._offer("to undo the whole action", whole)
             else:  # going back that far would revert other actions too
                 self._offer("to see what else has changed since", self._line("history", [], []))
 
@@ -242,22 +245,25 @@ class Report:
         cause, (path, _, undone, gap) = step.refusal.cause, step.goal
         if gap is not None:
             echo(
-                f"{_INDENT}It changed at some time {_period(gap)}; {_other_node(gap)} may have "
-                "recorded it."
+                f"{_INDENT}The file changed at some time {_period(gap)}; the history on "
+                f"{_other_node(gap)} may have recorded that change."
             )
         if override := self._planner.override(step, request):
             purposes = {
                 Cause.NEW: "to remove it",
                 Cause.SWAP_FILE: "to include it",
-                Cause.STATE_UNKNOWN: "to get the nearest known state, perhaps half written",
-                Cause.GUEST_MOVED: "to restore its configuration there",
+                Cause.STATE_UNKNOWN: "to restore the nearest known state (may be half written)",
+                Cause.GUEST_MOVED: "to restore the guest's configuration on its current node",
             }
             self._offer(purposes.get(cause, "to undo it anyway"), self.command(override))
         elif cause is Cause.GUEST_MOVED:
             self._move_back(step, step.refusal.related[0])
         elif cause is Cause.VMID_IN_USE:
             show = self._line("show", [f"--before {undone[0].revision.number}"], [path])
-            self._offer("to print its old configuration, for a free VMID", show)
+            self._offer(
+                "to print the guest's old configuration, which you can save under an unused VMID",
+                show,
+            )
         else:
             where = ", here or on another node" if cause is Cause.CONTENT_NOT_KEPT else ""
             self._offer(f"to find another revision{where}", self._line("history", [], [path]))
@@ -268,12 +274,12 @@ class Report:
         _, node, kind, name = old.split(b"/")
         if self._timeline.paths[old][-1].revision.author.is_proxmox:
             tool, vmid = "qm" if kind == b"qemu-server" else "pct", name.partition(b".")[0].decode()
-            purpose = f"to move it back, on {printable(new.split(b'/')[1])}"
+            purpose = f"to move the guest back, run on {printable(new.split(b'/')[1])}"
             self._offer(purpose, f"{tool} migrate {vmid} {shell_quote(node)}")
         else:
             directory = self.full_path(old.rpartition(b"/")[0])
             move = f"mkdir -p {directory} && mv {self.full_path(new)} {self.full_path(old)}"
-            self._offer("to move it back, if it is not running", move)
+            self._offer("to move the guest back, if it is not running", move)
 
     def _short_lived(self, request: Request) -> None:
         """List the files that were created and removed again after the undo's target time."""
@@ -309,7 +315,8 @@ def _describe_action(action: Action) -> str:
     if action.last.is_sync:
         period, other = _period(action.first), _other_node(action.last)
         return (
-            f"{period}, while this node was not recording ({other} may have recorded it): {names}"
+            f"{period}, while this node was not recording ({other} may have recorded these "
+            f"changes): {names}"
         )
     return (
         f"{format_time(action.first.time_ms / 1000)} {_by_author(action.last)}".rstrip()

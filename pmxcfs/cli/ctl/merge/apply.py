@@ -31,7 +31,9 @@ def apply_plan(plan: MergePlan, mountpoint: Path) -> list[tuple[MergeChange, str
     failed: list[tuple[MergeChange, str]] = []
     for change in sorted(plan.changes, key=lambda change: change.file.guest is None):
         if change.file.guest is None and failed and failed[0][0].file.guest is not None:
-            failed.append((change, "it may depend on a guest that was not merged"))
+            failed.append(
+                (change, "this file may refer to a guest configuration that could not be merged")
+            )
             continue
         try:
             with _lock_of(change, mountpoint):
@@ -77,7 +79,7 @@ def _apply_change(before: File | None, after: File | None, mountpoint: Path) -> 
     expected = {} if after is None else dict.fromkeys([after.path])
     expected |= {} if before is None else {before.path: before.content}
     if any(_content_at(_path_in(path, mountpoint)) != text for path, text in expected.items()):
-        raise OSError("it was changed after the merge was planned")
+        raise OSError("the file was changed after the merge was planned")
     kinds = {file.guest.kind for file in (before, after) if file and file.guest}
     if before is not None and (after is None or len(kinds) > 1):
         _path_in(before.path, mountpoint).unlink()

@@ -21,10 +21,17 @@ def merge(
         bool, typer.Option("--dry-run", help="Show the diff, and change nothing.")
     ] = False,
     with_removals: Annotated[
-        bool, typer.Option("--removals", help="Also remove the files that this node removed.")
+        bool,
+        typer.Option(
+            "--removals",
+            help="Also remove from the cluster the files that this node had removed.",
+        ),
     ] = False,
     is_dismissal: Annotated[
-        bool, typer.Option("--dismiss", help="Merge nothing, and stop offering these changes.")
+        bool,
+        typer.Option(
+            "--dismiss", help="Do not merge this node's lost changes, and stop warning about them."
+        ),
     ] = False,
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
@@ -67,7 +74,10 @@ def merge(
     }
     again = merger.command(*(option for option, is_given in given.items() if is_given))
     if os.geteuid() != 0:
-        raise CommandError(f"only root may read the kept trees; run: sudo {again}")
+        raise CommandError(
+            "only root may read the saved databases that hold the unmerged changes; run: sudo "
+            f"{again}"
+        )
     if mount_on(mountpoint) is None:
         raise CommandError(
             f"nothing is mounted on {mountpoint}, where the files would be written; "

@@ -15,7 +15,8 @@ from pmxcfs.merge.plan import Conflict, Reason
 
 _REPLACE: Final = "To take this node's version of a file, and discard the cluster's changes to it:"
 _LOCKED: Final = (
-    "To take a locked guest once its task has ended (then run qm unlock or pct unlock):"
+    "To use this node's version of a locked guest's configuration once the guest's task has "
+    "ended (then run qm unlock or pct unlock):"
 )
 _EDIT: Final = "To copy single lines from this node's version into the cluster's:"
 _REMOVE: Final = "To remove a file although the cluster has changed it or refers to it:"

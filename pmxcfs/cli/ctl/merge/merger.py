@@ -98,7 +98,10 @@ class Merger:
             return False
         for path in paths:
             note_merged(path, note_of(path))
-        out.print(f"{plural(len(paths), 'tree')} dismissed. The files stay: see pmxcfs-db files.")
+        out.print(
+            f"{plural(len(paths), 'tree')} dismissed. The saved databases stay on disk: pmxcfs-db "
+            "files lists them."
+        )
         return True
 
     def _unmerged(self) -> Iterator[Path]:
@@ -166,7 +169,10 @@ class Merger:
         merged = apply.merged_trees(self.mountpoint).values()
         if removals is not Removals.ONLY and any(branch_of(path) in words for words in merged):
             # The cluster now has changes of this side, so the stored base is no longer valid.
-            out.print("Another tree from this node's side of the partition was merged already.")
+            out.print(
+                "Another saved database from this node's side of the partition was merged "
+                "already, so the merge base is out of date."
+            )
             return []
         try:
             return [sound_tree_of(base) for base in bases_of(path)]
@@ -204,7 +210,7 @@ class Merger:
             report.show_command("To save all versions of these files:", self.command("--yes"))
         else:
             self._save_conflicts(plan, directory, {})
-            question = "Have you copied all that you need? This tree will not be shown again."
+            question = "Have you copied all that you need? These changes will not be offered again."
             if not self.is_agreed and self._ask(question, "--dismiss"):  # --yes must not dismiss
                 note_merged(path, note_of(path))
                 return True

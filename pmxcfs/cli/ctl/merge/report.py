@@ -61,8 +61,8 @@ def show_plan(plan: MergePlan, path: Path, note: Note | None) -> None:
         out.print(f"The cluster does not have all changes that this node made{_when(note)}.")
     if plan.changes and has_older_base(path):
         out.print(
-            "An earlier release has kept this tree, and its merge base may be too old. Check "
-            "that the changes below were made during the partition."
+            "This database copy was saved by an earlier pmxcfs release, so its merge base may be "
+            "too old. Check that the changes below were made during the partition."
         )
     changes = [line for each in plan.changes if each.after for line in _change_lines(each)]
     directories = [f"{printable(each)}/: new directory" for each in plan.directories]
