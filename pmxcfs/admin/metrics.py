@@ -125,7 +125,7 @@ def _health(state: NodeReport) -> Families:
         unmerged = [tree for tree in state.get("lost_trees", ()) if not tree["is_merged"]]
         yield Gauge(
             "pmxcfs_unmerged_trees",
-            "Kept trees on this node with changes that are not merged into the cluster yet.",
+            "Backups of replaced trees (kept trees) on this node whose changes are not merged yet.",
             len(unmerged) if state["mode"] == "cluster" else 0,
         )
 
@@ -235,7 +235,8 @@ def _fsync(components: Components) -> Families:
     majority, guarantee = fsyncs.majority, fsyncs.guarantee
     yield gauges(
         "pmxcfs_fsync_promise",
-        "The current fsync guarantee: 1 for the disks that a successful fsync makes durable.",
+        "Where a successful fsync currently makes data durable. The series for the level in effect "
+        "(majority, this_node or nothing) is 1, and the others are 0.",
         "disks",
         {each.name.lower(): each is guarantee for each in Guarantee},
     )
@@ -246,7 +247,7 @@ def _fsync(components: Components) -> Families:
     )
     yield counters(
         "pmxcfs_fsync_waits",
-        "Calls of fsync that waited for a majority, by result.",
+        "Calls of fsync that waited for the disks of a majority of the nodes, by result.",
         "result",
         {} if majority is None else majority.results,
     )

@@ -123,7 +123,9 @@ def _run_in_sandbox(program: str, text: str, in_use: str) -> DryRunResult:
     with _corosync(program, text) as corosync:
         is_ready = _becomes_ready(corosync)
         if not is_ready and corosync.poll() is None:
-            return DryRunResult(danger=f"it formed no ring within {READY_S_MAX:.0f} s")
+            return DryRunResult(
+                danger=f"corosync did not form a membership within {READY_S_MAX:.0f} s"
+            )
         failure = None if is_ready else _logged_errors(corosync)
     if not in_use:
         return DryRunResult(failure)
@@ -140,7 +142,9 @@ def _run_in_sandbox(program: str, text: str, in_use: str) -> DryRunResult:
         reload = _run_tool("corosync-cfgtool", "-R")  # 3.1.9 exits with 0 after a refusal too
         is_reloaded = reload.returncode == 0 and "Done" in reload.stdout
         if not _becomes_ready(corosync):
-            return DryRunResult(danger=f"it did not survive the reload: {_logged_errors(corosync)}")
+            return DryRunResult(
+                danger=f"corosync failed after the reload: {_logged_errors(corosync)}"
+            )
         return DryRunResult(reload_refusal=None if is_reloaded else _logged_errors(corosync))
 
 
@@ -202,9 +206,9 @@ def _logged_errors(corosync: "subprocess.Popen[bytes]") -> str:
     said = [each.strip(" .") for each in dict.fromkeys(errors) if "exiting with status" not in each]
     status = corosync.poll() or 0
     end = (
-        f"it crashed with signal {-status}"
+        f"corosync crashed with signal {-status}"
         if status < 0
-        else f"it exited with status {status} and no error message"
+        else f"corosync exited with status {status} and no error message"
     )
     return "; ".join(said[:3]) or end
 

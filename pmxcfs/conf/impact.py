@@ -118,7 +118,9 @@ def cut_off_hosts(old: Configuration, new: Configuration, presence: ClusterView)
 def _why_lost(host: Host, new: Configuration, presence: ClusterView) -> str | None:
     later = successor(host, new)
     if later is None:
-        return f"it is no longer listed (pmxcfs-ctl cluster remove {host.name} does that safely)"
+        return (
+            f"it is no longer listed (remove it safely with pmxcfs-ctl cluster remove {host.name})"
+        )
     if later.node_id != host.node_id:
         return f"its corosync keeps the nodeid {host.node_id} until it is restarted"
     before, after = host.by_link, later.by_link
@@ -188,7 +190,7 @@ def changes_to_confirm(old: Configuration, new: Configuration) -> Iterator[str]:
         for text in (old, new)
     ]
     if old.has_device and new.has_device and device[0] != device[1]:
-        yield "the QDevice's new settings need systemctl restart corosync-qdevice on all nodes"
+        yield "to apply the QDevice changes, run systemctl restart corosync-qdevice on all nodes"
     keys = [
         (each.is_encrypted, each.value("totem.keyfile"), each.value("totem.key"))
         for each in (old, new)
@@ -196,4 +198,4 @@ def changes_to_confirm(old: Configuration, new: Configuration) -> Iterator[str]:
     is_in_file = new.value("totem.keyfile") or not new.value("totem.key")
     if keys[0] != keys[1] and new.is_encrypted and is_in_file and len(new.hosts) > 1:
         key = new.value("totem.keyfile") or "/etc/corosync/authkey"
-        yield f"every host needs the same key in {key}, or it is cut off"
+        yield f"every host needs the same key in {key}; a host with another key is disconnected"

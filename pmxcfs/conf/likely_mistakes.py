@@ -111,7 +111,9 @@ def _check_hosts(configuration: Configuration) -> Iterator[ConfProblem]:
     for node, host in zip(configuration.nodes, configuration.hosts, strict=True):
         if host.name in seen and "name" in node:
             sentence = f"two nodes have the name {excerpt(host.name)}"
-            yield ConfProblem(node["name"].line, sentence, "give each node its host name")
+            yield ConfProblem(
+                node["name"].line, sentence, "set each node's `name` to its own host name"
+            )
         seen.add(host.name)
         for address in addresses_of(node).values():
             if address.value in names and address.value != host.name:

@@ -293,12 +293,16 @@ def _problem_of_encoding(text: bytes) -> ConfProblem | None:
     """Return a problem if corosync cannot read the file's encoding or line endings."""
     if text.startswith(codecs.BOM_UTF8):
         return ConfProblem(
-            None, "the file begins with a byte-order mark", "save it as UTF-8 without one"
+            None,
+            "the file begins with a byte-order mark",
+            "save it as UTF-8 without a byte-order mark",
         )
     if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or b"t\0o\0t\0e\0m\0" in text:
         return ConfProblem(None, "the file is encoded as UTF-16", "save it as UTF-8")
     if b"\r" in text and b"\n" not in text:
-        return ConfProblem(None, "the lines end in CR", "save the file with LF line endings")
+        return ConfProblem(
+            None, "the lines end in CR (carriage return)", "save the file with LF line endings"
+        )
     return None
 
 
@@ -327,7 +331,7 @@ def _sections(text: bytes) -> Section | ConfProblem:
         last = open_sections[-1]
         name = last.path.rpartition(".")[2]
         return ConfProblem(
-            last.line, f"section `{name}` is not closed", "write a line `}` where it ends"
+            last.line, f"section `{name}` is not closed", "add a line `}` at the end of the section"
         )
     return open_sections[0]
 
@@ -341,7 +345,7 @@ def _item(words: str, within: Section, line: int) -> Setting | Section | ConfPro
         if not name:
             return ConfProblem(line, "this section has no name", "write `name {`")
         if rest.strip(_BLANKS):
-            return ConfProblem(line, "there is text after `{`", "put it on the next line")
+            return ConfProblem(line, "there is text after `{`", "move that text to the next line")
         if len(prefix + name) > PATH_CHARACTERS_MAX:
             return ConfProblem(line, "the section's name is too long", "shorten it")
         return Section(prefix + name, line)
@@ -353,7 +357,7 @@ def _item(words: str, within: Section, line: int) -> Setting | Section | ConfPro
         if not KEY.fullmatch(prefix + key) or not 3 <= len(prefix + key) <= PATH_CHARACTERS_MAX:
             sentence = f"`{excerpt(prefix + key)}` is not a valid key"
             return ConfProblem(
-                line, sentence, "write letters, digits, `_` and `-` before the colon"
+                line, sentence, "use only letters, digits, `_` and `-` before the colon"
             )
         return Setting(key, value, line)
     if words == "}":

@@ -112,7 +112,9 @@ def _check_totem(configuration: Configuration) -> Iterator[ConfProblem]:
     is_key_used = configuration.is_encrypted and "totem.keyfile" not in configuration.settings
     if key and is_key_used and len(key.value.encode(errors="surrogateescape")) < KEY_BYTES_MIN - 1:
         sentence = f"the key has fewer than {KEY_BYTES_MIN - 1} characters"
-        yield ConfProblem(key.line, sentence, "delete this line, and use corosync-keygen")
+        yield ConfProblem(
+            key.line, sentence, "delete this line, and create a key file with corosync-keygen"
+        )
     cipher, digest = configuration.encryption
     if cipher != "none" and digest == "none":
         line = configuration.line("totem.crypto_cipher") or totem.line
@@ -121,9 +123,9 @@ def _check_totem(configuration: Configuration) -> Iterator[ConfProblem]:
         )
     if configuration.transport != "knet" and configuration.is_encrypted:
         line = configuration.settings["totem.transport"].line
-        sentence = "only the transport knet can encrypt"
+        sentence = "only the knet transport supports encryption"
         yield ConfProblem(
-            line, sentence, "write `transport: knet`, or no crypto_cipher and crypto_hash"
+            line, sentence, "write `transport: knet`, or remove crypto_cipher and crypto_hash"
         )
 
 
@@ -400,4 +402,6 @@ def _check_expected_votes(
     needed = 1 if configuration.number("quorum.two_node") else (expected + 2) // 2
     if needs_all or needed > votes:
         sentence = f"all nodes together have {votes} votes, too few for expected_votes: {expected}"
-        yield ConfProblem(setting.line, sentence, "delete this line: corosync counts the nodes")
+        yield ConfProblem(
+            setting.line, sentence, "delete this line: corosync then adds up the nodes' votes"
+        )

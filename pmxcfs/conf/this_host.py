@@ -113,13 +113,13 @@ def _find_missing(configuration: Configuration, directory: Path) -> Iterator[Con
                 yield ConfProblem(setting.line, f"corosync cannot write its log to {shown}", remedy)
         elif path == "system.state_dir" and place.is_absolute() and not _is_directory(place):
             sentence = f"this host has no directory {shown}"
-            yield ConfProblem(setting.line, sentence, "create it on all hosts first")
+            yield ConfProblem(setting.line, sentence, "create the directory on all hosts first")
     for section in configuration.text.sections:
         for setting in section.settings if section.path == "uidgid" else ():
             kind = "user" if setting.key == "uid" else "group"
             if as_number(setting.value) is None and not _has_account(kind, setting.value):
                 sentence = f"this host has no {kind} {excerpt(setting.value)}"
-                yield ConfProblem(setting.line, sentence, "create it on all hosts first")
+                yield ConfProblem(setting.line, sentence, f"create the {kind} on all hosts first")
     keyfile = configuration.value("totem.keyfile")
     if configuration.is_encrypted and (keyfile or "totem.key" not in configuration.settings):
         key = path_of(configuration.value("system.state_dir") or str(CREATED_BY_SYSTEMD[1]))

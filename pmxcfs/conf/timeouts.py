@@ -85,7 +85,8 @@ def _check_failover(
             configuration.line(max(keys, key=configuration.number)),
             f"when a node fails, writes block for {(token_ms + consensus_ms) // 1000} s (token and "
             "consensus), and Proxmox's HA fences the healthy nodes after 60 s",
-            f"lower token, token_coefficient or consensus to {FAILOVER_MS_MAX // 1000} s in total",
+            "lower token, token_coefficient or consensus, so that the token and consensus "
+            f"timeouts add up to at most {FAILOVER_MS_MAX // 1000} s",
         )
     if 0 < (written_ms := configuration.number("totem.token")) < TOKEN_MS_MIN:
         yield ConfProblem(

@@ -90,7 +90,10 @@ class ConfValidator:
         if len(hosts) < 2 or any(_is_same(own, host) for own in self._own for host in hosts):
             return
         names = ", ".join(excerpt(host.name) for host in hosts)
-        sentence = f"this host is not in a cluster, and its files could replace those of {names}"
+        sentence = (
+            "this host is not in a cluster, and joining one through this file could replace "
+            f"the /etc/pve files of {names} with this host's"
+        )
         remedy = "use pmxcfs-ctl cluster join, or pvecm add on Proxmox VE"
         self._refuse(path, [ConfProblem(None, sentence, remedy)], in_use, is_anothers=True)
 

@@ -243,7 +243,7 @@ def _read_file(folder: Path, name: str) -> bytes:
         return (folder / name).read_bytes()
     except OSError as error:
         words = f"There is no run in {folder}: {name}: {error.strerror}."
-        raise LabError(words, "Give the folder of a run.") from error
+        raise LabError(words, "Specify a folder that `pmxcfs-lab run` has written.") from error
 
 
 def read_history(folder: Path) -> Iterator[CallEvent]:

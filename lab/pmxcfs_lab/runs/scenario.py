@@ -92,7 +92,7 @@ def _four_times(words: str, every_s: float = 9, for_s: float = 6) -> tuple[Durin
 
 CHAOS = Scenario(
     "chaos",
-    "Random faults, chosen by the seed, under everyday traffic.",
+    "Random faults, chosen by the seed, while clients run the default workloads.",
     faults=Chaos(),
     seconds=300,
     disk=True,
@@ -108,14 +108,14 @@ BRISK = Scenario(
 )
 
 STALE_WINNERS = {
-    "forced_quorum": "Node 2 is cut off, and somebody forces quorum there.",
+    "forced_quorum": "Node 2 is partitioned from the others, and an operator forces quorum on it.",
     "late_daemons": "All daemons are stopped, node 2's first, and only node 2's is restarted.",
-    "missing_daemon": "Node 2 was cut off, and gets quorum from a host whose daemon is down.",
-    "empty_disk": "Node 2 was off, and gets quorum from a host that has lost its disk.",
-    "quorum_device": "Two nodes and a device: node 2 was off, and then runs without node 1.",
+    "missing_daemon": "Node 2 was partitioned, then gets quorum with a node whose pmxcfs is down.",
+    "empty_disk": "Node 2 was down, then gets quorum with a node that has lost its disk.",
+    "quorum_device": "Two nodes and a quorum device: node 2 was down, then runs without node 1.",
     "hung_peers": "The other daemons hang while node 2 writes, and are killed.",
-    "power_of_others": "Node 2 is shut down, and the others lose power with its last changes.",
-    "power_of_all": "All nodes lose power. Node 2 has more unsynced changes left, and boots last.",
+    "power_of_others": "Node 2 shuts down; a power failure wipes its last changes from the others.",
+    "power_of_all": "All nodes lose power. Node 2 retains more unsynced changes, and boots last.",
 }
 """The description of each `way` of the fault `stale_winner`."""
 
@@ -124,7 +124,7 @@ SCENARIOS: tuple[Scenario, ...] = (
     BRISK,
     Scenario(
         "calm",
-        "No faults: everyday traffic, and a lock whose holder crashes.",
+        "No faults: the default workloads, and a lock whose holder crashes.",
         traffic=(*EVERYDAY, Locks(name="crash", names=("held",), abandoned="abandoned")),
         seconds=200,
     ),
@@ -146,8 +146,8 @@ SCENARIOS: tuple[Scenario, ...] = (
     ),
     Scenario(
         "stale-node-with-edits",
-        "Node 3 leaves, its files are edited with `pmxcfs -l`, and it rejoins. The others' tree "
-        "wins, and the edits are kept in a file.",
+        "Node 3 leaves, its files are edited with `pmxcfs -l`, and it rejoins. The other nodes' "
+        "files replace node 3's, and the edits must be saved in a backup (kept tree).",
         faults=(During(6, 14, "edit_alone node=3 files=5"),),
         seconds=40,
     ),
@@ -161,8 +161,8 @@ SCENARIOS: tuple[Scenario, ...] = (
     ),
     Scenario(
         "power-cut",
-        "All nodes lose power at once, twice, with all data that was not on disk. Everything that "
-        "was fsynced must survive on all of them.",
+        "All nodes lose power at once, twice, and lose all data that was not on disk. Everything "
+        "that was fsynced must survive on all nodes.",
         traffic=(*EVERYDAY, Updates(name="kept", every_s=0.3, files=0, lines=5, sync_one_in=1)),
         faults=(
             During(12, 5, "power_off nodes=1,2,3 seed=1"),
@@ -174,7 +174,7 @@ SCENARIOS: tuple[Scenario, ...] = (
     Scenario(
         "slow-node",
         "Node 1 has a slow network, and its corosync restarts every 25 s while nodes 2 and 3 write "
-        "(corosync issue 660). It must not stay read-only.",
+        "(corosync issue 660). Node 1 must not stay read-only.",
         traffic=(*EVERYDAY, Updates(name="steady", every_s=0.2, on=("node2", "node3"))),
         faults=(
             During(5, 140, "link_quality from_=all to=node1 rate_kbit=2000"),
@@ -185,8 +185,8 @@ SCENARIOS: tuple[Scenario, ...] = (
     ),
     Scenario(
         "both-halves",
-        "Quorum is forced on both halves of a cluster, and both are changed. After `pmxcfs-ctl "
-        "merge` nothing is missing.",
+        "Quorum is forced on both halves of a cluster, and clients write on both. After "
+        "`pmxcfs-ctl merge`, no change may be missing.",
         traffic=(Updates(every_s=0.4), deposits(every_s=0.4)),
         faults=(During(8, 15, "forced_quorum groups=1"),),
         seconds=60,
@@ -194,15 +194,16 @@ SCENARIOS: tuple[Scenario, ...] = (
     ),
     Scenario(
         "all-restart",
-        "pmxcfs is restarted on all nodes at once, four times, while each creates files. None is "
-        "lost, and no tree is kept.",
+        "pmxcfs is restarted on all nodes at once, four times, while each node creates files. "
+        "No file may be lost, and no node may need a backup of discarded changes (kept tree).",
         traffic=(deposits(every_s=0.1),),
         faults=_four_times("restart_all seed={turn}"),
         seconds=42,
     ),
     Scenario(
         "all-restart-with-locks",
-        "pmxcfs is restarted on all nodes at once while they take locks. Each lock has one holder.",
+        "pmxcfs is restarted on all nodes at once while clients take locks. No lock may have two "
+        "holders.",
         traffic=(Updates(), Claims()),
         faults=_four_times("restart_all seed={turn}"),
         seconds=42,
@@ -210,8 +211,8 @@ SCENARIOS: tuple[Scenario, ...] = (
     *(
         Scenario(
             f"mute-node-with-{what}",
-            f"A node's outgoing packets are dropped four times while it races another for {what}. "
-            "None is granted twice.",
+            f"A node's outgoing packets are dropped four times while it races another node for "
+            f"{what}. No lock or VMID may be granted twice.",
             traffic=(
                 Claims(on=("node3",), of_guests=what == "guests"),
                 Claims(name="rival", on=("node1",), every_s=1.0, of_guests=what == "guests"),
@@ -224,7 +225,8 @@ SCENARIOS: tuple[Scenario, ...] = (
     Scenario(
         "mute-node-in-a-burst",
         "Node 1's outgoing packets are dropped while eight programs write there, and the others "
-        "change little. The losing tree is kept, and all nodes report it.",
+        "change little. The discarded changes must be in a backup (kept tree) that all nodes "
+        "report.",
         traffic=(
             *(Updates(name=f"burst{n}", every_s=0.001, lines=1, on=("node1",)) for n in range(8)),
             Updates(name="rare", every_s=4.0, files=0, sync_one_in=1, on=("node2",)),
@@ -235,7 +237,8 @@ SCENARIOS: tuple[Scenario, ...] = (
     *(
         Scenario(
             f"stale-{way.replace('_', '-')}",
-            f"{story} Its tree wins. The losing trees are kept, and all nodes report them.",
+            f"{story} Node 2's outdated files then replace the others'. The replaced files must be "
+            "in backups (kept trees) that all nodes report.",
             traffic=(Updates(name="deposits", every_s=0.3, files=0, lines=5, sync_one_in=syncs),),
             faults=(During(3, 1, f"stale_winner node=2 way={way}"),),
             nodes=2 if way == "quorum_device" else 3,
@@ -248,14 +251,16 @@ SCENARIOS: tuple[Scenario, ...] = (
     ),
     Scenario(
         "upheaval",
-        "Random restarts of all daemons, mute nodes, and stale trees that win.",
+        "Random faults: all daemons restart, a node's outgoing packets are dropped, or a node's "
+        "outdated files replace the others'.",
         faults=Chaos(("restart_all", "mute", "stale_winner"), lasts_s=(30, 35), pause_s=(10, 15)),
         seconds=300,
         disk=True,
     ),
     Scenario(
         "no-majority",
-        "All nodes are isolated. None accepts changes, and none are lost.",
+        "All nodes are isolated from each other. No node may accept changes, and no earlier change "
+        "may be lost.",
         faults=(During(8, 15, "partition groups=1/2/3"),),
         seconds=45,
     ),

@@ -89,7 +89,8 @@ def keeping(facts: Facts, finding: Finding) -> None:
         for name, seen in facts.final.nodes.items():
             finding.examined += 1
             for tree in seen.kept:
-                finding.violated(facts.final.t, f"restarts alone caused the kept tree {tree}", name)
+                words = f"restarts alone caused changes to be discarded; their backup is {tree}"
+                finding.violated(facts.final.t, words, name)
     for span in (span for span in facts.spans if span.kind == "edit_alone"):
         node, count = str(span.fault["node"]), int(span.fault["files"])
         finding.examined += count
