@@ -188,7 +188,10 @@ async def _build_and_serve(
 
 
 def _connect(components: Components, store_for_merge: Callable[[MergeEffect], None]) -> None:
-    """Connect the tree driver and the status driver to the components that run their effects."""
+    """Wire the drivers of the tree and of the cluster status to the daemon's other components.
+
+    The drivers use those components to send messages, invalidate caches and report changes.
+    """
     driver, cluster = components.driver, components.cluster
     driver.wiring = Wiring(
         group=None if cluster is None else cluster.groups["tree"],
@@ -212,7 +215,10 @@ def _connect(components: Components, store_for_merge: Callable[[MergeEffect], No
 def _cluster(
     options: Options, driver: Driver, status: StatusDriver, feed: ChangeFeed
 ) -> "ClusterConnection | None":
-    """Return the connections to corosync; None on a standalone node, which skips its libraries."""
+    """Create the connections to corosync.
+
+    On a standalone node, return None and do not load corosync's libraries.
+    """
     if driver.replica.is_standalone:
         return None
     from pmxcfs.node.cluster import ClusterConnection
@@ -233,7 +239,7 @@ def _run_rrd_writer(writer: RrdWriter) -> Iterator[None]:
 
 
 def _replica(options: Options, stored: OpenStorage) -> Replica:
-    """Return the replica of the tree: a member of the cluster's group, or standalone."""
+    """Create this node's replica of the configuration tree, in cluster or standalone mode."""
     is_cluster = has_corosync_conf(stored.memdb.tree)
     if options.is_local and is_cluster:
         log.warning("forced local mode: other nodes will not get changes made here")
@@ -316,9 +322,11 @@ async def _serve(
 
 
 def _note_in_sync(components: Components) -> None:
-    """Record in the history that this node is in sync, if no other partition can have changes.
+    """At shutdown, record in the change history that this node has all of the cluster's changes.
 
-    The next gap in the history then begins at this shutdown.
+    This is only recorded if the node is standalone or in the majority, so that no other network
+    partition can have accepted changes. The period that the history may have missed then begins at
+    this shutdown.
     """
     driver = components.driver
     has_majority = driver.replica.is_standalone or driver.fsyncs.guarantee is Guarantee.MAJORITY
@@ -329,8 +337,8 @@ def _note_in_sync(components: Components) -> None:
 async def _first_synchronisation(replica: Replica) -> None:
     """Wait briefly for the first synchronisation, so that a quorate node starts writable.
 
-    Scripts write right after ``systemctl restart``. The wait does not last until absent daemons
-    return.
+    Scripts write right after ``systemctl restart``. The wait has a short timeout, so that startup
+    is not held up by other nodes whose daemons are not running.
     """
     with trio.move_on_after(FIRST_SYNCHRONISATION_S_MAX):
         while replica.startup_wait.awaited and replica.mode is not Mode.SYNCED:  # noqa: ASYNC110
@@ -365,7 +373,7 @@ async def _stop_on_signal(
         task_status.started()
         async for received in signals:
             if received == signal.SIGHUP and supervisor.is_there:
-                log.info("ignoring SIGHUP: there is nothing to reload, and no terminal to hang up")
+                log.info("ignoring SIGHUP: this daemon has no configuration to reload")
                 continue
             boost.begin_stop()
             log.info("received a signal to stop", signal=signal.Signals(received).name)

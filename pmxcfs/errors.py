@@ -14,7 +14,7 @@ WITHOUT_QUORUM = EACCES
 
 
 class OperationError(Exception):
-    """A request fails with ``errno``, a positive error number that is the same on all nodes."""
+    """A file system or IPC request failed; ``errno`` is positive and the same on all nodes."""
 
     def __init__(self, errno: int) -> None:
         super().__init__(errno)

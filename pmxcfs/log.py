@@ -36,7 +36,7 @@ class Logger:
         self._log(logging.ERROR, sentence, facts)
 
     def critical(self, sentence: str, **facts: object) -> None:
-        """Log that the daemon exits or loses data. Accepts ``exc_info``, like ``error``."""
+        """Log a failure that stops the daemon or loses data. Accepts ``exc_info``."""
         self._log(logging.CRITICAL, sentence, facts)
 
     def exception(self, sentence: str, **facts: object) -> None:
@@ -53,5 +53,5 @@ class Logger:
 
 
 def get_logger(domain: str = "main") -> Logger:
-    """Return the logger of a domain."""
+    """Return the logger for a subsystem of the daemon; log lines show its name, ``domain``."""
     return Logger(domain)

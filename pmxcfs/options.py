@@ -104,7 +104,7 @@ class Options:
 
     @property
     def restart_flag(self) -> Path:
-        """The file that tells IPC clients that the daemon will be back in a moment."""
+        """The flag file that makes Proxmox's IPC clients retry while the daemon restarts."""
         return self.run_dir / "cfs-restart-flag"
 
 
@@ -166,7 +166,7 @@ class _Parser(argparse.ArgumentParser):
 
 
 class _Version(argparse.Action):
-    """Prints the version. It is only looked up on demand, since a checkout has to ask git."""
+    """The ``--version`` action. It looks up the version on demand, since that may run git."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: object) -> NoReturn:
         print(version_line(parser.prog))
@@ -230,7 +230,7 @@ def _name_in(word: str) -> str:
 
 
 def command_line() -> argparse.ArgumentParser:
-    """Return the parser, from which the manual page and the completions are generated too."""
+    """Return the argument parser, which is the source of the man page and shell completions."""
     parser = _Parser(
         prog="pmxcfs",
         description=DESCRIPTION,
@@ -298,14 +298,14 @@ def command_line() -> argparse.ArgumentParser:
     parser.add_argument(
         "--keep-mounts",
         action="store_true",
-        help="no longer has any effect: mounts on directories below the mount point always stay",
+        help="no longer has any effect: mounts below the mount point are always preserved",
     )
     parser.add_argument(
         "--ignore-chmod",
         dest="ignores_chmod",
         action="store_true",
         help="let every chmod and chown succeed without effect, for tools that require them. "
-        "By default, those that would remove permissions fail",
+        "By default, a call that would remove permissions fails",
     )
     parser.add_argument(
         "--version", action=_Version, nargs=0, help="print version and revision, and exit"

@@ -59,7 +59,10 @@ _INTEGER_TYPES = {
 
 
 class CmapHandle(Handle[bool]):
-    """A connection to the configuration map; dispatch returns one True per changed key."""
+    """A connection to corosync's configuration map (cmap).
+
+    ``dispatch`` returns a list with one True for each key that has changed.
+    """
 
     def __init__(self) -> None:
         super().__init__("cmap")
@@ -119,7 +122,7 @@ class CmapHandle(Handle[bool]):
 
 
 def cluster_info(values: Mapping[str, Value]) -> ClusterInfo | None:
-    """Return the cluster's description; None if it has no name.
+    """Build the cluster's name, nodes and votes from cmap keys; None without a cluster name.
 
     A node is included if it has a non-zero id and a name (``name``, else ``ring0_addr``). If two
     nodes have the same id, the later one wins. The version defaults to 0, and votes default to 1.
@@ -174,9 +177,10 @@ def _nodes(values: Mapping[str, Value]) -> Iterator[ClusterNode]:
 
 
 class ClusterMapWatch(ServiceClient):
-    """Passes the cluster's description to ``sink`` when connected, and whenever it has changed.
+    """Watches corosync's configuration map, and reports the cluster's name, nodes and votes.
 
-    The last description stays valid while corosync is unavailable.
+    The callback ``sink`` receives them after each connection to corosync and after each change.
+    While corosync is unavailable, the last reported values stay valid.
     """
 
     def __init__(self, sink: Callable[[ClusterInfo], None]) -> None:

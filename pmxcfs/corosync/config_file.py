@@ -64,7 +64,7 @@ class PublishResult(Enum):
     BROKEN = "corosync could not work with the tree's corosync.conf; the host's copy is unchanged"
     LACKING = (
         "the tree's corosync.conf needs a key, user or directory that this host lacks; the "
-        "host's copy is unchanged until it exists"
+        "host's copy is unchanged until the missing item is added"
     )
     NO_VERSION = (
         "the tree's corosync.conf has no config_version above 0; the host's copy is unchanged"
@@ -75,7 +75,10 @@ class PublishResult(Enum):
 
 
 def decide_publish(text: bytes, host_text: bytes | None) -> PublishResult:
-    """Decide whether to write a configuration: WRITTEN means yes. An equal version is written.
+    """Decide whether the tree's corosync.conf should replace the host's file.
+
+    Return WRITTEN if it should, and otherwise the reason why not. Different content with the same
+    ``config_version`` does replace the host's file.
 
     Args:
         text: the tree's file, empty if there is none.
@@ -116,7 +119,10 @@ class Publisher:
         self._has_callers = trio.Event()
 
     def put(self, text: bytes, *, notify: bool) -> None:
-        """Queue a configuration for publishing. A reload pending for an older one stays pending.
+        """Queue a corosync.conf to be written to the host's file system.
+
+        If an earlier call has requested a corosync reload that has not happened yet, that request
+        stays.
 
         Args:
             text: the tree's file, empty if there is none.
@@ -143,14 +149,14 @@ class Publisher:
         return caller
 
     async def settled(self) -> None:
-        """Wait until the latest configuration has been written or rejected."""
+        """Wait until the latest queued corosync.conf has been written to the host or rejected."""
         await self._is_written.wait()
 
     async def run(self) -> None:
-        """Publish the configurations queued by ``put``, until cancelled.
+        """Write each corosync.conf queued by ``put`` to the host, until cancelled.
 
-        A pending reload is completed despite cancellation, because the next start would find
-        identical files and skip it.
+        A pending corosync reload is completed despite cancellation. The daemon's next start would
+        find that the tree's file and the host's file are identical, and would not reload corosync.
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._answer_callers)
@@ -162,7 +168,11 @@ class Publisher:
                 self._note_written(is_reload_due=False)
 
     async def _wait_for_text(self) -> None:
-        """Wait for a new configuration, or until the host meets the last one's requirements."""
+        """Wait until a corosync.conf is queued for writing.
+
+        If the last configuration was not written because this host lacks a key, user or directory,
+        check periodically, and queue that configuration again once nothing is missing.
+        """
         while self._result is PublishResult.LACKING:
             if await self._is_outdated_within(RECHECK_PERIOD_S):
                 return
@@ -242,7 +252,11 @@ class Publisher:
         )
 
     def _write_if_newer(self, text: bytes) -> tuple[PublishResult, bytes, ConfProblem | None]:
-        """Write the file if that is allowed; return the result, old content and any problem."""
+        """Write the host's corosync.conf, unless the new content is older or unusable on this host.
+
+        Return the outcome, the previous content of the host's file, and the validation problem, if
+        any.
+        """
         text = without_bom(text)
         try:
             host_text = self._path.read_bytes()
@@ -264,7 +278,7 @@ class Publisher:
         return verdict, host_text, reason
 
     def _keep(self, host_text: bytes, text: bytes) -> None:
-        """Back up the host's file, which was edited by hand."""
+        """Back up the host's corosync.conf before replacing it, as it may have manual edits."""
         moment = time.strftime("%Y%m%d-%H%M%S")
         kept = self._path.with_name(f"{self._path.name}{KEPT_INFIX}{moment}")
         write_atomically(kept, host_text, MODE)
@@ -284,7 +298,7 @@ def _is_in_use(host_text: bytes) -> bool:
 
 @asynccontextmanager
 async def _finish_despite_cancel(within_s: float) -> AsyncIterator[None]:
-    """Let the block continue for some time after it was cancelled."""
+    """Let the ``with`` block run for up to ``within_s`` more seconds if its task is cancelled."""
 
     async def set_deadline() -> None:
         try:

@@ -21,7 +21,10 @@ CpgEvent = ConfigurationChange | Delivered
 
 
 class CpgHandle(Handle[CpgEvent]):
-    """A connection that can be a member of one group at a time. ``open`` sets ``me``."""
+    """A connection to corosync's CPG service, which can join one process group at a time.
+
+    ``open`` sets the attribute ``me`` to the node id and pid of this process.
+    """
 
     def __init__(self) -> None:
         super().__init__("cpg")
@@ -30,7 +33,9 @@ class CpgHandle(Handle[CpgEvent]):
         self._unfragmented_bytes_max = 0
 
     def join(self, name: bytes) -> None:
-        """Ask to join a group; a configuration change that lists us confirms it. Blocks.
+        """Ask corosync to add this process to a group. Blocks.
+
+        The join is complete when corosync delivers a membership change that lists this process.
 
         Raises:
             CorosyncError: TRY_AGAIN while the ring is being formed.
@@ -40,7 +45,9 @@ class CpgHandle(Handle[CpgEvent]):
             self._group = name
 
     def leave(self, name: bytes) -> None:
-        """Ask to leave; a configuration change without us confirms it. Blocks.
+        """Ask corosync to remove this process from a group. Blocks.
+
+        The leave is complete when corosync delivers a membership change without this process.
 
         Raises:
             CorosyncError: TRY_AGAIN while the ring is being formed.
@@ -63,7 +70,7 @@ class CpgHandle(Handle[CpgEvent]):
             check(code, "cpg_mcast_joined")
 
     def multicast_at_once(self, data: bytes) -> bool:
-        """Send if that is possible without waiting, else return false. Never blocks.
+        """Send a message to the group if that is possible without blocking; else return false.
 
         The library copies the message to a ring buffer in shared memory. Then it retries a one-byte
         write to a socket until that succeeds, which takes forever if corosync hangs. So this method
@@ -143,7 +150,7 @@ def pmxcfs_cpg_delivered(node_id: int, pid: int, data: "CData", size_bytes: int)
 
 @lru_cache
 def _member(node_id: int, pid: int) -> Member:
-    """Return a member; cached, since a few members send nearly all messages."""
+    """Return the ``Member`` for a node id and pid; cached, since the same senders recur."""
     return Member(NodeId(node_id), Pid(pid))
 
 

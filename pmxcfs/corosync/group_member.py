@@ -37,7 +37,7 @@ DURABLE_GROUP = b"pmxcfs_durable_v1\0"
 
 
 class CpgGroup(ServiceClient):
-    """The driver's interface to a process group: sends messages and receives events.
+    """A membership in a corosync process group: sends messages and receives the group's events.
 
     ``Connected`` is emitted just before each attempt to join. ``Disconnected`` is emitted when the
     attempt fails, when the connection is lost, and when we have left. All other events occur
@@ -89,11 +89,17 @@ class CpgGroup(ServiceClient):
         self._sender.put(data)
 
     def multicast_all(self, messages: Iterator[bytes]) -> None:
-        """Send lazily generated messages; failures are not reported."""
+        """Send an iterator's messages to the group, generating each one only when its turn comes.
+
+        Messages that have not been generated when sending stops are not reported as failed.
+        """
         self._sender.put_all(messages)
 
     def leave(self, *, permanently: bool) -> None:
-        """Leave, and rejoin unless ``permanently``; never blocks. Unsent messages fail."""
+        """Leave the process group, and join it again unless ``permanently`` is set. Never blocks.
+
+        Messages that are still queued are reported as failed.
+        """
         self._has_left_permanently |= permanently
         costs_others = not (permanently or self._is_alone)
         if costs_others and not self._leave_asked.is_set():
@@ -139,9 +145,10 @@ class CpgGroup(ServiceClient):
     def _take(
         self, handle: CpgHandle, membership: trio.CancelScope, loop: CallbackScheduler
     ) -> bool:
-        """Forward new events to the sink. Return false after the event that confirms our leave.
+        """Pass new corosync events to the sink; return false once this process has left the group.
 
-        After that, corosync continues to deliver messages, which must not be applied.
+        Corosync continues to deliver messages after it has confirmed the leave. Those messages must
+        not be applied.
         """
         events = handle.dispatch()
         if events:

@@ -160,7 +160,7 @@ class Handle(ABC, Generic[Received]):
                 self._line.shutdown(socket.SHUT_RDWR)
 
     def dispatch(self) -> list[Received]:
-        """Return at most ``DISPATCH_EVENTS_MAX`` items from corosync, in order. Never blocks.
+        """Return the events that corosync has sent, at most ``DISPATCH_EVENTS_MAX``. Never blocks.
 
         If there are fewer, nothing more has arrived.
 
@@ -212,7 +212,7 @@ class Handle(ABC, Generic[Received]):
 
 
 class _Callbacks:
-    """The results of the current dispatch call. The C callbacks only append to them."""
+    """Collects the events that the C callbacks produce during one call of ``Handle.dispatch``."""
 
     def __init__(self) -> None:
         self.received: list[Any] = []
@@ -225,7 +225,10 @@ callbacks: Final = _Callbacks()
 def callback_failed(
     kind: type[BaseException], failure: BaseException, trace: TracebackType
 ) -> None:
-    """Save a C callback's exception for ``dispatch`` to raise, since a message was lost."""
+    """Save an exception from a C callback, so that ``dispatch`` can raise it.
+
+    The exception must not be ignored, because the event that the callback was handling is lost.
+    """
     callbacks.failure = failure
 
 

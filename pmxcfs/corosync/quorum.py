@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @value(frozen=True, slots=True)
 class QuorumNotification:
-    """A quorum notification: whether the ring is quorate, and its nodes."""
+    """A notification from corosync: whether this node has quorum, and which nodes it can reach."""
 
     is_quorate: bool
     ring: frozenset[NodeId]
@@ -42,7 +42,7 @@ class QuorumHandle(Handle[QuorumNotification]):
         return int(handle[0])
 
     def _set_up(self, handle_id: int) -> None:
-        """Request the current state and all changes."""
+        """Subscribe to notifications of the current quorum state and of every later change."""
         if not self._has_provider:
             raise CorosyncError(Code.NOT_SUPPORTED, "quorum_initialize")
         check(lib.quorum_trackstart(handle_id, lib.CS_TRACK_CHANGES), "quorum_trackstart")

@@ -73,10 +73,11 @@ class ServiceClient:
         self._leaves = 0
 
     async def turn(self) -> None:
-        """Wait until the next attempt is due; the first is due at once.
+        """Wait until the next connection attempt is due; the first attempt is due at once.
 
-        A refused connection is cheap, so it is retried quickly to find a restarted corosync soon. A
-        failed attempt to join costs all members a synchronisation.
+        A refused connection is cheap, so it is retried quickly to find a restarted corosync soon.
+        Failed attempts to join a group are more expensive, because each makes all members
+        synchronise.
         """
         now_s = trio.current_time()
         if self._last_attempt_s is not None and not self._has_connected:

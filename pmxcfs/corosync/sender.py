@@ -46,7 +46,7 @@ class Outbox:
 
     @property
     def has_room(self) -> bool:
-        """Whether the limits allow sending the first waiting message."""
+        """Whether the next queued message can be sent without exceeding the in-flight limits."""
         if not self.waiting or not self.sizes_under_way:  # a single message may have any size
             return True
         if len(self.sizes_under_way) >= MESSAGES_IN_FLIGHT_MAX:
@@ -80,7 +80,7 @@ class Outbox:
         return started
 
     def undo_start(self, data: bytes) -> None:
-        """Put the last started message back at the front, because it was not sent."""
+        """Undo the last ``start``: put a message that was not sent back at the queue's head."""
         self._bytes_under_way -= self.sizes_under_way.pop()
         self.waiting.appendleft(data)
 
@@ -90,13 +90,13 @@ class Outbox:
             self._bytes_under_way -= self.sizes_under_way.popleft()
 
     def take_back(self) -> list[bytes]:
-        """Empty the queue, and return the messages that were generated already."""
+        """Empty the queue and return its messages; queued iterators are discarded, not expanded."""
         waiting = [data for data in self.waiting if isinstance(data, bytes)]
         self.waiting.clear()
         return waiting
 
     def clear_under_way(self) -> None:
-        """Forget the messages in flight, because we are no longer a member."""
+        """Reset the count of messages in flight, because this process has left the group."""
         self.sizes_under_way.clear()
         self._bytes_under_way = 0
 
@@ -128,10 +128,10 @@ class Obstacle(Enum):
 
 
 class Sender:
-    """Sends the messages of one member of a group.
+    """Sends this daemon's messages to one corosync process group.
 
-    It only accepts messages while we are a member. Those that it refuses or cannot send are passed
-    to ``on_failure``, but never from within ``put``.
+    Messages are only accepted while the daemon is a member of the group. Messages that are refused
+    or cannot be sent are passed to the callback ``on_failure``, but never from within ``put``.
     """
 
     def __init__(self, on_failure: Callable[[Sequence[bytes]], None], log: Logger) -> None:
@@ -176,7 +176,7 @@ class Sender:
                 self._news.set()
 
     def open(self) -> None:
-        """Accept messages, because we are a member now."""
+        """Start accepting messages to send, because this process has joined the group."""
         self._is_open = True
 
     def close(self) -> None:
@@ -185,7 +185,7 @@ class Sender:
         self._refuse(self._outbox.take_back())
 
     def note_delivered(self) -> None:
-        """Record that one of our messages was delivered, which makes room for the next."""
+        """Record that corosync has delivered one of our messages, so it is no longer in flight."""
         self._outbox.note_delivered()
         if self._outbox.waiting:
             self._news.set()
@@ -219,7 +219,7 @@ class Sender:
                 self._on_failure(refused)
 
     async def run(self, handle: CpgHandle) -> None:
-        """Send over this connection, until cancelled."""
+        """Send queued messages over the given corosync connection, until cancelled."""
         self._handle = handle
         try:
             while True:
@@ -233,7 +233,7 @@ class Sender:
             self._handle = None
 
     def _send_available(self, handle: CpgHandle) -> Obstacle:
-        """Send as much as possible without waiting; reset the stall timer if anything was sent."""
+        """Send queued messages until sending would block; reset the stall timer if any was sent."""
         sent = self._sent
         obstacle = self._send_waiting(handle)
         if self._sent > sent:
@@ -241,7 +241,7 @@ class Sender:
         return obstacle
 
     def _send_waiting(self, handle: CpgHandle) -> Obstacle:
-        """Send as much as possible without waiting, and without reading the clock."""
+        """Send queued messages until sending would block; return the reason for stopping."""
         outbox = self._outbox
         while outbox.waiting:
             if outbox.sizes_under_way and not outbox.has_room:
@@ -264,7 +264,7 @@ class Sender:
         return Obstacle.NOTHING_WAITS
 
     def _send_some(self, handle: CpgHandle) -> bool:
-        """Send one batch, as far as possible without waiting; return whether any was sent."""
+        """Send one batch of queued messages without blocking; return whether any was sent."""
         messages = self._outbox.start_some()
         count = handle.multicast_some(messages)
         for data in reversed(messages[count:]):
@@ -302,7 +302,7 @@ class Sender:
                 self._give_up()
 
     async def _wait_out(self, obstacle: Obstacle, handle: CpgHandle) -> None:
-        """Wait until sending may work again, and give up if nothing was sent for too long."""
+        """Wait until sending can be retried; fail the queued messages after a long stall."""
         self._news = trio.Event()  # set by a new message, or by a delivery that makes room
         if obstacle is Obstacle.NOTHING_WAITS:
             await self._news.wait()
@@ -328,7 +328,7 @@ class Sender:
         self._progress_s, self._retry_s = trio.current_time(), RETRY_S_MIN
 
     def _give_up(self) -> None:
-        """Fail all queued messages. This does not change the order of later ones."""
+        """Report all queued messages as failed, because corosync has accepted none for too long."""
         waiting = self._outbox.take_back()
         self._log.warning(
             "corosync accepts no messages: failing all queued messages",

@@ -67,7 +67,7 @@ class Pyfuse3Connection:
         pyfuse3.invalidate_inode(number, attr_only=True)
 
     def close(self) -> None:
-        """Unmount."""
+        """Unmount the file system."""
         pyfuse3.close(unmount=True)
 
 
@@ -221,7 +221,10 @@ class _Handlers(pyfuse3.Operations):
         return FileInfo(fh=handle, keep_cache=True)
 
     def _list(self, handle: int, offset: int, token: pyfuse3.ReaddirToken) -> None:
-        """List names until the buffer is full. Each counts as a LOOKUP, except ``.`` and ``..``."""
+        """Add directory entries to a READDIR reply until its buffer is full.
+
+        Each entry except ``.`` and ``..`` increments its inode's lookup count, as a LOOKUP does.
+        """
         (directory, listing), inodes = self._fs.readdir(handle, offset), self._fs.inodes
         for index in range(offset, len(listing.names)):
             name, is_dot = listing.names[index][0], index < 2
@@ -232,7 +235,7 @@ class _Handlers(pyfuse3.Operations):
                 break
 
     async def _answer(self, name: str, handler: Callable[..., R], *asked: object) -> R:
-        """Run and count a request that never waits."""
+        """Run the handler of a request that never waits, and record the request in the metrics."""
 
         async def run() -> R:
             return handler(*asked)
@@ -240,7 +243,10 @@ class _Handlers(pyfuse3.Operations):
         return await self._count(name, run())
 
     async def _wait(self, name: str, handler: Coroutine[Any, Any, R], caller: int) -> R:
-        """Run and count a request that may wait; fail with EINTR if its caller is killed."""
+        """Run the handler of a request that may wait, and record the request in the metrics.
+
+        The request fails with EINTR if the calling process is killed meanwhile.
+        """
         with trio.CancelScope() as patience:
             self._waiting[patience] = caller
             self._watch()
@@ -263,7 +269,7 @@ class _Handlers(pyfuse3.Operations):
         return result
 
     def _watch(self) -> None:
-        """Raise the priority, and schedule a check of the waiting requests."""
+        """Raise the event loop's priority, and schedule a check of the waiting requests."""
         self._loop.raise_priority()
         if not self._is_watching:
             self._is_watching = True
@@ -271,12 +277,15 @@ class _Handlers(pyfuse3.Operations):
             self._loop.call_later(GRACE_S, self._look)
 
     def _keep_priority(self) -> None:
-        """Renew the raised priority, which would otherwise expire between two checks."""
+        """Renew the event loop's raised priority, so that it lasts while requests wait."""
         if self._waiting:
             self._loop.raise_priority()
 
     def _look(self) -> None:
-        """Fail callers that have timed out, or had a fatal signal at two checks in a row."""
+        """Fail the waiting requests that have timed out, or whose calling process is being killed.
+
+        A process counts as being killed if it has a pending fatal signal at two consecutive checks.
+        """
         self._is_watching = False
         self._fs.end_overdue()
         waiting = self._waiting.items()
@@ -289,11 +298,11 @@ class _Handlers(pyfuse3.Operations):
 
 
 def _mtime_s(wanted: EntryAttributes, shown: Stat) -> int:
-    """Return the mtime to set.
+    """Return the mtime that a SETATTR request should set, in seconds.
 
-    For "now", pyfuse3 passes on the kernel's coarse clock, which lags behind ours. Just after a
-    full second, that would move the mtime of a lock backwards, which all nodes refuse. So such a
-    time leaves the mtime unchanged.
+    For "now", pyfuse3 passes on the kernel's coarse clock, which lags behind the daemon's clock.
+    Just after a full second, that would move the mtime of a lock directory backwards, which all
+    nodes refuse. So a time slightly before a directory's current mtime leaves that mtime unchanged.
     """
     mtime_s, nanoseconds = divmod(int(wanted.st_mtime_ns), NANOSECONDS)
     lags = nanoseconds > NANOSECONDS // 2 and mtime_s + 1 == shown.mtime_s

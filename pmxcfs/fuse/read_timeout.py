@@ -32,7 +32,10 @@ _librt = ctypes.PyDLL("librt.so.1", use_errno=True)  # no call blocks, so they k
 
 
 class ReadTimeout(trio.abc.Instrument):
-    """Arms the timer for each step of a worker that is not inside a request handler."""
+    """A trio instrument that interrupts pyfuse3's read of ``/dev/fuse`` if the read blocks.
+
+    It arms a timer whenever one of pyfuse3's worker tasks runs outside of a request handler.
+    """
 
     def __init__(self) -> None:
         self._timer = ctypes.c_void_p()
@@ -42,7 +45,7 @@ class ReadTimeout(trio.abc.Instrument):
 
     @contextmanager
     def applied(self) -> Iterator[None]:
-        """Apply the timeout to the children of the current task, which runs in the main thread."""
+        """Enable the read timeout for the child tasks of the current task; main thread only."""
         # The handler stays installed, since a last signal may still be pending at the end.
         signal.signal(signal.SIGRTMIN, lambda number, frame: None)
         event = struct.pack("Piii", 0, signal.SIGRTMIN, _SIGEV_THREAD_ID, threading.get_native_id())
@@ -70,7 +73,7 @@ class ReadTimeout(trio.abc.Instrument):
             self._in_handler.remove(worker)
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        """Arm the timer if this step may read the device."""
+        """Arm the timer if the task that trio is about to run may read ``/dev/fuse``."""
         nursery = task.parent_nursery
         is_worker = nursery is not None and nursery.parent_task is self._main
         if is_worker and task not in self._in_handler:

@@ -86,14 +86,17 @@ class RequestRunner:
         self.operations.requests.note(name, perf_counter_ns() - began_ns, errno)
 
     def run(self, request: "CData", name: str, reply: Reply, handler: Handler) -> None:
-        """Run a request until it completes, or until it has to wait for the group."""
+        """Run a FUSE request's handler without a trio task.
+
+        If the handler has to wait for corosync to deliver its change, it is resumed later.
+        """
         runner = CoroutineRunner(self._answer(request, name, reply, handler, perf_counter_ns()))
         runner.run()
         if runner.awaited is not None:
             self._wait(request, runner.interrupt)
 
     def run_in_task(self, request: "CData", name: str, reply: Reply, handler: Handler) -> None:
-        """Run a request in a task, because it waits for the disk and not only for the group."""
+        """Run a FUSE request's handler in a trio task, which it needs to wait for disk I/O."""
         began_ns = perf_counter_ns()
         patience = trio.CancelScope()
         self._wait(request, patience.cancel)
@@ -131,7 +134,7 @@ class RequestRunner:
             await self._one_answered.wait()
 
     def cancel_all(self) -> None:
-        """Answer all waiting requests with EINTR, since that is impossible after the unmount."""
+        """Answer all waiting requests with EINTR before the file system is unmounted."""
         for waiting in list(self.waiting.values()):
             waiting.cancel()
 
@@ -140,7 +143,7 @@ class RequestRunner:
         self.waiting[request].interrupted = thread, trio.current_time()
 
     def _watch(self) -> None:
-        """Raise the priority, and schedule a check of the waiting requests."""
+        """Raise the event loop's priority, and schedule a check of the waiting requests."""
         self._loop.raise_priority()
         if not self._is_watching:
             self._is_watching = True
@@ -171,7 +174,7 @@ class RequestRunner:
         lib.pmxcfs_let_wait(request)
 
     def _end(self, request: "CData") -> None:
-        """Clean up after a request was answered; it may have waited."""
+        """Clean up after a request was answered, including its registration as pending, if any."""
         if self.waiting.pop(request, None) is not None and self._one_answered is not None:
             self._one_answered.set()
 

@@ -30,7 +30,9 @@ Frame = tuple[list[int], bytes]
 
 
 class Channel:
-    """One end of the connection. ``arriving`` is the header format of the other end's frames.
+    """One end of the socket connection between the daemon and the IPC proxy process.
+
+    ``arriving`` is the header format of the frames that the other end sends.
 
     Attributes:
         unsent: the send buffer. Call ``flush_unsent`` when the socket is writable.
@@ -83,7 +85,7 @@ class Channel:
         del self.unsent[: self._send(self.unsent)]
 
     def close(self) -> None:
-        """Close this end."""
+        """Close this end of the socket connection."""
         self.socket.close()
 
     def _send(self, *parts: bytes | bytearray) -> int:

@@ -75,7 +75,10 @@ class DaemonChannel(Channel):
         return self._answer_all()
 
     def _answer_all(self) -> bool:
-        """Answer queued requests; return false if the send buffer or the time slice runs out."""
+        """Answer the queued IPC requests, and return whether all of them were answered.
+
+        This stops early if the send buffer is full, or if the time slice is used up.
+        """
         end_s = perf_counter() + TIME_SLICE_S
         while self._requests and not self._is_full:
             if not self._answer_next() or perf_counter() >= end_s:

@@ -81,9 +81,10 @@ class Handlers:
         }
 
     def answer(self, client: Client, request: bytes) -> bytes | None:
-        """Process a request and return the response, which fits into the client's buffer.
+        """Process an IPC request and return the response, which fits into the client's buffer.
 
-        None means that the request would delay the mount too long: call again soon to continue it.
+        Return None if finishing the request now would delay file system requests for too long. The
+        caller must then call this method again soon with the same request.
         """
         number = protocol.request_number(request)
         began_ns, answer, errno = perf_counter_ns(), b"", 0
@@ -191,7 +192,10 @@ class Handlers:
         return properties_text(guest.vmid, properties_of(config, names))
 
     def _guest(self, vmid: int) -> Guest | None:
-        """Return a guest, or None for 0, which means all. Fail with EINVAL or ENOENT otherwise."""
+        """Return the guest with this VMID, or None for VMID 0, which selects all guests.
+
+        Fail with EINVAL if the VMID is invalid, and with ENOENT if there is no such guest.
+        """
         if 0 < vmid < VMID_MIN:
             raise OperationError(EINVAL)
         guest = self._replica.memdb.guests.get(vmid)

@@ -63,7 +63,7 @@ class _Connection:
 
 
 class _Watch:
-    """A descriptor that libqb wants to watch, with its client if it has one."""
+    """A file descriptor that is polled for libqb, and the client that it belongs to, if any."""
 
     def __init__(
         self, events: int, context: "CData", function: "CData", connection: _Connection | None
@@ -73,7 +73,7 @@ class _Watch:
 
 
 class LibqbServer:
-    """The server of one service name.
+    """A libqb IPC server that accepts clients under one service name.
 
     libqb's poll handlers have no context argument, so there can be one server per process.
 
@@ -146,7 +146,10 @@ class LibqbServer:
             function(context)
 
     def answer(self, number: int, response: bytes) -> None:
-        """Answer the request of a connection and process its next one, if it still exists."""
+        """Send the response to the client with this connection number, and allow its next request.
+
+        If the client has disconnected meanwhile, the response is discarded.
+        """
         connection = self._connections.get(number)
         if connection is not None:
             connection.response = response
@@ -154,7 +157,7 @@ class LibqbServer:
             self._respond(connection)
 
     def wait_s(self) -> float | None:
-        """Return the time until ``tend`` is due; None if nothing is waiting."""
+        """Return the seconds until ``tend`` is due; None if no retry or timeout is pending."""
         if self._unsent:
             return RESPONSE_PAUSE_S
         if not (self._newcomers or self._accept_at_s):
@@ -163,7 +166,7 @@ class LibqbServer:
         return max(min(due_s) - time.monotonic(), 0) + 0.001
 
     def tend(self) -> None:
-        """Retry responses that found the buffer full, and disconnect clients after a timeout."""
+        """Resend responses that did not fit into a client's buffer; drop clients that time out."""
         for connection in list(self._unsent.values()):
             self._respond(connection)
         if self._newcomers:
@@ -241,7 +244,7 @@ class LibqbServer:
         return 0
 
     def _admit(self, pointer: "CData", uid: int, gid: int) -> int:
-        """Return 0 if a client may connect, or the negative errno that it gets."""
+        """Return 0 if a client may connect, or the negative errno to refuse the client with."""
         if not may_connect(uid, gid, self._gid):
             return -EACCES
         room = CONNECTIONS_MAX - (0 if uid == 0 else RESERVED_CONNECTIONS)
@@ -261,7 +264,11 @@ class LibqbServer:
         return 0
 
     def _receive(self, pointer: "CData", request: "CData", size_bytes: int) -> int:
-        """Pass on a request. Its size was written by the client, and cannot be trusted."""
+        """Pass a client's request from libqb to the ``receives`` callback.
+
+        The client controls ``size_bytes``, so a request with an impossible size is passed on as
+        empty.
+        """
         connection = self._by_pointer[pointer]
         if not REQUEST_HEADER_BYTES <= size_bytes <= connection.client.buffer_bytes:
             size_bytes = 0
@@ -271,7 +278,7 @@ class LibqbServer:
         return 0
 
     def _forget(self, pointer: "CData") -> None:
-        """Forget a connection; libqb frees it."""
+        """Remove a closed connection from the server's tables; libqb frees the C structure."""
         connection = self._by_pointer.pop(pointer, None)
         if connection is not None:
             del self._connections[connection.number]
@@ -280,7 +287,7 @@ class LibqbServer:
     def _fail(
         self, kind: type[BaseException], failure: BaseException, trace: TracebackType
     ) -> None:
-        """Store an exception of a callback until libqb has returned; it must not pass through C."""
+        """Store a callback's exception until libqb returns, as exceptions can't pass through C."""
         self._failure = failure
 
 

@@ -68,7 +68,7 @@ class AllProperties:
 def _texts(
     tree: Tree, guests: GuestList, names: Sequence[bytes], known: dict[int, _CacheEntry]
 ) -> list[str]:
-    """Return each guest's part of the response, and cache it in ``known`` by VMID."""
+    """Return each guest's properties as a JSON fragment; ``known`` caches the fragments by VMID."""
     texts, count, began_s, until_s = list[str](), 0, perf_counter(), 0.0
     for guest in guests:
         read = known.get(guest.vmid)
@@ -118,12 +118,12 @@ def properties_of(config: bytes, names: Sequence[bytes]) -> Properties:
 
 @functools.lru_cache(64)
 def _lines_of(names: tuple[bytes, ...]) -> re.Pattern[bytes]:
-    """Return one pattern for the lines that set any of these properties, for a single pass."""
+    """Return a regular expression that matches the configuration lines for any of these names."""
     return re.compile(b"^(" + b"|".join(map(re.escape, names)) + b"):([^\n]*)", re.MULTILINE)
 
 
 def _value(rest: bytes) -> bytes:
-    """Return the text after the colon, stripped; if it is blank, a single space."""
+    """Return a property's value without surrounding white space; one space if it is blank."""
     return (rest.strip() or rest[-1:]).partition(b"\0")[0]
 
 
@@ -133,7 +133,7 @@ def properties_text(vmid: int, found: Properties) -> bytes:
 
 
 def entry_text(vmid: int, found: Properties) -> str:
-    """Return a guest's part of the JSON; empty if it has none of the properties."""
+    """Return one guest's properties as a JSON fragment; empty if no property was found."""
     if not found:
         return ""
     values = ",".join(

@@ -24,7 +24,7 @@ _LOG_QUERY = struct.Struct("<I12x")
 
 
 class RequestId(IntEnum):
-    """The ids of the requests. The number 9 was never used."""
+    """The request types of the IPC protocol. The number 9 was never used."""
 
     GET_VERSION = 1
     GET_MEMBERS = 2
@@ -58,7 +58,10 @@ def may_connect(uid: int, gid: int, group_gid: int) -> bool:
 
 
 def is_read_only(client: Client, group_gid: int) -> bool:
-    """Whether a client may only read public data: true for the tools' gid, even with uid 0."""
+    """Whether an IPC client may only read public data.
+
+    This applies to every client whose gid is that of the management tools, even if its uid is 0.
+    """
     return client.gid == group_gid
 
 
@@ -83,20 +86,20 @@ def encode_response(number: int, payload: bytes = b"", errno: int = 0) -> bytes:
 
 
 def check_empty(payload: bytes) -> None:
-    """Check that there is no payload."""
+    """Raise OperationError with EINVAL unless the payload of a request is empty."""
     if payload:
         raise OperationError(EINVAL)
 
 
 def decode_status(payload: bytes) -> tuple[bytes, bytes]:
-    """Return the key and the value to set."""
+    """Decode a request to publish a status value; return the key and the value."""
     if len(payload) < NAME_BYTES:
         raise OperationError(EINVAL)
     return c_string(payload[: NAME_BYTES - 1]), payload[NAME_BYTES:]
 
 
 def decode_status_query(payload: bytes) -> tuple[bytes, bytes]:
-    """Return the requested key and node name."""
+    """Decode a request to read a status value; return the key and the node name."""
     if len(payload) < 2 * NAME_BYTES:
         raise OperationError(EINVAL)
     key, node = payload[: NAME_BYTES - 1], payload[NAME_BYTES : 2 * NAME_BYTES - 1]
@@ -104,7 +107,7 @@ def decode_status_query(payload: bytes) -> tuple[bytes, bytes]:
 
 
 def decode_text(payload: bytes) -> bytes:
-    """Return a C string, whose last byte is taken as NUL."""
+    """Decode a payload that is one C string; its last byte is treated as the terminating NUL."""
     if not payload:
         raise OperationError(EINVAL)
     return c_string(payload[:-1])
@@ -124,7 +127,10 @@ def decode_log(payload: bytes) -> tuple[int, bytes, bytes, bytes]:
 
 
 def decode_log_query(payload: bytes) -> tuple[int, bytes]:
-    """Return how many entries are wanted (0 means the default), and the user, if any."""
+    """Decode a request to read the cluster log.
+
+    Return the number of entries wanted (0 means the default), and the user to filter by, if any.
+    """
     if len(payload) <= _LOG_QUERY.size:
         raise OperationError(EINVAL)
     (entries_max,) = _LOG_QUERY.unpack_from(payload)
@@ -150,7 +156,10 @@ def decode_names(payload: bytes) -> Sequence[bytes]:
 
 
 def decode_token(payload: bytes) -> bytes:
-    """Return the token to verify: one line that is not empty, and ends at its only NUL."""
+    """Decode a request to verify an API token, and return the token.
+
+    The token must be one non-empty line, with a NUL at its end and nowhere else.
+    """
     token = payload[:-1]
     if not token or payload[-1:] != b"\0" or b"\n" in token or b"\0" in token:
         raise OperationError(EINVAL)

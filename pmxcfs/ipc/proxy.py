@@ -109,7 +109,10 @@ class IpcProxy:
         return responses is not None
 
     def _take(self, number: int, client: Client, request: bytes) -> None:
-        """Queue a cached response for when libqb has returned, or forward the request."""
+        """Handle a client's request: answer it from the cache, or forward it to the daemon.
+
+        A cached response is queued, and sent after the current libqb callback has returned.
+        """
         answer = self._answers.find(number, client, request)
         if answer is not None:
             self._ready.append((number, answer))
@@ -156,7 +159,7 @@ def _check(call: Callable[..., int], *arguments: object) -> None:
 
 
 def main(arguments: list[str]) -> NoReturn:
-    """Serve, and exit with 0, or with the errno if the service cannot start."""
+    """Run the IPC proxy; exit with 0, or with the errno if the service cannot start."""
     # Only the daemon reacts to signals, and then closes the connection.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)

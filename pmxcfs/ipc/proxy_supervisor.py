@@ -50,7 +50,9 @@ _Process = subprocess.Popen[bytes]
 
 
 class IpcService:
-    """Serves management tools through libqb. Root and the group ``gid`` may connect.
+    """Runs the IPC service by starting the proxy process, and restarting it if it dies or hangs.
+
+    Root and the group ``gid`` may connect to the service.
 
     Attributes:
         trouble: why clients cannot connect; None if no problem is known.
@@ -94,7 +96,10 @@ class IpcService:
             await trio.sleep(RESTART_PAUSE_S)
 
     async def _serve_once(self) -> _Process:
-        """Run one proxy until it ends; closing the connection ends it."""
+        """Start one proxy process, and answer its requests until the process exits.
+
+        If this task is cancelled, it closes the connection, which makes the proxy exit.
+        """
         ours, theirs = socket.socketpair()
         with theirs:
             process = await in_thread(self._start, theirs)
@@ -168,11 +173,11 @@ class IpcService:
             self._has_complained = True
             return
         if installation_id() != self._installation:
-            self.trouble = "pmxcfs was upgraded, and this daemon is still the old one: restart it"
+            self.trouble = "pmxcfs was upgraded, but the old version is still running: restart it"
             if not self._has_complained:
                 log.error(
-                    "the files of this daemon were replaced, and it cannot start the IPC proxy any "
-                    "more: systemctl restart pve-cluster"
+                    "cannot start the IPC proxy, because an upgrade replaced this daemon's program "
+                    "files: run systemctl restart pve-cluster"
                 )
             self._has_complained = True
             return
@@ -204,6 +209,10 @@ async def _wait_for_end(process: _Process) -> None:
 
 
 def _clean_up_after(pid: int) -> None:
-    """Remove shared memory left by a proxy that was killed, or misled by a client."""
+    """Remove the libqb shared memory files that an exited proxy process has left behind.
+
+    Files remain if the proxy was killed, or if a client has corrupted libqb's record of their
+    names.
+    """
     for directory in SHARED_MEMORY.glob(f"qb-{pid}-*"):
         shutil.rmtree(directory, ignore_errors=True)

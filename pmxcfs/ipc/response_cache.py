@@ -47,7 +47,10 @@ only depends on the daemon's state.
 
 
 class SharedPage:
-    """Shared memory: the daemon writes the generation, and the proxy the cache hit counters.
+    """A page of memory that the daemon shares with the IPC proxy, for the response cache.
+
+    The daemon writes the generation, a counter whose change invalidates all cached responses. The
+    proxy writes the cache hit counters.
 
     Args:
         fd: the page's descriptor; None creates a new page.
@@ -62,7 +65,11 @@ class SharedPage:
         self.generation = 0
 
     def advance(self) -> None:
-        """Start a new generation. Only the daemon calls this; it never trusts the shared page."""
+        """Invalidate the proxy's cached responses by incrementing the generation counter.
+
+        Only the daemon calls this. It increments its own copy of the counter, because the proxy can
+        write to the shared page.
+        """
         self.generation += 1
         self.numbers[_GENERATION] = self.generation
 
@@ -73,7 +80,7 @@ class SharedPage:
 
 
 class ResponseCache:
-    """The proxy's cache of the daemon's responses in the current generation."""
+    """The IPC proxy's cache of responses, which are valid until the daemon's data changes."""
 
     def __init__(self, page: SharedPage) -> None:
         self._numbers = page.numbers
@@ -98,7 +105,7 @@ class ResponseCache:
         return None
 
     def keep(self, number: int, answer: bytes) -> None:
-        """Cache a response of the daemon, unless the generation has changed since the request."""
+        """Cache the daemon's response, unless the cache was invalidated since the request."""
         question, generation = self._asked.pop(number, (None, 0))
         if question is None or generation != self._numbers[_GENERATION]:
             return

@@ -105,7 +105,7 @@ class CoroutineRunner:
             self._wait_for(awaited)
 
     def _wait_for(self, awaited: object) -> None:
-        """Continue when this future has a result."""
+        """Arrange for the coroutine to resume when the future that it awaits has a result."""
         if isinstance(awaited, Future):
             self.awaited = awaited
             awaited.then(self.run)
@@ -114,4 +114,4 @@ class CoroutineRunner:
 
 
 def _ignore() -> None:
-    """Ignore a result that comes after an interruption."""
+    """Do nothing; the completion callback of a future whose waiting coroutine was interrupted."""

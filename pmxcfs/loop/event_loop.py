@@ -100,7 +100,7 @@ class CallbackScheduler:
     """Schedules callbacks that need no task. This base class is used under plain ``trio.run``."""
 
     def call_later(self, delay_s: float, call: Callable[[], object]) -> None:
-        """Call a function after this time; it must not raise."""
+        """Schedule ``call`` to run after ``delay_s`` seconds. The callback must not raise."""
 
         async def wait() -> None:
             await trio.sleep(delay_s)
@@ -113,7 +113,7 @@ class CallbackScheduler:
 
 
 def callback_scheduler() -> CallbackScheduler:
-    """Return the loop of the current run. Store the result, because looking it up is slow."""
+    """Return the scheduler of the running event loop. The lookup is slow, so store the result."""
     return _loop_of_run.get(None) or CallbackScheduler()
 
 
@@ -166,7 +166,7 @@ class _Loop(CallbackScheduler):
         is_over.acquire()
 
     def call_later(self, delay_s: float, call: Callable[[], object]) -> None:
-        """Call a function after this time; it must not raise."""
+        """Schedule ``call`` to run after ``delay_s`` seconds. The callback must not raise."""
         due_s = monotonic() + delay_s
         self._next_s = min(self._next_s, due_s) if self._later else due_s
         self._later.append((due_s, call))
@@ -180,14 +180,14 @@ class _Loop(CallbackScheduler):
         self._outcome = outcome
 
     def add(self, descriptor: int, server: _Server) -> None:
-        """Serve a descriptor from now on."""
+        """Register the callback to run whenever a file descriptor is readable."""
         self._servers[descriptor] = server
         self._poll.register(descriptor, select.EPOLLIN)
         if server.is_first:
             self._first.add(descriptor)
 
     def remove(self, descriptor: int, server: _Server) -> None:
-        """Stop serving a descriptor, unless another callback has been registered for it."""
+        """Unregister a descriptor's read callback, unless another callback has replaced it."""
         if self._servers.get(descriptor) is server:
             del self._servers[descriptor]
             self._first.discard(descriptor)
@@ -196,7 +196,7 @@ class _Loop(CallbackScheduler):
             server.ended.set()
 
     def run(self) -> _Outcome:
-        """Serve until trio's run has ended; return its outcome."""
+        """Run the event loop until trio's main task has ended; return its result or exception."""
         while self._outcome is None:
             ready = self._poll.poll(self._wait_s(), READY_MAX)
             self._priority.share()

@@ -45,7 +45,7 @@ class Priority:
             self._until_s = now_s + PRIORITY_S
 
     def share(self) -> None:
-        """Yield the processor to corosync if both run on the same one.
+        """Yield the CPU to corosync if this thread has a raised priority and shares corosync's CPU.
 
         Call this between any two events: if corosync is starved of CPU time for too long, the other
         nodes drop this one from the cluster.

@@ -54,7 +54,7 @@ async def in_thread(
 
 
 class _Work:
-    """A call in a thread, and its result."""
+    """A blocking function call that runs in a worker thread, and the call's result."""
 
     def __init__(self, call: Callable[[], Any], limiter: trio.CapacityLimiter | None) -> None:
         self.ended = trio.Event()
@@ -100,7 +100,7 @@ async def _start(work: Callable[[], None]) -> None:
 
 
 class ReserveThread:
-    """A spare thread that runs one call at a time when no other thread can be started."""
+    """A thread started in advance, which runs blocking calls when no new thread can be started."""
 
     def __init__(self) -> None:
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()

@@ -19,28 +19,35 @@ _is_permitted = False
 
 
 def begin_start() -> None:
-    """Boost the process, unless it already is, or the operator has set a policy or nice value."""
+    """Give the process real-time priority for its startup.
+
+    Nothing changes if the process already has it, or if the operator has set a scheduling policy or
+    a nice value.
+    """
     global _is_permitted
     if _scheduling_of(0) == _ORDINARY and not os.getpriority(os.PRIO_PROCESS, 0):
         _is_permitted = _schedule(0, *_BOOSTED)
 
 
 def end_start() -> None:
-    """Give all threads ordinary priority again."""
+    """Return all threads to normal scheduling priority, because startup is complete."""
     # A thread that is still boosted may start another one meanwhile.
     while _is_permitted and [thread for thread in _threads() if drop(thread)]:
         pass
 
 
 def begin_stop() -> None:
-    """Boost all threads until the process exits, provided that its startup was boosted."""
+    """Give all threads real-time priority for the shutdown, if the startup also had it."""
     if _is_permitted:
         for thread in _threads():
             _schedule(thread, *_BOOSTED)
 
 
 def drop(thread: int = 0) -> bool:
-    """End the boost of one thread, by default the calling one. Return whether it had one."""
+    """Return one thread, by default the calling one, from real-time to normal priority.
+
+    Return whether the thread had the raised priority.
+    """
     return _scheduling_of(thread) == _BOOSTED and _schedule(thread, *_ORDINARY)
 
 
@@ -61,7 +68,10 @@ def _scheduling_of(thread: int) -> tuple[int, int] | None:
 
 
 def _schedule(thread: int, policy: int, priority: int) -> bool:
-    """Set a thread's scheduling; false if it has exited, or if forbidden, as in most containers."""
+    """Set a thread's scheduling policy and priority, and return whether that succeeded.
+
+    It fails if the thread has exited, or if the system forbids it, as most containers do.
+    """
     # New threads only inherit the boost without the flag, but only CAP_SYS_NICE may clear it.
     for flag in (0, os.SCHED_RESET_ON_FORK):
         try:

@@ -45,7 +45,7 @@ def write_atomically(
 
 
 def save_in_mount(path: Path, data: bytes, draft_name: str) -> None:
-    """Replace a file in the mount via a temporary file beside it, which is removed on failure.
+    """Replace a file in the pmxcfs mount by renaming a temporary file, which is removed on failure.
 
     Unlike ``write_atomically``, it does not sync, and sets no mode, since the path determines that.
     """
@@ -84,7 +84,9 @@ class HostMount:
 
 
 def mount_on(directory: Path, mounts: Path = OUR_MOUNTS) -> HostMount | None:
-    """Return the topmost mount on a directory, without accessing it, as its server may hang.
+    """Return the topmost mount on a directory, according to the mount table.
+
+    The directory itself is not accessed, because a hanging FUSE daemon would block the access.
 
     The path may contain symbolic links. ``mounts`` is the mount table of some process.
     """

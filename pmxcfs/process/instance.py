@@ -43,7 +43,7 @@ class StartError(Exception):
 
 @value(frozen=True, slots=True)
 class Daemon:
-    """A running daemon. Its ``pid`` is None if it runs in a container, where we cannot see it."""
+    """Another running pmxcfs daemon. ``pid`` is None if it is hidden from us, as in a container."""
 
     pid: int | None
 
@@ -52,9 +52,9 @@ class Daemon:
 
 
 def daemon_of(database: Path) -> Daemon | None:
-    """Return the daemon that uses a database, even if its lock file was removed.
+    """Return the running daemon that uses a database, even if its lock file was removed.
 
-    This changes nothing, but may briefly hold up a starting daemon, which retries.
+    The check briefly takes the locks itself. A daemon that starts at that moment waits and retries.
     """
     for path in _locks_of(_directories_of(database)):
         try:
@@ -73,7 +73,7 @@ def daemon_of(database: Path) -> Daemon | None:
 
 
 def daemon_in(pid_file: Path) -> Daemon:
-    """Return the daemon of a PID file; its pid is None if it is not running."""
+    """Return the daemon that a PID file names; its ``pid`` is None if that process is gone."""
     with suppress(OSError, ValueError):
         pid = int(pid_file.read_text())
         if Path(f"/proc/{pid}").exists():
@@ -94,9 +94,11 @@ def claim_directories(options: Options) -> Iterator[None]:
     """Lock the state and run directories; raise StartError if another daemon uses them."""
     mount = mount_on(options.mountpoint)
     is_served = mount is not None and mount.kind.startswith("fuse")
-    deed = f"serves {options.mountpoint}" if is_served else f"uses {options.state_dir}"
+    holder_activity = f"serves {options.mountpoint}" if is_served else f"uses {options.state_dir}"
     with (
-        _claim(_directories_of(options.state_dir / DATABASE_NAME), PREDECESSOR_S_MAX, deed),
+        _claim(
+            _directories_of(options.state_dir / DATABASE_NAME), PREDECESSOR_S_MAX, holder_activity
+        ),
         _claim([options.run_dir], PREDECESSOR_S_MAX, f"uses {options.run_dir}"),
     ):
         yield
@@ -112,15 +114,19 @@ def _locks_of(directories: Iterable[Path]) -> list[Path]:
 
 
 @contextmanager
-def _claim(directories: Iterable[Path], wait_s: float, deed: str) -> Iterator[None]:
-    """Lock directories and their lock files. Errors use ``deed`` to say what the holder does."""
+def _claim(directories: Iterable[Path], wait_s: float, holder_activity: str) -> Iterator[None]:
+    """Lock directories and their lock files for the duration of the ``with`` block.
+
+    ``holder_activity`` is a phrase such as "serves /etc/pve". It describes the other daemon in the
+    error message if that daemon holds one of the locks.
+    """
     with ExitStack() as locks:
         for path in _locks_of(directories):
-            locks.enter_context(_wait_for_lock(path, wait_s, deed))
+            locks.enter_context(_wait_for_lock(path, wait_s, holder_activity))
         yield
 
 
-def _wait_for_lock(path: Path, wait_s: float, deed: str) -> ExitStack:
+def _wait_for_lock(path: Path, wait_s: float, holder_activity: str) -> ExitStack:
     """Lock a lock file or a directory; raise StartError if another daemon keeps it locked.
 
     A lock that another user holds on a directory is ignored.
@@ -133,7 +139,7 @@ def _wait_for_lock(path: Path, wait_s: float, deed: str) -> ExitStack:
             if daemon is None:
                 return opened.pop_all()
         if time.monotonic() >= give_up_s:
-            raise StartError(f"{daemon} {deed}: stop it first")
+            raise StartError(f"{daemon} {holder_activity}: stop it first")
         if not is_logged:
             log.info(
                 "another pmxcfs is running, waiting for it to exit", pid=daemon.pid, wait_s=wait_s
@@ -143,7 +149,7 @@ def _wait_for_lock(path: Path, wait_s: float, deed: str) -> ExitStack:
 
 
 def _lock(path: Path, opened: ExitStack) -> Daemon | None:
-    """Try to lock a lock file or a directory; return the daemon that holds it instead, if any.
+    """Try to lock a lock file or a directory; return None, or the daemon that holds the lock.
 
     The lock is released when ``opened`` is closed.
     """
@@ -179,7 +185,8 @@ def _open(path: Path, opened: ExitStack, *, is_file: bool) -> int:
 def _replace(path: Path, old: int, opened: ExitStack) -> Daemon | None:
     """Replace a lock file that other users may have open, and so could lock at any time.
 
-    The new one is locked before it takes the place of the old one. The old lock is kept, too.
+    The new file is locked before it is renamed over the old file. The lock on the old file stays
+    held as well.
     """
     draft = path.with_name(f"{path.name}.new")
     new = _open(draft, opened, is_file=True)
@@ -288,17 +295,21 @@ def make_files_private(state_dir: Path) -> None:
 
 
 def _restrict(path: Path, mode: int) -> bool:
-    """Remove the permissions that ``mode`` does not have; return whether there were any."""
+    """Remove a file's permission bits that are not in ``mode``; return whether any were removed."""
     found = stat.S_IMODE(path.stat().st_mode)
     if not found & ~mode:
         return False
     path.chmod(found & mode)
-    log.info("removed the permissions of other users", path=path, mode=f"{found & mode:04o}")
+    log.info(
+        "restricted permissions so that other users cannot access this path",
+        path=path,
+        mode=f"{found & mode:04o}",
+    )
     return True
 
 
 def start_time(lock_file: Path, now_s: int) -> int:
-    """Return the start time to publish, which always differs from that of the previous start.
+    """Return the daemon's start time to report to clients; it differs from the previous start's.
 
     Clients cache what they have read until this time or a version counter changes, and the counters
     restart with each process. The time is stored in the lock file, which the caller has locked.
@@ -336,10 +347,11 @@ def pid_file(path: Path) -> Iterator[Callable[[], None]]:
 
 @contextmanager
 def restart_flag(path: Path, gid: int) -> Iterator[None]:
-    """Set the restart flag when the daemon is ready, and again at a clean stop.
+    """Create the restart flag file when the daemon is ready, and rewrite it at a clean stop.
 
-    While the flag file exists, Proxmox's IPC client retries for 10 s instead of failing. It could
-    not be set after a crash, so it stays in place all the time. Only a clean stop leaves it empty.
+    While the flag file exists, Proxmox's IPC client retries for 10 s instead of failing. A crashed
+    daemon could not create the file, so it exists the whole time. It contains "running" until a
+    clean stop empties it.
     """
     _set_flag(path, gid, b"running\n")
     yield
@@ -347,8 +359,15 @@ def restart_flag(path: Path, gid: int) -> Iterator[None]:
 
 
 def _set_flag(path: Path, gid: int, content: bytes) -> None:
-    """Replace the flag with a new file, since a client that gives up removes the one it opened."""
+    """Write the restart flag as a new file, replacing the old one.
+
+    A new file is needed because an IPC client that stops retrying removes the flag file it opened.
+    """
     try:
         write_atomically(path, content, mode=0o440, gid=gid, is_synced=False)
     except OSError as error:
-        log.warning("cannot set the restart flag", path=path, reason=error.strerror)
+        log.warning(
+            "cannot write the restart flag file: IPC clients will not wait during a restart",
+            path=path,
+            reason=error.strerror,
+        )

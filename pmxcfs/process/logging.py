@@ -92,7 +92,7 @@ def configure(*, debug: bool, is_foreground: bool = True, is_json: bool = False)
 
 
 def log_suppressed_counts() -> None:
-    """Log how many repeated messages were suppressed in past periods; call this periodically."""
+    """Log how many repeated messages the rate limit has suppressed; call this periodically."""
     for handler in _PARENT.handlers:
         if isinstance(handler, RepeatLimiter):
             handler.tell()
@@ -156,7 +156,10 @@ class RepeatLimiter(logging.Handler):
             self._pass_on(record)
 
     def tell(self, *, is_end: bool = False) -> None:
-        """Log the counts of all periods that have ended. With ``is_end``, all periods end now."""
+        """Log the number of suppressed messages for each rate-limit interval that has ended.
+
+        With ``is_end``, the intervals that are still running are ended and logged too.
+        """
         self.acquire()
         try:
             while self._periods:
@@ -173,7 +176,7 @@ class RepeatLimiter(logging.Handler):
             outlet.flush()
 
     def close(self) -> None:
-        """Log all pending counts and disable the outputs; ``logging`` calls this at exit."""
+        """Log the last counts of suppressed messages, and disable the outputs; called at exit."""
         self.tell(is_end=True)
         self.flush()
         self._outlets = ()  # Python aborts if a thread writes to standard error while it exits
@@ -195,7 +198,10 @@ class RepeatLimiter(logging.Handler):
 
 
 class LogOutput:
-    """A log output: calls ``write``, which may block, in a thread, and counts dropped lines."""
+    """A log destination with its own queue and thread, so that a blocking ``write`` delays nobody.
+
+    Lines that cannot be queued or written are dropped and counted.
+    """
 
     def __init__(self, write: Write) -> None:
         self._write = write
@@ -205,7 +211,7 @@ class LogOutput:
         threading.Thread(target=self._run, name="log", daemon=True).start()
 
     def put(self, record: logging.LogRecord) -> None:
-        """Queue a line, or count it as lost; never blocks, never fails."""
+        """Queue a log line, or count it as dropped if that fails. Never blocks or raises."""
         try:
             self._queue.put_nowait(record)
         except queue.Full:

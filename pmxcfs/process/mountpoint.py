@@ -28,7 +28,7 @@ _GET_FLAGS, _SET_FLAGS, _IMMUTABLE = 0x80086601, 0x40086602, 0x10
 
 
 def is_dead(mountpoint: Path) -> bool:
-    """Whether the server of a mount is gone. Blocks as long as the mount hangs."""
+    """Whether the FUSE daemon behind a mount has exited. Blocks as long as the mount hangs."""
     try:
         os.statvfs(mountpoint)  # stat might be answered from the kernel's cache
     except OSError as error:
@@ -63,7 +63,10 @@ def move_hidden_files(below: Path, mountpoint: Path, into: Path) -> None:
 
 
 def _make_mutable(directory: Path) -> None:
-    """Remove the immutable attribute, which earlier releases and a downgrade set."""
+    """Remove the immutable attribute (``chattr +i``) from the mount point directory.
+
+    Earlier releases set this attribute, and so does a package downgrade.
+    """
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         (flags,) = struct.unpack("i", fcntl.ioctl(descriptor, _GET_FLAGS, bytes(4)))
@@ -71,7 +74,9 @@ def _make_mutable(directory: Path) -> None:
             fcntl.ioctl(descriptor, _SET_FLAGS, struct.pack("i", flags & ~_IMMUTABLE))
     except OSError as error:
         if error.errno == EPERM:  # other errors mean that the file system has no such attribute
-            log.info("the mount point stays immutable", error=error.strerror)
+            log.info(
+                "cannot remove the immutable attribute from the mount point", error=error.strerror
+            )
     finally:
         os.close(descriptor)
 
@@ -84,16 +89,16 @@ def _move_aside(below: Path, names: Sequence[str], mountpoint: Path, into: Path)
             shutil.move(below / name, kept)
     except OSError as error:
         log.warning(
-            "files were written while nothing was mounted, and cannot be moved away: "
-            "the mount hides them",
+            "files were written while nothing was mounted, and cannot be moved out of the mount "
+            "point: they stay hidden below the mount",
             mountpoint=mountpoint,
             files=abbreviate_names(names),
             error=str(error),
         )
         return
     log.warning(
-        "files were written while nothing was mounted: moved them away. "
-        "Copy back what belongs in the tree",
+        "files were written while nothing was mounted: moved them out of the mount point. "
+        "Copy the files that you need back into the mounted file system",
         mountpoint=mountpoint,
         files=abbreviate_names(names),
         kept=kept,
@@ -101,7 +106,7 @@ def _move_aside(below: Path, names: Sequence[str], mountpoint: Path, into: Path)
 
 
 def abbreviate_names(names: Sequence[str], at_most: int = NAMES_SHOWN_MAX) -> str:
-    """Return the first names, and how many more there are."""
+    """Format a list of names for a message: the first ``at_most``, and the number of the others."""
     shown = ", ".join(names[:at_most])
     more = len(names) - at_most
     return f"{shown} and {more} more" if more > 0 else shown

@@ -43,7 +43,7 @@ def raise_first(obstacles: Iterable[Advice]) -> None:
 
 
 def check_host(options: Options) -> Iterator[Advice]:
-    """Yield problems of the host, regardless of other daemons."""
+    """Yield the problems of this host that prevent a start, other than a daemon already running."""
     if os.geteuid() != 0:
         yield Advice("not-root", "only root can start pmxcfs", (), ("sudo pmxcfs",))
         return
@@ -74,7 +74,7 @@ def check_other_daemon(options: Options) -> Iterator[Advice]:
         yield Advice(
             "other-daemon",
             f"{other} already uses {database}",
-            ("that daemon uses another --run-dir, or is the C daemon",),
+            ("the running daemon uses a different --run-dir, or is Proxmox's C daemon",),
             (
                 f"fuser -v {shlex.quote(str(options.lock_file))}",
                 "ps -C pmxcfs -o pid,lstart,args",
@@ -107,9 +107,10 @@ def check_address(name: str) -> Iterator[Advice]:
 def repair_advice(
     database: Path, *, has_cluster: bool, is_readable: bool = True, other: str = "ANOTHER-NODE"
 ) -> Advice:
-    """Return advice for a damaged database; in a cluster other nodes may have the tree.
+    """Return instructions and commands for recovering from a damaged database.
 
-    The advice never moves away the only good copy: it first checks that another node is writable.
+    In a cluster, the node can get the tree back from the other nodes. The commands first check that
+    another node is writable, so that they never move away the only remaining copy.
     """
     name = shlex.quote(str(database))
     aside = f"mkdir -p /root/damaged && mv --backup=numbered {name}* /root/damaged/"
@@ -120,16 +121,16 @@ def repair_advice(
     if has_cluster:
         hint = (
             "start corosync and the other nodes first; move this database away only if another "
-            "node is writable, and so has all files"
+            "node is writable, which shows that the cluster still has all files"
         )
         commands: tuple[str, ...] = (
             f"ssh {other} pmxcfs-ctl status | grep 'state  *writable' && {aside}",
             f"{' && '.join(restoring)}   # instead, if no node is writable",
         )
     elif is_readable:
-        hint, commands = "restore a recent snapshot, or repair it", tuple(restoring)
+        hint, commands = "restore a recent snapshot, or repair the database", tuple(restoring)
     else:
-        hint = "restore a snapshot, or move it away to start with an empty tree"
+        hint = "restore a snapshot, or move the database away to start without any files"
         commands = (*restoring, f"{aside}   # without a snapshot")
     return Advice("database-damaged", f"the database {database} is damaged", (hint,), commands)
 
@@ -142,7 +143,7 @@ def group_id() -> int:
 async def own_address(
     options: Options, listed: str | None = None, *, is_removed: bool = False
 ) -> str | None:
-    """Return the address to publish for this node.
+    """Return the IP address that this node announces to the other nodes.
 
     This is the first non-loopback address that the node's name resolves to. A fresh Debian
     installation has none, so the fallback is the address ``listed`` in corosync.conf. Without
@@ -270,7 +271,7 @@ def _check_files_below(mountpoint: Path) -> Iterator[Advice]:
         "mountpoint-not-empty",
         f"mountpoint is not empty: {mountpoint} has {abbreviate_names(names)}, "
         "which the mount would hide",
-        ("after the start, copy back what belongs in the tree",),
+        ("once pmxcfs runs, copy the files that you need back into the mounted file system",),
         (
             "mkdir -p /root/found-below-mount",
             f"find {place} -xdev -mindepth 1 -maxdepth 1 "

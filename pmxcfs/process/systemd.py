@@ -45,7 +45,7 @@ class ServiceManager:
         self._tell("STOPPING=1\n")
 
     def notify_failure(self, reason: str) -> None:
-        """Report why the daemon fails, for ``systemctl status``."""
+        """Tell systemd why the daemon has failed, so that ``systemctl status`` shows the reason."""
         self._state = ""
         self._tell(f"STATUS={' '.join(reason.split())}\n")
 

@@ -63,7 +63,7 @@ _MAGIC = b"RRD\0"
 
 
 class NoRoomError(Exception):
-    """There is no room for another file; the message says why."""
+    """No more RRD files can be created: there are too many, or the disk is nearly full."""
 
 
 class DirectoryMissingError(Exception):
@@ -71,7 +71,7 @@ class DirectoryMissingError(Exception):
 
 
 class FileRefusedError(Exception):
-    """A file cannot be created or updated; the message says why."""
+    """An RRD file cannot be created or updated; the message says why."""
 
 
 class TooOldError(FileRefusedError):
@@ -80,7 +80,7 @@ class TooOldError(FileRefusedError):
 
 @value(frozen=True, slots=True)
 class Schema:
-    """The data sources and archives of a kind of file.
+    """The layout of one kind of RRD file: its data sources and round-robin archives.
 
     Attributes:
         folder: the subdirectory for such files, below the RRD base directory.
@@ -168,7 +168,7 @@ _FORMATS = (
 
 @value(frozen=True, slots=True)
 class ArchiveUpdate:
-    """A value to write, and the file for it.
+    """One sample of metrics, and the RRD file to write it to.
 
     Attributes:
         file: its path relative to the RRD base directory, such as ``pve-vm-9.0/100``.
@@ -182,7 +182,9 @@ class ArchiveUpdate:
 
 
 def archive_update(key: bytes, text: bytes, now_s: int) -> ArchiveUpdate:
-    """Return the RRD update for published metrics, given without ``rrd/`` prefix and final NUL.
+    """Convert a node's published metrics to an update of an RRD file.
+
+    ``key`` must be passed without its ``rrd/`` prefix, and ``text`` without its final NUL.
 
     Raises:
         ProtocolError: the key names no file, or the fields do not fit such a file.
@@ -256,9 +258,10 @@ class RrdFiles:
         return path
 
     def _take_room(self) -> None:
-        """Count a file that is about to be created; raise NoRoomError if there is no room.
+        """Count an RRD file that is about to be created, and enforce the limits for new files.
 
-        The files on the disk are counted once, and again while there are too many.
+        Raise NoRoomError if there are too many files, or the disk is nearly full. The existing
+        files are counted on the first call, and recounted periodically while the limit is reached.
         """
         now_s = time.monotonic()
         is_old = now_s - self._counted_s >= COUNT_PERIOD_S
@@ -281,7 +284,7 @@ def refusal(sentence: str) -> FileRefusedError:
 
 @functools.lru_cache(4096)  # each key comes every ten seconds
 def _form_of(key: bytes) -> tuple[_ValueFormat, str]:
-    """Return the layout of the values under a key, and the names in it."""
+    """Parse a metrics key; return its value format and the node, guest or storage that it names."""
     name = _ascii(key)
     form = next((form for form in _FORMATS if name.startswith(form.prefix)), None)
     if form is None:
@@ -294,7 +297,7 @@ def _form_of(key: bytes) -> tuple[_ValueFormat, str]:
 
 @functools.cache
 def _usual_values(form: _ValueFormat) -> re.Pattern[str]:
-    """Return a pattern that matches complete and valid values, which need no further check."""
+    """Return a regular expression for a complete, valid sample; a match needs no further checks."""
     patterns = (
         _USUAL_INTEGER if name in form.schema.counters else _USUAL_NUMBER
         for name in form.schema.columns[: form.columns]
@@ -313,7 +316,7 @@ def _check_time(stamp: str, now_s: int) -> str:
 
 
 def _check_values(form: _ValueFormat, values: Sequence[str]) -> list[str]:
-    """Return the values of the columns that we know; invalid numbers become unknown."""
+    """Return a sample's values for the RRD file's columns; invalid numbers become "unknown"."""
     if len(values) < form.columns or (len(values) > form.columns and not form.may_have_more):
         raise ProtocolError(f"{len(values)} columns instead of {form.columns}")
     return [
@@ -338,7 +341,10 @@ def _ascii(text: bytes) -> str:
 
 
 def _check_columns(path: Path, update: ArchiveUpdate) -> None:
-    """Refuse a file with other columns: rrdcached would accept our values and lose them later."""
+    """Refuse an existing RRD file whose number of columns does not match the schema.
+
+    rrdcached would accept values for such a file, and lose them when it writes them to disk.
+    """
     with path.open("rb", buffering=0) as file:
         header = file.read(_HEADER.size)
     if len(header) < _HEADER.size or not header.startswith(_MAGIC):
@@ -352,7 +358,7 @@ def _check_columns(path: Path, update: ArchiveUpdate) -> None:
 
 
 def _create(path: Path, update: ArchiveUpdate, now_s: float) -> None:
-    """Create a file that starts at midnight, local time."""
+    """Create an RRD file whose time series starts at the last midnight, local time."""
     now = time.localtime(now_s)
     start_s = int(time.mktime((*now[:3], 0, 0, 0, *now[6:])))
     options = ["--no-overwrite", "--start", str(start_s), "--step", str(STEP_S)]
@@ -360,7 +366,7 @@ def _create(path: Path, update: ArchiveUpdate, now_s: float) -> None:
 
 
 def call_librrd(function: str, *arguments: str) -> None:
-    """Create or update a file; raise FileRefusedError, such as TooOldError, if that fails."""
+    """Create or update an RRD file with librrd; raise FileRefusedError or a subclass on failure."""
     try:
         import rrdtool
     except ImportError as error:

@@ -74,9 +74,9 @@ class Rrdcached:
         self._command("UPDATE", str(path), text)
 
     def update_all(self, values: Sequence[tuple[Path, str]]) -> set[int]:
-        """Send values as a batch, and return the indexes of those that were accepted.
+        """Send values to rrdcached as a batch, and return the indexes of the accepted values.
 
-        The result is empty if rrdcached did not answer. The values may still be written then.
+        The result is empty if rrdcached did not answer, although it may still write the values.
         """
         if self._socket is None:
             return set()
@@ -236,14 +236,17 @@ class RrdWriter:
         self._runner.start()
 
     def stop(self, within_s: float) -> bool:
-        """Write the queued values, and wait for the thread; false after a timeout."""
+        """Let the writer thread write the queued values and exit; return false on a timeout."""
         self._is_stopping.set()
         self._has_values.set()
         self._runner.join(within_s)
         return not self._runner.is_alive()
 
     def put(self, key: bytes, text: bytes) -> None:
-        """Queue metrics without blocking. The key has no ``rrd/``, and the text has no NUL."""
+        """Queue metrics for writing, without blocking.
+
+        ``key`` must be passed without its ``rrd/`` prefix, and ``text`` without its final NUL.
+        """
         if len(self._queue) >= QUEUE_MAX:
             self._drop("RRD files are being written too slowly", waiting=len(self._queue))
             return
@@ -289,7 +292,7 @@ class RrdWriter:
             self._refuse("RRD update error: unknown/wrong key or value", name, error)
         except TooOldError as error:  # two updates in one second, as after a guest migration
             log.debug(
-                "metrics are not newer than the last ones in their RRD file",
+                "ignored metrics that are not newer than the last update of their RRD file",
                 key=name,
                 reason=str(error),
             )
@@ -327,7 +330,7 @@ class RrdWriter:
             call_librrd("update", str(path), text)
 
     def _update_cached(self, path: Path, text: str) -> None:
-        """Send a value to rrdcached; if it has only just stopped, wait for it to restart."""
+        """Send a value to rrdcached. If rrdcached stopped only recently, wait for it to restart."""
         while True:
             try:
                 return self._rrdcached.update(path, text)
@@ -335,7 +338,9 @@ class RrdWriter:
                 if time.monotonic() >= self._rrdcached.answered_s + RESTART_S_MAX:
                     raise
             if self._is_stopping.wait(RESTART_POLL_S):
-                raise NoResponseError("rrdcached has stopped, and this daemon is stopping too")
+                raise NoResponseError(
+                    "pmxcfs is shutting down and cannot wait for rrdcached to restart"
+                )
 
     def _refuse(self, sentence: str, name: str, error: Exception) -> None:
         log.warning(sentence, key=name, reason=str(error))

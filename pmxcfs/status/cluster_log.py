@@ -48,7 +48,7 @@ _I32 = 2**31
 
 
 class ClusterLog:
-    """This node's copy of the log.
+    """This node's copy of the cluster log.
 
     Args:
         first_uid: the sequence number of our first entry. It should increase within each second, so
@@ -71,12 +71,14 @@ class ClusterLog:
     def add(
         self, *, priority: int, ident: bytes, tag: bytes, text: bytes, pid: int, now_s: int
     ) -> LogEntry:
-        """Add an entry of this node; return the message for the other members.
+        """Add a log entry from this node, and return the entry for sending to other nodes.
 
-        Its timestamp and sequence number sort after those of our earlier entries, since members
-        ignore it otherwise. So small clock adjustments lose no entries. Entries logged while our
-        clock was far ahead are disregarded, or new ones would have to be dated ahead too. C daemons
-        ignore our new entries until the time of those entries is reached.
+        Other nodes ignore an entry that does not sort after this node's earlier entries. So the
+        timestamp never decreases, even if the clock is set back a little.
+
+        If an earlier entry is dated far in the future, the current time is used anyway, or all new
+        entries would be dated in the future too. C daemons then ignore this node's new entries
+        until that future time is reached.
         """
         self._now_s = now_s
         newest_s, newest_uid = self._newest.get(self._node_digest, (0, 0))
@@ -100,7 +102,7 @@ class ClusterLog:
         return entry
 
     def note_time(self, now_s: int) -> None:
-        """Set the current time before a merge, because our last entry may be old."""
+        """Record the current time, so that a merge can detect entries dated far in the future."""
         self._now_s = now_s
 
     def receive(self, payload: bytes, now_s: int) -> None:
@@ -116,7 +118,7 @@ class ClusterLog:
             )
 
     def state(self) -> bytes:
-        """Sort the log and return its ring, as it is sent to other members (131 072 bytes)."""
+        """Sort the log and return its ring buffer (131 072 bytes), to be sent to other members."""
         self._ring = Ring(_sorted({entry.key: entry for entry in self._ring.walk()}.values()))
         return bytes(self._ring)
 
@@ -137,7 +139,10 @@ class ClusterLog:
             self._note_number(entry, latest_s[entry.node_digest])
 
     def entries(self, ident: bytes = b"") -> Iterator[LogEntry]:
-        """Yield the visible entries, newest first, optionally of one user only."""
+        """Yield the log entries that clients see, newest first.
+
+        If ``ident`` is given, only the entries of the user with that name are included.
+        """
         wanted = digest(ident)
         return (
             entry
@@ -161,9 +166,11 @@ class ClusterLog:
         self._latest_s[entry.node_digest] = max(known_s, entry.time_s)
 
     def _latest_believed_s(self, node_digest: int) -> int:
-        """Return the latest plausible timestamp for a node; beyond it, its clock is far ahead.
+        """Return the latest timestamp that is plausible for a log entry of this node.
 
-        The other nodes' entries show whether only our own clock is wrong, as after a boot.
+        A later timestamp means that the node's clock is far ahead. The limit is based on both the
+        local clock and the entries of the other nodes, because the local clock may be behind after
+        a boot.
         """
         if self._now_s <= 0:
             return _U32
@@ -180,7 +187,7 @@ def _log_of(member: Member, ring: bytes) -> list[LogEntry]:
 
 
 def _newest_of(logs: Sequence[list[LogEntry]], latest_s: Mapping[int, int]) -> list[LogEntry]:
-    """Return the newest entries of several logs (each newest first) that fit into one.
+    """Merge several logs, each newest first; return the newest entries that fit into a ring buffer.
 
     Entries dated after their node's ``latest_s`` are only included if room remains.
     """
@@ -209,7 +216,7 @@ def _sorted(entries: Iterable[LogEntry]) -> list[LogEntry]:
 
 
 def _compare(one: LogEntry, other: LogEntry) -> int:
-    """Compare by time, node and sequence number, each by the sign of a 32-bit difference."""
+    """Order two log entries by time, node and sequence number, with 32-bit wraparound."""
     for ours, theirs in zip(one.key, other.key, strict=True):
         difference = (ours - theirs) % _U32
         if difference:
@@ -241,9 +248,10 @@ class Ring:
         _HEAD.pack_into(self._data, 0, RING_BYTES, place)
 
     def walk(self, *, stops_early: bool = False) -> Iterator[LogEntry]:
-        """Yield the entries, newest first.
+        """Yield the entries of the ring buffer, newest first.
 
-        ``stops_early`` omits the last entry before a stale link, as the C daemon's output does.
+        The oldest entry may link to an entry that has been overwritten. With ``stops_early``, that
+        oldest entry is omitted, as in the C daemon's output.
         """
         return _walk(bytes(self._data), stops_early=stops_early)
 
@@ -254,7 +262,9 @@ def rounded_size(entry: LogEntry) -> int:
 
 
 def decode_ring(data: bytes) -> list[LogEntry]:
-    """Decode another member's ring, newest entry first. All offsets and lengths are checked.
+    """Decode the cluster log ring buffer that another member has sent, newest entry first.
+
+    All offsets and lengths are validated.
 
     Entries with an unterminated string are skipped, since the C daemon produces some.
 

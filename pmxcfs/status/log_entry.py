@@ -80,10 +80,10 @@ class LogEntry:
         return self.node, self.ident, self.tag, self.message
 
     def encode(self, previous: int = 0, following: int = 0) -> bytes:
-        """Encode the entry with its links in a ring, which are both 0 in a message.
+        """Encode the entry for the log's ring buffer, or for a message to other nodes.
 
-        ``previous`` is the offset of the next older entry, and ``following`` that of this one's
-        end.
+        In the ring buffer, ``previous`` is the offset of the next older entry, and ``following`` is
+        the offset at which this entry ends. In a message, both are 0.
         """
         lengths = [len(text) + 1 for text in self._texts]
         numbers = (self.uid, self.time_s, self.node_digest, self.ident_digest)
@@ -132,7 +132,10 @@ def decode_entry(data: bytes) -> LogEntry:
 
 
 def size_at(data: bytes, place: int) -> int:
-    """Return the size of the entry at an offset of a ring; raise ProtocolError if it cannot fit."""
+    """Return the size of the log entry at offset ``place`` of a ring buffer.
+
+    Raise ProtocolError if the entry is truncated or too large.
+    """
     if place + _HEADER.size > len(data):
         raise ProtocolError(f"truncated log entry at offset {place}")
     size: int = _OVERHEAD_BYTES + sum(_HEADER.unpack_from(data, place)[8:])
@@ -142,7 +145,7 @@ def size_at(data: bytes, place: int) -> int:
 
 
 def digest(name: bytes) -> int:
-    """Return the FNV-1a hash (64 bits) of a name with its NUL; at most 255 bytes count."""
+    """Return the 64-bit FNV-1a hash of a name and its terminating NUL, limited to 255 bytes."""
     value = _FNV_BASIS
     for byte in (name.partition(b"\0")[0] + b"\0")[:_NAME_BYTES_MAX]:
         value = ((value ^ byte) * _FNV_PRIME) & _U64

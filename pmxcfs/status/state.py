@@ -65,7 +65,7 @@ class ClusterInfo:
 
 
 class ClusterStatus:
-    """Members, values, metrics and log of the cluster.
+    """The cluster's in-memory status: members, published key-value pairs, metrics and cluster log.
 
     Args:
         ip: our address as text; None if we have none to publish.
@@ -92,14 +92,17 @@ class ClusterStatus:
             self.membership.learn_ip(node_name, self._own_ip)
 
     def values_of(self, node_name: str) -> Table | None:
-        """Return the values of a node (this one if the name is empty); None if it is unknown."""
+        """Return the key-value pairs that a node has published; None if the node is unknown.
+
+        An empty name selects this node.
+        """
         if node_name in ("", self.node_name):
             return self.own_values
         found = next((node for node in self.membership.nodes if node.name == node_name), None)
         return self.values.get(found.node_id) if found is not None else None
 
     def tables(self) -> dict[str, Table]:
-        """Return the values of all nodes by their names, starting with this node."""
+        """Return each node's published key-value pairs by node name, starting with this node."""
         tables = {self.node_name: self.own_values}
         for node in self.membership.nodes:
             if node.node_id in self.values and node.name != self.node_name:
@@ -107,7 +110,7 @@ class ClusterStatus:
         return tables
 
     def learn_nodes(self, info: ClusterInfo) -> None:
-        """Process a new node list; nodes that were removed lose their values."""
+        """Adopt a new node list from corosync, and drop the published values of removed nodes."""
         self.membership.learn_nodes(info)
         node_ids = {node.node_id for node in info.nodes}
         self.values = {key: table for key, table in self.values.items() if key in node_ids}
@@ -118,12 +121,14 @@ class ClusterStatus:
                 self._receive(node.node_id, node.name, update)
 
     def learn_online(self, node_ids: Collection[NodeId]) -> None:
-        """Process a new member list of the group."""
+        """Record which nodes are online, after a membership change of the status process group."""
         self.membership.learn_online(node_ids)
         self._early = {key: value for key, value in self._early.items() if key in node_ids}
 
     def receive(self, node_id: NodeId, update: Update, now_s: int) -> bool:
-        """Process a value of another node; return whether it belongs in the RRD files.
+        """Store a key-value pair that another node has published.
+
+        Return whether the value consists of metrics that should be written to an RRD file.
 
         If the sender is not in the configuration yet, a few of its values are buffered until it is,
         since they are only sent once. Metrics are sent periodically, so they are not buffered.
@@ -148,7 +153,7 @@ class ClusterStatus:
         return False
 
     def publish(self, key: bytes, value: bytes, now_s: int) -> Update:
-        """Set a value of this node; return the message for the other members.
+        """Store a key-value pair that this node publishes; return the update for the other nodes.
 
         Raises:
             OperationError: EFBIG, the value is too long; ENOMEM as in the C daemon, it is invalid
@@ -167,7 +172,7 @@ class ClusterStatus:
         return update
 
     def own_updates(self) -> list[Update]:
-        """Return all values of this node, except for metrics, for members that may lack them."""
+        """Return this node's published key-value pairs, without metrics, for resending."""
         return [Update(key, value.data) for key, value in self.own_values.values.items()]
 
     def is_sent_at_sync(self, update: Update) -> bool:
@@ -175,7 +180,7 @@ class ClusterStatus:
         return update.key == IP_KEY or update.key in self.own_values.values
 
     def own_address(self) -> Update | None:
-        """Return the message with our address; None if there is none."""
+        """Return the update that announces this node's IP address; None if it has no address."""
         return None if self._own_ip is None else Update(IP_KEY, self._own_ip + b"\0")
 
     def _receive(self, node_id: NodeId, name: str, update: Update) -> None:
@@ -216,24 +221,24 @@ class ClusterMembers:
         self._ips: dict[str, bytes] = {}
 
     def learn_nodes(self, info: ClusterInfo) -> None:
-        """Process a new node list."""
+        """Adopt a new list of configured nodes from corosync."""
         self.info, self.nodes = info, info.nodes
         self.version += 1
 
     def learn_online(self, node_ids: Iterable[NodeId]) -> None:
-        """Process a new member list of the group."""
+        """Record which nodes are online, after a membership change of the status process group."""
         self._online = frozenset(node_ids)
         if self.info is not None:
             self.version += 1
 
     def learn_ip(self, name: str, ip: bytes) -> None:
-        """Process the published address of a node, as text."""
+        """Record the IP address, in text form, that a node has published."""
         if self._ips.get(name) != ip:
             self._ips[name] = ip
             self.version += 1
 
     def is_online(self, node_id: NodeId) -> bool:
-        """Whether a daemon of this node is in the group."""
+        """Whether a daemon on the given node is a member of the status process group."""
         return node_id in self._online
 
     def ip_of(self, name: str) -> bytes | None:

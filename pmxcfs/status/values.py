@@ -35,7 +35,7 @@ IP_BYTES_MAX = 255
 
 
 class LimitExceededError(ProtocolError):
-    """A node's values exceed a limit."""
+    """A node has published too many key-value pairs, or too much data in them."""
 
 
 @value(frozen=True, slots=True)
@@ -83,7 +83,7 @@ class _Sample:
 
 @value(frozen=True, slots=True)
 class Dump:
-    """All metrics as text. ``is_new`` is false if it came from the cache."""
+    """The metrics of all nodes as ``key:value`` lines. ``is_new`` is false for a cached text."""
 
     text: bytes
     is_new: bool
@@ -98,7 +98,7 @@ class Metrics:
         self._made_s: int | None = None
 
     def receive(self, key: bytes, value: bytes, now_s: int) -> None:
-        """Store the metrics of any node, under a key without its prefix.
+        """Store a metrics sample from any node. ``key`` is passed without its ``rrd/`` prefix.
 
         The value has numbers and words, separated by colons.
 
@@ -152,12 +152,12 @@ class Update:
 
 
 def encode_update(update: Update) -> tuple[int, bytes]:
-    """Encode an update; return subtype and payload."""
+    """Encode a key-value update as a status message; return the message subtype and payload."""
     return StatusSubtype.UPDATE, update.key.ljust(KEY_FIELD_BYTES, b"\0") + update.value
 
 
 def encode_log(entry: LogEntry) -> tuple[int, bytes]:
-    """Encode a log entry; return subtype and payload."""
+    """Encode a cluster log entry as a status message; return the message subtype and payload."""
     return StatusSubtype.LOG, entry.encode()
 
 
