@@ -280,7 +280,7 @@ def test_a_killed_proxy_is_replaced(own_daemon):
     client, proxy = connect(own_daemon), proxy_of(own_daemon)
     assert client.ask(MEMBERS)[0] == 0
     os.kill(proxy, signal.SIGKILL)
-    with pytest.raises(OSError, match="no answer"):
+    with pytest.raises(OSError, match="no response"):
         client.ask(MEMBERS)
     eventually(lambda: _can_connect(own_daemon))
     assert connect(own_daemon).ask(MEMBERS)[0] == 0

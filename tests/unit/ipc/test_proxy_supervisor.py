@@ -81,7 +81,7 @@ async def test_service_failure_does_not_stop_the_daemon(nursery, monkeypatch):
     service = IpcService(NAME, GID, answer)
     with capture_logs() as logs, trio.fail_after(WITHIN_S):
         await nursery.start(service.run)
-        with pytest.raises(OSError, match="no answer"):
+        with pytest.raises(OSError, match="no response"):
             await trio.to_thread.run_sync(ask, 1, b"")
         defects.clear()
         await _until(_answers)
