@@ -6,7 +6,7 @@ and ``make compile`` set it; a checkout runs interpreted.
 
 import ast
 import os
-import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -15,6 +15,9 @@ from pathlib import Path
 
 from setuptools import Extension, setup
 from setuptools.command.build_py import build_py
+from setuptools.command.sdist import sdist
+
+REVISION_MODULE = Path("pmxcfs/_revision.py")
 
 LIBRARIES = {
     "fuse3": "libfuse3-dev",
@@ -75,13 +78,13 @@ def check() -> None:
     if packages := missing():
         sys.exit(
             "pmxcfs needs a C compiler and the headers of Python, libfuse 3, corosync, libqb and "
-            "librrd. Missing here, by Debian's names:\n"
+            "librrd. Install the missing Debian packages:\n"
             f"    apt-get install {' '.join(packages)}\n"
-            "docs/install.md has the names of other systems, and ways without a compiler."
+            "See docs/install.md for other systems, and for installing without a compiler."
         )
 
 
-def is_taken(module: Path) -> bool:
+def is_compilable(module: Path) -> bool:
     """Whether mypyc can compile a module: it supports neither async generators nor ``except*``."""
     for node in ast.walk(ast.parse(module.read_text())):
         if isinstance(node, ast.TryStar):
@@ -97,9 +100,9 @@ def hot_modules() -> list[str]:
     """Return the modules to compile."""
     return [
         str(path)
-        for room in COMPILED
-        for path in sorted(Path("pmxcfs", room).rglob("*.py"))
-        if path.stem not in COLD and is_taken(path)
+        for package in COMPILED
+        for path in sorted(Path("pmxcfs", package).rglob("*.py"))
+        if path.stem not in COLD and is_compilable(path)
     ] + [f"pmxcfs/{name}.py" for name in HOT_ELSEWHERE]
 
 
@@ -124,25 +127,34 @@ def compiled() -> list[Extension]:
     return extensions
 
 
-def git(*words: str) -> str:
-    """Return the output of a git command; empty if this is no checkout, or git is missing."""
+def output_of(*command: str) -> str:
+    """Return the output of a command that needs git; empty without git or outside a checkout."""
     if not Path(".git").exists() or not shutil.which("git"):
         return ""
-    return subprocess.run(["git", *words], capture_output=True, text=True, check=False).stdout
+    return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
 
 
-def revision() -> str:
-    """Return the revision being built: from PMXCFS_REVISION, else from git, else empty."""
-    given = os.environ.get("PMXCFS_REVISION")
-    return given or git("describe", "--always", "--dirty", "--exclude=*").strip()
+def version_and_revision() -> tuple[str, str]:
+    """Return the version and commit: as a source archive recorded them, or else from git."""
+    if REVISION_MODULE.exists():
+        recorded = runpy.run_path(str(REVISION_MODULE))
+        return recorded["VERSION"], recorded["REVISION"]
+    version = output_of("packaging/version.sh")
+    if not version:  # an unidentified copy of the source must not pass for the release
+        return runpy.run_path("pmxcfs/__init__.py")["RELEASE"] + ".dev0", "unknown"
+    revision = output_of("git", "describe", "--always", "--dirty", "--exclude=*")
+    return version + ("+dirty" if revision.endswith("-dirty") else ""), revision
 
 
-def version() -> str:
-    """Return the release with the commit time as a suffix, so that pip orders builds by age."""
-    released = re.search('__version__ = "(.*)"', Path("pmxcfs/__init__.py").read_text())
-    assert released is not None
-    built = os.environ.get("PMXCFS_BUILD") or git("log", "-1", "--format=%ct").strip()
-    return f"{released[1]}.post{built}" if built else released[1]
+def record_version(directory: str) -> None:
+    """Write ``pmxcfs._revision`` below a directory, as packaging/export.sh does."""
+    version, revision = version_and_revision()
+    path = Path(directory, REVISION_MODULE)
+    path.unlink(missing_ok=True)  # sdist makes hard links to the source
+    path.write_text(
+        '"""The version and commit of this build."""\n\n'
+        f'VERSION = "{version}"\nREVISION = "{revision}"\n'
+    )
 
 
 class BuildWithRevision(build_py):
@@ -151,21 +163,28 @@ class BuildWithRevision(build_py):
     def run(self) -> None:
         """Build the Python modules, and write the revision module."""
         super().run()
-        found = revision()
-        if found and not self.editable_mode:
-            path = Path(self.build_lib, "pmxcfs", "_revision.py")
-            path.write_text(f'"""The commit that was built."""\n\nREVISION = {found!r}\n')
+        if not self.editable_mode:
+            record_version(self.build_lib)
+
+
+class SdistWithRevision(sdist):
+    """Adds ``pmxcfs._revision`` to a source distribution, which is built without git."""
+
+    def make_release_tree(self, base_dir: str, files: list[str]) -> None:
+        """Collect the source files, and write the revision module."""
+        super().make_release_tree(base_dir, files)
+        record_version(base_dir)
 
 
 if __name__ == "__main__":
     check()
     setup(
-        version=version(),
+        version=version_and_revision()[0],
         cffi_modules=[
             "pmxcfs/corosync/ffi_build.py:ffibuilder",
             "pmxcfs/fuse/ffi_build.py:ffibuilder",
         ],
         ext_modules=compiled(),
-        cmdclass={"build_py": BuildWithRevision},
+        cmdclass={"build_py": BuildWithRevision, "sdist": SdistWithRevision},
         options={"build_ext": {"parallel": len(os.sched_getaffinity(0))}},
     )

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # build-deb.sh [RELEASE]: build build/deb/pmxcfs_VERSION~debN_ARCH.deb from the last commit, for bookworm or trixie.
 #
-# For this machine's release it is built here, otherwise in a new Debian of that release (mmdebstrap). Building needs
-# apt, which installs the build dependencies (as root), and PyPI, whose packages are pinned with hashes (ci/locked).
+# The package for the host's release is built on the host, the other one in a chroot (mmdebstrap). Building needs apt,
+# which installs the build dependencies (as root), and PyPI, whose packages are pinned with hashes (ci/locked).
 # OUT=directory holds the packages, and the wheels and object files that the next build reuses. Checkouts can share it.
-# PMXCFS_MYPYC= (empty) skips mypyc: a quick build of a slower daemon, with ".pure" in its version.
+# PMXCFS_MYPYC= (empty) skips mypyc: a quick build of a slower daemon, with "pure" in its version (version.sh).
+# The wheel that a package contains is kept in PACKAGE.wheel/. NEED_WHEEL=1 rebuilds a package whose wheel is missing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 readonly HERE=$(. /etc/os-release && echo "${VERSION_CODENAME:-}")
@@ -18,24 +19,17 @@ fail() { printf 'build-deb: %s\n' "$*" >&2; exit 1; }
 case $RELEASE in
 bookworm) readonly NUMBER=12 PYTHON=/usr/bin/python3.11 ;;
 trixie) readonly NUMBER=13 PYTHON=/usr/bin/python3.13 ;;
-*) fail "this is \"$RELEASE\", not a Debian 12 or 13; say which to build for: make deb RELEASE=bookworm" ;;
+*) fail "cannot build for \"$RELEASE\": choose Debian 12 or 13 with RELEASE=bookworm or RELEASE=trixie" ;;
 esac
 
-# As in the wheel (setup.py), with the time of the commit, so that apt prefers the newer package.
-version() {
-    local base
-    base=$(sed -n 's/^__version__ = "\(.*\)"/\1/p' pmxcfs/__init__.py)
-    echo "$base.post$PMXCFS_BUILD+g$(git rev-parse --short=7 HEAD)$([ -n "$PMXCFS_MYPYC" ] || echo .pure)~deb$NUMBER"
-}
-
-lay_out() {
-    # Reuse earlier results of the compiler, from the last build or from `make compile`.
+prepare_source() {
+    # Reuse the object files from the last build or from `make compile`.
     if [ ! -d "$1/build" ]; then
         mkdir -p "$1/build"
         [ "$RELEASE" != "$HERE" ] || cp -a build/lib.* build/temp.* build/pmxcfs build/__native* "$1/build" 2>/dev/null || true
     fi
     find "$1" -mindepth 1 -maxdepth 1 ! -name build -exec rm -rf {} +
-    git archive HEAD | tar -x -C "$1"
+    packaging/export.sh "$1"
     cp -r packaging/debian "$1/debian"
     rm "$1/debian/control.in" "$1/debian/paths.sh"
     sed "s/@PYTHON@/${PYTHON##*/}/" packaging/debian/control.in >"$1/debian/control"
@@ -49,10 +43,19 @@ pmxcfs ($VERSION) $RELEASE; urgency=medium
 CHANGELOG
 }
 
-# Packages of other releases and commits stay in $OUT, so the newest one of each release has a short name too.
-name_it() {
-    local package
+# Whether $OUT has the package of this commit. The changelog names the commit, as the version of a release does not.
+is_built() {
+    local package changelog
     package=$(compgen -G "$OUT/pmxcfs_${VERSION}_*.deb") || return
+    [ -z "${NEED_WHEEL:-}" ] || compgen -G "${package%.deb}.wheel/*.whl" >/dev/null || return
+    changelog=$(dpkg-deb --fsys-tarfile "$package" | tar -xO ./usr/share/doc/pmxcfs/changelog.gz | gunzip) || return
+    [[ $changelog == *"$(git rev-parse --short=12 HEAD)"* ]]
+}
+
+# Point pmxcfs-RELEASE.deb at the package of this version, and print its path.
+link_package() {
+    local package
+    package=$(compgen -G "$OUT/pmxcfs_${VERSION}_*.deb")
     ln -sf "${package##*/}" "$OUT/pmxcfs-$RELEASE.deb"
     ls -l "$OUT/pmxcfs-$RELEASE.deb" >&2
     echo "$package"
@@ -66,13 +69,13 @@ build_in() {
     dpkg-buildpackage -b -us -uc -d  # BUILD_DEPENDS are installed
 }
 
-# A Debian of that release with all build dependencies, kept for the next build.
+# build_root DIRECTORY: unpack a Debian of that release with all build dependencies. Its archive is cached.
 build_root() {
     local archive
     archive=$OUT/$RELEASE-build-$(sha256sum <<<"${BUILD_DEPENDS[*]}" | cut -c1-8).tar
     [ -e "$archive" ] || {
-        mmdebstrap --variant=minbase --include="${BUILD_DEPENDS[*]}" "$RELEASE" "$ASIDE/new.tar" </dev/null
-        mv "$ASIDE/new.tar" "$archive"
+        mmdebstrap --variant=minbase --include="${BUILD_DEPENDS[*]}" "$RELEASE" "$STAGING/new.tar" </dev/null
+        mv "$STAGING/new.tar" "$archive"
     }
     rm -rf --one-file-system "$1" && mkdir -p "$1"
     tar -x -C "$1" -f "$archive" --exclude=./dev
@@ -81,9 +84,9 @@ build_root() {
     cp -L /etc/ssl/certs/ca-certificates.crt "$1/etc/ssl/certs/ca-certificates.crt"
 }
 
-build_there() {
+build_in_chroot() {
     local root=$OUT/$RELEASE-root
-    [ "$(id -u)" = 0 ] || fail "only root can build for another release than this machine's: use sudo"
+    [ "$(id -u)" = 0 ] || fail "only root can build for a Debian release other than the host's: use sudo"
     ci/want.sh --packages mmdebstrap debian-archive-keyring mount
     build_root "$root"
     mkdir -p "$root$OUT"
@@ -98,28 +101,28 @@ if [ -n "${DEB_SOURCE:-}" ]; then
     build_in "$DEB_SOURCE"
     exit
 fi
-PMXCFS_BUILD=$(git log -1 --format=%ct) || fail "the package is built from the last commit: install git, and run this in a clone"
-VERSION=$(version)  # determined now, as there may be commits during the build
+SOURCE_DATE_EPOCH=$(git log -1 --format=%at) || fail "the package is built from the last commit: install git, and run this in a clone"
+VERSION=$(packaging/version.sh "$NUMBER")  # determined now, as there may be commits during the build
 readonly VERSION
 mkdir -p "$OUT"
 exec 8>"$OUT/$RELEASE.lock"
 flock -n 8 || { echo "build-deb: waiting for another build in $OUT" >&2 && flock 8; }
-if name_it; then exit; fi
 [ -z "$(git status --porcelain)" ] || echo "build-deb: uncommitted changes are not included" >&2
-PMXCFS_REVISION=$(git describe --always --exclude='*')
-SOURCE_DATE_EPOCH=$(git log -1 --format=%at)
-export PMXCFS_BUILD PMXCFS_REVISION SOURCE_DATE_EPOCH OUT DEB_BUILD_OPTIONS=noautodbgsym
+if is_built; then link_package; exit; fi
+export SOURCE_DATE_EPOCH OUT DEB_BUILD_OPTIONS=noautodbgsym
 [ -n "$PMXCFS_MYPYC" ] || export DPKG_DEB_COMPRESSOR_LEVEL=0
-# Build elsewhere, so that files in $OUT are always complete.
-readonly ASIDE=$OUT/$RELEASE
-lay_out "$ASIDE/source"
+# Build in a staging directory, so that files in $OUT are always complete.
+readonly STAGING=$OUT/$RELEASE
+prepare_source "$STAGING/source"
 if [ "$RELEASE" = "$HERE" ]; then
     ci/want.sh --packages "${BUILD_DEPENDS[@]}"
-    (build_in "$ASIDE/source")
+    (build_in "$STAGING/source")
 else
-    build_there "$ASIDE/source"
+    build_in_chroot "$STAGING/source"
 fi
-mv "$ASIDE/pmxcfs_$VERSION"_*.deb "$OUT"
-find "$ASIDE/source" -mindepth 1 -maxdepth 1 ! -name build -exec rm -rf {} +
-rm -f "$ASIDE"/pmxcfs_*
-name_it
+package=$(basename "$STAGING/pmxcfs_$VERSION"_*.deb .deb)
+install -D -m 644 -t "$OUT/$package.wheel" "$OUT/wheels-$RELEASE"/pmxcfs-*.whl
+mv "$STAGING/$package.deb" "$OUT"
+find "$STAGING/source" -mindepth 1 -maxdepth 1 ! -name build -exec rm -rf {} +
+rm -f "$STAGING"/pmxcfs_*
+link_package

@@ -2,8 +2,8 @@
 # make install, make uninstall: install pmxcfs with its own Python environment in PREFIX/lib/pmxcfs.
 #
 # PREFIX=/usr/local, DESTDIR= (prefix of every path), PYTHON=python3, UNITDIR=PREFIX/lib/systemd/system.
-# COMMANDS: which ones to install. WHEELS: a directory from packaging/wheels.sh, otherwise they are built.
-# A second installation is an upgrade. Uninstalling keeps data, and a modified /etc/default/pmxcfs.
+# COMMANDS: the commands to install. WHEELS: a directory from packaging/wheels.sh, otherwise they are built.
+# Installing again upgrades. Uninstalling keeps data, and a modified /etc/default/pmxcfs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 readonly PREFIX=${PREFIX:-/usr/local} DESTDIR=${DESTDIR:-}
@@ -28,9 +28,9 @@ entry_point() {
     esac
 }
 
-# The daemon raises its priority before it imports anything else. It may be started, by a crash or by hand, while dpkg
-# replaces its modules one by one.
-preparation_of() {
+# Print the first lines of a command's launcher. The daemon raises its priority before it imports anything else. It then
+# waits for dpkg, which may still be replacing its modules when it is restarted after a crash or by hand.
+launcher_preamble() {
     [ "$1" != pmxcfs ] || cat <<PYTHON
 from pmxcfs.process import boost
 
@@ -54,7 +54,7 @@ make_environment() {
     ln -sf "$python" "$TARGET/bin/python"
     ln -sf python "$TARGET/bin/python3"
     "$TARGET/bin/python" -c 'import sys; sys.exit(sys.prefix == sys.base_prefix)' ||
-        fail "$python does not recognise $TARGET as its environment"
+        fail "$python does not recognise $TARGET as a virtual environment: choose another interpreter with PYTHON="
     "$1/venv/bin/pip" --quiet --python "$TARGET/bin/python" --disable-pip-version-check \
         install --no-index --no-deps --no-compile --no-warn-script-location "$1"/*.whl
     find "$TARGET/bin" -type f -delete
@@ -70,7 +70,7 @@ add_commands() {
     for name in $COMMANDS; do
         cat >"$TARGET/bin/$name" <<LAUNCHER
 #!$HOME_DIR/bin/python -I
-$(preparation_of "$name")
+$(launcher_preamble "$name")
 from $(entry_point "$name") import main
 
 main()
@@ -121,13 +121,13 @@ add_motd() {
 install_all() {
     local wheels=${WHEELS:-$PWD/build/wheels}
     [ -n "$DESTDIR" ] || [ ! -e /var/lib/dpkg/info/pmxcfs.list ] ||
-        fail "the Debian package pmxcfs is installed here: remove it first, or use it"
+        fail "the Debian package pmxcfs is already installed: use that, or remove it first with \`apt-get remove pmxcfs\`"
     mkdir -p "$TARGET" "${DEFAULTS%/*}" 2>/dev/null && [ -w "$TARGET" ] && [ -w "${DEFAULTS%/*}" ] ||
         fail "cannot write to $TARGET and ${DEFAULTS%/*}: run this as root, or set DESTDIR"
     rmdir "$TARGET" 2>/dev/null || true
     [ -n "${WHEELS:-}" ] || packaging/wheels.sh "$wheels"
     make_environment "$wheels"
-    "$TARGET/bin/python" -IB -c 'import pmxcfs.daemon' || fail "the daemon cannot be loaded: run make clean, and build it again"
+    "$TARGET/bin/python" -IB -c 'import pmxcfs.daemon' || fail "the installed daemon cannot be imported: run make clean, then make install again"
     : >"$LIST"
     add_commands
     add_manual
@@ -148,7 +148,7 @@ uninstall_all() {
     if [ -z "$DESTDIR" ] && grep -qsaF "$HOME_DIR/bin/python" "/proc/$(cat /run/pve-cluster.pid 2>/dev/null || echo none)/cmdline"; then
         fail "the daemon is still running: stop it with \`kill $(cat /run/pve-cluster.pid)\`, and try again"
     fi
-    # Save the last changes of a crashed daemon, which no other program reads.
+    # Apply the journal of a crashed daemon to the database, since no other program reads it.
     if [ -z "$DESTDIR" ] && [ -e "$DATABASE-redo" ]; then
         "$PREFIX/bin/pmxcfs-db" settle "$DATABASE" || true
     fi
@@ -160,7 +160,7 @@ uninstall_all() {
     rm -rf "$TARGET"
     if cmp -s packaging/default/pmxcfs "$DEFAULTS"; then rm "$DEFAULTS"; fi
     if [ -z "$DESTDIR" ] && [ -d /run/systemd/system ]; then systemctl daemon-reload; fi
-    say "pmxcfs is removed from $DESTDIR$PREFIX. Kept: /var/lib/pve-cluster$([ ! -e "$DEFAULTS" ] || echo ", and $DEFAULTS")."
+    say "pmxcfs was removed from $DESTDIR$PREFIX. Kept: /var/lib/pve-cluster$([ ! -e "$DEFAULTS" ] || echo ", and $DEFAULTS")."
 }
 
 case ${1:-} in

@@ -1,34 +1,41 @@
 """pmxcfs: the Proxmox cluster file system, in Python.
 
-This module provides the release version, and the git revision that it was built from.
+This module provides the version, and the revision of the source that was built.
 """
 
 from importlib import import_module
 
-__version__ = "0.1.0"
+RELEASE = "0.2.0"
+"""The release number, from which packaging/version.sh derives the version of each commit."""
 
 UNKNOWN = "unknown"
 _REPOSITORY = __file__.removesuffix("/pmxcfs/__init__.py")
 
 
+def _recorded(name: str) -> str | None:
+    """Return a value that the build recorded, or None in a checkout."""
+    try:
+        return str(getattr(import_module("pmxcfs._revision"), name))
+    except ModuleNotFoundError:
+        return None
+
+
+__version__ = _recorded("VERSION") or f"{RELEASE}+checkout"
+"""The version of this build, as pip shows it. It equals ``RELEASE`` only for the release itself."""
+
+
 def version_line(program: str) -> str:
-    """Return the line that ``--version`` prints."""
+    """Return the output of ``--version``."""
     return f"{program} {__version__} (revision {revision()})"
 
 
 def revision() -> str:
-    """Return the abbreviated commit hash, with "-dirty" if there were uncommitted changes.
-
-    In a build, ``setup.py`` has recorded the hash. In a checkout, it comes from git.
-    """
-    try:
-        return str(import_module("pmxcfs._revision").REVISION)
-    except ModuleNotFoundError:
-        return _revision_of_checkout()
+    """Return the abbreviated commit hash, with "-dirty" if there were uncommitted changes."""
+    return _recorded("REVISION") or _revision_of_checkout()
 
 
 def _revision_of_checkout() -> str:
-    import subprocess  # imported lazily: only a checkout needs these two
+    import subprocess  # imported here to keep the import of this package fast
     from pathlib import Path
 
     if not Path(_REPOSITORY, ".git").exists():

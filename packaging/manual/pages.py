@@ -7,8 +7,8 @@ from manual.surface import Argument, Command, Option
 
 HAND_WRITTEN = Path(__file__).parent.parent / "man"
 SECTION = {"pmxcfs": 8, "pmxcfs-db": 8, "pmxcfs-ctl": 8, "pmxcfs-lab": 1}
-AS_IT_IS = "\b"
-"""Marks a paragraph whose lines are not filled."""
+VERBATIM = "\b"
+"""Marks a paragraph whose line breaks are kept."""
 
 
 def page(program: Command, version: str) -> str:
@@ -67,7 +67,7 @@ def _paragraphs(text: str) -> Iterator[str]:
     for paragraph in text.strip("\n").split("\n\n"):
         lines = paragraph.strip("\n").split("\n")
         yield ".PP"
-        if lines[0].strip(" ") == AS_IT_IS:
+        if lines[0].strip(" ") == VERBATIM:
             yield from (".nf", *map(_escaped, lines[1:]), ".fi")
         else:
             yield from (_escaped(line.strip()) for line in lines)

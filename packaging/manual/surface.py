@@ -10,7 +10,7 @@ from typing import Any, get_args
 import typer.main
 
 HELP = ("--help",)
-"""What asks for help, unless a program says otherwise."""
+"""The default names of the help option."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +37,7 @@ class Argument:
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """A program, or one of its commands."""
+    """A program, or one of its subcommands."""
 
     name: str
     text: str
@@ -47,13 +47,13 @@ class Command:
 
     @property
     def summary(self) -> str:
-        """The first sentence."""
+        """The first paragraph of the help text, as one line."""
         return " ".join(self.text.split("\n\n")[0].split()).removesuffix(".")
 
 
 def of_parser(parser: argparse.ArgumentParser) -> Command:
     """Describe a program that uses argparse."""
-    formatter = parser._get_formatter()  # noqa: SLF001  # it alone fills in the defaults
+    formatter = parser._get_formatter()  # noqa: SLF001  # no public API expands %(default)s
     options = [
         Option(
             tuple(action.option_strings),

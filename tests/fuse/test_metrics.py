@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from pmxcfs import __version__
 from pmxcfs.ipc.protocol import RequestId
 from tests.fuse.calls import refusal
 from tests.fuse.daemon import Daemon
@@ -94,7 +95,7 @@ def test_file_system_requests_are_counted(measured):
     assert now.value("pmxcfs_locks") == 1
     assert now.value("pmxcfs_quorate") == 1
     assert now.value("pmxcfs_synced", group="tree") == 1
-    assert now.value("pmxcfs_info", nodename="testnode", version="0.1.0", cluster="") == 1
+    assert now.value("pmxcfs_info", nodename="testnode", version=__version__, cluster="") == 1
     assert now.value("process_resident_memory_bytes") > 1_000_000
 
 

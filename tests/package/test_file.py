@@ -2,7 +2,7 @@
 
 import subprocess
 
-from pmxcfs import __version__
+from pmxcfs import RELEASE
 from tests.support.doc_links import dead_links
 
 
@@ -31,7 +31,7 @@ def test_lintian_finds_no_error_and_no_warning(package):
 
 def test_package_version_contains_release_and_revision(package, release):
     number = {"bookworm": 12, "trixie": 13}[release]
-    assert field(package, "Version").startswith(f"{__version__}.post")
+    assert field(package, "Version").startswith(RELEASE)
     assert field(package, "Version").endswith(f"~deb{number}")
 
 

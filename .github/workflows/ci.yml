@@ -1,0 +1,44 @@
+# Runs .ci/run for each change. See CONTRIBUTING.md, "Continuous integration".
+name: ci
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_dispatch:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  ci:
+    runs-on: ubuntu-latest
+    timeout-minutes: 180
+    container:
+      image: debian:bookworm
+      options: --privileged --init  # for namespaces, mounts and /dev/fuse, and to reap orphaned daemons
+      volumes:  # the tests mount overlays, whose upper layers cannot be on the container's own overlay
+        - /tmp
+        - /var/tmp
+        - /var/cache/pmxcfs-lab
+        - /var/lib/docker
+    steps:
+      - name: Install git and make
+        run: |
+          apt-get -q update
+          apt-get -q -y --no-install-recommends install ca-certificates git make
+          git config --system --add safe.directory '*'
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0  # the version and the upgrade tests need the history
+          persist-credentials: false
+      - run: .ci/run
+      - name: Keep the logs and databases of failed tests
+        if: failure()
+        uses: actions/upload-artifact@v7
+        with:
+          name: evidence
+          path: |
+            build/evidence
+            build/log
+            build/bare/log

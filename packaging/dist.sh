@@ -1,0 +1,50 @@
+#!/usr/bin/env bash
+# make dist: build the source archive, wheels and Debian packages of the last commit into the apt repository build/dist.
+#
+# SIGNING_KEY signs it (repository.sh). TAG is the tag that is being published, which must name this commit's version.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+readonly DIST=build/dist WORK=build/dist.new
+export OUT=${OUT:-build/deb}
+
+say() { printf 'dist: %s\n' "$*" >&2; }
+fail() { say "$@"; exit 1; }
+
+commit=$(git rev-parse HEAD) || fail "a release is built from the last commit: install git, and run this in a clone"
+[ "$(git rev-parse --is-shallow-repository)" = false ] ||
+    fail "the version depends on the history, which this shallow clone lacks: run \`git fetch --unshallow\`"
+version=$(packaging/version.sh)
+for tag in ${TAG:-} $(git tag --points-at HEAD --list 'v[0-9]*'); do
+    [ "$tag" = "v$version" ] ||
+        fail "the tag $tag does not match this commit's version $version: see CONTRIBUTING.md, \"Making a release\""
+done
+packaging/repository.sh --check-key
+[ "$(id -u)" = 0 ] || fail "only root can build for both Debian releases: use sudo"
+ci/want.sh --packages apt-utils unzip
+
+mkdir -p build
+exec 7>build/dist.lock
+flock -n 7 || fail "another \`make dist\` is running in this checkout: wait for it to finish"
+rm -rf "$WORK"
+mkdir -p "$WORK/pmxcfs-$version"
+packaging/export.sh "$WORK/pmxcfs-$version"
+
+files=()
+for release in bookworm trixie; do
+    say "building $version for $release"
+    package=$(NEED_WHEEL=1 packaging/build-deb.sh "$release" | tee >(cat >&2) | tail -n 1)
+    files+=("$package" "${package%.deb}.wheel"/*.whl)
+done
+[ "$(git rev-parse HEAD)" = "$commit" ] || fail "the checkout moved to another commit during the build: run it again"
+
+# A source distribution has the same metadata as its wheels.
+unzip -p "${files[1]}" '*.dist-info/METADATA' >"$WORK/pmxcfs-$version/PKG-INFO"
+tar -C "$WORK" --sort=name --owner=0 --group=0 --numeric-owner --mode=u+rw,go=rX --mtime="@$(git log -1 --format=%ct)" \
+    -czf "$WORK/pmxcfs-$version.tar.gz" "pmxcfs-$version"
+
+packaging/repository.sh "$WORK/repository" "$WORK/pmxcfs-$version.tar.gz" "${files[@]}"
+rm -rf "$DIST"
+mv "$WORK/repository" "$DIST"
+rm -rf "$WORK"
+find "$DIST" -type f ! -path '*/dists/*' | sort
+say "version $version is in $DIST, $([ -n "${SIGNING_KEY:-}" ] && echo signed || echo 'not signed (SIGNING_KEY= signs it)')"
