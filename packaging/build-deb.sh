@@ -90,7 +90,8 @@ build_in_chroot() {
     ci/want.sh --packages mmdebstrap debian-archive-keyring mount
     build_root "$root"
     mkdir -p "$root$OUT"
-    unshare --mount --pid --fork --propagation private bash -euc '
+    # The caller's TMPDIR does not exist in the chroot.
+    env -u TMPDIR unshare --mount --pid --fork --propagation private bash -euc '
         mkdir -p "$0/dev" && mount --rbind /dev "$0/dev" && mount -t proc proc "$0/proc"
         mount --bind "$1" "$0$1" && DEB_SOURCE=$2 exec chroot "$0" "$2/packaging/build-deb.sh" "$3"
     ' "$root" "$OUT" "$1" "$RELEASE"
