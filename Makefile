@@ -137,7 +137,7 @@ install: ## install commands, manual pages and the service: PREFIX=/usr/local, D
 uninstall: ## remove the files of make install, and keep the data
 	@packaging/install.sh uninstall
 
-dist: ## build the source archive, wheels and both Debian packages as an apt repository in build/dist, in ten minutes: SIGNING_KEY=fingerprint
+dist: ## build the source archive, wheels and both Debian packages as an apt repository in build/dist: SIGNING_KEY=fingerprint
 	@TAG='$(TAG)' packaging/dist.sh
 
 manual: setup ## build manual pages and completions of all commands in build/manual
