@@ -87,7 +87,7 @@ build_root() {
 build_in_chroot() {
     local root=$OUT/$RELEASE-root
     [ "$(id -u)" = 0 ] || fail "only root can build for a Debian release other than the host's: use sudo"
-    ci/want.sh --packages mmdebstrap debian-archive-keyring mount
+    ci/want.sh --packages mmdebstrap debian-archive-keyring mount ca-certificates
     build_root "$root"
     mkdir -p "$root$OUT"
     # The caller's TMPDIR does not exist in the chroot.
