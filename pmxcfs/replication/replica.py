@@ -339,6 +339,7 @@ class Replica:
         before: Sequence[Effect] = ()
         if isinstance(event, Connected):
             self.application.me = event.me
+            self.startup_wait.note_joining()
             if self.disk is DiskState.REFUSING and not self.is_standalone:
                 # The next synchronisation shows whether the disk still refuses changes.
                 self.application.disk = DiskState.WRITABLE
@@ -386,6 +387,8 @@ class Replica:
         absent = self.monitor.ring.difference(member.node_id for member in in_sync)
         peers = [member for member in in_sync if member != core.me]
         self.startup_wait.follow(absent, peers, is_quorate=self.application.is_quorate)
+        if in_sync:
+            self.startup_wait.note_in_sync()
         is_in_group = core.mode is not Mode.START and not core.mode.is_error
         return self.application.announce_waiting(now_s) if is_in_group else []
 

@@ -41,6 +41,19 @@ class StartupWait:
         self.awaited: AbstractSet[NodeId] = frozenset()
         self.waited_s = 0.0
         self.waiting_members: set[Member] = set()
+        self._has_been_writable = False
+
+    def note_joining(self) -> None:
+        """Start the wait again, unless this daemon has already been writable in the group.
+
+        Time outside the group does not count, since no other daemon could have been met then.
+        """
+        if not self._has_been_writable:
+            self.is_complete, self.waited_s = False, 0.0
+
+    def note_in_sync(self) -> None:
+        """Record that this daemon is in sync with the group, which may have no other member."""
+        self._has_been_writable = self.is_complete
 
     def pass_time(self, passed_s: float) -> None:
         """Add to the elapsed waiting time. The next call of ``follow`` checks the timeout."""
@@ -66,6 +79,7 @@ class StartupWait:
         """
         if not is_quorate:
             self.is_complete, self.awaited, self.waited_s = False, frozenset(), 0.0
+            self._has_been_writable = False
             return
         if self.is_complete:
             return

@@ -39,6 +39,17 @@ def test_crash_right_after_a_sync_creates_no_kept_tree():
     Transcript(3, lines, RestartWorld).run().expect(2, "/a", "v3")
 
 
+def test_startup_wait_does_not_run_out_while_a_daemon_is_outside_the_group():
+    """Node 2 leaves the group, since its quorum is reported late. Node 1 is only away for 4 s."""
+    lines = (
+        *("kill 2", "kill 3", "settle", "restart 2", "write 1 /a v1"),
+        *("deliver 1", "deliver 1 5", "deliver 2 5", "deliver 2 5", "deliver 1 2", "quorum 2 on"),
+        *("tick 4", "write 1 /c v2", "deliver 1", "tick 4", "deliver 1 5", "kill 1", "settle"),
+        *("tick 4", "mkdir 2 /e", "restart 1", "settle"),
+    )
+    Transcript(3, lines, RestartWorld).run().expect(2, "/c", "v2")
+
+
 def test_daemons_accept_changes_between_their_restarts():
     granted = sum(run_restarts(f"restarts/{seed}", 300)["requests granted"] for seed in range(4))
     assert granted > 40, "a run in which everything is refused proves nothing"
