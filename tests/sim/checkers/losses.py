@@ -74,7 +74,7 @@ class KeepsWhatItDrops(Checker):
             self.refuse(f"node {node.node_id} keeps {seen.before}, which {seen.after} came from")
         if seen.lost and not has_kept:
             self.refuse(f"node {node.node_id} drops its changes of {seen.lost} without a trace")
-        if fork is not None and not fork.certain <= seen.base.version <= fork.possible:
+        if fork is not None and not self._is_common(seen, fork):
             self.refuse(f"node {node.node_id} takes {fork} for the common state {seen.base}")
 
     def on_stopped(self, node):
@@ -85,6 +85,15 @@ class KeepsWhatItDrops(Checker):
     def forget(self):
         """Reset the checker once all nodes are in the same state."""
         self._has_gap = self._has_death = False
+
+    def _is_common(self, seen, fork):
+        """Whether the fork names the last common ancestor, or a later tree that both sides had."""
+        if fork.certain <= seen.base.version:
+            return seen.base.version <= fork.possible
+        states = [self._lineage.ancestor(end, fork.certain) for end in (seen.before, seen.after)]
+        if any(state is None or state.version != fork.certain for state in states):
+            return False
+        return self._files[states[0]] == self._files[states[1]]
 
     def _was_made_twice(self, base, fork):
         """Whether both sides made the same change after the fork, in different eras."""

@@ -154,7 +154,10 @@ class World:
     def wipe(self, node_id):
         """Erase the disk of a node whose process is not running."""
         assert self.nodes[node_id].process is None, f"node {node_id} runs"
+        start_count = self.nodes[node_id].start_count
         self.nodes[node_id] = self._new_node(node_id)
+        # Simulated time stands still. With a reused pid, two synchronisations would get one id.
+        self.nodes[node_id].start_count = start_count
         self.checkers.on_wiped(node_id)
 
     def verify(self, node_id):

@@ -173,7 +173,7 @@ class Node:
         self._clock = clock
         self._steady_clock = steady_clock or clock
         self._watcher = watcher
-        self._starts = 0
+        self.start_count = 0
         self._has_committed = False
         self._saved = None
         self._ticket_of = {}
@@ -220,9 +220,9 @@ class Node:
 
     def start(self):
         """Start the process; it has loaded its database and does not know the group yet."""
-        self._starts += 1
+        self.start_count += 1
         self._saved = None
-        member = Member(self.node_id, Pid(self.node_id * 1000 + self._starts))
+        member = Member(self.node_id, Pid(self.node_id * 1000 + self.start_count))
         memdb = WatchedMemdb(self.database.load(), self._clock(), self, self._watcher)
         replica = WatchedReplica(memdb, self, self._watcher)
         driver = Driver(replica, self, self._clock, self._steady_clock)
