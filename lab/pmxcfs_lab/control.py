@@ -19,7 +19,12 @@ REQUEST_WITHIN_S = 5.0 * PATIENCE
 
 
 def request(path: Path, who: str, words: dict[str, Any], within_s: float = 10.0) -> Any:  # noqa: ANN401
-    """Send a request to a socket and return the response. `who` names the server in errors."""
+    """Send a request to the Unix socket at `path`, and return the value in the response.
+
+    `words` holds the operation's name under the key "verb", and its arguments. `who` is the
+    server's name for error messages. Raises LabError if the server reports an error or does not
+    respond.
+    """
     name = words["verb"]
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(within_s)

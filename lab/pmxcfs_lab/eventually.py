@@ -38,7 +38,10 @@ def wait_while(
     hint: str = LOOK,
     every_s: float = POLL_S,
 ) -> None:
-    """Poll `reason` until it returns None. On timeout, raise LabError with its last result."""
+    """Call `reason` repeatedly until it returns None instead of a reason to keep waiting.
+
+    On timeout, raise a LabError whose message consists of `complaint` and the last reason.
+    """
     deadline_s = time.monotonic() + within_s
     while (why := reason()) is not None:
         if time.monotonic() > deadline_s:

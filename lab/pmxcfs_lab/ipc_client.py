@@ -53,7 +53,7 @@ class IpcConnection:
             raise OSError(-sent, "cannot send the IPC request")
 
     def receive(self) -> tuple[int, bytes]:
-        """Return the next response."""
+        """Wait for the response to a request made with `send`; return its errno and payload."""
         received = qb.qb_ipcc_recv(
             self._connection, self._buffer, ctypes.c_size_t(len(self._buffer)), WAIT_MS
         )

@@ -37,7 +37,11 @@ class NodeStatus:
 
 
 def read_probe(name: str, seen: Mapping[str, Any] | None) -> NodeStatus:
-    """Convert a probe's result to a `NodeStatus`. `seen` is None if the node did not respond."""
+    """Convert the output of `node.probe.look` for the node `name` to a `NodeStatus`.
+
+    `seen` is that output plus the states of the node's services, or None if the node's agent did
+    not respond.
+    """
     if seen is None:
         return NodeStatus(name, corosync="no answer", pmxcfs="no answer")
     services, mount, daemon = seen["services"], seen["mount"], seen["daemon"]
@@ -86,9 +90,10 @@ def tree_digest(tree: Tree) -> str:
 
 
 def compared(rows: Sequence[NodeStatus]) -> list[NodeStatus]:
-    """Return the statuses with `equal` set to whether a node has the most common tree.
+    """Compare the nodes' trees, and return copies of the statuses with `equal` filled in.
 
-    `equal` is None for a node whose tree fingerprint is unknown.
+    `equal` is True if the node's tree has the most common fingerprint (hash) among `rows`, False if
+    it has another one, and None if its fingerprint is unknown.
     """
     counted = Counter(row.fingerprint for row in rows if row.fingerprint)
     most = counted.most_common(1)[0][0] if counted else None

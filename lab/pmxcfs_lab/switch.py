@@ -1,11 +1,12 @@
 """The lab's own switch: a userspace Ethernet switch with seeded, reproducible impairments.
 
-`python -m pmxcfs_lab.switch SOCKET` runs until killed, and its interfaces disappear with it. It
-accepts control requests on the socket: see `links.SwitchControl`.
+`python -m pmxcfs_lab.switch SOCKET` runs until killed, and its network interfaces disappear with
+it. It accepts control requests on the socket: see `links.SwitchControl`.
 
-Virtual time follows the clock in ticks of 10 ms. Each tick has 1000 frame numbers, starting at tick
-* 1000. A frame takes the next number, and unused ones are skipped at the end of the tick. So a
-frame number identifies a moment of virtual time, and every number is reached.
+The switch has a virtual clock that follows real time in ticks of 10 ms. Tick N owns the 1000 frame
+numbers from N * 1000 on. Each Ethernet frame takes the next free number, and the numbers left over
+at the end of a tick are skipped. A frame number therefore identifies a point in time, and an event
+that is scheduled for a frame number happens even if there is no traffic.
 """
 
 import fcntl
@@ -43,7 +44,7 @@ def frame_at(virtual_s: float, frames_later: int = 0) -> int:
 
 @dataclass(frozen=True, slots=True)
 class TimetableEntry:
-    """A scheduled change of link rules, applied just before the frame with this number."""
+    """A change of link rules that the switch applies just before Ethernet frame number `frame`."""
 
     frame: int
     key: str  # the key whose rules are replaced
@@ -131,7 +132,10 @@ class Switch:
         self.begin(0, [])
 
     def begin(self, seed: int, entries: list[TimetableEntry]) -> None:
-        """Reset virtual time, frame numbers and random generators, and set the timetable."""
+        """Restart the switch's virtual clock and frame numbering, and schedule the rule changes.
+
+        `entries` replace any earlier schedule. `seed` determines which frames are impaired.
+        """
         self._seed = seed
         self._states: dict[Direction, DirectionState] = {}
         self._entries = sorted(entries, key=lambda entry: entry.frame)
@@ -140,7 +144,11 @@ class Switch:
         self._fired: list[dict[str, Any]] = []
 
     def fired(self, since: int = 0) -> list[dict[str, Any]]:
-        """Return a record of each scheduled rule change applied so far, after the first `since`."""
+        """Return the scheduled link rule changes that were applied since `begin`, oldest first.
+
+        The first `since` changes are skipped. Each item is the `note` of a `TimetableEntry`, plus
+        its virtual time and frame number.
+        """
         return self._fired[since:]
 
     def plug(self, interface: str, node: str, link: int, node_id: int) -> None:
@@ -196,7 +204,7 @@ class Switch:
         return min(pauses_s, default=None)
 
     def now(self) -> Mapping[str, float]:
-        """Return the virtual time, the next frame number, and the sent and lost counters."""
+        """Return the virtual time, the next frame number, and the sent and lost frame counts."""
         return {**self._moment(self._next_frame), "sent": self.sent, "lost": self.lost}
 
     def _moment(self, frame: int) -> Mapping[str, float]:

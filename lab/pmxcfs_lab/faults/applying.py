@@ -64,7 +64,7 @@ class Active:
             self._lab.wait()
 
     def heal_all(self, *, waits: bool = True) -> list[Fault]:
-        """Heal all faults, the newest first, and reconnect the network. Return the faults.
+        """Heal all faults, the newest first, and reconnect the network. Return the healed faults.
 
         With `waits`, and if there were any faults, wait until all nodes are in sync.
         """

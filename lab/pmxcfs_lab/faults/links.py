@@ -205,7 +205,10 @@ class LinkQuality(LinkFault):
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
-        """Return random impairments that are mostly mild enough for corosync to tolerate."""
+        """Return a fault with one to three random impairments, or None if the lab has no switch.
+
+        Most of the impairments are mild enough for corosync to tolerate.
+        """
         if not plan.options.switch:
             return None
         whom = chance.choice((ALL_NODES, *plan.names))

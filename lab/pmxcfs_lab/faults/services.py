@@ -198,9 +198,10 @@ class OtherBinary(NodeFault):
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
-        """Return a fault that switches a random node to the executable of another node.
+        """Return a fault that makes a random node run the pmxcfs executable of another node.
 
-        Return None if the plan offers no such executable.
+        Only executables that the plan names explicitly are considered. Return None if the plan
+        names none, or if all nodes run the same one.
         """
         known = sorted({node.binary for node in plan.nodes if node.binary is not None})
         if not known:
@@ -230,8 +231,9 @@ class OtherBinary(NodeFault):
 class OldConfiguration(NodeFault):
     """A node restarts with an older corosync.conf than the other nodes, so its corosync exits.
 
-    The node may briefly join the cluster first. The other nodes then still list its process as a
-    group member. Healing copies the current corosync.conf from another node.
+    The node may briefly join the cluster before corosync exits. In that case, corosync on the other
+    nodes keeps listing the node's pmxcfs as a member of the process group (CPG). Healing copies the
+    current corosync.conf from another node.
     """
 
     name = "old_configuration"

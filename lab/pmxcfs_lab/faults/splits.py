@@ -56,7 +56,10 @@ class ForcedQuorum(Fault):
 
 
 def force_quorum(lab: Lab, side: Sequence[str]) -> None:
-    """Wait until corosync sees only these nodes, then set its expected votes to their number."""
+    """Make the nodes in `side` quorate on their own, although the network is partitioned.
+
+    This waits until corosync counts only their votes, then lowers its expected votes to match.
+    """
     _wait_for_votes(lab, side[0], len(side))
     lab.run(side[0], "corosync-quorumtool", "-e", str(len(side)))
 

@@ -95,8 +95,8 @@ def _why_unsupported(way: Way, plan: Plan) -> str | None:
 class _FailureSequences:
     """Implements each failure sequence of `StaleWinner` as one method.
 
-    `stale` is the node that misses changes. `helpers` are the nodes whose votes it needs for
-    quorum.
+    `stale` is the node that misses changes, and `others` are all remaining nodes. `helpers` are
+    just enough of `others` to form a majority together with the stale node.
     """
 
     def __init__(self, lab: Lab, stale: str) -> None:
@@ -180,9 +180,9 @@ class _FailureSequences:
         self._let_clients_write(self.others)
 
     def _let_clients_write(self, nodes: Sequence[str]) -> None:
-        """Give the test clients time to write, then write and fsync one file.
+        """Give the test clients time to write on `nodes`, then write and fsync /etc/pve/synced.
 
-        That file ensures that there is a change even in a lab without clients.
+        Writing that file ensures that the tree changes even in a lab without clients.
         """
         self.lab.wait(nodes, busy=True)
         time.sleep(WORK_S)

@@ -1,8 +1,9 @@
-"""Schedules faults at exact moments, which the lab's userspace Ethernet switch determines.
+"""Schedules faults reproducibly, on the virtual clock of the lab's userspace Ethernet switch.
 
-The switch measures virtual time in frame numbers; see `pmxcfs_lab.switch`. It applies network
-faults itself, exactly between two frames. For other faults it only reports that they are due, and
-the caller injects them.
+The switch numbers the Ethernet frames that it forwards (see `pmxcfs_lab.switch`), and each
+injection or healing is scheduled for a frame number. The switch applies a network fault itself,
+just before that frame. For other faults it only reports that they are due, and the caller injects
+or heals them.
 """
 
 import time
@@ -35,7 +36,11 @@ class Timed:
 
 
 def draw_moment(chance: Random, virtual_s: float) -> int:
-    """Return a random frame number within the switch's 10 ms tick at virtual time `virtual_s`."""
+    """Choose the frame number at which the lab's switch triggers an event due at `virtual_s`.
+
+    `virtual_s` is in seconds on the switch's virtual clock. The result is the first frame number at
+    that time, plus a small random offset.
+    """
     return frame_at(virtual_s, chance.randint(0, FRAMES_LATER_MAX))
 
 

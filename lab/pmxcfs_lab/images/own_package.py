@@ -59,7 +59,10 @@ systemctl enable pve-cluster
 
 
 def stage(image: Path) -> str:
-    """Copy the package's files into an image, and return the script that installs them there."""
+    """Copy the files for a pmxcfs Debian package into a staging folder inside an image.
+
+    Return a shell script that builds and installs the package. It must be run inside the image.
+    """
     root = image / STAGE
     home = root / HOME
     interpreter = Path(sys.executable).resolve()
@@ -101,7 +104,11 @@ def stage(image: Path) -> str:
 
 
 def _files_of_dependencies(name: str, seen: set[str]) -> Iterator[tuple[Path, str]]:
-    """Yield path and relative name of each installed file of a distribution's dependencies."""
+    """Yield the installed files of all Python packages that the package `name` depends on.
+
+    Each item is a file's path, and its path relative to site-packages. Indirect dependencies are
+    included. `seen` collects the names of the packages that were already visited.
+    """
     for requirement in metadata.requires(name) or ():
         needed = re.split(r"[^\w.-]", requirement)[0]
         if needed in seen or re.search(r"\bextra\s*==", requirement):

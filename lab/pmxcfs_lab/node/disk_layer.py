@@ -54,7 +54,11 @@ class Failures:
 
 @dataclass(slots=True)
 class Unsynced:
-    """A file's size at its last fsync, and the old content of the sectors written since."""
+    """The data needed to roll a file back to its last fsync in a simulated power failure.
+
+    `size` is the file's size at that fsync. `sectors` maps the number of each sector written since
+    then to its previous content.
+    """
 
     size: int
     sectors: dict[int, bytes] = field(default_factory=dict)
@@ -226,7 +230,10 @@ class Layer:
                 on_disk[sector] = old.ljust(SECTOR_SIZE, b"\0")
 
     def _commit_directory_changes(self) -> None:
-        """Mark all directory changes as durable, and delete the files kept for rollback."""
+        """Make all file creations, renames and removals so far survive a power failure.
+
+        Removed and replaced files were kept under hidden names for a rollback, and are now deleted.
+        """
         for gone in self._root.glob(f"{GONE_PREFIX}*"):
             gone.unlink()
         self._changes.clear()

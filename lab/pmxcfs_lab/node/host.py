@@ -27,7 +27,10 @@ def without_capabilities(*further: str) -> list[str]:
 
 
 def shareable(paths: Iterable[str]) -> list[str]:
-    """Return those of these paths that exist and may be shared with nodes, parents first."""
+    """Return the host paths among `paths` that may be mounted into nodes, parents first.
+
+    Paths that do not exist are omitted, and so are system folders such as /etc and /tmp.
+    """
     found = {Path(path).absolute() for path in paths if path and Path(path).exists()}
     allowed = (path for path in found if path.resolve() not in SYSTEM_FOLDERS)
     return [str(path) for path in sorted(allowed)]

@@ -25,7 +25,10 @@ def records(folder: Path, node: str) -> list[Path]:
 
 
 def main() -> None:
-    """Run the machine until it exits. If it exited to reboot, execute `pmxcfs-lab boot`."""
+    """Run the command that boots a machine, and wait until the machine shuts down.
+
+    If the shutdown was a reboot, replace this process with `pmxcfs-lab boot` for the same node.
+    """
     lab, node, folder, *argv = sys.argv[1:]
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # `nohup` would hide how the machine ended
     record = processes.record_self(Path(folder, f"{node}.{os.getpid()}{SUFFIX}"))

@@ -62,7 +62,7 @@ def look(*, with_tree: bool) -> dict[str, object]:
 
 
 def corosync_answers() -> bool:
-    """Return whether corosync responds, with quorum (exit status 0) or without (2)."""
+    """Return whether corosync responds to corosync-quorumtool, whether or not it has quorum."""
     look = ["corosync-quorumtool", "-s", "-i"]
     try:
         done = subprocess.run(look, capture_output=True, timeout=ANSWER_WITHIN_S)

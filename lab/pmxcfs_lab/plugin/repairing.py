@@ -28,7 +28,11 @@ REMOVE = "cd /etc/pve && test -e .version && xargs -0 rm -rf --"
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A snapshot of the cluster state that a test can change and `repair` does not reset."""
+    """The parts of a cluster's state that a test can change, but that `repair` does not reset.
+
+    Comparing a snapshot from before a test with one from after it shows whether the next test can
+    reuse the cluster.
+    """
 
     plan: Plan
     hosts: Mapping[str, bytes]  # the output of SHOW_HOST, by node

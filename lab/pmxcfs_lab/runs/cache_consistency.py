@@ -27,12 +27,11 @@ APPENDED_UP_TO_BYTES = 200_000
 
 
 def look(folder: Path, chance: Random) -> Model:
-    """Read a folder's content into a dictionary (the model).
+    """Read a test folder into a dictionary from each path to its content (None for a directory).
 
-    If read, stat and readdir contradict each other, the dictionary gets an entry that describes the
-    contradiction.
-
-    The calls are made in random order, since one call can refresh the kernel's cache for the next.
+    Each path is checked with read, stat and readdir. If their results contradict each other, the
+    dictionary gets an extra entry that describes the contradiction. The system calls are made in
+    random order, since one call can refresh the kernel's cache for the next.
     """
     texts: Model = {}
     sizes: dict[str, int | None] = {}

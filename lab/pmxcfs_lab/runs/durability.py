@@ -74,10 +74,11 @@ class LossRules:
         return outlives and self.has_majority(call)
 
     def is_exclusive(self, call: Call) -> bool:
-        """Whether the lock or VMID that a call acquired must not be granted to another client too.
+        """Whether it is a violation if another client also gets the lock or VMID of this call.
 
-        This guarantee also holds while the call's node is being partitioned from the others, unless
-        that node runs the C daemon.
+        That is the case even if the call's node was just being partitioned from the others, unless
+        that node runs the C daemon. Nothing is guaranteed in a split brain in which the node lacks
+        a majority, or if all nodes later lose their unsynced data.
         """
         outlives = all(outage_s < call.ended_s for outage_s in self._outages)
         is_split = self._has(SPLIT_BRAIN, call.node, call.began_s, call.ended_s + IN_FLIGHT_S)
@@ -85,7 +86,11 @@ class LossRules:
         return outlives and (is_answered_late or self.has_majority(call))
 
     def has_majority(self, call: Call) -> bool:
-        """Whether a change is known to have reached a majority when it was acknowledged."""
+        """Whether a call's change can be assumed to have reached a majority of the nodes.
+
+        That is the case if the call's node stayed connected to the majority during the call, and
+        for IN_FLIGHT_S afterwards.
+        """
         return not any(self._cuts(call))
 
     def may_lose_to_a_stale_tree(self, call: Call) -> bool:
@@ -125,8 +130,9 @@ class LossRules:
     def may_drop_at(self, call: Call) -> float:
         """Return the earliest time at which the call's node may have discarded the call's change.
 
-        An fsync that succeeds after that time does not prove that the change is durable: only the
-        first fsync after the loss fails, and later ones succeed without the change.
+        The result is infinite if no fault could discard the change. An fsync that succeeds after
+        that time does not prove that the change is durable: the daemon reports a lost change only
+        to the first fsync after the loss, and later fsyncs succeed.
         """
         cuts = (cut.kept_until_s for cut in self._cuts(call))
         outages = (outage_s for outage_s in self._outages if outage_s >= call.ended_s)
@@ -195,7 +201,10 @@ def _is_pmxcfs_only(span: Span) -> bool:
 
 
 def _is_healthy(look: Observation, names: Sequence[str]) -> bool:
-    """Whether a node is quorate, in sync, and in a group with a majority of the daemons."""
+    """Whether an observation shows a node as quorate, in sync, and connected to a majority.
+
+    The majority is counted in pmxcfs daemons that the node lists as members, not in corosync votes.
+    """
     has_majority = not look.members or 2 * len(look.members) > len(names)
     is_synced = look.sync in (None, "synced") and look.up.get("pmxcfs", True)
     return look.quorate is True and has_majority and is_synced

@@ -47,9 +47,11 @@ first: dict[bytes, bytes] = {}
 def bug(
     validator: str, owner: type, name: str, *, on: str | None = None
 ) -> Callable[[Method], None]:
-    """Register a function that replaces a method, on one node or on all.
+    """Return a decorator that registers a function as a deliberately faulty daemon method.
 
-    The function receives the original method as its first argument.
+    The function replaces the method `name` of the class `owner`, and receives the original method
+    as its first argument. `validator` names the validator that must detect the bug. `on` restricts
+    the bug to one node.
     """
 
     def register(wrong: Method) -> None:

@@ -105,7 +105,11 @@ def draw(
     nodes: Sequence[Stretch],
     duration_s: float,
 ) -> models.GridPlot:
-    """Return all plots of a run, stacked vertically, with markers for the `chosen` calls."""
+    """Return all plots of a run, stacked vertically.
+
+    Rates and percentiles are computed from all `calls`. Only the sample `chosen` is drawn with one
+    marker per call. `nodes` holds the intervals of each node's health.
+    """
     end = duration_s * MS
     x = models.Range1d(start=0.0, end=end, bounds=(0.0, end), min_interval=20, name="x")
     slices = models.ColumnDataSource(rates(calls, duration_s))
@@ -154,7 +158,7 @@ def _plot(x: models.Range1d, title: str, height: int, options: Style) -> figure:
 
 
 def _rows(x: models.Range1d, title: str, names: Iterable[str], row_px: int) -> figure:
-    """Return a time plot with one row per name, the first on top."""
+    """Return an empty timeline plot with a labelled row for each of `names`, from the top down."""
     names = list(names) or [""]
     plot = _plot(x, title, row_px * len(names) + 90, {"y_range": names[::-1]})
     plot.ygrid.grid_line_color = None
@@ -197,10 +201,11 @@ def _overview(x: models.Range1d, slices: models.ColumnDataSource, end: float) ->
 
 
 def _bars(plot: figure, parts: Sequence[Interval], facts: Sequence[str], style: Style) -> None:
-    """Draw a bar for each interval, with the attributes named in `facts` as its tooltip.
+    """Draw a horizontal bar for each interval in `parts`.
 
-    The first attribute selects the bar's row. The second is its label, if the bar is wide enough
-    when the plot is zoomed out.
+    `facts` names the attributes of an interval that its tooltip shows. The first of them also
+    selects the bar's row. The second is also written on the bar, if it fits when the plot is fully
+    zoomed out.
     """
     columns = {fact: [getattr(part, fact) for part in parts] for fact in facts}
     row, text, *_ = facts
@@ -238,8 +243,8 @@ def _fault_plot(x: models.Range1d, faults: Sequence[Span]) -> figure:
 def _node_plot(x: models.Range1d, names: Sequence[str], nodes: Sequence[Stretch]) -> figure:
     """Return the timeline of the nodes' states.
 
-    A bar's colour shows the node's health, and its text lists the group's members. A line marks the
-    leader.
+    A bar's colour shows the node's health, and its text lists the cluster members that the node
+    sees. A line along the bar marks the times at which the node is the leader.
     """
     plot = _rows(x, "Nodes and their members", names, 34)
     conditions = list(CONDITIONS)
@@ -278,7 +283,11 @@ def _call_source(calls: Sequence[Call]) -> models.ColumnDataSource:
 
 
 def _scatter(plot: figure, source: models.ColumnDataSource, y: str) -> None:
-    """Draw a marker for each call, styled by outcome. `chosenCalls` in page.js filters them."""
+    """Draw a marker for each client call, with a colour and shape that show its outcome.
+
+    In the browser, the report's JavaScript function `chosenCalls` selects which markers are
+    visible.
+    """
     marks: list[DataRenderer] = []
     chosen = models.CustomJSFilter(code="return chosenCalls(source)")
     for outcome, (colour, mark) in OUTCOMES.items():

@@ -152,7 +152,7 @@ class Facts:
 
     @property
     def spans(self) -> list[Span]:
-        """The faults that were actually injected."""
+        """The intervals of the run's faults, without the faults that the lab could not inject."""
         return [span for span in self.faults if span.state != REFUSED]
 
     def named(self, *names: str) -> list[Call]:
@@ -161,9 +161,9 @@ class Facts:
 
 
 def read_facts(folder: Path) -> Facts:
-    """Load a run's folder. Raise LabError if it contains no run, or is damaged.
+    """Load the recording of a run from its folder; LabError if it is missing or damaged.
 
-    The final state of an aborted run has no nodes.
+    An aborted run may lack final.json. In that case, `final.nodes` of the result is empty.
     """
     run = run_format.read_run(folder)
     history = list(run_format.read_history(folder))

@@ -52,7 +52,10 @@ class Violation:
 
 @dataclass(frozen=True, slots=True)
 class Examined:
-    """The summary for one invariant: how many items were checked, and with what result."""
+    """The result for one invariant in run.json: counts of checked items and of violations.
+
+    Depending on the invariant, an item is a client call, a file, a lock or a log line.
+    """
 
     validator: str
     about: str  # the invariant in one sentence
@@ -188,7 +191,7 @@ class RunWriter(ExitStack):
         self._append(OBSERVATIONS, observation)
 
     def fault(self, event: FaultEvent) -> None:
-        """Record that a fault began, ended or was refused."""
+        """Record that a fault was injected, was healed, or could not be injected in this lab."""
         self._append(FAULTS, event)
 
     def final(self, final: Final) -> None:
@@ -283,7 +286,7 @@ def fault_events(folder: Path) -> list[FaultEvent]:
 
 
 def differences(first: Path, second: Path) -> Iterator[str]:
-    """Yield the differences between a run and its replay."""
+    """Yield a line for each way in which two recorded runs differ: in faults, or in verdict."""
     for one, other in zip_longest(fault_events(first), fault_events(second)):
         if one != other:
             yield f"the faults differ: {one}, then {other}"

@@ -48,9 +48,10 @@ def latencies(calls: Iterable[Call]) -> tuple[float, float, float]:
 
 
 def call_table(calls: Iterable[Call]) -> list[dict[str, str | int]]:
-    """Return a row for each kind of call, the most frequent first.
+    """Return the report's table of client calls: outcomes and latencies for each operation.
 
-    The column "unanswered" is omitted if every call was answered.
+    There is one row per operation, such as "read", the most frequent first. The column "unanswered"
+    is omitted if every call was answered.
     """
     rows: list[dict[str, str | int]] = []
     for found in sorted(grouped(calls, attrgetter("name")).values(), key=len, reverse=True):
@@ -77,10 +78,11 @@ def call_table(calls: Iterable[Call]) -> list[dict[str, str | int]]:
 
 
 def rates(calls: Sequence[Call], duration_s: float) -> dict[str, list[float]]:
-    """Return call rates and latencies for equal time slices, as columns.
+    """Divide a run into equal time slices, and return the call rates and latency of each slice.
 
-    `at_ms` is the middle of each slice, and `p99_ms` the 99th percentile of its latencies. The
-    other columns are calls per second, one for each outcome.
+    The result maps column names to lists with one value per slice. `at_ms` is the middle of the
+    slice, and `p99_ms` the 99th percentile of its latencies. The other columns are calls per
+    second, one column for each outcome, such as "ok" or "fail".
     """
     count = max(1, min(SLICES_MAX, int(duration_s * 4), len(calls) // CALLS_PER_SLICE_MIN))
     slice_s = duration_s / count
@@ -140,7 +142,7 @@ def _shown(look: Observation) -> tuple[str, ...]:
 
 
 def clock(t: float) -> str:
-    """Format a time in the run as minutes, seconds and tenths."""
+    """Format seconds since the start of a run as minutes and seconds, such as "1:05.3"."""
     tenths = round(t * 10)
     return f"{tenths // 600}:{tenths % 600 // 10:02d}.{tenths % 10}"
 

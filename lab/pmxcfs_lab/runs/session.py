@@ -38,10 +38,11 @@ PAUSE_WITHOUT_MOUNT_S = 0.2
 class ClusterFiles:
     """Builds paths below /etc/pve for a client: `mount / "lab/file"` returns a `Path`.
 
-    The operator raises OSError if the file system is not mounted.
+    The `/` operator raises OSError if pmxcfs is not mounted.
 
-    While the daemon is not running, /etc/pve is an ordinary folder of the host. These paths go
-    through a file descriptor of the mount, so that no client writes to that folder.
+    While the daemon is not running, /etc/pve is an ordinary folder. The returned paths therefore
+    start at an open file descriptor of the mount (/proc/self/fd/N), so that no client accidentally
+    writes to the folder underneath the mount.
     """
 
     def __init__(self) -> None:
@@ -104,7 +105,7 @@ Service = IpcClient
 
 
 def padded(name: str) -> bytes:
-    """Encode a name as the fixed-size field of an IPC request."""
+    """Pad a node name or status key with NUL bytes, to fill its field in an IPC request."""
     return name.encode().ljust(NAME_BYTES, b"\0")
 
 

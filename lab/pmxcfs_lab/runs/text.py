@@ -29,7 +29,10 @@ def number(text: str) -> int:
 
 
 def recognised(found: bytes) -> str:
-    """Return the token that identifies a file's content, or a "torn" marker for corrupt content."""
+    """Return the token (short content identifier) from which the bytes `found` were generated.
+
+    If the bytes are truncated or corrupt, return "torn" followed by the start of their first line.
+    """
     first = found.partition(b"\n")[0].decode(errors="replace")
     try:
         return first if content(first) == found else f"{TORN} {first[:60]}"

@@ -71,7 +71,10 @@ class Traffic:
         return self.on or names
 
     def shared(self, folder: str) -> list[str]:
-        """Return the files that this workload's client writes in `folder` for others to read."""
+        """Return the paths that this workload's client writes, so that other clients can read them.
+
+        `folder` is the client's own folder, relative to /etc/pve.
+        """
         return []
 
     def run(self, session: Session) -> None:
@@ -135,7 +138,7 @@ def big_files(on: tuple[str, ...] = ("node2",)) -> Updates:
 
 @dataclass(frozen=True, slots=True)
 class Reads(Traffic):
-    """Every node reads other clients' files and the status files through the mount."""
+    """Every node reads other clients' files, and virtual files such as .vmlist, in /etc/pve."""
 
     every_s: float = 0.05
     views: tuple[str, ...] = (".vmlist", ".members", ".version", ".clusterlog")
@@ -292,7 +295,8 @@ class Guests(Traffic):
 class Claims(Traffic):
     """Clients on all nodes race to acquire consecutively numbered locks or VMIDs.
 
-    Nothing is ever released, so a double grant is detected however late the second request is.
+    No lock or VMID is ever released. So if the cluster grants one to two clients, that is always a
+    violation, no matter how much time lies between their requests.
     """
 
     every_s: float = 0.3
@@ -330,7 +334,11 @@ class Status(Traffic):
 
 @dataclass(frozen=True, slots=True)
 class Asks(Traffic):
-    """A workload in which the first and the last node read files and lists through IPC."""
+    """A workload that reads through the daemon's IPC service instead of the mount.
+
+    Its clients request other clients' files, the guest list, the member list and the cluster log.
+    By default they run on the lab's first and last node.
+    """
 
     def nodes(self, names: Sequence[str]) -> Sequence[str]:
         return self.on or sorted({names[0], names[-1]})
@@ -371,7 +379,11 @@ EVERYDAY: tuple[Traffic, ...] = (
 
 
 def orders_of(traffic: Sequence[Traffic], nodes: Sequence[str], seed: int) -> list[Order]:
-    """Return the settings of each client of a run, including the paths that other clients write."""
+    """Return an `Order` (start-up settings) for each client process of a run's workloads.
+
+    A workload has one client on each of its nodes. Every `Order` lists the files that the run's
+    clients write, so that reading clients know which paths to read.
+    """
     places = [(kind, node) for kind in traffic for node in kind.nodes(nodes)]
     paths = [
         path for kind, node in places for path in kind.shared(f"{text.FILES}/{kind.title}-{node}")

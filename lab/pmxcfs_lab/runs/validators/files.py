@@ -16,16 +16,22 @@ from pmxcfs_lab.runs.run_data import Call, Facts, Finding, digests, grouped
 def survival(facts: Facts, finding: Finding) -> None:
     """An acknowledged change is never lost, unless its tree is kept and all nodes report it.
 
-    A kept tree is the backup of a tree that a synchronisation has replaced. Two checks apply to
-    each file. First, all nodes must have the last update that is guaranteed to survive, or a later
-    update. Second, the last update that may not be lost completely, or a later update, must be on
-    all nodes or in a kept tree that all nodes report.
+    A kept tree is the backup of a tree that a synchronisation has replaced. `LossRules` decides
+    which guarantee each update of a file has, and the file's final content is checked twice:
+
+    1. The newest update that must stay in the cluster, or a later one, must be on all nodes.
+
+    2. The newest update that must at least be backed up, or a later one, must be on all nodes, or
+       in a kept tree that all nodes report.
     """
     durability, syncs = LossRules(facts), grouped(facts.named("fsync"), attrgetter("client"))
     trees = {name: digests(node.tree) for name, node in facts.final.nodes.items()}
 
     def is_synced(call: Call) -> bool:
-        """Whether the client's fsync succeeded after a change, before the change could be lost."""
+        """Whether the client that made a change then called fsync successfully, and in time.
+
+        The fsync must have ended before any fault could make the node discard the change.
+        """
         dropped_s = durability.may_drop_at(call)
         return any(
             sync.is_ok and call.ended_s <= sync.began_s and sync.ended_s <= dropped_s
@@ -109,9 +115,10 @@ def _kept_copies(facts: Facts, call: Call) -> Iterator[str]:
 def monotony(facts: Facts, finding: Finding) -> None:
     """A client never reads older content than before, or than its node has acknowledged.
 
-    The exceptions are updates that may be lost, and nodes that lost power. A read never returns
-    partial content, unless the writer's node is being partitioned and the update has not been
-    acknowledged yet.
+    That is, a read must return content at least as new as the client's previous read of the file,
+    and as the last update that was acknowledged on the client's node. The exceptions are updates
+    that may be lost, and nodes that lost power. A read never returns partial content, unless the
+    writer's node is being partitioned and the update has not been acknowledged yet.
     """
     durability = LossRules(facts)
     updates = facts.named("update")
@@ -129,7 +136,11 @@ def monotony(facts: Facts, finding: Finding) -> None:
         )
 
     def is_uncertain(read: Call) -> bool:
-        """Whether the file's last update is unacknowledged, and may not have reached a majority."""
+        """Whether a read may return partial content without violating the invariant.
+
+        That is the case if the file's latest update was not acknowledged before the read began, and
+        may not have reached a majority of the nodes.
+        """
         begun = [call for call in updates if call.path == read.path]
         last = next((call for call in reversed(begun) if call.began_s <= read.ended_s), None)
         return (

@@ -72,7 +72,11 @@ def _vmid(path: str) -> str:
 
 
 def _first_violation(calls: Sequence[Call], sure: Collection[int]) -> Call | None:
-    """Return the first call that is not linearizable, or None if all calls are."""
+    """Return the first call on one VMID whose success fits no sequential order, or else None.
+
+    `sure` holds the ids of the calls that must have taken effect. Each other call may or may not
+    have taken effect.
+    """
     moments = [(call.began_s, 0, call.id, call) for call in calls]
     for call in calls:
         late_s = 0.0 if call.id in sure else STILL_IN_FLIGHT_S
@@ -96,7 +100,11 @@ def _first_violation(calls: Sequence[Call], sure: Collection[int]) -> Call | Non
 
 
 def _reachable(states: set[State], in_flight: Sequence[Call]) -> set[State]:
-    """Return all states that any subset of the calls in flight can lead to, in any order."""
+    """Return every state of a VMID that the concurrent calls `in_flight` can produce.
+
+    A state is the path of the guest's configuration, and the ids of the calls that have taken
+    effect. Starting from each of `states`, any subset of the calls is applied in any order.
+    """
     found, fresh = set(states), list(states)
     while fresh:
         place, done = fresh.pop()

@@ -1,7 +1,7 @@
 """Validators for locks: mutual exclusion, and freedom from starvation.
 
-A client that has created the lock's directory holds the lock until it removes the directory. If it
-crashes, it holds the lock until that expires.
+A lock is a directory in /etc/pve/priv/lock. The client that creates the directory holds the lock
+until it removes the directory. If the client crashes, the lock stays held until it expires.
 """
 
 from collections.abc import Mapping, Sequence
@@ -95,7 +95,10 @@ def _due_s(left_s: float, facts: Facts) -> float:
 
 
 def _free_again_at(left_s: float, holds: Sequence[Hold], facts: Facts) -> float:
-    """Return when another client acquired an abandoned lock, or the deadline if that is earlier."""
+    """Return when a lock that was abandoned at `left_s` was next acquired by a client.
+
+    The result is at most the deadline by which that must happen; see `_due_s`.
+    """
     taken_s = (hold.began_s for hold in holds if hold.taken.began_s > left_s)
     return min(_due_s(left_s, facts), *taken_s, float("inf"))
 
@@ -103,11 +106,12 @@ def _free_again_at(left_s: float, holds: Sequence[Hold], facts: Facts) -> float:
 def _check_starvation(
     path: str, holds: Sequence[Hold], calls: Sequence[Call], facts: Facts, finding: Finding
 ) -> None:
-    """Report starved clients: those that never acquired a lock, although they tried long enough.
+    """Report each client that tried to acquire the lock `path` for long enough, but never got it.
 
-    Time during a fault does not count. Neither does time spent waiting for an orphaned lock to
-    expire. A call with an unknown outcome may have left an orphaned lock at any time until the call
-    ended.
+    A client must have tried for FAULT_FREE_S_MIN seconds in total. Time during a fault does not
+    count. Neither does time in which the lock may have been orphaned, that is, held without a
+    client that will release it. A call with an unknown outcome may have orphaned the lock at any
+    time between its start and its end.
     """
     is_open = ("unknown", "unanswered")
     left = [(call.began_s, call.ended_s) for call in calls if call.outcome in is_open]

@@ -108,7 +108,11 @@ def keeping(facts: Facts, finding: Finding) -> None:
 
 
 def _is_restart(span: Span) -> bool:
-    """Whether a fault only stops daemons in an orderly way, or kills pmxcfs."""
+    """Whether a fault is a plain restart, which must not make the cluster discard changes.
+
+    These faults are a clean stop of any daemon, a restart of pmxcfs on all nodes, and a kill of
+    pmxcfs alone.
+    """
     is_killed = span.kind == "kill" and span.fault.get("service") == "pmxcfs"
     return is_killed or span.kind in ("stop", "restart_all")
 
