@@ -47,9 +47,12 @@ class Cluster:
         return frozenset(NodeId(host.node_id) for host in self.hosts)
 
     def is_different_from(self, other: "Cluster") -> bool:
-        """Whether these are different clusters, rather than two versions of the same one.
+        """Whether ``other`` is a different cluster, rather than another version of this one.
 
-        A cluster may change its name, or the addresses of its hosts, but not all at the same time.
+        Equal UUIDs mean the same cluster. Otherwise they count as the same if they share a host,
+        because a cluster can be renamed or change addresses, but does not change everything at
+        once. With different names or UUIDs, that host must have the same name, id and address in
+        both. Debian's sample configuration only matches an identical list of hosts.
         """
         if self.uuid is not None and self.uuid == other.uuid:
             return False
@@ -88,9 +91,11 @@ def decide_join(own: Cluster | None, host: Cluster | None, running: Cluster | No
     """Decide whether a node may join the cluster's process group with the files that it has.
 
     Args:
-        own: the cluster of the tree's corosync.conf; None if it has none, or lists no hosts.
-        host: the cluster of the host's corosync.conf.
-        running: the cluster in which corosync runs; None if it does not answer.
+        own: the cluster that /etc/pve/corosync.conf describes; None if that file is missing or
+            lists no hosts.
+        host: the cluster that /etc/corosync/corosync.conf describes; None in the same cases.
+        running: the cluster that the running corosync is configured for; None if corosync does not
+            answer.
     """
     if own is None or running is None:
         return JoinDecision.JOIN
@@ -107,9 +112,10 @@ def decide_join(own: Cluster | None, host: Cluster | None, running: Cluster | No
 
 
 def is_changing_cluster(own: Cluster | None, host: Cluster | None) -> bool:
-    """Whether the host's corosync.conf describes another cluster than the replicated one does.
+    """Whether /etc/corosync/corosync.conf describes another cluster than /etc/pve/corosync.conf.
 
-    The host is then about to join that cluster, so the daemon must not overwrite the host's file.
+    ``host`` is the cluster in the first file, and ``own`` the one in the second. If they differ,
+    this host is about to join ``host``, so the daemon must not overwrite the file in /etc/corosync.
     """
     if own is None or host is None or len(host.hosts) == 1:
         return False
@@ -117,19 +123,22 @@ def is_changing_cluster(own: Cluster | None, host: Cluster | None) -> bool:
 
 
 def tree_cluster(replica: Replica) -> Cluster | None:
-    """Return the cluster of the corosync.conf in a node's tree; None if it lists no hosts."""
+    """Return the cluster that a node's /etc/pve/corosync.conf describes; None if there is none."""
     conf = replica.memdb.tree.find(COROSYNC_CONF)
     return None if conf is None else cluster_of(conf.data)
 
 
 def tree_hosts(replica: Replica) -> frozenset[Host]:
-    """Return the hosts in the corosync.conf of a node's tree."""
+    """Return the hosts that a node's /etc/pve/corosync.conf lists."""
     cluster = tree_cluster(replica)
     return frozenset() if cluster is None else cluster.hosts
 
 
 def address_of(replica: Replica) -> str | None:
-    """Return the IP address that the tree's corosync.conf has for this node, if it has one."""
+    """Return this node's IP address from /etc/pve/corosync.conf; None if none is listed.
+
+    Host names and loopback addresses do not count.
+    """
     for host in tree_hosts(replica):
         if host.name == replica.node_name and not host.is_loopback and ip_of(host.address):
             return str(ip_of(host.address))
@@ -137,15 +146,16 @@ def address_of(replica: Replica) -> str | None:
 
 
 def is_removed(replica: Replica) -> bool:
-    """Whether the tree's corosync.conf lists other nodes, but not this one."""
+    """Whether this node was removed: /etc/pve/corosync.conf lists other nodes, but not this one."""
     names = {host.name for host in tree_hosts(replica)}
     return bool(names) and replica.node_name not in names and not is_sample(tree_hosts(replica))
 
 
 def awaited_names(replica: Replica) -> list[str]:
-    """Return the names of the absent nodes that a node with a new database waits for.
+    """Return the names of the other nodes in /etc/pve/corosync.conf that are not connected.
 
-    The node waits because one of them may have the cluster's files.
+    A node that started with a new database stays read-only and waits for these nodes, because one
+    of them may have the cluster's files.
     """
     present = {member.node_id for member in replica.members} - {replica.node_id}
     absent = (host.name for host in tree_hosts(replica) if host.node_id not in present)
@@ -153,11 +163,13 @@ def awaited_names(replica: Replica) -> list[str]:
 
 
 def may_bootstrap(replica: Replica, running: Cluster | None) -> bool:
-    """Whether this node should bootstrap the cluster: all nodes are present with new databases.
+    """Whether this node should declare its own files the initial content of a new cluster.
 
-    The cluster in which corosync is ``running`` must be the one in the replicated corosync.conf.
-    Otherwise the membership proves nothing: with Debian's sample configuration, every host sees
-    only itself, as node 1.
+    That is so if all listed nodes are connected and in sync, all of them have new databases, and
+    this node has the lowest id. In addition, ``running`` (the cluster that the running corosync is
+    configured for) must have the same hosts as /etc/pve/corosync.conf. Otherwise corosync's
+    membership proves nothing: with Debian's sample configuration, every host sees only itself, as
+    node 1.
     """
     if not replica.is_newcomer or replica.mode is not Mode.SYNCED or not replica.members:
         return False

@@ -62,13 +62,15 @@ _SIOCSIFFLAGS, _SIOCSIFADDR, _SIOCSIFNETMASK, _IFF_UP = 0x8914, 0x8916, 0x891C, 
 
 @dataclass(frozen=True, slots=True)
 class DryRunResult:
-    """The result of a dry run. It was successful if none of the fields is set.
+    """The result of testing a new corosync.conf with corosync. It passed if no field is set.
 
     Attributes:
-        failure: corosync's error messages if it does not start.
-        is_inherited: whether it fails in the same way with the configuration in use.
-        reload_refusal: corosync's error messages if a running instance refuses the reload.
-        danger: how corosync hung or crashed, if it did not reject the configuration.
+        failure: corosync's error messages if it does not start with the new configuration.
+        is_inherited: whether the current configuration causes the same ``failure``, which is then
+            not due to the change.
+        reload_refusal: corosync's error messages if it refuses to reload from the current
+            configuration to the new one.
+        danger: a description if corosync accepted the configuration, but then hung or crashed.
         obstacle: why the dry run could not be performed on this host.
     """
 
@@ -214,7 +216,11 @@ def _logged_errors(corosync: "subprocess.Popen[bytes]") -> str:
 
 
 def _set_up_sandbox(names: str, addresses: Sequence[str]) -> None:
-    """Set up the namespaces with their own /run, the host's addresses, and offline name lookup."""
+    """Prepare the dry run's private namespaces: an empty /run, IP addresses and name lookup.
+
+    ``addresses`` are added to the loopback interface. ``names`` replaces the content of /etc/hosts,
+    so that host names resolve without DNS.
+    """
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     for place in (_SCRATCH, "/dev/shm"):
         subprocess.run(["mount", "-n", "-t", "tmpfs", "-o", "mode=700", "trial", place], check=True)

@@ -41,14 +41,15 @@ _DEVICE_AT_START = ("quorum.device.model", "quorum.device.net.")
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """The running cluster, as one node sees it.
+    """The state of the running cluster, as the local node sees it.
 
     Attributes:
-        own_id: the id of that node.
-        ring: the ids of the nodes that its corosync reaches, including its own.
-        down_links: the numbers of the disconnected links, by node id.
-        device_votes: the votes that the quorum device gives now.
-        is_unused: returns whether a host certainly lacks an address; this may take seconds.
+        own_id: the local node's id.
+        ring: the ids of the nodes in its corosync membership, including its own.
+        down_links: the numbers of the disconnected corosync links, by the id of the remote node.
+        device_votes: the votes that the quorum device (QDevice) currently casts.
+        is_unused: a function of a host and an address. It returns true only if that host certainly
+            does not have the address. It may probe the network, which takes seconds.
     """
 
     own_id: int
@@ -87,10 +88,11 @@ def needs_restart(old: Configuration, new: Configuration) -> list[str]:
 
 
 def awaits_restart(configuration: Configuration, running: Mapping[str, str]) -> list[str]:
-    """Return the settings of a loaded configuration that still wait for a restart of corosync.
+    """Return the names of the settings in ``configuration`` that still need a corosync restart.
 
-    ``running`` is corosync's configuration map. A setting that was deleted from the file is not in
-    that map either, so it cannot be detected.
+    They are found by comparing the file's values with ``running``, the configuration map (cmap) of
+    the running corosync. A restart that is needed because a setting was deleted from the file
+    cannot be detected, since a reload deletes it from the map too.
     """
     found = []
     for path in _READ_AT_START:

@@ -155,11 +155,15 @@ class Configuration:
     """The settings of a corosync.conf, as corosync stores them.
 
     Attributes:
-        text: the sections as written.
-        settings: all settings outside of nodes and links, by their paths, like ``totem.token``.
-        node_lists: the nodes of each ``nodelist``, by their position in it.
+        text: the whole file as a tree of sections, in the order in which they are written.
+        settings: all settings except those of nodes and links, by dotted path, like
+            ``totem.token``.
+        node_lists: one mapping for each ``nodelist`` section, from a node's position in that
+            section to its settings.
         links: the settings of ``totem { interface { } }``, by link number.
-        nodes: the nodes in effect. Those of a second list replace the first ones of the first.
+        nodes: the settings of each node that corosync uses. If there are several ``nodelist``
+            sections, later settings override those of the node at the same position in earlier
+            ones.
         hosts: the same nodes as ``Host`` values, in the same order.
     """
 
@@ -235,7 +239,7 @@ def is_sample(hosts: Iterable[Host]) -> bool:
 
 
 def as_number(value: str) -> int | None:
-    """Parse a number as corosync does; None if other characters follow it."""
+    """Parse a decimal integer as corosync does; None unless the whole value is such a number."""
     return int(value) if re.fullmatch(r"[ \t\r\v\f]*[+-]?[0-9]+", value, re.ASCII) else None
 
 
@@ -258,9 +262,10 @@ def settings_of(text: bytes) -> Configuration:
 def without_inherited(
     found: Iterable[ConfProblem], text: bytes, known: Iterable[ConfProblem], in_use: bytes
 ) -> list[ConfProblem]:
-    """Return the problems of a new corosync.conf, minus those inherited from the current one.
+    """Return the problems of a new corosync.conf, minus those that the current one has too.
 
-    A problem is inherited if the current configuration has it too, in an identical line.
+    ``found`` are the problems of the new content ``text``, and ``known`` those of the current
+    content ``in_use``. Two problems match if their descriptions and the text of their lines do.
     """
 
     def essence(problem: ConfProblem, lines: Sequence[bytes]) -> tuple[str, bytes]:
@@ -420,7 +425,11 @@ def _subsystem(section: Section) -> dict[str, Setting]:
 
 
 def _nodes(nodelist: Section) -> dict[int, Node]:
-    """Return the nodes of a ``nodelist``. As in corosync, a node with a subsection counts twice."""
+    """Return the settings of each node in a ``nodelist`` section, by the node's position.
+
+    As in corosync, the position advances at every closing brace, so a subsection inside a ``node``
+    section shifts all later settings to the next position.
+    """
     nodes: dict[int, Node] = {}
     place = 0
 

@@ -56,10 +56,11 @@ def text_in_use(host_file: Path) -> bytes:
 
 
 def is_listed(text: bytes, *, may_resolve: bool = True) -> bool:
-    """Whether a corosync.conf lists this host.
+    """Whether the node list of a corosync.conf includes this host.
 
-    A DNS lookup can take seconds. Without ``may_resolve``, a list that uses host names as addresses
-    is assumed to include this host.
+    If ``may_resolve`` is false, no DNS lookup is made, since that can take seconds. The result is
+    then true whenever the list has a host name in place of an IP address, as it might be this
+    host's.
     """
     hosts = settings_of(text).hosts
     if own_host(hosts, may_resolve=may_resolve) is not None:
@@ -91,11 +92,13 @@ def another_node(host_file: Path) -> str | None:
 
 
 def missing_on_host(text: bytes, directory: Path, in_use: bytes = b"") -> list[ConfProblem]:
-    """Return the keys, users and directories that a configuration needs and this host lacks.
+    """Return a problem for each key, user or directory that ``text`` needs and this host lacks.
 
     Args:
-        directory: corosync's directory. If it is missing, corosync is not installed.
-        in_use: the host's current configuration. Anything that is missing for it too is not
+        text: the content of a new corosync.conf.
+        directory: corosync's configuration directory, normally /etc/corosync. If it does not exist,
+            corosync is not installed, and nothing is reported.
+        in_use: the content of the host's current corosync.conf. Problems that it has too are not
             reported.
     """
     if not directory.is_dir():
@@ -130,7 +133,7 @@ def _find_missing(configuration: Configuration, directory: Path) -> Iterator[Con
 
 
 def path_of(value: str) -> Path:
-    """Return the path that a setting names, with the same bytes in every locale."""
+    """Convert a corosync.conf value into a path, preserving its bytes regardless of the locale."""
     return Path(os.fsdecode(value.encode(errors="surrogateescape")))
 
 

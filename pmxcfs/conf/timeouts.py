@@ -38,9 +38,10 @@ _DEFAULTS: Mapping[str, int] = {
 
 
 def timeouts_of(configuration: Configuration) -> dict[str, int]:
-    """Return corosync's effective timeouts in milliseconds.
+    """Return the totem timeouts that corosync would use, in milliseconds, by setting name.
 
-    Each timeout is listed after those from which its default is computed.
+    Some defaults are derived from other timeouts, such as ``consensus`` from ``token``. In the
+    result, a derived timeout comes after those on which it depends.
     """
 
     def number(key: str, default: float | None = None) -> int:

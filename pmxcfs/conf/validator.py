@@ -25,14 +25,16 @@ REFUSED = EBADMSG
 
 @value(frozen=True, slots=True)
 class Refusal:
-    """The record of a refused corosync.conf, for ``pmxcfs-ctl explain``.
+    """The record of a refused write of /etc/pve/corosync.conf, for ``pmxcfs-ctl explain``.
 
     Attributes:
-        path: the path of the temporary file in the tree.
-        problems: the reasons, sorted by line number.
-        time_s: when it was refused, in UNIX seconds.
-        in_use: the version of the entry that stays in use; 0 if there is none.
-        is_anothers: whether it was refused for belonging to another cluster.
+        path: the path, relative to /etc/pve, of the refused file: normally a temporary file that
+            was to be renamed to corosync.conf.
+        problems: the reasons for the refusal, sorted by line number.
+        time_s: the UNIX time of the refusal.
+        in_use: the pmxcfs file version (not the config_version) of the corosync.conf that stayed in
+            place; 0 if there was none.
+        is_anothers: whether the file was refused because it describes another cluster.
     """
 
     path: str
@@ -43,12 +45,14 @@ class Refusal:
 
 
 class ConfValidator:
-    """Validates each new corosync.conf before it replaces the one in the tree.
+    """Validates each new corosync.conf before it replaces /etc/pve/corosync.conf.
 
     Attributes:
-        refusal: the last refusal. It is reported until the file's entry gets another version.
-        is_alone: whether this host is not in a cluster. A file that lists other hosts would then
-            make it join their cluster, whose tree might be replaced by this host's.
+        refusal: the most recent refusal, if any. It is reported until corosync.conf is next
+            changed.
+        is_alone: whether this host is a standalone node. Such a node refuses the corosync.conf of
+            an existing cluster: it would join that cluster, and its files might replace the
+            cluster's.
     """
 
     def __init__(self, host_file: Path = COROSYNC_CONF, *, is_alone: bool = False) -> None:
@@ -58,16 +62,19 @@ class ConfValidator:
         self._own: list[Host] = []  # the last hosts of the tree's file, which may be cut off now
 
     def check(self, path: bytes, text: bytes, in_use: int, present: bytes = b"") -> None:
-        """Validate a temporary file that is about to replace corosync.conf.
+        """Validate a temporary file that is about to be renamed to /etc/pve/corosync.conf.
 
         Args:
-            path: the path of the temporary file in the tree.
-            text: the new content. An empty file is accepted, as it changes no host.
-            in_use: the version of the current file's entry; 0 if there is none.
-            present: the content of the current file.
+            path: the path of the temporary file, relative to /etc/pve.
+            text: the new content. An empty file is accepted, as it is never copied to
+                /etc/corosync.
+            in_use: the pmxcfs file version (not the config_version) of the current corosync.conf; 0
+                if there is none.
+            present: the content of the current corosync.conf.
 
         Raises:
-            OperationError: EBADMSG if corosync could not work with it, or it is another cluster's.
+            OperationError: EBADMSG if corosync could not work with the new content, or if it
+                describes another cluster.
         """
         self.check_hosts(path, text, in_use, present)
         if text and (found := self.problems_of(text, present)):

@@ -166,7 +166,10 @@ def _check_word(setting: Setting, known: Sequence[str]) -> Iterator[ConfProblem]
 
 
 def _check_section(section: Section) -> Iterator[ConfProblem]:
-    """Check which keys and sections a section contains."""
+    """Yield a problem for each missing, forbidden or malformed key that corosync rejects.
+
+    Only sections with such rules are checked: logging, ``uidgid`` and an interface's ``member``.
+    """
     keys = {setting.key for setting in section.settings}
     match section.path:
         case path if (

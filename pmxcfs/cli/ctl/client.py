@@ -125,7 +125,10 @@ def _parse_response(line: bytes) -> JsonObject:
 
 
 def _hanging_advice(run_dir: Path, sentence: str) -> Advice:
-    """Return the advice for a daemon that is running but does not answer."""
+    """Return the advice for a daemon that is running but does not answer.
+
+    ``sentence`` describes how the request failed, and becomes the first detail of the advice.
+    """
     pid = _pid_in(run_dir)
     state = _daemon_state(pid)
     details = [sentence]
@@ -223,7 +226,10 @@ def last_exit() -> str | None:
 
 
 def _last_exit_from_files(run_dir: Path, pid: int | None) -> str:
-    """Return how the last daemon exited, judging by the files that it left behind."""
+    """Return a sentence on how the previous daemon exited, judging by the files in ``run_dir``.
+
+    ``pid`` is the content of its PID file; None if there is no such file.
+    """
     if pid is not None:
         return f"process {pid} in the PID file is gone: it was killed or crashed"
     flag = run_dir / "cfs-restart-flag"
@@ -237,13 +243,15 @@ class CorosyncState:
     """The state of corosync on this node.
 
     Attributes:
-        state: works, dead, hangs, or unknown if it could not be queried.
-        pid: its process; None if there is none, or several.
-        is_stopped: whether its process is stopped by SIGSTOP.
-        votes: the expected, present and needed votes, if it reports them.
-        device_votes: the votes that the quorum device gives at the moment.
-        age_s: how long its process has been running.
-        awaits_restart: the changed settings that only take effect at its next start.
+        state: "works", "dead" (not running), "hangs", or "unknown" (could not be queried).
+        pid: corosync's process id; None if there is no corosync process, or more than one.
+        is_stopped: whether that process is suspended, as by SIGSTOP.
+        votes: the vote counts "expected", "present" and "needed" (for quorum); None if corosync
+            does not report them.
+        device_votes: the votes that the quorum device (QDevice) currently casts.
+        age_s: how long the corosync process has been running; None if unknown.
+        awaits_restart: the names of the settings that were changed in corosync.conf, but take
+            effect only when corosync is restarted.
     """
 
     state: str
@@ -289,7 +297,7 @@ def _age_s(pid: int | None) -> float | None:
 
 
 def free_bytes_of(directory: Path) -> int | None:
-    """Return the free bytes of a directory's file system; None if there is no response."""
+    """Return the free bytes of a directory's file system; None if ``statvfs`` fails."""
     try:
         state = os.statvfs(directory)
     except OSError:

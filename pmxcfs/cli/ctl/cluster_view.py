@@ -12,7 +12,11 @@ UNREACHABLE = (
 
 
 def since(moment_s: int | None, status: NodeReport) -> str:
-    """Format the time elapsed since a timestamp, measured by the daemon's clock."""
+    """Return a phrase for the time from the UNIX time ``moment_s`` until now: "for DURATION".
+
+    The current time is taken from the daemon's status report. If ``moment_s`` is None, the phrase
+    is "since the start DURATION ago", with the daemon's uptime.
+    """
     if moment_s is None:
         return f"since the start {format_duration(status['now_s'] - status['started_s'])} ago"
     return f"for {format_duration(status['now_s'] - moment_s)}"
@@ -44,7 +48,7 @@ def is_only_invited(member: MemberReport) -> bool:
 
 
 def addresses_of(member: MemberReport) -> list[str]:
-    """Return a node's corosync link addresses, or its host address if the daemon reports none."""
+    """Return the addresses of a node's corosync links; if none are reported, its ``ip``, if any."""
     return [*member.get("addresses", ())] or [each for each in (member["ip"],) if each]
 
 

@@ -272,7 +272,11 @@ def _query_and_diagnose(run_dir: Path) -> tuple[NodeView, CorosyncState, Finding
 
 
 def _has_own_mount(state: NodeReport) -> bool:
-    """Whether the file system is mounted in the daemon's mount namespace. Requires root."""
+    """Whether the daemon's own mount namespace has a mount on the daemon's mount point.
+
+    The caller's namespace may differ. Reading the daemon's mount table requires root; the result is
+    false if it cannot be read.
+    """
     with suppress(OSError):
         mounts = Path("/proc", str(state["pid"]), "mountinfo")
         return mount_on(Path(state["mountpoint"]), mounts) is not None

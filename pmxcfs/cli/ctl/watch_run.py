@@ -95,9 +95,10 @@ class WatchedFiles:
 
 
 class PendingChanges:
-    """Collects, in a background thread, the watched files that may have changed (are pending).
+    """The set of watched files that may have changed, and so have to be read again.
 
-    When the connection to the daemon is established, all watched files are marked as pending.
+    A background thread adds the paths in the daemon's change events. It adds all watched files
+    whenever events may have been missed, for example on connecting to the daemon.
     """
 
     def __init__(self, events: Iterator[JsonObject], files: WatchedFiles) -> None:
@@ -128,9 +129,10 @@ class PendingChanges:
             raise self._error
 
     def take(self, deadline_s: float) -> set[bytes] | None:
-        """Wait for a pause in the events, or the deadline; return and clear the pending paths.
+        """Return and clear the paths that may have changed; None stands for all watched files.
 
-        A result of None means that all watched files have to be checked.
+        First wait until no event has arrived for ``QUIET_S``, but at most until the monotonic time
+        ``deadline_s``.
         """
         while (left_s := min(self._last_event_s + QUIET_S, deadline_s) - time.monotonic()) > 0:
             time.sleep(left_s)
@@ -198,7 +200,11 @@ def run_on_changes(
 def _next_changes(
     files: WatchedFiles, pending: PendingChanges, known: Mapping[bytes, bytes]
 ) -> Checksums:
-    """Wait for events and a quiet period; return the checksums that differ from ``known``."""
+    """Wait until watched files may have changed and events pause; then return what has changed.
+
+    ``known`` maps paths to their last seen checksums. The result maps each path whose content now
+    differs to its new checksum, or to None if the file is gone. It may be empty.
+    """
     pending.wait()
     deadline_s = time.monotonic() + DELAY_S_MAX
     changes: Checksums = {}

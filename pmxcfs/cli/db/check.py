@@ -35,8 +35,8 @@ _WITHOUT_LOG = b"\1"
 def examine(database: Path, *, is_complete: bool = False) -> Examination:
     """Check a database without changing it, even while its daemon runs, and return all problems.
 
-    An empty database normally suggests that it was copied without its write-ahead log. Pass
-    ``is_complete`` to suppress that finding.
+    An empty database without a write-ahead log is reported as a probably incomplete copy, unless
+    ``is_complete`` says that the caller knows that no log is missing.
 
     Raises:
         StorageError: the file can't be read at all.
@@ -192,11 +192,12 @@ def _check_limits(found: Examination) -> None:
 
 
 def _incomplete_copy_warning(copy: Path) -> str | None:
-    """Return the start of a warning if this looks like an incomplete copy of a live database.
+    """Detect a database that was copied from a running daemon in a way that can lose changes.
 
-    There are two signs. A non-zero journal mark (the database's reference to its redo journal)
-    means that the journal was not copied, since replaying the journal clears the mark. A database
-    that is not in WAL mode was restored from an SQL dump, since the daemon always uses WAL mode.
+    Returns the first words of a warning, which the caller completes, or None. Two cases are
+    detected. If the database still refers to a redo journal, it was copied without that journal,
+    since a replay clears the reference. If it is not in WAL mode, which the daemon always uses, it
+    was restored from an SQL dump.
     """
     if mark_in(copy):
         return "it was copied from a running or crashed daemon without its journal, so it"
@@ -210,7 +211,10 @@ def _incomplete_copy_warning(copy: Path) -> str | None:
 
 
 def _load_like_the_daemon(found: Examination, copy: Path) -> None:
-    """Load the copy with the daemon's code, and report any error that the checks missed."""
+    """Load a temporary copy of a database with the daemon's own code; add any error to ``found``.
+
+    This catches problems that stop the daemon, but that the other checks do not detect.
+    """
     try:
         with closing(Database.open(copy, now_s=0)) as database:
             database.load_memdb(now_s=0)

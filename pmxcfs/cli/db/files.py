@@ -33,7 +33,12 @@ _COMPANION = re.compile(
 
 
 class Need(StrEnum):
-    """The retention class of a file, which decides whether it may be removed."""
+    """Whether a file in the database's directory is still needed, and so may not be removed.
+
+    ``NEEDED`` files are in use, and ``FOREIGN`` files belong to another program; neither is ever
+    removed. ``REVIEW`` files may hold the only copy of some data, and are removed only by name.
+    ``SPARE`` files are safe to remove.
+    """
 
     NEEDED = "needed"
     REVIEW = "review"
@@ -101,7 +106,8 @@ def removable_item(name: str, items: list[Item]) -> Item:
 def remove(item: Item) -> None:
     """Delete a file or directory that ``pmxcfs-db files`` lists, with its sidecar files.
 
-    The main file is deleted first, because a database left without its logs would be misread.
+    The main file is deleted first, so that an interruption cannot leave a database without its
+    write-ahead log or journal. Such a database would look valid, but lack changes.
     """
     for path in item.paths:
         if path.is_dir() and not path.is_symlink():
@@ -128,9 +134,10 @@ class _Classifier:
         )
 
     def _kinds(self) -> Iterator[tuple[str, str, _Verdict | Callable[[Path], _Verdict]]]:
-        """Yield each known kind of file, with a regex for its name and its classification.
+        """Yield (kind, regex for the file name, classification) for each known kind of file.
 
-        The classification is a retention class with a description, or a function that returns both.
+        A classification is a pair of a ``Need`` and a description of the file's purpose, or a
+        function that computes this pair from the file's path.
         """
         name, history = re.escape(self._database.name), re.escape(HISTORY_NAME)
         needed = {

@@ -88,10 +88,13 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class RejectedEntry:
-    """A file or directory that a repair leaves out, with its descendants and the reason.
+    """A file or directory that a repair cannot put into the repaired database.
 
-    ``reason`` is a phrase to print after the entry's label, such as "has no name". The descendants
-    in ``below`` are themselves valid, so their names are valid and unique.
+    Attributes:
+        entry: the file or directory.
+        reason: why it is left out, as a phrase such as "has no name".
+        below: its descendants, which are left out with it. They are valid themselves, so their
+            names can be used as file names in lost+found.
     """
 
     entry: Entry
@@ -104,11 +107,14 @@ class Examination:
     """The result of checking a database: its problems, and the plan for a repair.
 
     Attributes:
-        problems: those of the file first, then those of the rows, by inode.
-        lost_pages: the bytes of damaged pages, by number; empty for a page that is not in the file.
-        tree: the valid tree that is closest to the rows; the whole tree if there is no damage.
-        rejected_entries: the entries that are left out of that tree.
-        corrections: all other differences between the rows and that tree, as sentences.
+        rows: all table rows that could be read, not yet validated.
+        problems: the problems found. Those of the whole file come first, then those of single rows,
+            sorted by inode.
+        lost_pages: (page number, raw bytes) of each damaged SQLite page; the bytes are empty if the
+            page is missing from the file.
+        tree: the valid file tree that was built from the rows with as few changes as possible.
+        rejected_entries: the files and directories that had to be left out of ``tree``.
+        corrections: a sentence for each other change that was made to build ``tree``.
     """
 
     rows: list[Row] = field(default_factory=list)

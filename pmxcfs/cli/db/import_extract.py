@@ -90,14 +90,16 @@ FILE_MODE = 0o600
 
 
 def extract(tree: Tree, path: bytes, target: Path) -> Iterator[Path]:
-    """Extract a part of a tree to a directory, and yield each file after it was written.
+    """Write a part of a pmxcfs file tree to a local directory, and yield each written file's path.
 
     Args:
-        path: the directory or file to extract; empty for the whole tree.
-        target: a new or empty directory. A single file may also be added to other files.
+        path: the directory or file in ``tree`` to extract; empty for the whole tree.
+        target: the local directory, which is created if missing. It must be empty, unless ``path``
+            is a single file.
 
     Raises:
-        StorageError: the path does not exist, writing fails, or others can change the target.
+        StorageError: ``path`` does not exist, writing fails, or other users can write to
+            ``target``.
     """
     top = tree.find(path)
     if top is None:

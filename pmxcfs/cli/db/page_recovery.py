@@ -25,9 +25,13 @@ _U32 = 0xFFFFFFFF
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """A parsed write-ahead log: its committed pages, and the number of ignored frames.
+    """A parsed SQLite write-ahead log.
 
-    ``page_count`` is the length of the database after the last commit, 0 without any.
+    Attributes:
+        pages: the latest committed content of each page in the log, by page number.
+        page_count: the database's size in pages after the log's last commit; 0 if it has no commit.
+        ignored_frames: the number of frames after the last valid commit.
+        fault: why the whole log is unusable; None if its header is valid or the log is empty.
     """
 
     pages: dict[int, bytes] = field(default_factory=dict)
@@ -111,11 +115,12 @@ _AT_CHANGES, _AT_VALID_FOR = 24, 92
 
 
 class Image:
-    """The pages of a database file, overlaid with those of its write-ahead log.
+    """The pages of an SQLite database file, overlaid with those of its write-ahead log.
 
     Attributes:
-        page_size: in bytes, from the header or the log; the likeliest size if they are damaged.
-        usable: how many bytes of a page can hold data.
+        page_size: the page size in bytes. It is guessed from the content if the file's header
+            cannot be trusted.
+        usable: the page size minus the bytes that SQLite reserves at the end of each page.
         log: the valid part of the write-ahead log.
     """
 
@@ -209,10 +214,15 @@ class DamagedError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """A cell of a B-tree leaf: the rowid and values of one row, and its offsets in the page.
+    """A cell of an SQLite B-tree leaf page, which stores one table row.
 
-    ``overflow`` are the pages that hold the rest of a long row. The last value is cut short if
-    ``missing_bytes`` of it could not be read.
+    Attributes:
+        rowid: the row's id.
+        record: the row's column values.
+        start: the offset in the page at which the cell begins.
+        end: the offset just after the cell.
+        overflow: the numbers of the overflow pages that hold the rest of a long row.
+        missing_bytes: how many bytes at the end of the last column value could not be read.
     """
 
     rowid: int
@@ -226,7 +236,8 @@ class Cell:
 def read_cell(image: Image, page: bytes, start: int, used: set[int]) -> Cell:
     """Parse the cell at offset ``start`` of a leaf page; raise DamagedError if it is invalid.
 
-    ``used`` holds the pages that are already assigned, and so cannot be this cell's overflow pages.
+    ``used`` holds the numbers of the pages that are known to belong to something else, and so are
+    not accepted as this cell's overflow pages.
     """
     size, at = _varint(page, start)
     rowid, at = _varint(page, at)
@@ -267,7 +278,11 @@ def _overflow(image: Image, number: int, size: int, used: set[int]) -> Iterator[
 
 
 def _record(payload: bytes, missing: int) -> Record:
-    """Return the values of a record; the last one may be incomplete."""
+    """Decode the column values of a row in SQLite's record format; raise DamagedError if invalid.
+
+    ``missing`` is the number of bytes lost at the end of ``payload``. Only the last column may be
+    affected, and its value is then truncated.
+    """
     header_size, at = _varint(payload, 0)
     if header_size > len(payload):
         raise DamagedError

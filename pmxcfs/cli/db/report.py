@@ -35,7 +35,11 @@ class DifferenceKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A path that differs between two trees; a side is None if it lacks the path."""
+    """A path whose entry differs between two file trees.
+
+    ``before`` and ``after`` are its entries in the first and the second tree; None if that tree
+    lacks the path.
+    """
 
     path: bytes
     before: Entry | None

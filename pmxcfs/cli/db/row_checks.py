@@ -210,10 +210,11 @@ class _TreeBuilder:
                 tree.put(replace(entry, version=root.version))
 
     def _new_root(self, placed: list[Entry]) -> Entry:
-        """Return the root entry for the recovered tree, which holds the tree's version.
+        """Return the root entry of the recovered tree. Its version is that of the whole tree.
 
-        If the stored version is invalid or too low, the highest version or inode of any row is
-        used.
+        The stored version is kept unless it is invalid, or lower than the inode number of an entry
+        in ``placed`` (the entries of the recovered tree). It is then raised to the highest version
+        or inode number of any entry.
         """
         found, row = self._found, self._root
         stored = row.version if row else 0
@@ -235,7 +236,10 @@ class _TreeBuilder:
         return root.stamped(version, row.writer, row.mtime)
 
     def _check_version_row(self, row: Entry) -> None:
-        """Check the version row (the root), and that no entry exceeds the tree's version."""
+        """Check the root's row (inode 0), which stores the version of the whole tree.
+
+        Also report each entry whose version or inode number is higher than the tree's version.
+        """
         if row.name != ROOT_NAME:
             self._note(Kind.VERSION_ROW, row, "is the version row, but has another name")
             self._amend(row, f"gets the name {ROOT_NAME.decode()} again")
@@ -281,9 +285,10 @@ class _TreeBuilder:
 
 
 def _rank(pair: tuple[Row, Entry]) -> tuple[bool, int, int]:
-    """Return the sort key that decides between entries with the same inode or path.
+    """Return the sort key by which one of several rows with the same inode or path is kept.
 
-    A complete, referenced row wins against any other. Otherwise the higher version wins.
+    A row that was read completely and is reachable in SQLite's B-tree ranks above any other row.
+    After that, the higher version wins, and then the higher inode number.
     """
     row, entry = pair
     return not row.is_unreferenced and not row.missing_bytes, entry.version, entry.inode

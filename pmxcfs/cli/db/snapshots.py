@@ -71,14 +71,15 @@ def private_copy(original: Path) -> Iterator[Path]:
 
 
 def copy_database(original: Path, copy: Path) -> None:
-    """Copy a database with all acknowledged changes; the copy may have a write-ahead log.
+    """Copy a database with all acknowledged changes, even while its daemon runs.
 
-    The redo journal is read first, so a change that the daemon moves to the database meanwhile is
-    not missed. Logs that belong to another database are not copied, as the daemon would not use
-    them either.
+    The daemon's redo journal (``-redo``) is replayed into the copy. It is read before the database,
+    so a change that the daemon moves from the journal to the database meanwhile is not missed. The
+    copy may have an SQLite write-ahead log (``-wal``). A write-ahead log left over from another
+    database is ignored together with the journal, as the daemon would do.
 
     Raises:
-        StorageError: it cannot be read or written, or it keeps changing.
+        StorageError: the original cannot be read or keeps changing, or the copy cannot be written.
     """
     for _ in range(TRIES):
         try:
@@ -115,8 +116,9 @@ def take_snapshot(database: Path, target: Path) -> Path:
 def restore(snapshot: Path, database: Path) -> Path | None:
     """Replace a database with a snapshot; return the old database's backup path, if it existed.
 
-    The backup includes the old write-ahead log. After a crash during the restore, the old database
-    is still in place but may lack its last changes; the backup has them.
+    The backup includes the old database's write-ahead log and redo journal. Their originals are
+    deleted before the database is replaced. So after a crash between these steps, the old database
+    is still in place, but its latest changes may exist only in the backup.
     """
     # A daemon's lock is in its state directory, even if the database there is only a link.
     link, database = database, resolve_link(database)
@@ -173,7 +175,10 @@ def build(tree: Tree, target: Path) -> None:
 
 
 def publish(finished: Path, target: Path) -> None:
-    """Sync a temporary file and rename it; raise StorageError if the target exists."""
+    """Fsync the temporary file ``finished``, and rename it to ``target``, which must not exist.
+
+    Raises StorageError if ``target`` exists or cannot be written.
+    """
     try:
         sync(finished)
         _rename_no_replace(finished, target)
@@ -198,7 +203,10 @@ def temporary_file_for(target: Path) -> Iterator[Path]:
 
 
 def refuse_existing(target: Path) -> None:
-    """Raise StorageError if the target exists, or a leftover log of it such as TARGET-wal."""
+    """Raise StorageError if the path for a new database is taken.
+
+    A leftover sidecar file, such as TARGET-wal or TARGET-redo, also counts.
+    """
     for path in (target, *(_beside(target, end) for end in LOGS_AND_INDEX)):
         if path.exists() or path.is_symlink():
             raise StorageError(f"{path} exists; nothing is overwritten. Use another name")
@@ -215,7 +223,7 @@ def exclude_daemon(database: Path) -> Iterator[None]:
 
 
 def files_of(database: Path) -> list[Path]:
-    """Return the paths of a database file and its logs, omitting those that do not exist."""
+    """Return those of a database file and SQLite's ``-wal`` and ``-journal`` files that exist."""
     paths = [database, *(_beside(database, suffix) for suffix in LOGS)]
     return [path for path in paths if path.exists()]
 
@@ -262,7 +270,10 @@ def _copy_through_sqlite(original: Path, copy: Path) -> bool:
 
 
 def _copy_bytes(original: Path, copy: Path, *, without_log: bool) -> bool:
-    """Copy the database and its logs; return false if they have changed meanwhile."""
+    """Copy a database file, with SQLite's ``-wal`` and ``-journal`` files unless ``without_log``.
+
+    Returns false if the originals may have changed during the copy, which is then unusable.
+    """
     for old in files_of(copy):
         old.unlink()
     before = _stamps(original)
@@ -315,7 +326,10 @@ def _rename_no_replace(finished: Path, target: Path) -> None:
 
 
 def _keep(database: Path) -> Path | None:
-    """Back up a database, its logs and its sidecar files as hard links with a timestamped name."""
+    """Back up a database and its sidecar files (``-wal``, ``-redo`` and others) as hard links.
+
+    Returns the backup's path, DATABASE.TIME; None if none of these files exists.
+    """
     kept = database.with_name(f"{database.name}.{_now()}")
     endings = ("", *LOGS, SUFFIX, *_SIDECARS)
     present = [ending for ending in endings if _beside(database, ending).exists()]
@@ -343,7 +357,10 @@ def _connection(path: Path | str, flags: int) -> Iterator[apsw.Connection]:
 
 
 def _stamps(original: Path) -> list[tuple[str, int, int, int]]:
-    """Return the name, inode, size and time stamp of each file of a database."""
+    """Return the name, inode, size and mtime of a database file and its SQLite log files.
+
+    Comparing two results shows whether the files were modified in between.
+    """
     stamps = [(path.name, path.stat()) for path in files_of(original) or [original]]
     return [(name, stat.st_ino, stat.st_size, stat.st_mtime_ns) for name, stat in stamps]
 

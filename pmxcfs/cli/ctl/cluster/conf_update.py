@@ -58,12 +58,13 @@ def current_conf() -> str:
 
 
 def change(edit: Callable[[str], str], *, waits_for_reload: bool = True) -> str:
-    """Edit the cluster's corosync.conf, wait until corosync loads it, and return its content.
+    """Edit the cluster's corosync.conf under its lock, and return the file's new content.
 
     Args:
-        edit: maps the current content to the new one, without incrementing the version. If it
-            changes nothing, this node does not have to be writable.
-        waits_for_reload: whether to wait for corosync.
+        edit: a function from the current content to the new content. It need not increment
+            config_version, which is done here. If it returns the content unchanged, nothing is
+            written, so the call also succeeds on a read-only node.
+        waits_for_reload: whether to wait until corosync on all online nodes has loaded the result.
     """
     text = current_conf()
     if edit(text) != text:
@@ -81,9 +82,10 @@ def change(edit: Callable[[str], str], *, waits_for_reload: bool = True) -> str:
 
 
 def _require_loaded(text: str) -> None:
-    """Fail if corosync has not loaded the current corosync.conf, and cannot reload it.
+    """Fail if corosync runs an older version than ``text``, and refuses to reload.
 
-    Any further change would be based on that file, so its reload would fail too.
+    ``text`` is the cluster's current corosync.conf. A further change would be based on it, so
+    corosync would refuse to load that change too.
     """
     version = parse(text).version
     if 0 < running.version() < version and not running.reload():
@@ -95,16 +97,16 @@ def _require_loaded(text: str) -> None:
 
 
 def with_next_version(text: str) -> str:
-    """Return the configuration with its config_version raised for a new change.
+    """Return the corosync.conf ``text`` with its config_version raised for a new change.
 
-    The new version exceeds those of both /etc/pve/corosync.conf and this host's own copy.
+    The new version exceeds those in /etc/pve/corosync.conf and /etc/corosync/corosync.conf.
     """
     versions = (version_of(encode(each)) for each in (tree_text(), host.conf_text()))
     return editing.raise_version(text, above=max(versions))
 
 
 def write_to_tree(text: str) -> None:
-    """Write corosync.conf to the tree; fail if it is invalid, or the node is read-only."""
+    """Write ``text`` to /etc/pve/corosync.conf; fail if it is invalid, or the node is read-only."""
     used = this_host.text_in_use(CONF)
     lacks = this_host.missing_on_host(encode(text), CONF.parent, used)
     if found := editing.new_problems(text, used.decode(errors="surrogateescape")) or [
@@ -167,13 +169,15 @@ def wait_until_loaded(text: str) -> None:
 
 
 def load_or_roll_back(text: str, before: str, staying: AbstractSet[int]) -> None:
-    """Wait until corosync loads a new configuration; roll back if it fails or loses nodes.
+    """Wait until corosync loads a new corosync.conf, and restore the old one if that goes wrong.
 
-    The caller holds the lock.
+    The change is rolled back, and CommandError raised, if the reload fails or disconnects a node in
+    ``staying``. The caller must hold the cluster lock for corosync.conf (``hold_lock``).
 
     Args:
+        text: the new configuration, which has already been written to /etc/pve.
         before: the configuration that corosync has used until now.
-        staying: the ids of the nodes that have to be present afterwards.
+        staying: the ids of the nodes that must still be corosync members after the reload.
     """
     try:
         wait_until_loaded(text)
@@ -249,9 +253,10 @@ def remove_vote(name: str) -> None:
 def wait_until_removed() -> None:
     """Wait until the other nodes have dropped this host, after its removal from the node list.
 
-    The corosync.conf of a removed host is not updated, so its daemon does not trigger a reload.
-    This function triggers the reload instead: a reload on one node makes all nodes reread
-    corosync.conf.
+    Normally each daemon copies a new corosync.conf to /etc/corosync and triggers a reload. A daemon
+    does neither if the new file no longer lists its host. So this function requests reloads itself
+    until this host is the only corosync member that it sees; a request on one node makes corosync
+    on every node reread its own file.
     """
 
     def is_removed() -> bool:
@@ -322,7 +327,10 @@ def _take_lock() -> bool:
 
 
 def _has_holder_left(status: NodeReport) -> bool:
-    """Whether the lock belongs to a host that has left the cluster, and so cannot release it."""
+    """Whether the cluster lock for corosync.conf is held by a node that has left the cluster.
+
+    Such a node can no longer release the lock.
+    """
     holders = [
         each["node_id"] for each in status["locks"]["held"] if each["path"].endswith(LOCK.name)
     ]

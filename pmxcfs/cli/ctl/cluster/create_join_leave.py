@@ -120,7 +120,10 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
 
 
 def _refuse_member_of_another(invited_to: str) -> None:
-    """Refuse to join while this host belongs to another cluster that depends on its vote."""
+    """Refuse to join a cluster while this host is one of several nodes of a different cluster.
+
+    ``invited_to`` is the corosync.conf of the cluster to join.
+    """
     text = conf_update.tree_text() or host.conf_text()
     own = settings_of(encode(text))
     me = this_host.own_host(own.hosts)
@@ -225,11 +228,16 @@ def _with_vote(text: str, name: str) -> str:
 
 
 def _is_already_configured(invited_to: str, first_text: str) -> bool:
-    """Whether an interrupted join has configured this host, but not started its services.
+    """Whether an earlier, interrupted ``cluster join`` has already set this host up.
 
-    The result is false for a host that was removed and is invited again. Such a host has an older
-    corosync.conf than the cluster, with which corosync would exit, and its other files may be
-    outdated too.
+    That is so if the host has a database, and its corosync.conf is for the same cluster and either
+    equals ``first_text`` or is at least as new as the invitation's. A host that was removed and is
+    invited again does not count: its corosync.conf is older, so corosync would exit.
+
+    Args:
+        invited_to: the corosync.conf in the invitation.
+        first_text: the corosync.conf that a join installs first: the invitation's, with
+            config_version 0.
     """
     text = host.conf_text()
     if not (STATE_DIR / DATABASE_NAME).exists() or not _is_same_cluster(text, invited_to):

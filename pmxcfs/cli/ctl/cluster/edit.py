@@ -55,14 +55,15 @@ class Request:
 
 @dataclass(slots=True)
 class Review:
-    """The errors and warnings about a new corosync.conf, as sentences for the operator.
+    """The result of validating a new corosync.conf. The lists hold sentences for the operator.
 
     Attributes:
-        refusals: errors, which rule the configuration out.
-        dangers: why it may stop the cluster. ``--yes`` does not override these.
-        doubts: warnings that the operator has to confirm.
-        restarts: the reasons why corosync has to be restarted.
-        lost: the online hosts that the configuration would cut off.
+        refusals: errors. The configuration is refused if there are any, even with ``--force``.
+        dangers: reasons why the configuration may stop the cluster. They need ``--force`` or a
+            confirmation on the terminal; ``--yes`` is not enough.
+        doubts: milder warnings, which the operator confirms on the terminal or with ``--yes``.
+        restarts: reasons why a reload is not enough, so that corosync has to be restarted.
+        lost: the online hosts that the configuration would disconnect from the cluster.
     """
 
     refusals: list[str] = field(default_factory=list)
@@ -208,7 +209,10 @@ def _review(before: str, after: str, *, is_local: bool) -> Review:
 
 
 def _add_trial(review: Review, after: str, in_use: str) -> None:
-    """Run this host's corosync with the new configuration, and add the result to the review."""
+    """Dry-run this host's corosync with a new corosync.conf, and add any problems to ``review``.
+
+    ``after`` is the new content. ``in_use`` is the current one, from which a reload is tested.
+    """
     trial = dry_run(after, in_use)
     if trial.obstacle:
         notes.print(
@@ -269,9 +273,10 @@ def _add_consequences(
 
 
 def _apply(before: str, after: str, review: Review, request: Request, file: Path) -> None:
-    """Apply a validated configuration, unless the review or the operator rejects it.
+    """Apply the edited corosync.conf ``after``, asking first if ``review`` has warnings.
 
-    The error for a rejected configuration includes the command that retries it from ``file``.
+    Nothing is applied in a dry run, if ``review`` has errors, or if the operator declines. ``file``
+    holds the edited configuration, so that an error message can give the command for a retry.
     """
     local = ["--local"] if request.is_local else []
     command = shlex.join(["pmxcfs-ctl", "cluster", "edit", *local, "--file", str(file)])

@@ -43,7 +43,10 @@ def require_root() -> None:
 
 
 def refuse_on_proxmox(command: str) -> None:
-    """Fail on Proxmox VE, which needs ``pvecm`` since that also handles certificates and HA."""
+    """Fail on a Proxmox VE host, and tell the operator to run the pvecm ``command`` instead.
+
+    Only ``pvecm`` also takes care of Proxmox VE's certificates and HA.
+    """
     if shutil.which("pvecm") or Path("/usr/share/perl5/PVE/CLI/pvecm.pm").exists():
         raise CommandError(f"{host_name()} is a Proxmox VE host: use {command}")
 
@@ -203,7 +206,10 @@ def is_writable() -> bool:
 
 
 def refuses_changes(found: NodeReport) -> bool:
-    """Whether a write to /etc/pve would fail, rather than block until a synchronisation ends."""
+    """Whether a write to /etc/pve would fail, according to the daemon's status report ``found``.
+
+    The result is false during a normal synchronisation with quorum, when writes are only delayed.
+    """
     is_synchronising = found["sync"]["mode"] != "synced" and not found["sync"]["stuck"]
     may_wait = found["quorum"]["quorate"] and found["database"]["state"] == "writable"
     return not found["writable"] and not (is_synchronising and may_wait)
@@ -244,9 +250,10 @@ def ask_yes_no(question: str) -> bool | None:
 
 
 def require_confirmation(question: str, *, is_agreed: bool, override: str | None = None) -> None:
-    """Fail unless the operator agrees, either with ``--yes`` or on the terminal.
+    """Fail unless the operator agrees, either with ``--yes`` (``is_agreed``) or on the terminal.
 
-    ``override`` is the command that skips the question, if adding ``--yes`` is not enough.
+    If there is no terminal, the error suggests a command that confirms in advance: ``override``, or
+    by default the current command line with ``--yes`` added.
     """
     answer = is_agreed or ask_yes_no(question)
     if answer is None:

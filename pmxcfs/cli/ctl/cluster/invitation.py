@@ -19,9 +19,9 @@ class Invitation:
 
     Attributes:
         node: the name of the host that is invited.
-        made_s: when it was made, by the member's clock.
-        conf: the cluster's corosync.conf.
-        key: corosync's key; empty if the cluster does not encrypt.
+        made_s: the UNIX time at which the invitation was created, by the inviting node's clock.
+        conf: the content of the cluster's corosync.conf.
+        key: corosync's authkey; empty if the cluster does not encrypt.
         guests: the VMIDs that are in use in the cluster.
     """
 

@@ -146,7 +146,10 @@ def _authkey_commands(status: NodeReport) -> list[str]:
 
 
 def _conf(status: NodeReport) -> ConfReport:
-    """Return the corosync.conf section of the status report; empty if the daemon is too old."""
+    """Return the ``corosync_conf`` part of the daemon's status report.
+
+    The result is empty for a daemon of an earlier release, whose report lacks that part.
+    """
     return status.get("corosync_conf", {})
 
 
@@ -201,7 +204,10 @@ def _check_hanging(corosync: CorosyncState, troubles: list[str]) -> Advice:
 
 
 def _check_other_address(addresses: Sequence[str], status: NodeReport) -> Advice:
-    """Explain that this host lacks the address that corosync.conf lists, and so is isolated."""
+    """Explain that this node is isolated because no local interface has its corosync address.
+
+    ``addresses`` are the missing addresses, which corosync.conf lists for this node.
+    """
     old = addresses[0]
     return Advice(
         "other-address",

@@ -103,7 +103,11 @@ def _wait_sentence(wait: WaitReport) -> str:
 
 
 def _commands_for(wait: WaitReport | None, status: NodeReport) -> tuple[str, ...]:
-    """Return the commands that diagnose the members which this node is waiting for."""
+    """Return commands to inspect and restart the nodes that an operation is waiting for.
+
+    ``wait`` is the blocked operation's entry in the status report. The command that shows this
+    node's log is always included, even if ``wait`` is None.
+    """
     awaited = [] if wait is None else [str(each) for each in wait["waits_for"]]
     slow = [
         member
@@ -242,9 +246,10 @@ def _check_database(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_failure(status: NodeReport, began: str, details: tuple[str, ...]) -> Advice:
-    """Return the advice for a failed database: how to restart the daemon without losing data.
+    """Return advice for an unusable config.db: how to restart the daemon without losing data.
 
-    The latest changes may exist only in the daemon's memory.
+    A plain restart is not safe, as the latest changes may exist only in the daemon's memory.
+    ``began`` is a phrase that says for how long the database has been unusable.
     """
     database = status["database"]
     path, rescued = database["path"], database.get("rescued")
@@ -465,7 +470,10 @@ def _check_new_database(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
-    """Report changes that any node lost in a synchronisation, and that are not merged back yet."""
+    """Report each node that has changes which ``pmxcfs-ctl merge`` has yet to recover.
+
+    A node has such changes if a synchronisation replaced its diverged files with the cluster's.
+    """
     for name in status.get("unmerged_elsewhere", ()):
         yield Advice(
             "unmerged-elsewhere",
@@ -545,9 +553,10 @@ def _notices(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_never_synced(status: NodeReport) -> Iterator[Advice]:
-    """Report that this node may lack changes, as it has not yet synchronised with every node.
+    """Report the nodes with which this node's database has never been synchronised.
 
-    With a new or restored database, it may even lack changes that it once acknowledged.
+    This happens if the database is new, restored, or was last used by a different daemon. Those
+    nodes may then have changes that this node lacks, even changes that it once acknowledged.
     """
     names = [str(each["name"]) for each in status["members"] if not each.get("was_in_sync", True)]
     if names and status["mode"] == "cluster" and status["writable"]:
@@ -603,9 +612,10 @@ def _check_stray_guests(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_stale_metrics(status: NodeReport) -> Iterator[Advice]:
-    """Report nodes that have stopped sending metrics and do not support status queries.
+    """Report nodes that have stopped sending RRD metrics, which may mean that their pmxcfs hangs.
 
-    Nodes that run the C daemon, for example, cannot be queried.
+    Only nodes that cannot be asked for their status directly are checked, such as those that run
+    the C daemon.
     """
     for member in status["members"]:
         age_s, is_asked = member["metrics_age_s"], member["answers"] is not None

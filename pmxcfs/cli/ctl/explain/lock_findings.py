@@ -29,7 +29,11 @@ def concerns_with_locks(status: NodeReport) -> Iterator[Advice]:
 
 
 def notices_of_locks(status: NodeReport) -> Iterator[Advice]:
-    """Yield notices for expired locks of dead programs, and old locks whose holder may be dead."""
+    """Yield informational findings about cluster locks that appear to be abandoned.
+
+    These are expired locks whose holder has died, and locks that have been held unusually long by a
+    process whose state is unknown.
+    """
     for lock in _removable_locks(status):
         if _is_dead(lock) and lock["age_s"] > status["locks"]["lifetime_s"]:
             yield _check_dead(lock, status)

@@ -194,10 +194,10 @@ def parse_since(text: str) -> int:
 def tree_path(path: str, mountpoint: Path, found: History | None = None) -> bytes:
     """Convert a path from the command line into a path relative to the root of /etc/pve.
 
-    The conversion is lexical, even for symbolic links such as ``local``, because the mount may be
-    absent or hang. A relative path is resolved against the working directory if the result is in
-    the mount. It is resolved against the mount's root otherwise, or if only that reading has
-    records in the history ``found``.
+    Paths and symbolic links such as ``local`` are resolved by name, because the mount may be absent
+    or hang. A relative path is taken relative to the working directory if that leads into the
+    mount, and otherwise relative to the mount's root. The root is also used if the history
+    ``found`` has records only for that interpretation, and the other path does not exist.
     """
     try:
         here = Path.cwd()
@@ -299,7 +299,12 @@ def format_author(person: str | None, program: str | None) -> str:
 
 
 def _before_last_change(timeline: Timeline, path: bytes) -> State:
-    """Return the state of a file before the last action that changed its content."""
+    """Return the recorded state that ``diff`` compares a file with by default.
+
+    This is the file's state before the last action (a group of related changes, such as one Proxmox
+    VE task) that altered it. If that action created the file and then changed it, it is the state
+    before the action's last step. Without such an action, it is the latest state.
+    """
     present = timeline.paths[path][-1].after
     for action in reversed(actions_on(timeline, [path])):
         for start in (action.first, last_step(timeline, action, [path])):

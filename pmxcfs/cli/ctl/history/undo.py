@@ -198,7 +198,11 @@ def _check_recorded(
     mount: Mount,
     revisions: Sequence[Revision],
 ) -> None:
-    """Raise CommandError if the history lacks a given path or revision, or any action to undo."""
+    """Raise CommandError unless the history has the records that an undo needs.
+
+    It is an error if nothing can be undone for one of the paths in ``scopes``, or if ``target``
+    names a revision that does not exist.
+    """
     has_target = isinstance(target, Since | Before) or bool(actions_on(timeline, scopes))
     for scope in scopes:
         if has_target and timeline.below([scope]):
@@ -220,10 +224,14 @@ def _check_recorded(
 def _last_action(
     timeline: Timeline, request: Request, report: Report, *, is_current: bool
 ) -> Request:
-    """Return the undo request that rolls the paths back to just before the last action on them.
+    """Return ``request`` with its target set to just before the last action on its paths.
+
+    An action is a group of related changes, such as one Proxmox VE task. ``is_current`` says
+    whether the history includes the latest changes; if not, the last action cannot be determined.
 
     Raises:
-        CommandError: the last action is ambiguous. The choices have been printed.
+        CommandError: the last action cannot be determined. The most recent actions have then been
+            printed for the operator to choose from.
     """
     scopes = request.paths
     actions = actions_on(timeline, scopes)

@@ -31,7 +31,11 @@ class Mount:
         self._mountpoint = mountpoint
 
     def read_state(self, path: bytes) -> tuple[State, bytes]:
-        """Return the current state of a path (digest, directory or absent), and its content."""
+        """Read a path through the mount, and return its state and its content.
+
+        The state is the SHA-256 digest of a file, or ``DIRECTORY`` or ``ABSENT`` with empty
+        content.
+        """
         try:
             text = (self._mountpoint / os.fsdecode(path)).read_bytes()
         except IsADirectoryError:

@@ -68,9 +68,11 @@ class Report:
     # The target
 
     def target(self, request: Request, steady_ms: int) -> bool:
-        """Print the undo's target time or revision; return whether the history covers it.
+        """Print the time or revision that the undo rolls back to, with any warnings about it.
 
-        ``steady_ms`` is the time since which the daemon's clock has not jumped forward.
+        Returns whether the history reliably covers that point. ``steady_ms`` is the UNIX time of
+        the daemon's start or of the clock's last forward jump. If the clock was also set back, a
+        target before that time may not select the right revisions.
         """
         timeline, target = self._timeline, request.target
         if isinstance(target, Since):
@@ -119,9 +121,10 @@ class Report:
     # The last action
 
     def last_action(self, action: Action, request: Request) -> None:
-        """Print the action that will be undone, and any paths it changed that were not requested.
+        """Describe the action (a group of related changes) that will be undone.
 
-        If there are such paths, a command that undoes the whole action is suggested where possible.
+        If the action also changed paths that the operator did not name, these are listed, with a
+        command that undoes the whole action where possible.
         """
         timeline = self._timeline
         echo(f"The last action: {_describe_action(action)}")
@@ -175,7 +178,10 @@ class Report:
             echo(f"\nFor earlier ones: {self._line('history', [], paths[:1])}")
 
     def _with_moved_guests(self, request: Request) -> list[bytes]:
-        """Return the requested paths, plus the paths that their guests had on other nodes."""
+        """Return the paths of an undo request, plus the other paths of guests among them.
+
+        A guest's configuration file has had other paths if the guest was moved between nodes.
+        """
         paths = request.paths
         return [
             *paths,
@@ -198,7 +204,10 @@ class Report:
     # The plan
 
     def plan(self, steps: Sequence[UndoStep], request: Request) -> None:
-        """Print the steps of an undo, and the files it skips as both created and removed since."""
+        """Print what an undo will do with each path, or why it skips the path.
+
+        Files that were created after the undo's target and removed again are listed too.
+        """
         for step in steps:
             path, wanted, undone, _ = step.goal
             name = printable(path) + "/" * (DIRECTORY in (wanted, step.present))
@@ -217,7 +226,11 @@ class Report:
         self._short_lived(request)
 
     def _details(self, step: UndoStep, *, is_alone: bool) -> None:
-        """Print the diff of an undo step, and how many intermediate revisions the step skips."""
+        """Print the diff that an undo step will apply to a file.
+
+        If it is the undo's only step (``is_alone``), also print how many revisions lie between the
+        file's current content and the restored one.
+        """
         path, wanted, undone, _ = step.goal
         between = [
             change.revision.number
@@ -269,7 +282,11 @@ class Report:
             self._offer(f"to find another revision{where}", self._line("history", [], [path]))
 
     def _move_back(self, step: UndoStep, other: bytes) -> None:
-        """Print the command that moves a migrated guest back to its old node. Undo never does."""
+        """Print the command that moves a migrated guest back to its previous node.
+
+        An undo never moves a guest itself. ``other`` is the path of the guest's configuration on
+        the node that the path of ``step`` does not refer to.
+        """
         old, new = (step.goal.path, other) if step.present is ABSENT else (other, step.goal.path)
         _, node, kind, name = old.split(b"/")
         if self._timeline.paths[old][-1].revision.author.is_proxmox:

@@ -23,10 +23,10 @@ SIDES: Final = ("before", "this-node", "cluster")
 
 
 def apply_plan(plan: MergePlan, mountpoint: Path) -> list[tuple[MergeChange, str]]:
-    """Apply the planned changes; return those that failed, each with the reason.
+    """Apply the changes of a merge plan through the mount; return the failed ones, with reasons.
 
-    Changes that succeeded are not reverted, so a second merge only does the rest. Guests come
-    first, because other files may refer to them.
+    Successful changes are not reverted after a failure, so running the merge again applies only the
+    rest. Guest configurations are applied first, because other files may refer to guests.
     """
     failed: list[tuple[MergeChange, str]] = []
     for change in sorted(plan.changes, key=lambda change: change.file.guest is None):
@@ -105,7 +105,10 @@ def _content_at(place: Path) -> bytes | None:
 
 
 def save_conflicts(conflicts: Iterable[Conflict], directory: Path) -> None:
-    """Save each conflicting file in three subdirectories: merge base, this node, and cluster."""
+    """Save the three versions of each conflicting file below ``directory``.
+
+    The subdirectories are ``before`` (the merge base), ``this-node`` and ``cluster``.
+    """
     directory.mkdir(mode=0o700, exist_ok=True)  # this protects all files below it
     for side in SIDES:
         (directory / side).mkdir(exist_ok=True)
@@ -120,17 +123,22 @@ def save_conflicts(conflicts: Iterable[Conflict], directory: Path) -> None:
 
 
 def merged_trees(mountpoint: Path) -> dict[str, list[str]]:
-    """Read the cluster-wide record of the kept trees (saved database copies) that were merged.
+    """Read the file in /etc/pve that lists the kept trees which have been merged.
 
-    The result maps each tree's checksum to a list of words: the id of its side of the partition, if
-    known, and the VMIDs that were proposed for its conflicting guests.
+    A kept tree is a copy of a node's database, saved before a synchronisation replaced it. The
+    result maps each tree's checksum to the other words on its line, as ``record_merged`` wrote
+    them: the id of the partition side that the tree came from, if known, and then the free VMIDs
+    that the merge suggested for guests whose VMID was taken.
     """
     lines = (_content_at(_path_in(MERGED_TREES, mountpoint)) or b"").decode(errors="replace")
     return {words[0]: words[1:] for line in lines.splitlines() if (words := line.split())}
 
 
 def free_vmids(guests: set[int], mountpoint: Path) -> Iterator[int]:
-    """Yield the VMIDs that are not in ``guests``, and that no other merge has proposed."""
+    """Yield unused VMIDs in ascending order, to suggest for guests whose VMID is taken.
+
+    ``guests`` are the VMIDs in use. VMIDs that an earlier merge has suggested are skipped too.
+    """
     proposed = {number for numbers in merged_trees(mountpoint).values() for number in numbers}
     return (each for each in count(VMID_MIN) if each not in guests and str(each) not in proposed)
 
@@ -138,10 +146,14 @@ def free_vmids(guests: set[int], mountpoint: Path) -> Iterator[int]:
 def record_merged(
     checksum: str, branch: str | None, numbers: Iterable[int], mountpoint: Path
 ) -> None:
-    """Add a kept tree (saved database copy) to the cluster-wide record of completed merges.
+    """Record in /etc/pve, for all nodes to see, that a kept tree (saved database) was merged.
 
-    ``branch`` identifies the tree's side of the partition. ``numbers`` are the new VMIDs that were
-    proposed for its conflicting guests.
+    Args:
+        checksum: the checksum that identifies the kept tree.
+        branch: an id shared by all trees from the same side of a network partition; None if
+            unknown.
+        numbers: the free VMIDs that the merge suggested for guests whose VMID was taken.
+        mountpoint: where pmxcfs is mounted.
 
     Raises:
         OSError: the node is read-only.

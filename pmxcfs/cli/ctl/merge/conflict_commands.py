@@ -30,13 +30,14 @@ _KEYS: Final = (
 def instructions(
     conflicts: Sequence[Conflict], directory: Path, mountpoint: Path, vmids: Mapping[Versions, int]
 ) -> str:
-    """Return the shell commands that resolve the conflicts, grouped under headings.
+    """Return the shell commands that resolve the conflicts of a merge, grouped under headings.
 
     Args:
-        conflicts: the conflicts of one kept tree.
-        directory: where their versions were saved.
-        mountpoint: where the cluster's files are.
-        vmids: a free VMID for each new guest whose VMID the cluster has used too.
+        conflicts: the conflicts from merging one kept tree (a saved copy of this node's database).
+        directory: the directory in which the versions of the conflicting files were saved.
+        mountpoint: where pmxcfs is mounted.
+        vmids: a free VMID for each guest that this node created under a VMID which the rest of the
+            cluster gave to a different guest.
     """
     base, ours, theirs = (directory / side for side in SIDES)
     commands: defaultdict[str, list[str]] = defaultdict(list)
@@ -71,7 +72,10 @@ def quote_path(path: Path) -> str:
 
 
 def _renumbered(versions: Versions, vmid: int, saved: Path) -> Iterator[tuple[Path, Path]]:
-    """Yield the old and new paths of a guest's configuration and firewall file for a new VMID."""
+    """Yield (old path, new path) for each file that is renamed when a guest gets the VMID ``vmid``.
+
+    These are the guest's configuration, and its firewall rules if the directory ``saved`` has them.
+    """
     assert versions.kept is not None
     configuration = Path(os.fsdecode(versions.kept.path))
     yield configuration, configuration.with_stem(str(vmid))

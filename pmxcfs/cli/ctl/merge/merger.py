@@ -181,9 +181,11 @@ class Merger:
             return []
 
     def _finish(self, path: Path, plan: MergePlan, guests: set[int], *, is_first: bool) -> None:
-        """Finish the merge of a saved database copy: save its conflicts, and record it as merged.
+        """Finish the merge of the saved database ``path``: save its conflicts, and mark it merged.
 
-        The record clears the warning about unmerged changes on all nodes.
+        The mark clears the warning about unmerged changes on all nodes. ``guests`` are the VMIDs in
+        use. ``is_first`` is false if the database was merged earlier, and this run only applies the
+        file removals that were skipped then.
         """
         directory, note = _conflict_directory(path), note_of(path)
         vmids = apply.free_vmids(guests, self.mountpoint)

@@ -21,7 +21,14 @@ _PUBLIC_KEYS = (b"priv/authorized_keys", b"priv/known_hosts")
 
 @dataclass(slots=True)
 class Totals:
-    """The totals of a merge: the counts of merged and open changes, and the conflict directory."""
+    """The totals of one ``pmxcfs-ctl merge`` run, over all saved databases that it handles.
+
+    Attributes:
+        merged: the number of changes that were applied, or would be in a dry run.
+        left: the number of conflicts and other changes that were not applied.
+        directories: the shell-quoted directories in which conflicting files were saved.
+        has_finished_any: whether the merge of at least one saved database was finished.
+    """
 
     merged: int = 0
     left: int = 0
@@ -87,7 +94,10 @@ def show_plan(plan: MergePlan, path: Path, note: Note | None) -> None:
 
 
 def conflict_summary(conflicts: Iterable[Conflict]) -> str:
-    """Return the list of conflicts, with this node's changes, that is saved in ``left.txt``."""
+    """Return text that lists each merge conflict, its reason, and what this node had changed.
+
+    The caller saves it as ``left.txt``, in the directory with the conflicting files.
+    """
     return "".join(f"{line}\n" for line in _conflict_lines(conflicts, None))
 
 
