@@ -18,7 +18,11 @@ _REQUEST = re.compile(
 
 
 def web_user(time_s: float, log: Path = ACCESS_LOG) -> str | None:
-    """Return the users whose write requests were logged at the time of a change, if any."""
+    """Return the web interface users who may have made a change at ``time_s``; None if none.
+
+    They are the users whose write requests pveproxy logged within ``REQUEST_S_MAX`` after that
+    time. Several names are joined with " or ".
+    """
     users = set()
     for path in (log.with_name(f"{log.name}.1"), log):
         with suppress(OSError), path.open("rb") as file:

@@ -28,7 +28,8 @@ class Author(NamedTuple):
         account: the account name of the ``login`` uid.
         session: an identifier that is the same for all changes of one task, worker or login session
             of that node.
-        guess: who used the web interface at that time, if one of its workers made the change.
+        guess: the probable user according to pveproxy's access log, if a worker process of the web
+            interface made the change.
     """
 
     program: str | None = None
@@ -45,12 +46,16 @@ class Author(NamedTuple):
 
     @property
     def is_undo(self) -> bool:
-        """Whether this is ``pmxcfs-ctl undo``."""
+        """Whether the change was made by ``pmxcfs-ctl undo``."""
         return self.program == _UNDO_PROGRAM
 
     @property
     def is_proxmox(self) -> bool:
-        """Whether this is a task, service or command of Proxmox VE, which may change storage."""
+        """Whether the author is a Proxmox VE task, service or command.
+
+        Unlike an editor, such a program may have changed a guest's disks along with its
+        configuration.
+        """
         name = (self.program or "").partition(" ")[0]
         return name == "task" or name in _TOOLS or name.startswith(("pve", "qm", "vz"))
 
@@ -61,7 +66,7 @@ class Author(NamedTuple):
 
     @property
     def person(self) -> str | None:
-        """The person's name as it is displayed."""
+        """The display name of the person who made the change; None if it is unknown."""
         if self.is_web:
             return None if self.guess is None else f"probably {self.guess}"
         account = self.account or (None if self.login is None else account_of(self.login))
@@ -70,9 +75,11 @@ class Author(NamedTuple):
 
 
 def identify(processes: str, number: int, identity: Identity) -> Iterator[Author]:
-    """Look up the program and user of a process, and yield an Author after each stage.
+    """Look up the program and user of the process with PID ``number``, yielding partial results.
 
-    Each Author is more complete than the previous one. Only the first stage never blocks.
+    Each Author is more complete than the previous one. The first is available without blocking. The
+    later ones add the command line and the account name, whose lookups can block. ``processes`` is
+    the path of /proc.
     """
     if not identity:
         yield Author(None if number else "a process in another container")
@@ -125,7 +132,10 @@ def _login_of(processes: str, number: int) -> int | None:
 
 
 def _number(path: str) -> int | None:
-    """Read the login uid or the audit session id, which sudo and su do not change."""
+    """Read a process's ``loginuid`` or ``sessionid`` file in /proc; None if the value is not set.
+
+    These values identify a login, and sudo and su do not change them.
+    """
     number = int(read_proc(path) or NO_LOGIN)
     return None if number == NO_LOGIN else number
 
@@ -157,14 +167,15 @@ _WORDS_MAX = 3
 
 
 def program_of(line: bytes, name: str) -> tuple[str, str | None]:
-    """Return the program of a process, and the Proxmox user if its title names one.
+    """Return a process's program name, and the Proxmox VE user if the process title names one.
 
-    Passwords are given as options and as words. So only the program or its script is named; the
-    tools of Proxmox VE are known, and their words before the first option are kept.
+    Command line arguments are left out, since they may contain passwords. For an interpreter, the
+    script's name is returned. Only the commands of Proxmox VE keep up to three leading arguments
+    that are known to be harmless, as in ``qm set 100``.
 
     Args:
-        line: its command line, with a NUL after each word.
-        name: the program's name, as the kernel has it.
+        line: the process's command line, with a NUL after each word.
+        name: the process's name in the kernel (``comm``), used if the command line gives none.
     """
     words = [word.decode(errors="replace") for word in line.rstrip(b"\0").split(b"\0")]
     task = _TASK.match(words[0])

@@ -30,7 +30,8 @@ class AuthorAnnouncer:
     The callback ``record`` is given each author, local or remote, and must not block.
 
     Attributes:
-        multicast: sends a message to the group, once this node is in a cluster.
+        multicast: sends a message to the corosync group ``AUTHORS_GROUP``. It does nothing until
+            this node is in a cluster.
     """
 
     def __init__(self, record: Callable[[AuthorNote], None]) -> None:
@@ -39,13 +40,17 @@ class AuthorAnnouncer:
         self._unannounced: dict[Caller, list[Key]] = {}
 
     def add(self, commit: AppliedCommit, caller: Caller) -> None:
-        """Record who has asked for a change, for the next message."""
+        """Remember which local process requested a commit, to tell the other nodes later."""
         entry = (commit.changes[0].after or commit.changes[0].before) if commit.changes else None
         if entry is not None and not entry.name.startswith(STATE_NAMES):
             self._unannounced.setdefault(caller, []).append(commit.key)
 
     def announce(self) -> bool:
-        """Send the authors whose lookup has finished; return whether none are left."""
+        """Record the authors of local changes, and send them to the other nodes.
+
+        An author whose lookup in /proc is still running stays queued. Return true if no author
+        remains queued.
+        """
         known = [caller for caller in self._unannounced if caller.is_known]
         notes = [(caller.author, self._unannounced.pop(caller)) for caller in known]
         self._send(notes)
@@ -55,7 +60,7 @@ class AuthorAnnouncer:
         return not self._unannounced
 
     def receive(self, events: Sequence[GroupEvent]) -> None:
-        """Record the authors in the messages that the group has delivered."""
+        """Record the authors of changes that are announced in these corosync messages."""
         for event in events:
             if isinstance(event, Delivered):
                 try:
@@ -87,7 +92,7 @@ class AuthorAnnouncer:
 
 
 def decode(sender: int, message: bytes) -> list[AuthorNote]:
-    """Parse an announcement into authors and their changes, which all belong to ``sender``."""
+    """Parse a message from node ``sender`` into authors, each with the ids of their changes."""
     notes: list[AuthorNote] = []
     for fields, changes in json.loads(message)["authors"]:
         author = Author(*fields[: len(Author._fields)])

@@ -34,7 +34,8 @@ _HELPERS: Final = ("mkdir", "touch", "sudo", "timeout")
 class Caller:
     """A local process that changes the tree, with its author (program and user).
 
-    A background thread takes increasingly complete results of the author lookup from ``findings``.
+    ``findings`` yields increasingly complete results of looking the process up. The first result is
+    read at once. A background thread reads the others, and updates ``author`` with each.
     """
 
     def __init__(self, findings: Iterator[Author], identity: Identity | None = None) -> None:
@@ -48,11 +49,11 @@ class Caller:
 
     @property
     def is_known(self) -> bool:
-        """Whether the lookup of its author has finished or timed out."""
+        """Whether the lookup of this process's program and user has finished or timed out."""
         return monotonic() >= self._until_s
 
     async def wait(self) -> None:
-        """Wait until the lookup of its author has finished or timed out."""
+        """Wait until the lookup of this process's program and user has finished or timed out."""
         while not self.is_known:  # noqa: ASYNC110  # only watchers wait, and seldom
             await trio.sleep(0.002)
 
@@ -84,7 +85,8 @@ class LockHolder:
 class AuthorTracker:
     """Remembers which local process requested each change that is still in progress.
 
-    Processes are only tracked while ``are_wanted`` is true.
+    Callers only use ``note`` while ``are_wanted`` is true, which it is if the history is enabled or
+    a client is watching for changes.
 
     Attributes:
         lock_holders: who last took or refreshed each lock on this node, by its path.
@@ -134,5 +136,5 @@ class AuthorTracker:
         return caller
 
     def take(self, ticket: Ticket | None) -> Caller | None:
-        """Return the caller of a change, and forget it."""
+        """Return and forget the process that made the request with this ticket; None if unknown."""
         return None if ticket is None else self._by_ticket.pop(ticket, None)

@@ -65,7 +65,8 @@ class Step:
         after: the entry after the step, or None if it was removed.
         keys: the ids of the combined changes; empty if the step was found by comparing the tree
             with the last recorded state.
-        is_in_place: see ``Revision``.
+        is_in_place: whether the step wrote to an existing file without truncating it first, so that
+            it may continue an earlier save.
     """
 
     def __init__(self, action: str, path: bytes, before: Entry | None, after: Entry | None) -> None:
@@ -80,13 +81,14 @@ class Step:
 
 
 class StepCoalescer:
-    """Applies commits to its own copy of the tree, and combines them into future revisions.
+    """Combines commits into steps, each of which becomes one revision in the history.
+
+    It applies the commits to a private copy of the tree, in which it looks up paths.
 
     Attributes:
         entries: the entries of the copy, by inode; ``version`` is the copy's tree version.
-        authors: who has made which change, as far as that was announced.
-        time_s: the time of the last change that was recorded individually, not found by a
-            comparison.
+        authors: the author of each change, by the change's id, for those announced so far.
+        time_s: the time of the last commit that was applied, not counting synchronisations.
     """
 
     def __init__(self, entries: Iterable[Entry]) -> None:
@@ -100,7 +102,7 @@ class StepCoalescer:
         """The entries whose last change was a rename, which is how a complete save ends."""
 
     def take(self) -> list[Step]:
-        """Return the steps since the last call, in order."""
+        """Return and clear the steps (future revisions) collected since the last call, in order."""
         steps = list(self._steps)
         self._steps, self._unfinished = {}, {}
         return steps
@@ -128,7 +130,10 @@ class StepCoalescer:
                 self.entries[change.inode] = change.after
 
     def compare(self, manifest: Mapping[bytes, bytes], former: Iterable[Entry]) -> list[Step]:
-        """Return a step for each difference between the last recorded state and the tree.
+        """Return a step (future revision) for each path that changed while nothing was recorded.
+
+        The changes are found by comparing the current tree with the last state stored in
+        history.db.
 
         Args:
             manifest: the last recorded state: the ``stamp_of`` value of each path.
@@ -157,7 +162,11 @@ class StepCoalescer:
         return steps
 
     def last_unchanged_version(self, manifest: Mapping[bytes, bytes]) -> int:
-        """Return the highest version among the files that are unchanged since last recorded."""
+        """Return the highest entry version among the files that still match ``manifest``; else 0.
+
+        ``manifest`` is the tree's last state stored in history.db. The current tree and the stored
+        one had the returned version in common.
+        """
         stamps = set(manifest.values())
         files = (entry for entry in self.entries.values() if not entry.is_directory)
         return max((entry.version for entry in files if stamp_of(entry) in stamps), default=0)
@@ -263,7 +272,7 @@ def action_of(change: Change) -> str:
 
 
 def path_of(entry: Entry, entry_of: Callable[[Inode], Entry | None]) -> bytes:
-    """Return the path of an entry, given a function that finds its directories."""
+    """Return the path of an entry; ``entry_of`` looks up its parent directories by inode."""
     names = [entry.name]
     while entry.parent != ROOT_INODE and (parent := entry_of(entry.parent)) is not None:
         entry = parent

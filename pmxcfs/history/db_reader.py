@@ -63,14 +63,16 @@ class Revision(NamedTuple):
     """One recorded change, which took place between ``since_ms`` and ``time_ms``.
 
     Attributes:
-        since_ms: None if the revision was recorded by an earlier release.
-        is_sync: whether the change was only found by a comparison, after a gap in the recording.
-        digest: SHA-256 of the file's content afterwards; None for directories and what is gone.
+        since_ms: the earliest time at which the change may have been made; None if an earlier
+            release recorded the revision.
+        is_sync: whether the change was not seen when it was made, but found by comparing trees
+            after a synchronisation or another gap in the recording.
+        digest: SHA-256 of the file's content after the change; None for a directory or a removal.
         replaced: SHA-256 of the content before; None if there was none.
-        is_in_place: whether it wrote to a file that may still have been open since its previous
-            change, without truncating it first.
-        recorded_ms: the time that the clock showed. It is later than ``time_ms`` if the clock has
-            been set back since.
+        is_in_place: whether the change wrote to an existing file without truncating it first, so
+            that it may continue an earlier save.
+        recorded_ms: the timestamp as it is stored. ``time_ms`` is the same, unless it was corrected
+            to an earlier time because the clock has since been set back.
     """
 
     number: int
@@ -131,7 +133,7 @@ class History:
 
     @property
     def begins_ms(self) -> int:
-        """The earliest moment that the history knows."""
+        """The earliest time that the history covers, in UNIX milliseconds."""
         first = self._execute("SELECT id, time_s FROM changes ORDER BY id LIMIT 1").get
         begins_ms: int | None = self.state("begins_ms")
         if begins_ms is not None and (first is None or first[0] == 1):

@@ -12,8 +12,10 @@ class Rows:
     """The rows to insert into history.db in one transaction, numbered from ``last_id`` + 1.
 
     Attributes:
-        contents: the public contents by digest, each with the last revision that uses it.
-        private_contents: the private contents that were removed or replaced, with their expiry.
+        contents: the contents of non-secret files by digest, each with the number of the last
+            revision that uses it.
+        private_contents: the removed or overwritten contents of secret files by digest, each with
+            the time at which it expires.
     """
 
     def __init__(self, last_id: int, until_s: int) -> None:
@@ -26,7 +28,7 @@ class Rows:
         self._examined: dict[bytes, tuple[bytes, bytes, bool]] = {}
 
     def add(self, step: Step, author: str | None) -> None:
-        """Add the next revision."""
+        """Add the rows that store ``step`` as the next revision; ``author`` is encoded as JSON."""
         self.last_id = number = self.last_id + 1
         after, action, path = step.after, step.action, step.path
         replaced = self._keep(step.before, path, is_lost=action != "touch")
@@ -46,7 +48,11 @@ class Rows:
             self.in_place.append((number,))
 
     def _keep(self, entry: Entry | None, path: bytes, *, is_lost: bool) -> bytes | None:
-        """Add a file's content to those to be stored, and return its digest."""
+        """Add a file's content to those to be stored, and return its digest; None if it is no file.
+
+        The content of a secret file is only stored if the change removed or overwrote it
+        (``is_lost``).
+        """
         if entry is None or entry.is_directory:
             return None
         content = entry.data or bytes(entry.size)  # a file may have a size and no data

@@ -186,12 +186,19 @@ class HistoryStore:
             self._note(in_sync_ms=int(time_s * 1000))
 
     def note_steady(self, time_s: float) -> None:
-        """Record the time of the daemon's start, or of the clock's latest forward jump."""
+        """Record the time since which the system clock has run without a forward jump.
+
+        This is the time of the daemon's start, or of the latest such jump.
+        """
         with self._transaction():
             self._note(steady_ms=int(time_s * 1000))
 
     def limit_times(self, latest_s: float) -> None:
-        """Record that the clock was set back, if anything stored has a time after ``latest_s``."""
+        """Correct for a clock that was set back: nothing stored so far happened after ``latest_s``.
+
+        If history.db has later timestamps, this limit is stored, and readers apply it to the
+        existing revisions.
+        """
         if not self._has_room():
             return
         latest_ms = int(latest_s * 1000)
@@ -223,7 +230,8 @@ class HistoryStore:
             steps: the differences between the last recorded state and the current tree.
             version: the version of the current tree.
             time_s: when the gap has ended.
-            fork: returns a version that the tree had in common with the recorded one.
+            fork: returns a tree version that the current tree and the last recorded one had in
+                common. It dates the start of the gap if no better time is known.
             has_diverged: whether recorded changes were dropped, as after a network partition.
         """
         time_ms, known = int(time_s * 1000), self._state("version")
@@ -258,7 +266,7 @@ class HistoryStore:
                 self._tidy()
 
     def expire(self, now_s: float) -> None:
-        """Delete the private contents that have expired."""
+        """Delete the stored contents of secret files whose retention period has ended."""
         is_due = "SELECT min(until_s) <= ? FROM private_contents"
         if self._has_room() and self._execute(is_due, (now_s,)).get:  # even a read can cause SIGBUS
             with self._transaction():
@@ -266,7 +274,10 @@ class HistoryStore:
             self._tidy()
 
     def close(self) -> None:
-        """Close the file, without a checkpoint on a full disk, where btrfs would cause SIGBUS."""
+        """Close history.db.
+
+        On a full disk the WAL checkpoint is skipped, since it could cause SIGBUS on btrfs.
+        """
         self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, not self._has_room())
         self._connection.close(True)
 
@@ -283,7 +294,8 @@ class HistoryStore:
     def _time_after(self, column: str, at_most: int) -> int:
         """Return the time just after the last revision whose ``column`` is at most ``at_most``.
 
-        Gaps, and the revisions that were found after them, are ignored.
+        Only revisions that were recorded as they happened count, not those reconstructed after a
+        gap in the recording. If there is none, return the time at which the history begins.
         """
         found: int | None = self._execute(_LAST_TIME.format(column), (at_most,)).get
         return found or self._state("begins_ms") or 0
@@ -435,7 +447,10 @@ def set_aside(path: Path, reason: Exception) -> None:
 
 
 def _packed(content: bytes) -> bytes:
-    """Compress file content with a zlib window that fits it, as a large one is slow to set up."""
+    """Compress file content with zlib.
+
+    The window is sized to fit the content, because a large window is slow to initialise.
+    """
     window_bits = min(15, max(9, len(content).bit_length()))
     packer = zlib.compressobj(1, zlib.DEFLATED, window_bits, window_bits - 7)
     return packer.compress(content) + packer.flush()

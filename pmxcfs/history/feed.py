@@ -70,7 +70,7 @@ class Watcher:
         self._has_changes.set()
 
     async def take(self) -> tuple[list[PathChange], int]:
-        """Wait for changes; return them in order, and how many were missed after them."""
+        """Wait for changes; return them in order, and the number dropped as the queue was full."""
         await self._has_changes.wait()
         taken = self._queue, self._missed
         self._queue, self._missed, self._has_changes = [], 0, trio.Event()
@@ -134,7 +134,7 @@ class ChangeFeed:
             self.authors.are_wanted = bool(self._watchers) or self._history is not None
 
     def put(self, effects: Sequence[Effect]) -> None:
-        """Queue the Commit effects in ``effects`` for the watchers and the history; never block."""
+        """Queue the changes of all ``Commit`` effects for watchers and the history; never block."""
         if not self.authors.are_wanted:
             return
         now_s = self._clock()
@@ -198,7 +198,10 @@ def _fork_version(effects: Sequence[Effect]) -> int | None:
 def _with_paths(
     commits: list[tuple[AppliedCommit, Caller | None]], tree: Tree
 ) -> Iterator[PathChange]:
-    """Yield the changes with their paths, also those in directories that are gone."""
+    """Yield each change of these commits with its full path.
+
+    The path is also found if the commits have removed one of its parent directories.
+    """
     gone = {change.inode: change.before for commit, _ in commits for change in commit.changes}
 
     def entry_of(inode: Inode) -> Entry | None:

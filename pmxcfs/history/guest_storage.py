@@ -32,7 +32,7 @@ class Disk(NamedTuple):
 
 
 class Storage(NamedTuple):
-    """The disks of a configuration, by volume, and the names of its snapshots."""
+    """The disks (by volume id) and the snapshot names in a guest's configuration."""
 
     disks: dict[str, Disk]
     snapshots: list[str]
@@ -86,7 +86,7 @@ def differences(old: Storage, latest: Storage) -> Iterator[str]:
 
 
 def destroyed(old: Storage) -> Iterator[str]:
-    """Yield a sentence for each disk and snapshot of a guest that was destroyed."""
+    """Yield a warning for each disk and snapshot in the old configuration of a destroyed guest."""
     for disk in old.disks.values():
         yield f"{disk} is not restored if it was deleted with the guest"
     for name in old.snapshots:
@@ -94,7 +94,7 @@ def destroyed(old: Storage) -> Iterator[str]:
 
 
 def rolled_back(old: Storage) -> Iterator[str]:
-    """Yield a sentence for each disk of a guest that was rolled back to a snapshot."""
+    """Yield warnings about the disks of a guest that has since been rolled back to a snapshot."""
     for disk in old.disks.values():
         if disk.is_attached:
             yield f"{disk} stays rolled back: data written after the snapshot is not restored"

@@ -31,7 +31,7 @@ class Ambiguity(Enum):
 
 
 class Action(NamedTuple):
-    """The changes that one command, task or session made to the selected paths, oldest first."""
+    """The changes that one command, task or session made to the paths to undo, oldest first."""
 
     changes: Sequence[Transition]
 
@@ -72,8 +72,9 @@ def start_of_last_action(
     Args:
         timeline: the whole history.
         actions: the result of ``actions_on``; there is at least one.
-        scopes: the named paths.
-        is_exact: whether the operator asks for the exact state before the last action.
+        scopes: the files and directories given on the command line.
+        is_exact: whether ``--exact`` was given, which asks for the exact state before the last
+            action.
     """
     action = actions[-1]
     if ambiguity := _unclear_extent(timeline, action, actions[-2] if actions[1:] else None):
@@ -105,11 +106,12 @@ def start_of_last_action(
 
 
 def last_step(timeline: Timeline, action: Action, scopes: Collection[bytes]) -> Revision | None:
-    """Return the revision that begins the final phase of an action, as another point to undo to.
+    """Return the first revision of an action's final phase, to offer undoing only that phase.
 
-    The final phase is the changes after the action's last long pause, or else its final removals,
-    or else its last save. Return None unless undoing only that phase would bring back content that
-    the action itself had written.
+    An action is the changes of one command. Its final phase is the changes after its last long
+    pause. Without such a pause, it is the removals at the action's end, or else its last save.
+    Return None unless undoing only that phase would bring back content that the action itself had
+    written.
     """
     if resumptions := _resumptions(timeline, action):
         start = resumptions[-1]
@@ -129,7 +131,7 @@ def last_step(timeline: Timeline, action: Action, scopes: Collection[bytes]) -> 
 def _unclear_extent(
     timeline: Timeline, action: Action, previous: Action | None
 ) -> Ambiguity | None:
-    """Return why it is not certain which changes make up the last action."""
+    """Return why it is uncertain which changes the last command made; None if it is certain."""
     first = action.first
     if first.is_sync or timeline.hiding_gaps(Before(first.number)):
         return Ambiguity.IN_GAP
@@ -150,6 +152,6 @@ def _unclear_extent(
 
 
 def _resumptions(timeline: Timeline, action: Action) -> list[Revision]:
-    """Return the revisions in which an action continued writing a file after a long pause."""
+    """Return the revisions in which one command continued writing a file after a long pause."""
     resumptions = timeline.resumptions[action.changes[0].action]
     return [each for each in resumptions if action.first.number < each.number <= action.last.number]

@@ -5,14 +5,18 @@ Identity = tuple[str, ...]
 
 
 def identity_of(processes: str, number: int) -> Identity:
-    """Return what distinguishes a process from a later one with the same PID; never blocks."""
+    """Return the name, session id and start time of the process with PID ``number``.
+
+    These distinguish it from a later process with the same PID. The result is empty if the process
+    is gone. ``processes`` is the path of /proc. This function never blocks.
+    """
     name, _, rest = read_proc(f"{processes}/{number}/stat").decode(errors="replace").rpartition(")")
     fields = rest.split()  # see proc(5)
     return (name.partition("(")[2], fields[3], fields[19]) if fields else ()
 
 
 def is_running(processes: str, number: int, identity: Identity) -> bool:
-    """Whether a process has not exited. It may have changed its name or session."""
+    """Whether the process with PID ``number`` and the start time in ``identity`` is still alive."""
     fields = (
         read_proc(f"{processes}/{number}/stat").decode(errors="replace").rpartition(")")[2].split()
     )
@@ -20,14 +24,17 @@ def is_running(processes: str, number: int, identity: Identity) -> bool:
 
 
 def process_of(processes: str, thread: int) -> tuple[str, int, int]:
-    """Return the name of a thread, the pid of its process and that of the parent; 0 if gone."""
+    """Return a thread's name, its process's PID and the parent's PID.
+
+    If the thread is gone, the name is empty and both PIDs are 0.
+    """
     lines = read_proc(f"{processes}/{thread}/status").decode(errors="replace").split("\n")[:8]
     values = {line.partition(":\t")[0]: line.partition(":\t")[2] for line in lines}
     return values.get("Name", ""), int(values.get("Tgid", "0")), int(values.get("PPid", "0"))
 
 
 def read_proc(path: str) -> bytes:
-    """Return the beginning of a file in /proc; nothing if the process is gone."""
+    """Return the first 4096 bytes of a file in /proc; empty if it cannot be read."""
     try:
         with open(path, "rb", buffering=0) as file:  # noqa: PTH123  # a Path costs as much again
             return file.read(4096)

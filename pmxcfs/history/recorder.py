@@ -46,9 +46,11 @@ class HistoryRecorder:
         entries: the tree before the first change.
 
     Attributes:
-        notes: the queue of authors, which are written with the next changes.
+        notes: a queue of authors, each with the ids of their changes. The thread stores them with
+            the matching revisions.
         written: how many revisions were stored.
-        missed: how many changes could not be recorded individually.
+        missed: how many changes got no revision of their own, because the queue overflowed or
+            history.db could not be written.
         trouble: why the history cannot be written; empty if it can.
     """
 
@@ -91,7 +93,10 @@ class HistoryRecorder:
         return not self._thread.is_alive()
 
     def flush(self, on_written: Callable[[], object]) -> None:
-        """Write everything now. The thread calls ``on_written`` when it is done, or has failed."""
+        """Make the recorder's thread write all queued changes to history.db without delay.
+
+        The thread calls ``on_written`` afterwards, even if writing has failed.
+        """
         with self._work:
             self._flushes.append(on_written)
             self._work.notify()
@@ -218,7 +223,10 @@ class HistoryRecorder:
             self.trouble = ""
 
     def _end_gap(self, store: HistoryStore, former: list[Entry]) -> None:
-        """Store the differences between the recorded state and the tree."""
+        """End a period without recording: store how the tree differs from its last recorded state.
+
+        ``former`` has the entries from before that period, which supply the old file contents.
+        """
         manifest, steps, known = store.manifest(), self._steps, self._fork_version
         store.end_gap(
             steps.compare(manifest, former),
@@ -249,9 +257,10 @@ def record_history(
     run_dir: Path | None = None,
     name_of: Callable[[int], str | None] = lambda writer: None,
 ) -> Iterator[HistoryRecorder | None]:
-    """Record changes while the block runs; see ``HistoryStore`` for the arguments.
+    """Record the tree's changes in history.db for the duration of a ``with`` block.
 
-    If the budget is 0, nothing is recorded, and previously stored private contents are deleted.
+    ``entries`` is the tree at the start; see ``HistoryStore`` for the other arguments. If
+    ``budget_bytes`` is 0, nothing is recorded, and the stored contents of secret files are deleted.
     """
     if not budget_bytes:
         threading.Thread(target=_delete_private, args=(path,), daemon=True).start()

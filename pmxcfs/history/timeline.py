@@ -23,7 +23,7 @@ from pmxcfs.tree.paths import is_swap_file
 
 
 class NoContent(Enum):
-    """The states of a path other than a file with a known content."""
+    """The state of a path that is absent, is a directory, or whose state is unknown."""
 
     ABSENT = auto()
     DIRECTORY = auto()
@@ -56,13 +56,13 @@ class Since(NamedTuple):
 
 
 class Before(NamedTuple):
-    """The target of ``undo --before``: the point just before a revision, regardless of clocks."""
+    """The point to which ``undo --before`` goes back: just before the revision with this number."""
 
     number: int
 
 
 class To(NamedTuple):
-    """The target of ``undo --to``: a revision of a single file."""
+    """The point to which ``undo --to`` goes back: one file's state after revision ``number``."""
 
     number: int
 
@@ -85,7 +85,7 @@ class Transition(NamedTuple):
     """The change of one path in a revision. A rename has two: one for each path.
 
     Attributes:
-        action: equal for all transitions of one action.
+        action: the id that all changes made by the same command or task share.
     """
 
     path: bytes
@@ -99,8 +99,9 @@ class Goal(NamedTuple):
     """The state that a path had at the undo target (the point in the history to go back to).
 
     Attributes:
-        undone: the changes since then, oldest first; there is at least one.
-        gap: if the state is unknown, the revision that may lie on either side of the target.
+        undone: the path's changes after the target, oldest first; there is at least one.
+        gap: if ``state`` is unknown, the revision at which it became uncertain, typically one that
+            was made during a gap in the recording, either before or after the target.
     """
 
     path: bytes
@@ -163,7 +164,10 @@ class Timeline:
         return (self.content_of(state) or b"") if isinstance(state, bytes) else b""
 
     def below(self, scopes: Iterable[bytes]) -> list[bytes]:
-        """Return the paths with recorded changes at or below any of ``scopes`` (empty: root)."""
+        """Return the paths with recorded changes at or below any of the paths in ``scopes``.
+
+        An empty path stands for the root, and selects all paths.
+        """
         ordered, found = self._ordered_paths, set[bytes]()
         for scope in scopes:
             if not scope:
@@ -182,12 +186,19 @@ class Timeline:
         return [each for each in self._places[guest.vmid] if each != path] if guest else []
 
     def goals(self, scopes: Iterable[bytes], target: Target) -> list[Goal]:
-        """Return the state at the undo target of each path in ``scopes`` that changed after it."""
+        """Return the state to restore for each path that has changed since the point ``target``.
+
+        Only paths at or below those in ``scopes`` are included.
+        """
         goals = (self._goal(self.paths[path], target) for path in self.below(scopes))
         return [goal for goal in goals if goal is not None]
 
     def hiding_gaps(self, target: Target) -> list[Revision]:
-        """Return the recording gaps in which unknown paths may have changed after the target."""
+        """Return the gaps in the recording that may hide changes made after the point ``target``.
+
+        These are the gaps that span the target's time, and later gaps whose changes were never
+        listed.
+        """
         match target:
             case Since(moment_ms):
                 later = [gap for gap in self.gaps if gap.time_ms >= moment_ms]
@@ -228,7 +239,11 @@ class Timeline:
     # The state of one path at a target
 
     def _goal(self, changes: list[Transition], target: Target) -> Goal | None:
-        """Return the state of a path at a target; None if it has not changed since."""
+        """Return a path's state at the point ``target``, given all its changes in order.
+
+        Return None if it has not changed since, or if the history does not reach back that far and
+        the path still exists.
+        """
         path = changes[0].path
         if isinstance(target, To):
             for place, change in enumerate(changes):
@@ -251,7 +266,12 @@ class Timeline:
     def _uncertain_revision(
         self, changes: list[Transition], start: int, target: Since | Before
     ) -> Revision | None:
-        """Return a revision from ``start`` on that makes the state at the target unknown."""
+        """Return the revision that makes a path's state at the point ``target`` unknown, if any.
+
+        ``changes[start:]`` are the path's changes that were recorded after the target. The state is
+        unknown if one of them may really have been made earlier, or if they follow a gap in the
+        recording whose changes were never listed.
+        """
         first = changes[start].revision
         unlisted = (gap for gap in self.hiding_gaps(target) if gap.since_ms is None)
         if any(gap.number < first.number for gap in unlisted):
@@ -321,7 +341,7 @@ class Timeline:
 
 
 def is_same(one: State, other: State) -> bool:
-    """Whether two states are known to be the same."""
+    """Whether two states of a path (content digest, directory or absent) are known and equal."""
     return one == other and one is not UNKNOWN
 
 
@@ -339,12 +359,12 @@ def _state(digest: bytes | None) -> State:
 
 
 def _may_resume(revision: Revision, previous: Transition) -> bool:
-    """Whether a revision may continue the save that made the previous change of its file."""
+    """Whether a revision may be a further write of the same save as the file's previous change."""
     return revision.is_in_place and previous.after is not ABSENT and not is_swap_file(revision.path)
 
 
 def _count_before(changes: Sequence[Transition], target: Since | Before) -> int:
-    """Return how many of a path's changes certainly lie before a target."""
+    """Return how many of a path's changes were certainly made before the point ``target``."""
     if isinstance(target, Since):
         earlier = takewhile(lambda each: each.revision.time_ms < target.moment_ms, changes)
     else:

@@ -39,7 +39,7 @@ from pmxcfs.tree.paths import COROSYNC_CONF, is_credential, is_ha_state, is_swap
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """An undo as the operator requests it. ``paths`` are the named files and directories."""
+    """The arguments of an undo command. ``paths`` are the files and directories to undo."""
 
     target: Target
     paths: Sequence[bytes]
@@ -48,7 +48,7 @@ class Request:
 
 
 class Cause(Enum):
-    """The kind of reason for which an undo leaves a path unchanged."""
+    """The category of reason why an undo leaves a path unchanged."""
 
     NEW = auto()
     """The path was created after the target. This alone does not make an undo incomplete."""
@@ -66,7 +66,8 @@ class Refusal(NamedTuple):
     """The reason why an undo leaves a path unchanged, with the explanation for the operator.
 
     Attributes:
-        related: other paths that the reason is about, and that an override has to name too.
+        related: other paths that the reason concerns. To override the refusal, the operator has to
+            give these on the command line too.
     """
 
     cause: Cause
@@ -80,8 +81,8 @@ class UndoStep:
 
     Attributes:
         present: the current state of the path; ``text`` is its current content.
-        content: what is to be written, if the goal is a file.
-        refusal: why the path is left as it is; None if it is not.
+        content: the content to write, if the path is to become a file.
+        refusal: why the undo leaves the path unchanged; None if the step is carried out.
         warnings: what the operator must know, whether or not the step is refused.
     """
 
@@ -109,14 +110,21 @@ class UndoStep:
 
 
 class Planner:
-    """Plans an undo. ``look_at`` returns what is at a path now, and its content."""
+    """Plans an undo.
+
+    The callback ``look_at`` returns a path's current state (content digest, directory or absent)
+    and its current content.
+    """
 
     def __init__(self, timeline: Timeline, look_at: Callable[[bytes], tuple[State, bytes]]) -> None:
         self.timeline = timeline
         self._look_at = look_at
 
     def plan(self, request: Request) -> list[UndoStep]:
-        """Return a step for each path that differs from its state at the target, sorted by path."""
+        """Plan a change for each path that differs from its state at ``request.target``.
+
+        The steps are sorted by path. Refused steps are included, with the reason.
+        """
         goals = {goal.path: goal for goal in self.timeline.goals(request.paths, request.target)}
         named = set(request.paths)
         steps: dict[bytes, UndoStep] = {}
@@ -185,7 +193,10 @@ class Planner:
     # Checks of a single path
 
     def _check(self, step: UndoStep, request: Request, *, is_named: bool) -> Refusal | None:
-        """Load the content to restore and add the step's warnings; return a refusal, if any."""
+        """Check whether an undo may change a path; return the reason if it may not.
+
+        This also loads the content to restore into ``step``, and adds warnings to it.
+        """
         if is_swap_file(step.goal.path) and not (is_named or request.is_exact):
             return Refusal(Cause.SWAP_FILE, "it is an editor's swap file")
         if step.goal.gap is not None:
@@ -218,7 +229,10 @@ class Planner:
         return None
 
     def _risks(self, step: UndoStep) -> Iterator[str]:
-        """Yield the reasons why a step may do harm."""
+        """Yield the reasons why undoing a path's changes may do harm, worded for the operator.
+
+        For corosync.conf, this also raises ``config_version`` in the content to restore.
+        """
         path, wanted, undone, _ = step.goal
         people = {_person(each.revision) for each in undone if each.revision.action != "touch"}
         only_creates_directory = wanted is DIRECTORY and step.present is ABSENT
@@ -273,7 +287,10 @@ class Planner:
     def _check_renumbered(
         self, step: UndoStep, named: set[bytes], steps: Mapping[bytes, UndoStep]
     ) -> Refusal | None:
-        """Refuse to restore a guest's old VMID if its new VMID would still use the same disks."""
+        """Refuse to restore a guest configuration that has since been renamed to another VMID.
+
+        This only applies if the renamed guest stays, and both guests would then use the same disks.
+        """
         other = step.goal.undone[-1].revision.target
         if step.present is not ABSENT or other is None or not parse_guest_path(step.goal.path):
             return None
@@ -289,7 +306,10 @@ class Planner:
         return Refusal(Cause.NEEDS_CONSENT, reason, (other,))
 
     def _guest_changes(self, goal: Goal) -> list[Transition]:
-        """Return the changes of a guest's VMID on all nodes, from the first undone change on."""
+        """Return the changes to a guest's configuration file, under whichever node it was stored.
+
+        The list begins with the revision of the first change that ``goal`` undoes.
+        """
         places = [goal.path, *self.timeline.other_paths_of_guest(goal.path)]
         changes = in_order(each for path in places for each in self.timeline.paths[path])
         return [each for each in changes if each.revision.number >= goal.undone[0].revision.number]
@@ -347,7 +367,11 @@ class Planner:
         return False
 
     def _may_have_changed_storage(self, change: Transition) -> bool:
-        """Whether Proxmox VE, or an unknown program, has changed a guest's disks or snapshots."""
+        """Whether a change of a guest's configuration may have changed its real disks or snapshots.
+
+        That is assumed if Proxmox VE or an unknown program made the change, and the disks or
+        snapshots listed in the configuration differ afterwards, or cannot be compared.
+        """
         author = change.revision.author
         is_move = change.before is ABSENT and change.revision.target is not None
         if change.after is ABSENT or is_move or not (author.is_proxmox or author.session is None):
@@ -389,7 +413,7 @@ class Planner:
         return None if request.is_exact or only_moves_back else Refusal(Cause.NEW, "it is new")
 
     def _origin(self, goal: Goal, goals: Mapping[bytes, Goal]) -> bytes | None:
-        """Return the path from which a file was renamed to the goal's path.
+        """Return the path that the file at ``goal.path`` had before it was renamed.
 
         Return None if the file was not renamed, or was created by the same command that renamed it.
         """
@@ -417,7 +441,7 @@ def _keep_parent(parent: UndoStep, child: UndoStep) -> None:
 
 
 def _is_same_type(path: bytes, other: bytes) -> bool:
-    """Whether two paths of guests are both those of VMs, or both those of containers."""
+    """Whether two guest configuration paths have the same guest type (VM or container)."""
     return path.split(b"/")[-2] == other.split(b"/")[-2]
 
 

@@ -55,7 +55,7 @@ def lost_paths(ours: Tree, theirs: Tree, fork: Fork) -> list[bytes]:
 
 
 def last_proven(ours: Tree, theirs: Tree, at_most: int) -> int:
-    """Return the last version that both trees provably had in common; 0 if there is none.
+    """Return the last version up to ``at_most`` that both trees provably shared; 0 if none.
 
     The proof is an entry that is identical in both trees, including the version of its last change.
     """
@@ -95,7 +95,10 @@ def _contradicts(mine: Entry | None, theirs: Entry, reached: int) -> bool:
 
 @value(frozen=True, slots=True)
 class Undo:
-    """An undo record: an inode's entry before the change to ``version``; None if it was new."""
+    """An undo record, which reverses the change of one inode that led to tree version ``version``.
+
+    ``before`` is the inode's entry before that change; None if the change created it.
+    """
 
     version: int
     inode: Inode
@@ -103,7 +106,10 @@ class Undo:
 
 
 def undos_of(steps: Iterable[tuple[int, Sequence[Change]]]) -> tuple[Undo, ...]:
-    """Return the undo records for operations, each given as its version and its changes."""
+    """Return the undo records that reverse a sequence of operations.
+
+    Each item of ``steps`` is the tree version that an operation produced, and its changes.
+    """
     return tuple(
         Undo(version, change.inode, change.before)
         for version, changes in steps
@@ -112,7 +118,10 @@ def undos_of(steps: Iterable[tuple[int, Sequence[Change]]]) -> tuple[Undo, ...]:
 
 
 def rewound(entries: Iterable[Entry], undos: Sequence[Undo], version: int) -> tuple[Entry, ...]:
-    """Return a tree's entries at an earlier version. The undo records must reach back to it."""
+    """Return a tree's entries as they were at an earlier version.
+
+    ``undos`` must cover all changes after that version, oldest first.
+    """
     by_inode = {entry.inode: entry for entry in entries}
     for undo in reversed(undos):
         if undo.version <= version:

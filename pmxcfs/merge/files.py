@@ -16,7 +16,7 @@ from pmxcfs.tree.tree import Tree
 
 @dataclass(frozen=True, slots=True)
 class File:
-    """A file of one of the trees, or one that a merge is going to write."""
+    """The path and content of a file that is an input or a result of a merge."""
 
     path: bytes
     content: bytes = field(repr=False)
@@ -28,7 +28,7 @@ class File:
 
     @property
     def key(self) -> int | bytes:
-        """The key that identifies the same file in another tree."""
+        """The key that matches this file across trees: the VMID for a guest, otherwise the path."""
         guest = self.guest
         return self.path if guest is None else guest.vmid
 
@@ -40,7 +40,8 @@ class Versions:
     A version is None if the file does not exist in that tree.
 
     Attributes:
-        is_base_known: if not, ``base`` is only the last version that both sides certainly had.
+        is_base_known: whether ``base`` is the file as it was when the trees diverged. If not, it is
+            only the last version that both sides certainly had.
     """
 
     base: File | None
@@ -57,7 +58,7 @@ class Versions:
 
 
 class Side:
-    """The files and directories of a tree, without its locks."""
+    """One input tree of a merge, indexed into files and directories. Cluster locks are left out."""
 
     def __init__(self, tree: Tree) -> None:
         self.tree = tree
@@ -82,7 +83,8 @@ class ThreeTrees:
     is the same in every tree version between the candidates.
 
     Args:
-        bases: the latest tree that may be the base, then the earliest. There may be one or none.
+        bases: the merge base candidates: the latest, then the earliest. There is only one if the
+            base is known exactly, and none if it is unknown.
         kept: the tree that has lost.
         current: the cluster's tree.
 
@@ -127,7 +129,10 @@ class ThreeTrees:
                 yield Versions(self._latest.files[old], kept[new], None)
 
     def _side_with_base(self, key: int | bytes) -> Side | None:
-        """Return the candidate tree that has a file's merge base version; None if unknown."""
+        """Return the merge base candidate that has a file as it was when the trees diverged.
+
+        The result is the earliest or the latest candidate tree, or None if that cannot be decided.
+        """
         earliest, latest = self._earliest, self._latest
         early, late, now = (side.entries.get(key) for side in (earliest, latest, self.current))
         if late is not None and late.version <= self._shared:
@@ -137,7 +142,11 @@ class ThreeTrees:
         return None if late or not self.has_base or self._may_predate(key) else latest
 
     def _may_predate(self, key: int | bytes) -> bool:
-        """Whether a file that both merge base candidates lack may have existed between them."""
+        """Whether a file may have existed when the trees diverged, although no stored base has it.
+
+        If the merge base is only known to lie between two candidate trees, the file may have been
+        created after the first, and renamed or removed before the second.
+        """
         first, last = self._earliest.tree.root.version, self._latest.tree.root.version
         if first == last:
             return False

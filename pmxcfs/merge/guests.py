@@ -21,7 +21,7 @@ _OF_THE_HOST: Final = re.compile(DISK + rb"|(hostpci|usb|dev)\d+:|\[")
 
 
 def is_locked(file: File | None) -> bool:
-    """Whether this is a guest on which a task, such as a backup, was working."""
+    """Whether a file is a guest's configuration that a task, such as a backup, has locked."""
     return file is not None and file.guest is not None and bool(lock_of(file.content))
 
 

@@ -62,7 +62,7 @@ class Format:
 
 
 def adds_nothing(part: Part | None, other: Part | None) -> bool:
-    """Whether ``part`` has the same meaning as ``other``, and no additional comments.
+    """Whether two versions of a file's part are equivalent, and ``part`` has no extra comments.
 
     ``part`` may lack comments of ``other``, because Proxmox VE drops comments when it writes a
     file.
@@ -81,9 +81,10 @@ _UNORDERED: Final = (b"content", b"content-dirs", b"nodes", b"exitnodes", b"reso
 
 
 def has_sections(path: bytes, content: bytes) -> bool:
-    """Whether a file has the format of ``storage.cfg``.
+    """Whether a file consists of sections with indented settings, like ``storage.cfg``.
 
-    Sections without settings look like ``key: value`` lines, so only the path can tell them apart.
+    A section header without settings looks like a ``key: value`` line. So known files are
+    recognised by their path, and others only if a section has a setting.
     """
     if not path.endswith((b".cfg", b".conf")):
         return False

@@ -16,7 +16,7 @@ _KEY: Final = re.compile(rb"(.*?)\.(key|pem|crt|pub|csr)(\.old)?", re.DOTALL)
 
 
 def is_merged(path: bytes) -> bool:
-    """Whether a path is merged. Locks, temporary files and the state of HA are not."""
+    """Whether a merge handles this path. It skips locks, temporary files and the state of HA."""
     return not (_NEVER.fullmatch(path) or is_ha_state(path) or is_temporary_file(path))
 
 

@@ -33,10 +33,10 @@ _NO_PART: Final = Part(b"", b"", ())
 
 
 class Removals(Enum):
-    """Whether a merge deletes the cluster's copies of files that the kept (losing) tree removed.
+    """How a merge treats files that the kept (losing) tree has removed and the cluster still has.
 
-    LEAVE does not delete them. TOO deletes them and merges the other changes. ONLY applies just the
-    removals and the changes that depend on them.
+    LEAVE merges the other changes, and leaves these files in place. TOO merges the other changes,
+    and deletes these files too. ONLY applies just the removals and the changes that depend on them.
     """
 
     LEAVE = auto()
@@ -73,7 +73,7 @@ class MergeChange:
     Attributes:
         before: the file as the cluster has it now; None if it has none.
         after: the file as it will be; None if it is to be removed.
-        labels: the parts that are merged, if the file has parts.
+        labels: the names of the merged sections or entries; empty if the file is merged as a whole.
     """
 
     before: File | None
@@ -119,11 +119,12 @@ class MergePlan:
     Attributes:
         has_base: whether the merge base is known. If not, nothing is done.
         changes: the files to create, change, move or remove.
-        directories: empty ones that only the kept tree has.
+        directories: the empty directories to create, which only the kept (losing) tree has.
         emptied: directories to remove if they are empty afterwards, the deepest first.
-        conflicts: the steps that are not applied.
+        conflicts: the kept tree's changes that are not applied, each with the reason.
         ignored: HA state and temporary files that the kept tree has changed.
-        superseded: the kept tree's ticket key files, if the cluster has rotated its key too.
+        superseded: the files of the authentication ticket key that are not merged, because both
+            sides have rotated that key.
     """
 
     has_base: bool
@@ -140,7 +141,8 @@ class _Difference:
     """A part of a file that differs between merge base, kept (losing) tree and current tree.
 
     Attributes:
-        is_step: whether the kept tree has changed it, and the cluster lacks that change.
+        is_step: whether this is a change to merge: the kept tree has changed the part, and the
+            cluster lacks that change.
         reason: why the change is not merged; None if nothing prevents merging it.
         combined: the part with the changes of both sides, if they are independent.
     """
@@ -177,8 +179,8 @@ class _FilePlan:
     """The merge plan for one file: its three versions, and the parts in which they differ.
 
     Attributes:
-        whole: the resulting file if all changes are merged; the current file if the result has to
-            be assembled from parts.
+        whole: the complete file to use if none of the changes conflicts. It is the cluster's
+            current file if the result has to be assembled from parts instead.
     """
 
     versions: Versions
@@ -205,7 +207,8 @@ def plan_merge(
     """Plan a three-way merge of the kept (losing) tree's changes into the current tree.
 
     Args:
-        bases: the latest tree that may be the base, then the earliest. There may be one or none.
+        bases: the merge base candidates: the latest, then the earliest. There is only one if the
+            base is known exactly, and none if it is unknown.
         kept: the tree that has lost.
         current: the cluster's tree.
         removals: what to do about files that the kept tree has removed.
@@ -252,7 +255,11 @@ def plan_merge(
 
 
 def is_equivalent(path: bytes, content: bytes, base: bytes) -> bool:
-    """Whether a file means the same as its base, although its lists may be reordered."""
+    """Whether two contents of a file are the same configuration.
+
+    Formatting and the order within unordered values, such as ``nodes a,b``, are ignored if the
+    file's format is known.
+    """
     form = _format_of(path, content)
     new, old = (form.parse(path, each) if form else None for each in (content, base))
     if new is None or old is None:
@@ -389,7 +396,7 @@ def _is_free(path: bytes, trees: ThreeTrees) -> bool:
 def _directories(
     trees: ThreeTrees, changes: Sequence[MergeChange], removals: Removals
 ) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
-    """Return the directories to make, and those to remove."""
+    """Return the empty directories that a merge creates, and those that it removes if empty."""
     base, kept = trees.base_directories, trees.kept.directories.keys()
     filled = {parent for file in trees.kept.files.values() for parent in _parents(file.path)}
     made = [path for path in kept - base - filled if _is_free(path, trees)]
@@ -475,14 +482,22 @@ def _spread(differences: Sequence[_Difference], naming: Reason, removing: Reason
 
 
 def _is_disputed(each: _Difference) -> bool:
-    """Whether the object that a part defines, such as a user, will differ between the sides."""
+    """Whether other changes must not refer to the object (such as a user) that a part defines.
+
+    This is asked for a difference that is not merged. It is true if the object may then be missing
+    on one side, or be another object with the same name. A guest is also disputed if a change of
+    its configuration is not merged.
+    """
     if any(file and file.guest for file in (each.versions.kept, each.versions.current)):
         return each.is_step or _is_replaced(each)
     return None in (each.base, each.kept, each.current) if each.is_step else each.current is None
 
 
 def _is_replaced(each: _Difference) -> bool:
-    """Whether only one side has this part, or the sides have different guests under its VMID."""
+    """Whether only one of the kept and current trees has this part of a file.
+
+    For a guest, it is also true if the two trees have different guests with the same VMID.
+    """
     kept, current = each.versions.kept, each.versions.current
     if current is not None and current.guest is not None:
         return not is_same_guest(kept, current)

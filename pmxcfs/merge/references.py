@@ -140,7 +140,11 @@ def names_and_claims(file: File, base: File | None) -> tuple[frozenset[Thing], f
 
 
 def held_by(file: File) -> frozenset[Thing]:
-    """Return the disks of a guest, or what a file defines: sections, users, aliases and so on."""
+    """Return the objects that a file owns.
+
+    A guest's configuration owns its disks. Any other file owns the objects that it defines, such as
+    storages, users or firewall aliases.
+    """
     if file.guest is not None:
         return _found(_HELD_BY_GUESTS, file.content)
     if kind := DEFINED_IN.get(file.path):

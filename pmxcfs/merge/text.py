@@ -117,5 +117,9 @@ def _lines(text: bytes) -> list[_Line]:
 
 
 def _keys(lines: Iterable[_Line]) -> Counter[_Line]:
-    """Count headings and keys, to detect that both sides have added one in different places."""
+    """Count how often each ``[heading]``, and each key below a heading, occurs in these lines.
+
+    This detects a duplicate that arises if both sides of a merge add the same key in different
+    places.
+    """
     return Counter((heading, key[1]) for heading, line in lines if (key := _KEY.match(line[:200])))

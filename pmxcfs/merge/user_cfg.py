@@ -1,7 +1,8 @@
 """Splits ``user.cfg`` into single users, memberships and permissions, and joins them again.
 
-Proxmox VE combines several of them in one line, so a line is too coarse a unit for a merge. The
-meaning of a part is the kind of line that it comes from, followed by its fields.
+Proxmox VE combines several of them in one line, so a line is too coarse a unit for a merge. Each
+becomes a ``Part``, whose ``meaning`` is a tuple of its kind (such as ``user`` or ``acl``) and its
+fields.
 """
 
 import re
@@ -130,7 +131,7 @@ def _join(parts: Iterable[Part]) -> bytes:
 
 
 def _combine(path: bytes, base: Part, kept: Part, current: Part) -> Part | None:
-    """Merge two changes of one user field by field."""
+    """Merge both sides' changes to one user's line, field by field; None if they conflict."""
     users = [part.meaning for part in (base, kept, current)]
     if current.meaning[0] != b"user" or max(map(len, users)) > 2 + len(_USER_FIELDS):
         return None

@@ -1,8 +1,10 @@
-"""Crash recovery: checks that leftover logs belong to the database, and replays the journal.
+"""Crash recovery: replays the journal, after checking that it belongs to the database.
 
-SQLite applies any write-ahead log that it finds beside a database. If a backup was copied over the
-crashed ``config.db``, the result would be a mixture of both. So the logs are first compared with
-the database's mark (see ``journal.py``), and those of another database are renamed.
+A crash can leave two logs beside ``config.db``: SQLite's write-ahead log (``-wal``) and the
+daemon's journal (``-redo``). SQLite applies any write-ahead log that it finds. If a backup was
+copied over the crashed ``config.db``, the result would be a mixture of both. So both logs are first
+compared with the database's *mark*, the journal position that it has reached (see ``journal.py``).
+Logs of another database are renamed.
 
 Only the content of the files decides, never their times or inodes. A copy with the same mark has
 the same tree as the database that it has replaced, so the logs belong to it as well.
@@ -53,7 +55,10 @@ def read_log(database: Path, suffix: str = SUFFIX) -> bytes:
 
 
 def last_number(database: Path, mark: int) -> int:
-    """Return the highest journal sequence number used so far, in the journal or in ``mark``."""
+    """Return the highest sequence number that a database's journal has used so far.
+
+    ``mark`` is the sequence number stored in the database itself, which counts too.
+    """
     return max([mark, *(half.number for half in halves_in(read_log(database)))])
 
 
@@ -67,7 +72,10 @@ def mark_in(database: Path) -> int:
 
 
 def has_foreign_log(database: Path) -> bool:
-    """Whether the logs beside a database were written for another file."""
+    """Whether the SQLite WAL or the journal beside a database was written for another database.
+
+    This happens if ``config.db`` is replaced after a crash, for example by a backup.
+    """
     halves, mark = halves_in(read_log(database)), mark_in(database)
     marks = _marks_in(_log_of(database))
     if marks and mark not in marks:
@@ -87,9 +95,10 @@ def _log_of(database: Path) -> bytes:
 
 
 def _marks_in(log: bytes) -> set[int]:
-    """Return the journal marks (``user_version``) that this write-ahead log's database can have.
+    """Return the ``user_version`` values that a database can have if this SQLite WAL is its own.
 
-    The set is empty if the log contains no mark.
+    ``user_version`` holds the journal mark. The values are those that the WAL writes, and the one
+    from before its first write. The set is empty if the WAL contains no mark.
     """
     pages = [frame[_FRAME_HEADER_BYTES:] for frame in _frames_in(log) if _number_at(0, frame) == 1]
     marked = [page for page in pages if _number_at(_MARK_AT, page)]
@@ -98,7 +107,10 @@ def _marks_in(log: bytes) -> set[int]:
 
 
 def _frames_in(log: bytes) -> Iterator[bytes]:
-    """Yield the start of each WAL frame: its header and 100 bytes (page 1's database header)."""
+    """Yield the start of each frame in an SQLite WAL: its header and 100 bytes of its page.
+
+    For page 1, these bytes are the database header.
+    """
     frame_bytes = _FRAME_HEADER_BYTES + _number_at(8, log)
     for at in range(_LOG_HEADER_BYTES, len(log) - frame_bytes + 1, frame_bytes):
         yield log[at : at + _FRAME_HEADER_BYTES + 100]
@@ -109,7 +121,10 @@ def _number_at(at: int, content: bytes) -> int:
 
 
 def set_aside_foreign_logs(database: Path, now_s: int) -> None:
-    """Rename logs that belong to another database, since SQLite would apply or delete them."""
+    """Rename the SQLite WAL and the journal beside a database if they belong to another one.
+
+    Otherwise they would be applied to this database, or deleted, when it is opened.
+    """
     # One database's first page must not be applied to another. An empty log may be in use.
     if not _log_of(database) and read_log(database, "-wal"):
         Path(f"{database}-wal").unlink()
@@ -155,7 +170,7 @@ def paths_of(messages: Iterable[AppliedMessage]) -> list[bytes]:
 
 
 def _facts_of(left_out: Sequence[AppliedMessage]) -> dict[str, object]:
-    """Return the details to log about changes that were not applied."""
+    """Return log fields for journal messages that were not replayed: their count and paths."""
     paths = [path.decode(errors="backslashreplace") for path in paths_of(left_out)]
     return {"changes_left_out": len(left_out), "paths": abbreviate_names(paths, PATHS_LOGGED_MAX)}
 

@@ -56,8 +56,10 @@ class Database:
     read-only, and reopened for writing by the first transaction that finds enough space.
 
     Attributes:
-        mark: the journal mark: the number of the first journal half not stored here; 0 if none.
-        was_new: whether it had only an unchanged root when it was opened.
+        mark: the journal position that the database has reached: the sequence number of the first
+            journal buffer (half) whose changes it lacks. It is 0 in a new or cleanly closed
+            database.
+        was_new: whether the tree had never been changed when the database was opened.
 
     Source: docs/protocol/filesystem.md, "Database".
     """
@@ -86,7 +88,8 @@ class Database:
 
         Args:
             now_s: the time since 1970, for the root of a new database.
-            has_cluster: whether other nodes may have the tree, for advice about a damaged database.
+            has_cluster: whether this node is in a cluster. It only affects the repair advice in the
+                error for a damaged database.
 
         Raises:
             StorageError: it cannot be used; the message has the commands to check and repair it.
@@ -248,7 +251,7 @@ class Database:
             self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
 
     def close(self) -> None:
-        """Close the database. SQLite removes its logs unless another process is reading it."""
+        """Close the database. SQLite removes its WAL files unless another process is reading it."""
         if self._is_writable and self._last_stat is not None:
             try:
                 self._prepare_write(self._log_bytes())
@@ -259,7 +262,10 @@ class Database:
         self._connection.close(True)
 
     def _prepare_write(self, size_bytes: int) -> None:
-        """Check for disk space and reopen a read-only connection; raise StorageError on failure."""
+        """Check that the disk has room for a write, and reopen the database if it is read-only.
+
+        Raise StorageError if either fails.
+        """
         if self._last_stat is not None:
             guard_against_sigbus(self._path.parent, size_bytes)
         if not self._is_writable:

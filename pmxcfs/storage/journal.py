@@ -56,7 +56,8 @@ class Half:
     """One of the journal's two alternating buffers (halves), as read from the file.
 
     Attributes:
-        is_first: whether all changes before this half were durable in the database.
+        is_first: whether this is the first half that crash recovery needs, because the database had
+            already synced all changes of earlier halves.
     """
 
     number: int
@@ -152,13 +153,16 @@ def _bytes_of(checksum: int) -> bytes:
 class Journal:
     """Appends changes to the journal, a redo log with two alternating buffers (halves).
 
-    The file need not exist yet. No changes are accepted before the first call of ``release``.
+    The file need not exist yet: ``prepare`` creates it. ``append`` refuses changes until
+    ``release`` has then been called.
 
     Attributes:
         size_bytes: the size of all records that the database may lack.
         written_bytes: the total written so far.
-        was_in_place: whether the file was at its path at the last ``prepare``, for crash recovery.
-        is_open: whether it accepts changes; otherwise they wait for the database.
+        was_in_place: whether the open file was still at its path at the last ``prepare``. If it was
+            deleted or replaced, crash recovery would not find its records.
+        is_open: whether ``append`` accepts changes. If not, they have to be written directly to the
+            database.
     """
 
     def __init__(self, path: Path, last: int = 0) -> None:
@@ -175,7 +179,11 @@ class Journal:
         self._follows = 0
 
     def append(self, messages: Sequence[AppliedMessage | None]) -> bool:
-        """Append messages; return false if one is None, or the journal is closed or full."""
+        """Append messages to the journal; return false if they were not stored.
+
+        That is the case if the journal is closed or full, or if a message is None, which stands for
+        changes that no message can replay.
+        """
         if not self.is_open:
             return False
         parts, checksum = list[bytes](), self._checksum
@@ -238,10 +246,10 @@ class Journal:
         self._is_other_free = True
 
     def prepare(self) -> None:
-        """Make sure that the file is in place, with some reserved space; may run in a thread.
+        """Create the journal file and reserve disk space for it, unless it is already in place.
 
-        A new file is only created while the journal accepts no changes. If that fails, it continues
-        to accept none.
+        This may run in a thread. A new file is only created while ``is_open`` is false. If creating
+        it fails, the journal continues to refuse changes.
         """
         self.was_in_place = self._is_in_place()
         if self.was_in_place or self.is_open:
@@ -284,7 +292,7 @@ class Journal:
             raise StorageError(f"cannot sync {self._path}: {error.strerror}") from error
 
     def close(self, *, is_needed: bool) -> None:
-        """Close the file, and remove it unless the next start needs it."""
+        """Close the journal file, and delete it unless the next start has to replay it."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor, self.is_open = -1, False

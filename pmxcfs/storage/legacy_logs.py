@@ -1,8 +1,8 @@
-"""Reads the logs left by a crash of an earlier release, one that had no journal yet.
+"""Reads the log files that an earlier release, from before today's journal, left in a crash.
 
-Its ``config.db-redo`` begins with the machine's boot id, or directly with the first record. Its
-``config.db-base`` has checksums of the database from when the write-ahead log was started, to
-detect a database that was replaced by a copy.
+That release had a simpler redo log, ``config.db-redo``, which begins with the machine's boot id or
+directly with the first record. It also wrote ``config.db-base``, with checksums of the database
+from when SQLite's write-ahead log was started, to detect a database that was replaced by a copy.
 """
 
 import struct
@@ -32,9 +32,10 @@ _FRAME = struct.Struct(">II8s8x")
 
 
 def is_of_this_boot(content: bytes) -> bool:
-    """Whether a redo log was written since the machine booted.
+    """Whether an earlier release's redo log was written since the machine last booted.
 
-    If not, old records may have reappeared after a power failure, since it was never synced.
+    Such a log was never synced. So one from an earlier boot may contain outdated records that a
+    power failure has brought back.
     """
     boot_id = bytes.fromhex(BOOT_ID.read_text().strip().replace("-", ""))
     return content[:_BOOT_ID_BYTES] == boot_id
@@ -95,7 +96,7 @@ def _explains(log: bytes, before: "array[int]", now: "array[int]") -> bool:
 
 
 def _sums_of(content: bytes) -> "array[int]":
-    """Return the checksum of each sector."""
+    """Return the CRC-32 of each 512-byte sector of ``content``."""
     view = memoryview(content)
     starts = range(0, len(view), _SECTOR_BYTES)
     return array("I", [crc32(view[at : at + _SECTOR_BYTES]) for at in starts])

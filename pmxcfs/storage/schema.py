@@ -108,10 +108,11 @@ def _check_version_row(name: bytes | None, data: bytes) -> None:
 
 
 def kind_of(error: Exception, system_errno: int = 0) -> type[StorageError]:
-    """Return the StorageError subclass for an exception, which tells whether retrying helps.
+    """Return the StorageError subclass for an exception; the class tells whether a retry can help.
 
-    It helps after a lock, a full disk, or a lack of descriptors or memory. SQLite sometimes reports
-    a full disk as an I/O error, so this needs the connection's errno, or 0 if it was not opened.
+    A retry can help if the database was locked, the disk was full, or file descriptors or memory
+    ran out. SQLite sometimes reports a full disk as an I/O error, which only ``system_errno``
+    reveals: the connection's last errno, or 0 if there is no connection.
     """
     match error:
         case FullDiskError() | apsw.FullError():
@@ -157,7 +158,7 @@ _DECLARATION_WORDS = COLUMNS.keys() | {
 
 
 def pages_without_rows(page_bytes: int) -> int:
-    """Return the largest number of pages of a database without rows: schema and empty table."""
+    """Return how many pages an empty database needs at most, for its schema and its empty table."""
     return 2 if page_bytes > PAGE_BYTES_MIN else 3  # the smallest pages are too small for a schema
 
 
@@ -311,9 +312,10 @@ def tree_of(connection: apsw.Connection) -> Tree:
 
 
 def _each_row(connection: apsw.Connection) -> Generator[Row, None, None]:
-    """Yield the rows one by one, to save memory.
+    """Yield the rows of the table one by one, to save memory.
 
-    Rows that share damaged pages could have far more content than the file.
+    Raise StorageError once their total size exceeds the file's. In a damaged file, many rows can
+    point to the same pages, and loading them all could exhaust the memory.
     """
     left_bytes = connection.pragma("page_count") * connection.pragma("page_size")
     with closing(connection.cursor()) as cursor:

@@ -53,11 +53,13 @@ class _Transaction:
 
 
 class Writer:
-    """Stores changes in the journal and, while ``run`` is active, in the database from a thread.
+    """Writes changes to the journal at once, and to the database later.
+
+    ``run`` performs the database writes, in a worker thread.
 
     Attributes:
         durations: how long each attempt to write to the database took.
-        trouble: why the last one failed; None if it succeeded.
+        trouble: why the last attempt failed; None if it succeeded.
     """
 
     def __init__(self, database: Database, journal: Journal, kept_trees: KeptTrees) -> None:
@@ -85,7 +87,8 @@ class Writer:
 
         Args:
             changes: in the order in which they were made.
-            messages: the messages that made them; None stands for changes without one.
+            messages: the messages that made the changes, for the journal. None stands for changes
+                that no message can replay, such as those of a synchronisation.
 
         Raises:
             TemporaryStorageError: the changes could not be journalled, and are queued for the
@@ -113,7 +116,10 @@ class Writer:
         )
 
     def withdraw(self) -> None:
-        """Discard the changes that wait for the database, because their requests have failed."""
+        """Cancel the changes that could not be journalled, and are still queued for the database.
+
+        This is called when the requests that made them have failed.
+        """
         self._waiting = self._stored = self._to_keep = None
 
     def probe(self) -> None:
@@ -122,7 +128,7 @@ class Writer:
             raise self.trouble
 
     def keep(self, to_keep: KeepTree) -> None:
-        """Schedule saving a copy of the losing tree before the next changes overwrite it."""
+        """Schedule saving a copy of this node's tree, before a synchronisation overwrites it."""
         self._to_keep = to_keep
 
     def store_past(self, record: bytes) -> None:
@@ -184,7 +190,10 @@ class Writer:
                     on_attempt()
 
     def write_all(self) -> None:
-        """Write everything now, while ``run`` is not running; raise StorageError if that fails."""
+        """Write all journalled changes to the database now; raise StorageError if that fails.
+
+        Only call this while ``run`` is not active.
+        """
         while True:
             transaction = self._begin()
             self._write(transaction)
@@ -193,7 +202,10 @@ class Writer:
                 return
 
     def abandon_file(self) -> None:
-        """Stop writing to a database that was removed or replaced, once the tree has been saved."""
+        """Stop writing to a database file that was removed or replaced, even at shutdown.
+
+        Call this only after the in-memory tree has been saved to another file.
+        """
         self._has_given_up = True
         self._database.abandon_file()
 
@@ -247,7 +259,7 @@ class Writer:
                 await self._urgent.wait()
 
     def _begin(self) -> _Transaction:
-        """Return the next transaction: the one that is not finished, or a new one."""
+        """Return the next database transaction: an unfinished one to retry, or a new one."""
         transaction, is_waited_for = self._transaction, self._waiting is not None
         if transaction is None or (transaction.is_done and is_waited_for):
             has_changes = bool(self._behind) or is_waited_for or not self.journal.is_open
@@ -274,7 +286,11 @@ class Writer:
         self.journal.prepare()
 
     def _settle(self, transaction: _Transaction) -> None:
-        """Mark the changes that waited for this transaction as stored, if it was committed."""
+        """After a database write, mark the changes in it that bypassed the journal as stored.
+
+        If they were withdrawn during the write, queue their reversal, and raise
+        TemporaryStorageError.
+        """
         stored = transaction.waiting
         if stored is None or not transaction.is_done:
             return

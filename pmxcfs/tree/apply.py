@@ -139,7 +139,7 @@ class Workspace:
         return entry
 
     def place_of(self, path: bytes) -> tuple[bytes, Inode, bytes]:
-        """Split a path: return the path and the inode of its directory, and the last name.
+        """Split a path into its parent directory's path and inode, and its last component.
 
         Raises:
             OperationError: ENOENT or ENOTDIR for the directory, EACCES for a name that no entry
@@ -263,7 +263,7 @@ def _new_entry(work: Workspace, parent: Inode, type_: EntryType, name: bytes) ->
 
 
 def overlaid(old: bytes, operation: Write) -> tuple[int, bytes]:
-    """Return size and content of a file after a write.
+    """Return the size and content of a file after applying a write to its content ``old``.
 
     If a truncation extends an empty file, the file gets a size but no content. All replicas have to
     share this defect of the C daemon, because size and content are part of the checksums.
@@ -280,15 +280,15 @@ def overlaid(old: bytes, operation: Write) -> tuple[int, bytes]:
 
 
 def rename(work: Workspace, operation: Rename) -> int:
-    """Move a file or an empty directory, and replace the target.
+    """Move a file or an empty directory, replacing any entry at the destination.
 
-    In one case a refusal changes something: before a non-empty directory is refused, an empty
-    target is already removed, without a new tree version. All replicas must share this defect of
-    the C daemon, but we remove the target's row too. Callers should refuse such a rename before
-    they send it.
+    Renaming a non-empty directory fails, but only after an existing destination has been removed,
+    without a new tree version. All replicas must share this defect of the C daemon. Unlike the C
+    daemon, this one also deletes the destination's database row. Callers should refuse such a
+    rename before they send it.
 
-    Two cases never come from a kernel, and crash the C daemon or break its tree: an entry renamed
-    to itself is left unchanged, and a directory renamed into itself gives EINVAL.
+    The kernel never requests two further cases, which crash the C daemon or break its tree. Here,
+    an entry renamed to itself is left unchanged, and a directory renamed into itself gives EINVAL.
     """
     source = work.require_entry(operation.path)
     _check_source(work, source, operation)
@@ -334,7 +334,11 @@ def _would_conflict(work: Workspace, operation: Rename) -> bool:
 
 
 def _check_target(work: Workspace, target: Entry | None, path: bytes) -> Inode:
-    """Return the target's directory; refuse a target that cannot be replaced."""
+    """Return the inode of the directory that a rename moves an entry into.
+
+    Raise OperationError if that directory does not exist, or if ``target``, the entry now at the
+    destination, cannot be replaced.
+    """
     if target is None:
         directory = work.require_entry(split(path)[0])
         if not directory.is_directory:

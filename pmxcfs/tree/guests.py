@@ -34,7 +34,11 @@ class GuestPath:
 
 @value(frozen=True, slots=True)
 class Guest:
-    """A guest in the guest list. ``version`` increases each time a guest is added or updated."""
+    """A guest in the guest list.
+
+    ``version`` comes from a counter that all guests share. A guest gets the next value each time it
+    is added or updated.
+    """
 
     vmid: int
     node: str

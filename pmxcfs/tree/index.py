@@ -204,9 +204,10 @@ def _entries_of(tree: Tree, leader: Index, updates: Sequence[Entry]) -> Iterable
 
 
 def _as_on_the_leader(entry: Entry, digest: Digest | None) -> Entry:
-    """Return a received entry in the form that matches the leader's digest.
+    """Restore an entry received in a synchronisation to the form that it has on the sending node.
 
-    A file with a size but no content is sent as zeros, which have to be removed again.
+    A file that has a size but no data is sent as zeros. These zeros are removed again if
+    ``digest``, the entry's digest in the leader's index, shows that the original has none.
     """
     if entry.size and digest is not None and not any(entry.data):
         hollow = replace(entry, data=b"")

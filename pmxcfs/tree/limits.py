@@ -57,7 +57,10 @@ def check_limits(tree: Tree, operation: Operation) -> None:
 
 
 def _is_temporary(tree: Tree, operation: Create | Mkdir) -> bool:
-    """Whether a new entry is a lock, or a temporary file like ``a.cfg.tmp.1`` beside ``a.cfg``."""
+    """Whether an operation creates a lock, or a temporary file for an existing file.
+
+    An example of the latter is ``a.cfg.tmp.1`` beside ``a.cfg``.
+    """
     if isinstance(operation, Mkdir):
         return is_lock_path(operation.path)
     directory, slash, name = operation.path.rpartition(b"/")

@@ -105,5 +105,8 @@ class LockTable:
         self._sightings = sightings
 
     def steady_s(self, now_s: int) -> int:
-        """Convert ``now_s`` to the monotonic clock; return it unchanged if there is none."""
+        """Convert the wall-clock time ``now_s`` to the monotonic clock that measures lock ages.
+
+        Until ``follow`` has been called, the time is returned unchanged.
+        """
         return now_s + self._shift_s

@@ -108,7 +108,7 @@ Operation = Create | Mkdir | Write | SetMtime | Delete | Rename | UnlockRequest 
 
 
 class TreeSubtype:
-    """The operation that a message in the tree's group requests."""
+    """The message subtypes that identify the operations on the tree in corosync messages."""
 
     WRITE: Final = 1
     MKDIR: Final = 2
@@ -257,7 +257,10 @@ def decode_update(payload: bytes) -> Entry:
 def _pack_file_operation(
     path: bytes, offset: int = 0, flags: int = 0, *, target: bytes = b"", data: bytes = b""
 ) -> bytes:
-    """Return a payload; ``target`` is a C string or empty."""
+    """Encode the message payload of a file operation.
+
+    ``target`` is the NUL-terminated destination of a rename, and empty for other operations.
+    """
     if 0 in path:
         raise ValueError(f"{path!r} contains a NUL byte")
     try:

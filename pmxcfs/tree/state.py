@@ -20,12 +20,13 @@ from pmxcfs.tree.tree import Tree
 
 @value(slots=True, unsafe_hash=True)
 class Outcome:
-    """The result of an operation.
+    """The result of an operation on the tree.
 
     ``result`` is zero, a number of bytes, or a negative errno. ``changes`` are in the order in
-    which they were made, and end with the root's. A refusal has none, except for the case that
-    ``rename`` describes. ``expired`` is the answer to an UnlockRequest, which the member with the
-    lowest node id has to send.
+    which they were made, and end with the change of the root entry. A failed operation has no
+    changes, with one exception (see ``apply.rename``). ``expired`` is set if an UnlockRequest has
+    found an expired lock: it is the Unlock operation that the member with the lowest node id must
+    then send.
     """
 
     result: Final[int]
@@ -41,9 +42,9 @@ class Outcome:
 
 
 class Memdb:
-    """The tree, its guests, its locks and the counters of observed files.
+    """A node's in-memory state: the tree, its guest list, lock timers and file change counters.
 
-    ``now_s`` is always our own clock in seconds, which never goes back.
+    In all methods, ``now_s`` is this node's clock in seconds, which never goes back.
 
     Attributes:
         tree: the current tree; ``replace`` assigns another object.
@@ -95,7 +96,8 @@ class Memdb:
     def revert(self, changes: Sequence[Change], now_s: int) -> None:
         """Roll back changes that could not be stored, given in the order in which they were made.
 
-        They may also be the differences to the tree that the current one has replaced.
+        This also undoes a ``replace``, if ``changes`` are the differences from the old tree to the
+        new one.
         """
         self.tree.revert(changes)
         self._derive(now_s)
@@ -162,7 +164,7 @@ class AppliedMessage:
         self.payload = payload
 
     def follows(self, root: Entry) -> bool:
-        """Whether this message was applied to the tree with this root."""
+        """Whether ``root`` is the tree's root entry from just before this message was applied."""
         return (self.version, self.root_writer, self.root_mtime) == (
             root.version,
             root.writer,
@@ -170,7 +172,7 @@ class AppliedMessage:
         )
 
     def has_led_to(self, root: Entry) -> bool:
-        """Whether applying this message produced the tree with this root entry.
+        """Whether ``root`` is the tree's root entry from just after this message was applied.
 
         The result is false for a message that set an explicit mtime.
         """
@@ -180,11 +182,12 @@ class AppliedMessage:
 def replay_messages(
     memdb: Memdb, messages: Iterable[AppliedMessage], now_s: int
 ) -> Iterator[Sequence[Change]]:
-    """Replay messages on the tree they were first applied to; yield the changes of each.
+    """Apply recorded messages again, as after a crash; yield the changes that each one makes.
 
-    If the first message does not fit the tree, no message is applied, even if later ones seem to
-    fit: programs can set mtimes (``cp -p``), so a different tree may have an identical root entry.
-    The tree must already contain either none of the messages or all of them.
+    Replay stops at the first message that was originally applied to a different state of the tree,
+    judging by the root entry. Later messages are not tried, even if they seem to fit: programs can
+    set mtimes (``cp -p``), so a different tree may have an identical root entry. The tree must
+    already contain either none of the messages or all of them.
 
     Raises:
         ProtocolError: a message is malformed.

@@ -20,9 +20,10 @@ class Tree:
     Attributes:
         root: the root entry, with the version, writer and mtime of the last change to the tree.
         content_size_bytes: the sum of the sizes of all files.
-        digests: the inodes and digests of the last index, cached by ``tree.index``.
-        undigested: the entries that have changed since.
-        checksum: the checksum of the whole tree, cached by ``tree.index`` until the next change.
+        digests: the inode and digest of every entry as of the last call of ``index_of``, which
+            caches them here.
+        undigested: the inodes that have changed since that call, and have to be hashed again.
+        checksum: the checksum of the whole tree, cached by ``tree_checksum`` until the next change.
     """
 
     def __init__(self, root: Entry) -> None:
@@ -88,7 +89,7 @@ class Tree:
         return inode in self._children
 
     def find(self, path: bytes) -> Entry | None:
-        """Return the entry at a path; ``components`` describes how it is split."""
+        """Return the entry at a path; None if there is none. Surplus slashes are ignored."""
         entry = self.root
         for name in filter(None, path.split(b"/")) if path != b"." else ():
             names = self._children.get(entry.inode)

@@ -61,7 +61,8 @@ class Note:
 
     Attributes:
         checksum: the tree's checksum, which is the same on all nodes that kept that tree.
-        began_s: the time of its first change after the fork; None if that is unknown.
+        began_s: the time of its first change after it diverged from the winning tree; None if that
+            is unknown.
         ended_s: the time of its last change.
         winner_ids: the nodes that had the winning tree.
         winner_version: the version of the winning tree.
@@ -105,9 +106,11 @@ def note_rescued(kept: Path, ended_s: int) -> None:
 
 
 def bases_of(kept: Path) -> list[Path]:
-    """Return the candidate merge bases of a kept tree: ``-base``, then ``-certain``.
+    """Return the files with a kept tree's merge base candidates: the latest, then the earliest.
 
-    There may be none, or only one. ``-certain`` is written first, so it does not count on its own.
+    ``-base`` is the latest. ``-certain``, the earliest, only exists if the base is not known
+    exactly. It is written first, so without ``-base`` the pair is incomplete, and the result is
+    empty.
     """
     paths = (_beside(kept, suffix) for suffix in (BASE, CERTAIN))
     return list(takewhile(Path.exists, paths))
@@ -121,7 +124,10 @@ def branch_of(kept: Path) -> str | None:
 
 
 def has_older_base(kept: Path) -> bool:
-    """Whether a kept tree's merge base was stored by an earlier release, so may be too old."""
+    """Whether an earlier release stored a kept tree's merge base.
+
+    Such a base may be older than the version at which the trees really diverged.
+    """
     return _beside(kept, BASE).exists() and not _beside(kept, FORK).exists()
 
 
@@ -146,7 +152,10 @@ class CommonTreeFiles:
         self._database = database
 
     def store(self, common: StoreCommonTree) -> None:
-        """Store a snapshot for the nodes that have left, in addition to their earlier ones."""
+        """Store a snapshot of the tree, as a future merge base with the nodes that have left.
+
+        Earlier snapshots for the same nodes are retained, up to ``PER_NODE_MAX`` for each node.
+        """
         names = {str(node_id) if node_id else _OTHERS for node_id in common.nodes}
         version = _root_of(common.entries).version
         try:
@@ -168,7 +177,10 @@ class CommonTreeFiles:
             )
 
     def drop(self, nodes: Iterable[NodeId], *, are_all: bool) -> None:
-        """Delete the snapshots for nodes that have caught up, or all snapshots if ``are_all``."""
+        """Delete the snapshots that were only stored for ``nodes``, which are in sync again.
+
+        If ``are_all`` is true, delete the snapshots for all nodes.
+        """
         with suppress(OSError):
             stored = self._stored()
             everybody = {name for _, owners in stored for name in owners}
@@ -221,10 +233,10 @@ class CommonTreeFiles:
         return None
 
     def _inherited(self, fork: Fork, loss: Loss) -> list[tuple[Entry, ...]]:
-        """Return the snapshots of an earlier release that can serve as merge base candidates.
+        """Return merge base candidates from the snapshots that an earlier release has stored.
 
-        They must have been stored for the winning nodes, and span the version at which the sides
-        diverged.
+        These snapshots have no undo records. The result is the oldest and the newest of those
+        stored for the winning nodes, or empty unless the trees diverged between their two versions.
         """
         names = {_OTHERS, *map(str, loss.winners)}
         paths = {
@@ -237,9 +249,10 @@ class CommonTreeFiles:
         return [read_database(paths[version]) for version in sorted({min(paths), max(paths)})]
 
     def _delete(self, names: set[str], versions: Collection[int]) -> None:
-        """Remove the nodes ``names`` from the file names of the snapshots at these versions.
+        """Record that the nodes in ``names`` no longer need the snapshots at these tree versions.
 
-        A snapshot that no node needs any more is deleted.
+        A snapshot's file name lists the nodes that need it, so the file is renamed, or deleted if
+        no node remains.
         """
         for version, owners in self._stored():
             if version in versions and owners <= names:
@@ -273,7 +286,10 @@ class CommonTreeFiles:
 
 
 def _reaches(fork: Fork, version: int, undos: Sequence[Undo]) -> bool:
-    """Whether undo records can rewind a tree at ``version`` to all versions in ``fork``'s range."""
+    """Whether ``undos`` can rewind a tree at ``version`` to where it diverged from another tree.
+
+    ``fork`` gives that point as a range of versions, all of which must be reachable.
+    """
     oldest = undos[0].version - 1 if undos else version
     return oldest <= fork.certain <= fork.possible <= version
 

@@ -47,7 +47,10 @@ class PastFile:
         self._has_failed = False
 
     def read(self) -> bytes:
-        """Return the record that the previous daemon stored, or empty bytes; call this first."""
+        """Return the content that the daemon's previous run stored in ``config.db.past``.
+
+        Return empty bytes if there is none. Call this before the other methods.
+        """
         try:
             content = self._path.read_bytes()
         except OSError:
@@ -73,7 +76,10 @@ class PastFile:
         return int(text) if text.strip().isdigit() else 1
 
     def store(self, record: bytes) -> None:
-        """Replace the record without syncing it. It survives the end of this process."""
+        """Write a new record to ``config.db.past``, without syncing it.
+
+        The record survives a crash of this process, but not a power failure until ``sync``.
+        """
         try:
             with self._lock:
                 self._number += 1
@@ -85,7 +91,7 @@ class PastFile:
             self._give_up(error)
 
     def sync(self) -> None:
-        """Sync the record, so that it survives a power failure. This may run in a thread."""
+        """Sync ``config.db.past``, so that it survives a power failure; may run in a thread."""
         while (number := self._number) != self._synced_number:
             try:
                 sync(self._path)
@@ -137,7 +143,10 @@ class PastFile:
 
 
 def _record_in(slot: bytes) -> tuple[int, bytes]:
-    """Parse one of the file's two slots into sequence number and record; number 0 if invalid."""
+    """Parse one of the two slots in ``config.db.past``; return its sequence number and record.
+
+    The sequence number is 0 if the slot is invalid.
+    """
     start = _HEAD.size + _CHECKSUM_BYTES
     if len(slot) < start or not slot.startswith(_MAGIC):
         return 0, b""

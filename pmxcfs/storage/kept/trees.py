@@ -43,9 +43,10 @@ class KeptTrees:
 
     Attributes:
         rescued: the path where the in-memory tree was saved after the database failed.
-        was_new_beside_kept: whether a new database was created, although there were kept trees.
-        common: the common trees, from which merge bases are built.
-        past: the file that records the tree's lineage, and which versions other nodes have.
+        was_new_beside_kept: whether the daemon started with an empty database although kept trees
+            exist, which suggests that the previous database was lost.
+        common: the snapshots taken when other nodes left, from which merge bases are built.
+        past: ``config.db.past``, the record used to find where two trees diverged.
     """
 
     def __init__(self, database: Path) -> None:
@@ -59,7 +60,9 @@ class KeptTrees:
         self.past = PastFile(database)
 
     def keep(self, to_keep: KeepTree) -> None:
-        """Save a tree as ``config.db.lost-DATE``, unless this request was already carried out.
+        """Save a tree as ``config.db.lost-DATE``.
+
+        A retry with the same ``to_keep`` object does not save a second copy.
 
         Raises:
             TemporaryStorageError: the disk is full.
