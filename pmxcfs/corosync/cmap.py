@@ -143,7 +143,7 @@ def cluster_info(values: Mapping[str, Value]) -> ClusterInfo | None:
 
 
 def _other_votes(values: Mapping[str, Value], node_votes: Sequence[int]) -> int:
-    """Return the expected votes that belong to no node, such as those of a quorum device.
+    """Return how many of the cluster's votes belong to no node, such as a quorum device's.
 
     A quorum device without configured votes has one vote less than there are nodes. An
     ``expected_votes`` below the sum of all votes is ignored, since it would let both sides of a
@@ -159,7 +159,7 @@ def _other_votes(values: Mapping[str, Value], node_votes: Sequence[int]) -> int:
 
 
 def node_settings(values: Mapping[str, Value]) -> list[dict[str, Value]]:
-    """Return the settings of each node, in the order of corosync's list."""
+    """Group cmap's node list keys by node: one dict of settings per node, in list order."""
     fields_of: dict[int, dict[str, Value]] = {}
     for key, value in values.items():
         place, _, field = key.removeprefix(NODE_PREFIX).partition(".")

@@ -57,7 +57,10 @@ CHUNK_PAUSE_S_MAX = 0.5
 
 
 class PublishResult(Enum):
-    """Whether a configuration was written to the host, or why not. The values are log messages."""
+    """The outcome of an attempt to copy the tree's corosync.conf to the host's file system.
+
+    Every member except WRITTEN is a reason for not copying. The values are log messages.
+    """
 
     EMPTY = "the tree has no corosync.conf"
     SAME = "the host's corosync.conf is up to date"
@@ -121,8 +124,8 @@ class Publisher:
     def put(self, text: bytes, *, notify: bool) -> None:
         """Queue a corosync.conf to be written to the host's file system.
 
-        If an earlier call has requested a corosync reload that has not happened yet, that request
-        stays.
+        This replaces any content that is still queued, but does not cancel a corosync reload that
+        an earlier call has requested.
 
         Args:
             text: the tree's file, empty if there is none.
@@ -138,10 +141,10 @@ class Publisher:
         self._has_text.set()
 
     def in_effect(self) -> Future[None]:
-        """Return a future that completes when the latest configuration is rejected or in effect.
+        """Return a future that completes once the latest queued corosync.conf has been handled.
 
-        "In effect" means written and reloaded. The future completes after ``CALLER_S_MAX`` in any
-        case.
+        Handled means either rejected, or written to the host and, if requested, reloaded by
+        corosync. The future completes after ``CALLER_S_MAX`` seconds at the latest.
         """
         caller: Future[None] = Future()
         self._callers.append(caller)
@@ -193,10 +196,11 @@ class Publisher:
                 caller.set(None)
 
     async def _publish(self, text: bytes, *, notify: bool) -> None:
-        """Write the host's file unless the tree's is older; then reload corosync on all nodes.
+        """Copy ``text`` to the host's corosync.conf, unless it is older than that file or unusable.
 
-        A program may write the file in chunks. So if newer content arrives shortly, the reload is
-        deferred until that has been written.
+        With ``notify``, then make corosync reload on all nodes. A program may write corosync.conf
+        in chunks, so if newer content arrives within ``RELOAD_DELAY_S``, the reload is deferred
+        until that content has been written.
         """
         self._result = None
         try:

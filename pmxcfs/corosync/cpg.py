@@ -57,7 +57,7 @@ class CpgHandle(Handle[CpgEvent]):
             self._group = None
 
     def multicast(self, data: bytes) -> None:
-        """Send to all members in the agreed order. Blocks while corosync hangs.
+        """Send a message to all group members in total order; blocks if corosync hangs.
 
         Corosync drops the message silently unless we have joined.
 

@@ -48,9 +48,9 @@ class CpgGroup(ServiceClient):
     Args:
         sink: receives events in batches. It may call ``multicast`` and ``leave``. It is only called
             from the tasks of ``run``, so never from within those two.
-        quorum: polled before any event is passed on. Quorum notifications use a separate
-            connection, so they could otherwise be read late, and a partitioned node would still
-            apply messages that no other node receives.
+        quorum: the quorum watcher, which is polled before any event is passed to ``sink``. Quorum
+            notifications use a separate connection, so they could otherwise be read late, and a
+            partitioned node would still apply messages that no other node receives.
         admission: awaited before each attempt to join; returns when this node may join.
         on_change: called on every membership change. The sink receives an event too.
 
@@ -169,7 +169,10 @@ class CpgGroup(ServiceClient):
         return True
 
     def _is_in(self, change: ConfigurationChange, handle: CpgHandle) -> bool:
-        """Process a membership change; return whether we are a member or still joining."""
+        """Process a membership change; return false if it shows that this process has left.
+
+        A change that omits this process before its join has completed does not count as leaving.
+        """
         self._on_change()
         self._is_alone = change.members == (handle.me,)
         if handle.me not in change.members:

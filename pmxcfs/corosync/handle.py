@@ -162,10 +162,11 @@ class Handle(ABC, Generic[Received]):
     def dispatch(self) -> list[Received]:
         """Return the events that corosync has sent, at most ``DISPATCH_EVENTS_MAX``. Never blocks.
 
-        If there are fewer, nothing more has arrived.
+        A list shorter than that maximum means that no further events are pending.
 
         Raises:
-            CorosyncError: the connection is lost, and everything received before was returned.
+            CorosyncError: the connection is lost. This is only raised after earlier calls have
+                returned all events that arrived before the loss.
         """
         handle_id = self._open_id("dispatch")
         received: list[Received] = []
@@ -186,10 +187,10 @@ class Handle(ABC, Generic[Received]):
 
     @abstractmethod
     def _set_up(self, handle_id: int) -> None:
-        """Make the initial requests on a new connection."""
+        """Hook for subclasses: make the first requests on a new connection, such as subscribing."""
 
     def _tear_down(self, handle_id: int) -> None:
-        """Make the final requests before closing; failures are ignored."""
+        """Hook for subclasses: make any last requests before closing; failures are ignored."""
 
     def _open_id(self, what: str) -> int:
         if self._id is None:

@@ -49,12 +49,14 @@ class QuorumHandle(Handle[QuorumNotification]):
 
 
 class QuorumWatch(ServiceClient):
-    """Reports every change of quorum. We are not quorate until corosync says so.
+    """Watches corosync's quorum service, and reports when this node gains or loses quorum.
 
     Args:
-        sink: called with the new value, only when it has changed; the first value is False.
-        on_ring: called before ``sink`` with the nodes of the ring after each notification, and with
-            an empty set when the connection is lost.
+        sink: called with the new quorum state whenever it changes. The initial state is False (no
+            quorum), and is not reported.
+        on_ring: called with the ids of the nodes that corosync reaches (the ring) after each
+            notification, and with an empty set when the connection is lost. It is called before
+            ``sink``.
     """
 
     def __init__(

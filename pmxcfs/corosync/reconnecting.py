@@ -53,8 +53,8 @@ AnyHandle = TypeVar("AnyHandle", bound=Handle[Any])
 class ServiceClient:
     """The base class of clients that stay connected to a service of corosync.
 
-    Subclasses call ``turn`` and ``attempt``. This class schedules reconnections, and warns once per
-    outage.
+    A subclass loops over ``turn``, which waits for the backoff, and ``attempt``, which opens and
+    uses one connection. This class schedules reconnections, and warns once per outage.
 
     Attributes:
         trouble: why the service does not work; None if it does.
@@ -140,7 +140,10 @@ class ServiceClient:
         self._note_trouble(str(error))
 
     def note_silence(self) -> None:
-        """Record that corosync has not accepted the connection yet; callable from any thread."""
+        """Record and log that corosync is slow to answer a connection request.
+
+        This may be called from any thread.
+        """
         self._note_trouble("corosync does not answer the connection request")
         self._log.warning(
             "corosync does not answer the connection request, still waiting",

@@ -26,8 +26,8 @@ BATCH_BYTES_MAX = 256 << 10
 class Outbox:
     """The queue of outgoing messages. They are delivered in the order in which they are sent.
 
-    Messages that corosync has accepted cannot be withdrawn. So the number of messages in flight is
-    limited, in case it hangs.
+    Messages that corosync has accepted cannot be withdrawn. So the number of messages in flight
+    (sent, but not yet delivered back to this node) is limited, in case corosync hangs.
 
     Attributes:
         waiting: the queued messages; an iterator stands for those that are not generated yet.
@@ -274,9 +274,12 @@ class Sender:
         return count > 0
 
     async def _send_fragmented(self, handle: CpgHandle) -> Obstacle:
-        """Send a message that needs fragmenting from a worker thread; then resume the queue.
+        """Send the first queued message, which is so large that libcpg has to fragment it.
 
-        Such a message cannot be withdrawn, so it only counts as failed once the connection is
+        That blocks, so it is done in a worker thread. Afterwards, send further queued messages, and
+        return the reason for stopping.
+
+        A fragmented message cannot be withdrawn, so it only counts as failed once the connection is
         aborted. The messages queued behind it fail after ``STALL_S_MAX``, as usual.
         """
         data = self._outbox.start()

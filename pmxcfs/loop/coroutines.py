@@ -27,7 +27,11 @@ class Future(Generic[Result]):
         self._on_done: Callable[[], None] | None = None
 
     def set(self, result: Result) -> None:
-        """Set the result, once; waiting coroutines continue before this returns."""
+        """Set the result; call this only once.
+
+        The completion callback runs inside this call, so a coroutine that waits in a
+        ``CoroutineRunner`` resumes before this returns. A waiting trio task is only woken.
+        """
         self.is_done = True
         self.result = result
         if self._on_done is not None:
@@ -58,8 +62,8 @@ _running: "Final[list[CoroutineRunner]]" = []
 class CoroutineRunner:
     """Runs a coroutine without a task.
 
-    The coroutine has to deliver its result itself, because returning a value would incur the cost
-    of a StopIteration exception.
+    The coroutine must pass on its result as a side effect, such as replying to the request, because
+    returning a value would incur the cost of a StopIteration exception.
 
     Args:
         coroutine: may only await futures, and must not return a value or raise.

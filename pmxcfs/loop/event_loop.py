@@ -1,9 +1,10 @@
 """The daemon's event loop. It serves the busiest descriptors itself, and runs trio in guest mode.
 
-A change wakes the daemon several times within a millisecond: for the kernel's request, for the
-group's message, and for the next request. Trio needs about forty function calls and two system
-calls per wakeup. So this loop handles requests and messages with plain callbacks. Everything else
-runs in trio tasks, and trio waits for their I/O in a separate thread ("guest mode").
+A write to a file wakes the daemon several times within a millisecond: for the FUSE request, for the
+corosync message that replicates it, and for the next FUSE request. Trio needs about forty function
+calls and two system calls per wakeup. So this loop handles requests and messages with plain
+callbacks. Everything else runs in trio tasks, and trio waits for their I/O in a separate thread
+("guest mode").
 
 Messages of other nodes are handled before any request, so a request sees everything that has
 arrived.
@@ -97,7 +98,11 @@ async def serve_readable(
 
 
 class CallbackScheduler:
-    """Schedules callbacks that need no task. This base class is used under plain ``trio.run``."""
+    """Runs delayed callbacks without requiring a trio task of the caller.
+
+    The daemon's event loop subclasses it. This base class is the fallback under plain ``trio.run``,
+    and starts a system task for each callback.
+    """
 
     def call_later(self, delay_s: float, call: Callable[[], object]) -> None:
         """Schedule ``call`` to run after ``delay_s`` seconds. The callback must not raise."""
@@ -109,7 +114,7 @@ class CallbackScheduler:
         trio.lowlevel.spawn_system_task(wait)
 
     def raise_priority(self) -> None:
-        """Temporarily raise the loop's thread to corosync's scheduling priority."""
+        """Do nothing; the daemon's event loop overrides this to raise its scheduling priority."""
 
 
 def callback_scheduler() -> CallbackScheduler:
@@ -118,7 +123,7 @@ def callback_scheduler() -> CallbackScheduler:
 
 
 class _Server:
-    """The read callback of a descriptor, and its state."""
+    """A descriptor's read callback, with its priority, its end event, and any error it raised."""
 
     def __init__(self, serve: Callable[[], bool], *, is_first: bool) -> None:
         self.serve = serve
@@ -147,10 +152,12 @@ class _Loop(CallbackScheduler):
         self._outcome: _Outcome | None = None
 
     def call_from_thread(self, call: Callable[[], object]) -> None:
-        """Schedule a trio callback on the loop, and park trio's thread until it gets more work.
+        """Queue a trio callback on the loop; trio calls this from its I/O thread.
 
-        Otherwise the thread would exit after ten idle seconds. The loop can be blocked for longer,
-        for example by a disk, and trio fails if it cannot start another thread then.
+        The call blocks that thread until the loop has run all queued callbacks, by which time trio
+        has new work for the thread. Without this, trio would end the thread after ten idle seconds.
+        The loop can be blocked for longer, for example by a slow disk, and trio fails if it cannot
+        start another thread afterwards.
         """
         is_over = threading.Lock()
         is_over.acquire()

@@ -1,4 +1,4 @@
-"""Raises the event loop to corosync's scheduling priority while a program waits for a change.
+"""Gives the event loop corosync's scheduling priority while a program's write is replicated.
 
 That is a real-time priority, unless corosync.conf disables it. Without it, corosync constantly
 preempts the loop. Our other threads and child processes keep their normal priority.
@@ -32,7 +32,7 @@ class Priority:
         self._corosync: tuple[int, os.sched_param] | None = None
 
     def raise_temporarily(self) -> None:
-        """Raise the priority to corosync's for ``PRIORITY_S``.
+        """Raise this thread's scheduling priority to corosync's for ``PRIORITY_S`` seconds.
 
         Nothing changes if the system forbids it, or if the operator has chosen a policy or niceness
         for the daemon.

@@ -108,7 +108,7 @@ class ReserveThread:
         threading.Thread(target=self._run, name="reserve", daemon=True).start()
 
     def takes(self, call: Callable[[], None]) -> bool:
-        """Start a call and return true, or return false if the previous one is still running."""
+        """Hand ``call`` to the reserve thread and return true; return false if that is busy."""
         is_free = self._is_busy.acquire(blocking=False)
         if is_free:
             self._calls.put(call)

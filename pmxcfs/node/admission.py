@@ -49,7 +49,8 @@ class Admission:
     corosync runs.
 
     Attributes:
-        other_cluster: the name of the cluster that corosync runs, while this node must not join it.
+        other_cluster: the name of the cluster that corosync is running in, if this node is kept
+            from joining because its tree belongs to a different cluster; otherwise None.
     """
 
     def __init__(self, driver: Driver, corosync_conf: Path) -> None:
@@ -99,10 +100,11 @@ class Admission:
             await trio.sleep(RETRY_S)
 
     async def run(self) -> None:
-        """Make the first change of a new cluster, so that its nodes become writable.
+        """Initialise a newly created cluster when necessary; run until cancelled.
 
-        This happens once all configured nodes are present and none of them has ever been in sync
-        with the cluster.
+        A node that has never been in sync with its cluster is read-only until it has copied a tree.
+        If that is true of all configured nodes, there is no tree to copy. So once they are all
+        present, one of them makes a first change (``Driver.bootstrap``), which makes them writable.
         """
         replica = self._driver.replica
         while True:

@@ -34,7 +34,8 @@ class OrphanedLocks:
         begin: submits an operation for replication, as ``Driver.begin`` does.
 
     Attributes:
-        kept: the locks whose removal was refused, by their paths.
+        kept: the lock directories that are still to be removed, by path. Their owners tried to
+            remove them while the group did not accept changes.
     """
 
     def __init__(self, replica: Replica, begin: Begin) -> None:
@@ -43,9 +44,10 @@ class OrphanedLocks:
         self.kept: dict[bytes, Entry] = {}
 
     def on_abandoned_result(self, operation: Operation) -> Callable[[int], None] | None:
-        """Return a callback for the result of a change whose caller has stopped waiting.
+        """Return a callback that cleans up after an operation whose caller has stopped waiting.
 
-        It removes the lock that the change may have created. None if the change takes no lock.
+        If the operation is the ``mkdir`` of a lock, it may still succeed later. The callback then
+        receives that result, and releases the lock. For any other operation, return None.
         """
         if not (isinstance(operation, Mkdir) and is_lock_path(operation.path)):
             return None

@@ -37,11 +37,14 @@ SERVED_S_MAX = 5.0
 
 
 class ClusterConnection:
-    """This node's connections to corosync, which pass their events to the drivers.
+    """This node's connections to corosync: the process groups, the quorum service and cmap.
+
+    Their events go to the drivers of the tree, of the status data, and of ``fsync``.
 
     Args:
         corosync_conf: the host's corosync.conf, which is updated from the one in the tree.
-        announcer: tells the other nodes who has made a change, if a history is kept.
+        announcer: tells the other nodes who made each change, for the change history; None if no
+            history is recorded.
 
     Attributes:
         groups: the process groups that appear in the metrics, by their metric labels.
@@ -86,7 +89,10 @@ class ClusterConnection:
         return self._admission.other_cluster
 
     def troubles(self) -> dict[str, Outage | None]:
-        """Return why each corosync service is unavailable; None for those that work."""
+        """Return the current outage of each corosync connection, by name; None if it works.
+
+        The names are ``quorum``, ``cmap``, and the process groups ``tree`` and ``status``.
+        """
         of_groups = {name: self.groups[name].trouble for name in ("tree", "status")}
         return {"quorum": self._quorum.trouble, "cmap": self._nodes.trouble, **of_groups}
 

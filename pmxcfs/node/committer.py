@@ -53,8 +53,9 @@ class Committer:
     All methods return the effects that are to be performed now, in order.
 
     Attributes:
-        waiting: the batch that waits for the database.
-        may_join: an event that is set unless changes are refused until the database recovers.
+        waiting: the batch of effects whose changes could not be stored yet, or None.
+        may_join: an event that is set while this node may try to join the process group. It is
+            unset while changes are refused because of a temporary database error.
         failed: an event that is set once the storage has failed permanently.
         refusal: why changes are refused; None while they are not.
         durations: how long it took to store each batch.
@@ -73,9 +74,11 @@ class Committer:
         self.may_join.set()
 
     def commit(self, effects: list[Effect]) -> list[Effect]:
-        """Store a batch; if one of its changes has to wait, the whole batch does.
+        """Store the tree changes in ``effects``, and return the effects to perform now.
 
-        Do not call this while another batch is waiting.
+        If the storage is temporarily unavailable, the changes are rolled back in memory, the whole
+        batch becomes ``waiting``, and the result is empty. Do not call this while another batch is
+        waiting.
         """
         changes: list[Change] = []
         record = b""
@@ -99,7 +102,11 @@ class Committer:
         return effects
 
     def retry(self) -> list[Effect]:
-        """Try again to store the waiting batch, after an attempt to write to the database."""
+        """Try again to store the batch of changes that is waiting for the database.
+
+        If changes are being refused after a temporary error, test instead whether the database is
+        writable again. This is called after the background writer has tried to write the database.
+        """
         try:
             if self.waiting is not None:
                 self._write(self.waiting.effects, self.waiting.changes)
@@ -123,7 +130,10 @@ class Committer:
         return []
 
     def stop_waiting(self) -> list[Effect]:
-        """Refuse the waiting batch and all further changes, until the database works again."""
+        """Give up on the batch of changes that is waiting for the database, if there is one.
+
+        Its callers get EIO, and further changes are refused until the database works again.
+        """
         batch, self.waiting = self.waiting, None
         if batch is None:
             return []
@@ -141,7 +151,7 @@ class Committer:
         return self._replica.on_disk_refusing(self._clock())
 
     def fail(self, error: StorageError) -> list[Effect]:
-        """Refuse the waiting batch and all further changes, until a restart."""
+        """After a permanent storage error, refuse pending and new changes until a restart."""
         batch, self.waiting = self.waiting, None
         return self._failed(batch.effects if batch is not None else [], error)
 
@@ -202,8 +212,10 @@ class Committer:
     def _refused(self, effects: list[Effect], consequences: list[Effect]) -> list[Effect]:
         """Return the effects that must still be executed for a batch that could not be stored.
 
-        Waiting callers get EIO, and requests to leave the group remain. Messages are dropped: a
-        member is about to leave the group, and a standalone node sends none together with changes.
+        Waiting callers get EIO, and requests to leave the group remain. Outgoing messages are
+        dropped, which is harmless: in a cluster, this node is about to leave the group, and a
+        standalone node sends no messages together with changes. ``consequences``, the replica's
+        reaction to the storage error, are appended.
         """
         answers = [Answer(effect.ticket, -EIO) for effect in effects if isinstance(effect, Answer)]
         leaving = [effect for effect in effects if isinstance(effect, LeaveGroup)]

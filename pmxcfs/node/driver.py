@@ -133,15 +133,16 @@ class Driver:
 
     Args:
         steady_clock: a monotonic clock in seconds, for the ages of locks.
-        sync_disk: returns when all that was committed survives a power failure.
+        sync_disk: flushes the storage; returns once all committed changes would survive a power
+            failure.
         fsync_wait_s: how long ``fsync`` waits for a majority of the nodes; 0 if it never does.
 
     Attributes:
         committer: stores the changes, and knows whether the database is writable.
-        conf_validator: checks each new corosync.conf of a local caller.
+        conf_validator: validates each new corosync.conf that a local program writes.
         fsyncs: lets callers wait until acknowledged changes are on disk.
-        caller_count: how many local callers wait for the group.
-        wiring: where the effects go; it has to be set before the first event.
+        caller_count: how many local callers are waiting for their operations to be replicated.
+        wiring: the components that execute the effects; it must be set before the first event.
     """
 
     def __init__(
@@ -309,7 +310,10 @@ class Driver:
         self._pump()
 
     def retry(self) -> None:
-        """Try again to store the waiting batch, after an attempt to write to the database."""
+        """Try again to store the changes that are waiting for the database, and resume processing.
+
+        This is called after the background writer has tried to write the database.
+        """
         self._pump(self.committer.retry)
 
     def stop_waiting(self) -> None:
@@ -331,7 +335,7 @@ class Driver:
         )
 
     def publish_corosync_conf(self) -> None:
-        """Write the tree's corosync.conf to the host, as every start in cluster mode does."""
+        """Queue the tree's corosync.conf for copying to the host, when a cluster node starts."""
         self._perform(self.replica.publication())
 
     def reset_for_join(self, corosync_conf: bytes) -> None:
@@ -349,7 +353,11 @@ class Driver:
         )
 
     def bootstrap(self) -> None:
-        """Make the first change of a new cluster, in which no node has been in sync before."""
+        """Initialise a new cluster by making a first change to this node's tree.
+
+        Nodes that have never been in sync with their cluster are read-only. This change ends that
+        state when it applies to all nodes.
+        """
         self._pump(lambda: self.replica.bootstrap(int(self._clock())))
 
     def _pump(self, begin: Callable[[], list[Effect]] | None = None) -> None:
@@ -387,7 +395,10 @@ class Driver:
             self.fsyncs.majority.on_progress()
 
     def read_clocks(self) -> None:
-        """Read the clocks once for a batch of events, and time out overdue callers."""
+        """Update the cached wall-clock time and the lock expiry clock; time out overdue callers.
+
+        The events of one batch all use this cached time.
+        """
         now_s = self._clock()
         self._now_s = int(now_s)
         self.replica.memdb.locks.follow(self._steady_clock(), now_s)

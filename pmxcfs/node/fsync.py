@@ -72,7 +72,7 @@ class _SharedCall:
 
 
 class SharedSync:
-    """Group commit: concurrent callers share one disk sync. It only works while ``run`` is active.
+    """Lets concurrent callers share one disk sync (group commit), while ``run`` is active.
 
     Args:
         sync: syncs the disk, in a thread; raises StorageError.
@@ -134,17 +134,19 @@ class FsyncWait:
 
 
 class FsyncDriver:
-    """Drives the fsync protocol of one node, with its group, its disk and its local callers.
+    """Does the I/O for ``FsyncProtocol``: sends messages, syncs the disk, and wakes callers.
 
     Args:
         sync_local_disk: returns when all earlier commits are durable on this node; raises
             OperationError if they may not be.
-        multicast: sends to the group. Its events go to ``feed``, but never from within this call.
-        wait_s_max: how long a caller waits for others.
+        multicast: sends a message to the fsync process group. It must not call ``feed`` itself; the
+            group's events are passed to ``feed`` later.
+        wait_s_max: how long an ``fsync`` call waits for other nodes before it fails with EIO.
 
     Attributes:
-        waits: how long callers waited, their own disk included.
-        results: the number of calls that were ``done``, ``gave_up``, or ``failed``.
+        waits: how long the ``fsync`` calls took, including the sync of the local disk.
+        results: the number of ``fsync`` calls by outcome: ``done``, ``gave_up`` (timed out) or
+            ``failed``.
         on_ping: called when a ping arrives, before it is answered.
     """
 
@@ -173,7 +175,7 @@ class FsyncDriver:
 
     @property
     def guarantee(self) -> Guarantee:
-        """The durability that a successful ``fsync`` guarantees now: majority or local disk."""
+        """What ``fsync`` can guarantee now: a majority of the disks, the local disk, or nothing."""
         return self._node.guarantee
 
     @property
@@ -183,7 +185,10 @@ class FsyncDriver:
 
     @property
     def stalled_s(self) -> float | None:
-        """How long corosync has delivered nothing since a ping; None if it is not stalled."""
+        """The seconds since this node sent a ping after which corosync has delivered nothing.
+
+        None if corosync has delivered an event since, or ``STALL_S`` has not passed yet.
+        """
         if self._undelivered_since_s is None:
             return None
         waited_s = trio.current_time() - self._undelivered_since_s
@@ -268,10 +273,11 @@ class FsyncDriver:
             raise OperationError(EIO)
 
     async def ping_members(self) -> Mapping[NodeId, bool]:
-        """Ping all members of the group; return which of them have answered.
+        """Ping all members of the fsync group; return for each node whether it has answered.
 
-        Empty if this node is not a member, or corosync does not deliver the ping. In the latter
-        case it waits until ``stalled_s`` can report the stall.
+        The result is empty if this node is not a member, or if corosync does not deliver the ping.
+        In the latter case the call waits ``STALL_S`` seconds, so that ``stalled_s`` reports the
+        stall.
         """
         if self._is_ping_over:
             self._send_ping()
@@ -383,9 +389,11 @@ class Fsyncs:
         on_storage_failed: called if the disk has failed permanently.
 
     Attributes:
-        majority: waits for the disks of a majority; None if this node's disk is enough.
-        dropped_at_s: when (trio's clock) a synchronisation has dropped acknowledged changes; None
-            once an ``fsync`` has failed because of that.
+        majority: the driver that waits until a majority of the nodes has the changes on disk; None
+            if ``fsync`` only waits for the local disk.
+        dropped_at_s: the time (trio's clock) at which a synchronisation discarded changes that had
+            been acknowledged, which makes the next ``fsync`` fail if it comes within
+            ``DROPPED_S_MAX``. None if no such loss remains to be reported.
     """
 
     def __init__(
@@ -416,7 +424,7 @@ class Fsyncs:
 
     @property
     def guarantee(self) -> Guarantee:
-        """The durability that a successful ``fsync`` guarantees now: majority or local disk."""
+        """What ``fsync`` can guarantee now: a majority of the disks, the local disk, or nothing."""
         return Guarantee.THIS_NODE if self.majority is None else self.majority.guarantee
 
     async def wait(self) -> None:
@@ -425,8 +433,8 @@ class Fsyncs:
         In a cluster they are then on a majority of the disks, and otherwise on this node's disk.
 
         Raises:
-            OperationError: EIO, our database failed, no majority has confirmed in time, or a
-                synchronisation has dropped acknowledged changes.
+            OperationError: EIO if the local database has failed, no majority has confirmed in time,
+                or a synchronisation has dropped acknowledged changes.
         """
         dropped_at_s, self.dropped_at_s = self.dropped_at_s, None
         if dropped_at_s is not None and trio.current_time() - dropped_at_s < DROPPED_S_MAX:

@@ -96,7 +96,7 @@ async def run_kept_trees(
 
 
 def do_job(job: MergeEffect, kept_trees: KeptTrees) -> None:
-    """Execute one queued ``MergeEffect``; this blocks on disk I/O.
+    """Store or delete on disk the data for later merges that ``job`` describes; blocks.
 
     ``KeepTree`` needs no action here, because ``Writer`` has already saved that tree.
     """

@@ -180,7 +180,10 @@ async def run_storage(
 async def _watch(
     stored: OpenStorage, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Detect at once if another program removes, replaces or writes to one of our files."""
+    """Watch the database and journal files, and request a storage check whenever they change.
+
+    This quickly detects another program that removes, replaces or writes to them.
+    """
     path = stored.path
     try:
         watch = DirectoryWatch(path.parent, [path.name, path.name + SUFFIX])

@@ -1,6 +1,7 @@
 """Tells the drivers how much time has passed, so that pure code can detect timeouts.
 
-Periodic work is done at the same moments, so that an idle daemon rarely wakes up.
+Periodic tasks are aligned to multiples of their periods and so run together, so that an idle daemon
+rarely wakes up.
 """
 
 import time
@@ -29,7 +30,10 @@ IDLE_PERIOD_S = 10.0
 
 
 async def sleep_until_tick(period_s: float) -> None:
-    """Sleep until the next multiple of a period, so that all such tasks wake up together."""
+    """Sleep until trio's clock reaches the next multiple of ``period_s``.
+
+    Periodic tasks that use this wake up together, so an idle daemon wakes up less often.
+    """
     await trio.sleep_until(next_tick_s(period_s))
 
 
@@ -92,7 +96,7 @@ async def verify_periodically(tell: Callable[[Sequence[VerifyDue]], None]) -> No
 
 
 async def count_repetitions() -> None:
-    """Log the number of suppressed messages from time to time, until cancelled."""
+    """Periodically log how many repeated log messages were suppressed, until cancelled."""
     while True:
         await sleep_until_tick(IDLE_PERIOD_S)
         logging.log_suppressed_counts()

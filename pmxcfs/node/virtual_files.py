@@ -242,9 +242,10 @@ def read_only(name: bytes, read: Callable[[], bytes]) -> VirtualFile:
 
 
 def debug_switch(is_on: Callable[[], bool], turn: Callable[[bool], None]) -> VirtualFile:
-    """Return ``.debug``, which reads as 0 or 1 and a line feed, and accepts the same.
+    """Return the virtual file ``.debug``, which shows and switches debug logging.
 
-    A write of anything else fails with EIO.
+    It contains ``0`` (off) or ``1`` (on), followed by a newline. A write that starts with one of
+    these two lines changes the setting; any other write fails with EIO.
     """
 
     def read() -> bytes:

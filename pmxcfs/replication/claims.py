@@ -37,10 +37,11 @@ class _Claim:
 
     Attributes:
         entry: the lock directory or guest configuration that the operation has created.
-        echo_at: an ECHO message sent at or after this logical time decides the claim; None until
-            one is sent.
-        is_contested: whether the membership has changed since, so that the entry may be gone.
-        is_lost: whether its ECHO may never be delivered.
+        echo_at: the era and tree version at which an ECHO message was sent for this claim; None
+            until then. The delivery of that ECHO, or of a later one, lets the caller be answered.
+        is_contested: whether a synchronisation has happened since the operation was applied. It may
+            have replaced the tree, so ``entry`` must be checked before reporting success.
+        is_lost: whether sending a message has failed, which may have been this claim's ECHO.
     """
 
     path: bytes
@@ -95,10 +96,10 @@ class Claims:
         ]
 
     def begin_waiting(self, now: LogicalTime) -> bool:
-        """Return whether an ECHO message must be sent to confirm lock or VMID acquisitions.
+        """Assign unconfirmed lock and VMID acquisitions to a new ECHO; return whether any needs it.
 
-        Each acquisition for which no ECHO was sent since the last synchronisation is assigned to
-        the ECHO that the caller sends at ``now``.
+        An acquisition needs one if no ECHO was sent for it since the last synchronisation. If the
+        result is true, the caller must send an ECHO that carries ``now`` (era and tree version).
         """
         is_due = False
         for claim in self.pending.values():

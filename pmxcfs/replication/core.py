@@ -56,9 +56,12 @@ class MessageChain:
     Attributes:
         era: the number of the current era. Positions of different eras cannot be compared.
         replacements: how many eras began with a tree that replaced this member's own.
-        agreement: identifies the current era on all its members.
-        is_open: whether the group is still in sync, so that points are valid.
-        is_wanted: whether messages are recorded; false if no ``fsync`` will need them.
+        agreement: the seed of the chain: an id of the last synchronisation and of the leader's
+            state, which is equal on all members.
+        is_open: whether the chain is valid: true from the end of a synchronisation until the group
+            is no longer in sync.
+        is_wanted: whether applied messages are added to the chain. It is false if ``fsync``, which
+            needs the digests, never waits for other nodes.
     """
 
     def __init__(self) -> None:
@@ -178,7 +181,8 @@ class GroupMembers:
     """The current members of the group, and their progress in the synchronisation.
 
     Attributes:
-        states: the states that they have sent. An empty one counts as missing.
+        states: the payload of each member's STATE message. An empty payload is not stored, so its
+            sender is still awaited.
         synced: the members that have the leader's state.
         has_begun: whether SYNC_START was delivered, so that states are expected.
     """
@@ -262,17 +266,20 @@ class PendingCallers:
 class Core:
     """The protocol state of this group member, shared by all parts of the state machine.
 
-    Our own messages and epochs are each counted from 1 for the life of the process, also across
-    rejoins.
+    The sequence numbers of this member's messages and of its epochs (synchronisation ids) start at
+    1, and are not reset when it rejoins the group.
 
     Attributes:
-        members: empty before the first configuration change.
+        members: the group's current members; empty before the first membership change.
         leader: the leader of the last synchronisation, whose state all others copied.
-        agreement: identifies that synchronisation and state.
+        agreement: an id of the last synchronisation and of the leader's state; equal on all
+            members.
         steps: how many events of the protocol were processed.
-        epoch: the current one; None before the first configuration change.
-        repeated: the counts of our messages that were resent and have not been delivered since.
-        effects: what the current step has to return.
+        epoch: the id of the current synchronisation; None before the first membership change.
+        repeated: the sequence numbers of this member's messages that were resent and have not been
+            delivered since.
+        effects: the effects collected while processing the current event, to be returned to the
+            driver.
     """
 
     def __init__(
@@ -320,7 +327,10 @@ class Core:
         self.effects.append(LeaveGroup(permanently=mode.is_final))
 
     def become_synced(self, effects: Sequence[Effect], now_s: int) -> None:
-        """Enter the mode SYNCED, queue ``effects``, and notify the application if that is new."""
+        """Enter the mode SYNCED, and queue ``effects``.
+
+        If the mode was not SYNCED before, also call the application's ``on_synced``.
+        """
         was_synced = self.mode is Mode.SYNCED
         self.mode = Mode.SYNCED
         self.perform(effects, now_s)

@@ -16,14 +16,20 @@ from pmxcfs.tree.state import AppliedMessage
 
 @value(frozen=True, slots=True)
 class Connected:
-    """Event: this process is about to join the group as ``me``, and gets no earlier messages."""
+    """Event: this process has connected to corosync, and is about to join the group as ``me``.
+
+    No message from before the join will be delivered to it.
+    """
 
     me: Member
 
 
 @value(frozen=True, slots=True)
 class Disconnected:
-    """The connection is lost, or we have left: no more messages until we rejoin."""
+    """Event: this process has left the group, or lost its connection to corosync.
+
+    No more messages are delivered until it rejoins.
+    """
 
 
 @value(frozen=True, slots=True)
@@ -81,7 +87,8 @@ class Multicast(Effect):
 class MulticastAll(Effect):
     """Multicast several messages in order; each is only created when sent, to save memory.
 
-    Their failures are not reported, because the next ordinary message then fails as well.
+    If sending stops, no ``SendFailed`` is emitted for the messages that were not created yet. The
+    failure is still noticed, because the next ``Multicast`` fails as well.
     """
 
     messages: Iterator[bytes]
@@ -128,7 +135,8 @@ class Commit(Effect):
     The changes must not become visible before they are stored.
 
     Attributes:
-        is_copy: whether they were copied in a synchronisation. InvalidateAll follows.
+        is_copy: whether the changes come from copying the leader's tree in a synchronisation. If
+            so, an ``InvalidateAll`` effect follows.
         message: the message that caused them, if there was one.
         is_own: whether this node sent that message.
         ticket: the local caller that requested it, if it is still waiting.
@@ -189,14 +197,15 @@ class Loss:
     """Metadata for merging a diverged local tree that was replaced by the leader's tree.
 
     Attributes:
-        winners: the nodes that have the winning tree.
+        winners: the nodes that already had the leader's tree (the winning tree).
         winner_version: the version of that tree.
         fork: where the two trees diverged; None if that is unknown.
-        undos: the undo records for the last changes of the kept tree.
+        undos: the undo records for the last changes of the replaced tree.
         eras: the names of the history segments (eras) that led to the replaced tree.
         paths: the paths that the replaced tree changed after diverging, and that differ in the
             winning tree.
-        branch: the name of the era of its first change after the fork; empty if that is unknown.
+        branch: the name of the replaced tree's first era after the two trees diverged, which
+            identifies this side of the network partition; empty if that is unknown.
     """
 
     winners: frozenset[NodeId]
@@ -225,8 +234,9 @@ class StoreCommonTree(Effect):
     """Store a snapshot of the tree as absent nodes last saw it, as a candidate merge base.
 
     Attributes:
-        nodes: the absent nodes; 0 stands for all that this node has not been in sync with.
-        entries: the tree.
+        nodes: the ids of the absent nodes. The id 0 is a placeholder for all nodes that have never
+            been in sync with this one.
+        entries: all files and directories of the snapshot.
         undos: the undo records for its last changes, which these nodes may not have received.
         era: the name of the era that begins with this tree.
     """
@@ -370,7 +380,10 @@ class Application:
         raise NotImplementedError
 
     def on_agreed(self, now_s: int) -> Sequence[Effect]:
-        """Called when a synchronisation ends: all members have or are adopting our state."""
+        """Called when a synchronisation ends, and every member has or is copying the same state.
+
+        This member already has that state.
+        """
         return ()
 
     def on_synced(self, now_s: int) -> Sequence[Effect]:

@@ -59,11 +59,12 @@ class CurrentWait:
 
 @dataclass(slots=True)
 class Stalls:
-    """Measures how long a group has been waiting, and warns if that is too long.
+    """Measures how long a group has been blocked on a message or event, and warns of a stall.
 
     Attributes:
-        consequence: what a long wait means for users, for the log.
-        is_stuck: whether any wait was too long since we were last in sync.
+        consequence: the text with which the warning tells users the effect of a stall, such as
+            "changes are refused".
+        is_stuck: whether the group has exceeded a timeout, and has not been back in sync since.
         own_message_s_max: the delivery timeout for our own messages.
         names: the configured names of the nodes.
     """
@@ -80,7 +81,11 @@ class Stalls:
     _warn_at_s: float = 0.0
 
     def observe(self, wait: Wait | None, passed_s: float) -> bool:
-        """Add ``passed_s`` to the group's waiting time; return whether it just timed out."""
+        """Add ``passed_s`` to the time for which the group has been blocked on ``wait``.
+
+        ``wait`` is None if the group is not blocked. The time restarts when ``wait`` differs from
+        the previous call's. Return true once per wait, when it first exceeds its timeout.
+        """
         if wait != self._wait:
             self._wait, self._is_late = wait, False
             self._waited_s = self._warn_at_s = 0.0
@@ -100,11 +105,17 @@ class Stalls:
         return not was_late
 
     def waited_s(self, wait: Wait) -> float:
-        """Return for how many seconds ``wait`` has lasted; 0 if it is not the current wait."""
+        """Return for how many seconds the group has been blocked on ``wait``.
+
+        The result is 0 if ``wait`` differs from the one last passed to ``observe``.
+        """
         return self._waited_s if wait == self._wait else 0.0
 
     def culprits(self, wait: Wait) -> list[str]:
-        """Return the names of the members being waited for, or "corosync" if there are none."""
+        """Return the names of the members whose messages ``wait`` is blocked on.
+
+        If there are none, return "corosync", or "this node" while this node has yet to rejoin.
+        """
         if wait.kind is WaitKind.RETURN:
             return ["this node"]
         return [
@@ -136,8 +147,9 @@ class StaleMembers:
 
     Attributes:
         ring: the nodes in the ring; empty while the quorum service is unavailable.
-        silent_s: members that have sent nothing yet, and how long their nodes have been missing.
-        found: those of them that count as stale.
+        silent_s: for each member that has sent nothing since the last membership change, for how
+            many seconds its node has been missing from the ring.
+        found: the members that count as stale.
     """
 
     def __init__(self, domain: str) -> None:
@@ -214,7 +226,7 @@ wait for our state meanwhile."""
 
 
 class QuorumDelay:
-    """Delays the events of one group until the quorum service has reported.
+    """Queues a group's events while corosync's notification of quorum may still be on its way.
 
     No event is delayed before the first call of ``pass_time``, since the delay could not time out.
     """
@@ -258,7 +270,7 @@ class QuorumDelay:
             self._is_over |= self._waited_s >= QUORUM_WAIT_S_MAX
 
     def due(self, *, is_quorate: bool) -> Iterator[GroupEvent]:
-        """Yield the delayed events, once there is quorum or the limit has passed."""
+        """Dequeue and yield the delayed events, if there is quorum or the wait for it is over."""
         if is_quorate:
             self._waited_s, self._is_over = 0.0, False
         while self.events and (is_quorate or self._is_over):
@@ -433,9 +445,10 @@ class Monitor:
             self._effects += machine.leave("the group lists a member that no longer exists")
 
     def _rejoin_once(self, wait: Wait) -> None:
-        """Leave and rejoin the group, at most once, if members have been silent for too long.
+        """Leave and rejoin the group if other members have not responded for too long.
 
-        They may have missed this node's join, and corosync reports the new join to them.
+        They may have missed this node's join, and corosync reports the new join to them. This is
+        not repeated until the group has been in sync again.
 
         Source: docs/protocol/replication.md, "What corosync does not report".
         """

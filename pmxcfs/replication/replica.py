@@ -70,7 +70,7 @@ Event = HandledEvent | MonitorEvent
 
 
 class Replica:
-    """The tree of one node, its state in the group, and the waiting callers.
+    """One node's replica: its tree, its replication state, and its pending local operations.
 
     New operations are only sent while the group is in sync, since C daemons would let trees diverge
     otherwise, and never ahead of resent messages. Until then they are queued here.
@@ -80,11 +80,11 @@ class Replica:
 
     Attributes:
         application: applies messages to the tree, and counts them.
-        monitor: knows what the group waits for.
+        monitor: detects stalls of the group, and delays events until quorum is reported.
         is_newcomer: whether this node has never been in sync with its cluster. Then it refuses
             changes as if it had no quorum.
-        startup_wait: whether this daemon has synchronised with the others since it gained quorum.
-            Until then it refuses changes in the same way.
+        startup_wait: keeps this daemon read-only after it has gained quorum, until it has
+            synchronised with the other daemons.
         quorum_change: when quorum was won or lost.
         sync_change: when the mode last changed.
         disk_change: when the disk last failed or recovered.
@@ -142,12 +142,12 @@ class Replica:
 
     @property
     def disk(self) -> DiskState:
-        """Whether the database stores changes, refuses them for now, or has failed."""
+        """The state of the local database: writable, temporarily unwritable, or failed."""
         return self.application.disk
 
     @property
     def has_failed(self) -> bool:
-        """Whether the database refuses changes, for a while or until a restart."""
+        """Whether the local database is unwritable, either temporarily or until a restart."""
         return self.disk is not DiskState.WRITABLE
 
     @property
@@ -380,7 +380,7 @@ class Replica:
     def _update_startup_wait(self, now_s: int) -> list[Effect]:
         """Re-evaluate whether this daemon must stay read-only until it has synced with the others.
 
-        Returns the message that tells the group if that has changed.
+        If that state has changed, return the effect that sends a WAITING message to announce it.
         """
         core = self._core
         in_sync = core.members.all if core.mode is Mode.SYNCED else frozenset()
@@ -422,7 +422,8 @@ class Replica:
 
         This is the only place where that decision is made.
 
-        Once it is sent, every member applies it, subject only to the rules of the tree.
+        Once the operation is sent, every member applies it, and it can only fail with an ordinary
+        file system error such as ENOENT.
         """
         refusal = self.refusal
         if refusal is not None:
@@ -452,7 +453,10 @@ class Replica:
         return [*effects, Answer(ticket, result)] if ticket is not None else list(effects)
 
     def _relies_on_reverted(self, operation: Operation, now_s: int) -> bool:
-        """Whether a synchronisation has just reverted content that an operation relies on."""
+        """Whether ``operation`` builds on a write that a recent synchronisation has rolled back.
+
+        If so, log a warning; the caller then refuses the operation.
+        """
         steady_s = self.memdb.locks.steady_s(now_s)
         if not self.application.reverted.refuses(self.memdb.tree, operation, steady_s):
             return False
@@ -465,7 +469,11 @@ class Replica:
         return True
 
     def _release(self, ticket: Ticket, operation: SetMtime, now_s: int) -> list[Effect]:
-        """Handle setting an mtime to 0, which on a lock requests its release if it has expired."""
+        """Send an operation that sets an mtime to 0, and return the effects.
+
+        On a lock directory, this is how programs ask to break the lock if it has expired. So an
+        ``UnlockRequest`` is sent first; a standalone node deletes an expired lock directly.
+        """
         lock = self.memdb.tree.find(operation.path) if is_lock_path(operation.path) else None
         if lock is None or not lock.is_directory:
             return self._send(operation, now_s, ticket)

@@ -57,8 +57,10 @@ class RevertedFiles:
        these two messages is overwritten.
 
     Attributes:
-        files: the reverted files by inode, until they change again or for a minute.
-        rewrites: the repairs in progress. If both are empty, callers can skip ``refuses``.
+        files: the rolled-back files, by inode. A record expires when its file changes again, or a
+            minute after the last synchronisation.
+        rewrites: the repairs in progress, by inode. If this and ``files`` are both empty, there is
+            no need to call ``refuses``.
     """
 
     def __init__(self) -> None:
@@ -98,7 +100,8 @@ class RevertedFiles:
     def refuses(self, tree: Tree, operation: Operation, now_s: int) -> bool:
         """Return whether a local request must be refused because it builds on a rolled-back write.
 
-        A rename is refused only once. A new request also cancels the repair of its files.
+        A file's rename is refused only the first time, so a retry is accepted. As a side effect, a
+        write or rename cancels any pending repair of the files that it touches.
         """
         if self.rewrites and isinstance(operation, Rename | Write):
             self._cancel_rewrites(tree, operation)
@@ -139,7 +142,10 @@ class RevertedFiles:
         return has_damaged, writes
 
     def unfinished(self, tree: Tree) -> list[Write]:
-        """Return the empty writes that restart file repairs interrupted by a synchronisation."""
+        """Return the writes that restart the file repairs which a synchronisation has interrupted.
+
+        Each is an empty write, the first step of a repair (see ``_probe``).
+        """
         self.rewrites = {
             inode: item for inode, item in self.rewrites.items() if tree.get(inode) is not None
         }
@@ -196,7 +202,12 @@ class RevertedFiles:
 
 
 def _probe(path: bytes) -> Write:
-    """Return an empty write, used to check at its delivery whether the file has changed."""
+    """Return an empty write to ``path``, which is the first step in repairing that file.
+
+    The write leaves the content as it is. But by the time corosync delivers it, all earlier writes
+    of other nodes have been applied. ``_continue_repair`` then compares the file with its corrupted
+    content, and only restores it if nobody has written to it meanwhile.
+    """
     return Write(path, 0, b"")
 
 
@@ -212,5 +223,8 @@ def _depends_on_lost_content(operation: Operation, file: _Reverted) -> bool:
 
 
 def _stamp(entry: Entry) -> _Stamp:
-    """Return what distinguishes an entry from all others that ever had its inode number."""
+    """Return a key for one state of an entry: inode, version, writer, mtime, parent and name.
+
+    The inode number alone is not enough, since other entries may have had the same number.
+    """
     return entry.inode, entry.version, entry.writer, entry.mtime, entry.parent, entry.name

@@ -44,15 +44,20 @@ class StartupWait:
         self._has_been_writable = False
 
     def note_joining(self) -> None:
-        """Start the wait again, unless this daemon has already been writable in the group.
+        """Restart the read-only startup wait, because this daemon is joining the group.
 
-        Time outside the group does not count, since no other daemon could have been met then.
+        Time spent outside the group must not count towards the timeout, since the daemon could not
+        synchronise with anyone then. Nothing changes if it has already been writable and in sync
+        since it gained quorum.
         """
         if not self._has_been_writable:
             self.is_complete, self.waited_s = False, 0.0
 
     def note_in_sync(self) -> None:
-        """Record that this daemon is in sync with the group, which may have no other member."""
+        """Record that this daemon is in sync with the group, even if it is the only member.
+
+        If its read-only startup wait is over by now, a later rejoin does not restart that wait.
+        """
         self._has_been_writable = self.is_complete
 
     def pass_time(self, passed_s: float) -> None:

@@ -48,7 +48,8 @@ class Wait:
     """Describes what blocks this member. Two equal values mean that no progress was made.
 
     Attributes:
-        members: those whose message is missing; none if corosync has to act.
+        members: the members from which a message is awaited; empty if this member is waiting for
+            corosync instead.
         steps: a progress counter: protocol events processed, or the sequence number of this node's
             undelivered message.
     """
@@ -124,7 +125,10 @@ class Machine:
                 return None
 
     def may_apply(self, event: GroupEvent) -> bool:
-        """Whether this event could make the application apply a message."""
+        """Whether processing ``event`` could apply an application message to the replicated data.
+
+        That can be the delivered message itself, or one that was queued during a synchronisation.
+        """
         match event:
             case Delivered(_, data) if wire.is_normal(data):
                 return self.mode is Mode.SYNCED
@@ -201,7 +205,11 @@ class Machine:
         return self._take_effects()
 
     def _connect(self, me: Member) -> None:
-        """Reset the state before joining as ``me``. The modes VERSION_ERROR and ERROR remain."""
+        """Reset the state before joining the group as ``me``, and enter the mode START.
+
+        In the permanent error modes (VERSION_ERROR and ERROR), keep the mode and leave again
+        instead.
+        """
         self._reset(me)
         self.core.steps += 1
         if self.mode.is_final:

@@ -78,7 +78,10 @@ class StatusApplication(Application):
         return self.status.log.state()
 
     def compare_states(self, states: Mapping[Member, bytes]) -> Comparison:
-        """Merge the logs of all members, and send them our values."""
+        """Merge the cluster logs that all members have sent, and resend this node's status values.
+
+        All members count as in sync afterwards, since the status group has no leader.
+        """
         self.status.log.merge(states, self.me)
         updates = self.status.own_updates()
         return Comparison(

@@ -42,7 +42,10 @@ class HeldMessage:
 
 
 def _difference(one: int, other: int) -> int:
-    """Return the difference as a signed 32-bit number, which is how the C daemon compares."""
+    """Return ``one - other`` as a signed 32-bit integer.
+
+    The C daemon compares sequence numbers this way, and both daemons must sort messages alike.
+    """
     difference = (one - other) & 0xFFFFFFFF
     return difference - 2**32 if difference & 0x80000000 else difference
 
@@ -132,7 +135,8 @@ class Deliveries:
     def deliver_held(self, now_s: int) -> None:
         """Apply the queued messages whose senders are now in sync.
 
-        If this node is still receiving the leader's updates, they are queued to run after those.
+        If this node is still receiving the leader's updates, the messages are instead queued to be
+        applied right after those updates.
 
         Raises:
             ProtocolError: the application refuses a message.
@@ -163,7 +167,10 @@ class Deliveries:
             self.apply_held(self._following.popleft(), now_s)
 
     def drop_following(self) -> None:
-        """Drop the messages queued to run after the leader's updates, which were interrupted."""
+        """Drop the messages that were to be applied after this node had copied the leader's state.
+
+        This is for when the copy is interrupted.
+        """
         self._size_bytes -= sum(map(_size_bytes, self._following))
         self._following.clear()
 
@@ -282,7 +289,10 @@ class Synchronisation:
         self._follow_comparison(comparison, now_s)
 
     def commit(self, now_s: int) -> None:
-        """Adopt the leader's state, then apply the messages sent meanwhile."""
+        """Handle UPDATE_COMPLETE on an outdated member: adopt the leader's state.
+
+        Then apply the application messages that were queued during the synchronisation.
+        """
         core = self._core
         effects = core.application.commit(now_s)
         core.members.synced = core.members.all
@@ -295,7 +305,8 @@ class Synchronisation:
     def release(self, now_s: int) -> None:
         """Handle UPDATE_COMPLETE on a member that was already in sync.
 
-        All members are up to date now, so the messages queued from the outdated ones are applied.
+        All members are up to date now, so the queued messages that the previously outdated members
+        sent are applied.
         """
         core = self._core
         core.members.synced = core.members.all
@@ -324,7 +335,7 @@ def _name_of_epoch(core: Core) -> bytes:
 class Verification:
     """Runs the hourly check that all members' trees have the same checksum.
 
-    Requests are numbered for the life of the process, also across rejoins.
+    Each VERIFY_REQUEST has a sequence number, which is not reset when this node rejoins the group.
     """
 
     def __init__(self, core: Core) -> None:

@@ -71,10 +71,11 @@ class TreeApplication(Application):
     Attributes:
         is_standalone: whether this node runs without a cluster, and so never synchronises.
         past: the tree's ancestry, for detecting divergence; None on a host that is in no cluster.
-        startup_wait: whether this daemon still waits for the others, and which of them wait too.
+        startup_wait: keeps this daemon read-only until it has synchronised with the others, and
+            tracks which other members are read-only for the same reason.
         claims: the local lock and VMID acquisitions that other nodes may not have received yet.
-        applied: the number of applied operations of all nodes.
-        applied_bytes: the bytes that they wrote.
+        applied: how many operations have been applied to the tree, from any node.
+        applied_bytes: how many bytes those operations wrote.
     """
 
     is_idempotent = False
@@ -368,7 +369,11 @@ class TreeApplication(Application):
         return [Send(*encode_operation(write)) for write in writes]
 
     def publication(self, *, notify: bool) -> list[Effect]:
-        """Return the effect that writes the tree's corosync.conf to the host, if there is one."""
+        """Return the effect that copies the tree's corosync.conf to the host's file system.
+
+        The list is empty if the tree's file is missing or empty. ``notify`` makes corosync reload
+        it.
+        """
         entry = self.memdb.tree.find(COROSYNC_CONF)
         if entry is None or entry.is_directory or not entry.data:
             return []

@@ -19,14 +19,15 @@ OTHERS: Final = NodeId(0)
 class Absences:
     """Tracks which other nodes are in sync with this one, and which version the absent ones have.
 
-    A node that leaves may have missed the latest changes. But it has received everything before the
-    last change sent by another node, and everything before our last delivered ECHO, because
-    corosync's token has passed it since.
+    A node that leaves may have missed the latest changes. But it has certainly received the changes
+    that precede the last one sent by a node other than this one, and those that precede this node's
+    last delivered ECHO message, because corosync's token has visited all nodes since.
 
     Attributes:
         in_sync: the other nodes that are in sync.
-        left: for each absent node, the version that it certainly has, and the one at which it left.
-            A node that has rejoined stays listed until it has certainly received our tree.
+        left: for each absent node, a range of tree versions: from the last one that it certainly
+            received, to this node's version when it left. A node that has rejoined stays listed
+            until it has certainly received our tree.
         confirmed: the version that the nodes in sync certainly have.
     """
 
@@ -50,7 +51,11 @@ class Absences:
                 self.left.pop(node_id, None)
 
     def note_members(self, nodes: AbstractSet[NodeId], version: int) -> None:
-        """Record the tree version at which nodes have left; ``nodes`` are the other members now."""
+        """Handle a membership change: record that in-sync nodes missing from ``nodes`` have left.
+
+        ``nodes`` are the other members after the change, and ``version`` is the local tree's
+        version.
+        """
         for node_id in self.in_sync - nodes:
             # A node that leaves again before its rejoin was confirmed keeps its old lower bound.
             earlier = self.left.get(node_id)
@@ -80,9 +85,12 @@ class Absences:
         return max((fork.certain for fork in forks if fork.certain <= fork.possible), default=0)
 
     def fork_with(self, nodes: AbstractSet[NodeId], version: int) -> Fork:
-        """Estimate the version at which the tree that these nodes share diverged from ours.
+        """Estimate the version range in which the tree of ``nodes`` diverged from the local tree.
 
-        After leaving, they may have received further changes from any node that left later.
+        ``nodes`` all have the same tree, and ``version`` is the local tree's version. The lower
+        bound is the highest version that one of them had certainly received when it left. The upper
+        bound is the highest version at which any node left, since they may have copied that node's
+        tree.
         """
         if nodes & self.in_sync:
             return Fork(version, version)

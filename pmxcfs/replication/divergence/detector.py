@@ -91,7 +91,8 @@ class Past:
     ``note_caught_up`` is called whenever another node proves that it has our tree.
 
     Args:
-        record: the last record of ``StorePast``; empty if there is none.
+        record: the ancestry that an earlier process has persisted with a ``StorePast`` effect;
+            empty if there is none.
         unshared_since: the version of the first change that other nodes may lack, if an earlier
             release has recorded one.
 
@@ -128,8 +129,8 @@ class Past:
     def _knows_all(self) -> bool:
         """Whether every configured node has been in sync with this one at some time.
 
-        The placeholder ``OTHERS`` adds one to the number of known nodes, which accounts for this
-        node itself.
+        The set that is counted lacks this node, but includes the placeholder id ``OTHERS``. So its
+        size can be compared directly with the cluster's.
         """
         return len(self.absences.in_sync | self.absences.left.keys()) >= self.cluster_size > 0
 
@@ -298,7 +299,7 @@ class Past:
         winner_version: int,
         paths: tuple[bytes, ...],
     ) -> Loss:
-        """Return what a later merge needs to know about our tree, before it is replaced."""
+        """Return the metadata (``Loss``) needed to merge the local tree once it is replaced."""
         eras, undos = self.lineage.eras, undos_of(self._undo_log)
         diverged_at = (estimate.for_base or estimate.at_risk).certain
         # Our first era after the fork identifies this side of the partition.
@@ -347,7 +348,11 @@ class Past:
         return _ForkEstimate(for_base=base, at_risk=likely)
 
     def _received_eras_of(self, lineage: Lineage) -> Iterable[Era]:
-        """Return the history segments received from members whose tree matches ``lineage``."""
+        """Return the eras that other members have sent for the tree that ``lineage`` describes.
+
+        A member's LINEAGE message is used if it has the same tree version and checksum as
+        ``lineage``.
+        """
         eras: list[Era] = []
         for data in self._received_lineages.values():
             try:
@@ -376,8 +381,9 @@ def _restore(record: bytes, lineage: Lineage) -> tuple[Mapping[NodeId, Fork], bo
     Returns the versions at which other nodes left, and whether every configured node has been in
     sync with this one.
 
-    The result is None if the record is invalid or belongs to another tree. The tree may be behind
-    the record after a power failure, and ahead of it if the process died during an open era.
+    The result is None if the record is invalid or belongs to another tree. A different version
+    alone does not invalidate the record: the tree can be older after a power failure, and newer if
+    the process died after making changes since the last synchronisation.
     """
     text, _, data = record.partition(b"\n")
     version = lineage.version

@@ -77,10 +77,12 @@ class Lineage:
     The list has gaps where another program has changed the tree.
 
     Attributes:
-        eras: those that have ended, the oldest first. Eras without a change are left out.
+        eras: the eras that have ended, oldest first. Eras without a change are left out.
         version: the version of the tree.
-        fingerprint: a sum over the tree's entries, which each change updates cheaply.
-        current: the name of the era that has not ended yet, from its first change on.
+        fingerprint: a 32-bit checksum of the tree: the sum of its entries' hashes, so that each
+            change can update it cheaply.
+        current: the name of the era in progress; None until the first change after a
+            synchronisation.
     """
 
     def __init__(self, tree: Tree) -> None:
@@ -126,7 +128,7 @@ class Lineage:
         return [*self.eras, Era(self.current, self._began_at, self.version, saw_end, fingerprints)]
 
     def take(self, eras: Iterable[Era]) -> None:
-        """Merge other records of this tree's eras (history segments) into the lineage.
+        """Merge ``eras``, records of this tree's history such as another node's, into the lineage.
 
         Of two records of the same era, the more detailed one is kept. Old eras are pruned.
         """
@@ -175,7 +177,11 @@ def _recent_fingerprint(eras: Sequence[Era], version: int) -> int | None:
 
 
 def _fork_by_eras(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> tuple[Fork, bool]:
-    """Like ``fork_of``, but assume that differently named history segments always differ."""
+    """Return the version range in which two trees diverged, and whether it is exact.
+
+    This is the first step of ``fork_of``. It assumes that eras (history segments) with different
+    names contain different changes; ``fork_of`` then checks that with the trees' checksums.
+    """
     certain, possible = 0, version
     by_name = {era.name: era for era in theirs}
     # Find the newest era in both lineages. If the trees diverged within it, that is the result.

@@ -25,7 +25,11 @@ FALLBACK_DELAY_S = 5.0
 
 @value(frozen=True, slots=True)
 class Votes:
-    """The votes of the cluster: ``of`` has each node's, and ``others`` those of a quorum device."""
+    """The cluster's quorum votes.
+
+    ``of`` maps each node id to that node's votes. ``others`` is the number of votes that belong to
+    no node, such as those of a quorum device.
+    """
 
     of: Mapping[NodeId, int] = field(default_factory=dict)
     others: int = 0
@@ -62,7 +66,7 @@ class Guarantee(Enum):
 
 
 class Guarantees:
-    """Determines what ``fsync`` can guarantee.
+    """Determines whether ``fsync`` waits for a majority of the nodes or only the local disk.
 
     Attributes:
         present: the nodes that take part in the fsync group, ourselves among them.
@@ -78,21 +82,25 @@ class Guarantees:
 
     @property
     def now(self) -> Guarantee:
-        """The durability that a successful ``fsync`` guarantees now: majority or local disk."""
+        """What ``fsync`` can guarantee now: a majority of the disks, the local disk, or nothing."""
         if self.votes.are_majority(self.present):
             return Guarantee.MAJORITY
         return Guarantee.THIS_NODE if self._minority_s >= FALLBACK_DELAY_S else Guarantee.NOTHING
 
     @property
     def is_changing(self) -> bool:
-        """Whether the delay is running after which ``fsync`` only waits for the local disk.
+        """Whether the countdown to the local-disk fallback of ``fsync`` is running.
 
-        The delay runs while the cluster has quorum, but the participating nodes have no majority.
+        It runs while the cluster has quorum, but the nodes in the fsync group lack a majority of
+        the votes. After ``FALLBACK_DELAY_S``, ``fsync`` only waits for the local disk.
         """
         return self._are_too_few and self._minority_s < FALLBACK_DELAY_S
 
     def learn_quorum(self, is_quorate: bool) -> None:
-        """Process a change of quorum; without quorum the guarantee is never reduced."""
+        """Record a change of quorum.
+
+        Losing quorum resets the countdown after which ``fsync`` only waits for the local disk.
+        """
         self.is_quorate = is_quorate
         self.pass_time(0.0)
 

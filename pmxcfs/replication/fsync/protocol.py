@@ -46,9 +46,10 @@ class PendingFsync:
     """A local ``fsync`` call that has not been answered yet.
 
     Attributes:
-        replacements: how often the tree had been replaced when it was called.
-        position: the last message whose changes have to be on disk; None until the group is in
-            sync.
+        replacements: how often a synchronisation had replaced the local tree when ``fsync`` was
+            called. If that count grows, the call fails, since its changes may be lost.
+        position: the position, in the order of applied messages, up to which changes must be on
+            disk for this call; None until the group is in sync.
         is_on_disk: whether the local disk has been synced for this call.
     """
 
@@ -68,7 +69,8 @@ names a point that we no longer remember.
 class SyncDisk(Effect):
     """Effect that asks the driver to sync this node's disk.
 
-    The driver calls ``sync_point``, syncs the disk, and passes the point to ``note_synced``.
+    The driver gets the current message position from ``FsyncProtocol.sync_point``, syncs the disk,
+    and then passes that position to ``FsyncProtocol.note_synced``.
     """
 
 
@@ -122,12 +124,16 @@ class FsyncProtocol:
 
     @property
     def guarantee(self) -> Guarantee:
-        """The durability that a successful ``fsync`` guarantees now: majority or local disk."""
+        """What ``fsync`` can guarantee now: a majority of the disks, the local disk, or nothing."""
         return self._guarantees.now
 
     @property
     def needs_time(self) -> bool:
-        """Whether timer events are needed: an ``fsync`` is pending, or the fallback delay runs."""
+        """Whether timer events are needed.
+
+        They are while an ``fsync`` is pending, and during the delay before ``fsync`` falls back to
+        waiting for the local disk only.
+        """
         return bool(self._waiters) or self._guarantees.is_changing
 
     @property
@@ -195,7 +201,7 @@ class FsyncProtocol:
         self._guarantees.learn_quorum(is_quorate)
 
     def pass_time(self, passed_s: float) -> list[Effect]:
-        """Advance the retry and fallback timers by ``passed_s`` seconds."""
+        """Advance two timers: for resending ASK, and for falling back to the local disk only."""
         self._note_present()
         self._guarantees.pass_time(passed_s)
         self._asked_ago_s += passed_s
@@ -244,7 +250,8 @@ class FsyncProtocol:
     def _begin_era(self) -> None:
         """Forget the nodes' durable positions if a synchronisation has restarted the hash chain.
 
-        The received reports are retained, since they may already refer to the new chain.
+        The DURABLE messages received from other nodes are retained, since they may already refer to
+        the new chain.
         """
         if self._era != self._chain.era:
             self._era = self._chain.era
@@ -313,7 +320,11 @@ class FsyncProtocol:
             )
 
     def _accept_reports(self) -> None:
-        """Update each node's durable position from its report, if that matches our hash chain."""
+        """Record how far each node has synced to disk, according to its last DURABLE message.
+
+        A message only counts if its digest matches the local hash chain, which proves that the
+        sender has applied the same changes.
+        """
         for node_id, point in self._reports.items():
             if self._chain.holds(point):
                 known = self._position_of.get(node_id, -1)
@@ -331,7 +342,7 @@ class FsyncProtocol:
         return self._answer(done, 0)
 
     def _answer_local(self) -> list[Effect]:
-        """Complete the locally synced ``fsync`` calls if the guarantee is the local disk only."""
+        """If ``fsync`` has fallen back to the local disk, answer calls whose sync is done."""
         if self.guarantee is not Guarantee.THIS_NODE:
             return []
         return self._answer(
