@@ -355,8 +355,8 @@ class Driver:
     def bootstrap(self) -> None:
         """Initialise a new cluster by making a first change to this node's tree.
 
-        Nodes that have never been in sync with their cluster are read-only. This change ends that
-        state when it applies to all nodes.
+        Nodes that have never been in sync with their cluster are read-only. If all nodes are
+        new, this change makes them writable.
         """
         self._pump(lambda: self.replica.bootstrap(int(self._clock())))
 
