@@ -13,7 +13,7 @@ _REPOSITORY = __file__.removesuffix("/pmxcfs/__init__.py")
 
 
 def _recorded(name: str) -> str | None:
-    """Return a value that the build recorded, or None in a checkout."""
+    """Return VERSION or REVISION from the generated module ``_revision``; None in a checkout."""
     try:
         return str(getattr(import_module("pmxcfs._revision"), name))
     except ModuleNotFoundError:

@@ -115,7 +115,7 @@ def detach() -> Callable[[], None]:
 
 
 def _nothing() -> None:
-    """Do nothing, because no parent waits for a daemon in the foreground."""
+    """Do nothing: the "ready" callback in the foreground, where no parent process is waiting."""
 
 
 def _wait_for(child: int, readable: int) -> int:

@@ -325,8 +325,8 @@ def _note_in_sync(components: Components) -> None:
     """At shutdown, record in the change history that this node has all of the cluster's changes.
 
     This is only recorded if the node is standalone or in the majority, so that no other network
-    partition can have accepted changes. The period that the history may have missed then begins at
-    this shutdown.
+    partition can have accepted changes. The history cannot record changes while the daemon is
+    stopped; this timestamp marks the beginning of that gap.
     """
     driver = components.driver
     has_majority = driver.replica.is_standalone or driver.fsyncs.guarantee is Guarantee.MAJORITY
@@ -352,7 +352,10 @@ async def _answer(mount: Mount, ended: trio.Event) -> None:
 
 @asynccontextmanager
 async def _handle_signals(mount: Mount, supervisor: ServiceManager) -> AsyncIterator[None]:
-    """Stop the mount when a signal arrives, even if the daemon is still starting."""
+    """During the ``with`` block, stop serving the mount on SIGTERM or SIGINT, even at startup.
+
+    That shuts the daemon down. SIGHUP does the same, unless the daemon runs under systemd.
+    """
     async with trio.open_nursery() as nursery:
         await nursery.start(_stop_on_signal, mount, supervisor)
         yield

@@ -14,7 +14,10 @@ WITHOUT_QUORUM = EACCES
 
 
 class OperationError(Exception):
-    """A file system or IPC request failed; ``errno`` is positive and the same on all nodes."""
+    """A file system or IPC request failed with the error number ``errno``, which is positive.
+
+    If a replicated change fails when it is applied, it does so with the same errno on every node.
+    """
 
     def __init__(self, errno: int) -> None:
         super().__init__(errno)
@@ -63,7 +66,8 @@ def is_thread_limit_error(error: BaseException) -> bool:
 class ExitStatus(enum.IntEnum):
     """All exit statuses of the daemon, apart from 1 if Python itself cannot start.
 
-    systemd does not restart the daemon after statuses for which a restart would fail again.
+    systemd does not restart the daemon after ``USAGE`` or ``DAMAGED_DATABASE``, because it would
+    only fail again.
     """
 
     CLEAN = 0

@@ -4,9 +4,9 @@ A value class is an immutable dataclass. Frozen dataclasses take four times as l
 so immutability is only checked by mypy. For mypy and mypyc, ``value`` is ``dataclasses.dataclass``
 itself.
 
-Each change creates a dozen values. Their classes have ``Final`` fields and an explicit
-``__init__``, since mypyc does not compile a dataclass's generated one, which then takes ten times
-as long.
+Each change of the file tree creates about a dozen instances of value classes. Those classes have
+``Final`` fields and an explicit ``__init__``, since mypyc does not compile a dataclass's generated
+one, which then takes ten times as long.
 """
 
 from operator import attrgetter
@@ -40,8 +40,9 @@ else:
     def value(*, slots: bool, frozen: bool = False, unsafe_hash: bool = False) -> object:
         """Turn a class with annotated fields into a value class: hashable, compared by fields.
 
-        ``dataclass`` compiles the source of every method that it generates, which takes a fifth of
-        the CPU time at startup. So it only generates ``__init__`` here, and only if there is none.
+        ``dataclass`` compiles source code for every method that it generates, which would take a
+        fifth of the CPU time at startup. So it is only used to generate ``__init__``, for classes
+        that do not define one. Equality, hashing and ``repr`` are added as ordinary functions.
         """
         del frozen, unsafe_hash
 

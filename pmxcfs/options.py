@@ -99,7 +99,7 @@ class Options:
 
     @property
     def pid_file(self) -> Path:
-        """The PID file, which is beside the run directory, as with the C daemon."""
+        """The PID file: the run directory's path plus ``.pid``, as with the C daemon."""
         return self.run_dir.with_name(self.run_dir.name + ".pid")
 
     @property
@@ -114,7 +114,10 @@ def host_name() -> str:
 
 
 def resolve_link(database: Path) -> Path:
-    """Resolve a symlink to a database, since SQLite keeps its logs beside the real file."""
+    """Return the real path of a database if it is a symlink, and otherwise the path as it is.
+
+    This matters because SQLite creates its ``-wal`` and ``-shm`` files beside the link's target.
+    """
     return database.resolve() if database.is_symlink() else database
 
 

@@ -19,14 +19,18 @@ DIFFERENCES_MAX = 8
 
 @value(frozen=True, slots=True)
 class HostConf:
-    """The host's own corosync.conf, and the results of checking this host against both copies.
+    """The content of /etc/corosync/corosync.conf, and the results of checks on this host.
+
+    The checks also cover the tree's corosync.conf, which is the replicated copy in /etc/pve.
 
     Attributes:
-        text: the file's content; None if there is none, or the disk did not answer.
-        absent_addresses: this host's addresses in that file that no network interface has.
-        kept: the paths of the backups of earlier versions of the file.
+        text: the content of the host's file; None if it is missing, or the disk did not answer.
+        absent_addresses: the IP addresses that the host's file lists for this host, but that none
+            of its network interfaces has.
+        kept: the paths of the backups of earlier versions of the host's file.
         is_listed: whether the tree's corosync.conf lists this host.
-        lack: the key, user or directory that the tree's corosync.conf needs and this host lacks.
+        lack: describes a key file, user account or directory that the tree's corosync.conf needs,
+            but that is missing on this host; None if nothing is missing.
         peers: the names of the other hosts in the tree's corosync.conf.
     """
 
@@ -114,7 +118,7 @@ def differences(host_text: bytes, tree_text: bytes) -> Sequence[str]:
 
 
 def _flat(configuration: Configuration) -> dict[str, str]:
-    """Return all settings of a configuration as a flat mapping with human-readable keys."""
+    """Flatten a parsed corosync.conf into one dict, with keys such as ``node1 ring0_addr``."""
     found = {path: each.value for path, each in configuration.settings.items()}
     for link, settings in configuration.links.items():
         found |= {f"interface {link} {key}": each.value for key, each in settings.items()}

@@ -45,7 +45,10 @@ class RefusedError(Exception):
 
 @value(frozen=True, slots=True)
 class Request:
-    """A client's request, and whether the client is root."""
+    """A parsed request to the control socket: its name (``word``), and its arguments.
+
+    ``is_root`` is true if the client that sent it runs as root.
+    """
 
     word: str
     is_root: bool
@@ -162,7 +165,11 @@ class ControlServer:
 async def _stream(
     client: trio.SocketStream, replies: AsyncGenerator[Reply, None], *, is_endless: bool
 ) -> None:
-    """Stream the replies to a client. An endless stream stops when the client disconnects."""
+    """Send each reply that the generator ``replies`` yields to a client of the control socket.
+
+    With ``is_endless`` (for ``watch``, and for following the log), sending stops as soon as the
+    client closes its side of the connection. Otherwise it continues until the last reply.
+    """
 
     async def cancel_when_closed() -> None:
         while await client.receive_some(REQUEST_BYTES_MAX):

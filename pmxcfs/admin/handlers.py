@@ -100,8 +100,9 @@ class AdminHandlers:
         return {"status": await self._state(sees_private=request.is_root)}
 
     async def _unmerged(self, request: Request) -> Reply:
-        """List the nodes that have a kept tree (backup of a replaced tree) that is not merged yet.
+        """Report which nodes have a kept tree whose changes have not been merged back yet.
 
+        A kept tree is the backup that a node saves when a synchronisation replaces its file tree.
         Unlike the ``status`` request, this request sends no query to the other nodes.
         """
         replica = self._components.driver.replica
@@ -110,7 +111,11 @@ class AdminHandlers:
         return {"here": is_here and not replica.is_standalone, "elsewhere": names}
 
     async def _state(self, *, sees_private: bool) -> NodeReport:
-        """Build the status report; the disk and the other members are queried concurrently."""
+        """Build this node's status report.
+
+        For that, inspect the database's files and ping the other nodes' daemons, both concurrently.
+        The paths of held locks are only included with ``sees_private``.
+        """
         files, answers = DiskSnapshot(), dict[NodeId, bool]()
 
         async def ask_disk() -> None:
@@ -144,7 +149,10 @@ class AdminHandlers:
         return moment_s + present_s - began_s - ran_s
 
     async def _files(self) -> DiskSnapshot:
-        """Return the state of the database's files; it is empty if the disk hangs or fails."""
+        """Inspect the database's files and disk in a thread, and return the findings.
+
+        If the disk hangs or fails, the result has only default values, with ``answers`` false.
+        """
         components, replica = self._components, self._components.driver.replica
         entry = replica.memdb.tree.find(COROSYNC_CONF)
         text = None if entry is None else entry.data
@@ -180,7 +188,10 @@ class AdminHandlers:
         return {"metrics": (await self.metrics()).decode()}
 
     async def _history(self, request: Request) -> Reply:
-        """Flush pending changes to the history database, and report whether any may be missing."""
+        """Handle the ``history`` request: write all queued changes to ``history.db``.
+
+        In the reply, ``doubt`` gives a reason why the history may still lack recent changes.
+        """
         if not request.is_root:
             raise RefusedError("forbidden", "only root may use the history")
         history, driver = self._components.history, self._components.driver

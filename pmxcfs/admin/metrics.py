@@ -310,7 +310,7 @@ def _rrd(components: Components) -> Families:
 
 
 def _disk() -> Families:
-    """Yield how many bytes this process has written to disks, if the kernel reports it."""
+    """Yield the metric for the bytes that this process wrote to disk, if the kernel reports it."""
     try:
         lines = IO_COUNTS.read_text().splitlines()
     except OSError:

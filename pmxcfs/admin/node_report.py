@@ -21,7 +21,10 @@ class QuorumReport(TypedDict):
 
 
 class NewcomerReport(TypedDict):
-    """The nodes that a node with a new database waits for: they may have the cluster's files."""
+    """The status of a newcomer: a node whose database has never been in sync with its cluster.
+
+    ``waits_for`` names the nodes that it waits for, because they may have the cluster's files.
+    """
 
     waits_for: Sequence[str]
 
@@ -40,7 +43,11 @@ class SyncReport(TypedDict):
 
 
 class ClusterReport(TypedDict):
-    """The cluster's identity according to corosync, and the versions of corosync.conf."""
+    """The cluster's name and votes according to corosync, and three versions of corosync.conf.
+
+    ``config_version`` is the version that corosync is running, ``host_config_version`` that of the
+    file in /etc/corosync, and ``tree_config_version`` that of the file in /etc/pve.
+    """
 
     name: str
     config_version: int | None
@@ -59,7 +66,7 @@ class ConfProblemReport(TypedDict):
 
 
 class RefusedConf(TypedDict):
-    """A new corosync.conf that was refused.
+    """An attempt to save a new /etc/pve/corosync.conf, which the daemon has refused.
 
     Attributes:
         draft: the path of the temporary file that was to replace corosync.conf.
@@ -75,13 +82,16 @@ class RefusedConf(TypedDict):
 
 
 class ConfReport(TypedDict, total=False):
-    """The state of corosync.conf in the tree and on the host. Older daemons report less.
+    """The state of corosync.conf in /etc/pve (the tree's file) and /etc/corosync (the host's).
+
+    Older daemons omit some of the keys.
 
     Attributes:
         tree_flaw: why corosync cannot work with the tree's file.
         doubts: likely mistakes in the tree's file, which corosync accepts.
         ignored: lines of the tree's file that have no effect, but do not look like mistakes.
-        lack: the key, user or directory that the tree's file needs and this host lacks.
+        lack: describes a key file, user account or directory that the tree's file needs, but that
+            is missing on this host.
         host_flaw: why corosync cannot work with the host's file.
         differences: the settings that differ between the two files.
         absent_addresses: the configured addresses of this node that no interface has.
@@ -91,10 +101,13 @@ class ConfReport(TypedDict, total=False):
         is_sample: whether the host's file is the sample that Debian installs.
         tree_cluster: the name of the cluster in the tree's file; None if that file is missing or a
             sample.
-        other_cluster: the name of the cluster that corosync runs, if this node must not join it.
+        other_cluster: the name of the cluster that the local corosync is running, if the daemon
+            refuses to join that cluster; otherwise None.
         peers: the names of the other hosts in the tree's file.
-        timeouts: the timeouts in the tree's file that are risky.
-        refused: the last new file that was refused.
+        timeouts: warnings about timeouts in the tree's file that would detect a failed node too
+            late, or declare a healthy node failed.
+        refused: the last attempt to replace the tree's file that was refused; None if the file has
+            changed since.
     """
 
     tree_config_version: int | None
@@ -125,11 +138,13 @@ class MemberReport(TypedDict):
         addresses: the addresses of its links in corosync.conf.
         is_invited: whether it was invited to join, and has no vote yet.
         in_ring: whether corosync reaches it.
-        in_group: whether its daemon is in the tree's group.
-        in_status_group: whether it is in the group for metrics and the log.
-        awaited: whether a synchronisation waits for its state.
-        was_in_sync: whether it has been in sync with this node since our database was created.
-        answers: whether it has answered a query just now; None if it cannot be queried.
+        in_group: whether its daemon is in the process group that replicates the file tree.
+        in_status_group: whether its daemon is in the process group for metrics and the cluster log.
+        awaited: whether the running synchronisation still waits for this node's state message.
+        was_in_sync: whether it has been in sync with the reporting node at any time since the
+            reporting node's database was created.
+        answers: whether its daemon answered the ping that was sent for this report; None if it
+            cannot be pinged.
     """
 
     node_id: int
@@ -151,7 +166,7 @@ class MemberReport(TypedDict):
 
 
 class TreeReport(TypedDict):
-    """The tree's version and size, and its limits."""
+    """The file tree's version, its number of entries and content size, and the limits of both."""
 
     version: int
     mtime_s: int
@@ -162,18 +177,22 @@ class TreeReport(TypedDict):
 
 
 class DatabaseReport(TypedDict):
-    """The database and its disk.
+    """The state of this node's ``config.db``, and of the disk that it is on.
 
     Attributes:
-        state: writable, waiting, refusing or failed.
+        state: "writable"; "waiting" while a write is delayed or being retried; "refusing" after the
+            database was locked or full for too long; or "failed".
         reason: why it is not writable.
-        is_final: whether only a restart helps.
+        is_final: whether the database has failed permanently, so that it stores nothing until the
+            daemon is restarted.
         answers: whether the disk responded within a second.
-        rescued: the copy of a tree that was only in memory when the database failed.
-        was_new_beside_kept_trees: whether this start created the database, although kept trees
-            existed.
+        rescued: the path of the file to which the in-memory tree was saved when the database
+            failed; None if there is no such file.
+        was_new_beside_kept_trees: whether the daemon had to create a new database at startup,
+            although backups of earlier trees (kept trees) were in the same directory.
         free_bytes_needed: the free space needed to resume writing after the disk was full.
-        behind_because: why changes in the journal cannot be written to the database.
+        behind_because: why the database lags behind the journal (``config.db-redo``): the error
+            that keeps the journal's changes from being written to it.
     """
 
     path: str
@@ -200,7 +219,10 @@ class ProcessReport(TypedDict):
 
 
 class LockReport(TypedDict):
-    """A lock, and the node that holds it. Only that node knows the ``process``."""
+    """A cluster-wide lock (a directory in ``priv/lock``), and the node that holds it.
+
+    ``process`` is the process that took the lock. It is only set in the holding node's own report.
+    """
 
     path: str
     holder: str | None
@@ -218,9 +240,11 @@ class LocksReport(TypedDict):
 
 
 class WaitReport(TypedDict):
-    """A wait inside the daemon: which component (``who``) is blocked, and on what.
+    """Describes a part of the daemon that is currently blocked, and what it is waiting for.
 
-    ``callers`` is only present when fsync calls are waiting.
+    ``who`` names the blocked part, such as "tree", "database" or "fsync". ``what`` explains the
+    wait in a sentence, and ``waits_for`` lists the nodes or services that cause it. ``callers``,
+    the number of blocked fsync calls, is only present for "fsync".
     """
 
     who: str
@@ -232,7 +256,15 @@ class WaitReport(TypedDict):
 
 
 class QueueReport(TypedDict):
-    """The lengths of the daemon's queues of local changes and of process group events."""
+    """The lengths of the daemon's internal queues.
+
+    Attributes:
+        callers: the requests of local programs that are waiting for the result of a change.
+        callers_max: the limit for ``callers``.
+        held_back: the local changes that are not sent until the nodes are in sync.
+        behind_database: the events and requests that are waiting for the database.
+        for_quorum: the process group events that are delayed until there is quorum.
+    """
 
     callers: int
     callers_max: int

@@ -55,14 +55,18 @@ _WAIT_DESCRIPTIONS = {
 
 @value(frozen=True, slots=True)
 class DiskSnapshot:
-    """A snapshot of the database's files and disk; see ``node_report.DatabaseReport``.
+    """The facts for a status report that need disk access, and so are collected in a thread.
+
+    ``node_report.DatabaseReport`` describes the fields about the database itself.
 
     Attributes:
-        kept_trees: paths of trees that are kept beside the database.
-        lost_trees: the kept trees that lost a synchronisation.
-        left_out_journals: paths of crashed daemons' journals that did not match the database.
-        found_below_mount: paths of directories with files that were written while nothing was
-            mounted.
+        kept_trees: the paths of all backups of earlier file trees in the database's directory.
+        lost_trees: details of those backups that were saved because a synchronisation replaced this
+            node's tree.
+        left_out_journals: the paths of redo journals that a crashed daemon left behind, and that
+            were not replayed because they did not match the database.
+        found_below_mount: the directories to which the daemon has moved files that had been written
+            into the mount point while nothing was mounted.
     """
 
     answers: bool = False
@@ -85,9 +89,10 @@ def status_report(
     *,
     sees_private: bool,
 ) -> NodeReport:
-    """Return this node's status report. Lock names are included only with ``sees_private``.
+    """Return this node's status report.
 
-    ``answers`` tells for each member whether it responded to the query for this report.
+    ``answers`` tells for each node whether its daemon answered the ping that the caller has just
+    sent. The paths of held locks are only included with ``sees_private``.
     """
     driver, status, process = components.driver, components.status, components.process
     driver.read_clocks()
@@ -320,7 +325,11 @@ def _lock(path: bytes, age_s: int, components: Components) -> LockReport:
 
 
 def node_name(node_id: int | None, replica: Replica, membership: ClusterMembers) -> str | None:
-    """Return the name of the node that made a change; None if it is unknown."""
+    """Return the node name for the node id that is recorded as the writer of a change.
+
+    Id 0, which is recorded in standalone mode, means this node. The result is None if the name is
+    unknown.
+    """
     if node_id == 0 or (replica.is_standalone and node_id is not None):
         return replica.node_name if node_id == 0 else f"node {node_id}"
     return None if node_id is None else membership.name_of(NodeId(node_id))

@@ -72,7 +72,10 @@ class Pyfuse3Connection:
 
 
 class _OpenFile(NamedTuple):
-    """The state of a file handle. The process that opened the file counts as its writer."""
+    """The state of an open file handle: its FUSE node id, O_APPEND, and the opener's pid.
+
+    pyfuse3 does not report which process writes, so all writes are attributed to the opener.
+    """
 
     number: InodeId
     appends: bool
@@ -269,7 +272,10 @@ class _Handlers(pyfuse3.Operations):
         return result
 
     def _watch(self) -> None:
-        """Raise the event loop's priority, and schedule a check of the waiting requests."""
+        """Schedule a check of the pending requests for timeouts and killed callers.
+
+        This also temporarily raises the event loop's thread to corosync's scheduling priority.
+        """
         self._loop.raise_priority()
         if not self._is_watching:
             self._is_watching = True
@@ -277,7 +283,7 @@ class _Handlers(pyfuse3.Operations):
             self._loop.call_later(GRACE_S, self._look)
 
     def _keep_priority(self) -> None:
-        """Renew the event loop's raised priority, so that it lasts while requests wait."""
+        """Renew the event loop thread's temporary priority boost if requests are still pending."""
         if self._waiting:
             self._loop.raise_priority()
 

@@ -1,4 +1,4 @@
-"""Runs FUSE requests inline, and tracks those that have to wait.
+"""Runs FUSE requests directly in libfuse's callback, and tracks those that have to wait.
 
 A request that waits for the process group is resumed when its result arrives. Only a request that
 waits for the disk gets a trio task.
@@ -7,6 +7,10 @@ Waiting callers can be interrupted. The kernel reports an interrupt only once pe
 not name the signal. But SIGCHLD, or an alarm that the program handles, is no reason to abandon a
 change: a program that takes a lock under ``alarm`` must know whether it holds it. So this module
 inspects the caller's pending signals, which stay pending while it waits in the kernel.
+
+Attributes:
+    request that => A request that waits for corosync to deliver its change is suspended, and
+        resumed when the result arrives. Only a request that waits for the disk gets a trio task.
 """
 
 import signal
@@ -55,13 +59,13 @@ class _Waiting:
 
 
 class RequestRunner:
-    """Runs requests, and keeps track of those that wait.
+    """Runs the handlers of FUSE requests, sends their replies, and tracks pending requests.
 
     Args:
         spawn: runs a coroutine function in a task.
 
     Attributes:
-        waiting: the requests that wait for the group or the disk.
+        waiting: the requests that wait for corosync to deliver a change, or for the disk.
     """
 
     def __init__(
@@ -96,7 +100,10 @@ class RequestRunner:
             self._wait(request, runner.interrupt)
 
     def run_in_task(self, request: "CData", name: str, reply: Reply, handler: Handler) -> None:
-        """Run a FUSE request's handler in a trio task, which it needs to wait for disk I/O."""
+        """Run a FUSE request's handler in a new trio task.
+
+        Use this instead of ``run`` for handlers that wait for disk I/O, which requires a task.
+        """
         began_ns = perf_counter_ns()
         patience = trio.CancelScope()
         self._wait(request, patience.cancel)
@@ -143,7 +150,10 @@ class RequestRunner:
         self.waiting[request].interrupted = thread, trio.current_time()
 
     def _watch(self) -> None:
-        """Raise the event loop's priority, and schedule a check of the waiting requests."""
+        """Schedule a check of the pending requests for timeouts and killed callers.
+
+        This also temporarily raises the event loop's thread to corosync's scheduling priority.
+        """
         self._loop.raise_priority()
         if not self._is_watching:
             self._is_watching = True
@@ -159,7 +169,10 @@ class RequestRunner:
             self._watch()
 
     def _end_interrupted(self) -> None:
-        """Reply EINTR to interrupted callers that are being killed, after the grace period."""
+        """Fail with EINTR each pending request whose calling process is being killed.
+
+        The request first gets ``GRACE_S`` from the kernel's interrupt notification to complete.
+        """
         latest_s = trio.current_time() - GRACE_S
         for waiting in list(self.waiting.values()):
             if waiting.interrupted is not None:
@@ -174,7 +187,7 @@ class RequestRunner:
         lib.pmxcfs_let_wait(request)
 
     def _end(self, request: "CData") -> None:
-        """Clean up after a request was answered, including its registration as pending, if any."""
+        """Remove an answered request from ``waiting`` if it is there, and wake ``all_answered``."""
         if self.waiting.pop(request, None) is not None and self._one_answered is not None:
             self._one_answered.set()
 

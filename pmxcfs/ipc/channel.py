@@ -1,7 +1,7 @@
 """The socket connection between the IPC proxy and the daemon, and its framing.
 
-Frames consist of a header and a request or response. Both ends always have the same version, so
-numbers have the native format. Neither end ever blocks.
+Frames consist of a header and a request or response. Both processes run on the same host from the
+same release, so numbers are in native byte order. Neither end ever blocks.
 
 Source: docs/design.md, "IPC".
 """

@@ -86,7 +86,10 @@ class DaemonChannel(Channel):
         return not self._requests
 
     def _answer_next(self) -> bool:
-        """Answer one request; return false if it is unfinished and has to continue later."""
+        """Answer the oldest queued IPC request, and return true.
+
+        If its handler needs another time slice, leave the request in the queue and return false.
+        """
         frame = self._requests.popleft()
         (number, pid, uid, gid, buffer_bytes), request = frame
         if number == NO_CONNECTION:

@@ -44,7 +44,7 @@ _NAMES = {int(request): request.name.lower() for request in RequestId}
 
 
 class Handlers:
-    """Answers requests from the state of this node, and counts them in ``requests``.
+    """Answers IPC requests from this node's in-memory state, and counts them in ``requests``.
 
     Clients in the group ``group_gid`` may only read.
     """
@@ -177,11 +177,11 @@ class Handlers:
         return self._properties(self._guest(vmid), protocol.decode_names(rest))
 
     def _properties(self, guest: Guest | None, names: Sequence[bytes]) -> bytes:
-        """Return the properties of one guest, or of all guests that have a configuration.
+        """Return the named configuration properties of a guest as JSON; of all guests for None.
 
         Raises:
-            OperationError: EIO if the configuration of the one guest is missing or empty.
-            UnfinishedError: there are too many guests for one time slice.
+            OperationError: EIO if ``guest`` is given, and its configuration is missing or empty.
+            UnfinishedError: parsing all configurations takes too long for one call; call again.
         """
         memdb = self._replica.memdb
         if guest is None:

@@ -6,7 +6,8 @@ progress, and the next one stays in its buffer until that is answered. If the pr
 file descriptors, new clients have to wait.
 
 For each request libqb reads one byte from the client's socket, and may block there forever. So it
-is only called when the socket is readable, and processes one request at a time (the slow rate).
+is only called when the socket is readable, and is set to process one request per call
+(``QB_IPCS_RATE_SLOW``).
 """
 
 import os
@@ -78,7 +79,7 @@ class LibqbServer:
     libqb's poll handlers have no context argument, so there can be one server per process.
 
     Args:
-        gid: the group of the management tools, which may connect besides root.
+        gid: the group whose processes may connect besides root; normally www-data.
         receives: called with the connection number, client and data of every request. Reply with
             ``answer``.
     """
@@ -157,7 +158,10 @@ class LibqbServer:
             self._respond(connection)
 
     def wait_s(self) -> float | None:
-        """Return the seconds until ``tend`` is due; None if no retry or timeout is pending."""
+        """Return how many seconds the poll loop may sleep before it has to call ``tend``.
+
+        Return None if no retry or timeout is pending.
+        """
         if self._unsent:
             return RESPONSE_PAUSE_S
         if not (self._newcomers or self._accept_at_s):
@@ -209,7 +213,10 @@ class LibqbServer:
     def _watch(
         self, priority: int, fd: int, events: int, context: "CData", function: "CData"
     ) -> int:
-        """Watch a descriptor for libqb; return a negative errno if there are too many."""
+        """Add a descriptor to the poll set, or update its events; a callback for libqb.
+
+        Return 0, or -EMFILE if too many new connections are already waiting for authentication.
+        """
         connection = self._by_pointer.get(context)
         watch = _Watch(events & ~select.POLLNVAL, context, function, connection)
         if fd in self._watches:
@@ -239,7 +246,7 @@ class LibqbServer:
         return 0
 
     def _call_later(self, priority: int, context: "CData", function: "CData") -> int:
-        """Call a function of libqb after its current call has returned."""
+        """Queue a job for libqb: ``function(context)`` runs once the current event is processed."""
         self._jobs.append((function, context))
         return 0
 

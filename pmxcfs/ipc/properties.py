@@ -33,7 +33,7 @@ class UnfinishedError(Exception):
 
 
 class _CacheEntry:
-    """A cache entry: a parsed configuration, and its part of the response."""
+    """The cached JSON fragment for one guest, and the configuration file it was made from."""
 
     def __init__(self, guest: Guest, config: Entry, text: str) -> None:
         self.guest = guest
@@ -52,7 +52,8 @@ class AllProperties:
         """Return the named properties of all guests as JSON.
 
         Raises:
-            UnfinishedError: there are too many new configurations to parse in one time slice.
+            UnfinishedError: parsing the changed configurations has exceeded ``TIME_SLICE_S``. The
+                results so far are cached; call again to continue.
         """
         key = tuple(names)
         known = self._questions.pop(key, {})

@@ -53,14 +53,14 @@ class Client(NamedTuple):
 
 
 def may_connect(uid: int, gid: int, group_gid: int) -> bool:
-    """Whether a process may use the service: root, and the group of the management tools."""
+    """Whether a process may connect: with uid and gid 0, or with gid ``group_gid`` (www-data)."""
     return (uid, gid) == (0, 0) or gid == group_gid
 
 
 def is_read_only(client: Client, group_gid: int) -> bool:
-    """Whether an IPC client may only read public data.
+    """Whether an IPC client is restricted: it may change nothing, and not read private files.
 
-    This applies to every client whose gid is that of the management tools, even if its uid is 0.
+    This applies to every client whose gid is ``group_gid`` (www-data), even if its uid is 0.
     """
     return client.gid == group_gid
 
@@ -76,7 +76,10 @@ def decode_request(request: bytes) -> bytes:
 
 
 def request_number(request: bytes) -> int:
-    """Return the id of a request, even of a malformed one; 0 if it has none."""
+    """Return the request type (see ``RequestId``) from a request's header, without validation.
+
+    Return 0 if the request is too short to contain it.
+    """
     return int.from_bytes(request[:4], "little", signed=True) if len(request) >= 4 else 0
 
 
@@ -138,7 +141,7 @@ def decode_log_query(payload: bytes) -> tuple[int, bytes]:
 
 
 def decode_vmid(payload: bytes) -> tuple[int, bytes]:
-    """Return the VMID at the beginning of a payload, and the rest."""
+    """Split a request's payload into the VMID at its beginning and the remaining bytes."""
     if len(payload) < _U32.size:
         raise OperationError(EINVAL)
     (vmid,) = _U32.unpack_from(payload)

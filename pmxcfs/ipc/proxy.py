@@ -2,9 +2,10 @@
 
 It answers a request itself only if the response is cached (``response_cache.py``).
 
-The daemon starts it as ``python -m pmxcfs.ipc.proxy SOCKET PAGE NAME GID``: the descriptors of its
-end of a socket pair and of the shared page, the service name, and the group that may connect. It
-ends with the daemon.
+The daemon starts it as ``python -m pmxcfs.ipc.proxy SOCKET PAGE NAME GID``. SOCKET and PAGE are
+inherited file descriptors: the connection to the daemon, and the shared memory page of the response
+cache. NAME is the libqb service name, and GID the group that may connect. The proxy exits when the
+daemon does.
 
 When a client disconnects, libqb removes files whose names are in memory that the client can write.
 So this process first drops the privileges that it does not need: access to all files except shared

@@ -56,7 +56,8 @@ class IpcService:
 
     Attributes:
         trouble: why clients cannot connect; None if no problem is known.
-        page: call its ``advance`` whenever data changes that a cached response may contain.
+        page: the memory page shared with the proxy. Call ``page.advance`` after any data change, to
+            invalidate the proxy's cached responses.
     """
 
     def __init__(self, name: str, gid: int, answer: Responder) -> None:
@@ -71,9 +72,10 @@ class IpcService:
         self._installation = installation_id()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled; report startup once clients can connect, or after a failure.
+        """Run the IPC proxy, and restart it whenever it exits, until cancelled.
 
-        The file system is more important than this service, and continues without it.
+        ``task_status`` is notified once clients can connect, or once the first start has failed:
+        the daemon serves the file system even without IPC.
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._serve_on)
@@ -145,10 +147,10 @@ class IpcService:
         process.kill()
 
     async def _hears(self) -> bool:
-        """Wait for the answer to a heartbeat; return false after a timeout.
+        """Wait for the IPC proxy to answer a heartbeat; return false after a timeout.
 
-        The timeout is split into steps, so that time during which this process was suspended barely
-        counts.
+        The timeout consists of many short waits. If the daemon itself is suspended for a long time,
+        that uses up only one of them, and so does not make the proxy look unresponsive.
         """
         for _ in range(HEARTBEAT_STEPS_MAX):
             with trio.move_on_after(HEARTBEAT_STEP_S):

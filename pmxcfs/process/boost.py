@@ -1,8 +1,9 @@
 """Gives the daemon real-time priority while it starts and while it stops.
 
 The node has no ``/etc/pve`` during that time. Startup needs ten times as much CPU time as in the C
-daemon, mostly for imports, and a busy host would stretch that beyond the 10 s for which Proxmox's
-calls wait. A nice value would not help: it only applies within the service's own scheduling group.
+daemon, mostly for imports. On a busy host it could exceed the 10 s for which Proxmox's IPC clients
+keep retrying. A nice value would not help: it only applies within the service's own scheduling
+group.
 
 New threads and child processes inherit the boost. This module is imported before all others, so it
 imports nothing that the interpreter has not loaded already.

@@ -17,7 +17,10 @@ _SHIFT: Final = SHORTEST_NS.bit_length() - 1
 
 
 class Durations:
-    """A histogram of durations: ``counts`` has the events per bucket, ``total_ns`` their sum."""
+    """A histogram of durations.
+
+    ``counts`` is the number of events in each bucket, and ``total_ns`` the sum of all durations.
+    """
 
     __slots__ = ("counts", "total_ns")
 
@@ -33,7 +36,11 @@ class Durations:
 
 
 class RequestCounts:
-    """Counts requests: ``durations`` by their name, and ``errors`` by their name and errno."""
+    """Statistics of FUSE or IPC requests, for the metrics.
+
+    ``durations`` has a histogram for each request name, such as "lookup". ``errors`` has the number
+    of failures for each pair of request name and errno.
+    """
 
     def __init__(self) -> None:
         self.durations: dict[str, Durations] = {}
@@ -57,9 +64,9 @@ class MessageCounts:
         sent: our messages that corosync has accepted.
         delivered: delivered messages, including ours.
         retries: how often corosync returned TRY_AGAIN.
-        given_back: messages that could not be sent.
-        waiting: messages that corosync has not accepted yet. The remaining messages of a
-            synchronisation count as one.
+        given_back: messages that could not be sent, and were returned to their originator.
+        waiting: entries in the send queue, which corosync has not accepted yet. All unsent messages
+            of one synchronisation count as a single entry.
         under_way: messages in flight: accepted, but not yet delivered.
     """
 

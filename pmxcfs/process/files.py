@@ -21,9 +21,11 @@ OUR_MOUNTS = Path("/proc/self/mountinfo")
 def write_atomically(
     path: Path, data: bytes, mode: int = 0o600, *, gid: int | None = None, is_synced: bool = True
 ) -> None:
-    """Replace a file atomically. After an OSError it is unchanged.
+    """Replace a file atomically, by writing a temporary file and renaming it.
 
-    Syncing may be slow. Without ``is_synced``, the old content may reappear after a power failure.
+    If writing or renaming fails with OSError, the file is unchanged. With ``is_synced``, the file
+    and its directory are fsynced, which may be slow. Without it, the old content may reappear after
+    a power failure.
     """
     draft = path.with_name(f"{path.name}.new")
     try:
@@ -60,7 +62,7 @@ def save_in_mount(path: Path, data: bytes, draft_name: str) -> None:
 
 
 def rename_durably(finished: Path, path: Path) -> None:
-    """Sync a finished file, rename it over the target, and sync the directory."""
+    """Fsync the file ``finished``, rename it to ``path``, and fsync the directory of ``path``."""
     sync(finished)
     finished.rename(path)
     sync(path.parent)
@@ -101,7 +103,7 @@ def mount_on(directory: Path, mounts: Path = OUR_MOUNTS) -> HostMount | None:
 
 
 def _resolve_links(directory: Path) -> Path:
-    """Resolve all links, without accessing the directory itself."""
+    """Resolve the symlinks in a mount point's path without entering the mount, which may hang."""
     with suppress(OSError):
         directory = directory.parent / directory.readlink()
     return directory.parent.resolve() / directory.name

@@ -8,6 +8,12 @@ The directories themselves are locked too, in case the lock file is removed whil
 Other users may be able to open them, so these locks only count if root holds them.
 
 Source: docs/protocol/interfaces.md, "Process".
+
+Attributes:
+    daemon locks => A daemon locks a file in the directory of its database, as the C daemon does,
+        and one in its run directory. Both files are accessible to root only, because any user who
+        can open a file can also lock it. The locks also work across mount namespaces and
+        containers, and are always released when the process exits.
 """
 
 import fcntl
@@ -105,7 +111,10 @@ def claim_directories(options: Options) -> Iterator[None]:
 
 
 def _directories_of(database: Path) -> list[Path]:
-    """Return the directories to lock for a database, in the order that all processes use."""
+    """Return the directories to lock for a database: its own, and that of a symlink's target.
+
+    They are sorted, so that all processes take the locks in the same order.
+    """
     return sorted({database.parent.resolve(), database.resolve().parent})
 
 
@@ -149,9 +158,9 @@ def _wait_for_lock(path: Path, wait_s: float, holder_activity: str) -> ExitStack
 
 
 def _lock(path: Path, opened: ExitStack) -> Daemon | None:
-    """Try to lock a lock file or a directory; return None, or the daemon that holds the lock.
+    """Try to lock a lock file or a directory; if another daemon holds it, return that daemon.
 
-    The lock is released when ``opened`` is closed.
+    None means that the caller may proceed. The lock is released when ``opened`` is closed.
     """
     is_file = path.name == LOCK_NAME
     descriptor = _open(path, opened, is_file=is_file)
@@ -219,11 +228,12 @@ def _is_open_to_others(descriptor: int, directory: Path) -> bool:
 
 
 def _daemon_behind(descriptor: int, path: Path) -> Daemon | None:
-    """Return the daemon that has locked a file or directory; None if another user holds the lock.
+    """Return the daemon that holds the flock on a file or directory, if the holder is a daemon.
 
-    The holder may be invisible, because it runs in a container, or because the process that took
-    the lock has exited and a child has inherited it. Such a holder only counts as a daemon if no
-    other user can open the file.
+    A holder counts as a daemon if it runs as root or as the directory's owner. The holder may be
+    invisible, because it runs in a container, or because the process that took the lock has exited
+    and a child has inherited it. Such a holder only counts as a daemon on a lock file that no other
+    user can open. In all other cases the result is None.
     """
     is_file = path.name == LOCK_NAME
     directory = path.parent if is_file else path
@@ -251,9 +261,9 @@ def _holders_of(wanted: os.stat_result) -> list[int]:
 
 
 def _accounts_of(pid: int) -> set[int]:
-    """Return the real, effective and saved user id of a process; -1 if it has ended.
+    """Return the set of a process's real, effective and saved uids; {-1} if it has exited.
 
-    They differ while another user runs a setuid program.
+    All three are needed to recognise an ordinary user who runs a setuid-root program.
     """
     with suppress(OSError):
         for line in Path(f"/proc/{pid}/status").read_text().splitlines():
@@ -349,9 +359,9 @@ def pid_file(path: Path) -> Iterator[Callable[[], None]]:
 def restart_flag(path: Path, gid: int) -> Iterator[None]:
     """Create the restart flag file when the daemon is ready, and rewrite it at a clean stop.
 
-    While the flag file exists, Proxmox's IPC client retries for 10 s instead of failing. A crashed
-    daemon could not create the file, so it exists the whole time. It contains "running" until a
-    clean stop empties it.
+    While the flag file exists, Proxmox's IPC client retries for 10 s instead of failing. The file
+    exists for as long as the daemon runs, so that clients also retry after a crash. It contains
+    "running" until a clean stop empties it.
     """
     _set_flag(path, gid, b"running\n")
     yield

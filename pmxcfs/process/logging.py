@@ -76,9 +76,9 @@ def configure(*, debug: bool, is_foreground: bool = True, is_json: bool = False)
     """Configure the log of this process.
 
     Args:
-        is_foreground: log to standard error only, or directly to the journal if standard error is
-            connected to it. Otherwise log to the journal or syslog, and to standard error while it
-            is open.
+        is_foreground: if true, log only to standard error. If false, log to the systemd journal or
+            syslog as well. In both cases, if standard error is connected to the journal, text lines
+            are sent directly to the journal instead.
         is_json: log a JSON object per line to standard error.
     """
     accepting = logging.getLogger("trio.serve_listeners")
@@ -126,7 +126,8 @@ class _Period:
 class RepeatLimiter(logging.Handler):
     """Rate-limits identical messages, and logs afterwards how many were suppressed.
 
-    Only the message text is compared. Details vary, and some come from other nodes and clients.
+    Messages count as identical regardless of their key=value details, since those vary, and some
+    are supplied by other nodes and clients.
     """
 
     def __init__(
@@ -317,7 +318,11 @@ def to_stream(stream: TextIO, shape: Callable[[logging.LogRecord], str]) -> Writ
 
 
 def to_socket(path: Path, shape: Callable[[logging.LogRecord], Iterable[bytes]]) -> Write:
-    """Return a function that sends datagrams to a socket, whose receiver may restart."""
+    """Return a function that sends a log record to the unix datagram socket at ``path``.
+
+    ``shape`` formats the record. Each record uses a new socket, so that logging continues after
+    journald or syslog is restarted.
+    """
 
     def write(record: logging.LogRecord) -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
@@ -359,7 +364,10 @@ def _facts_of(record: logging.LogRecord) -> dict[str, object]:
 
 
 def _snapshot(fact: object) -> object:
-    """Return a snapshot of a logged value, because the line is only written later."""
+    """Copy a log detail: keep a number or None, and convert anything else to a bounded string.
+
+    Another thread writes the line later, when the original object may have changed.
+    """
     if isinstance(fact, bool | int | float | None):
         return fact
     text = str(fact)

@@ -1,8 +1,8 @@
-"""Recognises a dead mount, and moves away files that the mount would hide.
+"""Detects a mount whose FUSE daemon has exited, and moves away files that a mount would hide.
 
-While no daemon runs, ``/etc/pve`` is an ordinary directory, as repair scripts expect. Files written
-there end up on the host's disk, where the next mount would hide them. So each start moves such
-files away.
+While no daemon runs, ``/etc/pve`` is an ordinary writable directory, which administrators' repair
+scripts rely on. Files written there end up on the host's disk, where the next mount would hide
+them. So each start moves such files away.
 """
 
 import fcntl
@@ -38,7 +38,7 @@ def is_dead(mountpoint: Path) -> bool:
 
 @contextmanager
 def keep_reachable(mountpoint: Path) -> Iterator[Path]:
-    """Yield a path to the underlying directory that stays valid after it is mounted over."""
+    """Yield a path that still leads to the mount point's on-disk directory after mounting."""
     descriptor = os.open(mountpoint, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         yield Path(f"/proc/self/fd/{descriptor}")

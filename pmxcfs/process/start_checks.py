@@ -216,7 +216,10 @@ def _check_directory(directory: Path) -> Iterator[Advice]:
 
 
 def _check_disk(directory: Path) -> Iterator[Advice]:
-    """Yield a problem if the disk is read-only, or has no room for the first database."""
+    """Yield a problem if the directory's disk is read-only, or too full to create config.db.
+
+    A full disk is no problem here if the database already exists.
+    """
     try:
         disk = os.statvfs(directory)
     except OSError:

@@ -2,8 +2,8 @@
 
 The watchdog restarts a daemon that sends no notification for too long. Notifications come from a
 task of the event loop, which also processes all requests and messages. So if the loop hangs, they
-stop. Nothing here waits for the service manager. If its queue is full, the next notification
-repeats the content.
+stop. Sending never blocks: if systemd's socket is full, the notification is dropped. Each
+keep-alive therefore repeats ``READY=1`` and the status text.
 
 Source: sd_notify(3), sd_watchdog_enabled(3).
 """
@@ -19,9 +19,10 @@ PINGS_PER_TIMEOUT = 4
 
 
 class ServiceManager:
-    """The socket of the service manager. ``address`` is empty if we were started without one.
+    """Sends sd_notify messages to systemd, the service manager.
 
-    ``watchdog_s`` is the timeout of its watchdog, or None if that is off.
+    ``address`` is the value of NOTIFY_SOCKET; if it is empty, nothing is sent. ``watchdog_s`` is
+    the timeout of systemd's watchdog, or None if that is off.
     """
 
     def __init__(self, address: str = "", watchdog_s: float | None = None) -> None:
@@ -71,7 +72,10 @@ class ServiceManager:
 
 
 def supervisor(environment: MutableMapping[str, str] = os.environ) -> ServiceManager:
-    """Return the service manager, and hide its variables from child processes."""
+    """Create a ``ServiceManager`` from NOTIFY_SOCKET and the WATCHDOG_* environment variables.
+
+    The variables are removed, so that child processes do not inherit them.
+    """
     address = environment.pop("NOTIFY_SOCKET", "")
     watchdog_us = environment.pop("WATCHDOG_USEC", "")
     watched = environment.pop("WATCHDOG_PID", str(os.getpid()))

@@ -86,7 +86,8 @@ class Schema:
         folder: the subdirectory for such files, below the RRD base directory.
         columns: the names of the data sources, in order.
         counters: the columns for which the rate of change is stored instead of the value.
-        names: how many path components identify one file.
+        names: the number of names in a file's path below ``folder``: 1 for a node or guest, and 2
+            for a storage (node name and storage name).
     """
 
     folder: str
@@ -135,12 +136,13 @@ STORAGE = Schema("pve-storage-9.0", ("total", "used"), frozenset(), names=2)
 
 @value(frozen=True, slots=True)
 class _ValueFormat:
-    """The format of the values that nodes publish under a key prefix.
+    """The layout of the colon-separated metrics samples whose keys have a given prefix.
 
     Attributes:
-        prefix: what the keys begin with; a version may follow before the slash.
-        live: the number of leading fields that only describe the current state, and are not
-            written.
+        prefix: the beginning of the keys, such as ``pve-vm-9.0/``, or ``pve-vm-`` to match any
+            other version.
+        live: the number of fields before the timestamp. They only describe the current state, such
+            as the uptime, and are not written to the RRD file.
         columns: the number of fields after the timestamp.
         may_have_more: whether this is an unknown version, which may have extra columns.
     """
@@ -200,10 +202,11 @@ def archive_update(key: bytes, text: bytes, now_s: int) -> ArchiveUpdate:
 
 
 class RrdFiles:
-    """RRD files below an existing directory; nothing outside it is accessed.
+    """Creates and validates the RRD files below a base directory, which must already exist.
 
-    All methods block on disk I/O. The path of the directory itself may contain symbolic links. The
-    modes of new files and directories follow from the daemon's umask.
+    All methods block on disk I/O. The base directory's own path may contain symbolic links, but
+    links that lead out of it are refused. The modes of new files and directories follow from the
+    daemon's umask.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -215,14 +218,18 @@ class RrdFiles:
         os.environ.pop("RRDCACHED_ADDRESS", None)
 
     def prepare(self, update: ArchiveUpdate, now_s: int) -> Path:
-        """Return the file for an update, and create it if it is missing.
+        """Return the path of the RRD file for a sample, and create the file if it is missing.
 
         A file is validated once, and again if it has been replaced.
 
         Raises:
             DirectoryMissingError: the RRD base directory does not exist.
             NoRoomError: there are too many files, or the disk is nearly full.
-            FileRefusedError: it cannot be created, or something else is in its place.
+            FileRefusedError: the file cannot be created, or is not a matching RRD file.
+
+        Attributes:
+            file is => An existing file's header and column count are checked on first use, and
+                again if the file has been replaced.
         """
         # Use the configured path, not the resolved one: an operator can move the whole directory.
         try:
@@ -237,7 +244,10 @@ class RrdFiles:
         return path
 
     def _check(self, update: ArchiveUpdate, now_s: int) -> Path:
-        """Validate the file as described for ``prepare``, and create it if it is missing."""
+        """Create a sample's RRD file, or check the existing file's header; return its real path.
+
+        This raises the same errors as ``prepare``.
+        """
         if not self._directory.is_dir():
             raise DirectoryMissingError(str(self._directory))
         base = self._directory.resolve()
@@ -316,7 +326,11 @@ def _check_time(stamp: str, now_s: int) -> str:
 
 
 def _check_values(form: _ValueFormat, values: Sequence[str]) -> list[str]:
-    """Return a sample's values for the RRD file's columns; invalid numbers become "unknown"."""
+    """Validate a sample's values, and return those that the RRD file has columns for.
+
+    NaN and infinity become "U" (unknown). Raise ProtocolError for any other invalid value, or for a
+    wrong number of values.
+    """
     if len(values) < form.columns or (len(values) > form.columns and not form.may_have_more):
         raise ProtocolError(f"{len(values)} columns instead of {form.columns}")
     return [

@@ -1,9 +1,9 @@
 """Writes metrics to RRD files in a separate thread, so that a hanging disk delays nothing else.
 
-rrdcached caches values for up to an hour. When it flushes them, it loses all cached values of a
-file that already has a newer one. So a file is only written directly if rrdcached has stopped for
-longer than a restart takes, or was told to flush that file. This module has its own client, because
-that of librrd has no timeouts.
+rrdcached caches values for up to an hour. If a newer value is written directly to a file meanwhile,
+rrdcached loses all its cached values for that file. So a file is only written directly if rrdcached
+has been down for longer than a restart takes, or was told to flush that file. This module has its
+own rrdcached client, because that of librrd has no timeouts.
 
 Source: rrdcached(1), "PROTOCOL".
 """
@@ -49,7 +49,7 @@ class NoResponseError(Exception):
 class Rrdcached:
     """A connection to the Unix socket of rrdcached, which is opened on demand and kept open.
 
-    Sending one value may take ``ANSWER_S_MAX`` in total.
+    Each command times out after ``ANSWER_S_MAX``, including connecting and reading the response.
 
     Attributes:
         answered_s: the monotonic time of its last response.
@@ -63,7 +63,7 @@ class Rrdcached:
         self._rest = b""
 
     def update(self, path: Path, text: str) -> None:
-        """Send a value for an existing file.
+        """Send one sample (``time:value:...``) to rrdcached, for the existing RRD file ``path``.
 
         Raises:
             NotRunningError: rrdcached is not running, and the value was not written.
@@ -96,7 +96,11 @@ class Rrdcached:
         return set(range(len(requests))) - refused
 
     def flush(self, path: Path) -> None:
-        """Make rrdcached write all cached values of a file; raise the same errors as ``update``."""
+        """Make rrdcached write all cached values of a file to disk.
+
+        Raise NotRunningError or NoResponseError as ``update`` does. A refusal is ignored, since
+        rrdcached may not know the file.
+        """
         with suppress(FileRefusedError):  # rrdcached does not know this file
             self._command("FLUSH", str(path))
 
@@ -164,7 +168,7 @@ class Rrdcached:
         return line.decode(errors="replace")
 
     def _within_time(self) -> socket.socket:
-        """Return the connection, with the remaining time as its timeout."""
+        """Return the socket, with its timeout set to the time left for the current command."""
         left_s = self._deadline_s - time.monotonic()
         if left_s <= 0:
             raise TimeoutError("timed out")
@@ -174,7 +178,7 @@ class Rrdcached:
 
 
 def _request(command: str, *words: str) -> bytes:
-    """Return the line for a command; blanks and backslashes in its words are escaped."""
+    """Encode an rrdcached command as one line, escaping spaces and backslashes in its arguments."""
     quoted = (word.replace("\\", "\\\\").replace(" ", "\\ ") for word in words)
     return f"{command} {' '.join(quoted)}\n".encode()
 
@@ -318,7 +322,10 @@ class RrdWriter:
             self.refused += 1
 
     def _hand_over(self, path: Path, text: str) -> None:
-        """Write one value, through rrdcached if possible."""
+        """Write one sample to its RRD file through rrdcached.
+
+        If rrdcached is not running or refuses the file, write the sample directly with librrd.
+        """
         try:
             self._update_cached(path, text)
         except TooOldError:

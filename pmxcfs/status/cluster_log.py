@@ -51,8 +51,8 @@ class ClusterLog:
     """This node's copy of the cluster log.
 
     Args:
-        first_uid: the sequence number of our first entry. It should increase within each second, so
-            that entries after a quick restart differ from those before it.
+        first_uid: the sequence number of this node's first entry. The daemon derives it from the
+            clock's microseconds, so that a restart within the same second does not reuse numbers.
 
     Attributes:
         revision: increases with every change of the log.
@@ -123,7 +123,11 @@ class ClusterLog:
         return bytes(self._ring)
 
     def merge(self, states: Mapping[Member, bytes], me: Member | None) -> None:
-        """Merge the logs that all other members have sent, in the order of the members."""
+        """Replace this log with the merged logs of all members, during a synchronisation.
+
+        ``states`` has the ring buffer that each member has sent. For the local member ``me``, the
+        current log is used instead.
+        """
         own = bytes(self._ring)
         senders = {own if member == me else ring: member for member, ring in states.items()}
         logs = [_log_of(member, ring) for ring, member in senders.items()]  # most are identical
@@ -166,7 +170,7 @@ class ClusterLog:
         self._latest_s[entry.node_digest] = max(known_s, entry.time_s)
 
     def _latest_believed_s(self, node_digest: int) -> int:
-        """Return the latest timestamp that is plausible for a log entry of this node.
+        """Return the latest plausible timestamp for a log entry of the node with this name hash.
 
         A later timestamp means that the node's clock is far ahead. The limit is based on both the
         local clock and the entries of the other nodes, because the local clock may be behind after
@@ -189,7 +193,8 @@ def _log_of(member: Member, ring: bytes) -> list[LogEntry]:
 def _newest_of(logs: Sequence[list[LogEntry]], latest_s: Mapping[int, int]) -> list[LogEntry]:
     """Merge several logs, each newest first; return the newest entries that fit into a ring buffer.
 
-    Entries dated after their node's ``latest_s`` are only included if room remains.
+    ``latest_s`` is the latest plausible timestamp for each node, by the hash of its name. Entries
+    with a later timestamp are only included if room remains.
     """
     merged: dict[Key, LogEntry] = {}
     size = 0

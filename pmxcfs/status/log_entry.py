@@ -67,7 +67,7 @@ class LogEntry:
 
     @property
     def key(self) -> Key:
-        """The key that identifies this entry."""
+        """The tuple that identifies this entry: its time, node name hash, and sequence number."""
         return self.time_s, self.node_digest, self.uid
 
     @property
@@ -102,7 +102,7 @@ def new_entry(
     tag: bytes,
     text: bytes,
 ) -> LogEntry:
-    """Create an entry for a client on this node; long texts are truncated."""
+    """Create a cluster log entry for a message logged on this node; long strings are truncated."""
     names = [name.partition(b"\0")[0][: _NAME_BYTES_MAX - 1] for name in (node, ident, tag)]
     place_of_message = _HEADER.size + sum(len(name) + 1 for name in names)
     return LogEntry(
@@ -145,7 +145,7 @@ def size_at(data: bytes, place: int) -> int:
 
 
 def digest(name: bytes) -> int:
-    """Return the 64-bit FNV-1a hash of a name and its terminating NUL, limited to 255 bytes."""
+    """Return the 64-bit FNV-1a hash of the first 255 bytes of a name, including its final NUL."""
     value = _FNV_BASIS
     for byte in (name.partition(b"\0")[0] + b"\0")[:_NAME_BYTES_MAX]:
         value = ((value ^ byte) * _FNV_PRIME) & _U64
@@ -168,14 +168,14 @@ def _strings(data: bytes, lengths: Iterable[int]) -> tuple[bytes, bytes, bytes, 
 def escape_message(text: bytes, limit: int) -> bytes:
     """Return a message in the escaped form that the log uses.
 
-    Quotes and everything outside printable ASCII are escaped, backslashes are not. Characters that
-    need five hex digits are left out. Text that is not UTF-8 is taken byte by byte.
+    Quotes and everything outside printable ASCII are escaped, backslashes are not. Characters above
+    U+FFFF are left out. If the text is not valid UTF-8, each non-ASCII byte becomes "?".
 
     Args:
         text: the client's message; it ends at its first NUL.
-        limit: the length after which no further character is added. In the C daemon, the last
-            character can make the entry too long for other members. Here such a character is
-            omitted.
+        limit: the length of the result at which no further character is added. The last escape
+            sequence may exceed it by ``OVERHANG_MAX`` bytes. A longer one is omitted, because other
+            nodes would reject the entry as too long (which happens with the C daemon).
     """
     text = text.partition(b"\0")[0]
     try:

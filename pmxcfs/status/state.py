@@ -46,7 +46,7 @@ class ClusterInfo:
     """The cluster according to corosync's configuration map.
 
     Attributes:
-        config_version: counts the edits of the configuration.
+        config_version: the ``config_version`` of the corosync.conf that corosync is running.
         other_votes: the expected votes that belong to no node, such as a quorum device's.
         ring_s: how long corosync takes to detect a dead node and form a new ring without it. No
             messages are delivered meanwhile.
@@ -176,7 +176,11 @@ class ClusterStatus:
         return [Update(key, value.data) for key, value in self.own_values.values.items()]
 
     def is_sent_at_sync(self, update: Update) -> bool:
-        """Whether the next synchronisation will send this value anyway."""
+        """Whether this update's key is among those that the node resends at each synchronisation.
+
+        That is true for the node's IP address and its stored key-value pairs, but not for metrics
+        or for removed keys.
+        """
         return update.key == IP_KEY or update.key in self.own_values.values
 
     def own_address(self) -> Update | None:
@@ -205,10 +209,11 @@ class ClusterStatus:
 
 
 class ClusterMembers:
-    """The configured nodes, and which of them are online, with a counter of changes.
+    """The configured nodes, their IP addresses, and which of them are online.
 
-    If the connection to the group is lost, nodes still count as online until the next configuration
-    change. Addresses are kept by name, even of nodes that are gone.
+    ``version`` is incremented when any of these changes. If this daemon loses its connection to the
+    status process group, nodes still count as online until the next membership change is reported.
+    Addresses are stored by node name, and remain after a node is removed.
 
     Source: docs/protocol/status.md, "Status texts".
     """

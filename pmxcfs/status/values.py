@@ -40,7 +40,7 @@ class LimitExceededError(ProtocolError):
 
 @value(frozen=True, slots=True)
 class Value:
-    """A published value, with the number of times that it was replaced."""
+    """The value of a published key-value pair. ``version`` counts how often it was overwritten."""
 
     data: bytes
     version: int
@@ -55,10 +55,13 @@ class Table:
         self._size_bytes = 0
 
     def set(self, key: bytes, data: bytes) -> None:
-        """Set a value; an empty one removes the key. An unchanged value also gets a new version.
+        """Set a key's value, or remove the key if ``data`` is empty.
+
+        The value's version is incremented even if the data is the same as before.
 
         Raises:
-            LimitExceededError: the values would exceed a limit with this one.
+            LimitExceededError: the table would exceed its limit on the number of keys or total
+                size.
         """
         before = self.values.get(key)
         size_bytes = self._size_bytes + (len(key) + len(data) if data else 0)
@@ -169,7 +172,9 @@ def decode_ip(value: bytes) -> bytes:
 
 
 def decode_update(payload: bytes) -> Update:
-    """Decode an update. The bytes after the key are random, as the C daemon does not clear them.
+    """Decode a status message with a key-value update: a 256-byte key field, then the value.
+
+    The bytes after the key's NUL are ignored, because the C daemon leaves them uninitialised.
 
     Raises:
         ProtocolError: the payload is too short, or its key is not NUL-terminated.
