@@ -266,8 +266,9 @@ def _accounts_of(pid: int) -> set[int]:
     All three are needed to recognise an ordinary user who runs a setuid-root program.
     """
     with suppress(OSError):
-        for line in Path(f"/proc/{pid}/status").read_text().splitlines():
-            if line.startswith("Uid:"):
+        # A process chooses its own name, which may be any bytes.
+        for line in Path(f"/proc/{pid}/status").read_bytes().split(b"\n"):
+            if line.startswith(b"Uid:"):
                 return {int(word) for word in line.split()[1:4]}
     return {-1}
 

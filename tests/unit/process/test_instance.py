@@ -63,6 +63,7 @@ def locked_by_a_stranger(path, *, is_orphan=False):
     descriptor = os.open(path, os.O_RDONLY)
     readable, writable = os.pipe()
     if not (child := os.fork()):
+        Path("/proc/self/comm").write_bytes(b"not UTF-8: \xff")
         os.setresuid(65534, 65534, 65534)
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         if not is_orphan or not os.fork():
