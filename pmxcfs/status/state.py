@@ -148,8 +148,10 @@ class ClusterStatus:
             return True
         if name is not None:
             self._receive(node_id, name, update)
-        elif len(self._early.setdefault(node_id, {})) < EARLY_KEYS_MAX:
-            self._early[node_id][update.key] = update
+            return False
+        early = self._early.setdefault(node_id, {})
+        if update.key in early or len(early) < EARLY_KEYS_MAX:
+            early[update.key] = update
         return False
 
     def publish(self, key: bytes, value: bytes, now_s: int) -> Update:

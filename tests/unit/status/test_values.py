@@ -6,7 +6,7 @@ import pytest
 
 from pmxcfs.errors import OperationError, ProtocolError
 from pmxcfs.ids import NodeId
-from pmxcfs.status.state import ClusterInfo, ClusterNode, ClusterStatus
+from pmxcfs.status.state import EARLY_KEYS_MAX, ClusterInfo, ClusterNode, ClusterStatus
 from pmxcfs.status.values import (
     KEYS_MAX,
     TABLE_BYTES_MAX,
@@ -65,6 +65,16 @@ def test_values_received_before_the_node_is_configured_are_kept(status):
     status.learn_nodes(cluster(ONE, TWO, THREE))
     assert status.membership.ip_of("node3") == b"10.0.0.3"
     assert status.values.get(THREE) is not None
+
+
+def test_full_buffer_of_an_unconfigured_node_still_takes_newer_values(status):
+    status.learn_online({ONE, THREE})
+    status.receive(THREE, Update(b"nodeip", b"10.0.0.9\0"), NOW_S)
+    for number in range(EARLY_KEYS_MAX):
+        status.receive(THREE, Update(b"kv/%d" % number, b"a"), NOW_S)
+    status.receive(THREE, Update(b"nodeip", b"10.0.0.3\0"), NOW_S)
+    status.learn_nodes(cluster(ONE, TWO, THREE))
+    assert status.membership.ip_of("node3") == b"10.0.0.3"
 
 
 def test_values_of_an_unknown_node_are_dropped_when_it_leaves(status):
