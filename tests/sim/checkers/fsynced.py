@@ -39,6 +39,8 @@ class FsyncedSurvives(Checker):
         """A caller is told that its fsync succeeded."""
         if fsync.guarantee is not Guarantee.MAJORITY:
             return
+        if fsync.state.version == 1:  # a new database, which has no change to make durable
+            return
         promise = _Promise(fsync)
         for node_id, state in self._overruled:
             if self._lineage.includes(state, fsync.state):
