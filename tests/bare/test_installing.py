@@ -62,8 +62,8 @@ def test_make_install_runs_and_uninstall_keeps_only_the_data(machine):
     for command in installation:
         machine.run(command)
     assert_stores_a_file(machine, "systemctl restart pve-cluster")
-    # As an earlier release left it. The machine has no chattr.
-    machine.run("systemctl stop pve-cluster")
+    # An earlier release left it immutable. A minimal Debian 12 has chattr, but 13 does not.
+    machine.run("systemctl stop pve-cluster && rm -f /usr/bin/chattr")
     subprocess.run(["chattr", "+i", machine.path("/etc/pve")], check=True)
     (command,) = removal
     assert "still immutable: install e2fsprogs" in machine.run(command)
