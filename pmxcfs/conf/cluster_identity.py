@@ -38,7 +38,7 @@ class Cluster:
 
     @property
     def identities(self) -> frozenset[tuple[str, int, str]]:
-        """The name, id and first address of each host. Votes do not identify a host."""
+        """The name, id and first address of each host, without its ``quorum_votes``."""
         return frozenset((host.name, host.node_id, host.address) for host in self.hosts)
 
     @property

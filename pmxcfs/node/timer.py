@@ -67,7 +67,7 @@ class Ticker:
         self._is_waiting = trio.Event()
 
     def speed_up(self) -> None:
-        """Switch to one tick per second, because a timeout may have started; never blocks."""
+        """Leave the slow idle rate, so that a new timeout is checked each second; never blocks."""
         self._is_waiting.set()
 
     async def run(self) -> None:

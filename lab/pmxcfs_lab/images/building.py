@@ -98,7 +98,7 @@ def build(folder: Path, recipe: Recipe, log: Path, say: Say) -> None:
         Path(scratch).chmod(0o755)  # apt reads as the user _apt
         _run(_mmdebstrap(folder, recipe, Path(scratch)), log, say)
     if not os.path.lexists(folder / "usr/bin/pmxcfs"):
-        say("installing the pmxcfs of this Python environment")
+        say("installing pmxcfs into the image, from this Python environment")
         _run(["chroot", str(folder), "sh", "-ec", own_package.stage(folder)], log, say)
     _run(["chroot", str(folder), "sh", "-ec", FINISH], log, say)
 

@@ -18,7 +18,7 @@ from pmxcfs_lab.record import STATE_ROOT, Layout
 
 
 def missing(image: str, options: Options) -> Iterator[tuple[str, str]]:
-    """Yield the prerequisites for booting that the image or the host lacks; see `Nodes.missing`."""
+    """Yield what the image or the host lacks to boot a machine; see `Nodes.missing`."""
     if _cgroups() is None:
         yield "cgroup2", "mount the cgroup2 file system on /sys/fs/cgroup"
     state = STATE_ROOT if STATE_ROOT.exists() else STATE_ROOT.parent

@@ -85,7 +85,10 @@ class Note:
 
 
 def note_of(kept: Path) -> Note | None:
-    """Return a kept tree's metadata; None if it is unreadable or absent (earlier releases)."""
+    """Return the metadata of a kept tree (a diverged tree that was saved for merging).
+
+    The result is None if the metadata is unreadable, or if an earlier release has written none.
+    """
     try:
         found = json.loads(_beside(kept, NOTE).read_bytes())
         return Note(**{**found, "winner_ids": tuple(found["winner_ids"])})

@@ -289,7 +289,9 @@ def _apply(before: str, after: str, review: Review, request: Request, file: Path
                 f"this configuration may stop the cluster. To use it anyway: {command} --force"
             )
         if (review.doubts or review.restarts) and not is_agreed:
-            raise CommandError(f"there are warnings. To use it anyway: {command} --yes")
+            raise CommandError(
+                f"this configuration has warnings. To use it anyway: {command} --yes"
+            )
         out.print("The configuration can be used. Nothing was changed, as this is a dry run.")
         return
     if _is_unchanged(before, after):
@@ -297,7 +299,9 @@ def _apply(before: str, after: str, review: Review, request: Request, file: Path
         return
     if review.dangers and not request.is_forced:
         if request.is_agreed or not host.ask_yes_no("This may stop the cluster. Use it anyway?"):
-            raise CommandError(f"nothing was changed. To use it anyway: {command} --force")
+            raise CommandError(
+                f"nothing was changed. To use the new configuration anyway: {command} --force"
+            )
     elif review.doubts or review.restarts:
         host.require_confirmation(
             "Use this configuration?", is_agreed=is_agreed, override=f"{command} --yes"
