@@ -48,7 +48,8 @@ def test_plugin_installed_by_pip_runs_the_readme_test(machine, source):
             machine.run("/opt/venv/bin/pip wheel --no-deps -w /root .")
             (wheel,) = machine.path("/root").glob("pmxcfs-*.whl")
             install = install.replace("pmxcfs-VERSION.whl", wheel.name)
-        machine.run(install.replace("git+URL", f"git+file://{CLONE}"), cwd="/root")
+        # Debian 12's pip refuses a URL without a host.
+        machine.run(install.replace("git+URL", f"git+file://localhost{CLONE}"), cwd="/root")
     machine.run(f"cp -r examples/config-backup /root/project && rm -rf {CLONE}")
     test = blocks("README.md", "Test your own tools on a cluster that breaks")[0]
     machine.path("/root/project/test_readme.py").write_text(test)
