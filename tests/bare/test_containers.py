@@ -45,7 +45,7 @@ def test_docker_compose_starts_a_cluster_on_the_hosts_engine(boot, release):
     lab = f"{CLONE}/lab"
     try:
         machine.run(start)
-        machine.until(look, lab)
+        machine.until(f"script -qec {shlex.quote(look)} /dev/null", lab)  # it needs a terminal
         assert_replicates(lambda command: machine.until(command, lab), f"{compose} exec -T {{}}")
     finally:
         machine.run(f"{compose} down", lab)
