@@ -8,12 +8,14 @@ them. So each start moves such files away.
 import fcntl
 import os
 import shutil
+import signal
+import stat
 import struct
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from errno import ECONNABORTED, ENOTCONN, EPERM
+from contextlib import contextmanager, suppress
+from errno import EAGAIN, EBUSY, ECONNABORTED, ENOTCONN, EPERM, EXDEV
 from pathlib import Path
 
 from pmxcfs.log import get_logger
@@ -82,27 +84,78 @@ def _make_mutable(directory: Path) -> None:
 
 
 def _move_aside(below: Path, names: Sequence[str], mountpoint: Path, into: Path) -> None:
+    date = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    errors: dict[str, OSError] = {}
     try:
-        date = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        kept = tempfile.mkdtemp(prefix=f"{FOUND_PREFIX}{date}-", dir=into)
-        for name in names:
-            shutil.move(below / name, kept)
+        kept = Path(tempfile.mkdtemp(prefix=f"{FOUND_PREFIX}{date}-", dir=into))
     except OSError as error:
+        errors = dict.fromkeys(names, error)
+    else:
+        for name in names:
+            try:
+                _move(below / name, kept / name)
+            except OSError as error:
+                errors[name] = error
+        with suppress(OSError):
+            kept.rmdir()  # if it is empty
+    if errors:
         log.warning(
             "files were written while nothing was mounted, and cannot be moved out of the mount "
-            "point: they stay hidden below the mount",
+            "point: they stay hidden below the mount until the next start",
             mountpoint=mountpoint,
-            files=abbreviate_names(names),
-            error=str(error),
+            files=abbreviate_names(list(errors)),
+            error=str(next(iter(errors.values()))),
         )
+    if moved := [name for name in names if name not in errors]:
+        log.warning(
+            "files were written while nothing was mounted: moved them out of the mount point. "
+            "Copy the files that you need back into the mounted file system",
+            mountpoint=mountpoint,
+            files=abbreviate_names(moved),
+            kept=str(kept),
+        )
+
+
+def _move(source: Path, target: Path) -> None:
+    """Move a file or directory of any type, also to another file system."""
+    try:
+        source.rename(target)
+    except OSError as error:
+        if error.errno != EXDEV:
+            raise
+        _move_by_copying(source, target)
+
+
+def _move_by_copying(source: Path, target: Path) -> None:
+    """Copy and remove a file. One that is being written stays, or later writes would be lost."""
+    found = source.lstat()
+    if stat.S_ISDIR(found.st_mode):
+        target.mkdir(stat.S_IMODE(found.st_mode))
+        for child in list(source.iterdir()):
+            with suppress(OSError):  # the file stays, and rmdir reports that
+                _move(child, target / child.name)
+        source.rmdir()
         return
-    log.warning(
-        "files were written while nothing was mounted: moved them out of the mount point. "
-        "Copy the files that you need back into the mounted file system",
-        mountpoint=mountpoint,
-        files=abbreviate_names(names),
-        kept=kept,
-    )
+    is_open = stat.S_ISREG(found.st_mode) and _is_open_for_writing(source)
+    if stat.S_ISREG(found.st_mode) or stat.S_ISLNK(found.st_mode):
+        shutil.copy2(source, target, follow_symlinks=False)
+    else:
+        os.mknod(target, found.st_mode, found.st_rdev)
+    if is_open:
+        raise OSError(EBUSY, "a program still has it open for writing", source.name)
+    source.unlink()
+
+
+def _is_open_for_writing(path: Path) -> bool:
+    """Whether any process has a file open for writing. The kernel then refuses a read lease."""
+    with path.open("rb") as file:
+        # Another open would break the lease with SIGIO, which ends a process. SIGURG is ignored.
+        fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)
+        try:
+            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        except OSError as error:
+            return error.errno == EAGAIN
+    return False
 
 
 def abbreviate_names(names: Sequence[str], at_most: int = NAMES_SHOWN_MAX) -> str:
