@@ -28,6 +28,8 @@ _HOLDERS: Final = (
     (r"/lxc\.payload\.([^/]+)", "container {}", "lxc-stop --reboot --name {}"),
     (r"/docker[-/]([0-9a-f]{12})", "container {}", "docker restart {}"),
     (r"/libpod-([0-9a-f]{12})", "container {}", "podman restart {}"),
+    (r"/systemd-nspawn@([^/]+)\.service", "container {}", "machinectl reboot {}"),
+    (r"/machine-([^/]+)\.scope", "container {}", 'machinectl reboot "$(systemd-escape -u {})"'),
     (r"/system\.slice/(?:[^/]+\.slice/)*([^/]+\.service)", "{}", "systemctl restart {}"),
 )
 """A cgroup pattern, the name of the matching service or container, and its restart command."""
