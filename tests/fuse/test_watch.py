@@ -100,6 +100,15 @@ def test_a_failed_command_gets_its_paths_again(running, watch):
     watching.wait_for("a=1")
     (running.mountpoint / "dir/b").write_text("2")
     watching.wait_for("a=1", "a=1 b=2")
+    (running.mountpoint / "dir/b").unlink()  # the failed run may have acted on it
+    watching.wait_for("a=1", "a=1 b=2", "a=1 b=")
+
+
+def test_a_file_whose_name_is_not_utf_8_is_watched(running, watch):
+    watching = watch("dir", "--run", "sed", "s|.*/||")
+    watching.wait_for("a")
+    (running.mountpoint / "dir/bad\udcff").write_text("2")
+    watching.wait_for("a", "bad\\xff")
 
 
 def test_a_command_that_rewrites_its_file_runs_once_more_and_then_stops(running, watch):

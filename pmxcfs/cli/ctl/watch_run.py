@@ -36,6 +36,9 @@ STATUS_FILES: Final = (b".version", b".members", b".vmlist", b".clusterlog", b".
 
 EMPTY: Final = hashlib.sha256().digest()
 
+_REPLACEMENT: Final = "\N{REPLACEMENT CHARACTER}".encode()
+"""Events have this in place of bytes that are not UTF-8, so the file's real name is unknown."""
+
 Checksums = dict[bytes, bytes | None]
 """The checksums of files by their paths in the tree. None stands for a file that is absent."""
 
@@ -163,7 +166,9 @@ class PendingChanges:
         change = event.get("change")
         if change is not None and not change["is_sync"]:
             paths = [os.fsencode(path) for path in (change["path"], change["target"]) if path]
-            if watched := list(filter(self._files.includes, paths)):
+            if any(_REPLACEMENT in path for path in paths):
+                self.add(None)
+            elif watched := list(filter(self._files.includes, paths)):
                 self.add(watched)
             return
         if event is DISCONNECTED:
@@ -180,18 +185,18 @@ def run_on_changes(
     files = WatchedFiles(scopes, mountpoint)
     pending = PendingChanges(events, files)
     known: dict[bytes, bytes] = {}
-    unhandled: Checksums = {}  # checksums at the last successful run, of files changed since
+    unhandled: set[bytes] = set()  # the files that have changed since the last successful run
     must_run = True
     while True:
         changes = _next_changes(files, pending, known)
+        unhandled.update(changes)
         for path, checksum in changes.items():
-            unhandled.setdefault(path, known.pop(path, None))
-            if checksum is not None:
+            if checksum is None:
+                del known[path]
+            else:
                 known[path] = checksum
-        if changes or must_run:
-            paths = sorted(path for path, old in unhandled.items() if known.get(path) != old)
-            if _run(command, map(files.absolute, paths)):
-                unhandled.clear()
+        if (changes or must_run) and _run(command, map(files.absolute, sorted(unhandled))):
+            unhandled.clear()
         # The command may have read a file that was changed and changed back while it ran. So it
         # runs again, but only once: it may be the command itself that rewrites the file.
         must_run = bool(changes) and not pending.is_empty
