@@ -56,11 +56,11 @@ ENGINE := $(if $(filter docker,$(PROVIDER)),ci/docker.sh)
 LAB_SETUP := $(if $(PROVIDER)$(filter 1 on,$(QDEVICE)),setup,lab-setup)
 
 # All targets that `make help` lists are phony.
-.PHONY: lab-setup $(shell sed -n 's/^\([a-z0-9-]*\):.*\#\#.*/\1/p' $(firstword $(MAKEFILE_LIST)))
+.PHONY: lab-setup lab-provider $(shell sed -n 's/^\([a-z0-9-]*\):.*\#\#.*/\1/p' $(firstword $(MAKEFILE_LIST)))
 
 ### Everyday
 
-lab-up: $(LAB_SETUP) ## start a cluster: NODES=3 (1 to 32), LAB=name for a second lab, CRYPTO=on TOKEN=1000 LINKS=2 QDEVICE=1 SWITCH=1 DISK=1 FOLDERS=1, IMAGE=debian or a root directory for whole machines, PROVIDER=docker or vagrant
+lab-up: lab-provider $(LAB_SETUP) ## start a cluster: NODES=3 (1 to 32), LAB=name for a second lab, CRYPTO=on TOKEN=1000 LINKS=2 QDEVICE=1 SWITCH=1 DISK=1 FOLDERS=1, IMAGE=debian or a root directory for whole machines, PROVIDER=docker or vagrant
 	@$(if $(filter debian,$(IMAGE)),$(BIN)/pmxcfs-lab images | grep '^debian:' >/dev/null || $(MAKE) lab-image)
 	@$(if $(ENGINE),$(ENGINE) start)
 	@$(PMXCFS_LAB) up --nodes $(NODES) $(LAB_OPTIONS)
@@ -120,6 +120,12 @@ engine: ## install and start Docker, for PROVIDER=docker
 engine-stop: ## stop Docker, if this checkout started it and no container is running
 	@ci/docker.sh stop
 
+# Fail before the setup, which takes minutes.
+lab-provider:
+	@case "$$PROVIDER" in '' | namespaces | docker) ;; \
+	    vagrant) command -v vagrant >/dev/null || { echo 'Vagrant is not installed: see docs/vagrant.md.' >&2; exit 1; } ;; \
+	    *) echo "There is no provider \"$$PROVIDER\": use namespaces, docker or vagrant. For Podman see docs/lab.md." >&2; exit 1 ;; esac
+
 lab-setup:
 	@ci/setup.sh lab
 
@@ -148,6 +154,8 @@ lock: ## pin all Python packages with hashes, within the ranges of pyproject.tom
 	@ci/lock.sh
 
 clean: ## remove .venv, build and all caches
+	@for lab in $$($(BIN)/pmxcfs-lab list 2>/dev/null); do \
+	    echo "The lab \"$$lab\" is not removed. To remove it: make lab-down LAB=$$lab" >&2; done
 	@rm -rf .venv build *.egg-info .hypothesis .mypy_cache .pytest_cache .ruff_cache .import_linter_cache
 	@rm -f pmxcfs/_{corosync,libfuse}*.so pmxcfs/_{corosync,libfuse}.c pmxcfs/_{corosync,libfuse}*.o
 	@find pmxcfs lab tests bench -name __pycache__ -type d -prune -exec rm -rf {} +

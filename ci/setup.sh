@@ -166,7 +166,7 @@ choose_python() {
 }
 
 check_python() {
-    command -v "$PYTHON" >/dev/null || fail "$PYTHON was not found." "Choose one: PYTHON=python3.12 make setup"
+    command -v "$PYTHON" >/dev/null || fail "$PYTHON was not found." "Install Python 3.11 or later (Debian: python3-venv), or choose one: PYTHON=python3.12 make setup"
     case $(python_version "$PYTHON") in
     3.11 | 3.12 | 3.13 | 3.14) ;;
     *) fail "$PYTHON is Python $(python_version "$PYTHON"); 3.11 to 3.14 is needed." \

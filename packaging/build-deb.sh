@@ -102,7 +102,7 @@ if [ -n "${DEB_SOURCE:-}" ]; then
     build_in "$DEB_SOURCE"
     exit
 fi
-SOURCE_DATE_EPOCH=$(git log -1 --format=%at) || fail "the package is built from the last commit: install git, and run this in a clone"
+SOURCE_DATE_EPOCH=$(git log -1 --format=%at) || fail "the package is built from the last commit: install git, and run this in a clone that git accepts"
 VERSION=$(packaging/version.sh "$NUMBER")  # determined now, as there may be commits during the build
 readonly VERSION
 mkdir -p "$OUT"

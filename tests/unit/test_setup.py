@@ -33,3 +33,11 @@ def test_missing_libraries_are_reported_with_the_install_command():
 
 def test_missing_compiler_is_reported():
     assert "apt-get install gcc libc6-dev\n" in words_with(CC="no-such-compiler -pthread")
+
+
+def test_unknown_provider_is_refused_before_anything_is_installed(tmp_path):
+
+    command = ["make", "-f", ROOT / "Makefile", "lab-up", "PROVIDER=podman"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert 'There is no provider "podman"' in done.stderr
+    assert "setup.sh" not in done.stderr
