@@ -213,7 +213,9 @@ def _parse_leniently(
     arguments: list[str], ignored: list[str]
 ) -> tuple[argparse.Namespace, list[str]]:
     """Parse the arguments, skip options with invalid values, and add the reasons to ``ignored``."""
-    parser, words = command_line(), list(arguments)
+    # Newer versions of argparse would apply the known half of "-lx", and so start in local mode.
+    ignored += [f"unknown argument {word}" for word in arguments if _has_unknown_letter(word)]
+    parser, words = command_line(), [word for word in arguments if not _has_unknown_letter(word)]
     parser.exit_on_error = False
     while True:
         try:
@@ -225,6 +227,12 @@ def _parse_leniently(
             option = words.pop(at)
             if "=" not in option and at < len(words) and not words[at].startswith("-"):
                 del words[at]  # its value
+
+
+def _has_unknown_letter(word: str) -> bool:
+    """Whether a word begins with a short flag, and continues with a letter that is not one."""
+    flags = {short for short, _, _ in _FLAGS}
+    return word[:2] in flags and any(f"-{letter}" not in flags for letter in word[2:])
 
 
 def _name_in(word: str) -> str:

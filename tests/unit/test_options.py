@@ -65,7 +65,7 @@ def test_usage_error_has_an_exit_status_distinct_from_crashes(arguments, status,
         (["--fuse-binding=of-another-release"], "--fuse-binding"),
         (["--state-dir"], "--state-dir"),
         (["--local=no"], "--local"),
-        (["-lx"], "--local"),
+        (["-lx"], "-lx"),
         (["stray"], "stray"),
     ],
 )
