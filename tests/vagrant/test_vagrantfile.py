@@ -11,7 +11,7 @@ import pytest
 pytestmark = pytest.mark.needs("root", "libvirt")
 
 CHECKOUT = Path(__file__).parents[2]
-WRITE = "until echo hello | sudo tee /etc/pve/greeting; do sleep 1; done"
+WRITE = "until echo hello | sudo tee /etc/pve/greeting >/dev/null; do sleep 1; done"
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ def test_vagrant_up_in_a_new_clone_makes_a_cluster_and_destroy_removes_it(clone)
         vagrant("up", NODES="2")  # a second call of the builder would fail
         look = "sudo systemctl is-active corosync pve-cluster; ls -d /vagrant /srv/*/*/*"
         said = vagrant("ssh", "node1", "-c", f"timeout 600 sh -c '{WRITE}'; {look}; true")
-        assert said.split() == ["hello", "active", "active", "/srv/pmxcfs/lab/pmxcfs_lab"]
+        assert said.split() == ["active", "active", "/srv/pmxcfs/lab/pmxcfs_lab"]
         assert vagrant("ssh", "node2", "-c", "sudo cat /etc/pve/greeting").split() == ["hello"]
     finally:
         vagrant("destroy", "--force")
