@@ -6,6 +6,7 @@ tree be kept. The same seed gives the same run. See ``tests.sim.soak``.
 
 import random
 import sys
+from collections import Counter
 
 from tests.sim.checkers.checker import Checker
 from tests.sim.soak import live, mending, run_worlds
@@ -31,17 +32,36 @@ WEIGHTS = {
 
 
 class RestartsLoseNothing(Checker):
-    """A synchronisation only replaces a tree with a descendant of it, and keeps no tree."""
+    """A synchronisation only replaces a tree with a descendant of it, and keeps no tree.
+
+    There is one exception, which docs/guarantees.md lists. A process that dies between storing a
+    copy and storing its lineage cannot show that it has the others' changes, so they keep a tree.
+    """
 
     def __init__(self, lineage):
         self._lineage = lineage
+        self._replaced = {}
+        self._without_lineage = set()
+        self._kept = Counter()
+
+    def on_stopped(self, node):
+        before = self._replaced.pop(node.node_id, None)
+        if before is not None and node.saved_state() != before:
+            self._without_lineage.add(node.node_id)
+
+    def forget(self):
+        """Reset the checker once all nodes are in the same state."""
+        self._without_lineage.clear()
 
     def on_replaced(self, node, before, after):
+        self._replaced[node.node_id] = before
         if not self._lineage.includes(after, before):
             self.refuse(f"node {node.node_id} loses {before} to {after}")
 
     def on_committed(self, node):
-        if node.kept:
+        self._replaced.pop(node.node_id, None)
+        has_kept, self._kept[node.node_id] = node.kept > self._kept[node.node_id], node.kept
+        if has_kept and not node.last_loss.winners <= self._without_lineage:
             self.refuse(f"node {node.node_id} keeps a tree, although nothing was lost")
 
 
