@@ -49,10 +49,6 @@ class RestartsLoseNothing(Checker):
         if before is not None and node.saved_state() != before:
             self._without_lineage.add(node.node_id)
 
-    def forget(self):
-        """Reset the checker once all nodes are in the same state."""
-        self._without_lineage.clear()
-
     def on_replaced(self, node, before, after):
         self._replaced[node.node_id] = before
         if not self._lineage.includes(after, before):
