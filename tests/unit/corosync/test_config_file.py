@@ -383,7 +383,7 @@ async def test_configuration_is_not_installed_while_the_host_lacks_a_prerequisit
 async def test_configuration_is_installed_once_the_host_has_the_authkey(
     host_path, tmp_path, monkeypatch, publisher
 ):
-    monkeypatch.setattr(host_config, "RECHECK_PERIOD_S", 0.01)
+    monkeypatch.setattr(host_config, "RECHECK_PERIOD_S", 0.2)  # `publish` needs an idle moment
     host_path.write_bytes(conf(1))
     text = conf(2, "totem {\n  secauth: on\n}")
     await publish(publisher, text)
