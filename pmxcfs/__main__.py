@@ -23,9 +23,9 @@ def main() -> NoReturn:
 
     Without --foreground, the parent process exits as soon as the daemon is ready.
     """
-    boost.begin_start()  # the installed command has done so before its imports
+    boost.begin_start()  # the installed command has already called this, before its imports
     options = parse(sys.argv[1:], is_service="NOTIFY_SOCKET" in os.environ)
-    notify_ready = _nothing if options.is_foreground else detach()
+    notify_ready = _do_nothing if options.is_foreground else detach()
     try:
         status = _run(options, notify_ready)
     except Exception as error:  # such as no memory for an import; a restart may succeed
@@ -114,7 +114,7 @@ def detach() -> Callable[[], None]:
     return ready
 
 
-def _nothing() -> None:
+def _do_nothing() -> None:
     """Do nothing: the "ready" callback in the foreground, where no parent process is waiting."""
 
 

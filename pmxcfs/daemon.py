@@ -44,7 +44,7 @@ from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.kept_trees import run_kept_trees
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.storage_lifecycle import OpenStorage, open_storage, run_storage
-from pmxcfs.node.timer import count_repetitions, now_s, steady_s
+from pmxcfs.node.timer import now_s, report_suppressed_logs, steady_s
 from pmxcfs.options import MOUNTPOINT, Options
 from pmxcfs.process import boost, instance, start_checks, systemd
 from pmxcfs.process.instance import StartError
@@ -83,7 +83,7 @@ def run(options: Options, ready: Callable[[], None]) -> ExitStatus:
         gid = start_checks.group_id()
         os.umask(0o027)
         instance.prepare_directories(options, gid)
-        # The PID file is removed last, since others may then copy the database.
+        # The PID file is removed last, since other programs may then copy the database.
         with instance.claim_directories(options), instance.pid_file(options.pid_file) as write_pid:
             instance.make_files_private(options.state_dir)
             start_checks.raise_first(start_checks.check_mount(options.mountpoint, options.pid_file))
@@ -94,11 +94,11 @@ def run(options: Options, ready: Callable[[], None]) -> ExitStatus:
 
             event_loop.run(_build_and_serve, options, gid, supervisor, on_ready)
     except* (StartError, StorageError, MountError) as group:
-        failures += _leaves(group)
+        failures += _leaf_exceptions(group)
         for failure in failures:
             log.critical(str(failure))
     except* Exception as group:
-        failures += _leaves(group)
+        failures += _leaf_exceptions(group)
         if any(map(is_thread_limit_error, failures)):
             log.critical(NO_THREAD)
         else:
@@ -111,11 +111,11 @@ def run(options: Options, ready: Callable[[], None]) -> ExitStatus:
     return ExitStatus.DAMAGED_DATABASE if is_damaged else ExitStatus.FAILURE
 
 
-def _leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
-    """Return the exceptions of nested groups as one list."""
+def _leaf_exceptions(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
+    """Flatten nested exception groups into a list of exceptions."""
     leaves: list[BaseException] = []
     for part in group.exceptions:
-        leaves += _leaves(part) if isinstance(part, BaseExceptionGroup) else [part]
+        leaves += _leaf_exceptions(part) if isinstance(part, BaseExceptionGroup) else [part]
     return leaves
 
 
@@ -264,7 +264,7 @@ async def _status_node(options: Options, replica: Replica) -> StatusNode:
     if not replica.is_standalone:
         listed = address_of(replica)
         ip = await start_checks.own_address(options, listed, is_removed=is_removed(replica))
-    # Start from the microseconds, so that a restart within a second uses other sequence numbers.
+    # Seed the log's sequence numbers with the microseconds, so a quick restart does not reuse them.
     first_uid = time.time_ns() // 1000 % 1_000_000 + 1
     node = StatusNode(ClusterStatus(options.node_name, ip=ip, first_uid=first_uid))
     node.start_log(Pid(os.getpid()), now_s())
@@ -293,13 +293,12 @@ async def _serve(
         trio.open_nursery() as services,
     ):
         ended = trio.Event()
-        services.start_soon(_answer, mount, ended)  # serve the mount while the rest starts
-        services.start_soon(count_repetitions)
+        services.start_soon(_serve_mount, mount, ended)  # serve the mount while the rest starts
+        services.start_soon(report_suppressed_logs)
         services.start_soon(components.status.send_in_batches)
         services.start_soon(supervisor.ping_watchdog)
-        await services.start(
-            components.ipc.run
-        )  # first, since clients of the next two may then use it
+        # IPC starts first, since clients of the status and control sockets may use it at once.
+        await services.start(components.ipc.run)
         await services.start(
             serve_socket, run_dir / SOCKET_NAME, gid, partial(send_line, answers.line)
         )
@@ -345,7 +344,7 @@ async def _first_synchronisation(replica: Replica) -> None:
             await trio.sleep(FIRST_SYNCHRONISATION_POLL_S)
 
 
-async def _answer(mount: Mount, ended: trio.Event) -> None:
+async def _serve_mount(mount: Mount, ended: trio.Event) -> None:
     await mount.serve()
     ended.set()
 

@@ -28,7 +28,7 @@ class OperationError(Exception):
 
 
 class ProtocolError(Exception):
-    """A peer has violated the protocol."""
+    """A message from another node or process is malformed, or violates the protocol."""
 
 
 class CommandError(Exception):
@@ -59,7 +59,7 @@ NO_THREAD = "cannot start a thread: this host has reached its process limit"
 
 
 def is_thread_limit_error(error: BaseException) -> bool:
-    """Whether an error means that no thread could be started. Python has no type for that."""
+    """Whether an error means that no thread could be started (Python raises a RuntimeError)."""
     return isinstance(error, RuntimeError) and "start new thread" in str(error)
 
 

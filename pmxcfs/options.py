@@ -188,7 +188,7 @@ def parse(arguments: list[str], *, is_service: bool = False) -> Options:
         ignored += [f"unknown argument {word}" for word in rest]
     else:
         found = _parse_or_exit(arguments)
-    settings = vars(found)  # the parser names them like the fields of Options
+    settings = vars(found)  # the parser's destinations match the fields of Options
     del settings["keep_mounts"], settings["version"]
     name = settings.pop("nodename")
     return Options(
@@ -226,11 +226,11 @@ def _parse_leniently(
             ignored.append(str(error))
             option = words.pop(at)
             if "=" not in option and at < len(words) and not words[at].startswith("-"):
-                del words[at]  # its value
+                del words[at]  # the option's value
 
 
 def _has_unknown_letter(word: str) -> bool:
-    """Whether a word begins with a short flag, and continues with a letter that is not one."""
+    """Whether an argument combines a known short flag with an unknown one, as in ``-lx``."""
     flags = {short for short, _, _ in _FLAGS}
     return word[:2] in flags and any(f"-{letter}" not in flags for letter in word[2:])
 

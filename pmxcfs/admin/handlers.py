@@ -32,7 +32,7 @@ from pmxcfs.process.logging import is_debug_on, set_debug
 from pmxcfs.process.mountpoint import FOUND_PREFIX
 from pmxcfs.status.values import Table
 from pmxcfs.storage.crash_recovery import left_out_journals
-from pmxcfs.storage.kept.merge_bases import note_of
+from pmxcfs.storage.kept.merge_bases import read_metadata
 from pmxcfs.tree.entry import is_private
 from pmxcfs.tree.paths import COROSYNC_CONF
 
@@ -293,7 +293,7 @@ def _look(components: Components, tree_conf: bytes | None, merged: frozenset[str
 
 def _kept_trees(kept: Iterable[Path], merged: frozenset[str]) -> Iterator[KeptTreeReport]:
     for path in kept:
-        note = note_of(path)
+        note = read_metadata(path)
         if note is not None and not note.is_rescued:
             is_merged = note.is_merged or note.checksum in merged
             yield {

@@ -31,7 +31,7 @@ from pmxcfs.node.callers import CALLERS_MAX
 from pmxcfs.node.fsync import fsync_wait_of
 from pmxcfs.node.kept_trees import nodes_with_unmerged_trees
 from pmxcfs.node.status_driver import StatusDriver
-from pmxcfs.node.virtual_files import sync_word
+from pmxcfs.node.virtual_files import sync_mode_name
 from pmxcfs.process.logging import is_debug_on
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.replica import Replica
@@ -185,11 +185,11 @@ def _stalled_s(components: Components) -> float | None:
 
 def _sync(replica: Replica, status: StatusDriver) -> SyncReport:
     return {
-        "mode": sync_word(replica.mode),
+        "mode": sync_mode_name(replica.mode),
         "since_s": replica.sync_change.since_s,
         "stuck": replica.monitor.is_stuck,
         "leader": replica.leader,
-        "status_group": None if replica.is_standalone else sync_word(status.node.mode),
+        "status_group": None if replica.is_standalone else sync_mode_name(status.node.mode),
     }
 
 

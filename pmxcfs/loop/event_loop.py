@@ -73,21 +73,22 @@ async def serve_readable(
 ) -> None:
     """Call a function whenever a descriptor is readable, until it returns false.
 
-    Its exceptions are raised here. It must not block, and is called again if it leaves data unread.
+    Exceptions of the function are raised here. It must not block, and is called again if it leaves
+    data unread.
 
     Args:
         descriptor: must stay open until this returns.
-        serve: the function. It runs outside of any task.
+        serve: the callback. It runs outside of any task.
         is_first: whether it takes priority over other descriptors that are ready at the same time.
     """
     loop = _loop_of_run.get(None)
-    if loop is None:  # an ordinary run of trio
+    if loop is None:  # running under plain trio.run
         await trio.lowlevel.wait_readable(descriptor)
         while serve():
             await trio.lowlevel.wait_readable(descriptor)
         await trio.lowlevel.checkpoint()  # other tasks run first, as below
         return
-    server = _Server(serve, is_first=is_first)
+    server = _ReadHandler(serve, is_first=is_first)
     loop.add(descriptor, server)
     try:
         await server.ended.wait()
@@ -122,7 +123,7 @@ def callback_scheduler() -> CallbackScheduler:
     return _loop_of_run.get(None) or CallbackScheduler()
 
 
-class _Server:
+class _ReadHandler:
     """A descriptor's read callback, with its priority, its end event, and any error it raised."""
 
     def __init__(self, serve: Callable[[], bool], *, is_first: bool) -> None:
@@ -141,12 +142,12 @@ class _Loop(CallbackScheduler):
 
     def __init__(self) -> None:
         self.calls: deque[Callable[[], object]] = deque()
-        self._servers: dict[int, _Server] = {}
+        self._servers: dict[int, _ReadHandler] = {}
         self._first: set[int] = set()
         self._poll = select.epoll()
         self._priority = Priority(self.call_later)
-        self._news = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-        self._poll.register(self._news, select.EPOLLIN)
+        self._wakeup_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._poll.register(self._wakeup_fd, select.EPOLLIN)
         self._later: list[tuple[float, Callable[[], object]]] = []
         self._next_s = 0.0
         self._outcome: _Outcome | None = None
@@ -163,13 +164,13 @@ class _Loop(CallbackScheduler):
         is_over.acquire()
 
         def release_thread() -> None:
-            if self.calls:  # trio has not given its thread anything to do yet
+            if self.calls:  # trio may not have given its I/O thread new work yet
                 self.calls.append(release_thread)
             else:
                 is_over.release()
 
         self.calls.extend((call, release_thread))
-        os.eventfd_write(self._news, 1)
+        os.eventfd_write(self._wakeup_fd, 1)
         is_over.acquire()
 
     def call_later(self, delay_s: float, call: Callable[[], object]) -> None:
@@ -186,14 +187,14 @@ class _Loop(CallbackScheduler):
         """Record the outcome of trio's run, which ends the loop."""
         self._outcome = outcome
 
-    def add(self, descriptor: int, server: _Server) -> None:
+    def add(self, descriptor: int, server: _ReadHandler) -> None:
         """Register the callback to run whenever a file descriptor is readable."""
         self._servers[descriptor] = server
         self._poll.register(descriptor, select.EPOLLIN)
         if server.is_first:
             self._first.add(descriptor)
 
-    def remove(self, descriptor: int, server: _Server) -> None:
+    def remove(self, descriptor: int, server: _ReadHandler) -> None:
         """Unregister a descriptor's read callback, unless another callback has replaced it."""
         if self._servers.get(descriptor) is server:
             del self._servers[descriptor]
@@ -229,7 +230,7 @@ class _Loop(CallbackScheduler):
     def _serve(self, descriptor: int) -> None:
         server = self._servers.get(descriptor)
         if server is None:  # it was just removed, or this is the loop's own wakeup eventfd
-            if descriptor == self._news:
+            if descriptor == self._wakeup_fd:
                 os.eventfd_read(descriptor)
             return
         try:
@@ -242,7 +243,7 @@ class _Loop(CallbackScheduler):
     def close(self) -> None:
         """Close the loop's file descriptors."""
         self._poll.close()
-        os.close(self._news)
+        os.close(self._wakeup_fd)
 
 
 _loop_of_run: trio.lowlevel.RunVar[_Loop | None] = trio.lowlevel.RunVar("event loop")

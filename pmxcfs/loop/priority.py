@@ -13,7 +13,7 @@ PRIORITY_S = 0.6
 """How long the raised priority lasts. The mount renews it in time while a caller waits."""
 
 YIELD_S = 0.01
-"""How long corosync may wait for the processor. Yielding after each event would be slower."""
+"""The interval at which the loop yields the CPU to corosync. Yielding per event would be slower."""
 
 COROSYNC_PID_FILE = Path("/run/corosync.pid")
 
@@ -58,38 +58,38 @@ class Priority:
 
     def _take_priority(self) -> bool:
         """Adopt corosync's priority; return false if that is not possible or not appropriate."""
-        if not _is_ordinary(0) or os.getpriority(os.PRIO_PROCESS, 0):
+        if not _has_default_policy(0) or os.getpriority(os.PRIO_PROCESS, 0):
             return False
         if self._corosync is None:
-            self._look_at_corosync()
+            self._read_corosync_priority()
         if self._corosync is None or not _schedule(*self._corosync):
             return False
-        self._call_later(PRIORITY_S, self._become_ordinary)
+        self._call_later(PRIORITY_S, self._restore_priority)
         return True
 
-    def _become_ordinary(self) -> None:
+    def _restore_priority(self) -> None:
         left_s = self._until_s - monotonic()
         if left_s > 0:
-            self._call_later(left_s, self._become_ordinary)
+            self._call_later(left_s, self._restore_priority)
             return
         self._until_s = 0.0
         if self._corosync is not None and os.sched_getparam(0) == self._corosync[1]:
             _schedule(os.SCHED_OTHER, os.sched_param(0))  # unless boosted for shutdown meanwhile
-        self._look_at_corosync()  # for the next time
+        self._read_corosync_priority()  # refresh the cache for the next raise
 
-    def _look_at_corosync(self) -> None:
-        """Find out the priority of corosync, and whether it runs on another processor."""
+    def _read_corosync_priority(self) -> None:
+        """Cache corosync's scheduling priority, and whether this thread is limited to one CPU."""
         self._corosync = None
         self._shares_processor = len(os.sched_getaffinity(0)) == 1
         try:
             pid = int(COROSYNC_PID_FILE.read_text())
-            if not _is_ordinary(pid):
+            if not _has_default_policy(pid):
                 self._corosync = os.sched_getscheduler(pid), os.sched_getparam(pid)
         except (OSError, ValueError):  # corosync does not run, or we may not inspect it
             return
 
 
-def _is_ordinary(pid: int) -> bool:
+def _has_default_policy(pid: int) -> bool:
     return os.sched_getscheduler(pid) & ~os.SCHED_RESET_ON_FORK == os.SCHED_OTHER
 
 

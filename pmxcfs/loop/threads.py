@@ -38,7 +38,7 @@ async def in_thread(
         limiter: limits the number of threads, including abandoned ones.
     """
     await trio.lowlevel.checkpoint_if_cancelled()
-    work = _Work(lambda: call(*arguments), limiter)
+    work = _ThreadCall(lambda: call(*arguments), limiter)
     if limiter is not None:
         await limiter.acquire_on_behalf_of(work)
     try:
@@ -53,7 +53,7 @@ async def in_thread(
     return cast("Result", work.result)
 
 
-class _Work:
+class _ThreadCall:
     """A blocking function call that runs in a worker thread, and the call's result."""
 
     def __init__(self, call: Callable[[], Any], limiter: trio.CapacityLimiter | None) -> None:
@@ -65,7 +65,7 @@ class _Work:
         self._token = trio.lowlevel.current_trio_token()
 
     def run(self) -> None:
-        """Make the call, and wake the waiting task."""
+        """Call the function in the current worker thread, then wake the waiting trio task."""
         try:
             self.result = self._call()
         except BaseException as error:
@@ -91,7 +91,7 @@ async def _start(work: Callable[[], None]) -> None:
         try:
             return threading.Thread(target=work, daemon=True).start()
         except RuntimeError:  # the only possible reason is that there are too many threads
-            if reserve is not None and reserve.takes(work):
+            if reserve is not None and reserve.try_submit(work):
                 return None
             if not is_logged:
                 log.warning("cannot start a thread because of the process limit, retrying")
@@ -107,7 +107,7 @@ class ReserveThread:
         self._is_busy = threading.Lock()
         threading.Thread(target=self._run, name="reserve", daemon=True).start()
 
-    def takes(self, call: Callable[[], None]) -> bool:
+    def try_submit(self, call: Callable[[], None]) -> bool:
         """Hand ``call`` to the reserve thread and return true; return false if that is busy."""
         is_free = self._is_busy.acquire(blocking=False)
         if is_free:
@@ -115,7 +115,7 @@ class ReserveThread:
         return is_free
 
     def close(self) -> None:
-        """End the thread after its last call."""
+        """Stop the reserve thread once it has finished its current call."""
         self._calls.put(None)
 
     def _run(self) -> None:
@@ -125,4 +125,4 @@ class ReserveThread:
 
 
 reserve_of_run: trio.lowlevel.RunVar[ReserveThread | None] = trio.lowlevel.RunVar("reserve")
-"""The reserve thread of the daemon's loop. An ordinary run of trio has none."""
+"""The reserve thread of the daemon's event loop; unset under plain ``trio.run``."""

@@ -1,4 +1,4 @@
-"""Keeps a node from joining the group while its tree belongs to another cluster.
+"""Keeps a node out of the replication group while its tree belongs to another cluster.
 
 Source: docs/protocol/replication.md, "Newcomers".
 """
@@ -57,9 +57,9 @@ class Admission:
         self._driver = driver
         self._path = corosync_conf
         self.other_cluster: str | None = None
-        self._is_new = trio.Event()
+        self._became_newcomer = trio.Event()
         if driver.replica.is_newcomer:
-            self._is_new.set()
+            self._became_newcomer.set()
 
     def is_changing_cluster(self) -> bool:
         """Whether the host's corosync.conf belongs to another cluster than the tree does."""
@@ -68,11 +68,11 @@ class Admission:
         )
 
     async def wait(self) -> None:
-        """Return once it is safe for this node to join the group with its tree."""
+        """Wait until this node can safely join the process group that replicates the tree."""
         is_logged = False
         while True:
             await self._driver.committer.may_join.wait()
-            running, text = await self._running(), read_conf(self._path)
+            running, text = await self._query_running_cluster(), read_conf(self._path)
             decision = decide_join(tree_cluster(self._driver.replica), cluster_of(text), running)
             self.other_cluster = None
             if decision is JoinDecision.WAIT and running is not None:
@@ -87,7 +87,7 @@ class Admission:
                         cluster=None if running is None else running.name,
                     )
                     self._driver.reset_for_join(text)
-                    self._is_new.set()
+                    self._became_newcomer.set()
                     continue
                 case JoinDecision.WAIT if not is_logged:
                     is_logged = True
@@ -108,19 +108,19 @@ class Admission:
         """
         replica = self._driver.replica
         while True:
-            await self._is_new.wait()
+            await self._became_newcomer.wait()
             while replica.is_newcomer:
                 is_due = may_bootstrap(replica, tree_cluster(replica))
-                if is_due and may_bootstrap(replica, await self._running()):
+                if is_due and may_bootstrap(replica, await self._query_running_cluster()):
                     log.info(
                         "no node has been in sync with this cluster before: initialising the "
                         "cluster with this node's tree"
                     )
                     self._driver.bootstrap()
                 await trio.sleep(BOOTSTRAP_PERIOD_S)
-            self._is_new = trio.Event()
+            self._became_newcomer = trio.Event()
 
-    async def _running(self) -> Cluster | None:
+    async def _query_running_cluster(self) -> Cluster | None:
         """Return the cluster in which corosync runs now; None if corosync does not answer."""
         handle = CmapHandle()
         try:

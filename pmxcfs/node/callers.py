@@ -21,10 +21,10 @@ from pmxcfs.tree.operations import Delete, Mkdir, Operation, Unlock
 
 CALLERS_MAX: Final = 512
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
-"""The limit for the data of all waiting callers, and for the events that wait for the database."""
+"""The size limit for pending writes, and separately for events that wait for the database."""
 
 
-Begin = Callable[[Operation, Callable[[int], None]], object]
+SubmitOperation = Callable[[Operation, Callable[[int], None]], object]
 
 
 class OrphanedLocks:
@@ -38,7 +38,7 @@ class OrphanedLocks:
             remove them while the group did not accept changes.
     """
 
-    def __init__(self, replica: Replica, begin: Begin) -> None:
+    def __init__(self, replica: Replica, begin: SubmitOperation) -> None:
         self._replica = replica
         self._begin = begin
         self.kept: dict[bytes, Entry] = {}
@@ -61,7 +61,7 @@ class OrphanedLocks:
 
         return remove
 
-    def note_not_removed(self, operation: Operation) -> None:
+    def on_refused(self, operation: Operation) -> None:
         """Remember a lock whose removal was refused, because the group did not accept changes."""
         if isinstance(operation, Delete) and is_lock_path(operation.path):
             entry = self._replica.memdb.tree.find(operation.path)

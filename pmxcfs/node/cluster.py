@@ -30,16 +30,16 @@ from pmxcfs.status.state import ClusterInfo
 DEVICE_PERIOD_S = 15.0
 
 FIRST_CONFIG_S_MAX = 5.0
-"""How long the start waits until corosync's configuration is written."""
+"""How long startup waits for the host's corosync.conf to be written."""
 
 SERVED_S_MAX = 5.0
-"""How long joining the groups waits for the mount and the services to start."""
+"""How long to wait for the mount and the services to start before joining the process groups."""
 
 
 class ClusterConnection:
     """This node's connections to corosync: the process groups, the quorum service and cmap.
 
-    Their events go to the drivers of the tree, of the status data, and of ``fsync``.
+    Corosync's events go to the drivers of the tree, of the status data, and of ``fsync``.
 
     Args:
         corosync_conf: the host's corosync.conf, which is updated from the one in the tree.
@@ -64,8 +64,8 @@ class ClusterConnection:
         self._corosync_conf = corosync_conf
         self._fsyncs = fsyncs = driver.fsyncs.majority
         self.timer = Ticker(driver, status, *([] if fsyncs is None else [fsyncs]))
-        self._quorum = QuorumWatch(self._learn_quorum, on_ring=self._learn_ring)
-        self._nodes = ClusterMapWatch(self._learn_nodes)
+        self._quorum = QuorumWatch(self._on_quorum, on_ring=self._on_ring)
+        self._nodes = ClusterMapWatch(self._on_node_list)
         self._admission = Admission(driver, corosync_conf)
         self.publisher = Publisher(corosync_conf)
         new_group = partial(CpgGroup, on_change=self.timer.speed_up)
@@ -121,18 +121,18 @@ class ClusterConnection:
             self._driver.replica.on_stopping()
             nursery.cancel_scope.cancel()
 
-    def _learn_quorum(self, is_quorate: bool) -> None:
+    def _on_quorum(self, is_quorate: bool) -> None:
         self._driver.feed([QuorumChanged(is_quorate)])
         if self._fsyncs is not None:
             self._fsyncs.learn_quorum(is_quorate)
         self.timer.speed_up()
 
-    def _learn_ring(self, node_ids: frozenset[NodeId]) -> None:
+    def _on_ring(self, node_ids: frozenset[NodeId]) -> None:
         self._driver.feed([RingChanged(node_ids)])
         self._status.feed([RingChanged(node_ids)])
         self.timer.speed_up()
 
-    def _learn_nodes(self, info: ClusterInfo) -> None:
+    def _on_node_list(self, info: ClusterInfo) -> None:
         names = NodeListChanged({node.node_id: node.name for node in info.nodes}, info.ring_s)
         self._driver.feed([names])
         self._status.feed([names])

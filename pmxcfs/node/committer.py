@@ -33,7 +33,7 @@ from pmxcfs.tree.state import AppliedMessage
 log = get_logger("database")
 
 FAILURES_MAX = 60
-"""How often writing a waiting batch may fail. Each attempt takes a second or longer."""
+"""How many failed writes of a batch are retried before changes are refused."""
 
 
 @dataclass(eq=False, slots=True)
@@ -57,7 +57,7 @@ class Committer:
         may_join: an event that is set while this node may try to join the process group. It is
             unset while changes are refused because of a temporary database error.
         failed: an event that is set once the storage has failed permanently.
-        refusal: why changes are refused; None while they are not.
+        refusal: the storage error because of which changes are refused; None if they are accepted.
         durations: how long it took to store each batch.
     """
 
@@ -142,7 +142,7 @@ class Committer:
         return self._refused(batch.effects, self.refuse(batch.error))
 
     def refuse(self, error: TemporaryStorageError) -> list[Effect]:
-        """Refuse all changes until the database works again. No batch may be waiting."""
+        """Refuse all changes until the database works again. Requires that ``waiting`` is None."""
         log.critical(
             "cannot write to the database: refusing changes until it works again", error=str(error)
         )

@@ -98,14 +98,14 @@ class Wiring:
     ``daemon.py`` creates this object.
 
     Attributes:
-        group: carries the messages, and passes its events to the driver's ``feed``. A standalone
-            node has none: it applies its changes at once.
-        on_change: called when something may have changed, before any caller is answered.
+        group: the process group that carries the messages, and passes its events to the driver's
+            ``feed``. A standalone node has none: it applies its changes at once.
+        on_change: called when any state may have changed, before any caller is answered.
         cache: the kernel's cache, which is invalidated after each change.
         on_commit: receives the effects of each batch that has changed the tree.
         publisher: writes each new corosync.conf to the host.
         store_for_merge: stores the snapshots and records needed to merge diverged trees later.
-        fsync_group: carries the messages of ``fsync``.
+        fsync_group: the process group for the ``fsync`` protocol.
         on_fsync_wait: called before an ``fsync`` waits for other nodes, to start the timer.
     """
 
@@ -125,7 +125,7 @@ _EVENT_OVERHEAD_BYTES = 256
 
 
 _Request = tuple[Ticket, Operation]
-"""A local caller's change, on its way to the replica."""
+"""A local caller's request id and operation, queued for the replica."""
 
 
 class Driver:
@@ -181,7 +181,7 @@ class Driver:
         self._inbox: list[Event | _Request] = []
         self._queued_bytes = 0
         self._is_pumping = False
-        self._has_granted = False
+        self._has_acknowledged = False
 
     @property
     def waiting(self) -> Batch | None:
@@ -204,7 +204,7 @@ class Driver:
         return Ticket(self._last_ticket + 1)
 
     def start_standalone(self, pid: Pid) -> None:
-        """Let a standalone replica accept changes, as the only member of a group of its own."""
+        """Make a standalone node writable, by simulating a process group with it as only member."""
         me = Member(LOCAL_NODE_ID, pid)
         self.feed((Connected(me), ConfigurationChange((me,), joined=(me,))))
 
@@ -220,15 +220,15 @@ class Driver:
         return ticket
 
     def give_up(self, ticket: Ticket, operation: Operation) -> int:
-        """Stop waiting for the result of a change.
+        """Stop waiting for the result of a submitted operation, after a timeout or an interrupt.
 
         Returns:
-            The negative errno that its caller gets: EBUSY if the change was not sent and never
-            will be, EIO if its outcome is unknown.
+            The negative errno for the caller: EBUSY if the operation was not sent and never will
+            be, EIO if its outcome is unknown.
         """
         self._callers.pop(ticket, None)
         if self._withdraw(ticket):
-            self._orphaned.note_not_removed(operation)
+            self._orphaned.on_refused(operation)
             return -EBUSY
         on_result = self._orphaned.on_abandoned_result(operation)
         if on_result is not None:
@@ -270,9 +270,9 @@ class Driver:
             result = self._log_and_give_up(ticket, operation)
         if result < 0:
             if result == -EBUSY:
-                self._orphaned.note_not_removed(operation)
+                self._orphaned.on_refused(operation)
             raise OperationError(-result)
-        self._has_granted = True
+        self._has_acknowledged = True
         publisher = self.wiring.publisher
         if publisher is not None and touches_corosync_conf(operation):
             with suppress(OperationError):  # the caller was interrupted, but the change is made
@@ -326,7 +326,7 @@ class Driver:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the database has all changes, and the group is in sync."""
+        """Whether all changes are stored, and this node is in sync with its process group."""
         return (
             self.replica.mode is Mode.SYNCED
             and self.replica.disk is DiskState.WRITABLE
@@ -379,7 +379,7 @@ class Driver:
             while self._inbox and committer.waiting is None:
                 self._queued_bytes = 0
                 batch, self._inbox = self._inbox, []
-                effects: list[Effect] = []  # of the whole batch, which is one transaction
+                effects: list[Effect] = []  # the whole batch is stored as one transaction
                 for item in batch:
                     if isinstance(item, tuple):
                         effects += self.replica.submit(item[0], item[1], self._now_s)
@@ -405,7 +405,7 @@ class Driver:
         self.end_overdue()
 
     def _perform(self, effects: Sequence[Effect]) -> None:
-        """Execute effects whose changes are already stored.
+        """Execute the replica's effects (send, answer, invalidate) once their changes are stored.
 
         This uses ``isinstance`` because ``match`` is slow when compiled with mypyc.
         """
@@ -449,7 +449,7 @@ class Driver:
             case RemoveLock(path, entry):
                 self._orphaned.kept[path] = entry
             case ChangesDropped():
-                self.fsyncs.dropped_at_s = trio.current_time() if self._has_granted else None
+                self.fsyncs.dropped_at_s = trio.current_time() if self._has_acknowledged else None
             case KeepTree() | StoreCommonTree() | DropCommonTrees() | StorePast():
                 if wiring.store_for_merge is not None:
                     wiring.store_for_merge(effect)

@@ -42,11 +42,11 @@ from pmxcfs.status.state import ClusterInfo
 log = get_logger("dcdb")
 
 LOG_PERIOD_S = 10.0
-"""When many callers time out, at most one line is logged in this time."""
+"""The minimum interval between two log messages about ``fsync`` timeouts."""
 
 PING_WAIT_S_MAX = 1.0
-"""How long members may take to answer a ping. It normally takes milliseconds. At most
-one is sent in this time, since all members have to answer it.
+"""The timeout for replies to a ping, which normally take milliseconds. It is also the minimum
+interval between pings, since all members have to answer each one.
 """
 
 STALL_S = 3.0
@@ -55,13 +55,14 @@ STALL_S = 3.0
 _ROUNDING_S = 0.001
 
 DROPPED_S_MAX = 60
-"""For how long after dropped changes an ``fsync`` fails. Later callers did not write them."""
+"""How long after a synchronisation has discarded acknowledged changes the next ``fsync`` fails.
+A later caller is assumed not to have written those changes."""
 
 SYNC_WAIT_S_MAX = 60
-"""How long callers wait for the disk. After that the result is unknown."""
+"""The timeout for a disk sync. After it, callers get an error, since the outcome is unknown."""
 
 
-class _SharedCall:
+class _SyncRound:
     """One disk sync, whose result is shared by all callers that requested it before it began."""
 
     __slots__ = ("done", "error")
@@ -86,7 +87,7 @@ class SharedSync:
         self.durations = Durations()
         self.waiting: dict[object, float] = {}
         self._sync = sync
-        self._next = _SharedCall()
+        self._next = _SyncRound()
         self._wanted = trio.Event()
 
     async def wait(self) -> None:
@@ -114,7 +115,7 @@ class SharedSync:
         """Sync the disk whenever callers are waiting for that; run until cancelled."""
         while True:
             await self._wanted.wait()
-            call, self._next, self._wanted = self._next, _SharedCall(), trio.Event()
+            call, self._next, self._wanted = self._next, _SyncRound(), trio.Event()
             began_ns = perf_counter_ns()
             try:
                 await in_thread(self._sync, abandon_on_cancel=True)
@@ -279,14 +280,14 @@ class FsyncDriver:
         In the latter case the call waits ``STALL_S`` seconds, so that ``stalled_s`` reports the
         stall.
         """
-        if self._is_ping_over:
+        if self._has_ping_expired:
             self._send_ping()
         await self._wait_for_answers()
         if (since_s := self._undelivered_since_s) is not None:
             with trio.move_on_at(since_s + STALL_S + _ROUNDING_S):
                 while self._undelivered_since_s is not None:
                     await self._ping_changed.wait()
-            if self._undelivered_since_s is None:  # the others have only just received the ping
+            if self._undelivered_since_s is None:  # other nodes have only just received the ping
                 self._pinged_at_s = trio.current_time()
                 await self._wait_for_answers()
         return self._node.ping.answers
@@ -297,20 +298,20 @@ class FsyncDriver:
                 await self._ping_changed.wait()
 
     def count_silent(self) -> int:
-        """Return how many members did not answer the last ping, and send another; never waits.
+        """Return how many group members missed the last ping, and ping again if due; never waits.
 
         This is for metrics, which are polled. The first result is always zero.
         """
-        if self._is_ping_over or self._node.ping.is_complete:
+        if self._has_ping_expired or self._node.ping.is_complete:
             self._silent = sum(
                 not has_answered for has_answered in self._node.ping.answers.values()
             )
-        if self._is_ping_over:
+        if self._has_ping_expired:
             self._send_ping()
         return self._silent
 
     @property
-    def _is_ping_over(self) -> bool:
+    def _has_ping_expired(self) -> bool:
         return trio.current_time() - self._pinged_at_s >= PING_WAIT_S_MAX
 
     def _send_ping(self) -> None:
@@ -329,7 +330,7 @@ class FsyncDriver:
             try:
                 await self._sync_local_disk()
             except OperationError:
-                continue  # it was logged already, and the others ask again
+                continue  # the error is already logged, and the other nodes will ask again
             self._sync_wanted = trio.Event()  # the protocol asks again if this sync was too early
             self._perform(self._node.note_synced(sync_point))
 
@@ -356,7 +357,7 @@ class FsyncDriver:
 
 
 def _is_ping(event: GroupEvent) -> bool:
-    with suppress(ProtocolError):  # the protocol logs it
+    with suppress(ProtocolError):  # FsyncProtocol logs malformed messages
         return isinstance(event, Delivered) and decode(event.data).type is FsyncMessageType.CALL
     return False
 

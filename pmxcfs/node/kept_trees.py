@@ -1,6 +1,6 @@
-"""Stores merge base snapshots in a worker thread, and announces unmerged trees to the cluster.
+"""Stores merge base snapshots in a worker thread, and announces unmerged kept trees.
 
-A *kept tree* is the saved copy of a local tree that diverged and was replaced by the cluster's.
+A *kept tree* is the copy on disk of a local tree that diverged and was replaced by the cluster's.
 
 While a node has unmerged kept trees, it publishes a value in the status group: its process id, then
 their checksums. Other nodes ignore the value once another process runs on that node.
@@ -33,10 +33,10 @@ UNMERGED_KEY = b"kv/pmxcfs-unmerged"
 PUBLISHED_MAX = 100
 
 CHECK_PERIOD_S = 2.0
-"""How often a node checks whether somebody has dismissed or removed its unmerged trees."""
+"""The interval at which a node checks whether its kept trees were merged, dismissed or deleted."""
 
 LAST_JOBS_S_MAX = 10.0
-"""How long a stopping daemon waits until everything is stored."""
+"""How long a stopping daemon waits for queued merge base snapshots to be written."""
 
 
 @asynccontextmanager
@@ -46,7 +46,7 @@ async def run_kept_trees(
     """Run the background task that stores the data needed to merge diverged trees.
 
     Yields a function that queues a ``MergeEffect`` for that task. The task also tells the other
-    nodes which of this node's saved diverged trees have not been merged yet.
+    nodes which of this node's kept trees (``config.db.lost-DATE``) have not been merged yet.
     """
     put, take = trio.open_memory_channel[MergeEffect](math.inf)
     replica = driver.replica
@@ -110,13 +110,13 @@ def do_job(job: MergeEffect, kept_trees: KeptTrees) -> None:
 
 
 def merged_checksums(replica: Replica) -> frozenset[str]:
-    """Return the checksums of the saved diverged trees that any node has already merged."""
+    """Return the checksums of the kept trees (``config.db.lost-DATE``) that any node has merged."""
     entry = replica.memdb.tree.find(MERGED_TREES)
     return frozenset(() if entry is None else entry.data.decode(errors="replace").split())
 
 
 def nodes_with_unmerged_trees(replica: Replica, status: StatusDriver) -> list[str]:
-    """Return the names of the other nodes that report saved diverged trees awaiting a merge."""
+    """Return the names of the other nodes that report kept trees which still need a merge."""
     known = status.node.status
     pid_of = {member.node_id: str(member.pid) for member in replica.members}
     names = []

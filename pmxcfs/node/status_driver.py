@@ -50,7 +50,7 @@ class StatusDriver:
     def feed(self, events: Iterable[StatusEvent]) -> None:
         """Process events in order, and perform their effects."""
         for event in events:
-            # Other events may end the membership for which the unsent messages were made.
+            # Any event but a delivery may end the membership that the queued messages are for.
             if not isinstance(event, Delivered):
                 self.send_pending()
             self._perform(self.node.step(event, self._clock()))
@@ -70,12 +70,12 @@ class StatusDriver:
             OperationError: EFBIG if the value is too long, ENOMEM if the value is invalid for this
                 key or exceeds a storage limit.
         """
-        self._keep_unsent(self.node.publish(key, value, self._clock()))
+        self._queue_effects(self.node.publish(key, value, self._clock()))
 
     def log(self, *, priority: int, ident: bytes, tag: bytes, text: bytes, pid: int) -> None:
         """Add an entry to the cluster log; ``send_pending`` later sends it to the other nodes."""
         now_s = self._clock()
-        self._keep_unsent(
+        self._queue_effects(
             self.node.log(priority=priority, ident=ident, tag=tag, text=text, pid=pid, now_s=now_s)
         )
 
@@ -110,7 +110,7 @@ class StatusDriver:
             self._loop = None
             self.send_pending()
 
-    def _keep_unsent(self, effects: Sequence[Effect]) -> None:
+    def _queue_effects(self, effects: Sequence[Effect]) -> None:
         if effects and not self._unsent and self._loop is not None:
             self._loop.call_later(BATCH_DELAY_S, self.send_pending)
         self._unsent += effects

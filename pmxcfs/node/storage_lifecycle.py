@@ -35,7 +35,7 @@ from pmxcfs.tree.state import Memdb
 log = get_logger("database")
 
 RETRY_PERIOD_S = 60.0
-"""How often to try again to save the tree of a lost database."""
+"""The interval between attempts to save the in-memory tree after the database has failed."""
 
 
 @value(frozen=True, slots=True)
@@ -54,7 +54,7 @@ def open_storage(options: Options) -> Iterator[OpenStorage]:
     """Open and read the database, and close it at the end of the block.
 
     Raises:
-        StorageError: it cannot be used, or is damaged; the message says what to do.
+        StorageError: the database cannot be used, or is damaged; the message says what to do.
         StartError: a new database cannot import the host's corosync.conf.
     """
     path = options.database
@@ -75,7 +75,7 @@ def open_storage(options: Options) -> Iterator[OpenStorage]:
                     )
                 kept_trees.warn_if_any()
             if database.was_new or not has_corosync_conf(memdb.tree):
-                kept_trees.past.remove()  # it describes another database or a former cluster
+                kept_trees.past.remove()  # the file describes another database or a former cluster
             yield OpenStorage(database, storage, memdb, kept_trees, path)
     finally:
         database.close()
@@ -161,7 +161,7 @@ async def run_storage(
     If the database fails or its file is removed, the in-memory tree is saved to a separate file.
     """
     storage = stored.storage
-    if isinstance(storage.trouble, FullDiskError):  # unlike a lock, that is not worth waiting for
+    if isinstance(storage.trouble, FullDiskError):  # unlike a lock, a full disk will not clear soon
         driver.committer.refuse(storage.trouble)
     async with trio.open_nursery() as nursery:
         await nursery.start(_watch, stored)
@@ -170,7 +170,7 @@ async def run_storage(
         nursery.start_soon(_keep_tree_on_failure, stored, driver)
         yield
         nursery.cancel_scope.cancel()
-    if (error := await _failure_of(stored)) and driver.replica.disk is not DiskState.FAILED:
+    if (error := await _file_error(stored)) and driver.replica.disk is not DiskState.FAILED:
         log.critical("the database is lost", error=str(error))
         driver.on_storage_failed(error)
     if driver.replica.disk is DiskState.FAILED:
@@ -199,12 +199,12 @@ async def _watch(
     try:
         while True:
             await watch.wait()
-            stored.storage.check_soon()
+            stored.storage.schedule_check()
     finally:
         watch.close()
 
 
-async def _failure_of(stored: OpenStorage) -> StorageError | None:
+async def _file_error(stored: OpenStorage) -> StorageError | None:
     """Check the database's file; return the error if it was removed or replaced."""
     try:
         await in_thread(stored.database.check)
@@ -229,5 +229,5 @@ async def _keep(stored: OpenStorage, driver: Driver) -> None:
     if stored.kept_trees.rescued is None:
         entries = tuple(driver.replica.memdb.tree.entries())
         await in_thread(stored.kept_trees.rescue, entries, now_s())
-    if await _failure_of(stored) and stored.kept_trees.rescued is not None:
+    if await _file_error(stored) and stored.kept_trees.rescued is not None:
         stored.storage.abandon_file()

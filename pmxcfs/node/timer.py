@@ -26,7 +26,7 @@ def steady_s() -> float:
 
 
 IDLE_PERIOD_S = 10.0
-"""The period of tasks that are not urgent."""
+"""The interval of periodic tasks that are not urgent."""
 
 
 async def sleep_until_tick(period_s: float) -> None:
@@ -76,26 +76,26 @@ class Ticker:
             while any(listener.needs_time for listener in self._listeners):
                 began_s = trio.current_time()
                 await sleep_until_tick(PERIOD_S)
-                self._tell(min(trio.current_time() - began_s, STEP_S_MAX))
+                self._notify(min(trio.current_time() - began_s, STEP_S_MAX))
             self._is_waiting = trio.Event()
             with trio.move_on_at(next_tick_s(IDLE_PERIOD_S)) as idling:
                 await self._is_waiting.wait()
             if idling.cancelled_caught:
-                self._tell(PERIOD_S)  # a wait may have begun just now
+                self._notify(PERIOD_S)  # not the full idle period: a timeout may have just started
 
-    def _tell(self, passed_s: float) -> None:
+    def _notify(self, passed_s: float) -> None:
         for listener in self._listeners:
             listener.feed([TimePassed(passed_s)])
 
 
 async def verify_periodically(tell: Callable[[Sequence[VerifyDue]], None]) -> None:
-    """Make the members compare their trees once an hour, until cancelled."""
+    """Make the cluster's nodes compare their tree checksums once an hour, until cancelled."""
     while True:
         await trio.sleep(VERIFY_PERIOD_S)
         tell([VerifyDue()])
 
 
-async def count_repetitions() -> None:
+async def report_suppressed_logs() -> None:
     """Periodically log how many repeated log messages were suppressed, until cancelled."""
     while True:
         await sleep_until_tick(IDLE_PERIOD_S)

@@ -32,7 +32,7 @@ _UNSAFE = re.compile(r'["\\\x00-\x1f]')
 
 _UNSAFE_IN_MESSAGE = re.compile(
     r"""
-    (?P<escape> \\" | \\u (?! [dD][89a-fA-F]) [0-9a-fA-F]{4} )  # logging made these
+    (?P<escape> \\" | \\u (?! [dD][89a-fA-F]) [0-9a-fA-F]{4} )  # escaped when logged
     | ["\\\x00-\x1f]
     """,
     re.VERBOSE,
@@ -158,7 +158,7 @@ def status_line(
         "pid": process.pid,
         "mode": "standalone" if replica.is_standalone else "cluster",
         "quorate": replica.is_quorate_and_ready,
-        "sync": sync_word(replica.mode),
+        "sync": sync_mode_name(replica.mode),
         "members": [
             {"node_id": member.node_id, "pid": member.pid, "name": name_of(member.node_id)}
             for member in replica.members
@@ -183,7 +183,7 @@ def log_line(entry: LogEntry) -> str:
     )
 
 
-def sync_word(mode: Mode) -> str:
+def sync_mode_name(mode: Mode) -> str:
     """Return the name of a synchronisation mode as JSON output shows it, such as ``start-sync``."""
     return mode.name.lower().replace("_", "-")
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from pmxcfs.ids import value
-from pmxcfs.tree.apply import overlaid
+from pmxcfs.tree.apply import content_after_write
 from pmxcfs.tree.entry import Change, Entry, EntryType, Inode
 from pmxcfs.tree.operations import Operation, Rename, SetMtime, Write
 from pmxcfs.tree.tree import Tree
@@ -169,7 +169,7 @@ class RevertedFiles:
         elif self._may_have_messages_in_flight and _depends_on_lost_content(operation, file):
             content = file.lost.data
             if isinstance(operation, Write):
-                content = overlaid(content, operation)[1]
+                content = content_after_write(content, operation)[1]
             self.rewrites[after.inode] = _Rewrite(after, content)
             return True
         return False

@@ -37,7 +37,8 @@ log = get_logger("database")
 
 _MARK_AT = 60
 _MARK_BEFORE_AT = 68
-"""Offsets of the marks. Source: SQLite's file format, "User Version" and "Application ID"."""
+"""The offsets of the current and the previous journal mark in the database header.
+Source: SQLite's file format, "User Version" and "Application ID"."""
 
 _LOG_HEADER_BYTES = 32
 _FRAME_HEADER_BYTES = 24
@@ -77,7 +78,7 @@ def has_foreign_log(database: Path) -> bool:
     This happens if ``config.db`` is replaced after a crash, for example by a backup.
     """
     halves, mark = halves_in(read_log(database)), mark_in(database)
-    marks = _marks_in(_log_of(database))
+    marks = _marks_in(_read_wal(database))
     if marks and mark not in marks:
         return True
     if not halves:
@@ -85,7 +86,7 @@ def has_foreign_log(database: Path) -> bool:
     return not belongs_to_mark(halves, mark)
 
 
-def _log_of(database: Path) -> bytes:
+def _read_wal(database: Path) -> bytes:
     """Return a database's write-ahead log; empty if the log only changes the first page.
 
     Such a log only updates the journal mark (``user_version``), and contains no rows.
@@ -126,7 +127,7 @@ def set_aside_foreign_logs(database: Path, now_s: int) -> None:
     Otherwise they would be applied to this database, or deleted, when it is opened.
     """
     # One database's first page must not be applied to another. An empty log may be in use.
-    if not _log_of(database) and read_log(database, "-wal"):
+    if not _read_wal(database) and read_log(database, "-wal"):
         Path(f"{database}-wal").unlink()
     if database.stat().st_size == 0:
         reason = "found a journal or write-ahead log without its database, and renamed them"
@@ -143,7 +144,7 @@ def set_aside_foreign_logs(database: Path, now_s: int) -> None:
         if left.exists() and left.stat().st_size:
             kept.append(left.rename(f"{left}.{now_s}"))
     if kept:
-        log.warning(reason, kept=" ".join(map(str, kept)), **_facts_of(messages))
+        log.warning(reason, kept=" ".join(map(str, kept)), **_log_fields(messages))
 
 
 def left_out_journals(database: Path) -> list[Path]:
@@ -158,7 +159,7 @@ def messages_of(journal: bytes) -> list[AppliedMessage]:
 
 
 def paths_of(messages: Iterable[AppliedMessage]) -> list[bytes]:
-    """Return the paths that messages change, each once, in their order."""
+    """Return the paths that journal messages change, in order and without duplicates."""
     paths: list[bytes] = []
     for message in messages:
         with suppress(ProtocolError):
@@ -169,7 +170,7 @@ def paths_of(messages: Iterable[AppliedMessage]) -> list[bytes]:
     return list(dict.fromkeys(paths))
 
 
-def _facts_of(left_out: Sequence[AppliedMessage]) -> dict[str, object]:
+def _log_fields(left_out: Sequence[AppliedMessage]) -> dict[str, object]:
     """Return log fields for journal messages that were not replayed: their count and paths."""
     paths = [path.decode(errors="backslashreplace") for path in paths_of(left_out)]
     return {"changes_left_out": len(left_out), "paths": abbreviate_names(paths, PATHS_LOGGED_MAX)}
@@ -196,7 +197,7 @@ def apply_journal(content: bytes, memdb: Memdb, mark: int, now_s: int) -> Replay
     messages = messages_after(halves, mark) if halves else legacy_logs.messages_in(content)
     replayed, root = Replay([], 0, ()), memdb.tree.root
     if messages and messages[0].version == root.version == 1:
-        # As it was in memory: see ``Database.load``
+        # Restore the root mtime that a new database had in memory; see ``Database.load``.
         memdb.tree.put(root.touched(messages[0].root_mtime))
     try:
         for each in replay_messages(memdb, messages, now_s):
@@ -220,7 +221,7 @@ def replay(memdb: Memdb, database: Path, mark: int, now_s: int) -> list[Change]:
             "another program has changed the database since the daemon crashed: "
             "the last changes before the crash can no longer be applied, and are left out",
             kept=_keep_copy(Path(f"{database}{SUFFIX}.{now_s}"), content),
-            **_facts_of(replayed.left_out),
+            **_log_fields(replayed.left_out),
         )
     if replayed.changes:
         log.warning(

@@ -27,7 +27,15 @@ from pmxcfs.process.start_checks import repair_advice
 from pmxcfs.storage import schema
 from pmxcfs.storage.crash_recovery import set_aside_foreign_logs
 from pmxcfs.storage.disk_space import check_free_space, guard_against_sigbus
-from pmxcfs.storage.schema import ROOT_NAME, Row, columns_of, examine, kind_of, signed, tree_of
+from pmxcfs.storage.schema import (
+    ROOT_NAME,
+    Row,
+    columns_of,
+    examine,
+    signed,
+    storage_error_class,
+    tree_of,
+)
 from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, EntryType
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
@@ -70,7 +78,7 @@ class Database:
         self._connection = connection
         self._path = path
         self._last_stat: os.stat_result | None = None
-        self._found: Tree | None = None
+        self._preloaded: Tree | None = None
         self._has_cluster = False
         self._is_writable = True
         self.mark = int(connection.pragma("user_version"))
@@ -99,7 +107,7 @@ class Database:
             set_aside_foreign_logs(path, now_s)
             is_new = not path.stat().st_size
         except OSError as error:
-            raise kind_of(error)(f"cannot open {path}: {error}") from error
+            raise storage_error_class(error)(f"cannot open {path}: {error}") from error
         try:
             try:
                 return cls._open(path, now_s, has_cluster, is_writable=True)
@@ -108,7 +116,7 @@ class Database:
                     raise
                 return cls._open(path, now_s, has_cluster, is_writable=False)
         except DamagedDatabaseError as error:
-            raise _refusal(path, error, has_cluster=has_cluster) from error
+            raise _damaged_error(path, error, has_cluster=has_cluster) from error
         except StorageError as error:
             raise type(error)(f"cannot use {path}: {error}") from error
 
@@ -120,7 +128,7 @@ class Database:
             if is_writable:
                 prepare(connection)
             database = cls(connection, now_s, path)
-            database._found, database._has_cluster = found, has_cluster
+            database._preloaded, database._has_cluster = found, has_cluster
             database._is_writable = is_writable
             database._last_stat = path.stat()
         return database
@@ -131,13 +139,13 @@ class Database:
         Raises:
             StorageError: the rows do not form a valid tree; the message says what to do.
         """
-        found, self._found = self._found, None
+        found, self._preloaded = self._preloaded, None
         if found is not None:
             return found
         try:
             tree = tree_of(self._connection)
         except StorageError as error:
-            raise _refusal(self._path, error, has_cluster=self._has_cluster) from error
+            raise _damaged_error(self._path, error, has_cluster=self._has_cluster) from error
         if self._is_pristine:
             tree.put(tree.root.touched(0))  # as the C daemon does until the first change
         return tree
@@ -148,7 +156,7 @@ class Database:
         try:
             return Memdb(tree, now_s)
         except StorageError as error:
-            raise _refusal(self._path, error, has_cluster=self._has_cluster) from error
+            raise _damaged_error(self._path, error, has_cluster=self._has_cluster) from error
 
     def commit(self, changes: Iterable[Change], mark: int | None = None) -> None:
         """Write all changes in one transaction, or none if it fails.
@@ -161,9 +169,9 @@ class Database:
             TemporaryStorageError: the database is locked or the disk full; nothing was written.
             StorageError: the database is damaged; nothing was written.
         """
-        self._found = None
+        self._preloaded = None
         pending = list(changes)
-        self._prepare_write(2 * sum(map(_size_bytes, pending)))  # for the log, then for the file
+        self._prepare_write(2 * sum(map(_size_bytes, pending)))  # for the WAL and the database
         try:
             self._execute("BEGIN IMMEDIATE")
             for change in pending:
@@ -181,7 +189,7 @@ class Database:
                     self.checkpoint()
             if isinstance(error, TemporaryStorageError):
                 raise
-            raise _refusal(self._path, error, has_cluster=self._has_cluster) from error
+            raise _damaged_error(self._path, error, has_cluster=self._has_cluster) from error
         self._is_pristine = False
         self.mark = self.mark if mark is None else mark
 
@@ -195,7 +203,7 @@ class Database:
         self._execute("PRAGMA journal_mode = wal")
 
     def checkpoint(self) -> None:
-        """Merge the write-ahead log into the file.
+        """Checkpoint the database: copy the write-ahead log into the main file, and truncate it.
 
         Raises:
             TemporaryStorageError: another process is reading, or the disk is full.
@@ -210,12 +218,12 @@ class Database:
             self._last_stat = self._path.stat()
 
     def check(self) -> None:
-        """Check that the file is still in place, and was not overwritten.
+        """Check that the database file is still in place, and was not overwritten.
 
         Raises:
-            TemporaryStorageError: it cannot be read now.
+            TemporaryStorageError: the file cannot be read now.
             ReplacedDatabaseError: there is another database in its place.
-            StorageError: it is gone.
+            StorageError: the file was removed.
         """
         if (before := self._last_stat) is None:
             return
@@ -255,7 +263,7 @@ class Database:
         if self._is_writable and self._last_stat is not None:
             try:
                 self._prepare_write(self._log_bytes())
-                with suppress(apsw.Error):  # the log stays, and the next start merges it
+                with suppress(apsw.Error):  # the WAL remains, and is checkpointed at the next start
                     self._connection.wal_checkpoint()
             except FullDiskError:
                 self.abandon_file()
@@ -308,7 +316,7 @@ class Database:
             raise self._error_of(error) from error
 
     def _error_of(self, error: apsw.Error) -> StorageError:
-        kind = kind_of(error, self._connection.system_errno)
+        kind = storage_error_class(error, self._connection.system_errno)
         return kind(f"{type(error).__name__}: {error}")
 
 
@@ -342,15 +350,15 @@ def _connection_to(
             connection.close(True)
         if isinstance(error, (*_SIGNS_OF_DAMAGE, DamagedDatabaseError)):
             raise DamagedDatabaseError(str(error)) from error
-        check_free_space(path.parent)  # SQLite reports a file that it could not create in many ways
-        raise kind_of(error, system_errno)(str(error)) from error
+        check_free_space(path.parent)  # a full disk causes many different SQLite errors
+        raise storage_error_class(error, system_errno)(str(error)) from error
 
 
 def _size_bytes(change: Change) -> int:
     return ROW_BYTES + (0 if change.after is None else len(change.after.data))
 
 
-def _refusal(path: Path, reason: Exception, *, has_cluster: bool) -> DamagedDatabaseError:
+def _damaged_error(path: Path, reason: Exception, *, has_cluster: bool) -> DamagedDatabaseError:
     advice = repair_advice(path, has_cluster=has_cluster)
     return DamagedDatabaseError(
         f"cannot use {path}: {reason}. List all problems: pmxcfs-db check "

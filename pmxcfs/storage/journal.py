@@ -37,13 +37,13 @@ RESERVED_BYTES: Final = 512 * 1024
 MAGIC: Final = b"pmxjrnl1"
 _NUMBER_MAX: Final = 2**31 - 1
 _AHEAD_MAX = 2**20
-"""How many transactions the database can be ahead while the journal is out of use."""
+"""The maximum number of transactions by which the database can be ahead of an unused journal."""
 
 _HALF: Final = struct.Struct("<8sIIQ24x")
-"""The header of a half: magic, number, checksum of the half before, and ``is_first``."""
+"""The header of a half: magic, sequence number, the previous half's checksum, and ``is_first``."""
 
 _RECORD: Final = struct.Struct("<IQ5I")
-"""The size of the payload, then the other fields of ``AppliedMessage`` in order."""
+"""A record's header: the payload size, then the other fields of ``AppliedMessage`` in order."""
 
 _CHECKSUM_BYTES: Final = 4
 _HALF_HEADER_BYTES: Final = _HALF.size + _CHECKSUM_BYTES
@@ -127,7 +127,7 @@ def _half_in(content: memoryview) -> Half | None:
 def records_in(
     content: memoryview, chain: int | None = None
 ) -> Iterator[tuple[AppliedMessage, int]]:
-    """Yield messages with their checksums, up to the first record that is not valid.
+    """Yield a journal's messages with their checksums, up to the first invalid record.
 
     The checksums are chained: each is seeded with the previous one, and the first with ``chain``.
     Without ``chain`` they are independent, as in earlier releases.
@@ -141,7 +141,7 @@ def records_in(
             payload, crc32(content[header_end - _RECORD.size : header_end], chain or 0)
         )
         if len(payload) < size_bytes or content[header_end:at] != _bytes_of(checksum):
-            return  # incomplete, or from an earlier use
+            return  # the record is incomplete, or left over from an earlier use of the file
         yield AppliedMessage(*fields, *[payload]), checksum
         chain, at = None if chain is None else checksum, at + size_bytes
 
@@ -158,7 +158,7 @@ class Journal:
 
     Attributes:
         size_bytes: the size of all records that the database may lack.
-        written_bytes: the total written so far.
+        written_bytes: the total size of all records appended so far.
         was_in_place: whether the open file was still at its path at the last ``prepare``. If it was
             deleted or replaced, crash recovery would not find its records.
         is_open: whether ``append`` accepts changes. If not, they have to be written directly to the
@@ -297,7 +297,7 @@ class Journal:
             os.close(self._descriptor)
             self._descriptor, self.is_open = -1, False
         if not is_needed:
-            with suppress(OSError):  # the disk is read-only: it does no harm
+            with suppress(OSError):  # on a read-only disk; the leftover journal is harmless
                 self._path.unlink()
 
     def _begin(self, *, is_first: bool) -> bool:

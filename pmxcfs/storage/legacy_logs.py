@@ -1,4 +1,4 @@
-"""Reads the log files that an earlier release, from before today's journal, left in a crash.
+"""Reads the log files left by a crash of an earlier release, which had another journal format.
 
 That release had a simpler redo log, ``config.db-redo``, which begins with the machine's boot id or
 directly with the first record. It also wrote ``config.db-base``, with checksums of the database
@@ -20,7 +20,8 @@ _BOOT_ID_BYTES = 16
 
 _BASE_MAGIC = b"pmxbase1"
 _BASE_HEADER_BYTES = 40
-"""The header has the magic and the log's salt. The sectors' checksums follow, then the file's."""
+"""The header size of ``config.db-base``. The header holds the magic number and the WAL's salt. It
+is followed by a checksum for each database sector, and a checksum of the ``-base`` file itself."""
 
 _SECTOR_BYTES = 512
 _EMPTY_SECTOR = crc32(bytes(_SECTOR_BYTES))
@@ -66,10 +67,12 @@ def has_foreign_log(path: Path) -> bool:
     is_valid = crc32(content).to_bytes(4, "little") == checksum
     if not is_valid or content[:16] != _BASE_MAGIC + log[_SALT]:
         return False
-    return not _explains(log, array("I", content[_BASE_HEADER_BYTES:]), _sums_of(path.read_bytes()))
+    return not _wal_explains_changes(
+        log, array("I", content[_BASE_HEADER_BYTES:]), _sums_of(path.read_bytes())
+    )
 
 
-def _explains(log: bytes, before: "array[int]", now: "array[int]") -> bool:
+def _wal_explains_changes(log: bytes, before: "array[int]", now: "array[int]") -> bool:
     """Whether a write-ahead log accounts for all differences between two states of a database.
 
     ``before`` and ``now`` are the checksums of the database's sectors in the two states.

@@ -24,7 +24,7 @@ from pmxcfs.tree.tree import Tree
 Row: TypeAlias = tuple[Any, ...]
 
 ROOT_NAME = b"__version__"
-"""The name in the row of the root, which has the tree's version."""
+"""The name stored in the root directory's row, which holds the tree's version."""
 
 CREATE_TABLE = """
 CREATE TABLE IF NOT EXISTS tree (
@@ -56,7 +56,7 @@ _U8 = 2**8 - 1
 
 
 def entry_of(row: Row) -> Entry:
-    """Return the entry of a row, with numbers truncated to their width, or raise StorageError."""
+    """Convert a database row to an entry, truncating oversized integers, or raise StorageError."""
     *numbers, name, content = row
     if not all(isinstance(number, int) for number in numbers):
         raise StorageError(f"the row of inode {row[0]} has a value that is not a number: {row}")
@@ -107,7 +107,7 @@ def _check_version_row(name: bytes | None, data: bytes) -> None:
         raise StorageError(f"the row {ROOT_NAME!r} has content")
 
 
-def kind_of(error: Exception, system_errno: int = 0) -> type[StorageError]:
+def storage_error_class(error: Exception, system_errno: int = 0) -> type[StorageError]:
     """Return the StorageError subclass for an exception; the class tells whether a retry can help.
 
     A retry can help if the database was locked, the disk was full, or file descriptors or memory
@@ -263,7 +263,7 @@ def connect_without_writing(path: Path) -> apsw.Connection:
 
 
 def examine(connection: apsw.Connection, connect: Callable[[], apsw.Connection]) -> Tree | None:
-    """Check the whole file, and return its tree; None if the rows do not form a valid one.
+    """Check a database file's integrity, and return its tree; None if its rows form no valid tree.
 
     ``connect`` opens a second connection, which checks the pages while the rows are read. If the
     rows are invalid, ``tree_of`` raises an error with the reason.

@@ -26,11 +26,11 @@ from pmxcfs.tree.state import AppliedMessage
 log = get_logger("database")
 
 QUIET_S = 8.0
-"""How long after the last change the database is updated. Each transaction writes several pages and
-syncs the disk several times, so it should have many changes.
+"""The idle time after the last change before the database is updated. Each transaction writes
+several pages and syncs the disk several times, so it should batch many changes.
 """
 
-BEHIND_S_MAX = 60.0
+WRITE_DELAY_S_MAX = 60.0
 """The longest delay until a change reaches the database, even if changes never pause."""
 
 RETRY_S = 1.0
@@ -42,11 +42,11 @@ FAILURES_UNLOGGED_MAX = 10
 class _Transaction:
     """One write to the database.
 
-    It has the changes that are already in the journal (``behind``), followed by changes that could
-    not be journalled and whose callers wait for the database (``waiting``).
+    It contains the changes that are already in the journal (``journalled``), followed by those that
+    could not be journalled and whose callers wait for the database (``waiting``).
     """
 
-    behind: dict[Inode, Change]
+    journalled: dict[Inode, Change]
     mark: int
     is_done: bool
     waiting: Sequence[Change] | None = None
@@ -59,7 +59,7 @@ class Writer:
 
     Attributes:
         durations: how long each attempt to write to the database took.
-        trouble: why the last attempt failed; None if it succeeded.
+        trouble: the error of the last database write; None if that write succeeded.
     """
 
     def __init__(self, database: Database, journal: Journal, kept_trees: KeptTrees) -> None:
@@ -69,7 +69,7 @@ class Writer:
         self._database = database
         self._kept_trees = kept_trees
         # Changes that are in the journal, but not yet in the database, combined by inode.
-        self._behind: dict[Inode, Change] = {}
+        self._journalled: dict[Inode, Change] = {}
         self._first_s = self._last_s = 0.0
         self._transaction: _Transaction | None = None
         # A batch that is not in the journal and waits for the database. Once written it moves to
@@ -83,7 +83,7 @@ class Writer:
         self._urgent = trio.Event()
 
     def commit(self, changes: list[Change], messages: Sequence[AppliedMessage | None]) -> None:
-        """Store changes so that they survive at least the end of this process.
+        """Store changes so that they survive at least a crash of this process.
 
         Args:
             changes: in the order in which they were made.
@@ -93,7 +93,7 @@ class Writer:
         Raises:
             TemporaryStorageError: the changes could not be journalled, and are queued for the
                 database. Retry after the next attempt to write the database.
-            StorageError: they were not stored, and never will be.
+            StorageError: the changes were not stored, and never will be.
         """
         if changes is self._stored:
             self._stored = None
@@ -143,23 +143,23 @@ class Writer:
         self._kept_trees.past.sync()
         self.journal.sync()
 
-    def check_soon(self) -> None:
+    def schedule_check(self) -> None:
         """Schedule a check of the database and journal files, which another program has touched."""
         self._wanted.set()
         self._urgent.set()
 
     def note(self, changes: Sequence[Change]) -> None:
         """Queue changes for the next database transaction."""
-        behind, self._last_s = self._behind, monotonic()
-        if not behind:
+        journalled, self._last_s = self._journalled, monotonic()
+        if not journalled:
             self._first_s = self._last_s
             self._wanted.set()
         for change in changes:
             inode = change.inode
-            earlier = behind.get(inode)
+            earlier = journalled.get(inode)
             if earlier is not None:
                 change = Change(earlier.before, change.after)
-            behind[inode] = change
+            journalled[inode] = change
 
     async def run(
         self, on_attempt: Callable[[], None], on_failure: Callable[[StorageError], None]
@@ -176,10 +176,10 @@ class Writer:
                     await in_thread(self._write, transaction)
                 finally:
                     self.durations.note(perf_counter_ns() - began_ns)
-                    self._settle(transaction)
+                    self._finish_waiting(transaction)
                 self._end()
             except TemporaryStorageError as error:
-                self._note_trouble(error)
+                self._record_failure(error)
                 on_attempt()
                 await trio.sleep(RETRY_S if isinstance(error, FullDiskError) else RETRY_S / 10)
             except StorageError as error:
@@ -198,7 +198,7 @@ class Writer:
             transaction = self._begin()
             self._write(transaction)
             self._end()
-            if not self._behind:
+            if not self._journalled:
                 return
 
     def abandon_file(self) -> None:
@@ -239,7 +239,7 @@ class Writer:
             self.write_all()
         except TemporaryStorageError:
             transaction = self._transaction
-            if self._behind or transaction is None or not transaction.is_done:
+            if self._journalled or transaction is None or not transaction.is_done:
                 raise
             can_clear = False  # another process is reading, which only delays the checkpoint
         self.journal.sync()  # or a power failure could bring back records that the database has
@@ -251,8 +251,8 @@ class Writer:
         if self.trouble is not None or self._transaction is not None:
             return
         await self._wanted.wait()
-        while self._behind and not self._urgent.is_set():
-            due_s = min(self._last_s + QUIET_S, self._first_s + BEHIND_S_MAX) - monotonic()
+        while self._journalled and not self._urgent.is_set():
+            due_s = min(self._last_s + QUIET_S, self._first_s + WRITE_DELAY_S_MAX) - monotonic()
             if due_s <= 0:
                 return
             with trio.move_on_after(due_s):
@@ -262,13 +262,13 @@ class Writer:
         """Return the next database transaction: an unfinished one to retry, or a new one."""
         transaction, is_waited_for = self._transaction, self._waiting is not None
         if transaction is None or (transaction.is_done and is_waited_for):
-            has_changes = bool(self._behind) or is_waited_for or not self.journal.is_open
+            has_changes = bool(self._journalled) or is_waited_for or not self.journal.is_open
             mark = self.journal.turn() if has_changes else 0
-            transaction = self._transaction = _Transaction(self._behind, mark, not has_changes)
-            self._behind = {}
+            transaction = self._transaction = _Transaction(self._journalled, mark, not has_changes)
+            self._journalled = {}
             self._wanted, self._urgent = trio.Event(), trio.Event()
         if not transaction.is_done:  # waiting changes must follow all journalled ones
-            transaction.waiting = None if self._behind else self._waiting
+            transaction.waiting = None if self._journalled else self._waiting
         return transaction
 
     def _write(self, transaction: _Transaction) -> None:
@@ -279,13 +279,13 @@ class Writer:
         if not transaction.is_done:
             if transaction.waiting is not None and self._to_keep is not None:
                 self._kept_trees.keep(self._to_keep)
-            changes = chain(transaction.behind.values(), transaction.waiting or ())
+            changes = chain(transaction.journalled.values(), transaction.waiting or ())
             database.commit(changes, transaction.mark)
             transaction.is_done = True
         database.checkpoint()
         self.journal.prepare()
 
-    def _settle(self, transaction: _Transaction) -> None:
+    def _finish_waiting(self, transaction: _Transaction) -> None:
         """After a database write, mark the changes in it that bypassed the journal as stored.
 
         If they were withdrawn during the write, queue their reversal, and raise
@@ -298,8 +298,8 @@ class Writer:
         if stored is self._waiting:
             self._waiting, self._stored, self._to_keep = None, stored, None
             return
-        # They were withdrawn meanwhile, and reverted in memory. Nothing is accepted until another
-        # transaction has removed them, since the journal would not match the database.
+        # The changes were cancelled during the write, and rolled back in memory. Accept no changes
+        # until another transaction has removed them, or the journal would not match the database.
         self._transaction = None
         self.note([Change(change.after, change.before) for change in reversed(stored)])
         raise TemporaryStorageError("refused changes have to be rolled back in the database")
@@ -313,11 +313,11 @@ class Writer:
         if self.journal.is_open and not self.journal.was_in_place:
             log.warning("the journal was removed: creating a new one")
             self.journal.is_open = False
-            self.check_soon()
+            self.schedule_check()
         else:
             self.journal.release()
 
-    def _note_trouble(self, error: TemporaryStorageError) -> None:
+    def _record_failure(self, error: TemporaryStorageError) -> None:
         self.trouble = error
         self._failures += 1
         if self._failures == FAILURES_UNLOGGED_MAX + 1:

@@ -138,7 +138,7 @@ class Workspace:
             raise OperationError(ENOENT)
         return entry
 
-    def place_of(self, path: bytes) -> tuple[bytes, Inode, bytes]:
+    def resolve_parent(self, path: bytes) -> tuple[bytes, Inode, bytes]:
         """Split a path into its parent directory's path and inode, and its last component.
 
         Raises:
@@ -158,7 +158,7 @@ class Workspace:
         return directory, parent.inode, name
 
     def remove(self, entry: Entry) -> None:
-        """Remove an entry."""
+        """Remove an entry from the tree, and record the change."""
         self.changes.append(Change(self.tree.remove(entry.inode), None))
 
     def finish(self, mtime: int, stored: Entry | None = None) -> None:
@@ -172,7 +172,7 @@ class Workspace:
 
 def create(work: Workspace, operation: Create) -> int:
     """Make an empty file."""
-    _, parent, name = work.place_of(operation.path)
+    _, parent, name = work.resolve_parent(operation.path)
     guest = parse_guest_path(operation.path)
     if guest is not None and work.guests.conflicts_with(guest):
         raise OperationError(EEXIST)
@@ -191,7 +191,7 @@ def write(work: Workspace, operation: Write) -> int:
     path = operation.path
     if operation.offset + len(operation.data) > FILE_SIZE_BYTES_MAX:
         raise OperationError(EFBIG)
-    _, parent, name = work.place_of(path)
+    _, parent, name = work.resolve_parent(path)
     guest = parse_guest_path(path) if path.startswith(BELOW_NODES) else None
     if guest is not None and work.guests.conflicts_with(guest):
         raise OperationError(EEXIST)
@@ -200,7 +200,7 @@ def write(work: Workspace, operation: Write) -> int:
         raise OperationError(ENOENT)
     if entry.type is EntryType.DIRECTORY:
         raise OperationError(ENOTDIR)
-    size, data = overlaid(entry.data, operation)
+    size, data = content_after_write(entry.data, operation)
     version, type_ = work.version, EntryType.FILE
     written = Entry(entry.inode, parent, version, work.writer, work.time, type_, name, size, data)
     work.finish(work.time, written)
@@ -212,7 +212,7 @@ def write(work: Workspace, operation: Write) -> int:
 
 def mkdir(work: Workspace, operation: Mkdir) -> int:
     """Make an empty directory; in ``priv/lock`` this takes a lock."""
-    directory, parent, name = work.place_of(operation.path)
+    directory, parent, name = work.resolve_parent(operation.path)
     if work.tree.child(parent, name) is not None:
         raise OperationError(EEXIST)
     entry = _new_entry(work, parent, EntryType.DIRECTORY, name)
@@ -223,8 +223,8 @@ def mkdir(work: Workspace, operation: Mkdir) -> int:
 
 
 def set_mtime(work: Workspace, operation: SetMtime) -> int:
-    """Set the mtime of an entry and of the tree; this refreshes a lock."""
-    directory, parent, name = work.place_of(operation.path)
+    """Set the mtime of an entry and of the root. If the entry is a lock, this refreshes it."""
+    directory, parent, name = work.resolve_parent(operation.path)
     entry = work.tree.child(parent, name)
     if entry is None:
         raise OperationError(ENOENT)
@@ -249,8 +249,8 @@ def delete(work: Workspace, operation: Delete | Unlock) -> int:
     work.counters.bump(path)
     if entry.is_directory:
         work.locks.drop(path)
-    # By VMID alone, and for directories too: the guest list decides later conflicts, so it must be
-    # the same as in the C daemon.
+    # Unregister by VMID alone, and for directories too: the guest list decides later conflicts, so
+    # it must be the same as in the C daemon.
     guest = parse_guest_path(path)
     if guest is not None:
         work.guests.unregister(guest.vmid)
@@ -262,7 +262,7 @@ def _new_entry(work: Workspace, parent: Inode, type_: EntryType, name: bytes) ->
     return Entry(Inode(version), parent, version, work.writer, work.time, type_, name)
 
 
-def overlaid(old: bytes, operation: Write) -> tuple[int, bytes]:
+def content_after_write(old: bytes, operation: Write) -> tuple[int, bytes]:
     """Return the size and content of a file after applying a write to its content ``old``.
 
     If a truncation extends an empty file, the file gets a size but no content. All replicas have to
@@ -372,7 +372,7 @@ def expired_lock(work: Workspace, request: UnlockRequest) -> Unlock | None:
     This function changes only the lock timers, not the tree. Only the member with the lowest node
     id may send the returned operation.
     """
-    lock = _lock_as_named(work, request)
+    lock = _matching_lock(work, request)
     if lock is None or not work.locks.has_expired(request.path, lock, work.now_s):
         return None
     return Unlock(request.path, request.checksum)
@@ -380,11 +380,11 @@ def expired_lock(work: Workspace, request: UnlockRequest) -> Unlock | None:
 
 def unlock(work: Workspace, operation: Unlock) -> int:
     """Delete an expired lock, unless the lock has changed since its release was requested."""
-    is_named = _lock_as_named(work, operation) is not None
+    is_named = _matching_lock(work, operation) is not None
     return delete(work, operation) if is_named else 0
 
 
-def _lock_as_named(work: Workspace, named: UnlockRequest | Unlock) -> Entry | None:
+def _matching_lock(work: Workspace, named: UnlockRequest | Unlock) -> Entry | None:
     """Return the lock with this path and checksum."""
     entry = work.tree.find(named.path) if is_lock_path(named.path) else None
     if entry is None or not entry.is_directory or entry_checksum(entry) != named.checksum:
@@ -401,4 +401,4 @@ PERFORM: Final[dict[type[Operation], Callable[[Workspace, Any], int]]] = {
     Rename: rename,
     Unlock: unlock,
 }
-"""The function for each operation; an UnlockRequest changes nothing, see ``expired_lock``."""
+"""The handler of each operation type. An UnlockRequest changes nothing; see ``expired_lock``."""

@@ -14,7 +14,7 @@ BELOW_NODES: Final = b"nodes/"
 """The prefix of the path of every guest configuration."""
 
 KIND_OF_DIRECTORY = {b"qemu-server": "qemu", b"lxc": "lxc", b"openvz": "openvz"}
-"""The kind of guest for each directory of configurations."""
+"""The guest type for the name of each guest configuration directory."""
 
 DIRECTORY_OF_KIND = {kind: directory for directory, kind in KIND_OF_DIRECTORY.items()}
 
@@ -110,7 +110,7 @@ class GuestList:
         return guest is not None and (guest.node, guest.kind) != (path.node, path.kind)
 
     def register(self, path: GuestPath) -> None:
-        """Add a guest, or replace it."""
+        """Add a guest to the list, or replace the one with the same VMID."""
         self.version += 1
         self._enter(path)
 

@@ -98,8 +98,8 @@ class Index:
 
 def index_of(tree: Tree) -> Index:
     """Return the index of a tree. Only entries that have changed since the last call are hashed."""
-    if tree.undigested or len(tree.digests) != len(tree) * _ENTRY.size:
-        tree.digests, tree.undigested = _digests_of(tree), set()
+    if tree.stale_digests or len(tree.digests) != len(tree) * _ENTRY.size:
+        tree.digests, tree.stale_digests = _digests_of(tree), set()
     (last_inode,) = _INODE.unpack_from(tree.digests, len(tree.digests) - _ENTRY.size)
     root = tree.root
     return Index(root.version, last_inode, root.writer, root.mtime, tree.digests)
@@ -112,7 +112,7 @@ def _digests_of(tree: Tree) -> bytes:
     for entry in tree.entries():
         while known is not None and known[0] < entry.inode:
             known = next(earlier, None)
-        if known is not None and known[0] == entry.inode and entry.inode not in tree.undigested:
+        if known is not None and known[0] == entry.inode and entry.inode not in tree.stale_digests:
             digests += _ENTRY.pack(*known)
         else:
             digests += _ENTRY.pack(entry.inode, index_digest(entry))
@@ -128,8 +128,8 @@ def _record(entry: Entry) -> bytes:
 
 
 UPDATES_BYTES_MAX = 4 * CONTENT_BYTES_MAX
-"""How much the leader may send in one synchronisation. C daemons don't enforce the tree's limits,
-but a leader that never stops must not exhaust our memory.
+"""The maximum size of the entries received in one synchronisation. It exceeds the tree's limit,
+which C daemons do not enforce, but keeps a faulty leader from exhausting this node's memory.
 """
 
 _ENTRY_OVERHEAD_BYTES = 256
@@ -143,7 +143,7 @@ class TreeUpdate:
         self._size_bytes = 0
 
     def collect(self, payload: bytes) -> None:
-        """Decode an entry and add it.
+        """Decode an entry received in a synchronisation, and append it to ``entries``.
 
         Raises:
             ProtocolError: the payload is malformed, or the leader has sent too much.
@@ -189,7 +189,7 @@ def catch_up(
     except StorageError as error:
         raise ProtocolError(f"the leader's tree is invalid: {error}") from error
     result.digests = tree.digests
-    result.undigested = tree.undigested.union([entry.inode for entry in updates])
+    result.stale_digests = tree.stale_digests.union([entry.inode for entry in updates])
     if index_of(result) != leader:
         raise ProtocolError("the updated tree does not match the leader's index")
     return result, _differences(tree, result)
@@ -199,11 +199,11 @@ def _entries_of(tree: Tree, leader: Index, updates: Sequence[Entry]) -> Iterable
     digest_of = dict(_ENTRY.iter_unpack(leader.digests))
     entries = {entry.inode: entry for entry in tree.entries() if entry.inode in digest_of}
     for entry in updates:
-        entries[entry.inode] = _as_on_the_leader(entry, digest_of.get(entry.inode))
+        entries[entry.inode] = _without_padding(entry, digest_of.get(entry.inode))
     return entries.values()
 
 
-def _as_on_the_leader(entry: Entry, digest: Digest | None) -> Entry:
+def _without_padding(entry: Entry, digest: Digest | None) -> Entry:
     """Restore an entry received in a synchronisation to the form that it has on the sending node.
 
     A file that has a size but no data is sent as zeros. These zeros are removed again if

@@ -16,11 +16,11 @@ from pmxcfs.tree.paths import COROSYNC_CONF
 from pmxcfs.tree.tree import Tree
 
 _VERSION: Final = 2
-"""The version after creating the first file; writing to it leads to the next one."""
+"""The placeholder's tree version: that of a new tree after its first file was created."""
 
 
 def has_corosync_conf(tree: Tree) -> bool:
-    """Whether a tree belongs to a cluster."""
+    """Whether a tree contains a corosync.conf, and so belongs to a cluster."""
     entry = tree.find(COROSYNC_CONF)
     return entry is not None and not entry.is_directory
 

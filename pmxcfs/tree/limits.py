@@ -30,11 +30,11 @@ NAME_BYTES_MAX: Final = 1024
 not listed: in older kernels they would make the whole listing fail with EIO."""
 
 ANY_WRITE_FITS_BYTES: Final = CONTENT_BYTES_MAX - FILE_SIZE_BYTES_MAX
-"""While the tree has no more content than this, any single write fits."""
+"""The total content size up to which no single write can exceed the tree's limit."""
 
 _LEVELS_PERCENT = (80, 100)
-_SILENCE_PERCENT = 5
-"""How far usage must fall below a level before the level is reported again."""
+_HYSTERESIS_PERCENT = 5
+"""How far usage must fall below a warning threshold before that threshold is reported again."""
 
 
 def check_limits(tree: Tree, operation: Operation) -> None:
@@ -89,7 +89,9 @@ class LimitWarnings:
             return
         self._percent_of[of] = percent
         reached = _highest_below(percent + 1)
-        still_reported = min(self._reported.get(of, 0), _highest_below(percent + _SILENCE_PERCENT))
+        still_reported = min(
+            self._reported.get(of, 0), _highest_below(percent + _HYSTERESIS_PERCENT)
+        )
         self._reported[of] = max(reached, still_reported)
         if reached > still_reported:
             log.warning(

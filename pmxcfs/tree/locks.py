@@ -13,8 +13,8 @@ from pmxcfs.tree.entry import Entry
 LOCK_LIFETIME_S = 120
 
 
-_Sighting = tuple[Entry, int]
-"""A lock, and when it was first seen."""
+_LockTimer = tuple[Entry, int]
+"""A lock's entry, and the time at which this process first saw it in that state."""
 
 
 class LockTable:
@@ -27,9 +27,9 @@ class LockTable:
     """
 
     def __init__(self) -> None:
-        self._sightings: dict[bytes, _Sighting] = {}
+        self._timers: dict[bytes, _LockTimer] = {}
         self._shift_s = 0
-        self._has_followed = False
+        self._has_steady_clock = False
 
     def follow(self, steady_s: float, now_s: float) -> None:
         """Measure lock ages by a monotonic clock, which reads ``steady_s`` at time ``now_s``.
@@ -38,32 +38,32 @@ class LockTable:
         clocks are ignored: rounding them each time could let locks expire early.
         """
         shift_s = steady_s - now_s
-        if not self._has_followed:
+        if not self._has_steady_clock:
             self._shift_s = round(shift_s)
-            self._sightings = {
+            self._timers = {
                 path: (lock, since_s + self._shift_s)
-                for path, (lock, since_s) in self._sightings.items()
+                for path, (lock, since_s) in self._timers.items()
             }
-            self._has_followed = True
+            self._has_steady_clock = True
         elif abs(shift_s - self._shift_s) >= 1:
             self._shift_s = round(shift_s)
 
     def __len__(self) -> int:
         """Count the locks."""
-        return len(self._sightings)
+        return len(self._timers)
 
     def __contains__(self, path: object) -> bool:
         """Whether the lock at this path has a timer."""
-        return path in self._sightings
+        return path in self._timers
 
     def ages(self, now_s: int) -> Iterator[tuple[bytes, int]]:
         """Yield the path and the age in seconds of each lock."""
-        for path, (_, since_s) in self._sightings.items():
+        for path, (_, since_s) in self._timers.items():
             yield path, max(0, self.steady_s(now_s) - since_s)
 
     def start(self, path: bytes, lock: Entry, now_s: int) -> None:
         """Start or restart the timer of a lock."""
-        self._sightings[path] = lock, now_s + self._shift_s
+        self._timers[path] = lock, now_s + self._shift_s
 
     def refresh(self, path: bytes, held: Entry, refreshed: Entry, now_s: int) -> None:
         """Restart the timer of a lock. Only the node that holds it may do so.
@@ -73,18 +73,18 @@ class LockTable:
         """
         if refreshed.writer != held.writer or refreshed.mtime < held.mtime:
             raise OperationError(EACCES)
-        self._sightings[path] = refreshed, now_s + self._shift_s
+        self._timers[path] = refreshed, now_s + self._shift_s
 
     def drop(self, path: bytes) -> None:
         """Stop the timer of a lock, if it has one."""
-        self._sightings.pop(path, None)
+        self._timers.pop(path, None)
 
     def has_expired(self, path: bytes, lock: Entry, now_s: int) -> bool:
         """Whether the lock has not changed for more than its lifetime.
 
         If the lock is unknown or has changed, this starts its timer instead.
         """
-        seen = self._sightings.get(path)
+        seen = self._timers.get(path)
         if seen is None or seen[0] != lock:
             self.start(path, lock, now_s)
             return False
@@ -98,11 +98,11 @@ class LockTable:
         """
         sightings = {}
         for path, lock in locks:
-            seen = self._sightings.get(path)
+            seen = self._timers.get(path)
             if seen is None or seen[0] != lock:
                 seen = lock, self.steady_s(now_s)
             sightings[path] = seen
-        self._sightings = sightings
+        self._timers = sightings
 
     def steady_s(self, now_s: int) -> int:
         """Convert the wall-clock time ``now_s`` to the monotonic clock that measures lock ages.

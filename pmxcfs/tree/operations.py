@@ -90,7 +90,7 @@ class Rename:
 
 @value(frozen=True, slots=True)
 class UnlockRequest:
-    """Ask the member with the lowest node id to release a lock if it has expired."""
+    """An operation that asks the node with the lowest id to release a lock if it has expired."""
 
     path: bytes
     checksum: bytes
@@ -98,7 +98,7 @@ class UnlockRequest:
 
 @value(frozen=True, slots=True)
 class Unlock:
-    """Release an expired lock that still has this checksum (32 bytes)."""
+    """An operation that releases a lock, if its entry still has ``checksum`` (32 bytes)."""
 
     path: bytes
     checksum: bytes
@@ -197,7 +197,7 @@ def decode_operation(subtype: int, payload: bytes) -> Operation:
 
 
 def encode_update(entry: Entry) -> bytes:
-    """Encode an entry for members that lack it.
+    """Encode a tree entry for a synchronisation, to send it to the nodes that lack it.
 
     A file with a size but no content is sent as zeros.
 
@@ -222,7 +222,7 @@ def encode_update(entry: Entry) -> bytes:
 
 
 def decode_update(payload: bytes) -> Entry:
-    """Decode an entry from the leader; raise ProtocolError if it is malformed."""
+    """Decode an entry received in a synchronisation; raise ProtocolError if it is malformed."""
     if len(payload) < _UPDATE.size:
         raise ProtocolError(f"an update of {len(payload)} bytes is too short")
     fields = _UPDATE.unpack_from(payload)

@@ -24,7 +24,7 @@ _CREDENTIAL: Final = re.compile(
 )
 
 STATE_NAMES: Final = (b"lrm_status", b"manager_status", b"crm_commands")
-"""The prefixes of the names of all files for which ``is_ha_state`` holds."""
+"""The file name prefixes of all files that ``is_ha_state`` matches."""
 
 
 def is_within(path: bytes, scope: bytes) -> bool:

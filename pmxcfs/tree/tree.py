@@ -22,7 +22,7 @@ class Tree:
         content_size_bytes: the sum of the sizes of all files.
         digests: the inode and digest of every entry as of the last call of ``index_of``, which
             caches them here.
-        undigested: the inodes that have changed since that call, and have to be hashed again.
+        stale_digests: the inodes that have changed since that call, and have to be hashed again.
         checksum: the checksum of the whole tree, cached by ``tree_checksum`` until the next change.
     """
 
@@ -32,7 +32,7 @@ class Tree:
         self._children: dict[Inode, dict[bytes, Entry]] = {}
         self.content_size_bytes = 0
         self.digests = b""
-        self.undigested: set[Inode] = set()
+        self.stale_digests: set[Inode] = set()
         self.checksum: bytes | None = None
 
     @classmethod
@@ -81,11 +81,11 @@ class Tree:
         return None if names is None else names.get(name)
 
     def children(self, inode: Inode) -> list[Entry]:
-        """Return a snapshot of what is in a directory, in no particular order."""
+        """Return a new list of a directory's entries, in no particular order."""
         return list(self._children.get(inode, {}).values())
 
     def has_children(self, inode: Inode) -> bool:
-        """Whether there is anything in this directory."""
+        """Whether the directory with this inode contains any entries."""
         return inode in self._children
 
     def find(self, path: bytes) -> Entry | None:
@@ -124,7 +124,7 @@ class Tree:
         self.checksum = None
         self.content_size_bytes += entry.size
         if self.digests:
-            self.undigested.add(inode)
+            self.stale_digests.add(inode)
         if before is not None:
             self.content_size_bytes -= before.size
             if inode == ROOT_INODE:
@@ -142,7 +142,7 @@ class Tree:
         """Remove an entry that has no children, and return it; KeyError for an unknown inode."""
         entry = self._entries[inode]
         self.content_size_bytes -= entry.size
-        self.undigested.discard(inode)
+        self.stale_digests.discard(inode)
         self._unlink(entry)
         del self._entries[inode]
         self.checksum = None

@@ -204,7 +204,7 @@ class Daemon:
             self._stored.storage.journal.sync()
             self._recorder.mark(f"synced {latest}")
         elif choice < 0.25:
-            self._stored.storage.check_soon()
+            self._stored.storage.schedule_check()
         elif choice < 0.35:
             self._synchronise()
         else:

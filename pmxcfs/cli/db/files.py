@@ -23,7 +23,7 @@ from pmxcfs.options import DATABASE_NAME, HISTORY_NAME, LOCK_NAME, resolve_link
 from pmxcfs.process.instance import daemon_of
 from pmxcfs.process.mountpoint import FOUND_PREFIX, abbreviate_names
 from pmxcfs.storage.crash_recovery import PATHS_LOGGED_MAX, messages_of, paths_of
-from pmxcfs.storage.kept.merge_bases import note_of
+from pmxcfs.storage.kept.merge_bases import read_metadata
 from pmxcfs.tree.tree import Tree
 
 _COMPANION = re.compile(
@@ -212,7 +212,7 @@ class _Classifier:
     def _classify_kept_tree(self, path: Path) -> _Verdict:
         what, note, kept = (
             "A kept tree: a copy of this node's tree before it was replaced or lost.",
-            note_of(path),
+            read_metadata(path),
             _tree_in(path),
         )
         if self._tree is None or kept is None:

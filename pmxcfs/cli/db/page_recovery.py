@@ -115,7 +115,7 @@ _AT_CHANGES, _AT_VALID_FOR = 24, 92
 
 
 class Image:
-    """The pages of an SQLite database file, overlaid with those of its write-ahead log.
+    """The pages of an SQLite database file, content_after_write with those of its write-ahead log.
 
     Attributes:
         page_size: the page size in bytes. It is guessed from the content if the file's header

@@ -3,12 +3,12 @@
 This page is the index to all code on this topic. Paths are relative to ``pmxcfs/``.
 
 When diverged nodes reconnect, the tree with the highest version replaces the others as a whole. A
-node that would lose changes first saves its own tree, so that an operator can recover them with a
-three-way merge (``pmxcfs-ctl merge``).
+node that would lose changes first saves a copy of its tree, so that an operator can recover them
+with a three-way merge (``pmxcfs-ctl merge``).
 
 **Terms.**
 
-- *Kept tree*: the saved tree, a complete database named ``config.db.lost-DATE``. A tree is also
+- *Kept tree*: that copy, a complete database named ``config.db.lost-DATE``. A tree is also
   kept if it belongs to another cluster, or if its database has failed; those are not merged.
 - *Fork*: the version at which two trees diverged. Sometimes only a range is known.
 - *Merge base*: the tree at the fork, stored as ``config.db.lost-DATE-base``.

@@ -52,11 +52,11 @@ _UNDO: Final = Struct("<QQI")
 _ERA_BYTES: Final = 8
 
 PER_NODE_MAX: Final = 3
-"""How many trees are stored for a flapping node: the oldest, and the newest ones."""
+"""The maximum number of snapshots for a node that keeps leaving: the oldest and the newest."""
 
 
 @value(frozen=True, slots=True)
-class Note:
+class KeptTreeMetadata:
     """The metadata of a kept tree (its ``-note`` file): why it was kept, and whether it is merged.
 
     Attributes:
@@ -84,28 +84,30 @@ class Note:
         return not (self.is_merged or self.is_rescued)
 
 
-def note_of(kept: Path) -> Note | None:
-    """Return the metadata of a kept tree (a diverged tree that was saved for merging).
+def read_metadata(kept: Path) -> KeptTreeMetadata | None:
+    """Return the metadata of a kept tree (``config.db.lost-DATE``) from its ``-note`` file.
 
     The result is None if the metadata is unreadable, or if an earlier release has written none.
     """
     try:
         found = json.loads(_beside(kept, NOTE).read_bytes())
-        return Note(**{**found, "winner_ids": tuple(found["winner_ids"])})
+        return KeptTreeMetadata(**{**found, "winner_ids": tuple(found["winner_ids"])})
     except (OSError, ValueError, TypeError, KeyError):
         return None
 
 
-def note_lost(kept: Path, entries: Iterable[Entry], loss: Loss) -> None:
-    """Record that a tree has lost a synchronisation, and is to be merged."""
+def mark_lost(kept: Path, entries: Iterable[Entry], loss: Loss) -> None:
+    """Write a kept tree's metadata: a synchronisation replaced the tree, so it needs a merge."""
     tree, winners = Tree.from_entries(entries), tuple(sorted(loss.winners))
     checksum = tree_checksum(tree).hex()
-    _write_note(kept, Note(checksum, None, tree.root.mtime, winners, loss.winner_version))
+    _write_metadata(
+        kept, KeptTreeMetadata(checksum, None, tree.root.mtime, winners, loss.winner_version)
+    )
 
 
-def note_rescued(kept: Path, ended_s: int) -> None:
-    """Record that a tree was kept because the database failed."""
-    _write_note(kept, Note("", None, ended_s, (), 0, is_rescued=True))
+def mark_rescued(kept: Path, ended_s: int) -> None:
+    """Write a kept tree's metadata: the tree was kept because the database failed."""
+    _write_metadata(kept, KeptTreeMetadata("", None, ended_s, (), 0, is_rescued=True))
 
 
 def bases_of(kept: Path) -> list[Path]:
@@ -134,9 +136,9 @@ def has_older_base(kept: Path) -> bool:
     return _beside(kept, BASE).exists() and not _beside(kept, FORK).exists()
 
 
-def note_merged(kept: Path, note: Note | None) -> None:
+def mark_merged(kept: Path, note: KeptTreeMetadata | None) -> None:
     """Record that a kept tree was merged, or is not needed any more."""
-    _write_note(kept, replace(note or Note("", None, 0, (), 0), is_merged=True))
+    _write_metadata(kept, replace(note or KeptTreeMetadata("", None, 0, (), 0), is_merged=True))
 
 
 def remove_tree(path: Path) -> None:
@@ -163,7 +165,7 @@ class CommonTreeFiles:
         version = _root_of(common.entries).version
         try:
             for stored, owners in self._stored():
-                if stored >= version:  # it contains changes that this node no longer has
+                if stored >= version:  # that snapshot has changes that this node no longer has
                     self._remove(stored, owners)
             temporary = self._temporary_path(_COMMON_TEMPORARY)
             write_database(temporary, common.entries)
@@ -193,7 +195,7 @@ class CommonTreeFiles:
 
     def complete(self, kept: Path, entries: Sequence[Entry], loss: Loss) -> None:
         """Store the merge base of a kept tree; mark the tree as merged if it equals the base."""
-        fork, note = loss.fork, note_of(kept)
+        fork, note = loss.fork, read_metadata(kept)
         if fork is None or note is None:
             return
         try:
@@ -202,7 +204,7 @@ class CommonTreeFiles:
                 facts = f"{fork.certain} {fork.possible} {loss.branch.hex()}\n"
                 write_atomically(_beside(kept, FORK), facts.encode())
                 bases = [rewound(*source, each) for each in sorted({fork.certain, fork.possible})]
-            elif not (bases := self._inherited(fork, loss)):
+            elif not (bases := self._legacy_bases(fork, loss)):
                 # No stored tree covers the fork, not even one from an earlier release.
                 return
             for base, suffix in zip(bases, (CERTAIN, BASE)[-len(bases) :], strict=True):
@@ -211,7 +213,9 @@ class CommonTreeFiles:
                 temporary.rename(_beside(kept, suffix))
             times = [entry.mtime for entry in entries if entry.version > fork.certain]
             is_idle = len(bases) == 1 and _are_unchanged(loss.paths, bases[0], entries)
-            _write_note(kept, replace(note, began_s=min(times, default=None), is_merged=is_idle))
+            _write_metadata(
+                kept, replace(note, began_s=min(times, default=None), is_merged=is_idle)
+            )
         except (OSError, StorageError) as error:
             log.warning(
                 "cannot store the merge base of a kept tree", path=str(kept), error=str(error)
@@ -225,17 +229,17 @@ class CommonTreeFiles:
         The tree is the kept tree itself or a stored snapshot. Return None if neither can be rewound
         that far.
         """
-        if _reaches(fork, _root_of(entries).version, loss.undos):
+        if _can_rewind_to(fork, _root_of(entries).version, loss.undos):
             return entries, loss.undos
         for version, owners in sorted(self._stored()):
             with suppress(FileNotFoundError, ProtocolError):
                 era, undos = _decode_undos(self._undo_path(version).read_bytes())
-                # Its era must be in the kept tree's lineage, or it is not an ancestor.
-                if era in loss.eras and _reaches(fork, version, undos):
+                # The snapshot is only an ancestor if its era is in the kept tree's lineage.
+                if era in loss.eras and _can_rewind_to(fork, version, undos):
                     return read_database(self._path(version, owners)), undos
         return None
 
-    def _inherited(self, fork: Fork, loss: Loss) -> list[tuple[Entry, ...]]:
+    def _legacy_bases(self, fork: Fork, loss: Loss) -> list[tuple[Entry, ...]]:
         """Return merge base candidates from the snapshots that an earlier release has stored.
 
         These snapshots have no undo records. The result is the oldest and the newest of those
@@ -288,7 +292,7 @@ class CommonTreeFiles:
         return _beside(self._database, f".common-{version}-{'+'.join(sorted(names))}")
 
 
-def _reaches(fork: Fork, version: int, undos: Sequence[Undo]) -> bool:
+def _can_rewind_to(fork: Fork, version: int, undos: Sequence[Undo]) -> bool:
     """Whether ``undos`` can rewind a tree at ``version`` to where it diverged from another tree.
 
     ``fork`` gives that point as a range of versions, all of which must be reachable.
@@ -339,7 +343,7 @@ def _decode_undos(data: bytes) -> tuple[bytes, list[Undo]]:
     return data[:_ERA_BYTES], undos
 
 
-def _write_note(kept: Path, note: Note) -> None:
+def _write_metadata(kept: Path, note: KeptTreeMetadata) -> None:
     write_atomically(_beside(kept, NOTE), json.dumps(asdict(note)).encode() + b"\n")
 
 

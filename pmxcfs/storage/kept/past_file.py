@@ -58,7 +58,7 @@ class PastFile:
         slots = [_record_in(content[slot * _SLOT_BYTES :]) for slot in (0, 1)]
         self._number, record = max(slots)
         self._free_slot = slots.index((self._number, record))
-        self.sync()  # the last process may have been killed before it did that
+        self.sync()  # the previous daemon may have been killed before it synced the file
         return record
 
     def unshared_since(self) -> int | None:

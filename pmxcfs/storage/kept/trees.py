@@ -20,13 +20,13 @@ from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.storage.database import write_database
 from pmxcfs.storage.kept.merge_bases import (
     CommonTreeFiles,
-    note_lost,
-    note_of,
-    note_rescued,
+    mark_lost,
+    mark_rescued,
+    read_metadata,
     remove_tree,
 )
 from pmxcfs.storage.kept.past_file import PastFile
-from pmxcfs.storage.schema import kind_of
+from pmxcfs.storage.schema import storage_error_class
 from pmxcfs.tree.entry import Entry
 
 log = get_logger("database")
@@ -37,7 +37,7 @@ _ANY_DATE = "[0-9]" * 8 + "T" + "[0-9]" * 6
 
 
 class KeptTrees:
-    """Manages the kept trees: saved copies of trees that would otherwise have been lost.
+    """Manages the kept trees: copies on disk of trees that would otherwise have been lost.
 
     They are the files ``config.db.lost-DATE`` in the database's directory.
 
@@ -78,7 +78,9 @@ class KeptTrees:
 
     def unmerged(self) -> list[str]:
         """Return the checksums of the kept trees that may have changes which the cluster lacks."""
-        return [note.checksum for note in map(note_of, self.kept()) if note and note.is_unmerged]
+        return [
+            note.checksum for note in map(read_metadata, self.kept()) if note and note.is_unmerged
+        ]
 
     def rescue(self, entries: Sequence[Entry], now_s: int) -> None:
         """Save the in-memory tree after the database has failed, and log how to restore it.
@@ -95,7 +97,7 @@ class KeptTrees:
             )
             return
         with suppress(OSError):
-            note_rescued(path, now_s)
+            mark_rescued(path, now_s)
         restore = shlex.join(["pmxcfs-db", "restore", str(path), str(self._database)])
         log.critical(
             "kept the tree that is in memory: if the database is missing or damaged, stop the "
@@ -105,7 +107,7 @@ class KeptTrees:
         )
 
     def warn_if_any(self) -> None:
-        """Warn if saved trees of a previous database exist; called when the database is new."""
+        """Warn if kept trees of a previous database exist; called when the database is new."""
         if kept := self.kept():
             self.was_new_beside_kept = True
             log.warning(
@@ -117,20 +119,20 @@ class KeptTrees:
 
     def _keep(self, entries: Sequence[Entry], now_s: int, loss: Loss | None = None) -> Path:
         path = self._free_path(now_s)
-        temporary = self._directory / f"{self._prefix}new"  # a crash leaves one at most
+        temporary = self._directory / f"{self._prefix}new"  # fixed name: no leftovers pile up
         try:
             self._directory.mkdir(0o750, exist_ok=True)  # it may have been removed as well
             remove_tree(temporary)
             write_database(temporary, entries)
-            if loss is not None:  # first, since a tree without a note raises no alarm
-                note_lost(path, entries, loss)
+            if loss is not None:  # metadata first: without it, the tree is not reported as unmerged
+                mark_lost(path, entries, loss)
                 self.common.complete(path, entries, loss)
             rename_durably(temporary, path)
             self._drop_old(path)
         except (OSError, StorageError) as error:
             with suppress(OSError):
                 remove_tree(temporary)
-            raise kind_of(error)(f"cannot save the tree as {path}: {error}") from error
+            raise storage_error_class(error)(f"cannot save the tree as {path}: {error}") from error
         return path
 
     def kept(self) -> list[Path]:
@@ -145,11 +147,11 @@ class KeptTrees:
             now_s += 1
 
     def _drop_old(self, newest: Path) -> None:
-        """Delete the oldest saved trees beyond ``KEPT_MAX``, except those still to be merged.
+        """Delete the oldest kept trees beyond ``KEPT_MAX``, except those still to be merged.
 
         ``newest`` is never removed, since the clock may be wrong.
         """
-        notes = {path: note_of(path) for path in self.kept() if path != newest}
+        notes = {path: read_metadata(path) for path in self.kept() if path != newest}
         others = [path for path, note in notes.items() if not (note and note.is_unmerged)]
         for path in others[: 1 - KEPT_MAX]:
             remove_tree(path)

@@ -31,7 +31,7 @@ def restart_lock_timers(patch):
     rebuild = LockTable.rebuild
 
     def rebuild_anew(self, locks, now_s):
-        self._sightings.clear()
+        self._timers.clear()
         rebuild(self, locks, now_s)
 
     patch.setattr(LockTable, "rebuild", rebuild_anew)

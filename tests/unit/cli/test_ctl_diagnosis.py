@@ -7,7 +7,7 @@ import pytest
 from pmxcfs.cli.ctl.client import CorosyncState
 from pmxcfs.cli.ctl.explain.diagnosis import findings, problem_of, votes
 from pmxcfs.conf.running import votes_in
-from pmxcfs.storage.database import _refusal
+from pmxcfs.storage.database import _damaged_error
 from tests.unit.cli.reports import DEAD, HANGS, LONELY, NOW_S, WORKS, awaited, member, status
 
 ALONE = {"mode": "standalone", "cluster": None, "members": []}
@@ -369,7 +369,7 @@ def test_unmerged_changes_are_a_concern_until_merged():
 
 def test_a_failed_database_gets_one_set_of_commands(tmp_path):
     path = tmp_path / "config.db"
-    reason = _refusal(path, OSError("disk I/O error"), has_cluster=True)
+    reason = _damaged_error(path, OSError("disk I/O error"), has_cluster=True)
     value = status(writable=False, database__state="failed", database__reason=str(reason))
     [cause] = findings(value, WORKS).causes
     assert cause.details[0] == f"cannot use {path}: disk I/O error"

@@ -16,7 +16,7 @@ from pmxcfs.ids import NodeId
 from pmxcfs.merge.divergence import Fork
 from pmxcfs.replication.events import KeepTree, Loss, StoreCommonTree
 from pmxcfs.storage.database import write_database
-from pmxcfs.storage.kept.merge_bases import CommonTreeFiles, note_of
+from pmxcfs.storage.kept.merge_bases import CommonTreeFiles, read_metadata
 from pmxcfs.storage.kept.trees import KeptTrees
 from tests.unit.merge.scene import base, copied, move, remove, write
 
@@ -199,7 +199,7 @@ def test_a_damaged_tree_is_not_merged_and_can_be_dismissed(scene, suffix):
 def test_tree_with_only_unchanged_rewrites_raises_no_alarm(scene):
     again = write("storage.cfg", "dir: local\n  path  /var/lib/vz")
     scene.split([again], [write("storage.cfg", "")], paths=(b"storage.cfg",))
-    assert note_of(scene.kept).is_merged
+    assert read_metadata(scene.kept).is_merged
 
 
 def test_file_changed_after_planning_is_skipped_and_reported(scene, monkeypatch):
@@ -209,12 +209,12 @@ def test_file_changed_after_planning_is_skipped_and_reported(scene, monkeypatch)
     assert status == 1
     assert "not merged: storage.cfg: the file was changed after the merge was planned" in output
     assert (scene.text("storage.cfg"), scene.text("new")) == ("just now", "1")
-    assert not (note_of(scene.kept) or pytest.fail("no note")).is_merged
+    assert not (read_metadata(scene.kept) or pytest.fail("no note")).is_merged
 
 
 def test_a_tree_that_another_node_has_merged_is_not_offered(scene):
     scene.split([write("new", "1")], [])
-    note = note_of(scene.kept)
+    note = read_metadata(scene.kept)
     assert note is not None
     (scene.mount / "priv/merged-trees").write_text(f"{note.checksum}\n")
     assert scene.merge() == (0, "There is nothing to merge on this node.\n")
@@ -283,7 +283,7 @@ def test_ticket_keys_that_both_sides_rotated_leave_nothing_to_do(scene):
         status, output = scene.merge(*options)
         assert (status, "harmless" in output) == (0, True)
     assert [scene.text(path) for path in paths] == ["theirs", "theirs"]
-    assert note_of(scene.kept).is_merged
+    assert read_metadata(scene.kept).is_merged
 
 
 @pytest.mark.parametrize("answer", ["", "n\n"])

@@ -10,7 +10,7 @@ from pmxcfs.cli.db.snapshots import build, restore
 from pmxcfs.process.instance import claim_database
 from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.storage.database import Database
-from pmxcfs.storage.kept.merge_bases import note_merged, note_of
+from pmxcfs.storage.kept.merge_bases import mark_merged, read_metadata
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create
 from tests.support.crashed_state import crash_after
@@ -32,7 +32,7 @@ def listed(run, database, *options):
 def test_clean_removes_only_merged_or_redundant_trees(run, database, make_tree):
     part, other = make_tree({b"empty": b""}), make_tree({b"storage.cfg": b"other"})
     contained, unmerged, merged = (keep(database, tree, 1) for tree in (part, other, other))
-    note_merged(merged, note_of(merged))
+    mark_merged(merged, read_metadata(merged))
     for name, text in (("same", ""), ("new", "x")):
         database.with_name(f"found-below-mount-{name}").mkdir()
         (database.with_name(f"found-below-mount-{name}") / "empty").write_text(text)
@@ -51,7 +51,7 @@ def test_clean_removes_only_merged_or_redundant_trees(run, database, make_tree):
 
 def test_no_kept_tree_is_removable_beside_a_damaged_database(run, database, tree):
     kept = keep(database, tree, 1)
-    note_merged(kept, note_of(kept))
+    mark_merged(kept, read_metadata(kept))
     database.write_bytes(b"damaged")
     assert listed(run, database)[kept.name]["need"] == "review"
 

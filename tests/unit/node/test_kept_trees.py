@@ -11,7 +11,7 @@ from pmxcfs.node import kept_trees
 from pmxcfs.node.kept_trees import run_kept_trees
 from pmxcfs.replication.events import KeepTree, Loss, StoreCommonTree
 from pmxcfs.replication.replica import Replica
-from pmxcfs.storage.kept.merge_bases import note_merged, note_of
+from pmxcfs.storage.kept.merge_bases import mark_merged, read_metadata
 from pmxcfs.storage.kept.trees import KeptTrees
 from tests.unit.tree.scene import a_memdb
 
@@ -66,7 +66,7 @@ async def test_a_tree_that_an_earlier_process_has_kept_is_published_until_it_is_
     trees.keep(LOSING)
     (kept,) = trees.kept()
     async with run_kept_trees(parts, parts, trees):
-        checksum = note_of(kept).checksum
+        checksum = read_metadata(kept).checksum
         assert await parts.values.receive() == f"{os.getpid()} {checksum}\0".encode()
-        note_merged(kept, note_of(kept))
+        mark_merged(kept, read_metadata(kept))
         assert await parts.values.receive() == b""

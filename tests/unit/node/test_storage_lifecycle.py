@@ -70,7 +70,7 @@ class Scene:
 def scene(tmp_path, monkeypatch):
     """Return a scene without timed database updates, which would also detect external changes."""
     monkeypatch.setattr(writer, "QUIET_S", 3600)
-    monkeypatch.setattr(writer, "BEHIND_S_MAX", 3600)
+    monkeypatch.setattr(writer, "WRITE_DELAY_S_MAX", 3600)
     return Scene(tmp_path / "config.db")
 
 

@@ -19,7 +19,7 @@ async def test_journal_write_failure_stops_changes_but_not_the_daemon(tmp_path, 
     with open_storage(Options("node1", state_dir=tmp_path)) as stored:
         root = stored.memdb.tree.get(ROOT_INODE)
         stored.storage.note([Change(root, root)])
-        stored.storage.check_soon()
+        stored.storage.schedule_check()
         with monkeypatch.context() as broken, trio.fail_after(20):
             broken.setattr(os, "pwrite", fail)
             await stored.storage.run(lambda: None, failures.append)

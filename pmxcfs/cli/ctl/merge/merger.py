@@ -18,7 +18,7 @@ from pmxcfs.merge.files import Versions
 from pmxcfs.merge.plan import MergePlan, Reason, Removals, plan_merge
 from pmxcfs.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import write_atomically
-from pmxcfs.storage.kept.merge_bases import bases_of, branch_of, note_merged, note_of
+from pmxcfs.storage.kept.merge_bases import bases_of, branch_of, mark_merged, read_metadata
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
@@ -86,7 +86,7 @@ class Merger:
         """
         paths = list(self._unmerged())
         for path in paths:
-            report.show_tree(path, note_of(path))
+            report.show_tree(path, read_metadata(path))
         if not paths:
             out.print("There is nothing to merge on this node.")
             return True
@@ -97,7 +97,7 @@ class Merger:
         if not self.is_agreed and not self._ask(question, "--dismiss"):
             return False
         for path in paths:
-            note_merged(path, note_of(path))
+            mark_merged(path, read_metadata(path))
         out.print(
             f"{plural(len(paths), 'tree')} dismissed. The saved databases stay on disk: pmxcfs-db "
             "files lists them."
@@ -108,11 +108,11 @@ class Merger:
         """Yield the saved database copies (kept trees) that no node has merged yet."""
         merged = apply.merged_trees(self.mountpoint)
         for path in KeptTrees(self.database).kept():
-            note = note_of(path)
+            note = read_metadata(path)
             if note is None or (note.is_unmerged and note.checksum not in merged):
                 yield path
             elif note.is_unmerged and not self.is_dry_run:
-                note_merged(path, note)  # another node with the same tree has merged it
+                mark_merged(path, note)  # another node with the same tree has merged it
 
     def _merge(self, path: Path, removals: Removals) -> bool:
         """Plan, confirm and apply the merge of one saved database; return true if complete."""
@@ -126,7 +126,7 @@ class Merger:
         bases = self._bases(path, removals)
         current = sound_tree_of(self.database)
         plan = plan_merge(bases, kept, current, removals)
-        report.show_plan(plan, path, note_of(path))
+        report.show_plan(plan, path, read_metadata(path))
         if not plan.has_base:
             return self._save_without_base(path, plan)
         count = len(plan.changes) + len(plan.directories)
@@ -187,7 +187,7 @@ class Merger:
         use. ``is_first`` is false if the database was merged earlier, and this run only applies the
         file removals that were skipped then.
         """
-        directory, note = _conflict_directory(path), note_of(path)
+        directory, note = _conflict_directory(path), read_metadata(path)
         vmids = apply.free_vmids(guests, self.mountpoint)
         vmid_conflicts = [each.versions for each in plan.conflicts if each.reason is Reason.NUMBER]
         offered = dict(zip(vmid_conflicts, vmids, strict=False)) if is_first else {}
@@ -197,7 +197,7 @@ class Merger:
             (directory / _REMOVALS_MARKER).touch(0o600)
         if is_first and note is not None:
             apply.record_merged(note.checksum, branch_of(path), offered.values(), self.mountpoint)
-        note_merged(path, note)
+        mark_merged(path, note)
         self._totals.add(len(plan.changes) + len(plan.directories), len(plan.conflicts), directory)
         self._totals.has_finished_any = True
 
@@ -214,7 +214,7 @@ class Merger:
             self._save_conflicts(plan, directory, {})
             question = "Have you copied all that you need? These changes will not be offered again."
             if not self.is_agreed and self._ask(question, "--dismiss"):  # --yes must not dismiss
-                note_merged(path, note_of(path))
+                mark_merged(path, read_metadata(path))
                 return True
             report.show_command(
                 "When you have copied all that you need:", self.command("--dismiss")

@@ -9,7 +9,7 @@ from pmxcfs.cli.output import format_period, join_words, out, plural, printable
 from pmxcfs.merge.files import File
 from pmxcfs.merge.plan import Conflict, MergeChange, MergePlan, Reason
 from pmxcfs.merge.text import changed_lines, is_text, unified_diff
-from pmxcfs.storage.kept.merge_bases import Note, has_older_base
+from pmxcfs.storage.kept.merge_bases import KeptTreeMetadata, has_older_base
 from pmxcfs.tree.paths import is_secret
 
 SHOWN_MAX = 6
@@ -52,12 +52,12 @@ def show_totals(tally: Totals, *, is_dry_run: bool) -> None:
     out.print(f"\n{merged}, {tally.left or 'nothing'} left for you{where}")
 
 
-def show_tree(path: Path, note: Note | None) -> None:
+def show_tree(path: Path, note: KeptTreeMetadata | None) -> None:
     """Print the path of a saved database copy (kept tree), and when its changes were made."""
     out.print(f"{quote_path(path)} has changes that this node made{_when(note)}.")
 
 
-def show_plan(plan: MergePlan, path: Path, note: Note | None) -> None:
+def show_plan(plan: MergePlan, path: Path, note: KeptTreeMetadata | None) -> None:
     """Print what merging a saved database copy (kept tree) would do, with a diff of each change."""
     if not (plan.changes or plan.directories or plan.conflicts):
         which = "all relevant changes" if plan.superseded else "all changes"
@@ -169,5 +169,5 @@ def _diff(conflict: Conflict) -> list[bytes]:
     return moves + changed_lines(*conflict.texts)
 
 
-def _when(note: Note | None) -> str:
+def _when(note: KeptTreeMetadata | None) -> str:
     return "" if note is None else f" {format_period(note.began_s, note.ended_s)}"

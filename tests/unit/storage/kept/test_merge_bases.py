@@ -10,9 +10,9 @@ from pmxcfs.storage.kept.merge_bases import (
     PER_NODE_MAX,
     CommonTreeFiles,
     bases_of,
-    note_lost,
-    note_merged,
-    note_of,
+    mark_lost,
+    mark_merged,
+    read_metadata,
 )
 from pmxcfs.tree.operations import Create
 from pmxcfs.tree.state import Memdb
@@ -48,7 +48,7 @@ def bases(common, tmp_path, certain, possible):
     loss = Loss(frozenset({TWO}), 99, Fork(certain, possible), undos, frozenset({ERA}))
     for path in bases_of(tmp_path / KEPT):
         path.unlink()
-    note_lost(tmp_path / KEPT, entries, loss)
+    mark_lost(tmp_path / KEPT, entries, loss)
     common.complete(tmp_path / KEPT, entries, loss)
     trees = [Tree.from_entries(read_database(path)) for path in bases_of(tmp_path / KEPT)]
     assert all(set(tree.entries()) == set(tree_at(tree.root.version)[0]) for tree in trees)
@@ -107,13 +107,13 @@ def test_oldest_and_newest_trees_are_retained_for_a_flapping_node(common, tmp_pa
 
 def test_note_records_times_winner_and_merge_state(common, tmp_path):
     kept = tmp_path / KEPT
-    assert note_of(kept) is None
+    assert read_metadata(kept) is None
     bases(common, tmp_path, 18, 18)
-    note = note_of(kept)
+    note = read_metadata(kept)
     assert (note.began_s, note.ended_s) == (TIME + 19, TIME + 20)
     assert (note.winner_ids, note.winner_version, note.is_merged) == ((2,), 99, False)
-    note_merged(kept, note)
-    assert note_of(kept).is_merged
+    mark_merged(kept, note)
+    assert read_metadata(kept).is_merged
 
 
 def test_only_root_can_read_the_files(common, tmp_path):

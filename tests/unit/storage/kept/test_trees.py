@@ -8,7 +8,7 @@ import pytest
 from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.storage.database import Database
-from pmxcfs.storage.kept.merge_bases import note_merged, note_of
+from pmxcfs.storage.kept.merge_bases import mark_merged, read_metadata
 from pmxcfs.storage.kept.trees import KEPT_MAX, KeptTrees
 from pmxcfs.tree.index import tree_checksum
 from pmxcfs.tree.operations import Create, Mkdir, Write
@@ -72,7 +72,7 @@ def test_unmerged_tree_is_retained(trees, tmp_path):
     for number in range(1, KEPT_MAX + 3):
         trees.keep(KeepTree(tuple(a_tree().entries()), NOW_S + 60 * number))
     assert trees.kept()[0] == first
-    note_merged(first, note_of(first))
+    mark_merged(first, read_metadata(first))
     trees.keep(KeepTree(tuple(a_tree().entries()), NOW_S + 6000))
     assert first not in trees.kept()
     assert not list(tmp_path.glob(f"{first.name}*"))
@@ -93,7 +93,7 @@ def test_rescued_tree_is_logged_with_a_restore_command(trees, tmp_path):
     with capture_logs() as lines:
         trees.rescue(tuple(a_tree().entries()), NOW_S)
     assert trees.rescued == tmp_path / NAME
-    assert not note_of(tmp_path / NAME).is_unmerged, "it is to be restored"
+    assert not read_metadata(tmp_path / NAME).is_unmerged, "it is to be restored"
     assert lines[-1]["command"] == f"pmxcfs-db restore {tmp_path / NAME} {tmp_path / 'config.db'}"
 
 
