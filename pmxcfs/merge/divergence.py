@@ -36,14 +36,14 @@ def lost_paths(ours: Tree, theirs: Tree, fork: Fork) -> list[bytes]:
     lost: list[bytes] = []
     if fork.certain >= ours.root.version:
         return lost
-    # Entries that we have created, written or moved since the fork.
+    # Entries that were created, written or moved locally since the fork.
     for entry in ours.entries():
         if entry.version > fork.certain and entry.inode != ROOT_INODE:
             path = ours.path_of(entry.inode)
             there = theirs.find(path)
             if there is None or (there.type, there.data) != (entry.type, entry.data):
                 lost.append(path)
-    # Entries that may predate the fork, and that we have removed or moved away since.
+    # Entries that may predate the fork, and that were removed or moved away locally since.
     for entry in theirs.entries():
         mine = ours.get(entry.inode)
         is_touched = mine is None or mine.version > fork.certain

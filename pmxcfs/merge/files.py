@@ -57,7 +57,7 @@ class Versions:
         return file.path
 
 
-class Side:
+class IndexedTree:
     """One input tree of a merge, indexed into files and directories. Cluster locks are left out."""
 
     def __init__(self, tree: Tree) -> None:
@@ -97,7 +97,7 @@ class ThreeTrees:
     """
 
     def __init__(self, bases: Sequence[Tree], kept: Tree, current: Tree) -> None:
-        self.kept, self.current = Side(kept), Side(current)
+        self.kept, self.current = IndexedTree(kept), IndexedTree(current)
         self.has_base = bool(bases) and all(_is_ancestor(bases[-1], to) for to in (kept, current))
         earliest, latest = (bases[-1], bases[0]) if self.has_base else (Tree.new(), kept)
         self._shared = max(earliest.root.version, last_proven(latest, current, latest.root.version))
@@ -105,7 +105,7 @@ class ThreeTrees:
             latest = kept  # earlier releases could choose a base from before the partition
         elif self._shared == latest.root.version:
             earliest = latest
-        self._earliest, self._latest = Side(earliest), Side(latest)
+        self._earliest, self._latest = IndexedTree(earliest), IndexedTree(latest)
         self.base_directories = self._earliest.directories.keys() | {
             path for path, entry in self._latest.directories.items() if entry.inode <= self._shared
         }
@@ -119,7 +119,7 @@ class ThreeTrees:
         renamed = self._renamed()
         for key in (kept.keys() | current.keys()) - set(renamed.values()):
             if kept.get(key) != current.get(key):
-                side = self._side_with_base(key)
+                side = self._tree_with_base(key)
                 base = (side or self._earliest).files.get(key)
                 yield Versions(
                     base, kept.get(renamed.get(key, key)), current.get(key), side is not None
@@ -128,7 +128,7 @@ class ThreeTrees:
             if old not in current:
                 yield Versions(self._latest.files[old], kept[new], None)
 
-    def _side_with_base(self, key: int | bytes) -> Side | None:
+    def _tree_with_base(self, key: int | bytes) -> IndexedTree | None:
         """Return the merge base candidate that has a file as it was when the trees diverged.
 
         The result is the earliest or the latest candidate tree, or None if that cannot be decided.

@@ -12,12 +12,13 @@ _IDENTITIES: Final = (
     re.compile(rb"^meta:.*\bctime=(\d+)", re.MULTILINE),
     re.compile(rb"^net\d+:.*=((?:\w\w:){5}\w\w)", re.MULTILINE),
 )
-"""The keys that distinguish a guest from an earlier one with its VMID, the most reliable first.
+"""The settings that distinguish a guest from an earlier one with its VMID, most reliable first.
 
 The name is not among them, because people recreate a guest under the same name.
 """
 
-_OF_THE_HOST: Final = re.compile(DISK + rb"|(hostpci|usb|dev)\d+:|\[")
+_HOST_SPECIFIC: Final = re.compile(DISK + rb"|(hostpci|usb|dev)\d+:|\[")
+"""Matches configuration lines that tie a guest to its node: disks, devices and snapshots."""
 
 
 def is_locked(file: File | None) -> bool:
@@ -38,10 +39,10 @@ def is_same_guest(one: File | None, other: File | None) -> bool:
     return one.content == other.content
 
 
-def fits_any_node(old: File, new: File) -> bool:
+def is_node_independent(old: File, new: File) -> bool:
     """Whether a configuration change touches none of the guest's disks, devices or snapshots.
 
     Only such a change can be merged with the other side's move of the guest to another node.
     """
     lines = changed_lines(old.content, new.content)
-    return not any(_OF_THE_HOST.match(line, 1) for line in lines)
+    return not any(_HOST_SPECIFIC.match(line, 1) for line in lines)

@@ -12,7 +12,7 @@ from pmxcfs.merge.parts import Format, Part
 _DESCRIPTION: Final = b"the description"
 _OPTION: Final = re.compile(rb"([\w-]+):.*")
 _COUPLED_OPTION: Final = re.compile(rb"(migration)_unsecure|(acme)domain\d+")
-"""Options that Proxmox VE reads or checks together with another, whose name is the group."""
+"""Options that Proxmox VE reads or checks together with another option, whose name is captured."""
 
 _SSH_KEY: Final = re.compile(rb"(?:^|\s)(?:ssh|ecdsa|sk)-\S+\s+(AAAA[A-Za-z0-9+/]+=*)(?!\S)")
 

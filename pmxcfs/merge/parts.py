@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from pmxcfs.merge.references import DEFINED_IN, Thing, claims_in, names_in
+from pmxcfs.merge.references import DEFINED_IN, ObjectRef, claims_in, names_in
 from pmxcfs.merge.settings import settings_to_take
 
 
@@ -30,10 +30,10 @@ class Part:
     label: bytes
     text: bytes
     meaning: tuple[bytes, ...]
-    defines: Thing | None = None
-    names: frozenset[Thing] = frozenset()
-    claims: frozenset[Thing] = frozenset()
-    holds: frozenset[Thing] = frozenset()
+    defines: ObjectRef | None = None
+    names: frozenset[ObjectRef] = frozenset()
+    claims: frozenset[ObjectRef] = frozenset()
+    holds: frozenset[ObjectRef] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ class Format:
         return by_label if all(by_label[part.label] == part for part in parts) else None
 
 
-def adds_nothing(part: Part | None, other: Part | None) -> bool:
+def is_covered_by(part: Part | None, other: Part | None) -> bool:
     """Whether two versions of a file's part are equivalent, and ``part`` has no extra comments.
 
     ``part`` may lack comments of ``other``, because Proxmox VE drops comments when it writes a
@@ -77,7 +77,7 @@ _SETTING: Final = re.compile(rb"\s+[^\s#]")
 _HEADER: Final = re.compile(rb"(?:[\w-]+:\s*(\S+)|([\w.-]+))\s*")
 _SECTION_WITH_SETTING: Final = re.compile(rb"^[\w.-]+(: *\S+)?[ \t\r]*\n[ \t]+\w", re.MULTILINE)
 _UNORDERED: Final = (b"content", b"content-dirs", b"nodes", b"exitnodes", b"resources")
-"""Settings with a list that Proxmox VE shuffles whenever it writes the file."""
+"""Settings whose value is a list that Proxmox VE may reorder whenever it writes the file."""
 
 
 def has_sections(path: bytes, content: bytes) -> bool:
@@ -95,15 +95,15 @@ def has_sections(path: bytes, content: bytes) -> bool:
 def _sections(path: bytes, content: bytes) -> Iterator[Part]:
     """Yield each section with the comments before it. Only an empty line ends a section."""
     lines: list[bytes] = []
-    said: list[bytes] = []
+    significant: list[bytes] = []
     for line in (*content.split(b"\n"), b""):
-        if said and not line:
-            yield _section(path, b"\n".join(lines), said)
-            lines, said = [], []
+        if significant and not line:
+            yield _section(path, b"\n".join(lines), significant)
+            lines, significant = [], []
         elif line or lines:
             lines.append(line)
             if line.strip() and not _COMMENT.match(line):
-                said.append(line)
+                significant.append(line)
     if rest := b"\n".join(lines).strip():
         yield Part(b"the comments at the end", rest, ())
 

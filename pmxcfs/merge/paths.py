@@ -6,7 +6,7 @@ from typing import Final
 from pmxcfs.tree.paths import is_ha_state, is_temporary_file
 
 MERGED_TREES: Final = b"priv/merged-trees"
-"""The file with the checksums of merged trees, since several nodes may keep the same tree."""
+"""The file that lists merged kept trees by checksum, since several nodes may keep the same tree."""
 
 TICKET_KEY: Final = (b"priv/authkey.key", b"authkey.pub")
 """The key pair that signs login tickets. Proxmox VE rotates it daily."""

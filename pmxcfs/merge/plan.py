@@ -9,11 +9,11 @@ from itertools import zip_longest
 from typing import Final
 
 from pmxcfs.merge.files import File, ThreeTrees, Versions
-from pmxcfs.merge.guests import fits_any_node, is_locked, is_same_guest
+from pmxcfs.merge.guests import is_locked, is_node_independent, is_same_guest
 from pmxcfs.merge.line_formats import AUTHORIZED_KEYS, KNOWN_HOSTS, OPTIONS, SECRETS
-from pmxcfs.merge.parts import SECTIONS, Format, Part, adds_nothing, has_sections
+from pmxcfs.merge.parts import SECTIONS, Format, Part, has_sections, is_covered_by
 from pmxcfs.merge.paths import MERGED_TREES, TICKET_KEY, is_merged, pair_of
-from pmxcfs.merge.references import GUEST, Thing, held_by, names_and_claims, spellings
+from pmxcfs.merge.references import GUEST, ObjectRef, held_by, names_and_claims, spellings
 from pmxcfs.merge.text import merged_text
 from pmxcfs.merge.user_cfg import USERS
 from pmxcfs.tree.entry import split
@@ -104,7 +104,7 @@ class Conflict:
     versions: Versions
     label: bytes
     texts: tuple[bytes, bytes]
-    thing: Thing | None
+    thing: ObjectRef | None
 
     @property
     def is_removal(self) -> bool:
@@ -114,7 +114,7 @@ class Conflict:
 
 @dataclass(frozen=True, slots=True)
 class MergePlan:
-    """What a merge would do, sorted by path.
+    """The changes that a merge would make, and its conflicts, sorted by path.
 
     Attributes:
         has_base: whether the merge base is known. If not, nothing is done.
@@ -153,7 +153,7 @@ class _Difference:
     current: Part | None
     is_step: bool
     reason: Reason | None = None
-    thing: Thing | None = None
+    thing: ObjectRef | None = None
     combined: Part | None = None
 
     @property
@@ -164,7 +164,7 @@ class _Difference:
     def label(self) -> bytes:
         return next(part.label for part in (self.kept, self.current, self.base) if part)
 
-    def claims_of(self, side: Part | None) -> frozenset[Thing]:
+    def claims_of(self, side: Part | None) -> frozenset[ObjectRef]:
         """Return the resources that one side's change needs exclusively, such as VLAN tags.
 
         ``side`` is that side's version of the part, or None if the side removed the part. Resources
@@ -223,10 +223,10 @@ def plan_merge(
             if versions.kept != versions.base:
                 superseded.append(versions.path)
         elif is_merged(versions.path) or versions.path == COROSYNC_CONF:
-            plans.append(_by_parts(versions, trees) or _as_a_whole(versions, trees))
+            plans.append(_plan_by_parts(versions, trees) or _plan_whole_file(versions, trees))
         elif versions.kept not in (None, versions.base) and versions.path != MERGED_TREES:
             ignored.append(versions.path)
-    _decide([each for plan in plans for each in plan.differences], removals)
+    _mark_conflicts([each for plan in plans for each in plan.differences], removals)
     changes, conflicts = [], []
     for plan in plans:
         before, after = plan.versions.current, plan.result()
@@ -265,10 +265,10 @@ def is_equivalent(path: bytes, content: bytes, base: bytes) -> bool:
     if new is None or old is None:
         return content == base
     pairs = zip_longest(new.values(), old.values())
-    return all(adds_nothing(one, other) and adds_nothing(other, one) for one, other in pairs)
+    return all(is_covered_by(one, other) and is_covered_by(other, one) for one, other in pairs)
 
 
-# Steps within one file.
+# Planning the changes within one file.
 
 
 def _format_of(path: bytes, *contents: bytes) -> Format | None:
@@ -279,7 +279,7 @@ def _format_of(path: bytes, *contents: bytes) -> Format | None:
     return SECTIONS if any(has_sections(path, content) for content in contents) else None
 
 
-def _by_parts(versions: Versions, trees: ThreeTrees) -> _FilePlan | None:
+def _plan_by_parts(versions: Versions, trees: ThreeTrees) -> _FilePlan | None:
     """Plan a file's merge part by part, such as by section; None if that is not possible.
 
     For example, it is not possible if the file cannot be parsed, or was removed or renamed.
@@ -288,7 +288,11 @@ def _by_parts(versions: Versions, trees: ThreeTrees) -> _FilePlan | None:
     is_removed = base is not None and None in (kept, current)
     if is_removed or any(file and (file.guest or file.path != path) for file in (kept, current)):
         return None
-    if not versions.is_base_known or path == COROSYNC_CONF or not _has_place(versions, trees):
+    if (
+        not versions.is_base_known
+        or path == COROSYNC_CONF
+        or not _is_path_available(versions, trees)
+    ):
         return None
     contents = [file.content if file else b"" for file in (base, kept, current)]
     form = _format_of(path, *contents)
@@ -300,21 +304,21 @@ def _by_parts(versions: Versions, trees: ThreeTrees) -> _FilePlan | None:
     differences = []
     for label in {**ours, **theirs, **old}:
         was, own, now = old.get(label), ours.get(label), theirs.get(label)
-        if adds_nothing(own, now):
+        if is_covered_by(own, now):
             continue
-        difference = _Difference(versions, was, own, now, is_step=not adds_nothing(own, was))
-        if difference.is_step and not adds_nothing(now, was):
+        difference = _Difference(versions, was, own, now, is_step=not is_covered_by(own, was))
+        if difference.is_step and not is_covered_by(now, was):
             difference.combined = form.combine(path, was, own, now) if was and own and now else None
             if difference.combined is None:
-                difference.reason = _clash(own, now, Reason.BOTH)
+                difference.reason = _conflict_reason(own, now, Reason.BOTH)
             else:
-                difference.is_step = not adds_nothing(difference.combined, now)
+                difference.is_step = not is_covered_by(difference.combined, now)
         differences.append(difference)
     is_only_ours = current == base and not (base and is_equivalent(path, contents[1], contents[0]))
     return _FilePlan(versions, differences, kept if is_only_ours else current, form, theirs)
 
 
-def _as_a_whole(versions: Versions, trees: ThreeTrees) -> _FilePlan:
+def _plan_whole_file(versions: Versions, trees: ThreeTrees) -> _FilePlan:
     """Plan the merge of a file that is not split into parts."""
     base, kept, current = versions.base, versions.kept, versions.current
     outcome: File | Reason | None
@@ -327,9 +331,9 @@ def _as_a_whole(versions: Versions, trees: ThreeTrees) -> _FilePlan:
     elif current == base:
         outcome = kept
     elif kept is None or current is None:
-        outcome = _clash(kept, current, Reason.BOTH)
+        outcome = _conflict_reason(kept, current, Reason.BOTH)
     elif kept.guest or current.guest or kept.path != current.path:
-        outcome = _moved_guest(base, kept, current)
+        outcome = _merge_moved_guest(base, kept, current)
     else:
         contents = (base.content if base else b"", kept.content, current.content)
         text = None if _format_of(kept.path, *contents) else merged_text(*contents)
@@ -337,7 +341,7 @@ def _as_a_whole(versions: Versions, trees: ThreeTrees) -> _FilePlan:
     if outcome != current and not isinstance(outcome, Reason):
         if is_locked(kept) or is_locked(current):
             outcome = Reason.LOCKED
-        elif not _has_place(replace(versions, kept=outcome), trees):
+        elif not _is_path_available(replace(versions, kept=outcome), trees):
             outcome = Reason.NO_PLACE
     reason, whole = (outcome, current) if isinstance(outcome, Reason) else (None, outcome)
     was, own, now = (_as_part(file, base) for file in (base, kept, current))
@@ -345,13 +349,13 @@ def _as_a_whole(versions: Versions, trees: ThreeTrees) -> _FilePlan:
     return _FilePlan(versions, [difference], whole)
 
 
-def _clash(kept: object, current: object, otherwise: Reason) -> Reason:
+def _conflict_reason(kept: object, current: object, otherwise: Reason) -> Reason:
     if kept is None:
         return Reason.REMOVED_HERE
     return Reason.REMOVED_IN_CLUSTER if current is None else otherwise
 
 
-def _moved_guest(base: File | None, kept: File, current: File) -> File | Reason:
+def _merge_moved_guest(base: File | None, kept: File, current: File) -> File | Reason:
     """Merge a guest that one side moved to another node and the other side reconfigured.
 
     Return the merged configuration file, or the reason for a conflict.
@@ -367,7 +371,7 @@ def _moved_guest(base: File | None, kept: File, current: File) -> File | Reason:
     if len(paths) > 1 or len(contents) > 1:
         return Reason.BOTH
     both = File(*paths, *contents)
-    return both if both in (kept, current) or fits_any_node(base, both) else Reason.BOTH
+    return both if both in (kept, current) or is_node_independent(base, both) else Reason.BOTH
 
 
 def _as_part(file: File | None, base: File | None) -> Part | None:
@@ -378,7 +382,7 @@ def _as_part(file: File | None, base: File | None) -> Part | None:
     return Part(b"", file.content, (file.path, file.content), defines, names, claims, held_by(file))
 
 
-def _has_place(versions: Versions, trees: ThreeTrees) -> bool:
+def _is_path_available(versions: Versions, trees: ThreeTrees) -> bool:
     """Whether the cluster's tree allows writing the kept tree's version of a file at its path."""
     kept, current = versions.kept, versions.current
     return kept is None or (current and current.path) == kept.path or _is_free(kept.path, trees)
@@ -401,7 +405,7 @@ def _directories(
     filled = {parent for file in trees.kept.files.values() for parent in _parents(file.path)}
     made = [path for path in kept - base - filled if _is_free(path, trees)]
     gone = (base & trees.current.directories.keys()) - kept
-    if removals is Removals.LEAVE:  # only those whose files have moved
+    if removals is Removals.LEAVE:  # remove only directories whose files have moved
         gone &= {parent for each in changes if each.before for parent in _parents(each.before.path)}
     return tuple(sorted(made) if removals is not Removals.ONLY else ()), tuple(sorted(gone)[::-1])
 
@@ -411,10 +415,10 @@ def _parents(path: bytes) -> Iterator[bytes]:
         yield path
 
 
-# Steps that depend on each other.
+# Dependencies between changes.
 
 
-def _decide(differences: Sequence[_Difference], removals: Removals) -> None:
+def _mark_conflicts(differences: Sequence[_Difference], removals: Removals) -> None:
     """Set ``reason`` on each change that must not be merged.
 
     These are changes that conflict with other changes, or that the ``removals`` mode excludes.
@@ -425,8 +429,8 @@ def _decide(differences: Sequence[_Difference], removals: Removals) -> None:
         for each in differences
         if each.reason is not None or each.versions.current != each.versions.base
     }
-    theirs = [each for each in differences if not adds_nothing(each.current, each.base)]
-    # A part that both sides have changed does not conflict with itself, so its share is subtracted.
+    theirs = [each for each in differences if not is_covered_by(each.current, each.base)]
+    # Claims are counted, so that a part changed by both sides does not conflict with itself.
     claimed = Counter(claim for each in theirs for claim in each.claims_of(each.current))
     named = {name for each in theirs if each.current for name in each.current.names}
     for step in (step for step in steps if step.is_taken):
@@ -437,29 +441,31 @@ def _decide(differences: Sequence[_Difference], removals: Removals) -> None:
             step.reason = Reason.PAIR
         elif both := contested | (claims & named):
             step.reason, step.thing = Reason.CLAIMED, min(both)
-    _spread(differences, Reason.NAMES, Reason.NAMED)
+    _propagate_conflicts(differences, Reason.NAMES, Reason.NAMED)
     if removals is Removals.TOO:
         return
     steps = [step for step in steps if step.is_taken]
     for step in steps:
         if step.versions.kept is None:
             step.reason = Reason.REMOVAL
-    _spread(differences, Reason.WITH_REMOVAL, Reason.WITH_REMOVAL)
+    _propagate_conflicts(differences, Reason.WITH_REMOVAL, Reason.WITH_REMOVAL)
     if removals is Removals.ONLY:
         for step in steps:
             step.reason = Reason.EARLIER if step.is_taken else None
-        _spread(differences, Reason.NAMES, Reason.NAMED)
+        _propagate_conflicts(differences, Reason.NAMES, Reason.NAMED)
 
 
-def _spread(differences: Sequence[_Difference], naming: Reason, removing: Reason) -> None:
+def _propagate_conflicts(
+    differences: Sequence[_Difference], naming: Reason, removing: Reason
+) -> None:
     """Propagate conflicts to dependent changes, until no further change is affected.
 
     A change gets the reason ``naming`` if it refers to an object that will differ between the two
     sides, and ``removing`` if it removes or replaces an object that the cluster still refers to.
     """
     while True:
-        disputed: dict[Thing, Thing | None] = {}
-        in_use: set[Thing] = set()
+        disputed: dict[ObjectRef, ObjectRef | None] = {}
+        in_use: set[ObjectRef] = set()
         for each in differences:
             if not each.is_taken and _is_disputed(each):
                 for part in filter(None, (each.kept, each.current)):

@@ -18,16 +18,16 @@ from pmxcfs.merge.files import File
 from pmxcfs.merge.text import changed_lines
 from pmxcfs.tree.guest_config import DISK
 
-Thing = tuple[str, bytes]
-"""A kind and a name, such as ``("user", b"ann@pve")``."""
+ObjectRef = tuple[str, bytes]
+"""A configuration object, identified by its kind and name, such as ``("user", b"ann@pve")``."""
 
 GUEST: Final = "guest"
 _RESOURCE: Final = "HA resource"
 _RULES: Final = "the HA rules of guest"
-_PLACE: Final = "the node and replication of guest"
+_PLACEMENT: Final = "the node and replication of guest"
 _FIREWALL: Final = "the firewall's"
 _WORD: Final = "the name"
-_NUMBERED: Final = (GUEST, _RESOURCE, _RULES, _PLACE)
+_KINDS_WITH_VMID: Final = (GUEST, _RESOURCE, _RULES, _PLACEMENT)
 
 DEFINED_IN: Final = {
     b"storage.cfg": "storage",
@@ -44,7 +44,7 @@ DEFINED_IN: Final = {
     b"sdn/dns.cfg": "DNS server",
     b"virtual-guest/cpu-models.conf": "CPU model",
 }
-"""The kind of thing that the sections of each file define."""
+"""The kind of object that the sections of each file define."""
 
 
 def _setting(key: bytes) -> bytes:
@@ -73,11 +73,11 @@ _NAMED_BY_GUESTS: Final = {
     _WORD: rb"^(?!name:|hostname:|tags:|lock:)[\w.]+:(.*)",
     GUEST: rb"^" + DISK + rb"[^,\n]*\bbase(?:vol)?-(\d+)-",  # the template of a linked clone
 }
-_PIECES: Final = {
-    **dict.fromkeys(_NUMBERED, rb"\d+"),
+_NAME_PATTERNS: Final = {
+    **dict.fromkeys(_KINDS_WITH_VMID, rb"\d+"),
     _WORD: rb"(?<![\w./-])\w[\w.-]*(?![\w./=-])",  # neither a key, nor a part of a path
 }
-"""How to split the match of a pattern into several names."""
+"""For each kind of object, the pattern that finds the single names in a matched value."""
 _HELD_BY_GUESTS: Final = {
     "disk": rb"^" + DISK + rb"(?!.*\bmedia=cdrom) *(?:file=|volume=)?((?:[\w.-]+:|/dev/)[^,\s]+)"
 }
@@ -88,7 +88,7 @@ _HELD_BY_USER_CFG: Final = {
 _SECTION_NAME: Final = re.compile(rb"^(?:[\w-]+:[ \t]*)?([\w.-]+)[ \t\r]*$", re.MULTILINE)
 _CLAIMED_IN: Final = {
     b"ha/rules.cfg": {_RULES: _setting(b"resources")},
-    b"replication.cfg": {_PLACE: rb"^\w+: *(\d+)-"},
+    b"replication.cfg": {_PLACEMENT: rb"^\w+: *(\d+)-"},
     b"sdn/vnets.cfg": {"tag": _setting(b"tag")},
     b"domains.cfg": {"the realm that is the": rb"^[ \t]+(default)[ \t]+1"},
 }
@@ -98,28 +98,32 @@ _FIREWALL_NAMES: Final = re.compile(
 )
 
 
-def names_in(path: bytes, text: bytes) -> frozenset[Thing]:
-    """Return the things that these lines of a file refer to, such as users and storages."""
+def names_in(path: bytes, text: bytes) -> frozenset[ObjectRef]:
+    """Return the objects that these lines of a file refer to, such as users and storages."""
     of_sections = _NAMED_BY_SECTIONS if path.endswith((b".cfg", b".conf")) else {}
-    return _found(_NAMED_IN.get(path, {}) | of_sections, text) | _found(_NAMED_BY_PATH, path)
+    return _find_objects(_NAMED_IN.get(path, {}) | of_sections, text) | _find_objects(
+        _NAMED_BY_PATH, path
+    )
 
 
-def spellings(thing: Thing | None) -> set[Thing]:
+def spellings(thing: ObjectRef | None) -> set[ObjectRef]:
     """Return all names by which a configuration may refer to an object, such as a storage."""
     if thing is None:
         return set()
     kind, name = thing
-    if kind in _NUMBERED or kind not in DEFINED_IN.values():
+    if kind in _KINDS_WITH_VMID or kind not in DEFINED_IN.values():
         return {thing}
     return {thing, (_WORD, b"custom-" + name if kind == "CPU model" else name)}
 
 
-def claims_in(path: bytes, text: bytes) -> frozenset[Thing]:
+def claims_in(path: bytes, text: bytes) -> frozenset[ObjectRef]:
     """Return the resources in these lines that only one side may use, such as VLAN tags."""
-    return _found(_CLAIMED_IN.get(path, {}), text)
+    return _find_objects(_CLAIMED_IN.get(path, {}), text)
 
 
-def names_and_claims(file: File, base: File | None) -> tuple[frozenset[Thing], frozenset[Thing]]:
+def names_and_claims(
+    file: File, base: File | None
+) -> tuple[frozenset[ObjectRef], frozenset[ObjectRef]]:
     """Return the objects that a file refers to, and the resources that it needs exclusively.
 
     For guest and firewall configurations, only lines that are new since ``base`` are considered.
@@ -128,8 +132,8 @@ def names_and_claims(file: File, base: File | None) -> tuple[frozenset[Thing], f
     if file.guest is not None:
         is_moved = base is not None and base.path != file.path
         new_lines = set(file.content.split(b"\n")) - set(old.split(b"\n"))
-        names = _found(_NAMED_BY_GUESTS, b"\n".join(new_lines))
-        return names, frozenset([(_PLACE, b"%d" % file.guest.vmid)] * is_moved)
+        names = _find_objects(_NAMED_BY_GUESTS, b"\n".join(new_lines))
+        return names, frozenset([(_PLACEMENT, b"%d" % file.guest.vmid)] * is_moved)
     if not file.path.endswith(b".fw"):
         return names, claims_in(file.path, file.content)
     gained = [line for line in changed_lines(old, file.content) if line.startswith(b"+")]
@@ -139,19 +143,19 @@ def names_and_claims(file: File, base: File | None) -> tuple[frozenset[Thing], f
     return names, frozenset()
 
 
-def held_by(file: File) -> frozenset[Thing]:
+def held_by(file: File) -> frozenset[ObjectRef]:
     """Return the objects that a file owns.
 
     A guest's configuration owns its disks. Any other file owns the objects that it defines, such as
     storages, users or firewall aliases.
     """
     if file.guest is not None:
-        return _found(_HELD_BY_GUESTS, file.content)
+        return _find_objects(_HELD_BY_GUESTS, file.content)
     if kind := DEFINED_IN.get(file.path):
         sections = _SECTION_NAME.findall(file.content)
         return frozenset(each for name in sections for each in spellings((kind, name)))
     if file.path == b"user.cfg":
-        return _found(_HELD_BY_USER_CFG, file.content)
+        return _find_objects(_HELD_BY_USER_CFG, file.content)
     if not file.path.endswith(b".fw"):
         return frozenset()
     defined = _FIREWALL_DEFINES.findall(b"\n".join(changed_lines(b"", file.content)))
@@ -166,10 +170,10 @@ def _scope_of(firewall: File) -> bytes:
     return b"" if firewall.path == b"firewall/cluster.fw" else b" in " + firewall.path
 
 
-def _found(patterns: Mapping[str, bytes], text: bytes) -> frozenset[Thing]:
+def _find_objects(patterns: Mapping[str, bytes], text: bytes) -> frozenset[ObjectRef]:
     return frozenset(
         (kind, name)
         for kind, pattern in patterns.items()
         for found in re.findall(pattern, text, re.MULTILINE)
-        for name in (re.findall(_PIECES[kind], found) if kind in _PIECES else [found])
+        for name in (re.findall(_NAME_PATTERNS[kind], found) if kind in _NAME_PATTERNS else [found])
     )

@@ -32,7 +32,7 @@ INDEPENDENT: Final = {
         b"notes-template",
         coupled=(
             b"vmid all exclude pool node",
-            # A retention that was meant for another storage would delete the wrong backups.
+            # Retention settings meant for another storage would delete the wrong backups.
             b"storage dumpdir prune-backups maxfiles remove protected",
             b"compress pigz zstd",
             b"mailto mailnotification notification-mode",
@@ -47,7 +47,7 @@ INDEPENDENT: Final = {
     ),
     b"user.cfg": _groups(single=b"enable expire firstname lastname email comment keys"),
 }
-"""The settings that can be combined in each file, with their groups."""
+"""For each file, the settings that can be merged one by one, each mapped to its coupled group."""
 
 
 def settings_to_take(

@@ -9,7 +9,7 @@ from typing import Final
 from merge3 import Merge3
 
 LINES_MAX: Final = 20_000
-"""The longest file that is merged or diffed in order. Longer ones could take minutes."""
+"""The most lines that a file may have to be merged or diffed. Longer files could take minutes."""
 
 _KEY: Final = re.compile(rb"\s*([\w-]+(?=:)|[\w -]+?(?= *=)|\[.*\])")
 
@@ -35,14 +35,14 @@ def merged_text(base: bytes, kept: bytes, current: bytes) -> bytes | None:
         result += (line.partition(b"\0")[::2] for line in group[1])
     text = b"".join(line for _, line in result)
     before = _keys(ours) | _keys(theirs)
-    is_any_twice = any(count > 1 >= before[key] for key, count in _keys(result).items())
+    has_duplicate_key = any(count > 1 >= before[key] for key, count in _keys(result).items())
     was, own, other, now = map(Counter, (old, ours, theirs, result))
-    is_any_back = any(  # one side has moved a line that the other has removed or moved too
+    has_restored_line = any(  # one side has moved a line that the other has removed or moved too
         was[line] in (own[line], other[line]) and count != own[line] + other[line] - was[line]
         for line, count in now.items()
         if line[1].strip()
     )
-    return None if is_any_twice or is_any_back or _lines(text) != result else text
+    return None if has_duplicate_key or has_restored_line or _lines(text) != result else text
 
 
 def changed_lines(old: bytes, new: bytes) -> list[bytes]:
@@ -62,7 +62,7 @@ def unified_diff(old: bytes, new: bytes) -> Iterator[bytes]:
     """Yield the lines of a diff. A hunk begins with ``@@``, its line number and its section."""
     before, after = old.splitlines(keepends=True), new.splitlines(keepends=True)
     if not before or not after:
-        yield from _marked(b"-", before) + _marked(b"+", after)
+        yield from _prefixed(b"-", before) + _prefixed(b"+", after)
         return
     if max(len(before), len(after)) > LINES_MAX:
         yield b"@@ too long to compare in order; these lines are removed and added"
@@ -74,14 +74,14 @@ def unified_diff(old: bytes, new: bytes) -> Iterator[bytes]:
         yield b"@@ line %d%b" % (first + 1, b", in " + headings[first] if headings[first] else b"")
         for tag, start, end, new_start, new_end in hunk:
             if tag == "equal":
-                yield from _marked(b" ", before[start:end])
+                yield from _prefixed(b" ", before[start:end])
             else:
-                yield from _marked(b"-", before[start:end]) + _marked(
+                yield from _prefixed(b"-", before[start:end]) + _prefixed(
                     b"+", after[new_start:new_end]
                 )
 
 
-def _marked(sign: bytes, lines: list[bytes]) -> list[bytes]:
+def _prefixed(sign: bytes, lines: list[bytes]) -> list[bytes]:
     return [sign + line.removesuffix(b"\n") for line in lines]
 
 

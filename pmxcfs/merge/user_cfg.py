@@ -12,11 +12,11 @@ from itertools import zip_longest
 from typing import Final
 
 from pmxcfs.merge.parts import Format, Part
-from pmxcfs.merge.references import GUEST, Thing
+from pmxcfs.merge.references import GUEST, ObjectRef
 from pmxcfs.merge.settings import settings_to_take
 
 _BLOCKS: Final = ((b"user", b"token"), (b"group",), (b"pool",), (b"role",), (b"acl",))
-"""The order of lines. Proxmox VE ignores a line that refers to a later one."""
+"""The order of line types in ``user.cfg``. Proxmox VE ignores references to later lines."""
 
 _USER_FIELDS: Final = (
     b"enable",
@@ -51,29 +51,29 @@ def _parts_of(*fields: bytes) -> Iterator[Part]:
         case (b"token", name, *_) if name:
             yield _definition(fields, ("user", name.rpartition(b"!")[0]))
         case (b"role", name, privileges, b"", b""):
-            yield _definition((b"role", name, b",".join(sorted(_listed(privileges)))))
+            yield _definition((b"role", name, b",".join(sorted(_split_list(privileges)))))
         case (b"group", name, users, comment, b""):
             yield _definition((b"group", name, comment))
-            for user in _listed(users):
+            for user in _split_list(users):
                 label = b"%b in group %b" % (user, name)
                 yield _part(label, (b"member", name, user), ("group", name), ("user", user))
         case (b"pool", name, comment, guests, storages):
             yield _definition((b"pool", name, comment), ("pool", name.rpartition(b"/")[0]))
-            for guest in _listed(guests):  # it can only be in one pool, so the label names none
+            for guest in _split_list(guests):  # a guest has only one pool, so the label omits it
                 label = b"the pool of guest " + guest
                 yield _part(label, (b"guest", name, guest), ("pool", name), (GUEST, guest))
-            for store in _listed(storages):
+            for store in _split_list(storages):
                 label = b"storage %b in pool %b" % (store, name)
                 yield _part(label, (b"storage", name, store), ("pool", name), ("storage", store))
         case (b"acl", propagates, path, holders, roles):
-            for holder in _listed(holders):
-                for role in _listed(roles):
+            for holder in _split_list(holders):
+                for role in _split_list(roles):
                     yield _permission(propagates, re.sub(rb"/+", b"/", path), holder, role)
         case _:
             raise ValueError("the line is not a user, token, group, pool, role or ACL entry")
 
 
-def _definition(fields: tuple[bytes, ...], *names: Thing) -> Part:
+def _definition(fields: tuple[bytes, ...], *names: ObjectRef) -> Part:
     kind, name = fields[:2]
     text = b":".join(fields)
     return Part(kind + b" " + name, text, fields, (kind.decode(), name), frozenset(names))
@@ -88,12 +88,12 @@ def _permission(propagates: bytes, path: bytes, holder: bytes, role: bytes) -> P
     return _part(label, (b"acl", propagates, path, holder, role), *names)
 
 
-def _part(label: bytes, fields: tuple[bytes, ...], *names: Thing) -> Part:
+def _part(label: bytes, fields: tuple[bytes, ...], *names: ObjectRef) -> Part:
     kind = {b"member": b"group", b"guest": b"pool", b"storage": b"pool"}.get(fields[0], fields[0])
     return Part(label, b":".join([kind, *fields[1:]]), fields, None, frozenset(names))
 
 
-def _listed(field: bytes) -> list[bytes]:
+def _split_list(field: bytes) -> list[bytes]:
     return re.findall(rb"[^,;\s]+", field)
 
 
@@ -106,7 +106,7 @@ def _join(parts: Iterable[Part]) -> bytes:
     def listed(*owner: bytes) -> bytes:
         return b",".join(sorted(set(lists[owner])))
 
-    for meaning in meanings:  # those with the same roles on a path share a line
+    for meaning in meanings:  # holders of the same roles on a path share one ACL line
         if meaning[0] == b"acl":
             lists[b"holders", *meaning[1:3], listed(*meaning[:4])].append(meaning[3])
     lines: dict[bytes, dict[bytes, None]] = {kind: {} for block in _BLOCKS for kind in block}

@@ -19,8 +19,8 @@ order. In the daemon that is ``node/driver.py``::
             match effect:
                 case Multicast(data): ...             # send it to all members, also to this one
                 case Commit(changes): ...             # store them, before the answer that follows
-                case Answer(ticket, result): ...      # a local caller has waited for this
-                case LeaveGroup(permanently): ...        # then feed Disconnected, and join again
+                case Answer(ticket, result): ...      # return the result to a local caller
+                case LeaveGroup(permanently): ...     # then feed Disconnected, and join again
 
 A local write enters through ``replica.submit(ticket, operation, now_s)``. It is not applied at
 once, but when corosync delivers its message to this node, at its place in the total order.
@@ -31,13 +31,13 @@ once, but when corosync delivers its message to this node, at its place in the t
   which the sender recognises it on delivery.
 - SYNC_START: the membership has changed. Sent by the *coordinator*, the node with the lowest id.
 - STATE: each member's reply, with an index of its tree. All members compare the same indexes, and
-  so agree on the *leader* of this synchronisation: the member with the
-  highest version. Members that already have its tree are in sync.
+  so agree on the *leader* of this synchronisation: the member with the highest version. Members
+  that already have its tree are in sync.
 - UPDATE: a file or directory that some member lacks. Sent by the leader.
 - UPDATE_COMPLETE: the leader has sent all updates. The others replace their trees and are in sync.
 - VERIFY_REQUEST, VERIFY: once an hour, the coordinator makes all members compare checksums.
-- ECHO: an *extension message*, which the C daemon ignores. Its delivery to
-  the sender proves that the others have received the sender's earlier messages.
+- ECHO: an *extension message*, which the C daemon ignores. Its delivery to the sender proves that
+  the others have received the sender's earlier messages.
 - LINEAGE: an extension message, sent before STATE, with the ancestry of the member's tree.
 - WAITING: an extension message, sent before STATE by a daemon that stays read-only until it has
   synchronised with the others.

@@ -33,7 +33,7 @@ from pmxcfs.replication.wire import Epoch, MessageType, StateHeader, encode_norm
 DIGEST_BYTES: Final = 16
 
 POINTS_MAX = 32_768
-"""How many recent digests are kept. That covers some seconds of the fastest traffic."""
+"""How many recent digests of the hash chain are kept: a few seconds at the highest write rate."""
 
 _PENDING_MAX: Final = 1024
 """Digests are computed lazily, but at the latest after this many messages."""
@@ -149,22 +149,22 @@ class Mode(IntEnum):
     """Connecting: corosync has not reported the members yet."""
 
     START_SYNC = 1
-    """The membership changed: we wait for SYNC_START and everybody's state."""
+    """The membership has changed: this member waits for SYNC_START, and for all members' STATE."""
 
     SYNCED = 2
-    """We are in sync, and apply messages as they come."""
+    """This member is in sync, and applies messages as they are delivered."""
 
     UPDATE = 3
-    """We are out of date and wait for the leader's updates."""
+    """This member is out of date, and waits for the leader's updates."""
 
     LEAVE = 253
-    """We leave the group, and then rejoin it."""
+    """This member is leaving the group, and will then rejoin it."""
 
     VERSION_ERROR = 254
-    """Another member speaks a newer protocol, so we leave permanently."""
+    """Another member uses a newer protocol version, so this one leaves the group permanently."""
 
     ERROR = 255
-    """Our own database has failed, so we leave permanently."""
+    """The local database has failed, so this member leaves the group permanently."""
 
     @property
     def is_error(self) -> bool:
@@ -274,7 +274,7 @@ class Core:
         leader: the leader of the last synchronisation, whose state all others copied.
         agreement: an id of the last synchronisation and of the leader's state; equal on all
             members.
-        steps: how many events of the protocol were processed.
+        steps: the number of protocol events processed, by which a stall is detected.
         epoch: the id of the current synchronisation; None before the first membership change.
         repeated: the sequence numbers of this member's messages that were resent and have not been
             delivered since.

@@ -55,7 +55,7 @@ class Delivered:
 
 @value(frozen=True, slots=True)
 class SendFailed:
-    """A message was not sent, and will not be delivered."""
+    """Event: a message could not be sent to the group, and will not be delivered."""
 
     data: bytes
 
@@ -170,7 +170,7 @@ class InvalidateAll(Effect):
 
 @value(frozen=True, slots=True)
 class PublishCorosyncConf(Effect):
-    """Write this corosync.conf to the host; with ``notify`` corosync reloads it."""
+    """Write ``text`` to the host's corosync.conf; with ``notify``, make corosync reload it."""
 
     text: bytes
     notify: bool
@@ -270,7 +270,7 @@ class StorePast(Effect):
 
 
 Delivery = tuple[int, Sequence[Effect]]
-"""The result of a message for its sender (perhaps a negative errno), and its effects."""
+"""The outcome of applying a message: its sender's result (or a negative errno), and the effects."""
 
 
 @value(frozen=True, slots=True)
@@ -318,7 +318,7 @@ class Application:
 
         Args:
             subtype: the application's own number for the kind of message.
-            payload: what follows the 24 bytes of header.
+            payload: the message without its 24-byte header.
             time_s: the sender's clock when it sent the message.
             ticket: the local caller who waits for this message, if there is one.
 

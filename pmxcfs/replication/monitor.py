@@ -34,18 +34,18 @@ from pmxcfs.replication.events import (
 from pmxcfs.replication.state_machine import Machine, Wait, WaitKind
 
 STALL_S_MAX = 10.0
-"""How long a step of a synchronisation may take before callers are refused. It takes milliseconds,
-or seconds with a large tree on a busy node. While a caller waits to create or remove an entry,
-nobody can list that directory."""
+"""How long a step of a synchronisation may take before changes are refused. A step normally takes
+milliseconds, or seconds with a large tree on a busy node. The limit is low because a program that
+waits to create or remove an entry blocks all listings of that directory."""
 
 OWN_MESSAGE_S_MAX = 30.0
-"""The delivery timeout for our own messages, unless a new ring needs longer to form."""
+"""The delivery timeout for this node's messages, unless corosync needs longer to form a ring."""
 
 RING_SLACK_S = 15.0
-"""How long a new ring may take until it delivers messages."""
+"""The time allowed for corosync to deliver messages again after it has formed a new ring."""
 
 REPEAT_S_MIN, REPEAT_S_MAX = 60.0, 3600.0
-"""The bounds of the pause before a warning is repeated. It doubles each time."""
+"""The bounds of the interval between repeated warnings of a stall, which doubles each time."""
 
 
 @value(frozen=True, slots=True)
@@ -58,14 +58,14 @@ class CurrentWait:
 
 
 @dataclass(slots=True)
-class Stalls:
+class StallDetector:
     """Measures how long a group has been blocked on a message or event, and warns of a stall.
 
     Attributes:
         consequence: the text with which the warning tells users the effect of a stall, such as
             "changes are refused".
         is_stuck: whether the group has exceeded a timeout, and has not been back in sync since.
-        own_message_s_max: the delivery timeout for our own messages.
+        own_message_s_max: the timeout for corosync to deliver a message of this node.
         names: the configured names of the nodes.
     """
 
@@ -159,14 +159,14 @@ class StaleMembers:
         self.found: frozenset[Member] = frozenset()
 
     @property
-    def are_suspected(self) -> bool:
+    def has_suspects(self) -> bool:
         """Whether any member has sent nothing yet, while corosync does not reach its node."""
         return any(member.node_id not in self.ring for member in self.silent_s)
 
     def receive(self, member: Member) -> bool:
         """Record that a member has sent a message; return whether it was presumed dead (stale)."""
         if member not in self.silent_s:
-            return False  # all stale ones are among them
+            return False  # every stale member is in silent_s
         del self.silent_s[member]
         was_stale = member in self.found
         self.found -= {member}
@@ -221,8 +221,8 @@ class LastChange:
 
 
 QUORUM_WAIT_S_MAX = 2.0
-"""How long events are delayed. Quorum is usually reported within milliseconds. The other members
-wait for our state meanwhile."""
+"""How long events are delayed until corosync reports quorum, which usually takes milliseconds.
+Meanwhile, the other members wait for this node's STATE message."""
 
 
 class QuorumDelay:
@@ -256,11 +256,11 @@ class QuorumDelay:
     def _note_members(self, change: ConfigurationChange) -> None:
         if change.joined:
             self._have_members_left = False
-            if not self.events:  # they may have brought quorum, which is reported later
+            if not self.events:  # the new members may bring quorum, which is reported later
                 self._waited_s, self._is_over = 0.0, False
         elif change.left:
             self._have_members_left = True
-            self._is_over |= bool(self.events)  # what follows was delivered without them
+            self._is_over |= bool(self.events)  # later events were delivered without them
 
     def pass_time(self, passed_s: float) -> None:
         """Advance the wait for quorum. Once that times out, queued events are released."""
@@ -278,15 +278,15 @@ class QuorumDelay:
 
 
 SILENT_MEMBER_S_MAX = 20.0
-"""A member that is silent for this long either hangs, or does not know that we have joined."""
+"""A member that sends nothing for this long either hangs, or has missed this node's join."""
 
-_SILENCES = (WaitKind.START, WaitKind.STATES)
+_WAITS_FOR_MEMBERS = (WaitKind.START, WaitKind.STATES)
 _GROUP_EVENTS = (Connected, Disconnected, ConfigurationChange, Delivered, SendFailed)
 
 
 @value(frozen=True, slots=True)
 class TimePassed:
-    """Another ``passed_s`` seconds have passed in which this process was running.
+    """Event: another ``passed_s`` seconds have passed in which this process was running.
 
     Time in which it was suspended does not count: others may have replied in the meantime.
     """
@@ -296,14 +296,14 @@ class TimePassed:
 
 @value(frozen=True, slots=True)
 class RingChanged:
-    """The quorum service reports the nodes in the ring; none while it is unavailable."""
+    """Event: the nodes that corosync reaches have changed; empty if its quorum service is down."""
 
     node_ids: frozenset[NodeId]
 
 
 @value(frozen=True, slots=True)
 class NodeListChanged:
-    """The configured names of the nodes, and how long corosync needs to drop a dead node."""
+    """Event: corosync's node names have changed, or its time to drop a dead node (``ring_s``)."""
 
     names: Mapping[NodeId, str]
     ring_s: float = 0.0
@@ -336,13 +336,13 @@ class Monitor:
         self._handle = handle
         self._delay = QuorumDelay()
         self._stale = StaleMembers(domain)
-        self._stalls = Stalls(domain, consequence)
+        self._stalls = StallDetector(domain, consequence)
         self._has_rejoined = False
         self._effects: list[Effect] = []
 
     @property
     def allows_fast_path(self) -> bool:
-        """Whether delivered messages may bypass the monitor.
+        """Whether delivered messages may skip the checks for stale members and for late quorum.
 
         That is the case if every member has already sent a message, and no event is delayed.
         """
@@ -363,7 +363,7 @@ class Monitor:
             self._machine.waits_for is not None
             or self._machine.mode is not Mode.SYNCED
             or self._stalls.is_stuck
-            or self._stale.are_suspected
+            or self._stale.has_suspects
             or bool(self._delay.events)
         )
 
@@ -388,7 +388,7 @@ class Monitor:
 
     @property
     def own_message_s_max(self) -> float:
-        """The delivery timeout for our own messages."""
+        """The timeout for corosync to deliver a message of this node."""
         return self._stalls.own_message_s_max
 
     @property
@@ -403,7 +403,7 @@ class Monitor:
         machine = self._machine
         effects: list[Effect] = []
         if not isinstance(event, _GROUP_EVENTS):
-            self._learn(event)
+            self._process_monitor_event(event)
         elif self._delay.take(event, needs_quorum=not is_quorate and machine.may_apply(event)):
             effects = self._handle(self._without_stale(event), now_s)
         return effects + self.catch_up(now_s, is_quorate=is_quorate)
@@ -416,18 +416,18 @@ class Monitor:
         noticed, self._effects = self._effects, []
         return effects + noticed
 
-    def _learn(self, event: MonitorEvent) -> None:
+    def _process_monitor_event(self, event: MonitorEvent) -> None:
         match event:
             case TimePassed(passed_s):
                 self._delay.pass_time(passed_s)
-                self._look(passed_s)
+                self._check_timeouts(passed_s)
             case RingChanged(node_ids):
                 self._stale.ring = node_ids
             case NodeListChanged(names, ring_s):
                 self._stalls.names = names
                 self._stalls.own_message_s_max = max(OWN_MESSAGE_S_MAX, ring_s + RING_SLACK_S)
 
-    def _look(self, passed_s: float) -> None:
+    def _check_timeouts(self, passed_s: float) -> None:
         machine = self._machine
         self._stale.pass_time(passed_s, machine.core.me)
         wait = machine.waits_for
@@ -436,11 +436,11 @@ class Monitor:
             self._effects += machine.leave(
                 "corosync has not delivered a message from this node", EIO
             )
-        if wait is not None and wait.kind in _SILENCES:
+        if wait is not None and wait.kind in _WAITS_FOR_MEMBERS:
             self._rejoin_once(wait)
         elif machine.mode is Mode.SYNCED:
             self._has_rejoined = False
-        is_waiting = machine.mode is Mode.START_SYNC  # after this mode, all have sent their state
+        is_waiting = machine.mode is Mode.START_SYNC  # later, all members have sent a STATE
         if is_waiting and self._stale.found & machine.core.members.all:
             self._effects += machine.leave("the group lists a member that no longer exists")
 

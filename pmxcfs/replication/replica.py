@@ -86,7 +86,7 @@ class Replica:
         startup_wait: keeps this daemon read-only after it has gained quorum, until it has
             synchronised with the other daemons.
         quorum_change: when quorum was won or lost.
-        sync_change: when the mode last changed.
+        sync_change: when the synchronisation state (``mode``) last changed.
         disk_change: when the disk last failed or recovered.
     """
 
@@ -123,7 +123,7 @@ class Replica:
         )
         self._core = self._machine.core
         self.monitor = Monitor(
-            self._machine, self._react, domain="dcdb", consequence="changes are refused"
+            self._machine, self._process_event, domain="dcdb", consequence="changes are refused"
         )
         self._held: deque[tuple[Ticket, Operation]] = deque()
         self._was_ready = standalone
@@ -245,10 +245,10 @@ class Replica:
             is_settled = self._core.mode is Mode.SYNCED and self.sync_change.value is Mode.SYNCED
             if is_settled and self.is_quorate_and_ready:
                 if self._claims.pending:
-                    effects = self._follow_claims(effects, now_s)
+                    effects = self._process_claims(effects, now_s)
                 return self._send_held(effects, now_s) if self._held else effects
         elif isinstance(event, (QuorumChanged, VerifyDue)):
-            effects = self._react(event, now_s)
+            effects = self._process_event(event, now_s)
             effects += monitor.catch_up(now_s, is_quorate=application.is_quorate)
         else:
             if isinstance(event, NodeListChanged) and application.past is not None:
@@ -259,7 +259,7 @@ class Replica:
             if (
                 isinstance(event, TimePassed)
                 and self.mode is Mode.SYNCED
-                and application.lacks_echo
+                and application.is_echo_due
             ):
                 effects.append(application.echo(now_s))
         return self._finish(effects, now_s)
@@ -329,7 +329,7 @@ class Replica:
         """Return the effect that copies the tree's corosync.conf to the host at daemon startup."""
         return self.application.publication(notify=True)
 
-    def _react(self, event: HandledEvent, now_s: int) -> list[Effect]:
+    def _process_event(self, event: HandledEvent, now_s: int) -> list[Effect]:
         """Process a group, quorum or verification event, after any delay by the monitor."""
         if isinstance(event, QuorumChanged):
             self.application.is_quorate = event.quorate
@@ -341,11 +341,11 @@ class Replica:
             self.application.me = event.me
             self.startup_wait.note_joining()
             if self.disk is DiskState.REFUSING and not self.is_standalone:
-                # The next synchronisation shows whether the disk still refuses changes.
+                # The next synchronisation shows whether the database is still unwritable.
                 self.application.disk = DiskState.WRITABLE
         elif isinstance(event, (ConfigurationChange, Disconnected)):
             before = self._end_era(event)
-        elif isinstance(event, SendFailed):  # it may be an ECHO
+        elif isinstance(event, SendFailed):  # the failed message may be the ECHO of a claim
             self._claims.note_send_failed()
         return [*before, *self._machine.step(event, now_s)]
 
@@ -367,11 +367,11 @@ class Replica:
         if self.is_newcomer and not is_placeholder(self.memdb.tree):
             self.is_newcomer = False
         effects = [*effects, *self._update_startup_wait(now_s)]
-        if self.is_quorate_and_ready != self._was_ready:  # the modes of all files change
+        if self.is_quorate_and_ready != self._was_ready:  # all files' permission bits change
             self._was_ready = self.is_quorate_and_ready
             effects = [*effects, InvalidateAll()]
         if self._claims.pending:
-            effects = self._follow_claims(effects, now_s)
+            effects = self._process_claims(effects, now_s)
         self.quorum_change.note(self.is_quorate_and_ready, now_s)
         self.sync_change.note(self.mode, now_s)
         self.disk_change.note(self.disk, now_s)
@@ -386,13 +386,13 @@ class Replica:
         in_sync = core.members.all if core.mode is Mode.SYNCED else frozenset()
         absent = self.monitor.ring.difference(member.node_id for member in in_sync)
         peers = [member for member in in_sync if member != core.me]
-        self.startup_wait.follow(absent, peers, is_quorate=self.application.is_quorate)
+        self.startup_wait.update(absent, peers, is_quorate=self.application.is_quorate)
         if in_sync:
             self.startup_wait.note_in_sync()
         is_in_group = core.mode is not Mode.START and not core.mode.is_error
         return self.application.announce_waiting(now_s) if is_in_group else []
 
-    def _follow_claims(self, effects: list[Effect], now_s: int) -> list[Effect]:
+    def _process_claims(self, effects: list[Effect], now_s: int) -> list[Effect]:
         """Withhold the answers to lock and VMID acquisitions until other nodes have them.
 
         Sends the ECHO message whose delivery confirms that, or fails the acquisitions if no
@@ -440,7 +440,7 @@ class Replica:
             except OperationError as error:
                 return [Answer(ticket, -error.errno)]
         if isinstance(operation, SetMtime) and not operation.mtime:
-            return self._release(ticket, operation, now_s)
+            return self._send_mtime_reset(ticket, operation, now_s)
         return self._send(operation, now_s, ticket)
 
     def _send(self, operation: Operation, now_s: int, ticket: Ticket | None = None) -> list[Effect]:
@@ -468,7 +468,7 @@ class Replica:
         )
         return True
 
-    def _release(self, ticket: Ticket, operation: SetMtime, now_s: int) -> list[Effect]:
+    def _send_mtime_reset(self, ticket: Ticket, operation: SetMtime, now_s: int) -> list[Effect]:
         """Send an operation that sets an mtime to 0, and return the effects.
 
         On a lock directory, this is how programs ask to break the lock if it has expired. So an

@@ -10,14 +10,14 @@ from pmxcfs.tree.entry import Change, Entry, EntryType, Inode
 from pmxcfs.tree.operations import Operation, Rename, SetMtime, Write
 from pmxcfs.tree.tree import Tree
 
-STEP_S_MAX: Final = 60
-"""How long a reverted file is remembered. By then its program has made its next call."""
+SAVE_PAUSE_S_MAX: Final = 60
+"""How long a rolled-back file is tracked: the longest expected pause between steps of a save."""
 
 REMEMBERED_MAX: Final = 512
-"""How many local changes are remembered. It is more than can be in flight during a partition."""
+"""How many local changes are tracked: more than can be in flight when the network partitions."""
 
-_Stamp = tuple[Inode, int, int, int, Inode, bytes]
-"""One state of an entry, without its content; see ``_stamp``."""
+_VersionKey = tuple[Inode, int, int, int, Inode, bytes]
+"""Identifies one version of a file by its metadata, without its content; see ``_version_key``."""
 
 
 @value(frozen=True, slots=True)
@@ -50,11 +50,11 @@ class RevertedFiles:
 
     1. **After the synchronisation.** It is not sent at all, see ``refuses``.
     2. **Before it.** The message is in flight and cannot be recalled, so all members apply it. The
-       program gets an error, and this node repairs the file, see ``note_own``. Other nodes may have
-       changed the file meanwhile, which we only learn later. So the repair begins with a *probe*:
-       an empty write, which changes nothing. If the file is still as we left it when the probe is
-       delivered, the content is sent. A change by another node in the few milliseconds between
-       these two messages is overwritten.
+       program gets an error, and this node repairs the file, see ``note_own_operation``. Other
+       nodes may have changed the file meanwhile, which this node only learns later. So the repair
+       begins with a *probe*: an empty write, which changes nothing. If the file is still unchanged
+       when the probe is delivered, the content is sent. A change by another node in the few
+       milliseconds between these two messages is overwritten.
 
     Attributes:
         files: the rolled-back files, by inode. A record expires when its file changes again, or a
@@ -64,8 +64,8 @@ class RevertedFiles:
     """
 
     def __init__(self) -> None:
-        self._replaced_here: deque[_Stamp] = deque(maxlen=REMEMBERED_MAX)
-        """The states of files that this node's latest operations have replaced."""
+        self._locally_replaced: deque[_VersionKey] = deque(maxlen=REMEMBERED_MAX)
+        """The file versions that this node's latest operations have replaced."""
         self.files: dict[Inode, _Reverted] = {}
         self.rewrites: dict[Inode, _Rewrite] = {}
         self._synchronised_s = 0
@@ -78,7 +78,7 @@ class RevertedFiles:
 
         ``changes`` lead from the old tree to the new one. ``now_s`` is a monotonic clock.
         """
-        replaced_here = set(self._replaced_here)
+        locally_replaced = set(self._locally_replaced)
         self.files = {
             inode: file for inode, file in self.files.items() if tree.get(inode) == file.now
         }
@@ -86,8 +86,10 @@ class RevertedFiles:
             ours, theirs = change.before, change.after
             if ours is None or theirs is None:
                 continue
-            # The leader has a state that we had already replaced, not somebody's newer change.
-            is_rolled_back = _stamp(theirs) in replaced_here and theirs.version < ours.version
+            # A rollback: the leader has a version of the file that this node had already replaced.
+            is_rolled_back = (
+                _version_key(theirs) in locally_replaced and theirs.version < ours.version
+            )
             if is_rolled_back and theirs.data != ours.data:
                 self.files[theirs.inode] = _Reverted(theirs, ours)
         self._synchronised_s = now_s
@@ -105,7 +107,7 @@ class RevertedFiles:
         """
         if self.rewrites and isinstance(operation, Rename | Write):
             self._cancel_rewrites(tree, operation)
-        if self.files and now_s - self._synchronised_s > STEP_S_MAX:
+        if self.files and now_s - self._synchronised_s > SAVE_PAUSE_S_MAX:
             self.files = {}
         if not self.files or not isinstance(operation, Rename | Write):
             return False
@@ -117,7 +119,9 @@ class RevertedFiles:
             del self.files[file.now.inode]
         return True
 
-    def note_own(self, operation: Operation, changes: Sequence[Change]) -> tuple[bool, list[Write]]:
+    def note_own_operation(
+        self, operation: Operation, changes: Sequence[Change]
+    ) -> tuple[bool, list[Write]]:
         """Process an operation of this node that all members have applied.
 
         Returns:
@@ -130,7 +134,7 @@ class RevertedFiles:
             before, after = change.before, change.after
             if before is None or before.type is EntryType.DIRECTORY:
                 continue
-            self._replaced_here.append(_stamp(before))
+            self._locally_replaced.append(_version_key(before))
             if after is None or not (self.files or self.rewrites):
                 continue
             path = operation.target if isinstance(operation, Rename) else operation.path
@@ -164,7 +168,7 @@ class RevertedFiles:
         file = self._still_reverted(before)
         if file is None:
             return False
-        if isinstance(operation, SetMtime):  # a new state, which lacks the same content
+        if isinstance(operation, SetMtime):  # a new version, which still lacks the lost content
             self.files[after.inode] = _Reverted(after, file.lost)
         elif self._may_have_messages_in_flight and _depends_on_lost_content(operation, file):
             content = file.lost.data
@@ -187,7 +191,7 @@ class RevertedFiles:
         if is_probe and before.data == item.entry.data:
             self.rewrites[after.inode] = _Rewrite(after, item.content)
             return item.content
-        # Either this is the content, and the repair is complete, or somebody has changed the file.
+        # Either this write has completed the repair, or another writer has changed the file.
         del self.rewrites[after.inode]
         return None
 
@@ -217,12 +221,12 @@ def _depends_on_lost_content(operation: Operation, file: _Reverted) -> bool:
         return isinstance(operation, Rename)
     offset, lost, now = operation.offset, file.lost.data, file.now.data
     continues_lost_content = 0 < offset <= len(lost)
-    appends_to_present_content = offset == len(now)  # its program has seen the reverted file
+    appends_to_present_content = offset == len(now)  # the writer has seen the rolled-back file
     is_prefix_lost = lost[:offset] != now[:offset]
     return continues_lost_content and is_prefix_lost and not appends_to_present_content
 
 
-def _stamp(entry: Entry) -> _Stamp:
+def _version_key(entry: Entry) -> _VersionKey:
     """Return a key for one state of an entry: inode, version, writer, mtime, parent and name.
 
     The inode number alone is not enough, since other entries may have had the same number.

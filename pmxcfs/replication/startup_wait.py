@@ -23,16 +23,16 @@ from pmxcfs.log import get_logger
 log = get_logger("dcdb")
 
 STARTUP_WAIT_S_MAX: Final = 10.0
-"""How long a daemon waits for the others. A broken daemon must not block the whole cluster."""
+"""The timeout of the startup wait, so that one broken daemon cannot keep all others read-only."""
 
 
 class StartupWait:
     """Decides when a daemon that has quorum may accept changes.
 
     Attributes:
-        is_complete: whether it may accept changes now.
-        awaited: the nodes whose daemons it still waits for; none if it waits for quorum.
-        waited_s: how long it has waited for them.
+        is_complete: whether the wait is over, so that this daemon may accept changes.
+        awaited: the nodes whose daemons this one still waits for; empty while there is no quorum.
+        waited_s: how long this daemon has waited for those nodes.
         waiting_members: the members that have announced that they are waiting.
     """
 
@@ -61,7 +61,7 @@ class StartupWait:
         self._has_been_writable = self.is_complete
 
     def pass_time(self, passed_s: float) -> None:
-        """Add to the elapsed waiting time. The next call of ``follow`` checks the timeout."""
+        """Add to the elapsed waiting time. The next call of ``update`` checks the timeout."""
         if self.awaited:
             self.waited_s += passed_s
 
@@ -72,7 +72,7 @@ class StartupWait:
         else:
             self.waiting_members.discard(member)
 
-    def follow(
+    def update(
         self, absent: AbstractSet[NodeId], peers: Collection[Member], *, is_quorate: bool
     ) -> None:
         """Re-evaluate after an event whether this daemon may accept changes.

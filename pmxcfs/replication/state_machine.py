@@ -25,7 +25,7 @@ from pmxcfs.replication.events import (
     LeaveGroup,
     SendFailed,
 )
-from pmxcfs.replication.sync import Deliveries, HeldMessage, Synchronisation, Verification
+from pmxcfs.replication.sync import DeliveryQueue, HeldMessage, Synchronisation, Verification
 from pmxcfs.replication.wire import MessageType
 
 
@@ -60,8 +60,9 @@ class Wait:
 
 
 VERSIONS_AHEAD_MAX: Final = 8
-"""A message up to this many versions ahead is from a newer protocol, and we leave permanently. A
-higher version is treated as garbage, since there has been only one new version in many years.
+"""A message whose protocol version is up to this far ahead is from a newer daemon, and makes this
+member leave the group permanently. A higher version is treated as a corrupt message, since there
+has been only one new version in many years.
 """
 
 
@@ -75,7 +76,7 @@ class Machine:
     the error are still returned.
 
     Attributes:
-        core: the state, for callers that read it often. Only this package changes it.
+        core: the protocol state, exposed for fast reads. Only this package changes it.
     """
 
     def __init__(
@@ -87,8 +88,8 @@ class Machine:
         chain: MessageChain | None = None,
     ) -> None:
         self.core = core = Core(application, protocol_version, domain, chain or MessageChain())
-        self._deliveries = Deliveries(core)
-        self._synchronisation = Synchronisation(core, self._deliveries)
+        self._queue = DeliveryQueue(core)
+        self._synchronisation = Synchronisation(core, self._queue)
         self._verification = Verification(core)
 
     @property
@@ -133,7 +134,7 @@ class Machine:
             case Delivered(_, data) if wire.is_normal(data):
                 return self.mode is Mode.SYNCED
             case Delivered() | ConfigurationChange():
-                return self._deliveries.holds_any and not self.mode.is_error
+                return self._queue.has_messages and not self.mode.is_error
             case _:
                 return False
 
@@ -152,7 +153,7 @@ class Machine:
                 case Disconnected():
                     self._disconnect()
         except (ProtocolError, StorageError) as error:
-            self._give_up(error)
+            self._leave_on_error(error)
         return self._take_effects()
 
     def on_message(self, sender: Member, data: bytes, now_s: int) -> list[Effect]:
@@ -170,18 +171,18 @@ class Machine:
             elif kind != MessageType.NORMAL or count < 0:  # -1: too short for any header
                 extension = wire.extension_payload(data) if kind > MessageType.VERIFY else None
                 if extension is None:
-                    self._receive_state(sender, data, now_s)
+                    self._receive_control(sender, data, now_s)
                 else:
                     core.effects += core.application.on_extension(sender, kind, extension)
             else:
                 if core.repeated and sender == core.me:
                     core.repeated.discard(count)
                 if core.mode is Mode.SYNCED:
-                    self._deliveries.apply(sender, count, subtype, time_s, data, now_s)
+                    self._queue.apply(sender, count, subtype, time_s, data, now_s)
                 else:
-                    self._deliveries.hold(HeldMessage(sender, count, subtype, time_s, data))
+                    self._queue.hold(HeldMessage(sender, count, subtype, time_s, data))
         except (ProtocolError, StorageError) as error:
-            self._give_up(error)
+            self._leave_on_error(error)
         effects, core.effects = core.effects, []
         return effects
 
@@ -226,7 +227,7 @@ class Machine:
     def _reconfigure(self, change: ConfigurationChange, now_s: int) -> None:
         core = self.core
         self._verification.cancel()
-        self._deliveries.drop_following()
+        self._queue.drop_after_updates()
         if core.me is None:
             return
         core.chain.end()
@@ -236,12 +237,12 @@ class Machine:
             return
         core.application.drop_sync()
         if not core.members.all <= set(change.members):
-            self._deliveries.mark_own_uncertain()
+            self._queue.mark_own_uncertain()
         core.members = GroupMembers(change.members)
         if core.me in core.members.all:
             self._synchronisation.begin(change, now_s)
             core.perform(core.application.on_members(core.members.all, now_s), now_s)
-        elif core.mode is not Mode.START:  # in START, this is a late report that we have left
+        elif core.mode is not Mode.START:  # in START, it is a late report of an earlier leave
             raise ProtocolError("corosync no longer lists this process as a member of the group")
 
     def _receive_other_version(self, sender: Member, version: int) -> None:
@@ -253,7 +254,7 @@ class Machine:
         else:
             core.log.warning("dropped a message with an older protocol version", sender=sender)
 
-    def _receive_state(self, sender: Member, data: bytes, now_s: int) -> None:
+    def _receive_control(self, sender: Member, data: bytes, now_s: int) -> None:
         """Dispatch a control message (any type but NORMAL) by its type and the current mode."""
         core, synchronisation, verification = self.core, self._synchronisation, self._verification
         header, payload = wire.decode_state(data)
@@ -274,11 +275,11 @@ class Machine:
             case Mode.UPDATE, MessageType.UPDATE_COMPLETE:
                 synchronisation.commit(now_s)
             case Mode.SYNCED, MessageType.UPDATE:
-                pass  # another member lacks an entry; there are too many of these to log them
+                pass  # an update for another member; these are too frequent to log
             case Mode.SYNCED, MessageType.UPDATE_COMPLETE:
-                synchronisation.release(now_s)
+                synchronisation.finish(now_s)
             case Mode.SYNCED, MessageType.VERIFY_REQUEST:
-                verification.take_checksum(sender, header.epoch, payload, now_s)
+                verification.compute_checksum(sender, header.epoch, payload, now_s)
             case Mode.SYNCED, MessageType.VERIFY:
                 verification.compare_checksum(sender, header.epoch, payload)
             case Mode.SYNCED, MessageType.SYNC_START:
@@ -313,23 +314,24 @@ class Machine:
             return
         kind, subtype, _, _, count = wire.header_of(data)
         if kind != MessageType.NORMAL:
-            self._state_failed(data)
+            self._control_send_failed(data)
             return
         core.log.warning("a message could not be sent to the group", subtype=subtype)
         if count in core.repeated:
             raise ProtocolError("a message could not be retransmitted")
         core.effects += core.callers.fail(count)
 
-    def _state_failed(self, data: bytes) -> None:
+    def _control_send_failed(self, data: bytes) -> None:
         header, _ = wire.decode_state(data)
         self.core.log.warning("a message could not be sent to the group", type=header.type)
-        # The others would misread our STATE without these. Outside a synchronisation, WAITING only
-        # fails if corosync is gone or stuck, and leaving the group would delay the reconnection.
+        # Without LINEAGE or WAITING, the other members would misread this node's STATE. Outside a
+        # synchronisation, sending WAITING only fails if corosync is gone or stuck, and leaving the
+        # group would then delay the reconnection.
         precedes_state = header.type == MessageType.LINEAGE or (
             header.type == MessageType.WAITING and self.mode is Mode.START_SYNC
         )
         if header.epoch != self.core.epoch and not precedes_state:
-            return  # another extension message, or a newer configuration change has started over
+            return  # another extension message, or a message of a superseded synchronisation
         if header.type == MessageType.VERIFY_REQUEST:
             self._verification.cancel()
         elif header.type != MessageType.UPDATE:
@@ -343,12 +345,12 @@ class Machine:
         core.chain.end()
         core.repeated.clear()
         core.application.drop_sync()
-        self._deliveries.clear()
+        self._queue.clear()
 
     def _take_effects(self) -> list[Effect]:
         effects, self.core.effects = self.core.effects, []
         return effects
 
-    def _give_up(self, error: Exception) -> None:
+    def _leave_on_error(self, error: Exception) -> None:
         is_ours = isinstance(error, StorageError)
         self.core.abandon(Mode.ERROR if is_ours else Mode.LEAVE, str(error))

@@ -68,7 +68,7 @@ class StatusApplication(Application):
             return 0, ()
         self.status.clock_ahead_s[sender.node_id] = time_s - now_s
         try:
-            return 0, self._take(sender, subtype, payload, now_s)
+            return 0, self._apply_message(sender, subtype, payload, now_s)
         except ProtocolError as error:
             log.warning("ignored a malformed status message", sender=sender, reason=str(error))
         return 0, ()
@@ -100,7 +100,9 @@ class StatusApplication(Application):
         address = self.status.own_address()
         return () if address is None else (Send(*encode_update(address)),)
 
-    def _take(self, sender: Member, subtype: int, payload: bytes, now_s: int) -> tuple[Effect, ...]:
+    def _apply_message(
+        self, sender: Member, subtype: int, payload: bytes, now_s: int
+    ) -> tuple[Effect, ...]:
         match subtype:
             case StatusSubtype.UPDATE:
                 update = decode_update(payload)
@@ -116,7 +118,7 @@ class StatusApplication(Application):
 StatusEvent = GroupEvent | MonitorEvent
 
 UNSENT_ENTRIES_MAX = 256
-"""How many unsent log entries are queued. Older ones are sent in the next synchronisation."""
+"""How many unsent log entries are queued. Older entries are sent in the next synchronisation."""
 
 START_TAG = b"cluster"
 START_IDENT = b"root"
@@ -138,7 +140,7 @@ class StatusNode:
         )
         self._monitor = Monitor(
             self._machine,
-            self._react,
+            self._process_event,
             domain="status",
             consequence="the status data of other nodes is not updated",
         )
@@ -203,7 +205,7 @@ class StatusNode:
         self._unsent_entries.append(entry)
         return []
 
-    def _react(self, event: GroupEvent, now_s: int) -> list[Effect]:
+    def _process_event(self, event: GroupEvent, now_s: int) -> list[Effect]:
         if isinstance(event, Connected):
             self._application.me = event.me
         return self._machine.step(event, now_s)

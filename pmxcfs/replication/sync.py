@@ -59,16 +59,17 @@ _BY_COUNT = cmp_to_key(_by_count)
 
 
 HELD_BYTES_MAX = 64 * 1024 * 1024
-"""If more is queued, we leave the group and rejoin, which starts a new synchronisation."""
+"""The size limit of the message queue during a synchronisation. Beyond it, this member rejoins."""
 
 _OVERHEAD_BYTES = 256
+"""The estimated memory usage of a queued message, apart from its data."""
 
 
-class Deliveries:
+class DeliveryQueue:
     """Applies delivered messages, and queues those that arrive during a synchronisation.
 
     While we receive updates, the members in sync continue to apply each other's messages. We apply
-    those (``_following``) right after the updates, in delivery order. All other messages
+    those (``_after_updates``) right after the updates, in delivery order. All other messages
     (``_held``) wait until their sender and we have the same state. All members must apply them in
     the same order: by sequence number (``count``), and for equal numbers in delivery order.
     """
@@ -76,14 +77,14 @@ class Deliveries:
     def __init__(self, core: Core) -> None:
         self._core = core
         self._held: list[HeldMessage] = []
-        self._following: deque[HeldMessage] = deque()
+        self._after_updates: deque[HeldMessage] = deque()
         self._size_bytes = 0
         self._uncertain: set[int] = set()
 
     @property
-    def holds_any(self) -> bool:
+    def has_messages(self) -> bool:
         """Whether any message is waiting to be applied."""
-        return bool(self._held) or bool(self._following)
+        return bool(self._held) or bool(self._after_updates)
 
     def apply(
         self, sender: Member, count: int, subtype: int, time_s: int, data: bytes, now_s: int
@@ -128,7 +129,7 @@ class Deliveries:
                 f"too many messages queued during a synchronisation: {self._size_bytes} bytes"
             )
         if self._core.mode is Mode.UPDATE and message.sender in members.synced:
-            self._following.append(message)
+            self._after_updates.append(message)
         else:
             insort_right(self._held, message, key=_BY_COUNT)
 
@@ -154,25 +155,25 @@ class Deliveries:
             elif self._core.mode is Mode.SYNCED:
                 self.apply_held(message, now_s)
             else:
-                self._following.append(message)
+                self._after_updates.append(message)
         self._held = kept
-        self._size_bytes = sum(map(_size_bytes, (*kept, *self._following)))
+        self._size_bytes = sum(map(_size_bytes, (*kept, *self._after_updates)))
 
-    def deliver_following(self, now_s: int) -> None:
+    def deliver_after_updates(self, now_s: int) -> None:
         """Apply the messages that in-sync members sent while this node was copying the leader.
 
         Raises ProtocolError if the application refuses one of them.
         """
-        while self._following:
-            self.apply_held(self._following.popleft(), now_s)
+        while self._after_updates:
+            self.apply_held(self._after_updates.popleft(), now_s)
 
-    def drop_following(self) -> None:
+    def drop_after_updates(self) -> None:
         """Drop the messages that were to be applied after this node had copied the leader's state.
 
         This is for when the copy is interrupted.
         """
-        self._size_bytes -= sum(map(_size_bytes, self._following))
-        self._following.clear()
+        self._size_bytes -= sum(map(_size_bytes, self._after_updates))
+        self._after_updates.clear()
 
     def mark_own_uncertain(self) -> None:
         """Mark this node's queued messages as unsafe to resend, because members have just left.
@@ -183,7 +184,7 @@ class Deliveries:
         if not self._core.application.is_idempotent:
             self._uncertain |= {held.count for held in self._held if held.sender == self._core.me}
 
-    def send_own_again(self) -> None:
+    def resend_own(self) -> None:
         """Resend this node's queued messages so that new members get them, and clear the queue.
 
         Messages that a former member may have applied are not resent, and count as lost: a new
@@ -192,17 +193,17 @@ class Deliveries:
         for message in self._take_held():
             self._size_bytes -= _size_bytes(message)
             if message.sender == self._core.me:
-                self._send_again(message)
+                self._resend(message)
         self._uncertain.clear()
 
     def clear(self) -> None:
         """Drop all queued messages."""
         self._held.clear()
-        self._following.clear()
+        self._after_updates.clear()
         self._uncertain.clear()
         self._size_bytes = 0
 
-    def _send_again(self, message: HeldMessage) -> None:
+    def _resend(self, message: HeldMessage) -> None:
         core = self._core
         if message.count in self._uncertain:
             core.log.warning(
@@ -230,25 +231,25 @@ class Synchronisation:
     Each method raises ProtocolError if this node cannot continue and must leave the group.
     """
 
-    def __init__(self, core: Core, deliveries: Deliveries) -> None:
+    def __init__(self, core: Core, deliveries: DeliveryQueue) -> None:
         self._core = core
-        self._deliveries = deliveries
+        self._queue = deliveries
 
     def begin(self, change: ConfigurationChange, now_s: int) -> None:
         """Start a synchronisation with the members of a new configuration."""
         core = self._core
         if len(core.members.all) > 1:
             if change.joined:
-                self._deliveries.send_own_again()
+                self._queue.resend_own()
             core.mode = Mode.START_SYNC
             core.log.info("synchronising", members=sorted(core.members.all))
             if core.is_coordinator:
                 core.multicast(MessageType.SYNC_START, b"", now_s)
         else:
-            core.chain.begin(_name_of_epoch(core), is_replaced=False)
+            core.chain.begin(_encoded_epoch(core), is_replaced=False)
             core.become_synced((), now_s)
             core.members.synced = core.members.all
-            self._deliveries.deliver_held(now_s)
+            self._queue.deliver_held(now_s)
 
     def answer_sync_start(self, sender: Member, epoch: Epoch, now_s: int) -> None:
         """Reply to SYNC_START: adopt its epoch (synchronisation id), and send this node's state."""
@@ -278,7 +279,7 @@ class Synchronisation:
             return
         comparison = core.application.compare_states(dict(sorted(members.states.items())))
         members.synced, core.leader = comparison.synced, comparison.leader
-        core.agreement = _name_of_epoch(core)
+        core.agreement = _encoded_epoch(core)
         if comparison.leader is not None:
             core.agreement += sha256(members.states[comparison.leader]).digest()
         behind = sorted(members.all - members.synced)
@@ -286,7 +287,7 @@ class Synchronisation:
         if comparison.updates is not None:
             core.multicast_all(MessageType.UPDATE, comparison.updates, now_s)
             core.multicast(MessageType.UPDATE_COMPLETE, b"", now_s)
-        self._follow_comparison(comparison, now_s)
+        self._apply_comparison(comparison, now_s)
 
     def commit(self, now_s: int) -> None:
         """Handle UPDATE_COMPLETE on an outdated member: adopt the leader's state.
@@ -298,11 +299,11 @@ class Synchronisation:
         core.members.synced = core.members.all
         core.chain.begin(core.agreement, is_replaced=True)
         core.become_synced([*effects, *core.application.on_agreed(now_s)], now_s)
-        self._deliveries.deliver_following(now_s)
-        self._deliveries.deliver_held(now_s)
+        self._queue.deliver_after_updates(now_s)
+        self._queue.deliver_held(now_s)
         core.application.drop_sync()
 
-    def release(self, now_s: int) -> None:
+    def finish(self, now_s: int) -> None:
         """Handle UPDATE_COMPLETE on a member that was already in sync.
 
         All members are up to date now, so the queued messages that the previously outdated members
@@ -311,9 +312,9 @@ class Synchronisation:
         core = self._core
         core.members.synced = core.members.all
         core.perform(core.application.on_agreed(now_s), now_s)
-        self._deliveries.deliver_held(now_s)
+        self._queue.deliver_held(now_s)
 
-    def _follow_comparison(self, comparison: Comparison, now_s: int) -> None:
+    def _apply_comparison(self, comparison: Comparison, now_s: int) -> None:
         core = self._core
         if core.me in comparison.synced:
             core.chain.begin(core.agreement, is_replaced=False)
@@ -322,10 +323,10 @@ class Synchronisation:
         else:
             core.mode = Mode.UPDATE
             core.perform(comparison.effects, now_s)
-        self._deliveries.deliver_held(now_s)
+        self._queue.deliver_held(now_s)
 
 
-def _name_of_epoch(core: Core) -> bytes:
+def _encoded_epoch(core: Core) -> bytes:
     assert core.epoch is not None, (
         "the synchronisation id (epoch) must have been set by a membership change"
     )
@@ -361,7 +362,7 @@ class Verification:
         self._last_id = self._request_count
         self._epoch = None
 
-    def take_checksum(self, sender: Member, epoch: Epoch, payload: bytes, now_s: int) -> None:
+    def compute_checksum(self, sender: Member, epoch: Epoch, payload: bytes, now_s: int) -> None:
         """Handle VERIFY_REQUEST: compute the local checksum, and send it if this node asked.
 
         Raises:
@@ -391,11 +392,11 @@ class Verification:
             self._core.log.info("verified: the trees are equal", request_id=request_id)
 
 
-def _by_number(one: Member, other: Member) -> int:
+def _by_member_id(one: Member, other: Member) -> int:
     return _difference(one.node_id, other.node_id) or _difference(one.pid, other.pid)
 
 
-_BY_NUMBER = cmp_to_key(_by_number)
+_BY_MEMBER_ID = cmp_to_key(_by_member_id)
 
 
 def choose_leader(index_of: Mapping[Member, Index]) -> Member:
@@ -407,6 +408,6 @@ def choose_leader(index_of: Mapping[Member, Index]) -> Member:
     Source: docs/protocol/replication.md, "Synchronisation".
     """
     return max(
-        sorted(index_of, key=_BY_NUMBER),
+        sorted(index_of, key=_BY_MEMBER_ID),
         key=lambda member: (index_of[member].version, index_of[member].mtime),
     )

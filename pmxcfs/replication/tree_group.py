@@ -60,7 +60,7 @@ class DiskState(Enum):
 
     WRITABLE = auto()
     REFUSING = auto()
-    """The database was locked or full for too long. A test write shows when it works again."""
+    """The database was locked or full for too long. A test write detects when it has recovered."""
     FAILED = auto()
     """The database has failed, and stores nothing until a restart."""
 
@@ -136,7 +136,7 @@ class TreeApplication(Application):
                 if past.lineage.current is None:
                     effects += past.begin_era(self._chain.agreement, tree, outcome.changes)
                 past.note_change(outcome.changes, tree.root.version)
-                if not is_own:  # the token has passed the others since our last change
+                if not is_own:  # corosync's token has passed all nodes since our last change
                     past.absences.confirm(tree.root.version)
                     effects += past.note_caught_up(sender.node_id)
             message = AppliedMessage(
@@ -147,14 +147,14 @@ class TreeApplication(Application):
                 self.applied_bytes += len(operation.data)
                 if operation.offset and not operation.data and not self.is_standalone:
                     effects += self._truncate_message(operation)
-            is_as_full = tree.content_size_bytes == content_size_bytes
-            if not (is_as_full and isinstance(operation, (Write, SetMtime))):
+            is_same_size = tree.content_size_bytes == content_size_bytes
+            if not (is_same_size and isinstance(operation, (Write, SetMtime))):
                 self._limit_warnings.check(tree)
             if is_own and not self.is_standalone:
-                is_broken, writes = self.reverted.note_own(operation, outcome.changes)
+                is_broken, writes = self.reverted.note_own_operation(operation, outcome.changes)
                 if writes:
                     effects += _rewrite_messages(writes)
-                if is_broken:  # it was applied, but relied on reverted content
+                if is_broken:  # the operation was applied, but relied on rolled-back content
                     result = -EIO
                 elif ticket is not None and result == 0:
                     self.claims.note_applied(ticket, operation, outcome.changes, self._chain.era)
@@ -189,7 +189,7 @@ class TreeApplication(Application):
         return _extension(wire.MessageType.ECHO, wire.encode_echo(*self._echoed), now_s)
 
     @property
-    def lacks_echo(self) -> bool:
+    def is_echo_due(self) -> bool:
         """Whether an ECHO message must be sent to confirm that other nodes have all changes.
 
         That is the case if some changes are unconfirmed, and no ECHO was sent for this version yet.
@@ -226,7 +226,7 @@ class TreeApplication(Application):
         elif kind == wire.MessageType.WAITING:
             self.startup_wait.receive(sender, is_waiting=payload != b"\0")
         elif kind == wire.MessageType.ECHO and chain.is_open:
-            if sender != self.me:  # it is only sent in SYNCED
+            if sender != self.me:  # a member only sends ECHO while it is in sync
                 return past.note_caught_up(sender.node_id)
             with suppress(ProtocolError):
                 era, version = wire.decode_echo(payload)
@@ -274,7 +274,7 @@ class TreeApplication(Application):
         self._updates.collect(payload)
 
     def commit(self, now_s: int) -> Sequence[Effect]:
-        """Replace our tree with the leader's.
+        """Replace the local tree with the leader's, by applying the collected updates.
 
         A tree in which a VMID has two configurations is rejected, since no node could start with
         it; the C daemon adopts it and then refuses all changes. Either way this node is out of the
@@ -349,7 +349,7 @@ class TreeApplication(Application):
         self._members = members
         self.startup_wait.waiting_members &= members
         effects = self.announce_waiting(now_s, is_new_group=True)
-        if len(members) == 1:  # it has nobody to copy from
+        if len(members) == 1:  # the only member is its own leader
             self.leader = next(iter(members))
         elif self.past is not None and self.past.lineage.eras:
             lineage = encode_lineage(self.past.lineage)

@@ -4,8 +4,9 @@ Every message starts with the base header, 16 bytes, little-endian: type u16, su
 version u32, time u32 (UNIX seconds at the sender), reserved u32. A NORMAL message continues with
 its sender's message count (u64), any other with an epoch (16 bytes); then comes the payload.
 
-An *extension message* is one that only this daemon understands. Its epoch
-is all zeros, which no synchronisation uses, so the C daemon and earlier releases drop it silently.
+An *extension message* is one that only this daemon understands. Its epoch is all zeros, which no
+synchronisation uses, so the C daemon and earlier releases drop it silently.
+
 Decoders raise ProtocolError if a header is truncated, or a payload has the wrong size.
 
 Source: docs/protocol/replication.md, "Group messages".
@@ -35,7 +36,7 @@ _U32_MAX: Final = 2**32 - 1
 
 
 class MessageType(IntEnum):
-    """The type of a message. Only NORMAL ones belong to the application."""
+    """The type of a group message. NORMAL carries application data; the others are for control."""
 
     NORMAL = 0
     SYNC_START = 1
@@ -170,6 +171,6 @@ def decode_verify(payload: bytes) -> tuple[int, bytes]:
     return request_id, checksum
 
 
-def _require(holds: bool, data: bytes, what: str) -> None:
-    if not holds:
+def _require(is_valid: bool, data: bytes, what: str) -> None:
+    if not is_valid:
         raise ProtocolError(f"malformed {what}: {len(data)} bytes")

@@ -32,13 +32,15 @@ log = get_logger("status")
 
 RING_BYTES = 131_072
 
-FIRST_PLACE = 8
+FIRST_OFFSET = 8
+"""The offset of the first entry in the ring buffer, after its header."""
 
 _HEAD = struct.Struct("<2I")  # size, offset of the newest entry
-_LINKS = struct.Struct("<2I")  # offset of the next older entry, offset of this one's end
+_LINKS = struct.Struct("<2I")  # offset of the next older entry, offset of this entry's end
 _ALIGNMENT = 8
 
-MERGED_BYTES_MAX = RING_BYTES - FIRST_PLACE - ENTRY_BYTES_MAX
+MERGED_BYTES_MAX = RING_BYTES - FIRST_OFFSET - ENTRY_BYTES_MAX
+"""The size at which a merged log is full. It leaves room for one more entry of any size."""
 
 AHEAD_S_MAX = 24 * 3600
 """How far a node's clock may be ahead before its entries no longer count as the newest."""
@@ -82,7 +84,7 @@ class ClusterLog:
         """
         self._now_s = now_s
         newest_s, newest_uid = self._newest.get(self._node_digest, (0, 0))
-        if newest_s > self._latest_believed_s(self._node_digest):
+        if newest_s > self._latest_plausible_s(self._node_digest):
             newest_s = newest_uid = 0
         time_s = max(now_s % _U32, newest_s)
         if time_s == newest_s:
@@ -130,17 +132,19 @@ class ClusterLog:
         """
         own = bytes(self._ring)
         senders = {own if member == me else ring: member for member, ring in states.items()}
-        logs = [_log_of(member, ring) for ring, member in senders.items()]  # most are identical
+        logs = [
+            _decode_member_log(member, ring) for ring, member in senders.items()
+        ]  # each distinct log once
         self._latest_s = {}
         for entry in chain.from_iterable(logs):
             self._note_time(entry)
-        latest_s = {node: self._latest_believed_s(node) for node in self._latest_s}
-        entries = _sorted(_newest_of(logs, latest_s))
+        latest_s = {node: self._latest_plausible_s(node) for node in self._latest_s}
+        entries = _sorted(_merge_newest(logs, latest_s))
         self._ring = Ring(entries)
         self.revision += 1
         self._newest = {}
         for entry in entries:
-            self._note_number(entry, latest_s[entry.node_digest])
+            self._note_newest(entry, latest_s[entry.node_digest])
 
     def entries(self, ident: bytes = b"") -> Iterator[LogEntry]:
         """Yield the log entries that clients see, newest first.
@@ -158,10 +162,10 @@ class ClusterLog:
         self._ring.add(entry)
         self.revision += 1
         self._note_time(entry)
-        self._note_number(entry, self._latest_believed_s(entry.node_digest))
+        self._note_newest(entry, self._latest_plausible_s(entry.node_digest))
 
-    def _note_number(self, entry: LogEntry, latest_believed_s: int) -> None:
-        if entry.time_s <= latest_believed_s:
+    def _note_newest(self, entry: LogEntry, latest_plausible_s: int) -> None:
+        if entry.time_s <= latest_plausible_s:
             known = self._newest.get(entry.node_digest, (-1, -1))
             self._newest[entry.node_digest] = max(known, (entry.time_s, entry.uid))
 
@@ -169,7 +173,7 @@ class ClusterLog:
         known_s = self._latest_s.get(entry.node_digest, 0)
         self._latest_s[entry.node_digest] = max(known_s, entry.time_s)
 
-    def _latest_believed_s(self, node_digest: int) -> int:
+    def _latest_plausible_s(self, node_digest: int) -> int:
         """Return the latest plausible timestamp for a log entry of the node with this name hash.
 
         A later timestamp means that the node's clock is far ahead. The limit is based on both the
@@ -182,7 +186,7 @@ class ClusterLog:
         return max([self._now_s, *others_s]) + AHEAD_S_MAX
 
 
-def _log_of(member: Member, ring: bytes) -> list[LogEntry]:
+def _decode_member_log(member: Member, ring: bytes) -> list[LogEntry]:
     try:
         return decode_ring(ring)
     except ProtocolError as error:
@@ -190,7 +194,7 @@ def _log_of(member: Member, ring: bytes) -> list[LogEntry]:
         return []
 
 
-def _newest_of(logs: Sequence[list[LogEntry]], latest_s: Mapping[int, int]) -> list[LogEntry]:
+def _merge_newest(logs: Sequence[list[LogEntry]], latest_s: Mapping[int, int]) -> list[LogEntry]:
     """Merge several logs, each newest first; return the newest entries that fit into a ring buffer.
 
     ``latest_s`` is the latest plausible timestamp for each node, by the hash of its name. Entries
@@ -245,12 +249,12 @@ class Ring:
         """Add a new entry, which may overwrite the oldest ones."""
         _, newest = _HEAD.unpack_from(self._data)
         size = rounded_size(entry)
-        place = _LINKS.unpack_from(self._data, newest)[1] if newest else FIRST_PLACE
-        if place + size >= RING_BYTES:
-            place = FIRST_PLACE
-        data = entry.encode(newest, place + size)
-        self._data[place : place + size] = data.ljust(size, b"\0")
-        _HEAD.pack_into(self._data, 0, RING_BYTES, place)
+        offset = _LINKS.unpack_from(self._data, newest)[1] if newest else FIRST_OFFSET
+        if offset + size >= RING_BYTES:
+            offset = FIRST_OFFSET
+        data = entry.encode(newest, offset + size)
+        self._data[offset : offset + size] = data.ljust(size, b"\0")
+        _HEAD.pack_into(self._data, 0, RING_BYTES, offset)
 
     def walk(self, *, stops_early: bool = False) -> Iterator[LogEntry]:
         """Yield the entries of the ring buffer, newest first.
@@ -282,18 +286,18 @@ def decode_ring(data: bytes) -> list[LogEntry]:
 
 
 def _walk(data: bytes, *, stops_early: bool) -> Iterator[LogEntry]:
-    newest = place = _HEAD.unpack_from(data)[1]
+    newest = offset = _HEAD.unpack_from(data)[1]
     room = len(data)  # the entries' total size can only exceed this if the links form a cycle
-    while place and (place <= newest or place > newest + ENTRY_BYTES_MAX):
-        size = size_at(data, place)
+    while offset and (offset <= newest or offset > newest + ENTRY_BYTES_MAX):
+        size = size_at(data, offset)
         room -= size
-        if place % _ALIGNMENT or room < 0:
-            raise ProtocolError(f"a link in the cluster log points to the invalid offset {place}")
-        older = _LINKS.unpack_from(data, place)[0]
-        is_last = place < older <= newest
+        if offset % _ALIGNMENT or room < 0:
+            raise ProtocolError(f"a link in the cluster log points to the invalid offset {offset}")
+        older = _LINKS.unpack_from(data, offset)[0]
+        is_last = offset < older <= newest
         if not (is_last and stops_early):
-            with suppress(ProtocolError):  # an unterminated string
-                yield decode_entry(data[place : place + size])
+            with suppress(ProtocolError):  # skip an entry with an unterminated string
+                yield decode_entry(data[offset : offset + size])
         if is_last:
             return
-        place = older
+        offset = older

@@ -17,10 +17,10 @@ _HEADER = struct.Struct("<4I2QI4BI")
 # prev, next, uid, time, node digest, ident digest, pid, priority, lengths of the four strings
 
 _SLACK_BYTES = 4
-"""The C daemon counts its header as 48 bytes, so every entry ends in four unused ones."""
+"""The C daemon counts the 44-byte header as 48 bytes, so every entry ends in four unused bytes."""
 
 _OVERHEAD_BYTES = _HEADER.size + _SLACK_BYTES
-_NAME_BYTES_MAX = 255  # with the NUL
+_NAME_BYTES_MAX = 255  # including the final NUL
 _RESERVED_BYTES = 7  # reserved after the text of a truncated message
 
 _FNV_BASIS = 0xCBF29CE484222325
@@ -31,7 +31,7 @@ Key = tuple[int, int, int]
 """Identifies an entry: its time, the digest of the node's name, and its uid."""
 
 OVERHANG_MAX = 2
-"""How far the last character, which may be an escape, can exceed the limit."""
+"""By how many bytes a final escape sequence may exceed the length limit of a log message."""
 
 _QUOTE = 0x22
 _FIRST_PRINTABLE = 32
@@ -104,7 +104,7 @@ def new_entry(
 ) -> LogEntry:
     """Create a cluster log entry for a message logged on this node; long strings are truncated."""
     names = [name.partition(b"\0")[0][: _NAME_BYTES_MAX - 1] for name in (node, ident, tag)]
-    place_of_message = _HEADER.size + sum(len(name) + 1 for name in names)
+    message_offset = _HEADER.size + sum(len(name) + 1 for name in names)
     return LogEntry(
         uid=uid,
         time_s=time_s,
@@ -115,7 +115,7 @@ def new_entry(
         node=names[0],
         ident=names[1],
         tag=names[2],
-        message=escape_message(text, ENTRY_BYTES_MAX - place_of_message - _RESERVED_BYTES),
+        message=escape_message(text, ENTRY_BYTES_MAX - message_offset - _RESERVED_BYTES),
     )
 
 
@@ -131,16 +131,16 @@ def decode_entry(data: bytes) -> LogEntry:
     return LogEntry(uid, time_s, node, ident, pid, priority, *_strings(data, lengths))
 
 
-def size_at(data: bytes, place: int) -> int:
-    """Return the size of the log entry at offset ``place`` of a ring buffer.
+def size_at(data: bytes, offset: int) -> int:
+    """Return the size of the log entry at ``offset`` of a ring buffer.
 
     Raise ProtocolError if the entry is truncated or too large.
     """
-    if place + _HEADER.size > len(data):
-        raise ProtocolError(f"truncated log entry at offset {place}")
-    size: int = _OVERHEAD_BYTES + sum(_HEADER.unpack_from(data, place)[8:])
-    if size > ENTRY_BYTES_MAX or place + size > len(data):
-        raise ProtocolError(f"a log entry of {size} bytes at offset {place} is too large")
+    if offset + _HEADER.size > len(data):
+        raise ProtocolError(f"truncated log entry at offset {offset}")
+    size: int = _OVERHEAD_BYTES + sum(_HEADER.unpack_from(data, offset)[8:])
+    if size > ENTRY_BYTES_MAX or offset + size > len(data):
+        raise ProtocolError(f"a log entry of {size} bytes at offset {offset} is too large")
     return size
 
 
@@ -154,13 +154,13 @@ def digest(name: bytes) -> int:
 
 def _strings(data: bytes, lengths: Iterable[int]) -> tuple[bytes, bytes, bytes, bytes]:
     strings: list[bytes] = []
-    place = _HEADER.size
+    offset = _HEADER.size
     for length in lengths:
-        text = data[place : place + length]
+        text = data[offset : offset + length]
         if text[-1:] != b"\0":
             raise ProtocolError("a string in a log entry is not terminated")
         strings.append(text[:-1])
-        place += length
+        offset += length
     node, ident, tag, message = strings
     return node, ident, tag, message
 

@@ -29,12 +29,12 @@ log = get_logger("status")
 IP_KEY = b"nodeip"
 
 EARLY_KEYS_MAX = 64
-"""How many values to keep of a node that is not in the configuration yet."""
+"""How many published values are buffered for a node that is not in corosync's node list yet."""
 
 
 @value(frozen=True, slots=True)
 class ClusterNode:
-    """A configured node, with its votes."""
+    """A node in corosync's node list, with its number of quorum votes."""
 
     node_id: NodeId
     name: str
@@ -43,7 +43,7 @@ class ClusterNode:
 
 @value(frozen=True, slots=True)
 class ClusterInfo:
-    """The cluster according to corosync's configuration map.
+    """The cluster's name, nodes and votes, as read from corosync's configuration map (cmap).
 
     Attributes:
         config_version: the ``config_version`` of the corosync.conf that corosync is running.

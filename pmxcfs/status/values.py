@@ -15,7 +15,7 @@ VALUE_BYTES_MAX = 32_768
 
 KEYS_MAX = 1024
 TABLE_BYTES_MAX = 8 * 1024 * 1024
-"""The size of all keys and values that one node can publish. The C daemon has no limit."""
+"""The total size limit of the keys and values that one node publishes. The C daemon has none."""
 
 METRICS_PREFIX = b"rrd/"
 
@@ -25,8 +25,9 @@ METRICS_BYTES_MAX = 4095
 SAMPLES_MAX = 65_536
 """How many nodes, guests and storages may have metrics. The C daemon has no limit."""
 
-KEPT_S = 300
-FRESH_S = 2
+SAMPLE_TTL_S = 300
+"""How long a metrics sample is kept after it has arrived."""
+DUMP_CACHE_S = 2
 """How long the dump of all metrics is cached."""
 
 KEY_FIELD_BYTES = 256
@@ -85,7 +86,7 @@ class _Sample:
 
 
 @value(frozen=True, slots=True)
-class Dump:
+class MetricsDump:
     """The metrics of all nodes as ``key:value`` lines. ``is_new`` is false for a cached text."""
 
     text: bytes
@@ -98,7 +99,7 @@ class Metrics:
     def __init__(self) -> None:
         self._samples: dict[bytes, _Sample] = {}
         self._text = b""
-        self._made_s: int | None = None
+        self._dumped_s: int | None = None
 
     def receive(self, key: bytes, value: bytes, now_s: int) -> None:
         """Store a metrics sample from any node. ``key`` is passed without its ``rrd/`` prefix.
@@ -119,23 +120,23 @@ class Metrics:
                 )
         self._samples[key] = _Sample(value.partition(b"\0")[0], now_s)
 
-    def dump(self, now_s: int) -> Dump:
+    def dump(self, now_s: int) -> MetricsDump:
         """Return ``key:value`` lines of all recent metrics; the text is cached for a moment.
 
         Source: docs/protocol/status.md, "Status texts".
         """
-        if self._made_s is not None and 0 <= now_s - self._made_s < FRESH_S:
-            return Dump(self._text, is_new=False)
+        if self._dumped_s is not None and 0 <= now_s - self._dumped_s < DUMP_CACHE_S:
+            return MetricsDump(self._text, is_new=False)
         self._drop_outdated(now_s)
         lines = [key + b":" + sample.text + b"\n" for key, sample in self._samples.items()]
-        self._text, self._made_s = b"".join(lines), now_s
-        return Dump(self._text, is_new=True)
+        self._text, self._dumped_s = b"".join(lines), now_s
+        return MetricsDump(self._text, is_new=True)
 
     def _drop_outdated(self, now_s: int) -> None:
         self._samples = {
             key: sample
             for key, sample in self._samples.items()
-            if now_s - sample.arrived_s <= KEPT_S
+            if now_s - sample.arrived_s <= SAMPLE_TTL_S
         }
 
 

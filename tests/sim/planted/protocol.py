@@ -7,7 +7,7 @@ from pmxcfs.replication.core import GroupMembers, Mode, PendingCallers
 from pmxcfs.replication.events import Answer, Multicast
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.state_machine import Machine
-from pmxcfs.replication.sync import Deliveries, Synchronisation
+from pmxcfs.replication.sync import DeliveryQueue, Synchronisation
 from pmxcfs.replication.tree_group import TreeApplication
 from pmxcfs.tree.index import Index
 from tests.sim.checkers.agreement import EqualAfterSettling
@@ -84,7 +84,7 @@ def keep_what_was_sent_again(patch):
             if message.sender == self._core.me:
                 self._core.effects.append(Multicast(message.data))
 
-    patch.setattr(Deliveries, "send_own_again", send_and_keep)
+    patch.setattr(DeliveryQueue, "resend_own", send_and_keep)
 
 
 def forget_callers_when_disconnected(patch):
@@ -128,8 +128,8 @@ def ignore_a_member(patch):
 
 def send_again_out_of_order(patch):
     """Resend out of order, and hold messages in arrival order, since sorting would hide the bug."""
-    take_held = Deliveries._take_held
-    patch.setattr(Deliveries, "_take_held", lambda self: take_held(self)[::-1])
+    take_held = DeliveryQueue._take_held
+    patch.setattr(DeliveryQueue, "_take_held", lambda self: take_held(self)[::-1])
 
 
 def wait_without_a_bound(patch):

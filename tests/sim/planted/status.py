@@ -37,7 +37,7 @@ def apply_own_entries_again(patch):
         return delivery
 
     patch.setattr(StatusApplication, "deliver", deliver_own_too)
-    patch.setattr(ClusterLog, "_note_number", lambda self, entry, latest_believed_s: None)
+    patch.setattr(ClusterLog, "_note_newest", lambda self, entry, latest_plausible_s: None)
 
 
 def forget_what_could_not_be_sent(patch):

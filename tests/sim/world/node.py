@@ -97,7 +97,7 @@ class WatchedReplica(Replica):
         self._node = node
         self._watcher = watcher
 
-    def _react(self, event, now_s):
+    def _process_event(self, event, now_s):
         """Handle an event, which the monitor may have delayed."""
         match event:
             case QuorumChanged(is_quorate):
@@ -109,7 +109,7 @@ class WatchedReplica(Replica):
             case Disconnected():
                 self.is_listening = False
                 self._look_around(())
-        return super()._react(event, now_s)
+        return super()._process_event(event, now_s)
 
     def _look_around(self, members):
         self.view = members
