@@ -61,13 +61,13 @@ class Cluster:
         are_uuids_known = self.uuid is not None and other.uuid is not None
         if are_uuids_known or self.name != other.name:
             return not self.identities & other.identities
-        return not any(_is_same(ours, theirs) for ours in self.hosts for theirs in other.hosts)
+        return not any(_is_same_host(ours, theirs) for ours in self.hosts for theirs in other.hosts)
 
 
-def _is_same(one: Host, other: Host) -> bool:
+def _is_same_host(one: Host, other: Host) -> bool:
     """Whether two entries are the same host: equal node ids, and an equal name or address."""
-    has_moved = one.name == other.name or one.address == other.address
-    return one.node_id == other.node_id and has_moved
+    shares_name_or_address = one.name == other.name or one.address == other.address
+    return one.node_id == other.node_id and shares_name_or_address
 
 
 def cluster_of(text: bytes) -> Cluster | None:
@@ -82,9 +82,9 @@ class JoinDecision(Enum):
 
     JOIN = auto()
     RESET = auto()
-    """Start over as a newcomer: the host's file matches the running cluster, the tree does not."""
+    """Join with an empty tree: /etc/corosync describes the running cluster, /etc/pve does not."""
     WAIT = auto()
-    """Do not join: corosync runs Debian's sample, or a cluster that neither file describes."""
+    """Do not join: corosync runs Debian's sample, or a cluster that matches no corosync.conf."""
 
 
 def decide_join(own: Cluster | None, host: Cluster | None, running: Cluster | None) -> JoinDecision:
@@ -105,7 +105,7 @@ def decide_join(own: Cluster | None, host: Cluster | None, running: Cluster | No
         return JoinDecision.JOIN
     is_host_running = host is not None and host.identities == running.identities
     if host is not None and is_host_running:
-        running = host  # the file also has the cluster's UUID
+        running = host  # unlike the running configuration, the file has the cluster's UUID
     if not own.is_different_from(running):
         return JoinDecision.JOIN
     return JoinDecision.RESET if is_host_running else JoinDecision.WAIT

@@ -34,8 +34,8 @@ from pmxcfs.conf.this_host import (
 
 READY_S_MAX = 15.0
 DRY_RUN_S_MAX = 90.0
-SETTLING_S = 0.3
-"""How long a corosync has to keep running after it became ready."""
+STABLE_FOR_S = 0.3
+"""How long corosync must keep running after it formed a membership, to count as started."""
 
 _UNSHARE = ("unshare", "--net", "--mount", "--ipc", "--pid", "--fork", "--kill-child")
 _SCRATCH = Path("/run")
@@ -91,7 +91,7 @@ def dry_run(text: str, in_use: str = "", program: str = "corosync") -> DryRunRes
     own = own_host(parse(text).hosts)
     # The host may get its new address only after the change.
     planned = [ip for each in (own.addresses if own else ()) for ip in resolve(each)]
-    order = {
+    request = {
         "program": program,
         "text": text,
         "in_use": in_use,
@@ -99,9 +99,9 @@ def dry_run(text: str, in_use: str = "", program: str = "corosync") -> DryRunRes
         "addresses": [str(ip) for ip in {*interface_addresses(), *planned} if not ip.is_loopback],
     }
     try:
-        ended = subprocess.run(
+        result = subprocess.run(
             [*_UNSHARE, sys.executable, "-P", "-m", __name__],
-            input=json.dumps(order),
+            input=json.dumps(request),
             capture_output=True,
             text=True,
             errors="replace",
@@ -111,11 +111,11 @@ def dry_run(text: str, in_use: str = "", program: str = "corosync") -> DryRunRes
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         return DryRunResult(obstacle=str(error))
-    if ended.returncode:
+    if result.returncode:
         return DryRunResult(
-            obstacle=ended.stderr.strip().rpartition("\n")[2] or "it was interrupted"
+            obstacle=result.stderr.strip().rpartition("\n")[2] or "it was interrupted"
         )
-    return DryRunResult(**json.loads(ended.stdout))
+    return DryRunResult(**json.loads(result.stdout))
 
 
 # Everything below runs in the new namespaces.
@@ -141,7 +141,7 @@ def _run_in_sandbox(program: str, text: str, in_use: str) -> DryRunResult:
             return DryRunResult(failure)
         _LOG.write_bytes(b"")
         _CONF.write_bytes(_sandboxed(text))
-        reload = _run_tool("corosync-cfgtool", "-R")  # 3.1.9 exits with 0 after a refusal too
+        reload = _run_tool("corosync-cfgtool", "-R")  # 3.1.9 exits with 0 even if refused
         is_reloaded = reload.returncode == 0 and "Done" in reload.stdout
         if not _becomes_ready(corosync):
             return DryRunResult(
@@ -172,7 +172,7 @@ def _sandboxed(text: str) -> bytes:
     """
     found, lines = parse(text), text.split("\n")
     state = path_of(found.value("system.state_dir") or str(CREATED_BY_SYSTEMD[1]))
-    for section in found.text.everything():
+    for section in found.root.walk():
         for setting in section.settings:
             path = state / path_of(setting.value)
             has_folder = path.parent in CREATED_BY_SYSTEMD or path.parent.is_dir()
@@ -186,10 +186,10 @@ def _sandboxed(text: str) -> bytes:
 
 
 def _becomes_ready(corosync: "subprocess.Popen[bytes]") -> bool:
-    give_up_s = time.monotonic() + READY_S_MAX
-    while corosync.poll() is None and time.monotonic() < give_up_s:
+    deadline_s = time.monotonic() + READY_S_MAX
+    while corosync.poll() is None and time.monotonic() < deadline_s:
         if "= joined" in _run_tool("corosync-cmapctl", "runtime.members.").stdout:
-            time.sleep(SETTLING_S)
+            time.sleep(STABLE_FOR_S)
             return corosync.poll() is None
         time.sleep(0.05)
     return False
@@ -205,14 +205,16 @@ def _logged_errors(corosync: "subprocess.Popen[bytes]") -> str:
     log = _LOG.read_text(errors="replace").replace(f"{_CONF}:", "line ")
     errors = re.findall(r"\b(?:error|crit|alert|emerg) +\[[\w ]+\] (.*)", log)
     errors += re.findall(r"^(?:parser? error|corosync:).*", log, re.MULTILINE)
-    said = [each.strip(" .") for each in dict.fromkeys(errors) if "exiting with status" not in each]
+    messages = [
+        each.strip(" .") for each in dict.fromkeys(errors) if "exiting with status" not in each
+    ]
     status = corosync.poll() or 0
     end = (
         f"corosync crashed with signal {-status}"
         if status < 0
         else f"corosync exited with status {status} and no error message"
     )
-    return "; ".join(said[:3]) or end
+    return "; ".join(messages[:3]) or end
 
 
 def _set_up_sandbox(names: str, addresses: Sequence[str]) -> None:
@@ -227,28 +229,30 @@ def _set_up_sandbox(names: str, addresses: Sequence[str]) -> None:
     if names:
         (_SCRATCH / "hosts").write_text(names)
         subprocess.run(["mount", "-n", "--bind", _SCRATCH / "hosts", _HOSTS], check=True)
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as four:
-        fcntl.ioctl(four, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP))
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ipv4_socket:
+        fcntl.ioctl(ipv4_socket, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP))
         for number, address in enumerate(addresses):
-            with suppress(OSError):  # corosync reports it if it needs this address
-                _add_address(four, f"lo:{number}".encode(), address)
+            with suppress(OSError):  # corosync logs an error if it needs the missing address
+                _add_address(ipv4_socket, f"lo:{number}".encode(), address)
 
 
-def _add_address(four: socket.socket, label: bytes, address: str) -> None:
+def _add_address(ipv4_socket: socket.socket, label: bytes, address: str) -> None:
     if ":" in address:
-        with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as six:
+        with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as ipv6_socket:
             packed = socket.inet_pton(socket.AF_INET6, address)
-            fcntl.ioctl(six, _SIOCSIFADDR, struct.pack("16sIi", packed, 128, 1))
+            fcntl.ioctl(ipv6_socket, _SIOCSIFADDR, struct.pack("16sIi", packed, 128, 1))
         return
     for request, value in ((_SIOCSIFADDR, address), (_SIOCSIFNETMASK, "255.255.255.255")):
         packed = socket.inet_aton(value)
-        fcntl.ioctl(four, request, struct.pack("16sH2x4s16x", label, socket.AF_INET, packed))
+        fcntl.ioctl(ipv4_socket, request, struct.pack("16sH2x4s16x", label, socket.AF_INET, packed))
 
 
 def _main() -> None:
-    order = json.load(sys.stdin)
-    _set_up_sandbox(order["names"], order["addresses"])
-    json.dump(asdict(_run_in_sandbox(order["program"], order["text"], order["in_use"])), sys.stdout)
+    request = json.load(sys.stdin)
+    _set_up_sandbox(request["names"], request["addresses"])
+    json.dump(
+        asdict(_run_in_sandbox(request["program"], request["text"], request["in_use"])), sys.stdout
+    )
 
 
 if __name__ == "__main__":

@@ -72,7 +72,7 @@ def with_version(text: str, version: int) -> str:
     setting = found.settings.get("totem.config_version")
     if setting is not None:
         return _replace_setting(text, setting.line, f"config_version: {version}")
-    totem = next((each for each in found.text.sections if each.path == "totem"), None)
+    totem = next((each for each in found.root.sections if each.path == "totem"), None)
     if totem is None:
         raise ConfError("corosync.conf has no totem section")
     return _insert(text, totem.line, [f"  config_version: {version}"])
@@ -103,7 +103,7 @@ def with_node(text: str, name: str, addresses: Sequence[str], *, is_invited: boo
         *(f"    ring{link}_addr: {each}" for link, each in zip(links, addresses, strict=True)),
         "  }",
     ]
-    lists = [each for each in parse(text).text.sections if each.path == "nodelist"]
+    lists = [each for each in parse(text).root.sections if each.path == "nodelist"]
     if not lists:
         raise ConfError("corosync.conf has no nodelist")
     return _insert(text, lists[-1].last_line - 1, lines)
@@ -129,7 +129,7 @@ def with_votes(text: str, name: str, votes: int) -> str:
 
 
 def _section_of(text: str, name: str) -> Section:
-    for section in parse(text).text.everything():
+    for section in parse(text).root.walk():
         values = {setting.key: setting.value for setting in section.settings}
         is_node = section.path == "nodelist.node"
         if is_node and host_of(values).name == name:

@@ -34,9 +34,9 @@ Source: totem_config_read in exec/totemconfig.c, totemsrp_initialize in exec/tot
 
 _DEFAULTS = {"totem.transport": "knet", "totem.link_mode": "passive"}
 
-_LINK_AT_START = ("mcastport", "mcastaddr", "broadcast", "ttl")
+_LINK_KEYS_READ_AT_START = ("mcastport", "mcastaddr", "broadcast", "ttl")
 
-_DEVICE_AT_START = ("quorum.device.model", "quorum.device.net.")
+_QDEVICE_KEYS_READ_AT_START = ("quorum.device.model", "quorum.device.net.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ def needs_restart(old: Configuration, new: Configuration) -> list[str]:
     paths = (*_READ_AT_START, *_APPLIED_AT_START)
     found = [each.partition(".")[2] for each in paths if value(old, each) != value(new, each)]
     for link in sorted(set.intersection(*(_links(each) for each in (old, new)))):
-        for key in _LINK_AT_START:
+        for key in _LINK_KEYS_READ_AT_START:
             before, after = (each.links.get(link, {}).get(key) for each in (old, new))
             if (before and before.value) != (after and after.value):
                 found.append(f"{key} of link {link}")
@@ -108,16 +108,16 @@ def _links(configuration: Configuration) -> set[int]:
     return {link for host in configuration.hosts for link in host.links}
 
 
-def cut_off_hosts(old: Configuration, new: Configuration, presence: ClusterView) -> dict[Host, str]:
+def cut_off_hosts(old: Configuration, new: Configuration, view: ClusterView) -> dict[Host, str]:
     """Return the running hosts that a change would disconnect, each with an explanation."""
     found = {}
     for host in old.hosts:
-        if host.node_id in presence.ring and (why := _why_lost(host, new, presence)):
+        if host.node_id in view.ring and (why := _cut_off_reason(host, new, view)):
             found[host] = f"{host.name} is running, and would be cut off: {why}"
     return found
 
 
-def _why_lost(host: Host, new: Configuration, presence: ClusterView) -> str | None:
+def _cut_off_reason(host: Host, new: Configuration, view: ClusterView) -> str | None:
     later = successor(host, new)
     if later is None:
         return (
@@ -126,37 +126,31 @@ def _why_lost(host: Host, new: Configuration, presence: ClusterView) -> str | No
     if later.node_id != host.node_id:
         return f"its corosync keeps the nodeid {host.node_id} until it is restarted"
     before, after = host.by_link, later.by_link
-    working = before.keys() & after.keys() - presence.down_links.get(host.node_id, set())
-    if not working and host.node_id != presence.own_id:
+    working = before.keys() & after.keys() - view.down_links.get(host.node_id, set())
+    if not working and host.node_id != view.own_id:
         return "none of its currently connected links would remain"
     moved = [after[link] for link in sorted(working) if after[link] != before[link]]
-    if (
-        moved
-        and len(moved) == len(working)
-        and all(presence.is_unused(host, each) for each in moved)
-    ):
+    if moved and len(moved) == len(working) and all(view.is_unused(host, each) for each in moved):
         return f"it does not have the address {moved[0]} yet"
     return None
 
 
-def unused_addresses(
-    old: Configuration, new: Configuration, presence: ClusterView
-) -> Iterator[str]:
+def unused_addresses(old: Configuration, new: Configuration, view: ClusterView) -> Iterator[str]:
     """Yield a warning for each new address that a running host does not have."""
     for host in old.hosts:
-        later = successor(host, new) if host.node_id in presence.ring else None
+        later = successor(host, new) if host.node_id in view.ring else None
         for address in () if later is None else later.addresses:
-            if address not in host.addresses and presence.is_unused(host, address):
+            if address not in host.addresses and view.is_unused(host, address):
                 yield f"{host.name} does not have the address {address}"
 
 
 def quorum_shortfall(
-    old: Configuration, new: Configuration, presence: ClusterView, lost: AbstractSet[Host]
+    old: Configuration, new: Configuration, view: ClusterView, lost: AbstractSet[Host]
 ) -> str | None:
     """Return a message if the running nodes would lose quorum through a change, else None."""
-    present = [host for host in old.hosts if host.node_id in presence.ring]
+    present = [host for host in old.hosts if host.node_id in view.ring]
     staying = [later for host in present if host not in lost and (later := successor(host, new))]
-    device = new.device_votes if presence.device_votes else 0
+    device = new.device_votes if view.device_votes else 0
     votes = sum(host.votes for host in staying) + device
     listed = sum(host.votes for host in new.hosts) + new.device_votes
     # corosync never expects fewer votes than it sees, and during the reload it still sees the hosts
@@ -187,7 +181,7 @@ def changes_to_confirm(old: Configuration, new: Configuration) -> Iterator[str]:
         {
             path: each.value
             for path, each in text.settings.items()
-            if path.startswith(_DEVICE_AT_START)
+            if path.startswith(_QDEVICE_KEYS_READ_AT_START)
         }
         for text in (old, new)
     ]

@@ -11,10 +11,10 @@ from functools import lru_cache
 from itertools import chain, islice
 
 from pmxcfs.conf.parser import Configuration, ConfProblem, addresses_of, excerpt, settings_of
-from pmxcfs.conf.value_rules import KNOWN_NUMBERS, KNOWN_WORDS, LINKS_MAX, UINT8_MAX
+from pmxcfs.conf.value_rules import CHOICE_KEYS, LINKS_MAX, NUMBER_RANGES, UINT8_MAX
 
-SIMILAR = 0.8
-"""How similar a word has to be to a known one to count as a misspelling of it."""
+SIMILARITY_MIN = 0.8
+"""The difflib similarity from which an unknown name counts as a misspelling of a known name."""
 
 FINDINGS_MAX = 50
 
@@ -34,7 +34,7 @@ _KEYS = {
     section: {*keys.split()}
     | {
         path.rpartition(".")[2]
-        for path in (*KNOWN_NUMBERS, *KNOWN_WORDS)
+        for path in (*NUMBER_RANGES, *CHOICE_KEYS)
         if path.rpartition(".")[0] == section
     }
     for section, keys in _OTHER_KEYS.items()
@@ -46,19 +46,19 @@ _SECTIONS = (
     *("totem.interface.member", "quorum.device.net", "quorum.device.heuristics", "uidgid"),
     *("logging.logger_subsys", "logging.logging_daemon", "resources", "nozzle", "pload"),
 )
-_UNKNOWN = "delete it, unless a newer corosync or another program reads it"
+_REMEDY_FOR_UNKNOWN = "delete it, unless a newer corosync or another program reads it"
 
-_DROPPED = re.compile(r"rrp_.*|vsftype|ringnumber")
+_OBSOLETE_KEYS = re.compile(r"rrp_.*|vsftype|ringnumber")
 """The keys of corosync 2, which the files of old clusters still have."""
 
 _DSCP = re.compile(r"cs[0-7]|af[1-4][1-3]|ef|[1-5]?[0-9]|6[0-3]|0[0-7]{1,2}|0[xX][0-3]?[0-9a-fA-F]")
 
-_USUAL = {"totem.netmtu": (576, 65536), "totem.window_size": (1, 16_000)}
+_SAFE_RANGES = {"totem.netmtu": (576, 65536), "totem.window_size": (1, 16_000)}
 """Far outside of these ranges corosync crashes or stalls, since its buffers have fixed sizes."""
 
 
 def likely_mistakes(text: bytes) -> list[ConfProblem]:
-    """Return the lines that probably do not have the intended effect."""
+    """Return the lines of a corosync.conf that probably do not have the intended effect."""
     return [problem for problem, is_harmless in _findings(text) if not is_harmless]
 
 
@@ -78,31 +78,34 @@ def _findings(text: bytes) -> list[tuple[ConfProblem, bool]]:
 
 def _check_sections(configuration: Configuration) -> Iterator[tuple[ConfProblem, bool]]:
     """Report sections that corosync ignores or misreads."""
-    for section in configuration.text.everything():
+    for section in configuration.root.walk():
         parent, _, name = section.path.rpartition(".")
         if section.path in ("", *_SECTIONS) or parent not in _KEYS:
             continue
-        homes = {path.rpartition(".")[2]: path.rpartition(".")[0] for path in _SECTIONS}
-        sentence = f"corosync ignores the section `{excerpt(name)}` {_within(parent)}"
-        if name in homes:
-            yield ConfProblem(section.line, sentence, f"move it {_into(homes[name])}"), False
-        elif near := get_close_matches(name.lower(), homes, n=1, cutoff=SIMILAR):
+        parents = {path.rpartition(".")[2]: path.rpartition(".")[0] for path in _SECTIONS}
+        sentence = f"corosync ignores the section `{excerpt(name)}` {_in_section(parent)}"
+        if name in parents:
+            yield (
+                ConfProblem(section.line, sentence, f"move it {_into_section(parents[name])}"),
+                False,
+            )
+        elif near := get_close_matches(name.lower(), parents, n=1, cutoff=SIMILARITY_MIN):
             yield ConfProblem(section.line, sentence, f"write `{near[0]} {{`"), False
         elif parent == "nodelist":
             yield ConfProblem(section.line, sentence, "write `node {`"), False
         else:
-            yield ConfProblem(section.line, sentence, _UNKNOWN), True
-    lists = [each for each in configuration.text.sections if each.path == "nodelist"]
+            yield ConfProblem(section.line, sentence, _REMEDY_FOR_UNKNOWN), True
+    lists = [each for each in configuration.root.sections if each.path == "nodelist"]
     if len(lists) > 1:
         sentence = "a second nodelist overwrites nodes of the first nodelist"
         yield ConfProblem(lists[1].line, sentence, "write all nodes into one nodelist { }"), False
 
 
-def _within(section: str) -> str:
+def _in_section(section: str) -> str:
     return f"in {section.rpartition('.')[2]} {{ }}" if section else "outside of all sections"
 
 
-def _into(section: str) -> str:
+def _into_section(section: str) -> str:
     return f"into {section.rpartition('.')[2]} {{ }}" if section else "out of all other sections"
 
 
@@ -147,7 +150,7 @@ def _check_values(configuration: Configuration) -> Iterator[ConfProblem]:
         if count and count.value.isdecimal() and int(count.value) > UINT8_MAX:
             sentence = f"corosync 3.1.8 and later may not start with knet_pong_count: {count.value}"
             yield ConfProblem(count.line, sentence, f"write 1 to {UINT8_MAX}")
-    for path, (least, most) in _USUAL.items():
+    for path, (least, most) in _SAFE_RANGES.items():
         if (number := configuration.number(path)) and not least <= number <= most:
             sentence = f"corosync may crash or stall with {settings[path].key}: {number}"
             yield ConfProblem(settings[path].line, sentence, f"write {least} to {most}")
@@ -157,7 +160,7 @@ def _check_values(configuration: Configuration) -> Iterator[ConfProblem]:
 
 
 def _check_keys(configuration: Configuration) -> Iterator[tuple[ConfProblem, bool]]:
-    for section in configuration.text.everything():
+    for section in configuration.root.walk():
         for setting in section.settings if section.path in _KEYS else ():
             key, known = setting.key, _KEYS[section.path]
             sentence = f"corosync ignores `{excerpt(key)}`"
@@ -165,19 +168,22 @@ def _check_keys(configuration: Configuration) -> Iterator[tuple[ConfProblem, boo
                 yield ConfProblem(setting.line, f"{sentence} {why}", "delete this line"), True
             elif key in known:
                 continue
-            elif home := next((path for path, keys in _KEYS.items() if key in keys), None):
-                sentence += f" {_within(section.path)}"
-                yield ConfProblem(setting.line, sentence, f"move it {_into(home)}"), False
-            elif near := get_close_matches(key.lower(), known, n=1, cutoff=SIMILAR):
+            elif right_section := next((path for path, keys in _KEYS.items() if key in keys), None):
+                sentence += f" {_in_section(section.path)}"
+                yield (
+                    ConfProblem(setting.line, sentence, f"move it {_into_section(right_section)}"),
+                    False,
+                )
+            elif near := get_close_matches(key.lower(), known, n=1, cutoff=SIMILARITY_MIN):
                 yield ConfProblem(setting.line, sentence, f"write `{near[0]}`"), False
             else:
-                yield ConfProblem(setting.line, sentence, _UNKNOWN), True
+                yield ConfProblem(setting.line, sentence, _REMEDY_FOR_UNKNOWN), True
 
 
 def _why_unused(section: str, key: str, configuration: Configuration) -> str | None:
     """Return why corosync ignores a valid option in this configuration; None if it is used."""
     transport = configuration.transport
-    if _DROPPED.fullmatch(key) or (section, key) == ("totem", "nodeid"):
+    if _OBSOLETE_KEYS.fullmatch(key) or (section, key) == ("totem", "nodeid"):
         return "since version 3"
     if key not in _KEYS[section]:
         return None

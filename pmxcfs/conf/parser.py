@@ -18,7 +18,7 @@ from functools import lru_cache
 from pmxcfs.ids import value
 
 LINE_BYTES_MAX = 510
-"""Corosync refuses longer lines. The line feed does not count."""
+"""The longest line that corosync accepts, not counting the line feed."""
 
 PATH_CHARACTERS_MAX = 253
 _BLANKS = " \t\udca0"
@@ -71,15 +71,15 @@ class Section:
     settings: list[Setting] = field(default_factory=list)
     sections: "list[Section]" = field(default_factory=list)
 
-    def everything(self) -> "Iterator[Section]":
-        """Yield this section and all sections in it."""
+    def walk(self) -> "Iterator[Section]":
+        """Yield this section and, recursively, all sections nested in it."""
         yield self
         for section in self.sections:
-            yield from section.everything()
+            yield from section.walk()
 
 
 Node = dict[str, Setting]
-"""The settings of one section ``node``, by key. The checks use them to report line numbers."""
+"""The settings of one ``node`` section, by key. Unlike a ``Host``, they have line numbers."""
 
 
 @value(frozen=True, slots=True)
@@ -155,7 +155,7 @@ class Configuration:
     """The settings of a corosync.conf, as corosync stores them.
 
     Attributes:
-        text: the whole file as a tree of sections, in the order in which they are written.
+        root: the whole file as a tree of sections, in the order in which they are written.
         settings: all settings except those of nodes and links, by dotted path, like
             ``totem.token``.
         node_lists: one mapping for each ``nodelist`` section, from a node's position in that
@@ -167,7 +167,7 @@ class Configuration:
         hosts: the same nodes as ``Host`` values, in the same order.
     """
 
-    text: Section
+    root: Section
     settings: Mapping[str, Setting]
     node_lists: Sequence[Mapping[int, Node]]
     links: Mapping[int, Mapping[str, Setting]]
@@ -190,7 +190,7 @@ class Configuration:
         return default if number is None else number
 
     def host(self, name: str) -> Host | None:
-        """Return a listed host by its name."""
+        """Return the host with this name from the node list; None if there is none."""
         return next((host for host in self.hosts if host.name == name), None)
 
     @property
@@ -246,17 +246,17 @@ def as_number(value: str) -> int | None:
 @lru_cache(maxsize=4)  # all checks and status reports parse the same few files
 def read(text: bytes) -> Configuration | ConfProblem:
     """Parse a corosync.conf; return its settings, or the first syntax error."""
-    problem = _problem_of_encoding(text)
+    problem = _encoding_problem(text)
     if problem is not None:
         return problem
-    root = _sections(text)
-    return root if isinstance(root, ConfProblem) else _configuration(root)
+    root = _parse_sections(text)
+    return root if isinstance(root, ConfProblem) else _build_configuration(root)
 
 
 def settings_of(text: bytes) -> Configuration:
     """Parse a corosync.conf; after a syntax error, return an empty configuration."""
     found = read(without_bom(text))
-    return found if isinstance(found, Configuration) else _configuration(Section("", 1))
+    return found if isinstance(found, Configuration) else _build_configuration(Section("", 1))
 
 
 def without_inherited(
@@ -268,12 +268,12 @@ def without_inherited(
     content ``in_use``. Two problems match if their descriptions and the text of their lines do.
     """
 
-    def essence(problem: ConfProblem, lines: Sequence[bytes]) -> tuple[str, bytes]:
+    def match_key(problem: ConfProblem, lines: Sequence[bytes]) -> tuple[str, bytes]:
         return problem.sentence, lines[problem.line - 1].strip() if problem.line else b""
 
     lines, lines_in_use = text.split(b"\n"), in_use.split(b"\n")
-    inherited = {essence(problem, lines_in_use) for problem in known}
-    new = (problem for problem in found if essence(problem, lines) not in inherited)
+    inherited = {match_key(problem, lines_in_use) for problem in known}
+    new = (problem for problem in found if match_key(problem, lines) not in inherited)
     return sorted(new, key=lambda problem: problem.line or 0)
 
 
@@ -294,7 +294,7 @@ def version_of(text: bytes) -> int:
     return int(found[-1]) if found else 0
 
 
-def _problem_of_encoding(text: bytes) -> ConfProblem | None:
+def _encoding_problem(text: bytes) -> ConfProblem | None:
     """Return a problem if corosync cannot read the file's encoding or line endings."""
     if text.startswith(codecs.BOM_UTF8):
         return ConfProblem(
@@ -311,7 +311,7 @@ def _problem_of_encoding(text: bytes) -> ConfProblem | None:
     return None
 
 
-def _sections(text: bytes) -> Section | ConfProblem:
+def _parse_sections(text: bytes) -> Section | ConfProblem:
     open_sections = [Section("", 1)]
     for number, line in enumerate(text.split(b"\n"), start=1):
         if b"\0" in line:
@@ -322,7 +322,7 @@ def _sections(text: bytes) -> Section | ConfProblem:
         words = line.removesuffix(b"\r").decode(errors="surrogateescape").strip(_BLANKS)
         if not words or words.startswith("#"):
             continue
-        item = _item(words, open_sections[-1], number)
+        item = _parse_line(words, open_sections[-1], number)
         if isinstance(item, ConfProblem):
             return item
         if isinstance(item, Setting):
@@ -341,7 +341,7 @@ def _sections(text: bytes) -> Section | ConfProblem:
     return open_sections[0]
 
 
-def _item(words: str, within: Section, line: int) -> Setting | Section | ConfProblem | None:
+def _parse_line(words: str, within: Section, line: int) -> Setting | Section | ConfProblem | None:
     """Parse one line into a setting, a new section or a problem; None for a closing brace."""
     prefix = f"{within.path}." if within.path else ""
     name, opening, rest = words.partition("{")
@@ -357,7 +357,7 @@ def _item(words: str, within: Section, line: int) -> Setting | Section | ConfPro
     key, colon, value = words.partition(":")
     if colon:
         key, value = key.strip(_BLANKS), value.strip(_BLANKS)
-        if not key and not prefix:  # in a section, only 3.1.10 refuses it
+        if not key and not prefix:  # inside a section, only corosync 3.1.10 refuses this
             return ConfProblem(line, "this value has no key", "write `key: value`")
         if not KEY.fullmatch(prefix + key) or not 3 <= len(prefix + key) <= PATH_CHARACTERS_MAX:
             sentence = f"`{excerpt(prefix + key)}` is not a valid key"
@@ -381,16 +381,16 @@ def excerpt(words: str) -> str:
     return "".join(each if each.isprintable() else repr(each)[1:-1] for each in shown[:60])
 
 
-def _configuration(root: Section) -> Configuration:
+def _build_configuration(root: Section) -> Configuration:
     settings: dict[str, Setting] = {}
     node_lists: list[dict[int, Node]] = []
     links: dict[int, dict[str, Setting]] = {}
-    for section in root.everything():
+    for section in root.walk():
         match section.path:
             case "totem.interface":
                 _add_link(section, links)
             case "logging.logger_subsys" | "logging.logging_daemon":
-                settings |= _subsystem(section)
+                settings |= _subsystem_settings(section)
             case "nodelist":
                 node_lists.append(_nodes(section))
             case path if path.startswith("nodelist.node"):
@@ -415,7 +415,7 @@ def _add_link(section: Section, links: dict[int, dict[str, Setting]]) -> None:
         links.setdefault(number or 0, {}).update(found)
 
 
-def _subsystem(section: Section) -> dict[str, Setting]:
+def _subsystem_settings(section: Section) -> dict[str, Setting]:
     """Return the logging settings for one corosync subsystem; of a repeated key, the first wins."""
     found = {each.key: each for each in reversed(section.settings)}
     place = "logging."

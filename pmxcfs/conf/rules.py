@@ -27,13 +27,13 @@ from pmxcfs.conf.parser import (
     without_inherited,
 )
 from pmxcfs.conf.timeouts import timeouts_of
-from pmxcfs.conf.value_rules import LINKS_MAX, problems_of_values
+from pmxcfs.conf.value_rules import LINKS_MAX, value_problems
 
 KNET_NODE_ID_END = 65536
 NODES_MAX = 384
 KEY_BYTES_MIN = 128
 PROBLEMS_MAX = 100
-"""How many problems are collected in one step, so that a huge file is refused quickly."""
+"""The most problems to collect per validation stage, so that a huge file is refused quickly."""
 
 _LINK_KEYS = frozenset(
     {
@@ -44,9 +44,9 @@ _LINK_KEYS = frozenset(
 )
 
 _INVALID_HOST_NAME = re.compile(r"[0-9.]*|.*[\s,;:/#\[\]\"'].*")
-"""A mistyped IP address, or one with a prefix length, a port, quotes or a comment."""
+"""Matches a mistyped IP address, or one with a prefix length, a port, quotes or a comment."""
 
-_FATAL = {
+_FATAL_RANGES = {
     "totem.netmtu": (range(1, 91), range(2_000_000, 2**32)),
     "totem.window_size": (range(17_000, 2**31),),
 }
@@ -64,13 +64,13 @@ def problems(text: bytes, in_use: bytes = b"") -> list[ConfProblem]:
         in_use: the host's current configuration. Its problems are not reported, since the cluster
             evidently runs despite them, and other lines must remain editable.
     """
-    known = [*chain(*_steps(in_use))] if in_use else []
-    new = (without_inherited(step, text, known, in_use) for step in _steps(text))
+    known = [*chain(*_problems_by_stage(in_use))] if in_use else []
+    new = (without_inherited(stage, text, known, in_use) for stage in _problems_by_stage(text))
     return next(filter(None, new), [])
 
 
 @lru_cache(maxsize=4)
-def _steps(text: bytes) -> list[list[ConfProblem]]:
+def _problems_by_stage(text: bytes) -> list[list[ConfProblem]]:
     """Return the problems of a corosync.conf, grouped by validation stage.
 
     The stages are separate because a problem in an early stage may cause those in later stages.
@@ -81,29 +81,29 @@ def _steps(text: bytes) -> list[list[ConfProblem]]:
     if len(found.nodes) > NODES_MAX:
         sentence = f"there are {len(found.nodes)} nodes"
         return [[ConfProblem(None, sentence, f"list at most {NODES_MAX}, corosync's limit")]]
-    steps = (
-        problems_of_values(found),
+    stages = (
+        value_problems(found),
         chain(_check_totem(found), _check_nodes(found)),
         chain(_check_links(found), _check_timing(found), _check_quorum(found)),
     )
-    return [[*islice(step, PROBLEMS_MAX)] for step in steps]
+    return [[*islice(stage, PROBLEMS_MAX)] for stage in stages]
 
 
-# The section totem.
+# The totem section.
 
 
 def _check_totem(configuration: Configuration) -> Iterator[ConfProblem]:
-    totem = next((each for each in configuration.text.sections if each.path == "totem"), None)
+    totem = next((each for each in configuration.root.sections if each.path == "totem"), None)
     if totem is None:
         yield ConfProblem(
             None, "there is no totem section", "write `totem {`, `version: 2` and `}`"
         )
         return
     if configuration.number("totem.version") != 2:
-        line = configuration.line("totem.version") or _misspelt("version", totem.settings)
+        line = configuration.line("totem.version") or _misspelling_line("version", totem.settings)
         sentence = "the version in totem { } is not 2"
         yield ConfProblem(line or totem.line, sentence, "write `version: 2` in totem { }")
-    for path, ranges in _FATAL.items():
+    for path, ranges in _FATAL_RANGES.items():
         if any(configuration.number(path) in each for each in ranges):
             setting = configuration.settings[path]
             sentence = f"corosync crashes or hangs with {setting.key}: {excerpt(setting.value)}"
@@ -129,14 +129,14 @@ def _check_totem(configuration: Configuration) -> Iterator[ConfProblem]:
         )
 
 
-def _misspelt(key: str, settings: Sequence[Setting]) -> int | None:
+def _misspelling_line(key: str, settings: Sequence[Setting]) -> int | None:
     """Return the line number of a likely misspelling of ``key``, if there is one."""
     lines = {setting.key.lower(): setting.line for setting in reversed(settings)}
     near = get_close_matches(key, lines, n=1, cutoff=0.75)
     return lines[near[0]] if near else None
 
 
-# The list of nodes.
+# The node list.
 
 
 def _check_nodes(configuration: Configuration) -> Iterator[ConfProblem]:
@@ -162,13 +162,13 @@ def _check_nodes(configuration: Configuration) -> Iterator[ConfProblem]:
 
 
 def _check_node(node: Node, host: Host, configuration: Configuration) -> Iterator[ConfProblem]:
-    line, called = min(each.line for each in node.values()), _label(node)
+    line, label = min(each.line for each in node.values()), _label(node)
     addresses = addresses_of(node)
     has_network = "bindnetaddr" in configuration.links.get(0, {})
     if not addresses and not (configuration.transport == "udp" and has_network):
-        line = _misspelt("ring0_addr", [*node.values()]) or line
+        line = _misspelling_line("ring0_addr", [*node.values()]) or line
         yield ConfProblem(
-            line, f"{called} has no address", "write `ring0_addr: ADDRESS` in its node { }"
+            line, f"{label} has no address", "write `ring0_addr: ADDRESS` in its node { }"
         )
     for link, address in addresses.items():
         if link >= LINKS_MAX:
@@ -179,10 +179,14 @@ def _check_node(node: Node, host: Host, configuration: Configuration) -> Iterato
             yield ConfProblem(address.line, sentence, "use a lower number")
         yield from _check_address(address, configuration)
     is_knet = configuration.transport == "knet"
-    if not host.node_id and (is_knet or 6 in map(_version_of, host.addresses)):
-        written = node["nodeid"].line if "nodeid" in node else _misspelt("nodeid", [*node.values()])
+    if not host.node_id and (is_knet or 6 in map(_ip_version, host.addresses)):
+        written = (
+            node["nodeid"].line
+            if "nodeid" in node
+            else _misspelling_line("nodeid", [*node.values()])
+        )
         remedy = f"write `nodeid: {_free_id(configuration)}` in its node {{ }}"
-        yield ConfProblem(written or line, f"{called} has no nodeid", remedy)
+        yield ConfProblem(written or line, f"{label} has no nodeid", remedy)
     elif is_knet and host.node_id >= KNET_NODE_ID_END:
         sentence = f"nodeid {host.node_id} is higher than {KNET_NODE_ID_END - 1}"
         remedy = f"write `nodeid: {_free_id(configuration)}`"
@@ -200,7 +204,7 @@ def _label(node: Node) -> str:
     return "a node" if known is None else f"node {excerpt(known.value)}"
 
 
-def _version_of(address: str) -> int | None:
+def _ip_version(address: str) -> int | None:
     """Return the IP version (4 or 6) of a literal address, or None for a host name."""
     literal = ip_of(address)
     return None if literal is None else literal.version
@@ -229,7 +233,7 @@ def _check_address(setting: Setting, configuration: Configuration) -> Iterator[C
 def _has_family(hosts: Sequence[Host], key: str, version: int) -> bool:
     """Whether some host has an address of this IP version in ``key``, such as ring0_addr."""
     link = int(key.removeprefix("ring").removesuffix("_addr"))
-    return any(_version_of(host.by_link.get(link, "")) == version for host in hosts)
+    return any(_ip_version(host.by_link.get(link, "")) == version for host in hosts)
 
 
 def _check_duplicates(configuration: Configuration) -> Iterator[ConfProblem]:
@@ -334,13 +338,13 @@ def _check_timing(configuration: Configuration) -> Iterator[ConfProblem]:
                 else "write a longer `token`, in milliseconds"
             )
             yield ConfProblem(own or configuration.line("totem.token"), sentence, remedy)
-            return  # the others depend on it
+            return  # the remaining timeouts may be derived from this one
     if configuration.number("totem.token_warning") > 100:
         line = configuration.line("totem.token_warning")
         yield ConfProblem(line, "token_warning is a percentage", "write 0 to 100")
 
 
-# Votes.
+# Quorum and votes.
 
 
 def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
@@ -351,8 +355,10 @@ def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
         return configuration.line(f"quorum.{key}")
 
     if "quorum.provider" not in configuration.settings:
-        quorum = [each for each in configuration.text.sections if each.path == "quorum"]
-        where = _misspelt("provider", quorum[0].settings) or quorum[0].line if quorum else None
+        quorum = [each for each in configuration.root.sections if each.path == "quorum"]
+        where = (
+            _misspelling_line("provider", quorum[0].settings) or quorum[0].line if quorum else None
+        )
         remedy = "write `provider: corosync_votequorum` in quorum { }"
         yield ConfProblem(
             where, "there is no quorum provider, so no node would be writable", remedy

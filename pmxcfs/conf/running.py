@@ -10,12 +10,12 @@ from pmxcfs.conf.parser import settings_of
 from pmxcfs.conf.this_host import text_in_use
 
 ANSWER_S_MAX = 3.0
-"""The timeout of a tool. corosync responds in milliseconds, or a second if overloaded."""
+"""The timeout for a corosync tool. They normally take milliseconds, or a second under load."""
 
 QUORUMTOOL = ("corosync-quorumtool", "-s", "-i")
 """The command that shows the votes. -i avoids name lookups, which are slow if DNS is down."""
 
-_VOTES = {"expected": "Expected votes", "present": "Total votes", "needed": "Quorum"}
+_VOTE_LABELS = {"expected": "Expected votes", "present": "Total votes", "needed": "Quorum"}
 
 
 def run_tool(*command: str) -> str | None:
@@ -41,7 +41,7 @@ def run_tool(*command: str) -> str | None:
 def votes_in(text: str) -> dict[str, int] | None:
     """Parse the expected, present and needed votes from corosync-quorumtool's output, if any."""
     votes = {}
-    for key, label in _VOTES.items():
+    for key, label in _VOTE_LABELS.items():
         found = re.search(rf"^{label}:\s+(\d+)", text, re.MULTILINE)
         if found is None:
             return None
@@ -49,7 +49,7 @@ def votes_in(text: str) -> dict[str, int] | None:
     return votes
 
 
-def device_votes_in(text: str) -> int:
+def parse_device_votes(text: str) -> int:
     """Parse the votes that the quorum device casts from corosync-quorumtool's output."""
     row = re.search(r"^\s*0\s+(\d+)\s+.*Qdevice", text, re.MULTILINE)
     return int(row[1]) if row else 0
@@ -60,7 +60,7 @@ def device_votes(corosync_conf: Path) -> int | None:
     if not settings_of(text_in_use(corosync_conf)).has_device:
         return None
     text = run_tool(*QUORUMTOOL) or ""
-    return device_votes_in(text) if "Votequorum information" in text else None
+    return parse_device_votes(text) if "Votequorum information" in text else None
 
 
 def settings(*prefixes: str) -> dict[str, str]:
@@ -101,5 +101,5 @@ def reload() -> bool:
 
     Return false if the local corosync has rejected its corosync.conf.
     """
-    said = run_tool("corosync-cfgtool", "-R") or ""
-    return not said.startswith("Reloading") or "Done" in said
+    output = run_tool("corosync-cfgtool", "-R") or ""
+    return not output.startswith("Reloading") or "Done" in output

@@ -29,7 +29,7 @@ from pmxcfs.conf.parser import (
 from pmxcfs.conf.rules import KEY_BYTES_MIN
 
 KEPT_INFIX = ".replaced-"
-"""The infix in the names of backups of the host's file: ``corosync.conf.replaced-TIME``."""
+"""Part of the name of each backup in /etc/corosync: ``corosync.conf.replaced-TIME``."""
 
 CREATED_BY_SYSTEMD = (Path("/var/log/corosync"), Path("/var/lib/corosync"))
 """The directories that systemd creates at each start of newer corosync versions."""
@@ -69,7 +69,7 @@ def is_listed(text: bytes, *, may_resolve: bool = True) -> bool:
 
 
 def own_host(hosts: Sequence[Host], *, may_resolve: bool = True) -> Host | None:
-    """Return this host, found by its name or else by its addresses; None if it is not listed."""
+    """Find the local host in a node list, by name or else by address; None if it is not listed."""
     name = os.uname().nodename
     for host in hosts:
         if name in (host.name, host.address):
@@ -117,7 +117,7 @@ def _find_missing(configuration: Configuration, directory: Path) -> Iterator[Con
         elif path == "system.state_dir" and place.is_absolute() and not _is_directory(place):
             sentence = f"this host has no directory {shown}"
             yield ConfProblem(setting.line, sentence, "create the directory on all hosts first")
-    for section in configuration.text.sections:
+    for section in configuration.root.sections:
         for setting in section.settings if section.path == "uidgid" else ():
             kind = "user" if setting.key == "uid" else "group"
             if as_number(setting.value) is None and not _has_account(kind, setting.value):
@@ -138,7 +138,7 @@ def path_of(value: str) -> Path:
 
 
 def _is_directory(path: Path) -> bool:
-    return path in CREATED_BY_SYSTEMD or os.path.isdir(path)  # noqa: PTH112  # it never raises
+    return path in CREATED_BY_SYSTEMD or os.path.isdir(path)  # noqa: PTH112  # never raises
 
 
 def _size_of(path: Path) -> int:
@@ -179,16 +179,16 @@ def interface_addresses() -> list[Address]:
     Binding a socket would not tell: with ``ip_nonlocal_bind``, which keepalived needs, it succeeds
     for any address. getifaddrs(3) needs netlink, which the daemon's unit forbids.
     """
-    room = array.array("B", bytes(_IFREQ_BYTES * _IPV4_ADDRESSES_MAX))
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
+    buffer = array.array("B", bytes(_IFREQ_BYTES * _IPV4_ADDRESSES_MAX))
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         answer = fcntl.ioctl(
-            asking, _SIOCGIFCONF, struct.pack("iP", len(room), room.buffer_info()[0])
+            probe, _SIOCGIFCONF, struct.pack("iP", len(buffer), buffer.buffer_info()[0])
         )
     starts = range(0, struct.unpack("iP", answer)[0], _IFREQ_BYTES)
     found: list[Address] = [
-        ipaddress.IPv4Address(room[at + 20 : at + 24].tobytes()) for at in starts
+        ipaddress.IPv4Address(buffer[at + 20 : at + 24].tobytes()) for at in starts
     ]
-    with suppress(OSError):  # IPv6 is switched off
+    with suppress(OSError):  # the file is missing if IPv6 is disabled
         rows = Path("/proc/net/if_inet6").read_bytes().splitlines()
         found += [ipaddress.IPv6Address(int(row[:32], 16)) for row in rows]
     return found

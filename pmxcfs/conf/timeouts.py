@@ -11,7 +11,10 @@ from collections.abc import Iterator, Mapping
 from pmxcfs.conf.parser import Configuration, ConfProblem, addresses_of, as_number, settings_of
 
 FAILOVER_MS_MAX = 45_000
-"""The longest safe time to form a new ring: HA renews its watchdog every 10 s, fences at 60 s."""
+"""The longest safe time for corosync to form a new membership after a node fails.
+
+Proxmox's HA renews its watchdog every 10 s, and fences a node after 60 s.
+"""
 
 TOKEN_MS_MIN = 1000
 """The lowest safe token timeout (corosync 2's default). Below it, load peaks look like failures."""

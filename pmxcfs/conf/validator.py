@@ -20,7 +20,7 @@ from pmxcfs.options import COROSYNC_CONF
 log = get_logger("dcdb")
 
 REFUSED = EBADMSG
-"""The errno of a refusal. `mv` prints "Bad message"; its message for EINVAL would mislead."""
+"""The errno for a refused file. `mv` prints "Bad message"; its text for EINVAL would mislead."""
 
 
 @value(frozen=True, slots=True)
@@ -59,7 +59,8 @@ class ConfValidator:
         self.refusal: Refusal | None = None
         self.is_alone = is_alone
         self.host_file = host_file
-        self._own: list[Host] = []  # the last hosts of the tree's file, which may be cut off now
+        # The hosts that /etc/pve/corosync.conf last listed; the file may be truncated by now.
+        self._known_hosts: list[Host] = []
 
     def check(self, path: bytes, text: bytes, in_use: int, present: bytes = b"") -> None:
         """Validate a temporary file that is about to be renamed to /etc/pve/corosync.conf.
@@ -92,9 +93,11 @@ class ConfValidator:
         """
         if not self.is_alone:
             return
-        self._own = [*settings_of(present).hosts] or self._own
+        self._known_hosts = [*settings_of(present).hosts] or self._known_hosts
         hosts = settings_of(text).hosts
-        if len(hosts) < 2 or any(_is_same(own, host) for own in self._own for host in hosts):
+        if len(hosts) < 2 or any(
+            _is_same_host(own, host) for own in self._known_hosts for host in hosts
+        ):
             return
         names = ", ".join(excerpt(host.name) for host in hosts)
         sentence = (
@@ -119,6 +122,6 @@ class ConfValidator:
         raise OperationError(REFUSED)
 
 
-def _is_same(one: Host, other: Host) -> bool:
+def _is_same_host(one: Host, other: Host) -> bool:
     """Whether two entries are the same host: they have the same name, and share an address."""
     return one.name == other.name and not set(one.addresses).isdisjoint(other.addresses)

@@ -21,12 +21,12 @@ LINKS_MAX = 8
 UINT8_MAX, UINT16_MAX, UINT32_MAX, UINT64_MAX = (2**bits - 1 for bits in (8, 16, 32, 64))
 
 
-def _numbers(section: str, keys: str, most: int, least: int = 0) -> dict[str, tuple[int, int]]:
+def _ranges(section: str, keys: str, most: int, least: int = 0) -> dict[str, tuple[int, int]]:
     return {f"{section}.{key}": (least, most) for key in keys.split()}
 
 
-KNOWN_NUMBERS: Mapping[str, tuple[int, int]] = {
-    **_numbers(
+NUMBER_RANGES: Mapping[str, tuple[int, int]] = {
+    **_ranges(
         "totem",
         "version nodeid threads token token_coefficient token_retransmit token_warning hold "
         "token_retransmits_before_loss_const join send_join consensus merge downcheck "
@@ -35,41 +35,41 @@ KNOWN_NUMBERS: Mapping[str, tuple[int, int]] = {
         "knet_compression_threshold netmtu",
         UINT32_MAX,
     ),
-    **_numbers("totem", "knet_compression_level", 2**31 - 1, -(2**31)),
-    **_numbers("totem", "config_version", UINT64_MAX, -UINT64_MAX),
-    **_numbers("totem.interface", "mcastport", UINT16_MAX),
-    **_numbers("totem.interface", "linknumber ttl knet_link_priority", UINT8_MAX),
-    **_numbers(
+    **_ranges("totem", "knet_compression_level", 2**31 - 1, -(2**31)),
+    **_ranges("totem", "config_version", UINT64_MAX, -UINT64_MAX),
+    **_ranges("totem.interface", "mcastport", UINT16_MAX),
+    **_ranges("totem.interface", "linknumber ttl knet_link_priority", UINT8_MAX),
+    **_ranges(
         "totem.interface",
         "knet_ping_interval knet_ping_timeout knet_ping_precision knet_pong_count",
         UINT32_MAX,
     ),
-    **_numbers("nodelist.node", "nodeid quorum_votes", UINT32_MAX),
-    **_numbers(
+    **_ranges("nodelist.node", "nodeid quorum_votes", UINT32_MAX),
+    **_ranges(
         "quorum", "expected_votes votes last_man_standing_window leaving_timeout", UINT32_MAX
     ),
-    **_numbers(
+    **_ranges(
         "quorum",
         "two_node expected_votes_tracking allow_downscale wait_for_all auto_tie_breaker "
         "last_man_standing",
         UINT8_MAX,
     ),
-    **_numbers("quorum.device", "timeout sync_timeout votes", UINT32_MAX),
-    **_numbers("quorum.device", "master_wins", UINT8_MAX),
-    **_numbers("pload", "count size", UINT32_MAX),
-    **_numbers("resources", "watchdog_timeout", UINT32_MAX),
-    **_numbers("resources", "system.poll_period system.memory_used.poll_period", UINT64_MAX),
-    **_numbers("resources", "process.poll_period process.memory_used.poll_period", UINT64_MAX),
+    **_ranges("quorum.device", "timeout sync_timeout votes", UINT32_MAX),
+    **_ranges("quorum.device", "master_wins", UINT8_MAX),
+    **_ranges("pload", "count size", UINT32_MAX),
+    **_ranges("resources", "watchdog_timeout", UINT32_MAX),
+    **_ranges("resources", "system.poll_period system.memory_used.poll_period", UINT64_MAX),
+    **_ranges("resources", "process.poll_period process.memory_used.poll_period", UINT64_MAX),
 }
 """The valid range of each numeric key. corosync checks it even if a later line overrides it."""
 
-_MILLISECONDS = (
+_MILLISECOND_KEYS = (
     *("token", "token_coefficient", "token_retransmit", "hold", "join", "send_join", "consensus"),
     *("merge", "downcheck", "max_network_delay", "knet_ping_interval", "knet_ping_timeout"),
     *("last_man_standing_window", "timeout", "sync_timeout"),
 )
 
-_WORDS_BY_LINE: Mapping[str, Sequence[str]] = {
+_CHOICES_CHECKED_PER_LINE: Mapping[str, Sequence[str]] = {
     "totem.ip_version": ("ipv4", "ipv6", "ipv6-4", "ipv4-6"),
     "totem.crypto_cipher": ("none", "aes256", "aes192", "aes128"),
     "totem.crypto_hash": ("none", "md5", "sha1", "sha256", "sha384", "sha512"),
@@ -82,7 +82,7 @@ _WORDS_BY_LINE: Mapping[str, Sequence[str]] = {
 }
 """The allowed values of keys that corosync checks even if a later line overrides them."""
 
-_WORDS: Mapping[str, Sequence[str]] = {
+_CHOICES: Mapping[str, Sequence[str]] = {
     "totem.transport": ("knet", "udpu", "udp"),
     "totem.link_mode": ("passive", "active", "rr"),
     "quorum.provider": ("corosync_votequorum", "corosync_ykd"),
@@ -98,7 +98,7 @@ _PRIORITIES = (
     *("info", "notice", "warning", "error", "debug", "crit", "alert", "emerg"),
     *("err", "none", "panic", "warn"),
 )
-_LOGGING: Mapping[str, Sequence[str]] = {
+_LOGGING_CHOICES: Mapping[str, Sequence[str]] = {
     **dict.fromkeys(("to_stderr", "to_syslog", "to_file", "to_logfile"), _SWITCH),
     **dict.fromkeys(("syslog_level", "syslog_priority", "logfile_priority"), _PRIORITIES),
     "syslog_facility": (
@@ -109,25 +109,29 @@ _LOGGING: Mapping[str, Sequence[str]] = {
 }
 """The allowed values of the logging keys, both in general and for each subsystem."""
 
-KNOWN_WORDS = (*_WORDS_BY_LINE, *_WORDS, *(f"logging.{key}" for key in _LOGGING))
+CHOICE_KEYS = (
+    *_CHOICES_CHECKED_PER_LINE,
+    *_CHOICES,
+    *(f"logging.{key}" for key in _LOGGING_CHOICES),
+)
 """The full paths of all keys that have a fixed set of allowed values."""
 
 
-def problems_of_values(configuration: Configuration) -> Iterator[ConfProblem]:
+def value_problems(configuration: Configuration) -> Iterator[ConfProblem]:
     """Yield the lines that corosync rejects, regardless of the rest of the file."""
-    for section in configuration.text.everything():
+    for section in configuration.root.walk():
         yield from _check_section(section)
         for setting in section.settings:
             path = f"{section.path}.{setting.key}"
-            if path in KNOWN_NUMBERS:
-                yield from _check_number(setting, *KNOWN_NUMBERS[path])
-            elif path in _WORDS_BY_LINE:
-                yield from _check_word(setting, _WORDS_BY_LINE[path])
+            if path in NUMBER_RANGES:
+                yield from _check_number(setting, *NUMBER_RANGES[path])
+            elif path in _CHOICES_CHECKED_PER_LINE:
+                yield from _check_choice(setting, _CHOICES_CHECKED_PER_LINE[path])
     for path, setting in configuration.settings.items():
-        if path in _WORDS:
-            yield from _check_word(setting, _WORDS[path])
-        elif path.startswith("logging.") and setting.key in _LOGGING:
-            yield from _check_word(setting, _LOGGING[setting.key])
+        if path in _CHOICES:
+            yield from _check_choice(setting, _CHOICES[path])
+        elif path.startswith("logging.") and setting.key in _LOGGING_CHOICES:
+            yield from _check_choice(setting, _LOGGING_CHOICES[setting.key])
         elif path == "system.priority" and setting.value not in ("", "max", "min"):
             number = as_number(setting.value)
             if number is None or abs(number + 0.5) > 2**31:
@@ -137,7 +141,7 @@ def problems_of_values(configuration: Configuration) -> Iterator[ConfProblem]:
                 yield ConfProblem(setting.line, sentence, "write `priority: max`")
     for link in configuration.links.values():
         if "knet_transport" in link:
-            yield from _check_word(link["knet_transport"], ("udp", "sctp"))
+            yield from _check_choice(link["knet_transport"], ("udp", "sctp"))
 
 
 def _check_number(setting: Setting, least: int, most: int) -> Iterator[ConfProblem]:
@@ -146,7 +150,7 @@ def _check_number(setting: Setting, least: int, most: int) -> Iterator[ConfProbl
         return
     sentence = f"{setting.key} has to be a number from {least} to {most}"
     begin = re.match(r"([0-9]+) *(?:ms|(s|sec|seconds))?\s*(?:[#;]|$)", setting.value)
-    is_time = setting.key in _MILLISECONDS
+    is_time = setting.key in _MILLISECOND_KEYS
     if is_time:
         sentence = f"{setting.key} has to be a number of milliseconds"
     remedy = f"write `{setting.key}: NUMBER`, with decimal digits only"
@@ -156,7 +160,7 @@ def _check_number(setting: Setting, least: int, most: int) -> Iterator[ConfProbl
     yield ConfProblem(setting.line, f"{sentence}, not `{excerpt(setting.value)}`", remedy)
 
 
-def _check_word(setting: Setting, known: Sequence[str]) -> Iterator[ConfProblem]:
+def _check_choice(setting: Setting, known: Sequence[str]) -> Iterator[ConfProblem]:
     value = setting.value.lower() if known is _PRIORITIES else setting.value
     if value not in known:
         near = get_close_matches(value.lower(), known, n=1) or known[:1]

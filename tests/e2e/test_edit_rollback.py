@@ -12,7 +12,7 @@ TREE_FILE, HOST_FILE = "/etc/pve/corosync.conf", "/etc/corosync/corosync.conf"
 IMPATIENT_CTL = f"""
 from pmxcfs.cli.ctl import command_line
 from pmxcfs.cli.ctl.cluster import conf_update
-conf_update.LOADED_WITHIN_S = {4 * PATIENCE}
+conf_update.LOAD_TIMEOUT_S = {4 * PATIENCE}
 command_line.main()
 """
 """pmxcfs-ctl with a shorter timeout for the reload, so that this test fits into `make test`."""

@@ -25,7 +25,7 @@ from pmxcfs.errors import CommandError, ExitStatus
 from pmxcfs.options import COROSYNC_CONF, Options
 
 ANSWER_WAIT_S_MAX = 5.0
-"""The timeout for a response. The daemon itself waits 1 s for the disk, and 3 s for corosync."""
+"""The timeout for the daemon's response. It may wait 1 s for the disk, and 3 s for corosync."""
 
 
 SYSTEMD = Path("/run/systemd/system")
@@ -92,7 +92,7 @@ def follow(
         UnreachableError: the daemon does not answer.
         CommandError: the daemon rejects the request.
     """
-    if _daemon_state(_pid_in(run_dir)) == "T":
+    if _daemon_state(_read_pid_file(run_dir)) == "T":
         raise UnreachableError(_hanging_advice(run_dir, "a stopped process cannot answer"))
     with closing(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)) as connection:
         connection.settimeout(ANSWER_WAIT_S_MAX)
@@ -129,7 +129,7 @@ def _hanging_advice(run_dir: Path, sentence: str) -> Advice:
 
     ``sentence`` describes how the request failed, and becomes the first detail of the advice.
     """
-    pid = _pid_in(run_dir)
+    pid = _read_pid_file(run_dir)
     state = _daemon_state(pid)
     details = [sentence]
     if state is not None:
@@ -150,7 +150,7 @@ def _unreachable_advice(run_dir: Path, error: OSError) -> Advice:
     if isinstance(error, PermissionError):
         sentence = "permission denied: only root and the group www-data may query pmxcfs"
         return Advice("not-allowed", sentence, (), ("sudo pmxcfs-ctl status",))
-    pid = _pid_in(run_dir)
+    pid = _read_pid_file(run_dir)
     state = _daemon_state(pid)
     if state is not None and isinstance(error, BlockingIOError | ConnectionRefusedError):
         return _hanging_advice(run_dir, f"connecting to its socket failed: {error.strerror}")
@@ -221,8 +221,10 @@ def last_exit() -> str | None:
     if how is None:
         known = {str(int(end)): words for end, words in _EXIT_STATUSES.items()}
         how = known.get(status, f"it exited with status {status}")
-    said = shown.get("StatusText")
-    return f"last exit, {ended}: {how}" + (f" ({said})" if said and status != "0" else "")
+    status_text = shown.get("StatusText")
+    return f"last exit, {ended}: {how}" + (
+        f" ({status_text})" if status_text and status != "0" else ""
+    )
 
 
 def _last_exit_from_files(run_dir: Path, pid: int | None) -> str:
@@ -233,7 +235,7 @@ def _last_exit_from_files(run_dir: Path, pid: int | None) -> str:
     if pid is not None:
         return f"process {pid} in the PID file is gone: it was killed or crashed"
     flag = run_dir / "cfs-restart-flag"
-    if flag.exists() and not flag.stat().st_size:  # that of a running daemon is not empty
+    if flag.exists() and not flag.stat().st_size:  # a running daemon's flag file is not empty
         return "the last daemon was stopped, and exited cleanly"
     return f"there is no {_pid_file(run_dir)}: the last daemon failed, or none has run since boot"
 
@@ -273,7 +275,7 @@ def query_corosync() -> CorosyncState:
     if text is None:
         return CorosyncState("hangs", pid)
     if (votes := running.votes_in(text)) is not None:
-        device_votes = running.device_votes_in(text)
+        device_votes = running.parse_device_votes(text)
         return CorosyncState(
             "works", pid, False, votes, device_votes, _age_s(pid), _settings_awaiting_restart()
         )
@@ -292,7 +294,7 @@ def _age_s(pid: int | None) -> float | None:
     fields = _read(Path(f"/proc/{pid}/stat")).rpartition(")")[2].split()
     if not fields:
         return None
-    started_s = int(fields[19]) / os.sysconf("SC_CLK_TCK")  # after the boot
+    started_s = int(fields[19]) / os.sysconf("SC_CLK_TCK")  # since boot
     return max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - started_s)
 
 
@@ -313,7 +315,7 @@ def _pid_file(run_dir: Path) -> Path:
     return run_dir.with_name(f"{run_dir.name}.pid")
 
 
-def _pid_in(run_dir: Path) -> int | None:
+def _read_pid_file(run_dir: Path) -> int | None:
     try:
         return int(_pid_file(run_dir).read_text())
     except (OSError, ValueError):
@@ -339,6 +341,6 @@ def _processes(name: str) -> list[int]:
 
 def _read(path: Path) -> str:
     try:
-        return path.read_text(errors="replace")  # names of processes are any bytes
+        return path.read_text(errors="replace")  # process names may contain any bytes
     except OSError:
         return ""

@@ -11,7 +11,7 @@ UNREACHABLE = (
 )
 
 
-def since(moment_s: int | None, status: NodeReport) -> str:
+def format_since(moment_s: int | None, status: NodeReport) -> str:
     """Return a phrase for the time from the UNIX time ``moment_s`` until now: "for DURATION".
 
     The current time is taken from the daemon's status report. If ``moment_s`` is None, the phrase
@@ -22,7 +22,7 @@ def since(moment_s: int | None, status: NodeReport) -> str:
     return f"for {format_duration(status['now_s'] - moment_s)}"
 
 
-def votes(status: NodeReport, corosync: CorosyncState) -> tuple[int, int, int]:
+def vote_counts(status: NodeReport, corosync: CorosyncState) -> tuple[int, int, int]:
     """Return three vote counts: present now, needed for quorum, and expected in total."""
     if corosync.votes is not None:
         reported = corosync.votes

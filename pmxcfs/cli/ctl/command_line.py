@@ -327,8 +327,8 @@ def main() -> None:
     except SystemExit as end:
         if isinstance(end.__context__, BrokenPipeError):  # typer and rich turn that into status 1
             sys.exit(EXIT_BROKEN_PIPE)
-        is_ours = isinstance(end.__context__, typer.Exit)  # else 2 means a wrong command line
-        sys.exit(EXIT_USAGE if end.code == EXIT_UNREACHABLE and not is_ours else end.code)
+        is_our_status = isinstance(end.__context__, typer.Exit)  # else 2 is click's usage error
+        sys.exit(EXIT_USAGE if end.code == EXIT_UNREACHABLE and not is_our_status else end.code)
     except UnreachableError as error:
         _report_unreachable(error.advice)
         sys.exit(EXIT_UNREACHABLE)

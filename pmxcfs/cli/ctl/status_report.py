@@ -10,11 +10,11 @@ from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl.client import CorosyncState, JsonObject
 from pmxcfs.cli.ctl.cluster_view import (
     addresses_of,
+    format_since,
     is_in_tree_group,
     is_only_invited,
     problem_of,
-    since,
-    votes,
+    vote_counts,
 )
 from pmxcfs.cli.ctl.explain.diagnosis import Findings
 from pmxcfs.cli.ctl.explain.lock_findings import holder_of
@@ -41,7 +41,7 @@ _COROSYNC_WORDS = {
     "unknown": "unknown: only root can query it",
 }
 
-_FSYNC = {
+_FSYNC_GUARANTEES = {
     "majority": "returns once a majority of the nodes has the data on disk",
     "this node": "returns once this node has the data on disk",
     "nothing": "waits for quorum, or for other nodes",
@@ -65,7 +65,7 @@ def show_status(status: NodeReport, corosync: CorosyncState, found: Findings) ->
     if found.concerns or found.notices:
         out.print()
         for advice in (*found.concerns, *found.notices):
-            print_sentence(_line(advice.sentence), WARNING)
+            print_sentence(_escaped(advice.sentence), WARNING)
     if not found.is_healthy:
         out.print(Text("For details and remedies: pmxcfs-ctl explain", QUIET))
 
@@ -80,8 +80,8 @@ def show_members(status: NodeReport) -> None:
         in_group = member["in_group" if is_in_tree_group(status) else "in_status_group"]
         table.add_row(
             str(member["node_id"]),
-            _line(member["name"]) + (" *" if member["is_this_node"] else ""),
-            _line(" ".join(addresses_of(member)) or "-"),
+            _escaped(member["name"]) + (" *" if member["is_this_node"] else ""),
+            _escaped(" ".join(addresses_of(member)) or "-"),
             str(member["votes"]),
             _yes_no(member["in_ring"]),
             _yes_no(in_group),
@@ -97,9 +97,9 @@ def _member_status(member: MemberReport, problem: str, status: NodeReport) -> Te
         return Text("invited, has not joined yet", QUIET)
     if member["is_this_node"] or member["answers"]:
         return Text("ok", GOOD)
-    # Silence only means something if corosync has delivered the query, to this node too.
-    is_deaf = _was_query_delivered(status)
-    return Text("no fault seen; cannot be queried" if is_deaf else "no fault seen", QUIET)
+    # A missing answer is only significant if corosync has delivered the status query.
+    ignores_queries = _was_query_delivered(status)
+    return Text("no fault seen; cannot be queried" if ignores_queries else "no fault seen", QUIET)
 
 
 def _was_query_delivered(status: NodeReport) -> bool:
@@ -113,9 +113,9 @@ def _was_query_delivered(status: NodeReport) -> bool:
 def show_findings(status: NodeReport, found: Findings) -> None:
     """Print whether a node is writable, and if not, why and what to do."""
     if found.causes:
-        out.print(Text(f"{_line(status['node'])} is read-only.", BAD))
+        out.print(Text(f"{_escaped(status['node'])} is read-only.", BAD))
     else:
-        out.print(Text(f"{_line(status['node'])} is writable.", GOOD))
+        out.print(Text(f"{_escaped(status['node'])} is writable.", GOOD))
     for advice in found.causes:
         show_advice(advice, BAD)
     for advice in found.concerns:
@@ -127,11 +127,11 @@ def show_findings(status: NodeReport, found: Findings) -> None:
 def show_advice(advice: Advice, style: str) -> None:
     """Print one finding: the problem, its details, and the commands to run."""
     out.print()
-    print_sentence(_line(advice.sentence), style)
+    print_sentence(_escaped(advice.sentence), style)
     for detail in advice.details:
-        print_sentence(_line(detail), indent="  ")
+        print_sentence(_escaped(detail), indent="  ")
     for command in advice.commands:
-        out.print(Text(f"    {_line(command)}", "bold"))
+        out.print(Text(f"    {_escaped(command)}", "bold"))
 
 
 def show_entry(entry: JsonObject) -> None:
@@ -140,7 +140,7 @@ def show_entry(entry: JsonObject) -> None:
     word = _PRIORITIES[priority] if priority < len(_PRIORITIES) else str(priority)
     style = {"emerg": BAD, "alert": BAD, "crit": BAD, "error": BAD, "warning": WARNING}.get(word)
     line = f"{entry['node']} {entry['tag']}[{entry['pid']}] {entry['user']} {word}: {entry['msg']}"
-    out.print(Text(_line(f"{format_time(entry['time'])} {line}"), style or ""))
+    out.print(Text(_escaped(f"{format_time(entry['time'])} {line}"), style or ""))
 
 
 def show_values(tables: dict[str, JsonObject]) -> None:
@@ -150,7 +150,7 @@ def show_values(tables: dict[str, JsonObject]) -> None:
         table.add_column(name, justify="right" if name in ("version", "bytes") else "left")
     for node, values in tables.items():
         for key, value in values.items():
-            table.add_row(_line(node), _line(key), str(value["version"]), str(value["size"]))
+            table.add_row(_escaped(node), _escaped(key), str(value["version"]), str(value["size"]))
     print_table(table)
 
 
@@ -159,13 +159,13 @@ def _title(status: NodeReport) -> Text:
     where = f'cluster "{cluster["name"]}"' if cluster else "no cluster"
     up = format_duration(status["now_s"] - status["started_s"])
     parts = (where, f"pmxcfs {status['software']}", f"pid {status['pid']}", f"up {up}")
-    return Text.assemble((_line(status["node"]), "bold"), _line(f"  {'  '.join(parts)}"))
+    return Text.assemble((_escaped(status["node"]), "bold"), _escaped(f"  {'  '.join(parts)}"))
 
 
 def _rows(status: NodeReport, corosync: CorosyncState, found: Findings) -> Iterator[Row]:
     if found.causes:
         sentences = "; ".join(advice.sentence for advice in found.causes)
-        yield "state", Text(f"READ-ONLY: {_line(sentences)}", BAD)
+        yield "state", Text(f"READ-ONLY: {_escaped(sentences)}", BAD)
     else:
         yield "state", Text("writable", GOOD)
     yield "mode", _mode(status)
@@ -176,7 +176,7 @@ def _rows(status: NodeReport, corosync: CorosyncState, found: Findings) -> Itera
         guarantee = (
             "fails, since the database has failed"
             if has_failed
-            else _FSYNC.get(status["fsync"], "")
+            else _FSYNC_GUARANTEES.get(status["fsync"], "")
         )
         yield "fsync", Text(guarantee or str(status["fsync"]))
         yield "corosync", Text(_corosync(corosync), _COROSYNC_STYLES.get(corosync.state, BAD))
@@ -188,17 +188,17 @@ def _rows(status: NodeReport, corosync: CorosyncState, found: Findings) -> Itera
 
 def _mode(status: NodeReport) -> Text:
     mode = "cluster member" if status["mode"] == "cluster" else "standalone"
-    return Text(f"{mode}, mounted on {_line(status['mountpoint'])}")
+    return Text(f"{mode}, mounted on {_escaped(status['mountpoint'])}")
 
 
 def _quorum(status: NodeReport, corosync: CorosyncState) -> Text:
     quorum = status["quorum"]
-    present, needed, expected = votes(status, corosync)
+    present, needed, expected = vote_counts(status, corosync)
     word = "quorate" if quorum["quorate"] else "NOT QUORATE"
     if any(wait["who"] == "arrival" for wait in status["waits"]):
         word = "WAITING for other daemons"
     is_known = corosync.state != "hangs"
-    text = f"{word} {since(quorum['since_s'], status)}"
+    text = f"{word} {format_since(quorum['since_s'], status)}"
     text += f"; {present} of {plural(expected, 'vote')}, {needed} needed" if is_known else ""
     style = GOOD if is_known else WARNING
     return Text(text, style if quorum["quorate"] else BAD)
@@ -210,10 +210,10 @@ def _sync(status: NodeReport) -> Text:
         (member["name"] for member in status["members"] if member["node_id"] == sync["leader"]),
         None,
     )
-    text = f"{sync['mode']} {since(sync['since_s'], status)}"
+    text = f"{sync['mode']} {format_since(sync['since_s'], status)}"
     text += f"; tree from {leader}" if leader else ""
     text += "" if sync["status_group"] == "synced" else f"; status group {sync['status_group']}"
-    return Text(_line(text), GOOD if sync["mode"] == "synced" else BAD)
+    return Text(_escaped(text), GOOD if sync["mode"] == "synced" else BAD)
 
 
 def _corosync(corosync: CorosyncState) -> str:
@@ -235,7 +235,9 @@ def _tree(status: NodeReport) -> Text:
 def _database(status: NodeReport) -> Text:
     database = status["database"]
     is_behind = database["state"] == "writable" and database.get("behind_because")
-    text = f"{'BEHIND its journal' if is_behind else database['state']}; {_line(database['path'])}"
+    text = (
+        f"{'BEHIND its journal' if is_behind else database['state']}; {_escaped(database['path'])}"
+    )
     for size, form in (
         (database["size_bytes"], "{}"),
         (database["wal_bytes"], "log {}"),
@@ -257,7 +259,7 @@ def _locks(status: NodeReport) -> list[Text]:
         is_old = lock["age_s"] > locks["lifetime_s"]
         text = f"{lock['path']}  held by {holder}, refreshed {format_duration(lock['age_s'])} ago"
         text += ", expired: any node may take it" if is_old else ""
-        lines.append(Text(_line(text), WARNING if is_old else ""))
+        lines.append(Text(_escaped(text), WARNING if is_old else ""))
     return lines
 
 
@@ -265,7 +267,7 @@ def _waits(status: NodeReport) -> list[Text]:
     queue = status["queue"]
     lines = [
         Text(
-            _line(
+            _escaped(
                 f"{wait['who']}: for {', '.join(map(str, wait['waits_for']))}, "
                 f"{format_duration(wait['waited_s'])} so far: {wait['what']}"
             ),
@@ -293,6 +295,6 @@ def _yes_no(value: object) -> Text:
     return Text("yes", GOOD) if value else Text("no", BAD)
 
 
-def _line(text: str) -> str:
+def _escaped(text: str) -> str:
     """Return text that is safe to print on a terminal."""
     return printable(text.encode(errors="surrogateescape"))

@@ -23,10 +23,10 @@ from pmxcfs.process.files import mount_on
 from pmxcfs.tree.paths import is_recorded, is_temporary_file, is_within
 
 QUIET_S: Final = 1.0
-"""The debounce time. Closing a file is not replicated, so a save ends after this pause."""
+"""The debounce time. There is no event for close(2), so such a pause marks a finished save."""
 
 DELAY_S_MAX: Final = 10.0
-"""The longest that a truncated file, or continuous changes, can delay the command."""
+"""The longest time that a truncated file or continuous changes can delay the ``--run`` command."""
 
 DISCONNECTED: Final[JsonObject] = {"disconnected": True}
 """The event that stands for the loss of the connection to the daemon."""
@@ -34,10 +34,10 @@ DISCONNECTED: Final[JsonObject] = {"disconnected": True}
 STATUS_FILES: Final = (b".version", b".members", b".vmlist", b".clusterlog", b".rrd", b".debug")
 """The files that the daemon generates when they are read. No event reports their changes."""
 
-EMPTY: Final = hashlib.sha256().digest()
+EMPTY_CHECKSUM: Final = hashlib.sha256().digest()
 
 _REPLACEMENT: Final = "\N{REPLACEMENT CHARACTER}".encode()
-"""Events have this in place of bytes that are not UTF-8, so the file's real name is unknown."""
+"""Replaces invalid UTF-8 in the path of an event. The file's real name is then unknown."""
 
 Checksums = dict[bytes, bytes | None]
 """The checksums of files by their paths in the tree. None stands for a file that is absent."""
@@ -156,13 +156,13 @@ class PendingChanges:
     def _collect(self, events: Iterator[JsonObject]) -> None:
         try:
             for event in events:
-                self._note(event)
-        except Exception as error:  # the main thread raises it
+                self._handle_event(event)
+        except Exception as error:  # ``wait`` re-raises it in the main thread
             with self._changed:
                 self._error = error
                 self._changed.notify()
 
-    def _note(self, event: JsonObject) -> None:
+    def _handle_event(self, event: JsonObject) -> None:
         change = event.get("change")
         if change is not None and not change["is_sync"]:
             paths = [os.fsencode(path) for path in (change["path"], change["target"]) if path]
@@ -216,7 +216,7 @@ def _next_changes(
     while True:
         paths = pending.take(deadline_s)
         found = files.read(paths)
-        if found is None:  # an absent mount is not an empty tree
+        if found is None:  # not mounted: do not report all files as deleted
             pending.add(None)
             time.sleep(QUIET_S)
             pending.wait()
@@ -225,7 +225,9 @@ def _next_changes(
         changes |= found if paths is not None else dict.fromkeys([*known, *changes]) | found
         changes = {path: new for path, new in changes.items() if new != known.get(path)}
         left_s = deadline_s - time.monotonic()
-        if left_s > 0 and any(new == EMPTY and path in known for path, new in changes.items()):
+        if left_s > 0 and any(
+            new == EMPTY_CHECKSUM and path in known for path, new in changes.items()
+        ):
             pending.wait(left_s)  # a program has truncated a file, and will probably write it
         if left_s <= 0 or pending.is_empty:
             return changes

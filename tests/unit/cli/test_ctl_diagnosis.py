@@ -5,7 +5,7 @@ import time
 import pytest
 
 from pmxcfs.cli.ctl.client import CorosyncState
-from pmxcfs.cli.ctl.explain.diagnosis import findings, problem_of, votes
+from pmxcfs.cli.ctl.explain.diagnosis import findings, problem_of, vote_counts
 from pmxcfs.conf.running import votes_in
 from pmxcfs.storage.database import _damaged_error
 from tests.unit.cli.reports import DEAD, HANGS, LONELY, NOW_S, WORKS, awaited, member, status
@@ -96,8 +96,8 @@ def test_no_node_is_reported_present_without_the_node_list():
 
 def test_votes_come_from_the_configuration_when_corosync_cannot_be_asked():
     cut_off = [member(1), member(2, in_ring=False), member(3)]
-    assert votes(status(members=cut_off), CorosyncState("unknown")) == (2, 2, 3)
-    assert votes(status(members=cut_off), LONELY) == (1, 2, 3)
+    assert vote_counts(status(members=cut_off), CorosyncState("unknown")) == (2, 2, 3)
+    assert vote_counts(status(members=cut_off), LONELY) == (1, 2, 3)
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ INVITATION_BYTES_MAX = 16 << 20
 
 app = typer.Typer(name="cluster", help=ABOUT, no_args_is_help=True, rich_markup_mode=None)
 
-IsAgreed = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
+AssumeYes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 
 
 @app.command()
@@ -62,7 +62,9 @@ def create(
     host.refuse_on_proxmox("pvecm create")
     if is_anew:
         was_new = ask(RUN_DIR, "found")["found"]
-        out.print("The cluster starts with the files of this node." if was_new else _NOT_NEW)
+        out.print(
+            "The cluster starts with the files of this node." if was_new else _NOT_NEW_MESSAGE
+        )
         return
     if not name:
         raise CommandError("give the cluster a name: pmxcfs-ctl cluster create NAME")
@@ -70,7 +72,7 @@ def create(
     create_join_leave.create(name, address)
 
 
-_NOT_NEW = (
+_NOT_NEW_MESSAGE = (
     "Nothing was changed: this node is not new in its cluster, or has no quorum. "
     "See pmxcfs-ctl explain"
 )
@@ -103,7 +105,7 @@ def invite(
 
 @app.command()
 def join(
-    is_agreed: IsAgreed = False,
+    assume_yes: AssumeYes = False,
     is_forced: Annotated[
         bool,
         typer.Option(
@@ -129,12 +131,12 @@ def join(
             f"{host_name()} ADDRESS | pmxcfs-ctl cluster join"
         )
     text = sys.stdin.buffer.read(INVITATION_BYTES_MAX).decode(errors="replace")
-    create_join_leave.join(Invitation.decode(text), is_agreed=is_agreed, is_forced=is_forced)
+    create_join_leave.join(Invitation.decode(text), assume_yes=assume_yes, is_forced=is_forced)
 
 
 @app.command()
 def edit(
-    is_agreed: IsAgreed = False,
+    assume_yes: AssumeYes = False,
     file: Annotated[
         Path | None,
         typer.Option(
@@ -173,13 +175,13 @@ def edit(
       pmxcfs-ctl cluster edit --file new.conf --dry-run
     """
     host.require_root()
-    editor.edit(editor.Request(file, is_dry_run, is_local, is_agreed, is_forced))
+    editor.edit(editor.EditOptions(file, is_dry_run, is_local, assume_yes, is_forced))
 
 
 @app.command()
 def remove(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The host's name.")],
-    is_agreed: IsAgreed = False,
+    assume_yes: AssumeYes = False,
 ) -> None:
     """Remove a host from the cluster, or revoke its invitation.
 
@@ -191,11 +193,11 @@ def remove(
     """
     host.require_root()
     host.refuse_on_proxmox(f"pvecm delnode {name}")
-    invite_remove.remove(name, is_agreed=is_agreed)
+    invite_remove.remove(name, assume_yes=assume_yes)
 
 
 @app.command()
-def leave(is_agreed: IsAgreed = False) -> None:
+def leave(assume_yes: AssumeYes = False) -> None:
     """Remove this host from its cluster.
 
     The host runs standalone afterwards, with a copy of all files.
@@ -206,4 +208,4 @@ def leave(is_agreed: IsAgreed = False) -> None:
     """
     host.require_root()
     host.refuse_on_proxmox("pvecm delnode, on another node")
-    create_join_leave.leave(is_agreed=is_agreed)
+    create_join_leave.leave(assume_yes=assume_yes)

@@ -26,17 +26,20 @@ from pmxcfs.options import MOUNTPOINT, host_name
 from pmxcfs.process.files import save_in_mount, write_atomically
 
 LOCK = MOUNTPOINT / "priv/lock/file-corosync_conf"
-"""The cluster lock that pvecm also holds while it changes the file."""
+"""The cluster lock that pvecm also holds while it changes corosync.conf."""
 
-OWN_LOCK = Path("/run/pmxcfs-ctl-cluster.lock")
-"""The file lock that serialises commands on this host. It records the last cluster lock taken."""
+HOST_LOCK = Path("/run/pmxcfs-ctl-cluster.lock")
+"""The file whose flock serialises the cluster subcommands on this host.
 
-LOCKED_WITHIN_S = 130.0
-"""How long to wait for the lock: a little longer than a dead host's lock takes to expire."""
+It contains the inode and mtime of ``LOCK`` while this host holds that lock.
+"""
 
-LOADED_WITHIN_S = 20.0
+LOCK_TIMEOUT_S = 130.0
+"""How long to wait for ``LOCK``: a little longer than a dead host's lock takes to expire."""
+
+LOAD_TIMEOUT_S = 20.0
 RELOAD_PERIOD_S = 2.0
-"""How long the other nodes have to write their files before corosync is told to read them."""
+"""The interval between reload requests, in which nodes can copy corosync.conf to /etc/corosync."""
 
 
 def tree_text() -> str:
@@ -108,9 +111,9 @@ def with_next_version(text: str) -> str:
 def write_to_tree(text: str) -> None:
     """Write ``text`` to /etc/pve/corosync.conf; fail if it is invalid, or the node is read-only."""
     used = this_host.text_in_use(CONF)
-    lacks = this_host.missing_on_host(encode(text), CONF.parent, used)
+    missing = this_host.missing_on_host(encode(text), CONF.parent, used)
     if found := editing.new_problems(text, used.decode(errors="surrogateescape")) or [
-        *map(str, lacks)
+        *map(str, missing)
     ]:
         raise CommandError(f"corosync could not work with this corosync.conf: {'; '.join(found)}")
     try:
@@ -119,10 +122,10 @@ def write_to_tree(text: str) -> None:
         raise _write_error(error) from None
 
 
-def without_daemon() -> dict[int, str]:
+def nodes_without_daemon() -> dict[int, str]:
     """Map node id to name for the nodes on which corosync is running but pmxcfs is not."""
     found = host.status()
-    members = [] if found is None or host.refuses_changes(found) else found["members"]
+    members = [] if found is None or host.refuses_writes(found) else found["members"]
     return {
         each["node_id"]: each["name"]
         for each in members
@@ -137,7 +140,7 @@ def wait_until_on_host(text: str) -> None:
         lambda: version_of(encode(host.conf_text())) >= version,
         f"pmxcfs to write {CONF}",
         "journalctl -u pve-cluster -n 50 says why",
-        within_s=LOADED_WITHIN_S,
+        within_s=LOAD_TIMEOUT_S,
     )
 
 
@@ -148,22 +151,22 @@ def wait_until_loaded(text: str) -> None:
     """
     version, names = parse(text).version, {each.node_id: each.name for each in parse(text).hosts}
     began_s = reloaded_s = time.monotonic()
-    excused, is_refused = without_daemon(), False
+    skipped, is_refused = nodes_without_daemon(), False
     while True:
-        # A version of 0 is that of a host that is just joining, and reloads by itself.
+        # A joining host has config_version 0, and reloads by itself.
         used = {
-            key: value for key, value in running.versions_of_nodes().items() if key not in excused
+            key: value for key, value in running.versions_of_nodes().items() if key not in skipped
         }
-        late = [name for key, name in names.items() if 0 < used.get(key, 0) < version]
-        if used and not late and running.version() >= version:
+        outdated = [name for key, name in names.items() if 0 < used.get(key, 0) < version]
+        if used and not outdated and running.version() >= version:
             return
-        if is_refused or time.monotonic() - began_s > LOADED_WITHIN_S:
+        if is_refused or time.monotonic() - began_s > LOAD_TIMEOUT_S:
             raise CommandError(
                 f"corosync has not loaded version {version} of corosync.conf on "
-                f"{join_words(late or [host_name()])}: pmxcfs-ctl explain and journalctl -u "
+                f"{join_words(outdated or [host_name()])}: pmxcfs-ctl explain and journalctl -u "
                 "corosync on those hosts say why"
             )
-        if time.monotonic() - reloaded_s > RELOAD_PERIOD_S:  # some host had not written its file
+        if time.monotonic() - reloaded_s > RELOAD_PERIOD_S:  # a host may have got the file late
             is_refused, reloaded_s = not running.reload(), time.monotonic()
         time.sleep(host.POLL_S)
 
@@ -222,7 +225,7 @@ def _revert(text: str) -> None:
     write_atomically(CONF, encode(text), 0o644)
     if not host.is_writable():
         running.reload()
-        host.wait_until_writable(within_s=LOADED_WITHIN_S)
+        host.wait_until_writable(within_s=LOAD_TIMEOUT_S)
     write_to_tree(text)
     wait_until_loaded(text)
 
@@ -238,10 +241,10 @@ def remove_vote(name: str) -> None:
         if listed_host is None or not listed_host.votes:
             return text
         new = editing.with_votes(text, name, 0)
-        presence = ClusterView(0, host.ring(), {}, query_corosync().device_votes, lambda *_: False)
-        if lack := quorum_shortfall(parse(text), parse(new), presence, set()):
+        view = ClusterView(0, host.ring(), {}, query_corosync().device_votes, lambda *_: False)
+        if shortfall := quorum_shortfall(parse(text), parse(new), view, set()):
             raise CommandError(
-                f"without {name} the cluster would become read-only: {lack}. First start the "
+                f"without {name} the cluster would become read-only: {shortfall}. First start the "
                 "hosts that are down, or take them out with pmxcfs-ctl cluster remove NAME"
             )
         return new
@@ -280,24 +283,24 @@ def hold_lock() -> Iterator[None]:
     A lock that an earlier subcommand on this host could not release, because it was killed or the
     node became read-only, is taken over at once.
     """
-    with OWN_LOCK.open("a+") as own:
+    with HOST_LOCK.open("a+") as own:
         fcntl.flock(own, fcntl.LOCK_EX)
         with suppress(OSError):
-            if OWN_LOCK.read_text() == _lock_identity():
+            if HOST_LOCK.read_text() == _lock_identity():
                 LOCK.rmdir()
         host.wait_until(
             _take_lock,
             "another change of corosync.conf to end",
             "try again",
-            within_s=LOCKED_WITHIN_S,
+            within_s=LOCK_TIMEOUT_S,
         )
         try:
             with suppress(OSError):
-                OWN_LOCK.write_text(_lock_identity())
+                HOST_LOCK.write_text(_lock_identity())
             yield
         finally:
             with suppress(OSError):
-                if OWN_LOCK.read_text() in ("", _lock_identity()):
+                if HOST_LOCK.read_text() in ("", _lock_identity()):
                     LOCK.rmdir()
                 own.truncate(0)
 
@@ -315,7 +318,7 @@ def _take_lock() -> bool:
         with suppress(OSError):
             os.utime(LOCK, (0, 0))  # releases the lock if it has expired
         found = host.status()
-        if found is not None and host.refuses_changes(found):
+        if found is not None and host.refuses_writes(found):
             raise _write_error(PermissionError(errno.EACCES, "")) from None
         if found is not None and _has_holder_left(found):
             with suppress(OSError):

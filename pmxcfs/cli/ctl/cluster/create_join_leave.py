@@ -26,9 +26,9 @@ from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR, host_name
 from pmxcfs.process.files import write_atomically
 
 KEY_BYTES = 256
-CLOCK_S_MAX = 60
-JOINED_WITHIN_S = 40.0
-BEFORE_JOIN = "/root/before-join"
+CLOCK_SKEW_S_MAX = 60
+JOIN_TIMEOUT_S = 40.0
+EXTRACT_DIR = "/root/before-join"
 
 
 def create(cluster: str, address: str | None) -> None:
@@ -51,7 +51,7 @@ def create(cluster: str, address: str | None) -> None:
             )
         if found := editing.new_problems(text):
             raise CommandError("; ".join(found))
-        write_atomically(KEY, os.urandom(KEY_BYTES), 0o400)  # else corosync.conf is refused
+        write_atomically(KEY, os.urandom(KEY_BYTES), 0o400)  # corosync.conf needs the key
         conf_update.write_to_tree(text)
     elif (known := parse(text).value("totem.cluster_name")) != cluster:
         raise CommandError(
@@ -68,7 +68,7 @@ def create(cluster: str, address: str | None) -> None:
     )
 
 
-def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
+def join(invitation: Invitation, *, assume_yes: bool, is_forced: bool) -> None:
     """Join the cluster of an invitation. The cluster's files replace those of this host."""
     cluster, me = parse(invitation.conf), host_name()
     node = cluster.host(invitation.node)
@@ -76,8 +76,8 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
     _refuse_member_of_another(invitation.conf)
     _check_host(invitation, cluster, node)
     name, kept = cluster.value("totem.cluster_name"), None
-    # A corosync with an older version than the others' exits, but one with version 0 does not. It
-    # then gets the cluster's current corosync.conf with the tree.
+    # corosync exits if its config_version is lower than the other nodes', unless it is 0. The host
+    # then receives the cluster's current corosync.conf together with the tree.
     text = editing.with_version(invitation.conf, 0)
     if not _is_already_configured(invitation.conf, text):
         own = {} if _is_same_cluster(host.conf_text(), text) else _own_guests()
@@ -97,7 +97,7 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
         override = (
             f"{ping_check.invite_command(cluster, node)} --yes{' --force' if is_forced else ''}"
         )
-        host.require_confirmation(question, is_agreed=is_agreed, override=override)
+        host.require_confirmation(question, assume_yes=assume_yes, override=override)
         if not is_forced:
             ping_check.wait_for_turn(cluster, node)
         _save_guests(own)
@@ -111,11 +111,11 @@ def join(invitation: Invitation, *, is_agreed: bool, is_forced: bool) -> None:
         ". If the cluster has changed since the invitation: "
         f"{ping_check.invite_command(cluster, node)}"
     )
-    host.wait_until_writable(again, within_s=JOINED_WITHIN_S)
+    host.wait_until_writable(again, within_s=JOIN_TIMEOUT_S)
     conf_update.change(lambda now: _with_vote(now, me))
     _copy_guests_to_cluster()
     if kept is not None:
-        out.print(f"To get this host's other files back: pmxcfs-db extract {kept} {BEFORE_JOIN}")
+        out.print(f"To get this host's other files back: pmxcfs-db extract {kept} {EXTRACT_DIR}")
     out.print(f"{me} is a node of the cluster {name}.")
 
 
@@ -135,10 +135,10 @@ def _refuse_member_of_another(invited_to: str) -> None:
         )
 
 
-def leave(*, is_agreed: bool) -> None:
+def leave(*, assume_yes: bool) -> None:
     """Leave the cluster. This host then runs standalone, with a copy of all files."""
     me, found = host_name(), host.status()
-    if found is not None and found["forced_local"]:  # left by an interrupted attempt
+    if found is not None and found["forced_local"]:  # left running by an interrupted leave
         with suppress(ProcessLookupError):
             os.kill(found["pid"], signal.SIGTERM)
         host.wait_until(lambda: not host.is_mounted(), "pmxcfs to exit", "see ps -C pmxcfs")
@@ -148,7 +148,7 @@ def leave(*, is_agreed: bool) -> None:
         _remove_corosync_state()
         out.print(f"{me} is not in a cluster.")
         return
-    _remove_from_node_list(text, me, is_agreed=is_agreed)
+    _remove_from_node_list(text, me, assume_yes=assume_yes)
     host.systemctl("stop", PMXCFS, COROSYNC)
     _remove_conf_from_tree()
     _remove_corosync_state()
@@ -158,18 +158,18 @@ def leave(*, is_agreed: bool) -> None:
     )
 
 
-def _remove_from_node_list(text: str, me: str, *, is_agreed: bool) -> None:
+def _remove_from_node_list(text: str, me: str, *, assume_yes: bool) -> None:
     """Remove this host from the node list, and wait until the other nodes have reloaded it."""
     is_listed = parse(text).host(me) is not None and len(parse(text).hosts) > 1
     found = host.status()
     if is_listed and found is not None and found["quorum"]["quorate"]:
         question = f"Take {me} out of its cluster? It keeps a copy of all files."
-        host.require_confirmation(question, is_agreed=is_agreed)
+        host.require_confirmation(question, assume_yes=assume_yes)
         conf_update.remove_vote(me)
         conf_update.change(lambda now: editing.without_node(now, me), waits_for_reload=False)
     elif is_listed:
         question = f"Without quorum {me} cannot tell the others that it is leaving. Continue?"
-        host.require_confirmation(question, is_agreed=is_agreed)
+        host.require_confirmation(question, assume_yes=assume_yes)
         notes.print(f"run this on one of the other nodes: pmxcfs-ctl cluster remove {me}")
         return
     conf_update.wait_until_removed()
@@ -193,9 +193,9 @@ def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> N
     for address in (address for each in others for address in each.addresses):
         if not this_host.resolve(address):
             raise CommandError(f"{node.name} cannot resolve {address}: add it to /etc/hosts")
-    for lack in this_host.missing_on_host(encode(invitation.conf), CONF.parent):
-        if str(KEY) not in lack.sentence:  # the invitation contains the key
-            raise CommandError(f"corosync would not start on {node.name}: {lack}")
+    for problem in this_host.missing_on_host(encode(invitation.conf), CONF.parent):
+        if str(KEY) not in problem.sentence:  # the invitation contains the key
+            raise CommandError(f"corosync would not start on {node.name}: {problem}")
     if others and all(
         host.is_unreachable(address) for each in others for address in each.addresses
     ):
@@ -204,7 +204,7 @@ def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> N
             f"this host's network does not reach {names}: see ip address and ip route"
         )
     behind_s = invitation.made_s - time.time()
-    if behind_s > CLOCK_S_MAX:
+    if behind_s > CLOCK_SKEW_S_MAX:
         raise CommandError(
             f"this host's clock is {behind_s:.0f} s behind the cluster's. Set it first: "
             "timedatectl set-ntp true"
@@ -247,7 +247,8 @@ def _is_already_configured(invited_to: str, first_text: str) -> bool:
 
 def _is_same_cluster(one: str, other: str) -> bool:
     """Whether two versions of corosync.conf describe the same cluster."""
-    from pmxcfs.conf.cluster_identity import cluster_of  # other commands start without the tree
+    # Imported late, so that other subcommands do not have to load pmxcfs.tree.
+    from pmxcfs.conf.cluster_identity import cluster_of
 
     first, second = cluster_of(encode(one)), cluster_of(encode(other))
     if first is None or second is None:
@@ -270,8 +271,8 @@ def _set_database_aside() -> Path | None:
     return place / DATABASE_NAME
 
 
-GUESTS = STATE_DIR / GUESTS_TO_JOIN
-"""The directory that holds this host's guests while it joins a cluster."""
+SAVED_GUESTS_DIR = STATE_DIR / GUESTS_TO_JOIN
+"""The directory that holds this host's guest configurations while it joins a cluster."""
 
 
 def _own_guests() -> dict[Path, bytes]:
@@ -282,8 +283,8 @@ def _own_guests() -> dict[Path, bytes]:
 
 def _save_guests(guests: dict[Path, bytes]) -> None:
     for path, content in guests.items():
-        (GUESTS / path).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_atomically(GUESTS / path, content)
+        (SAVED_GUESTS_DIR / path).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_atomically(SAVED_GUESTS_DIR / path, content)
 
 
 def _copy_guests_to_cluster() -> None:
@@ -292,8 +293,8 @@ def _copy_guests_to_cluster() -> None:
     Each saved file is deleted once it has been copied.
     """
     home = MOUNTPOINT / "nodes" / host_name()
-    for path in sorted(GUESTS.glob("*/*.conf")):
-        target, content = home / path.relative_to(GUESTS), path.read_bytes()
+    for path in sorted(SAVED_GUESTS_DIR.glob("*/*.conf")):
+        target, content = home / path.relative_to(SAVED_GUESTS_DIR), path.read_bytes()
         if target.exists() and target.read_bytes() != content:
             notes.print(
                 f"the cluster already has a different {target}: this host's version is kept in "
@@ -303,8 +304,8 @@ def _copy_guests_to_cluster() -> None:
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_bytes(content)
         path.unlink()
-    if GUESTS.exists() and not list(GUESTS.glob("*/*.conf")):
-        shutil.rmtree(GUESTS)
+    if SAVED_GUESTS_DIR.exists() and not list(SAVED_GUESTS_DIR.glob("*/*.conf")):
+        shutil.rmtree(SAVED_GUESTS_DIR)
 
 
 def _remove_conf_from_tree() -> None:

@@ -43,42 +43,42 @@ EDITOR = "editor"
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class EditOptions:
     """The options of ``cluster edit``; see its ``--help``."""
 
     file: Path | None
     is_dry_run: bool
     is_local: bool
-    is_agreed: bool
+    assume_yes: bool
     is_forced: bool
 
 
 @dataclass(slots=True)
-class Review:
+class ValidationResult:
     """The result of validating a new corosync.conf. The lists hold sentences for the operator.
 
     Attributes:
-        refusals: errors. The configuration is refused if there are any, even with ``--force``.
+        errors: fatal problems. They cause the configuration to be refused, even with ``--force``.
         dangers: reasons why the configuration may stop the cluster. They need ``--force`` or a
             confirmation on the terminal; ``--yes`` is not enough.
-        doubts: milder warnings, which the operator confirms on the terminal or with ``--yes``.
+        warnings: milder concerns, which the operator confirms on the terminal or with ``--yes``.
         restarts: reasons why a reload is not enough, so that corosync has to be restarted.
         lost: the online hosts that the configuration would disconnect from the cluster.
     """
 
-    refusals: list[str] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
     dangers: list[str] = field(default_factory=list)
-    doubts: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
     restarts: list[str] = field(default_factory=list)
     lost: set[Host] = field(default_factory=set)
 
 
-def edit(request: Request) -> None:
+def edit(options: EditOptions) -> None:
     """Read a new corosync.conf from an editor or a file, validate it, and apply it."""
-    before = _current_conf(request)
-    if request.file is not None and str(request.file) != "-" and _is_regular_file(request.file):
-        after = _read_conf(request.file)
-        _apply(before, after, _show_review(before, after, request), request, request.file)
+    before = _current_conf(options)
+    if options.file is not None and str(options.file) != "-" and _is_regular_file(options.file):
+        after = _read_conf(options.file)
+        _apply(before, after, _validate_and_report(before, after, options), options, options.file)
         return
     # Input from an editor or a pipe is saved, so that an error can name a file for --file.
     temporary = Path(tempfile.mkdtemp(prefix="pmxcfs-"), "corosync.conf")
@@ -86,18 +86,18 @@ def edit(request: Request) -> None:
     is_kept = False
     try:
         while True:
-            if request.file is None:
+            if options.file is None:
                 _open_editor(temporary)
             else:
-                temporary.write_bytes(encode(_read_conf(request.file)))
+                temporary.write_bytes(encode(_read_conf(options.file)))
             after = _read_conf(temporary)
             is_kept = after != before
-            review = _show_review(before, after, request)
-            may_retry = review.refusals and request.file is None and not request.is_agreed
+            review = _validate_and_report(before, after, options)
+            may_retry = review.errors and options.file is None and not options.assume_yes
             if not may_retry or not host.ask_yes_no("Edit it again?"):
                 break
-        _apply(before, after, review, request, temporary)
-        is_kept = is_kept and request.is_dry_run and request.file is None
+        _apply(before, after, review, options, temporary)
+        is_kept = is_kept and options.is_dry_run and options.file is None
     finally:
         if is_kept:
             notes.print(f"Your configuration is kept in {temporary}, which --file can read.")
@@ -110,14 +110,14 @@ def _is_regular_file(path: Path) -> bool:
     return path.is_file() and not path.is_relative_to("/dev")
 
 
-def _current_conf(request: Request) -> str:
+def _current_conf(options: EditOptions) -> str:
     """Return the corosync.conf to edit; fail at once if this node could not save the result."""
-    if request.is_local:
+    if options.is_local:
         if not (text := host.conf_text()):
             raise CommandError(f"this host has no {CONF}")
         return text
     text = conf_update.current_conf()
-    if not request.is_dry_run and (found := host.status()) and host.refuses_changes(found):
+    if not options.is_dry_run and (found := host.status()) and host.refuses_writes(found):
         raise CommandError(
             f"{host_name()} is read-only, and pmxcfs-ctl explain says why. If the reason is in "
             "corosync.conf and no node is writable, use pmxcfs-ctl cluster edit --local"
@@ -126,7 +126,8 @@ def _current_conf(request: Request) -> str:
 
 
 def _read_conf(path: Path) -> str:
-    from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX  # other commands start without the tree
+    # Imported late, so that other subcommands do not have to load pmxcfs.tree.
+    from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
 
     try:
         with sys.stdin.buffer if str(path) == "-" else path.open("rb") as file:
@@ -159,19 +160,19 @@ def _is_unchanged(before: str, after: str) -> bool:
     return version > 0 and before == (editing.with_version(after, version) if is_older else after)
 
 
-def _show_review(before: str, after: str, request: Request) -> Review:
+def _validate_and_report(before: str, after: str, options: EditOptions) -> ValidationResult:
     """Print the diff, validate the new configuration, and print its errors and warnings."""
-    if _is_unchanged(before, after) and not (request.is_dry_run or request.is_local):
-        return Review()
+    if _is_unchanged(before, after) and not (options.is_dry_run or options.is_local):
+        return ValidationResult()
     old, new = before.splitlines(), after.splitlines()
     for line in difflib.unified_diff(old, new, "in use", "new", lineterm="", n=2):
         style = {"+": "green", "-": "red"}.get(line[0])
         out.print(printable(encode(line.expandtabs())), style=style)
-    review = _review(before, after, is_local=request.is_local)
+    review = _validate(before, after, is_local=options.is_local)
     restarts = [f"corosync must be restarted: {each}" for each in review.restarts]
     for kind, sentences in (
-        ("Error", review.refusals),
-        ("Warning", (*review.doubts, *restarts)),
+        ("Error", review.errors),
+        ("Warning", (*review.warnings, *restarts)),
         ("Danger", review.dangers),
     ):
         for sentence in sentences:
@@ -179,36 +180,38 @@ def _show_review(before: str, after: str, request: Request) -> Review:
     return review
 
 
-def _review(before: str, after: str, *, is_local: bool) -> Review:
+def _validate(before: str, after: str, *, is_local: bool) -> ValidationResult:
     text, used = encode(after), b"" if is_local else this_host.text_in_use(CONF)
-    # An error that the configuration in use shares is left to the trial run, if the file parses.
-    flaws = editing.new_problems(after, used.decode(errors="surrogateescape"))
-    if flaws or not settings_of(text).hosts:
-        return Review(refusals=flaws or editing.new_problems(after))
-    if lacks := this_host.missing_on_host(text, CONF.parent, used):
-        return Review(refusals=[*map(str, lacks)])
+    # If the file parses, errors that the current configuration has too are left to the dry run.
+    problems = editing.new_problems(after, used.decode(errors="surrogateescape"))
+    if problems or not settings_of(text).hosts:
+        return ValidationResult(errors=problems or editing.new_problems(after))
+    if missing := this_host.missing_on_host(text, CONF.parent, used):
+        return ValidationResult(errors=[*map(str, missing)])
     new = parse(after)
     if this_host.own_host(new.hosts) is None:
-        way = "pmxcfs-ctl cluster leave takes it out of the cluster"
-        return Review(refusals=[f"this host, {host_name()}, is not in the node list; {way}"])
+        remedy = "pmxcfs-ctl cluster leave takes it out of the cluster"
+        return ValidationResult(
+            errors=[f"this host, {host_name()}, is not in the node list; {remedy}"]
+        )
     ring = set() if is_local else host.ring()
     old = settings_of(used if ring else b"")
-    review = Review()
+    review = ValidationResult()
     for find in (likely_mistakes, ignored_lines, risky_timeouts):
-        review.doubts += map(
+        review.warnings += map(
             str, without_inherited(find(text), text, find(encode(before)), encode(before))
         )
-    _add_trial(review, after, used.decode(errors="surrogateescape") if old.hosts else "")
-    if old.hosts and not review.refusals:
-        _add_consequences(review, old, new, ring)
-    elif not is_local and not review.refusals:
+    _add_dry_run(review, after, used.decode(errors="surrogateescape") if old.hosts else "")
+    if old.hosts and not review.errors:
+        _add_impact(review, old, new, ring)
+    elif not is_local and not review.errors:
         review.restarts.append(
             "this host's corosync is not running with the cluster's configuration"
         )
     return review
 
 
-def _add_trial(review: Review, after: str, in_use: str) -> None:
+def _add_dry_run(review: ValidationResult, after: str, in_use: str) -> None:
     """Dry-run this host's corosync with a new corosync.conf, and add any problems to ``review``.
 
     ``after`` is the new content. ``in_use`` is the current one, from which a reload is tested.
@@ -219,11 +222,11 @@ def _add_trial(review: Review, after: str, in_use: str) -> None:
             f"The configuration could not be tested with this host's corosync: {trial.obstacle}"
         )
     if trial.failure and trial.is_inherited:
-        review.doubts.append(
+        review.warnings.append(
             f"corosync does not start with the old configuration either: {trial.failure}"
         )
     elif trial.failure:
-        review.refusals.append(
+        review.errors.append(
             f"this host's corosync does not start with the new configuration: {trial.failure}"
         )
     if trial.danger:
@@ -234,10 +237,10 @@ def _add_trial(review: Review, after: str, in_use: str) -> None:
         review.restarts.append(f'corosync refuses the reload with "{trial.reload_refusal}"')
 
 
-def _add_consequences(
-    review: Review, old: Configuration, new: Configuration, ring: set[int]
+def _add_impact(
+    review: ValidationResult, old: Configuration, new: Configuration, ring: set[int]
 ) -> None:
-    """Add to the review how the change affects the cluster: restarts, lost nodes, lost quorum."""
+    """Add the effects of a corosync.conf change to ``review``: restarts, lost nodes or quorum."""
     own = this_host.own_host(old.hosts)
 
     @cache
@@ -246,7 +249,7 @@ def _add_consequences(
             return not this_host.has_address(address)
         return this_host.has_address(address) or host.is_unreachable(address)
 
-    presence = impact.ClusterView(
+    view = impact.ClusterView(
         0 if own is None else own.node_id,
         ring,
         running.down_links(),
@@ -259,36 +262,38 @@ def _add_consequences(
         review.restarts.append(
             f"the running corosync has not loaded the previous change (version {old.version})"
         )
-    lost = impact.cut_off_hosts(old, new, presence)
+    lost = impact.cut_off_hosts(old, new, view)
     review.lost = {*lost}
-    review.doubts += [*lost.values(), *impact.changes_to_confirm(old, new)]
+    review.warnings += [*lost.values(), *impact.changes_to_confirm(old, new)]
     if not lost:
-        review.doubts += impact.unused_addresses(old, new, presence)
-    review.doubts += [
+        review.warnings += impact.unused_addresses(old, new, view)
+    review.warnings += [
         f"pmxcfs is not running on {name}, so its corosync keeps the old configuration"
-        for name in conf_update.without_daemon().values()
+        for name in conf_update.nodes_without_daemon().values()
     ]
-    if lack := impact.quorum_shortfall(old, new, presence, review.lost):
-        review.dangers.append(f"the cluster would become read-only: {lack}")
+    if shortfall := impact.quorum_shortfall(old, new, view, review.lost):
+        review.dangers.append(f"the cluster would become read-only: {shortfall}")
 
 
-def _apply(before: str, after: str, review: Review, request: Request, file: Path) -> None:
+def _apply(
+    before: str, after: str, review: ValidationResult, options: EditOptions, file: Path
+) -> None:
     """Apply the edited corosync.conf ``after``, asking first if ``review`` has warnings.
 
     Nothing is applied in a dry run, if ``review`` has errors, or if the operator declines. ``file``
     holds the edited configuration, so that an error message can give the command for a retry.
     """
-    local = ["--local"] if request.is_local else []
+    local = ["--local"] if options.is_local else []
     command = shlex.join(["pmxcfs-ctl", "cluster", "edit", *local, "--file", str(file)])
-    is_agreed = request.is_agreed or request.is_forced
-    if review.refusals:
+    assume_yes = options.assume_yes or options.is_forced
+    if review.errors:
         raise CommandError(f"nothing was changed. Correct the errors in {file}, then: {command}")
-    if request.is_dry_run:
-        if review.dangers and not request.is_forced:
+    if options.is_dry_run:
+        if review.dangers and not options.is_forced:
             raise CommandError(
                 f"this configuration may stop the cluster. To use it anyway: {command} --force"
             )
-        if (review.doubts or review.restarts) and not is_agreed:
+        if (review.warnings or review.restarts) and not assume_yes:
             raise CommandError(
                 f"this configuration has warnings. To use it anyway: {command} --yes"
             )
@@ -297,22 +302,22 @@ def _apply(before: str, after: str, review: Review, request: Request, file: Path
     if _is_unchanged(before, after):
         out.print("nothing was changed")
         return
-    if review.dangers and not request.is_forced:
-        if request.is_agreed or not host.ask_yes_no("This may stop the cluster. Use it anyway?"):
+    if review.dangers and not options.is_forced:
+        if options.assume_yes or not host.ask_yes_no("This may stop the cluster. Use it anyway?"):
             raise CommandError(
                 f"nothing was changed. To use the new configuration anyway: {command} --force"
             )
-    elif review.doubts or review.restarts:
+    elif review.warnings or review.restarts:
         host.require_confirmation(
-            "Use this configuration?", is_agreed=is_agreed, override=f"{command} --yes"
+            "Use this configuration?", assume_yes=assume_yes, override=f"{command} --yes"
         )
-    if request.is_local:
+    if options.is_local:
         _write_to_host(after)
     else:
         _publish(before, after, review)
 
 
-def _publish(before: str, after: str, review: Review) -> None:
+def _publish(before: str, after: str, review: ValidationResult) -> None:
     """Write the configuration to the cluster, and roll it back if a reload fails."""
     with conf_update.hold_lock():
         if conf_update.current_conf() != before:
@@ -324,24 +329,24 @@ def _publish(before: str, after: str, review: Review) -> None:
             conf_update.wait_until_on_host(text)
             out.print(f"{TREE_CONF} has version {parse(text).version}.")
             if review.restarts:
-                _print_restarts(text, ring - conf_update.without_daemon().keys())
+                _print_restarts(text, ring - conf_update.nodes_without_daemon().keys())
             else:
                 out.print("If the cluster is read-only now, pmxcfs-ctl explain says what to do.")
             return
         staying = ring - {each.node_id for each in review.lost}
         conf_update.load_or_roll_back(text, used, staying)
     out.print(f"corosync uses version {parse(text).version} of {TREE_CONF}.")
-    if unread := query_corosync().awaits_restart:
+    if pending := query_corosync().awaits_restart:
         out.print(
-            f"corosync still has to be restarted on all nodes, to apply {join_words(unread)}."
+            f"corosync still has to be restarted on all nodes, to apply {join_words(pending)}."
         )
-    if absent := _absent(text, staying):
+    if absent := _offline_hosts(text, staying):
         out.print("Each offline host needs the new file before its corosync can join again:")
         for each in absent:
             out.print(f"    scp {CONF} {quote_argument(each.name)}:{CONF.parent}/")
 
 
-def _absent(text: str, present: set[int]) -> list[Host]:
+def _offline_hosts(text: str, present: set[int]) -> list[Host]:
     own = this_host.own_host(hosts := parse(text).hosts)
     return [
         each
@@ -356,7 +361,7 @@ def _print_restarts(text: str, present: set[int]) -> None:
         "To activate the new configuration, run these commands. Nodes may be read-only until "
         "corosync has restarted on all of them:"
     )
-    for each in _absent(text, present):
+    for each in _offline_hosts(text, present):
         out.print(f"    scp {CONF} {quote_argument(each.name)}:{CONF.parent}/")
     own = this_host.own_host(hosts := parse(text).hosts)
     for each in hosts:

@@ -25,7 +25,7 @@ STATE = Path("/var/lib/corosync")
 TREE_CONF = MOUNTPOINT / "corosync.conf"
 COROSYNC, PMXCFS = "corosync", "pve-cluster"
 
-SETTLED_WITHIN_S = 60.0
+DEFAULT_TIMEOUT_S = 60.0
 POLL_S = 0.1
 COROSYNC_PORT, DISCARD_PORT = 5405, 9
 ARP_TABLE, ARP_INCOMPLETE = Path("/proc/net/arp"), "0x0"
@@ -33,7 +33,7 @@ IPV6_RECVERR = 25
 """The socket option that reports ICMPv6 errors to the sender. Source: ipv6(7)."""
 
 ARP_S_MAX = 3.5
-"""How long ARP or neighbour discovery may take. Linux asks three times, once a second."""
+"""How long ARP or neighbour discovery may take. Linux sends three probes, one per second."""
 
 
 def require_root() -> None:
@@ -115,8 +115,8 @@ def _is_unreachable_ipv4(address: str) -> bool:
             found = probe.getpeername()[0]
     except OSError as error:
         return error.errno == errno.ENETUNREACH
-    give_up_s = time.monotonic() + ARP_S_MAX
-    while time.monotonic() < give_up_s:
+    deadline_s = time.monotonic() + ARP_S_MAX
+    while time.monotonic() < deadline_s:
         rows = [line.split() for line in ARP_TABLE.read_text().splitlines()]
         if not any(row[0] == found and row[2] == ARP_INCOMPLETE for row in rows):
             return False
@@ -126,7 +126,7 @@ def _is_unreachable_ipv4(address: str) -> bool:
 
 def systemctl(action: str, *units: str) -> None:
     """Run a systemctl action on services; raise an error with systemd's message on failure."""
-    ended = subprocess.run(
+    result = subprocess.run(
         ["systemctl", action, *units],
         stdin=subprocess.DEVNULL,
         capture_output=True,
@@ -134,8 +134,8 @@ def systemctl(action: str, *units: str) -> None:
         errors="replace",
         check=False,
     )
-    if ended.returncode:
-        reason = (ended.stderr + ended.stdout).strip()
+    if result.returncode:
+        reason = (result.stderr + result.stdout).strip()
         raise CommandError(f"systemctl {action} {' '.join(units)} failed: {reason}")
 
 
@@ -180,7 +180,7 @@ def start_if_stopped() -> None:
 
 
 def wait_until(
-    is_true: Callable[[], bool], what: str, advice: str, *, within_s: float = SETTLED_WITHIN_S
+    is_true: Callable[[], bool], what: str, advice: str, *, within_s: float = DEFAULT_TIMEOUT_S
 ) -> None:
     """Poll until ``is_true()``, with a progress note after 3 s; on timeout fail with ``advice``.
 
@@ -205,7 +205,7 @@ def is_writable() -> bool:
     return found is not None and found["writable"]
 
 
-def refuses_changes(found: NodeReport) -> bool:
+def refuses_writes(found: NodeReport) -> bool:
     """Whether a write to /etc/pve would fail, according to the daemon's status report ``found``.
 
     The result is false during a normal synchronisation with quorum, when writes are only delayed.
@@ -215,7 +215,7 @@ def refuses_changes(found: NodeReport) -> bool:
     return not found["writable"] and not (is_synchronising and may_wait)
 
 
-def wait_until_writable(advice: str = "", *, within_s: float = SETTLED_WITHIN_S) -> None:
+def wait_until_writable(advice: str = "", *, within_s: float = DEFAULT_TIMEOUT_S) -> None:
     """Wait until this node accepts changes in its cluster; fail early if corosync has exited."""
 
     def is_member() -> bool:
@@ -249,13 +249,13 @@ def ask_yes_no(question: str) -> bool | None:
     return answer.strip().lower() in ("y", "yes")
 
 
-def require_confirmation(question: str, *, is_agreed: bool, override: str | None = None) -> None:
-    """Fail unless the operator agrees, either with ``--yes`` (``is_agreed``) or on the terminal.
+def require_confirmation(question: str, *, assume_yes: bool, override: str | None = None) -> None:
+    """Fail unless the operator agrees, either with ``--yes`` (``assume_yes``) or on the terminal.
 
     If there is no terminal, the error suggests a command that confirms in advance: ``override``, or
     by default the current command line with ``--yes`` added.
     """
-    answer = is_agreed or ask_yes_no(question)
+    answer = assume_yes or ask_yes_no(question)
     if answer is None:
         command = override or command_with("--yes")
         raise CommandError(f"{question} There is no terminal to ask on. To confirm: {command}")

@@ -66,7 +66,7 @@ def _check_addresses(addresses: list[str]) -> None:
             raise ConfError(f"`{address}` is neither an IP address nor a resolvable host name")
 
 
-def remove(name: str, *, is_agreed: bool) -> None:
+def remove(name: str, *, assume_yes: bool) -> None:
     """Remove a host from the cluster, or revoke its invitation."""
     if name == host_name():
         raise CommandError("a host cannot remove itself: use pmxcfs-ctl cluster leave")
@@ -75,7 +75,7 @@ def remove(name: str, *, is_agreed: bool) -> None:
         return
     found = host.status()
     if found is not None and not found["quorum"]["quorate"]:
-        _force_quorum(name, is_agreed=is_agreed)
+        _force_quorum(name, assume_yes=assume_yes)
     if any(member["name"] == name for member in host.present_members()):
         conf_update.remove_vote(name)
     conf_update.change(
@@ -107,7 +107,7 @@ def _offer_new_key(removed: str) -> None:
         out.print(f"    {command}")
 
 
-def _force_quorum(name: str, *, is_agreed: bool) -> None:
+def _force_quorum(name: str, *, assume_yes: bool) -> None:
     """Lower the expected votes to regain quorum, so that an offline host can be removed.
 
     The operator must first confirm that the host ``name`` is switched off.
@@ -120,7 +120,7 @@ def _force_quorum(name: str, *, is_agreed: bool) -> None:
         f"{host_name()} has no quorum: it has {votes['present']} of {votes['expected']} votes. "
         f"`{' '.join(command)}` forces quorum. If {name} still runs, changes on one of the two "
         f"sides will be lost. Is {name} switched off?",
-        is_agreed=is_agreed,
+        assume_yes=assume_yes,
     )
     running.run_tool(*command)
     host.wait_until_writable()

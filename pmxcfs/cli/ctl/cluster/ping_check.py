@@ -17,9 +17,9 @@ from pmxcfs.conf.parser import Configuration, Host, as_number
 from pmxcfs.conf.this_host import interface_addresses, resolve
 from pmxcfs.errors import CommandError
 
-SILENT_S_MIN = 8.0
+LISTEN_S_MIN = 8.0
 TURN_S_MAX = 25.0
-"""How long a host that was invited earlier may take to join, before the next one goes ahead."""
+"""How long a joining host waits for hosts that were invited before it to join first."""
 
 
 def wait_for_turn(cluster: Configuration, own: Host) -> None:
@@ -34,11 +34,11 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
     others = [each for each in cluster.hosts if each != own]
     earlier = {each for each in others if each.is_invited and each.node_id < own.node_id}
     known = {str(ip): each for each in others for name in each.addresses for ip in resolve(name)}
-    # knet pings four times within the token's timeout.
+    # knet pings four times per token timeout.
     token_ms = cluster.number("totem.token", 3000) + 650 * len(others)
-    silent_s_max = max(SILENT_S_MIN, 2 * token_ms / 1000)
-    give_up_s, awaited = 0.0, None
-    while others and (senders := _ping_senders(cluster, own, silent_s_max)) is not None:
+    listen_s_max = max(LISTEN_S_MIN, 2 * token_ms / 1000)
+    deadline_s, awaited = 0.0, None
+    while others and (senders := _ping_senders(cluster, own, listen_s_max)) is not None:
         if not senders:
             ports = join_words([str(_port_of(cluster, link)) for link in own.links])
             raise CommandError(
@@ -58,8 +58,8 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
         if absent and absent != awaited:
             names = join_words(sorted(each.name for each in absent))
             notes.print(f"letting {names} join first, for up to {TURN_S_MAX:.0f} s ...")
-            give_up_s, awaited = time.monotonic() + TURN_S_MAX, absent
-        if not absent or time.monotonic() > give_up_s:
+            deadline_s, awaited = time.monotonic() + TURN_S_MAX, absent
+        if not absent or time.monotonic() > deadline_s:
             return
 
 
@@ -76,7 +76,7 @@ def _port_of(cluster: Configuration, link: int) -> int:
 
 
 def _ping_senders(
-    cluster: Configuration, own: Host, silent_s_max: float
+    cluster: Configuration, own: Host, listen_s_max: float
 ) -> AbstractSet[str] | None:
     """Return the addresses from which corosync pings arrive at this host.
 
@@ -87,28 +87,28 @@ def _ping_senders(
     )
     if cluster.transport != "knet" or any(each.value != "udp" for each in transports):
         return None
-    heard, is_known = set[str](), False
+    senders, could_listen = set[str](), False
     for link, name in own.by_link.items():
         for address in set(resolve(name)) & set(interface_addresses()):
             try:
-                heard |= _listen(str(address), _port_of(cluster, link), silent_s_max)
+                senders |= _listen(str(address), _port_of(cluster, link), listen_s_max)
             except OSError:
                 continue
-            is_known = True
-    return heard if is_known else None
+            could_listen = True
+    return senders if could_listen else None
 
 
-def _listen(address: str, port: int, silent_s_max: float) -> set[str]:
+def _listen(address: str, port: int, listen_s_max: float) -> set[str]:
     """Return the source addresses of UDP packets that arrive at a local address and port.
 
     A raw socket is used, which does not take the packets away from a running corosync.
     """
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     counts = Counter[str]()
-    give_up_s = time.monotonic() + silent_s_max
+    deadline_s = time.monotonic() + listen_s_max
     with socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_UDP) as listener:
         listener.bind((address, 0))
-        while (left_s := give_up_s - time.monotonic()) > 0 and max(counts.values(), default=0) < 3:
+        while (left_s := deadline_s - time.monotonic()) > 0 and max(counts.values(), default=0) < 3:
             listener.settimeout(left_s)
             try:
                 packet, (sender, *_) = listener.recvfrom(128)

@@ -10,12 +10,12 @@ from pmxcfs.cli.ctl.client import CorosyncState
 from pmxcfs.cli.ctl.cluster_view import (
     UNREACHABLE,
     addresses_of,
+    format_since,
     is_only_invited,
     node_label,
     quote_argument,
-    since,
     ssh_command,
-    votes,
+    vote_counts,
 )
 from pmxcfs.cli.output import format_duration, join_words, plural
 
@@ -31,28 +31,28 @@ START_S_MAX = 15.0
 # Causes: why writes are refused or blocked.
 
 
-def causes_in_corosync(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
+def corosync_causes(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
     """Yield the reasons why this node has no quorum, starting with the root cause."""
     if status["mode"] != "cluster":
         return
     troubles = [
-        f"{each['service']}: {each['trouble']}, {since(each['since_s'], status)}"
+        f"{each['service']}: {each['trouble']}, {format_since(each['since_s'], status)}"
         for each in status["corosync"]
         if each["trouble"] is not None
     ]
     is_cut_off = not status["quorum"]["quorate"]
     if corosync.state == "dead":
-        yield _check_dead(status, troubles)
+        yield _corosync_down_advice(status, troubles)
     elif corosync.state == "hangs":
-        yield _check_hanging(corosync, troubles)
+        yield _corosync_hanging_advice(corosync, troubles)
     elif is_cut_off and (newcomer := _check_newcomer(status)) is not None:
         yield newcomer
     elif _conf(status).get("other_cluster") is not None:
-        yield _check_other_cluster(status)
+        yield _other_cluster_advice(status)
     elif is_cut_off and (addresses := _conf(status).get("absent_addresses")):
-        yield _check_other_address(addresses, status)
+        yield _missing_address_advice(addresses, status)
     elif is_cut_off and _is_removed(status):
-        yield _check_removal(status)
+        yield _removed_node_advice(status)
     elif is_cut_off and corosync.age_s is not None and corosync.age_s < START_S_MAX:
         yield Advice(
             "corosync-starts",
@@ -71,7 +71,7 @@ def causes_in_corosync(status: NodeReport, corosync: CorosyncState) -> Iterator[
                 tuple(troubles),
                 ("systemctl status corosync", LOGS),
             )
-        yield _check_quorum(status, corosync)
+        yield _no_quorum_advice(status, corosync)
 
 
 def _check_newcomer(status: NodeReport) -> Advice | None:
@@ -106,7 +106,7 @@ def _check_newcomer(status: NodeReport) -> Advice | None:
     )
 
 
-def _check_other_cluster(status: NodeReport) -> Advice:
+def _other_cluster_advice(status: NodeReport) -> Advice:
     """Explain that the running corosync belongs to a different cluster than this node's files.
 
     This happens, for example, if corosync was started with Debian's sample configuration.
@@ -158,13 +158,13 @@ def _other_members(status: NodeReport) -> list[MemberReport]:
     return [each for each in members if not each["is_this_node"] and not is_only_invited(each)]
 
 
-def _check_dead(status: NodeReport, troubles: list[str]) -> Advice:
+def _corosync_down_advice(status: NodeReport, troubles: list[str]) -> Advice:
     conf = _conf(status)
     flaw = conf.get("host_flaw") or conf.get("lack")
     broken = [f"corosync cannot work with {HOST_CONF}: {flaw}"] if flaw else []
     tree, host, _ = _versions(status)
-    is_tree_sound = tree and not conf.get("tree_flaw") and not conf.get("lack")
-    correcting = f"{EDIT} --local   # tests the file with corosync, and lets you correct it"
+    is_tree_conf_valid = tree and not conf.get("tree_flaw") and not conf.get("lack")
+    edit_command = f"{EDIT} --local   # tests the file with corosync, and lets you correct it"
     if not flaw:
         commands = [
             LOGS,
@@ -175,14 +175,14 @@ def _check_dead(status: NodeReport, troubles: list[str]) -> Advice:
                 "# only if corosync runs there, and the log here mentions another config version"
                 for other in _other_members(status)[:1]
             ),
-            correcting,
+            edit_command,
         ]
-    elif supplying := _authkey_commands(status):
-        commands = [*supplying, "systemctl start corosync"]
-    elif is_tree_sound and (tree != host or conf.get("differences")):
+    elif key_commands := _authkey_commands(status):
+        commands = [*key_commands, "systemctl start corosync"]
+    elif is_tree_conf_valid and (tree != host or conf.get("differences")):
         commands = [f"cp {TREE_CONF} {HOST_CONF}", "systemctl start corosync"]
     else:
-        commands = [correcting]
+        commands = [edit_command]
     return Advice(
         "corosync-dead",
         "corosync is not running on this node, so the node is cut off from its cluster",
@@ -191,7 +191,7 @@ def _check_dead(status: NodeReport, troubles: list[str]) -> Advice:
     )
 
 
-def _check_hanging(corosync: CorosyncState, troubles: list[str]) -> Advice:
+def _corosync_hanging_advice(corosync: CorosyncState, troubles: list[str]) -> Advice:
     details = ["corosync is running, but does not answer: writes block, then fail with EIO"]
     details += ["its process is stopped (SIGSTOP)"] if corosync.is_stopped else []
     commands = [f"kill -CONT {corosync.pid}"] if corosync.is_stopped else []
@@ -203,7 +203,7 @@ def _check_hanging(corosync: CorosyncState, troubles: list[str]) -> Advice:
     )
 
 
-def _check_other_address(addresses: Sequence[str], status: NodeReport) -> Advice:
+def _missing_address_advice(addresses: Sequence[str], status: NodeReport) -> Advice:
     """Explain that this node is isolated because no local interface has its corosync address.
 
     ``addresses`` are the missing addresses, which corosync.conf lists for this node.
@@ -238,7 +238,7 @@ def _is_removed(status: NodeReport) -> bool:
     return not is_listed or bool(known and status["node_id"] not in (None, *known))
 
 
-def _check_removal(status: NodeReport) -> Advice:
+def _removed_node_advice(status: NodeReport) -> Advice:
     others = [member["name"] for member in _other_members(status)]
     return Advice(
         "not-in-the-cluster",
@@ -252,13 +252,13 @@ def _check_removal(status: NodeReport) -> Advice:
     )
 
 
-def _check_quorum(status: NodeReport, corosync: CorosyncState) -> Advice:
+def _no_quorum_advice(status: NodeReport, corosync: CorosyncState) -> Advice:
     known = bool(status["members"])
-    present, needed, total = votes(status, corosync)
+    present, needed, total = vote_counts(status, corosync)
     absent = [member for member in _other_members(status) if not member["in_ring"]]
-    details = [f"no quorum {since(status['quorum']['since_s'], status)}"]
+    details = [f"no quorum {format_since(status['quorum']['since_s'], status)}"]
     details += [f"{node_label(member)}: {UNREACHABLE}" for member in absent]
-    details.append(_what_restores_quorum(present, needed, absent) if known else _NO_LIST)
+    details.append(_quorum_remedy(present, needed, absent) if known else _NO_NODE_LIST)
     commands = [
         "corosync-cfgtool -s",
         *(
@@ -287,10 +287,10 @@ def _check_quorum(status: NodeReport, corosync: CorosyncState) -> Advice:
     )
 
 
-_NO_LIST = "corosync's node list has not been read yet: try again in a few seconds"
+_NO_NODE_LIST = "corosync's node list has not been read yet: try again in a few seconds"
 
 
-def _what_restores_quorum(present: int, needed: int, absent: list[MemberReport]) -> str:
+def _quorum_remedy(present: int, needed: int, absent: list[MemberReport]) -> str:
     """Return a sentence that says which nodes are needed to regain quorum."""
     lacking = needed - present
     if lacking <= 0:
@@ -307,13 +307,13 @@ def _what_restores_quorum(present: int, needed: int, absent: list[MemberReport])
 # Concerns: problems of a node that is still writable.
 
 
-def concerns_with_corosync(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
+def corosync_concerns(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
     """Yield warnings about corosync's configuration and about the quorum device (QDevice)."""
     yield from _check_qdevice(status, corosync)
     conf = _conf(status)
     tree, host, used = _versions(status)
     if status["quorum"]["quorate"] and conf.get("absent_addresses"):
-        yield _check_other_address(conf["absent_addresses"], status)
+        yield _missing_address_advice(conf["absent_addresses"], status)
     if _is_removed(status) or conf.get("other_cluster") is not None:
         return  # already reported as a cause
     if conf.get("doubts") and not conf.get("tree_flaw"):
@@ -326,12 +326,12 @@ def concerns_with_corosync(status: NodeReport, corosync: CorosyncState) -> Itera
     if tree is None:
         is_expected = status["forced_local"] or conf.get("is_sample")
         if status["host_has_corosync_conf"] and not is_expected:
-            yield _check_missing_conf(status)
+            yield _missing_conf_advice(status)
     elif conf.get("is_sample"):
-        if conf.get("tree_cluster") is None:  # else a start in cluster mode replaces the sample
-            yield _check_sample()
+        if conf.get("tree_cluster") is None:  # else cluster mode will replace the sample
+            yield _sample_conf_advice()
     elif conf.get("tree_flaw") or not tree:
-        yield _check_unusable(status)
+        yield _invalid_conf_advice(status)
     elif conf.get("lack") and corosync.state == "dead":
         return  # already reported as a cause
     elif conf.get("lack"):
@@ -342,12 +342,12 @@ def concerns_with_corosync(status: NodeReport, corosync: CorosyncState) -> Itera
             (*_authkey_commands(status), f"{EDIT}   # or to change the configuration"),
         )
     elif host and host > tree:
-        yield _check_newer_host(status)
+        yield _newer_host_conf_advice(status)
     elif host and (tree != host or used not in (None, tree)):
-        if used is not None and corosync.state != "dead":  # else its start reads the file
-            yield _check_refused_reload(tree, host, used)
+        if used is not None and corosync.state != "dead":  # else corosync reads the file at startup
+            yield _refused_reload_advice(tree, host, used)
     elif conf.get("differences"):
-        yield _check_edited_host(status)
+        yield _edited_host_conf_advice(status)
     elif corosync.awaits_restart:
         yield Advice(
             "corosync-conf",
@@ -378,7 +378,7 @@ def _versions(status: NodeReport) -> tuple[int | None, int | None, int | None]:
 def _check_qdevice(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
     if not _conf(status).get("has_device") or corosync.votes is None or corosync.device_votes:
         return
-    present, needed, _ = votes(status, corosync)
+    present, needed, _ = vote_counts(status, corosync)
     others = [member["name"] for member in _other_members(status) if member["in_ring"]]
     details = ["corosync-qdevice is not running here, or cannot reach its server"]
     if status["quorum"]["quorate"] and others and present - 1 < needed:
@@ -395,13 +395,15 @@ def _check_qdevice(status: NodeReport, corosync: CorosyncState) -> Iterator[Advi
     )
 
 
-def _check_unusable(status: NodeReport) -> Advice:
+def _invalid_conf_advice(status: NodeReport) -> Advice:
     """Report that /etc/pve/corosync.conf is invalid, and so was not installed on the hosts."""
     conf = _conf(status)
     flaw = conf.get("tree_flaw") or "it has no config_version"
-    is_sound = conf.get("host_config_version") and not conf.get("host_flaw")
+    is_host_conf_valid = conf.get("host_config_version") and not conf.get("host_flaw")
     restoring = (
-        [f"cp {HOST_CONF} {TREE_CONF}   # restores the file that the hosts use"] if is_sound else []
+        [f"cp {HOST_CONF} {TREE_CONF}   # restores the file that the hosts use"]
+        if is_host_conf_valid
+        else []
     )
     return Advice(
         "corosync-conf-refused",
@@ -411,7 +413,7 @@ def _check_unusable(status: NodeReport) -> Advice:
     )
 
 
-def _check_newer_host(status: NodeReport) -> Advice:
+def _newer_host_conf_advice(status: NodeReport) -> Advice:
     tree, host, used = _versions(status)
     return Advice(
         "corosync-conf",
@@ -426,7 +428,7 @@ def _check_newer_host(status: NodeReport) -> Advice:
     )
 
 
-def _check_refused_reload(tree: int, host: int, used: int) -> Advice:
+def _refused_reload_advice(tree: int, host: int, used: int) -> Advice:
     return Advice(
         "corosync-conf",
         "corosync is not using the current corosync.conf",
@@ -443,7 +445,7 @@ def _check_refused_reload(tree: int, host: int, used: int) -> Advice:
     )
 
 
-def _check_edited_host(status: NodeReport) -> Advice:
+def _edited_host_conf_advice(status: NodeReport) -> Advice:
     return Advice(
         "corosync-conf-edited",
         f"{HOST_CONF} was edited on this host, and differs from the cluster's",
@@ -459,7 +461,7 @@ def _check_edited_host(status: NodeReport) -> Advice:
     )
 
 
-def _check_sample() -> Advice:
+def _sample_conf_advice() -> Advice:
     return Advice(
         "sample",
         "corosync has Debian's sample configuration: this host is not in a cluster",
@@ -471,7 +473,7 @@ def _check_sample() -> Advice:
     )
 
 
-def _check_missing_conf(status: NodeReport) -> Advice:
+def _missing_conf_advice(status: NodeReport) -> Advice:
     """Report that /etc/pve/corosync.conf is missing; without it the daemon starts standalone."""
     restore = f"cp {HOST_CONF} {TREE_CONF}"
     if status["mode"] == "cluster":
@@ -504,7 +506,7 @@ def _check_missing_conf(status: NodeReport) -> Advice:
 # Notices: information that does not indicate a fault.
 
 
-def _check_foreign_conf(refused: RefusedConf, status: NodeReport) -> Advice:
+def _foreign_conf_advice(refused: RefusedConf, status: NodeReport) -> Advice:
     """Report that the daemon rejected a corosync.conf because it belongs to another cluster."""
     ago = format_duration(status["now_s"] - refused["time_s"])
     me = quote_argument(status["node"])
@@ -520,7 +522,7 @@ def _check_foreign_conf(refused: RefusedConf, status: NodeReport) -> Advice:
     )
 
 
-def notices_of_corosync_conf(status: NodeReport) -> Iterator[Advice]:
+def corosync_conf_notices(status: NodeReport) -> Iterator[Advice]:
     """Yield informational findings about corosync.conf.
 
     They cover a rejected or overwritten file, lines that corosync ignores, risky timeouts, and
@@ -528,10 +530,10 @@ def notices_of_corosync_conf(status: NodeReport) -> Iterator[Advice]:
     """
     conf = _conf(status)
     if conf.get("is_sample") and conf.get("tree_config_version") is None:
-        yield _check_sample()
+        yield _sample_conf_advice()
     refused = conf.get("refused")
     if refused and refused.get("is_anothers"):
-        yield _check_foreign_conf(refused, status)
+        yield _foreign_conf_advice(refused, status)
     elif refused:
         temporary = quote_argument(f"/etc/pve/{refused['draft']}")
         found = [

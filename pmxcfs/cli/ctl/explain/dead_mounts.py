@@ -20,10 +20,10 @@ from pmxcfs.cli.output import printable
 PROBE_S_MAX: Final = 0.5
 """The timeout for probing a mount that hangs. A dead mount fails immediately."""
 
-_OUR_KIND: Final = [b"fuse", b"/dev/fuse"]
+_PMXCFS_TYPE_AND_SOURCE: Final = [b"fuse", b"/dev/fuse"]
 """The file system type and source of a pmxcfs mount in mountinfo, also for the C daemon."""
 
-_HOLDERS: Final = (
+_CGROUP_PATTERNS: Final = (
     (r"/lxc/(\d+)\b", "container {}", "pct reboot {}"),
     (r"/lxc\.payload\.([^/]+)", "container {}", "lxc-stop --reboot --name {}"),
     (r"/docker[-/]([0-9a-f]{12})", "container {}", "docker restart {}"),
@@ -68,7 +68,7 @@ def _holder_of(process: Path) -> tuple[str, list[str]]:
     """Return the service or container of a process, and the commands that restart it."""
     with suppress(OSError):
         groups = (process / "cgroup").read_text(errors="replace").splitlines()
-        for pattern, name, command in _HOLDERS:
+        for pattern, name, command in _CGROUP_PATTERNS:
             for found in filter(None, (re.search(pattern, group) for group in groups)):
                 return name.format(found[1]), [command.format(shlex.quote(found[1]))]
     return f"process {process.name}", [f"ps -fp {process.name}   # restart this program"]
@@ -93,7 +93,7 @@ def _fuse_mounts(process: Path) -> Iterator[tuple[bytes, bytes]]:
     with suppress(OSError):
         for line in (process / "mountinfo").read_bytes().splitlines():
             place, _, kind = line.partition(b" - ")
-            if kind.split(b" ")[:2] == _OUR_KIND:
+            if kind.split(b" ")[:2] == _PMXCFS_TYPE_AND_SOURCE:
                 _, _, device, _, path, *_ = place.split(b" ")
                 yield device, re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), path)
 

@@ -12,20 +12,20 @@ from pmxcfs.admin.node_report import DatabaseReport, NodeReport, NodeView, WaitR
 from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl.client import LOGS, CorosyncState
 from pmxcfs.cli.ctl.cluster_view import (
+    format_since,
     is_in_tree_group,
     node_label,
     problem_of,
     quote_argument,
-    since,
     ssh_command,
-    votes,
+    vote_counts,
 )
 from pmxcfs.cli.ctl.explain.corosync_findings import (
-    causes_in_corosync,
-    concerns_with_corosync,
-    notices_of_corosync_conf,
+    corosync_causes,
+    corosync_concerns,
+    corosync_conf_notices,
 )
-from pmxcfs.cli.ctl.explain.lock_findings import concerns_with_locks, notices_of_locks
+from pmxcfs.cli.ctl.explain.lock_findings import lock_concerns, lock_notices
 from pmxcfs.cli.output import (
     format_bytes,
     format_duration,
@@ -46,7 +46,7 @@ WAIT_S_NORMAL = 2.0
 METRICS_AGE_S_NORMAL = 45
 """Metrics older than this are reported as stale. pvestatd sends new ones every 10 s."""
 
-CLOCK_S_NORMAL = 60
+CLOCK_SKEW_S_MAX = 60
 """The tolerated clock skew. Messages can be late by seconds, and locks expire after 120 s."""
 
 _STRAY_FILES = (
@@ -77,7 +77,7 @@ class Findings:
 
 def findings(status: NodeView, corosync: CorosyncState) -> Findings:
     """Diagnose a node. ``causes`` in the result is non-empty exactly if the node is read-only."""
-    of_quorum = [*_check_startup_wait(status, corosync)] or causes_in_corosync(status, corosync)
+    of_quorum = [*_check_startup_wait(status, corosync)] or corosync_causes(status, corosync)
     causes = [*_check_mount(status), *of_quorum]
     causes += [*_check_sync(status, is_cut_off=bool(causes)), *_check_database(status)]
     causes += _check_queue(status)
@@ -224,14 +224,14 @@ def _check_database(status: NodeReport) -> Iterator[Advice]:
     database = status["database"]
     if database["state"] == "writable":
         return
-    # Strip the generic commands that the error ends with: those below fit the cluster's state.
+    # Strip the generic commands from the end of the error; the advice below has specific ones.
     path, reason = database["path"], (database["reason"] or "").partition(". List all problems")[0]
-    began = since(database["since_s"], status)
+    began = format_since(database["since_s"], status)
     space = (f"df -h {path}", f"fuser -v {path}")
     details = tuple(filter(None, [reason, _free_sentence(database)]))
     least = format_bytes(database["free_bytes_needed"])
     if database["state"] == "failed":
-        yield _check_failure(status, began, details)
+        yield _failed_database_advice(status, began, details)
     elif database["state"] == "waiting":
         sentence = f"writes are blocked on the disk, {began}; after a minute they fail with EIO"
         yield Advice("database-waits", sentence, (*details, _remedy_sentence(database)), space)
@@ -245,7 +245,7 @@ def _check_database(status: NodeReport) -> Iterator[Advice]:
         )
 
 
-def _check_failure(status: NodeReport, began: str, details: tuple[str, ...]) -> Advice:
+def _failed_database_advice(status: NodeReport, began: str, details: tuple[str, ...]) -> Advice:
     """Return advice for an unusable config.db: how to restart the daemon without losing data.
 
     A plain restart is not safe, as the latest changes may exist only in the daemon's memory.
@@ -322,12 +322,12 @@ def _concerns(status: NodeView, corosync: CorosyncState) -> Iterator[Advice]:
     yield from _check_capacity(status)
     yield from _check_status_group(status)
     yield from _check_fsync(status)
-    yield from concerns_with_corosync(status, corosync)
+    yield from corosync_concerns(status, corosync)
     yield from _check_name(status)
     yield from _check_new_database(status)
     yield from _check_unmerged_trees(status)
     yield from _check_ipc(status)
-    yield from concerns_with_locks(status)
+    yield from lock_concerns(status)
 
 
 def _check_members(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
@@ -337,7 +337,7 @@ def _check_members(status: NodeReport, corosync: CorosyncState) -> Iterator[Advi
     if not missing:
         return
     details = [f"{node_label(each)}: {problem_of(each, status)}" for each in missing]
-    present, needed, _ = votes(status, corosync)
+    present, needed, _ = vote_counts(status, corosync)
     if present - 1 < needed:
         details.append("if one more vote is lost, the cluster becomes read-only")
     yield Advice(
@@ -358,7 +358,7 @@ def _check_clocks(status: NodeReport) -> Iterator[Advice]:
     }
 
     def disagreements(name: str) -> int:
-        return sum(abs(other - ahead_s[name]) > CLOCK_S_NORMAL for other in ahead_s.values())
+        return sum(abs(other - ahead_s[name]) > CLOCK_SKEW_S_MAX for other in ahead_s.values())
 
     worst = max(map(disagreements, ahead_s), default=0)
     if not worst:
@@ -519,8 +519,8 @@ def _check_ipc(status: NodeView) -> Iterator[Advice]:
 
 
 def _notices(status: NodeReport) -> Iterator[Advice]:
-    yield from notices_of_corosync_conf(status)
-    yield from notices_of_locks(status)
+    yield from corosync_conf_notices(status)
+    yield from lock_notices(status)
     yield from _check_stale_metrics(status)
     yield from _check_never_synced(status)
     yield from _check_stray_guests(status)
@@ -595,7 +595,7 @@ def _check_stray_guests(status: NodeReport) -> Iterator[Advice]:
     """Report guests that belong to hosts which were renamed or removed."""
     nodes = [status["node"], *(member["name"] for member in status["members"])]
     if status["mode"] == "cluster" and (len(nodes) == 1 or _lists_other_cluster(status)):
-        return  # the list of nodes was not read
+        return  # the cluster's node list is unknown
     for name, count in status.get("guests", {}).items():
         if name not in nodes:
             place, ours = (shlex.quote(f"/etc/pve/nodes/{node}") for node in (name, status["node"]))

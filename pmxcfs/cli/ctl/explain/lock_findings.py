@@ -8,7 +8,7 @@ from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl.cluster_view import quote_argument
 from pmxcfs.cli.output import format_duration
 
-AGE_S_NORMAL = 10
+OLD_LOCK_AGE_S = 10
 """The age at which a lock is reported. Proxmox's tools time out after waiting this long."""
 
 
@@ -21,14 +21,14 @@ def holder_of(lock: LockReport) -> str:
     return f"{node} ({program}{'' if process['is_running'] else ', which is dead'})"
 
 
-def concerns_with_locks(status: NodeReport) -> Iterator[Advice]:
+def lock_concerns(status: NodeReport) -> Iterator[Advice]:
     """Yield a warning for each unexpired lock whose holder has died."""
     for lock in _removable_locks(status):
         if _is_dead(lock) and lock["age_s"] <= status["locks"]["lifetime_s"]:
-            yield _check_dead(lock, status)
+            yield _dead_holder_advice(lock, status)
 
 
-def notices_of_locks(status: NodeReport) -> Iterator[Advice]:
+def lock_notices(status: NodeReport) -> Iterator[Advice]:
     """Yield informational findings about cluster locks that appear to be abandoned.
 
     These are expired locks whose holder has died, and locks that have been held unusually long by a
@@ -36,9 +36,9 @@ def notices_of_locks(status: NodeReport) -> Iterator[Advice]:
     """
     for lock in _removable_locks(status):
         if _is_dead(lock) and lock["age_s"] > status["locks"]["lifetime_s"]:
-            yield _check_dead(lock, status)
-        elif lock.get("process") is None and lock["age_s"] >= AGE_S_NORMAL:
-            yield _check_old(lock, status)
+            yield _dead_holder_advice(lock, status)
+        elif lock.get("process") is None and lock["age_s"] >= OLD_LOCK_AGE_S:
+            yield _old_lock_advice(lock, status)
 
 
 def _removable_locks(status: NodeReport) -> list[LockReport]:
@@ -56,37 +56,39 @@ def _is_dead(lock: LockReport) -> bool:
     return process is not None and not process["is_running"]
 
 
-def _check_dead(lock: LockReport, status: NodeReport) -> Advice:
+def _dead_holder_advice(lock: LockReport, status: NodeReport) -> Advice:
     return Advice(
         "lock-holder-dead",
         f"the lock {lock['path']} is held by {holder_of(lock)}",
         (
-            _expiry(lock, status),
+            _expiry_sentence(lock, status),
             "before you remove the lock, make sure that no child process of its holder still "
             "relies on it",
         ),
-        (_removal(lock, status),),
+        (_removal_command(lock, status),),
     )
 
 
-def _check_old(lock: LockReport, status: NodeReport) -> Advice:
+def _old_lock_advice(lock: LockReport, status: NodeReport) -> Advice:
     peers = (each for each in status["members"] if each["in_group"] and not each["is_this_node"])
     peer = next((each for each in peers if each["node_id"] == lock["node_id"]), None)
-    asking = [] if peer is None else [f"ssh {quote_argument(peer['name'])} pmxcfs-ctl explain"]
+    remote_check = (
+        [] if peer is None else [f"ssh {quote_argument(peer['name'])} pmxcfs-ctl explain"]
+    )
     return Advice(
         "lock-old",
         f"the lock {lock['path']} is held by {holder_of(lock)}, and was last refreshed "
         f"{format_duration(lock['age_s'])} ago",
-        ("this daemon cannot tell whether the program still runs", _expiry(lock, status)),
-        (*asking, f"{_removal(lock, status)}   # only if the program has ended"),
+        ("this daemon cannot tell whether the program still runs", _expiry_sentence(lock, status)),
+        (*remote_check, f"{_removal_command(lock, status)}   # only if the program has ended"),
     )
 
 
-def _expiry(lock: LockReport, status: NodeReport) -> str:
+def _expiry_sentence(lock: LockReport, status: NodeReport) -> str:
     left_s = status["locks"]["lifetime_s"] - lock["age_s"]
     when = f"expires in {format_duration(left_s)}" if left_s >= 0 else "has expired"
     return f"the lock {when}; an expired lock is taken over by the next Proxmox tool that needs it"
 
 
-def _removal(lock: LockReport, status: NodeReport) -> str:
+def _removal_command(lock: LockReport, status: NodeReport) -> str:
     return shlex.join(["rmdir", f"{status['mountpoint']}/{lock['path']}"])
