@@ -29,7 +29,7 @@ def request(path: Path, who: str, words: dict[str, Any], within_s: float = 10.0)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(within_s)
         try:
-            with _short(path) as address:
+            with _short_alias(path) as address:
                 connection.connect(address)
             _send(connection, words)
             answer = json.loads(connection.makefile("rb").readline())
@@ -47,7 +47,7 @@ def listen(path: Path) -> socket.socket:
     """Listen on a Unix socket that only its owner can use, replacing an existing socket file."""
     path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    with _short(path) as name:
+    with _short_alias(path) as name:
         listener.bind(name)
     path.chmod(0o600)
     listener.listen(64)
@@ -72,7 +72,7 @@ def reply(connection: socket.socket, work: Callable[[], object]) -> None:
 
 
 @contextmanager
-def _short(path: Path) -> Iterator[str]:
+def _short_alias(path: Path) -> Iterator[str]:
     """Yield an alias of a socket path that fits the limit of 107 bytes, however long the path."""
     folder = os.open(path.parent, os.O_PATH)
     try:

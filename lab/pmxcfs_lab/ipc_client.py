@@ -19,7 +19,7 @@ qb.qb_ipcc_sendv.restype = ctypes.c_ssize_t
 qb.qb_ipcc_recv.restype = ctypes.c_ssize_t
 
 
-class Part(ctypes.Structure):
+class Iovec(ctypes.Structure):
     """A buffer to send: C's struct iovec."""
 
     _fields_ = (("base", ctypes.c_char_p), ("length", ctypes.c_size_t))
@@ -40,15 +40,17 @@ class IpcConnection:
 
         ``size`` overrides the size in the header, to test malformed requests.
         """
-        part = ctypes.byref(self._part(number, payload, size))
-        room = ctypes.c_size_t(len(self._buffer))
-        received = qb.qb_ipcc_sendv_recv(self._connection, part, 1, self._buffer, room, WAIT_MS)
+        iovec = ctypes.byref(self._request_iovec(number, payload, size))
+        capacity = ctypes.c_size_t(len(self._buffer))
+        received = qb.qb_ipcc_sendv_recv(
+            self._connection, iovec, 1, self._buffer, capacity, WAIT_MS
+        )
         return self._response(received)
 
     def send(self, number: int, payload: bytes = b"") -> None:
         """Send a request and do not wait for its response."""
-        part = self._part(number, payload, None)
-        sent = qb.qb_ipcc_sendv(self._connection, ctypes.byref(part), 1)
+        iovec = self._request_iovec(number, payload, None)
+        sent = qb.qb_ipcc_sendv(self._connection, ctypes.byref(iovec), 1)
         if sent < 0:
             raise OSError(-sent, "cannot send the IPC request")
 
@@ -60,12 +62,12 @@ class IpcConnection:
         return self._response(received)
 
     def close(self) -> None:
-        """Close the connection."""
+        """Disconnect from the IPC service."""
         qb.qb_ipcc_disconnect(self._connection)
 
-    def _part(self, number: int, payload: bytes, size: int | None) -> Part:
+    def _request_iovec(self, number: int, payload: bytes, size: int | None) -> Iovec:
         message = HEADER.pack(number, HEADER.size + len(payload) if size is None else size)
-        return Part(message + payload, HEADER.size + len(payload))
+        return Iovec(message + payload, HEADER.size + len(payload))
 
     def _response(self, received: int) -> tuple[int, bytes]:
         if received < 0:
@@ -77,4 +79,4 @@ class IpcConnection:
 
 
 Connection = IpcConnection
-"""The earlier name of this class, which client programs import."""
+"""An alias of `IpcConnection`, kept for client programs that import the earlier name."""

@@ -21,7 +21,7 @@ SSH_OPTIONS = (
     *("-o", "UserKnownHostsFile=/dev/null", "-o", "StrictHostKeyChecking=no"),
     *("-o", "IdentitiesOnly=yes", "-o", "LogLevel=ERROR"),
 )
-"""Host keys are not checked: the ports are local, and later labs reuse them with other keys."""
+"""ssh options that skip host key checks, since later labs reuse the local ports with new keys."""
 
 UNREACHABLE = 255
 """The exit status by which ssh reports its own failure."""
@@ -79,7 +79,7 @@ def _for_light_node(lab: Lab, _node: str) -> dict[str, object]:
         "ansible_ssh_transfer_method": "piped",
         "ansible_ssh_args": "",  # no ssh connection sharing
         "ansible_python_interpreter": lab.python,
-        "ansible_remote_tmp": "/run/ansible/tmp",  # /root is the host's
+        "ansible_remote_tmp": "/run/ansible/tmp",  # the default is in /root, which is the host's
         "ansible_async_dir": "/run/ansible/async",
     }
 

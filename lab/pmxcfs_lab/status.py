@@ -20,15 +20,15 @@ class NodeStatus:
 
     name: str
     corosync: str = "down"  # "up", "down", "exited N", or "no answer"
-    pmxcfs: str = "down"  # the same, or "no mount" while it runs without having mounted
+    pmxcfs: str = "down"  # as for corosync, or "no mount" if it runs but has not mounted yet
     quorate: bool | None = None  # as pmxcfs sees it, which decides whether writes are allowed
     members: tuple[str, ...] = ()  # the nodes whose pmxcfs is in the same process group
     sync: str | None = None  # "synced", "update", ...; only this project's daemon reports it
-    tree_version: int | None = None  # only this project's daemon reports it
-    fingerprint: str | None = None  # equal on two nodes if, and only if, their trees are
+    tree_version: int | None = None  # the change counter; only this project's daemon reports it
+    fingerprint: str | None = None  # a hash of the tree; equal hashes mean equal trees
     fingerprint_kind: str | None = None  # "checksum" (our daemon's) or "digest" (of all entries)
     leader: int | None = None  # node id of the leader of the last synchronisation
-    equal: bool | None = None  # whether its tree equals the most common one
+    equal: bool | None = None  # whether the node's tree equals the most common tree in the lab
 
     @property
     def services(self) -> dict[str, str]:
@@ -37,7 +37,7 @@ class NodeStatus:
 
 
 def read_probe(name: str, seen: Mapping[str, Any] | None) -> NodeStatus:
-    """Convert the output of `node.probe.look` for the node `name` to a `NodeStatus`.
+    """Convert the output of `node.probe.inspect_node` for the node `name` to a `NodeStatus`.
 
     `seen` is that output plus the states of the node's services, or None if the node's agent did
     not respond.
@@ -45,11 +45,11 @@ def read_probe(name: str, seen: Mapping[str, Any] | None) -> NodeStatus:
     if seen is None:
         return NodeStatus(name, corosync="no answer", pmxcfs="no answer")
     services, mount, daemon = seen["services"], seen["mount"], seen["daemon"]
-    silent = "no answer" if seen.get("hangs") else "no mount"
+    unresponsive_state = "no answer" if seen.get("hangs") else "no mount"
     row = NodeStatus(
         name,
         _service_state(services["corosync"], seen["corosync"], "no answer"),
-        _service_state(services["pmxcfs"], mount is not None, silent),
+        _service_state(services["pmxcfs"], mount is not None, unresponsive_state),
     )
     if daemon is not None:
         row = replace(
@@ -70,9 +70,11 @@ def read_probe(name: str, seen: Mapping[str, Any] | None) -> NodeStatus:
     return row
 
 
-def _service_state(state: Mapping[str, int | None], is_answering: bool, silent: str) -> str:
+def _service_state(
+    state: Mapping[str, int | None], is_answering: bool, unresponsive_state: str
+) -> str:
     if state["pid"] is not None:
-        return "up" if is_answering else silent
+        return "up" if is_answering else unresponsive_state
     return f"{EXITED}{state['exit_status']}" if state["exit_status"] else "down"
 
 
@@ -89,7 +91,7 @@ def tree_digest(tree: Tree) -> str:
     return hashlib.sha256(json.dumps(entries, sort_keys=True).encode()).hexdigest()
 
 
-def compared(rows: Sequence[NodeStatus]) -> list[NodeStatus]:
+def compare_trees(rows: Sequence[NodeStatus]) -> list[NodeStatus]:
     """Compare the nodes' trees, and return copies of the statuses with `equal` filled in.
 
     `equal` is True if the node's tree has the most common fingerprint (hash) among `rows`, False if

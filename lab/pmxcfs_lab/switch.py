@@ -47,13 +47,13 @@ class TimetableEntry:
     """A change of link rules that the switch applies just before Ethernet frame number `frame`."""
 
     frame: int
-    key: str  # the key whose rules are replaced
+    key: str  # identifies the fault whose link rules are replaced
     rules: tuple[Rule, ...]  # the new rules
-    note: dict[str, Any]  # returned by `Switch.fired`, together with the time
+    note: dict[str, Any]  # the event's description, which `Switch.fired` returns with its time
 
 
 HELD_BACK_S = 0.010
-"""The delay of frames that are reordered."""
+"""The extra delay of a reordered frame, which lets later frames overtake it."""
 
 BACKLOG_S_MAX = 0.5
 """The longest queueing delay on a rate-limited link. Frames beyond it are dropped."""
@@ -63,7 +63,7 @@ HEADER_SIZE = 14
 
 FRAME_SIZE_MAX = 65_536
 BURST_MAX = 64
-"""The most frames to read from one port before serving the others."""
+"""The maximum number of frames to read from one switch port before serving the other ports."""
 
 PCAP_HEADER = struct.pack("=IHHiIII", 0xA1B2C3D4, 2, 4, 0, 0, 65_535, 1)
 """The pcap file header: magic, version, time zone, accuracy, snapshot length, link type."""
@@ -74,8 +74,8 @@ class Port:
     """A switch port, connected to one interface of a node."""
 
     node: str
-    link: int  # the number of the node's link
-    fd: int  # the TAP device
+    link: int  # the number of the lab network that the interface is on
+    fd: int  # the file descriptor of the TAP device
 
 
 @dataclass(slots=True)
@@ -86,7 +86,7 @@ class DirectionState:
     """
 
     chance: Random
-    free_s: float = 0.0  # when the rate-limited link has sent its backlog
+    free_s: float = 0.0  # the time at which a rate-limited link will have sent its backlog
     last_s: float = 0.0  # arrival time of the last frame that must stay in order
 
     def impair(self, quality: Quality, frame: bytes, now_s: float) -> list[tuple[float, bytes]]:

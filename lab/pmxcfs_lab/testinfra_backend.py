@@ -6,7 +6,7 @@ from testinfra.backend.base import BaseBackend, CommandResult
 from pmxcfs_lab.lab import Lab
 
 COMMAND_WITHIN_S = 24 * 3600.0
-"""A timeout of one day: in effect none, as with the other backends of testinfra."""
+"""The timeout for commands. One day is effectively no limit, as in testinfra's other backends."""
 
 
 class LabBackend(BaseBackend):  # type: ignore[misc] # testinfra has no types
@@ -32,5 +32,5 @@ def connect(lab: Lab, node: str) -> testinfra.host.Host:
 
 
 def connect_all(lab: Lab) -> dict[str, testinfra.host.Host]:
-    """Return the hosts for all nodes of a lab, by name."""
+    """Return the testinfra hosts for all nodes of a lab, by node name."""
     return {name: connect(lab, name) for name in lab.plan.names}

@@ -86,7 +86,7 @@ def test_systemd_does_not_undo_a_fault(pmxcfs_cluster):
     active = Active(pmxcfs_cluster)
     active.inject(Kill("node2", "pmxcfs"))
     active.inject(Hang("node3"))
-    rows = pmxcfs_cluster.glances(["2", "3"])
+    rows = pmxcfs_cluster.quick_statuses(["2", "3"])
     assert [(row.corosync, row.pmxcfs) for row in rows] == [
         ("up", "exited 137"),
         ("up", "no answer"),

@@ -153,7 +153,7 @@ def test_change_timeout_follows_the_corosync_token_timeout(pmxcfs_cluster, tmp_p
 
     def limit_s():
         leaping.leap()
-        lab.glances(["node1"])  # the daemon reads its clock when it handles a request
+        lab.quick_statuses(["node1"])  # the daemon reads its clock when it handles a request
         found = re.search(
             r"a change timed out.*waited_s=(\d+)", lab.logs("node1")["pmxcfs"].read_text()
         )

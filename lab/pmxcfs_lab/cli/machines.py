@@ -9,7 +9,14 @@ from typing import Annotated
 import typer
 
 from pmxcfs_lab import remote_access
-from pmxcfs_lab.cli.view import NodeArgument, make_table, open_chosen, progress_printer, say, show
+from pmxcfs_lab.cli.view import (
+    NodeArgument,
+    make_table,
+    open_selected_lab,
+    progress_printer,
+    say,
+    show,
+)
 from pmxcfs_lab.images import store
 from pmxcfs_lab.images.building import Recipe, describe
 
@@ -72,7 +79,7 @@ def ssh(
     Nodes without an image have no ssh server, so the command opens a shell on them directly.
     """
     words = list(dropwhile(lambda word: word == "--", command or ()))
-    argv = remote_access.shell_argv(open_chosen(context), node, words)
+    argv = remote_access.shell_argv(open_selected_lab(context), node, words)
     os.execvp(argv[0], argv)
 
 
@@ -81,7 +88,7 @@ def inventory(context: typer.Context) -> None:
 
     Save it as a .yml or .json file. For machines it contains root's password.
     """
-    print(remote_access.inventory(open_chosen(context)))
+    print(remote_access.inventory(open_selected_lab(context)))
 
 
 def access(
@@ -90,7 +97,7 @@ def access(
     as_json: Annotated[bool, typer.Option("--json", help="Print machine-readable JSON.")] = False,
 ) -> None:
     """Show the addresses of a machine's ssh and API, and root's password and key."""
-    values = asdict(open_chosen(context).access(node))
+    values = asdict(open_selected_lab(context).access(node))
     if as_json:
         print(json.dumps(values))
         return
@@ -102,14 +109,14 @@ def access(
 
 def power_off(context: typer.Context, node: NodeArgument) -> None:
     """Power a machine off immediately, without a shutdown."""
-    open_chosen(context).power_off(node)
+    open_selected_lab(context).power_off(node)
 
 
 def boot(context: typer.Context, node: NodeArgument) -> None:
     """Power a machine on, and wait until its services have started."""
-    open_chosen(context).boot(node)
+    open_selected_lab(context).boot(node)
 
 
 def reboot(context: typer.Context, node: NodeArgument) -> None:
     """Reboot a machine cleanly, and wait until its services have started."""
-    open_chosen(context).reboot(node)
+    open_selected_lab(context).reboot(node)

@@ -15,7 +15,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from pmxcfs_lab.cli.view import make_table, open_chosen, out, overview
+from pmxcfs_lab.cli.view import make_table, open_selected_lab, out, overview
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.runs.run_data import Call, Outcome, calls_of
@@ -27,14 +27,14 @@ RUN_IS_ALIVE_S = 15.0
 """A run counts as active if its history file was written within this many seconds."""
 
 LAST_BYTES = 1 << 20
-"""How much of the end of a history to read, some 5000 events."""
+"""How many bytes to read from the end of a run's history file: about 5000 events."""
 
 RECENT_S = 10.0
 
 STYLES: dict[Outcome, str] = {"ok": "green", "fail": "yellow", "unknown": "magenta"}
 
 RESERVED_LINES = 16
-"""The screen lines that are needed besides the rows for calls and for nodes."""
+"""The number of screen lines that `watch` needs in addition to its rows for calls and nodes."""
 
 CALLS_MIN = 3
 
@@ -57,7 +57,7 @@ def watch(
 
     The screen also shows the active faults, and the latest client calls if a run is in progress.
     """
-    lab = open_chosen(context)
+    lab = open_selected_lab(context)
     until_s = time.monotonic() + (inf if seconds is None else seconds)
 
     shown = frame(lab, run)

@@ -41,10 +41,10 @@ class Active:
         others = [
             name for name in self._lab.plan.names if name not in fault.touched(self._lab.plan)
         ]
-        before = self._lab.glances(others)
+        before = self._lab.quick_statuses(others)
         self._write([*active, fault])
         fault.inject(self._lab)
-        for was, row in zip(before, self._lab.glances(others), strict=True):
+        for was, row in zip(before, self._lab.quick_statuses(others), strict=True):
             for service, word in row.services.items():
                 if was.services[service] == "up" and (word == "down" or word.startswith(EXITED)):
                     raise LabError(

@@ -25,7 +25,7 @@ KINDS: tuple[type[Fault], ...] = (
     services.Stop,
     services.Hang,
     services.RestartStorm,
-    services.EditAlone,
+    services.StandaloneEdit,
     disks.DiskFull,
     disks.DiskErrors,
     disks.DiskSlow,
@@ -37,7 +37,7 @@ KINDS: tuple[type[Fault], ...] = (
     services.OtherBinary,
     services.OldConfiguration,
 )
-"""The kinds that `draw` uses by default. Don't change the list: seeds depend on its order."""
+"""The fault kinds that `draw` chooses from by default. Any change alters the faults of a seed."""
 
 MORE_KINDS: tuple[type[Fault], ...] = (
     splits.ForcedQuorum,
@@ -45,7 +45,7 @@ MORE_KINDS: tuple[type[Fault], ...] = (
     services.RestartAll,
     stale_winner.StaleWinner,
 )
-"""Add new kinds here. They are only drawn at random if a scenario names them."""
+"""Fault kinds that are only generated at random if a scenario names them. Add new kinds here."""
 
 CATALOGUE: Mapping[str, type[Fault]] = types.MappingProxyType(
     {kind.name: kind for kind in (*KINDS, *MORE_KINDS)}

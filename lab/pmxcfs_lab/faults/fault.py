@@ -55,13 +55,13 @@ class Fault:
 
     def available(self, lab: Lab) -> str | None:
         """Return a message that says why this lab does not support this fault, or None."""
-        named = {name for field in NODE_FIELDS for name in _flat(getattr(self, field, ()))}
+        named = {name for field in NODE_FIELDS for name in _flatten(getattr(self, field, ()))}
         for unknown in sorted(named - {*lab.plan.names, ALL_NODES}):
             return f"There is no {unknown} in this lab."
         return self.lacks(lab.plan)
 
     def inject(self, lab: Lab) -> None:
-        """Start the fault. It lasts until `heal`."""
+        """Inject this fault into the lab. The fault lasts until `heal` is called."""
         raise NotImplementedError
 
     def heal(self, lab: Lab) -> None:
@@ -87,9 +87,9 @@ class NodeFault(Fault):
         lab.start(self.node)
 
 
-def _flat(value: Any) -> Iterator[str]:  # noqa: ANN401  # a node, or tuples of them
+def _flatten(value: Any) -> Iterator[str]:  # noqa: ANN401  # a node name, or nested tuples
     if isinstance(value, str):
         yield value
     else:
         for item in value:
-            yield from _flat(item)
+            yield from _flatten(item)

@@ -15,7 +15,7 @@ from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.links import ANY_LINK, CUT, Quality, Rule, cuts_between
 from pmxcfs_lab.plan import Plan
 
-Share = Annotated[float, Meta(ge=0, le=1)]
+Probability = Annotated[float, Meta(ge=0, le=1)]
 Delay = Annotated[float, Meta(ge=0, le=60_000)]
 
 
@@ -195,12 +195,12 @@ class LinkQuality(LinkFault):
     from_: str = ALL_NODES
     to: str = ALL_NODES
     link: int = ANY_LINK
-    loss: Share = 0.0
+    loss: Probability = 0.0
     delay_ms: Delay = 0.0
     jitter_ms: Delay = 0.0
-    duplicate: Share = 0.0
-    reorder: Share = 0.0
-    corrupt: Share = 0.0
+    duplicate: Probability = 0.0
+    reorder: Probability = 0.0
+    corrupt: Probability = 0.0
     rate_kbit: Annotated[float, Meta(ge=0)] = 0.0
 
     @classmethod
@@ -211,9 +211,9 @@ class LinkQuality(LinkFault):
         """
         if not plan.options.switch:
             return None
-        whom = chance.choice((ALL_NODES, *plan.names))
-        from_, to = chance.choice(((whom, ALL_NODES), (ALL_NODES, whom)))
-        some = {
+        endpoint = chance.choice((ALL_NODES, *plan.names))
+        from_, to = chance.choice(((endpoint, ALL_NODES), (ALL_NODES, endpoint)))
+        impairments = {
             "loss": chance.choice((0.01, 0.05, 0.2)),
             "delay_ms": chance.choice((1.0, 10.0, 50.0)),
             "jitter_ms": chance.choice((1.0, 10.0, 50.0)),
@@ -222,8 +222,8 @@ class LinkQuality(LinkFault):
             "corrupt": chance.choice((0.01, 0.05)),
             "rate_kbit": chance.choice((1000.0, 10_000.0)),
         }
-        chosen = chance.sample(sorted(some), chance.randint(1, 3))
-        return cls(from_, to, ANY_LINK, **{key: some[key] for key in chosen})
+        chosen = chance.sample(sorted(impairments), chance.randint(1, 3))
+        return cls(from_, to, ANY_LINK, **{key: impairments[key] for key in chosen})
 
     def rules(self, plan: Plan) -> tuple[Rule, ...]:
         if not ANY_LINK <= self.link < plan.options.links:

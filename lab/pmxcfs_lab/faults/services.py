@@ -36,8 +36,8 @@ class _DaemonFault(NodeFault):
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
-        aims: tuple[Daemons, ...] = ("pmxcfs",) if plan.local else get_args(Daemons)
-        return cls(chance.choice(plan.names), chance.choice(aims))
+        targets: tuple[Daemons, ...] = ("pmxcfs",) if plan.local else get_args(Daemons)
+        return cls(chance.choice(plan.names), chance.choice(targets))
 
     def available(self, lab: Lab) -> str | None:
         if lab.plan.local and self.service == "corosync":
@@ -130,7 +130,7 @@ class RestartAll(Fault):
 
 
 @dataclass(frozen=True, slots=True)
-class EditAlone(NodeFault):
+class StandaloneEdit(NodeFault):
     """A node leaves the cluster and runs standalone (`-l`), and files are written on that node.
 
     Healing stops the standalone daemon and starts the node in cluster mode. This fault is never
@@ -140,7 +140,7 @@ class EditAlone(NodeFault):
 
     name = "edit_alone"
     needs_corosync = True
-    files: Annotated[int, Meta(ge=1, le=1000)] = 3  # two changes each, in `edits-NODE`
+    files: Annotated[int, Meta(ge=1, le=1000)] = 3  # written to /etc/pve/edits-NODE
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
@@ -194,7 +194,7 @@ class OtherBinary(NodeFault):
     """A node is upgraded or downgraded to another pmxcfs executable. Healing reverts that."""
 
     name = "other_binary"
-    program: str  # path of the executable, the same on the node
+    program: str  # the path of the executable, as seen on the node
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:

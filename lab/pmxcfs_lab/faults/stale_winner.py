@@ -21,7 +21,7 @@ from pmxcfs_lab.lab import DATABASE, PARTITION, Lab
 from pmxcfs_lab.plan import Plan
 from pmxcfs_lab.provider import Service, on_all
 
-Way = Literal[
+SequenceName = Literal[
     "forced_quorum",
     "late_daemons",
     "missing_daemon",
@@ -34,11 +34,11 @@ Way = Literal[
 
 DAEMON = (Service.PMXCFS,)
 
-WORK_S = 2.0
-"""How long the clients may make changes that the stale node misses."""
+CLIENT_WRITES_S = 2.0
+"""How long the test clients may write while one node is cut off or down, and misses the changes."""
 
 MANY_WRITES = 'for number in $(seq 500); do echo "$number" >/etc/pve/lead || exit; done'
-"""A script that makes more changes than the clients do during a sequence."""
+"""A script that raises a node's tree version above what the test clients reach on other nodes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,12 +57,14 @@ class StaleWinner(NodeFault):
     name = "stale_winner"
     nodes_min = 2
     needs_corosync = True
-    way: Way = "late_daemons"
+    way: SequenceName = "late_daemons"
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
         node = chance.choice(plan.names)
-        ways: list[Way] = [way for way in get_args(Way) if _why_unsupported(way, plan) is None]
+        ways: list[SequenceName] = [
+            way for way in get_args(SequenceName) if _why_unsupported(way, plan) is None
+        ]
         return cls(node, chance.choice(ways))
 
     def touched(self, plan: Plan) -> tuple[str, ...]:
@@ -81,7 +83,7 @@ class StaleWinner(NodeFault):
             restore_quorum(lab)
 
 
-def _why_unsupported(way: Way, plan: Plan) -> str | None:
+def _why_unsupported(way: SequenceName, plan: Plan) -> str | None:
     """Return why a lab does not support a failure sequence, or None."""
     if way == "quorum_device":
         is_possible = plan.options.qdevice and len(plan.names) == 2
@@ -185,7 +187,7 @@ class _FailureSequences:
         Writing that file ensures that the tree changes even in a lab without clients.
         """
         self.lab.wait(nodes, busy=True)
-        time.sleep(WORK_S)
+        time.sleep(CLIENT_WRITES_S)
         self.lab.run(nodes[-1], "sh", "-c", "date >/etc/pve/synced && sync /etc/pve/synced")
 
     def _overtake_tree_version(self, nodes: Sequence[str]) -> None:

@@ -21,7 +21,10 @@ from pmxcfs_lab.plan import Plan
 from pmxcfs_lab.switch import TimetableEntry, frame_at
 
 FRAMES_LATER_MAX = 15
-"""The largest random frame offset within a tick. An idle cluster sends about one frame a tick."""
+"""The largest random offset of a scheduled fault, in Ethernet frames, within a 10 ms clock tick.
+
+An idle cluster sends about one frame per tick.
+"""
 
 EVENT_POLL_S = 0.02
 
@@ -44,7 +47,7 @@ def draw_moment(chance: Random, virtual_s: float) -> int:
     return frame_at(virtual_s, chance.randint(0, FRAMES_LATER_MAX))
 
 
-def is_done_by_the_switch(fault: Fault) -> bool:
+def is_applied_by_switch(fault: Fault) -> bool:
     """Return whether this is a network fault, which the lab's switch applies by itself."""
     return isinstance(fault, LinkFault)
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.images import own_package
 from pmxcfs_lab.node import host
-from pmxcfs_lab.provider import SYSTEM_PATH, Say
+from pmxcfs_lab.provider import SYSTEM_PATH, ProgressCallback
 
 RELEASES = ("bookworm", "trixie")
 
@@ -24,11 +24,11 @@ PACKAGES = (
     *("systemd", "systemd-sysv", "dbus", "openssh-server", "iproute2", "procps"),
     *("corosync", "corosync-qdevice", "corosync-qnetd"),
     *("python3", "python3-apt", "sudo"),  # for Ansible
-    *("libfaketime", "fuse3"),  # for wrong clocks and failing disks
+    *("libfaketime", "fuse3"),  # for clock skew and disk faults
 )
 
 INSTALL_MODE = "/proxmox_install_mode"
-"""While this file exists, the packages of Proxmox VE know that they are installed in a chroot."""
+"""A marker file that tells Proxmox VE's packages that they are being installed in a chroot."""
 
 FINISH = f"""
 rm -f /etc/corosync/corosync.conf {INSTALL_MODE}
@@ -36,9 +36,10 @@ rm -f /etc/corosync/corosync.conf {INSTALL_MODE}
 systemctl disable corosync-qdevice corosync-qnetd
 systemctl mask apt-daily.timer apt-daily-upgrade.timer e2scrub_reap.service getty.target
 """
-"""The last build step. It disables the quorum device, which the lab starts itself, and more.
+"""The script that finishes an image: it removes leftovers, and disables unwanted systemd units.
 
-The masked units need the internet, a disk or a console, none of which a machine has.
+The lab starts the quorum device itself. The masked units need the internet, a disk or a console,
+none of which a machine has.
 """
 
 IN_NEW_NAMESPACES = (
@@ -50,7 +51,7 @@ IN_NEW_NAMESPACES = (
     "--kill-child",
     "--mount-proc",
 )
-"""Runs a build step in new namespaces, so that it cannot leave a mount or a process behind."""
+"""A command prefix that isolates a build step, so that it leaves no mount or process behind."""
 
 LOCAL_FILES = "/usr/share/mmdebstrap/hooks/file-mirror-automount"
 """The mmdebstrap hook that lets apt read `file:` sources and package files of the host."""
@@ -65,9 +66,9 @@ ERROR_LINES_MAX = 8
 class Recipe:
     """The specification of an image: its Debian release, and extra apt sources and packages."""
 
-    release: str | None = None  # default: the host's, or else the newest
-    sources: tuple[str, ...] = ()  # lines for sources.list, or files *.list and *.sources
-    packages: tuple[str, ...] = ()  # names for apt, or files *.deb
+    release: str | None = None  # default: the host's release, or else the newest supported one
+    sources: tuple[str, ...] = ()  # sources.list lines, or paths of .list and .sources files
+    packages: tuple[str, ...] = ()  # apt package names, or paths of .deb files
 
     def __post_init__(self) -> None:
         if self.release not in (None, *RELEASES):
@@ -84,7 +85,7 @@ class Recipe:
                 raise LabError(f'"{package}" is neither the name of a package nor a .deb file.')
 
 
-def build(folder: Path, recipe: Recipe, log: Path, say: Say) -> None:
+def build(folder: Path, recipe: Recipe, log: Path, say: ProgressCallback) -> None:
     """Build an image in a new folder.
 
     If none of the recipe's packages provides pmxcfs, the pmxcfs of the current Python environment
@@ -146,7 +147,7 @@ def _default_release() -> str:
     return RELEASES[-1]
 
 
-def _run(argv: Sequence[str], log: Path, say: Say) -> None:
+def _run(argv: Sequence[str], log: Path, say: ProgressCallback) -> None:
     """Run a build step and report its progress; LabError with apt's errors if it fails."""
     environment = {**os.environ, "PATH": SYSTEM_PATH, "LC_ALL": "C.UTF-8"}
     environment.pop("TMPDIR", None)  # the image has no such folder

@@ -26,7 +26,7 @@ UNITS = {
     "pmxcfs-watch@.service": "pmxcfs-watch@.service",
     "corosync.conf": "corosync.service.d/pmxcfs.conf",
 }
-"""File beside this module -> its path below systemd's folder."""
+"""Maps each unit file next to this module to its path below /usr/lib/systemd/system."""
 
 COMMANDS = {
     "pmxcfs": "pmxcfs.__main__",
@@ -116,7 +116,7 @@ def _files_of_dependencies(name: str, seen: set[str]) -> Iterator[tuple[Path, st
         seen.add(needed)
         try:
             files = metadata.files(needed) or ()
-        except metadata.PackageNotFoundError:  # it is for another platform, or optional in a lab
+        except metadata.PackageNotFoundError:  # for another platform, or optional in a lab
             continue
         for file in files:
             if ".." not in file.parts and Path(file.locate()).is_file():

@@ -16,18 +16,18 @@ from pathlib import Path
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.images import building
 from pmxcfs_lab.plan import absolute_image
-from pmxcfs_lab.provider import Say
+from pmxcfs_lab.provider import ProgressCallback
 from pmxcfs_lab.record import IS_ROOT, LAB_NAME, Layout, existing_labs, read_record
 
 ROOT = Path(os.environ.get("PMXCFS_LAB_IMAGES") or "/var/cache/pmxcfs-lab").absolute()
 
 DEBIAN = "debian"
-"""The image that is built when it is first used."""
+"""The name of the default image, which is built automatically on first use."""
 
 SUFFIX = ".image"
 
 
-def find(text: str, say: Say) -> str:
+def find(text: str, say: ProgressCallback) -> str:
     """Resolve an image name, or a colon-separated list of folders, to absolute folders.
 
     An image name takes precedence over a relative path, since many projects have a `debian/`
@@ -49,12 +49,12 @@ def find(text: str, say: Say) -> str:
 
 
 def names() -> list[str]:
-    """Return the names of all built images, in order."""
+    """Return the sorted names of all built images."""
     _require_root()
     return sorted(path.name for path in ROOT.glob("*") if path.is_symlink() and path.is_dir())
 
 
-def build(name: str, recipe: building.Recipe, say: Say) -> Path:
+def build(name: str, recipe: building.Recipe, say: ProgressCallback) -> Path:
     """Build an image and return its folder.
 
     An existing image with this name is replaced only if the build succeeds.
@@ -66,7 +66,7 @@ def build(name: str, recipe: building.Recipe, say: Say) -> Path:
         return _build(name, recipe, say)
 
 
-def remove(name: str, say: Say) -> None:
+def remove(name: str, say: ProgressCallback) -> None:
     """Remove an image.
 
     If a lab still runs on the image, the files remain. A later build or removal deletes them once
@@ -81,7 +81,7 @@ def remove(name: str, say: Say) -> None:
         raise LabError(f'There is no image "{name}".', "`pmxcfs-lab images` lists them.")
 
 
-def _build(name: str, recipe: building.Recipe, say: Say) -> Path:
+def _build(name: str, recipe: building.Recipe, say: ProgressCallback) -> Path:
     folder = ROOT / f"{name}.{secrets.token_hex(4)}{SUFFIX}"
     say(f'building the image "{name}", which takes a minute or two')
     building.build(folder, recipe, ROOT / f"{name}.log", say)
@@ -92,7 +92,7 @@ def _build(name: str, recipe: building.Recipe, say: Say) -> Path:
 
 
 @contextmanager
-def _locked(say: Say) -> Iterator[None]:
+def _locked(say: ProgressCallback) -> Iterator[None]:
     """Hold the image store's exclusive lock, and delete unused image folders afterwards."""
     _require_root()
     ROOT.mkdir(mode=0o700, parents=True, exist_ok=True)  # images have setuid programs

@@ -4,7 +4,7 @@
 in the background until it is unmounted. Its control socket is next to the agent's.
 """
 
-# ruff: noqa: D102  (libfuse says what each operation is)
+# ruff: noqa: D102  (libfuse documents the operations)
 
 import errno
 import os
@@ -24,23 +24,23 @@ from pmxcfs_lab.node.agent import FOLDER as AGENT
 FOLDER = "/var/lib/pve-cluster"
 SOCKET = "disk.sock"
 
-MEMORY_SUFFIX = "-shm"
+SHM_SUFFIX = "-shm"
 """The suffix of SQLite's shared-memory file, which needs no disk and so gets no I/O errors."""
 
 SECTOR_SIZE = 512
 """The unit that a disk writes atomically."""
 
-GONE_PREFIX = ".lab-disk-gone-"
-"""Removed and replaced files are kept under such names until their directory is synced."""
+REMOVED_PREFIX = ".lab-disk-gone-"
+"""The name prefix under which removed and replaced files are kept until the next fsync."""
 
-VALID_S = 3600
+CACHE_TIMEOUT_S = 3600
 """How long the kernel may cache names and attributes: nothing else changes the folder."""
 
 MOUNT = f"""\
 grep -q '^lab-disk {FOLDER} ' /proc/mounts ||
     FUSE_LIBRARY_NAME=fuse3 exec "$1" -m pmxcfs_lab.node.disk_layer
 """
-"""Mounts the layer unless it is mounted; its argument is the Python interpreter."""
+"""A script that mounts the simulated disk if needed. Its argument is the Python interpreter."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ class Failures:
 
 
 @dataclass(slots=True)
-class Unsynced:
+class UnsyncedWrites:
     """The data needed to roll a file back to its last fsync in a simulated power failure.
 
     `size` is the file's size at that fsync. `sectors` maps the number of each sector written since
@@ -63,7 +63,7 @@ class Unsynced:
     size: int
     sectors: dict[int, bytes] = field(default_factory=dict)
 
-    def lose(self, path: Path, chance: Random, keep: float) -> None:
+    def roll_back(self, path: Path, chance: Random, keep: float) -> None:
         """Roll back the file's unsynced sectors. Each survives with probability `keep`."""
         size = path.stat().st_size
         kept = [sector for sector in sorted(self.sectors) if chance.random() < keep]
@@ -80,7 +80,7 @@ class Unsynced:
                     file.write(old[: left - start])
 
 
-class Layer:
+class DiskLayer:
     """The FUSE operations, which pass through to a backing folder and inject disk failures.
 
     Writes reach the backing folder at once, and the overwritten content is saved until the next
@@ -89,13 +89,13 @@ class Layer:
     rolled back.
     """
 
-    use_ns = True  # times are whole nanoseconds
+    use_ns = True  # tells mfusepy that timestamps are integer nanoseconds
 
     def __init__(self, root: Path) -> None:
         self._root = root
         self.failures = Failures()
-        self._is_dead = False
-        self._unsynced: dict[int, Unsynced] = {}  # by inode number
+        self._is_powered_off = False
+        self._unsynced: dict[int, UnsyncedWrites] = {}  # by inode number
         self._changes: list[Callable[[], object]] = []  # undo functions for directory changes
 
     def cut_power(self, seed: int, keep: float) -> None:
@@ -103,11 +103,11 @@ class Layer:
 
         `keep` is the fraction of unsynced data that survives.
         """
-        self._is_dead = True
+        self._is_powered_off = True
         chance = Random(seed)
         for path in sorted(path for path in self._root.rglob("*") if path.is_file()):
             if unsynced := self._unsynced.get(path.stat().st_ino):
-                unsynced.lose(path, chance, keep)
+                unsynced.roll_back(path, chance, keep)
         kept = chance.randint(0, len(self._changes)) if keep > 0 else 0
         for undo in reversed(self._changes[kept:]):
             with suppress(FileNotFoundError):
@@ -120,24 +120,24 @@ class Layer:
         threading.Thread(target=answer, args=(self, listener), daemon=True).start()
 
     def getattr(self, path: str, fh: int | None = None) -> dict[str, int]:
-        found = self._root.stat() if path == "/" else self._at(path).lstat()
+        found = self._root.stat() if path == "/" else self._backing_path(path).lstat()
         names = ("st_mode", "st_nlink", "st_uid", "st_gid", "st_size", "st_blocks")
         times = ("st_atime", "st_mtime", "st_ctime")
         shown = {name: getattr(found, name) for name in names}
         return shown | {name: getattr(found, f"{name}_ns") for name in times}
 
     def chmod(self, path: str, mode: int) -> None:
-        self._at(path).chmod(stat.S_IMODE(mode))
+        self._backing_path(path).chmod(stat.S_IMODE(mode))
 
     def chown(self, path: str, uid: int, gid: int) -> None:
-        os.chown(self._at(path), uid, gid)
+        os.chown(self._backing_path(path), uid, gid)
 
     def utimens(self, path: str, times: tuple[int, int]) -> None:
-        os.utime(self._at(path), ns=times)
+        os.utime(self._backing_path(path), ns=times)
 
     def readdir(self, path: str, fh: int) -> list[str]:
-        names = sorted(entry.name for entry in self._at(path).iterdir())
-        return [".", "..", *(name for name in names if not name.startswith(GONE_PREFIX))]
+        names = sorted(entry.name for entry in self._backing_path(path).iterdir())
+        return [".", "..", *(name for name in names if not name.startswith(REMOVED_PREFIX))]
 
     def statfs(self, path: str) -> dict[str, int]:
         found = os.statvfs(self._root)
@@ -146,20 +146,20 @@ class Layer:
 
     def mkdir(self, path: str, mode: int) -> None:
         self._apply_failures("create", path, grows=True)
-        self._at(path).mkdir(mode)
-        self._changes.append(self._at(path).rmdir)
+        self._backing_path(path).mkdir(mode)
+        self._changes.append(self._backing_path(path).rmdir)
 
     def rmdir(self, path: str) -> None:
-        self._at(path).rmdir()  # never rolled back
+        self._backing_path(path).rmdir()  # never rolled back
 
     def create(self, path: str, mode: int) -> int:
         self._apply_failures("create", path, grows=True)
-        descriptor = os.open(self._at(path), os.O_CREAT | os.O_EXCL | os.O_RDWR, mode)
-        self._changes.append(self._at(path).unlink)
+        descriptor = os.open(self._backing_path(path), os.O_CREAT | os.O_EXCL | os.O_RDWR, mode)
+        self._changes.append(self._backing_path(path).unlink)
         return descriptor
 
     def open(self, path: str, flags: int) -> int:
-        return os.open(self._at(path), os.O_RDWR)
+        return os.open(self._backing_path(path), os.O_RDWR)
 
     def release(self, path: str, fh: int) -> None:
         os.close(fh)
@@ -174,47 +174,47 @@ class Layer:
         return os.pwrite(fh, data, offset)
 
     def truncate(self, path: str, length: int, fh: int | None = None) -> None:
-        now = self._at(path).stat().st_size
+        now = self._backing_path(path).stat().st_size
         self._apply_failures("write", path, grows=length > now)
-        with self._at(path).open("r+b", buffering=0) as file:
+        with self._backing_path(path).open("r+b", buffering=0) as file:
             self._save_old_sectors(file.fileno(), min(length, now), max(0, now - length))
             file.truncate(length)
 
     def fsync(self, path: str, datasync: int, fh: int) -> None:
         self._apply_failures("fsync", path)
-        self._unsynced.pop(self._at(path).stat().st_ino, None)
+        self._unsynced.pop(self._backing_path(path).stat().st_ino, None)
         self._commit_directory_changes()
 
     fsyncdir = fsync
 
     def unlink(self, path: str) -> None:
-        place = self._at(path)
-        gone = self._hide(place)
-        self._changes.append(lambda: gone.rename(place))
+        place = self._backing_path(path)
+        removed = self._hide(place)
+        self._changes.append(lambda: removed.rename(place))
 
     def rename(self, old: str, new: str) -> None:
-        source, target = self._at(old), self._at(new)
-        gone = self._hide(target) if target.exists() else None
+        source, target = self._backing_path(old), self._backing_path(new)
+        removed = self._hide(target) if target.exists() else None
         source.rename(target)
 
         def undo() -> None:
             target.rename(source)
-            if gone is not None:
-                gone.rename(target)
+            if removed is not None:
+                removed.rename(target)
 
         self._changes.append(undo)
 
-    def _at(self, path: str) -> Path:
-        if self._is_dead:
+    def _backing_path(self, path: str) -> Path:
+        if self._is_powered_off:
             raise OSError(errno.EIO, "simulated power failure")
         return self._root / path.lstrip("/")
 
     def _apply_failures(self, call: str, path: str, *, grows: bool = False) -> None:
         """Apply the current failure settings to a call: delay it, or raise EIO or ENOSPC."""
-        if path.endswith(MEMORY_SUFFIX):
+        if path.endswith(SHM_SUFFIX):
             return
         time.sleep(self.failures.delay_ms / 1000)
-        if self._is_dead or call in self.failures.failing:
+        if self._is_powered_off or call in self.failures.failing:
             raise OSError(errno.EIO, "simulated disk error")
         if self.failures.full and grows:
             raise OSError(errno.ENOSPC, "the disk is full")
@@ -222,7 +222,7 @@ class Layer:
     def _save_old_sectors(self, descriptor: int, offset: int, length: int) -> None:
         """Save the synced content of the sectors that are about to be overwritten."""
         found = os.fstat(descriptor)
-        on_disk = self._unsynced.setdefault(found.st_ino, Unsynced(found.st_size)).sectors
+        on_disk = self._unsynced.setdefault(found.st_ino, UnsyncedWrites(found.st_size)).sectors
         behind = -(-(offset + length) // SECTOR_SIZE) if length else 0
         for sector in range(offset // SECTOR_SIZE, behind):
             if sector not in on_disk:
@@ -234,15 +234,15 @@ class Layer:
 
         Removed and replaced files were kept under hidden names for a rollback, and are now deleted.
         """
-        for gone in self._root.glob(f"{GONE_PREFIX}*"):
-            gone.unlink()
+        for removed in self._root.glob(f"{REMOVED_PREFIX}*"):
+            removed.unlink()
         self._changes.clear()
 
     def _hide(self, path: Path) -> Path:
-        return path.rename(self._root / f"{GONE_PREFIX}{path.stat().st_ino}")
+        return path.rename(self._root / f"{REMOVED_PREFIX}{path.stat().st_ino}")
 
 
-def answer(layer: Layer, listener: socket.socket) -> None:
+def answer(layer: DiskLayer, listener: socket.socket) -> None:
     """Answer control requests forever: cut the power, or change the failure settings."""
 
     def perform() -> None:
@@ -264,9 +264,9 @@ def main() -> None:
 
     os.umask(0)
     behind = os.open(FOLDER, os.O_RDONLY | os.O_DIRECTORY)
-    layer = Layer(Path(f"/proc/self/fd/{behind}"))  # the folder itself, which the mount covers
+    layer = DiskLayer(Path(f"/proc/self/fd/{behind}"))  # the backing folder, below the mount
     options = {"fsname": "lab-disk", "allow_other": True, "kernel_cache": True}
-    timeouts = {"attr_timeout": VALID_S, "entry_timeout": VALID_S}
+    timeouts = {"attr_timeout": CACHE_TIMEOUT_S, "entry_timeout": CACHE_TIMEOUT_S}
     FUSE(layer, FOLDER, nothreads=True, **options, **timeouts)
 
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 DROPPED = ("sys_time", "wake_alarm", "sys_module", "sys_rawio", "sys_pacct", "syslog", "mac_admin")
-"""Capabilities that nodes lose, so that chrony, watchdog-mux and others cannot alter the host."""
+"""Linux capabilities dropped on nodes, so that chrony or watchdog-mux cannot alter the host."""
 
 SYSTEM_FOLDERS = frozenset(
     Path("/", name)
@@ -47,7 +47,7 @@ def key_folders() -> list[Path]:
     folders = []
     for home in sorted({Path("/root"), *(home for home in homes if home.is_relative_to("/home"))}):
         folder = home / ".ssh"
-        with suppress(OSError):  # then a node cannot write there either
+        with suppress(OSError):  # if we cannot create the folder, neither can a node
             if not folder.exists():
                 folder.mkdir(mode=0o700)
                 os.chown(folder, home.stat().st_uid, home.stat().st_gid)

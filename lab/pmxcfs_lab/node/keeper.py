@@ -16,7 +16,7 @@ from pmxcfs_lab import processes
 SUFFIX = ".keeper"
 
 
-def records(folder: Path, node: str) -> list[Path]:
+def pid_files(folder: Path, node: str) -> list[Path]:
     """Return the PID files of a node's keeper (supervisor) processes.
 
     During a reboot, both the old and the new keeper have a PID file.
@@ -31,14 +31,14 @@ def main() -> None:
     """
     lab, node, folder, *argv = sys.argv[1:]
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # `nohup` would hide how the machine ended
-    record = processes.record_self(Path(folder, f"{node}.{os.getpid()}{SUFFIX}"))
+    pid_file_fd = processes.write_own_pid_file(Path(folder, f"{node}.{os.getpid()}{SUFFIX}"))
     machine = subprocess.Popen(argv, close_fds=False, start_new_session=True)
-    # Only the machine may hold its own PID file (standard input) and its ports.
+    # Close our copies of the machine's PID file (standard input) and its listening sockets.
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    os.closerange(3, record)
-    os.closerange(record + 1, os.sysconf("SC_OPEN_MAX"))
+    os.closerange(3, pid_file_fd)
+    os.closerange(pid_file_fd + 1, os.sysconf("SC_OPEN_MAX"))
     if machine.wait() == -signal.SIGHUP:
-        os.set_inheritable(record, True)
+        os.set_inheritable(pid_file_fd, True)
         words = ["--lab", lab, "--provider", "namespaces", "boot", node]
         os.execv(sys.executable, [sys.executable, "-m", "pmxcfs_lab", *words])
 

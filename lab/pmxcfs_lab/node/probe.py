@@ -24,7 +24,10 @@ MOUNT = Path("/etc/pve")
 ANSWER_WITHIN_S = 3.0 * PATIENCE
 
 MOUNT_WITHIN_S = {False: 6.0 * PATIENCE, True: 50.0 * PATIENCE}
-"""The timeout for the mount, by `with_tree`. It is below the lab's, so that a hang is reported."""
+"""The timeout for reading /etc/pve, keyed by whether all files are read.
+
+It is shorter than the lab's timeout for the probe request, so that a hanging mount is reported.
+"""
 
 NOT_REPLICATED = frozenset(
     {
@@ -32,15 +35,15 @@ NOT_REPLICATED = frozenset(
         *("local", "qemu-server", "lxc", "openvz"),
     }
 )
-"""Names in the mount's root that are not entries of the tree."""
+"""The virtual files and symlinks in /etc/pve, which are not part of the replicated tree."""
 
 
-def look(*, with_tree: bool) -> dict[str, object]:
+def inspect_node(*, with_tree: bool) -> dict[str, object]:
     """Probe this node, and return the result as a JSON value.
 
     Keys:
-        corosync: whether it answers.
-        daemon: the line of the status socket, or None.
+        corosync: whether corosync responds.
+        daemon: the JSON object from the daemon's status socket, or None.
         mount: {"quorate": bool, "members": {name: {"online": 0 or 1, ...}}}; None if not mounted.
         tree: {path: entry} as in `tree_entries`; None if not mounted, or without with_tree.
         hangs: whether the mount timed out. A thread then remains blocked until the process exits.
@@ -63,9 +66,9 @@ def look(*, with_tree: bool) -> dict[str, object]:
 
 def corosync_answers() -> bool:
     """Return whether corosync responds to corosync-quorumtool, whether or not it has quorum."""
-    look = ["corosync-quorumtool", "-s", "-i"]
+    command = ["corosync-quorumtool", "-s", "-i"]
     try:
-        done = subprocess.run(look, capture_output=True, timeout=ANSWER_WITHIN_S)
+        done = subprocess.run(command, capture_output=True, timeout=ANSWER_WITHIN_S)
     except (OSError, subprocess.TimeoutExpired):
         return False
     return done.returncode in (0, 2)

@@ -46,7 +46,7 @@ def _status(lab: Lab) -> str:
         f"{row.name}: corosync {row.corosync}, pmxcfs {row.pmxcfs}, {quorum[row.quorate]}, "
         + (f"sync {row.sync}, " if row.sync else "")  # the C daemon reports none
         + f"members: {' '.join(row.members) or 'none'}"
-        for row in lab.glances()
+        for row in lab.quick_statuses()
     ]
     if len(groups := lab.groups()) > 1:
         lines.append(f"The network is partitioned: {' | '.join(map(', '.join, groups))}")

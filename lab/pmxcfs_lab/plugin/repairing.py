@@ -16,12 +16,12 @@ from pmxcfs_lab.provider import SETTLED_WITHIN_S, on_all
 RESTORED_WITHIN_S = 20.0 * PATIENCE
 """The timeout for restoring a cluster. Beyond it, creating a new one is faster."""
 
-SHOW_HOST = f"""
+SHOW_NODE_STATE = f"""
 cat {CONF} {KEY} /etc/hosts
 find /etc/systemd/system -name corosync.service -o -name pve-cluster.service | sort
 ls /var/lib/pve-cluster | grep -F .lost-
 """
-"""Prints the node's configuration, which services start at boot, and the names of kept trees."""
+"""A script that prints a node's configuration, enabled services and config.db.lost-* files."""
 
 REMOVE = "cd /etc/pve && test -e .version && xargs -0 rm -rf --"
 
@@ -35,7 +35,7 @@ class Snapshot:
     """
 
     plan: Plan
-    hosts: Mapping[str, bytes]  # the output of SHOW_HOST, by node
+    hosts: Mapping[str, bytes]  # the output of SHOW_NODE_STATE, by node
     files: Mapping[str, Mapping[str, object]]  # the digest of each path in /etc/pve, by node
 
 
@@ -45,7 +45,7 @@ def snapshot_of(lab: Lab) -> Snapshot:
         node: {path: entry.get("sha256") for path, entry in tree.items()}
         for node, tree in lab.trees().items()
     }
-    return Snapshot(lab.plan, _hosts(lab), files)
+    return Snapshot(lab.plan, _node_states(lab), files)
 
 
 def repair(lab: Lab, within_s: float = SETTLED_WITHIN_S) -> None:
@@ -64,27 +64,27 @@ def repair(lab: Lab, within_s: float = SETTLED_WITHIN_S) -> None:
     lab.wait(within_s=within_s, give_up_on_exit=True)
 
 
-def restore(lab: Lab, when_new: Snapshot) -> None:
+def restore(lab: Lab, initial_state: Snapshot) -> None:
     """Repair a cluster, and delete the files that a test added to /etc/pve.
 
-    Raises LabError if the cluster then still differs from the snapshot `when_new`.
+    Raises LabError if the cluster then still differs from the snapshot `initial_state`.
     """
-    if lab.plan != when_new.plan:
+    if lab.plan != initial_state.plan:
         raise LabError("A test has added nodes to the cluster or removed nodes from it.")
     repair(lab, RESTORED_WITHIN_S)
-    if _hosts(lab) != when_new.hosts:
+    if _node_states(lab) != initial_state.hosts:
         raise LabError(
             "A node's configuration has changed, or a node has saved a discarded tree "
             "(config.db.lost-DATE)."
         )
-    for node, files in when_new.files.items():
+    for node, files in initial_state.files.items():
         if added := lab.trees([node])[node].keys() - files.keys():
             topmost = [path for path in added if path.rpartition("/")[0] not in added]
             lab.run(node, "sh", "-c", REMOVE, stdin=b"\0".join(map(os.fsencode, topmost)))
             lab.wait(within_s=RESTORED_WITHIN_S)
-    if snapshot_of(lab) != when_new:
+    if snapshot_of(lab) != initial_state:
         raise LabError("The cluster's initial files in /etc/pve were changed.")
 
 
-def _hosts(lab: Lab) -> dict[str, bytes]:
-    return on_all(lab.plan.names, lambda name: lab.exec(name, "sh", "-c", SHOW_HOST).stdout)
+def _node_states(lab: Lab) -> dict[str, bytes]:
+    return on_all(lab.plan.names, lambda name: lab.exec(name, "sh", "-c", SHOW_NODE_STATE).stdout)

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.lab import Lab
-from pmxcfs_lab.provider import Say
+from pmxcfs_lab.provider import ProgressCallback
 from pmxcfs_lab.providers.docker import DockerLab
 from pmxcfs_lab.providers.namespaces import NamespacesLab
 from pmxcfs_lab.providers.vagrant import VagrantLab
@@ -16,7 +16,7 @@ PROVIDERS: Mapping[str, type[Lab]] = {
 DEFAULT = NamespacesLab.provider
 
 
-def open_lab(name: str, say: Say, provider: str | None = None) -> Lab:
+def open_lab(name: str, say: ProgressCallback, provider: str | None = None) -> Lab:
     """Return a `Lab` object for this name, whether the lab exists or not.
 
     `say` receives progress messages. `provider` defaults to the one that created the lab, or to

@@ -21,21 +21,21 @@ from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.plan import NodePlan, Options, Plan
 from pmxcfs_lab.processes import run_within
-from pmxcfs_lab.provider import BINDS, MOUNTS, Capability, Say
+from pmxcfs_lab.provider import BINDS, MOUNTS, Capability, ProgressCallback
 from pmxcfs_lab.record import Layout
 
 if TYPE_CHECKING:
     from docker import DockerClient
 
 FOLDER = Path(pmxcfs_lab.__file__).parent.parent
-"""Where docker-compose.yml and build-image.sh are: the lab's folder in the repository."""
+"""The repository's lab/ folder, which contains docker-compose.yml and build-image.sh."""
 
 
 PRIVILEGED = "PMXCFS_LAB_PRIVILEGED"
-"""Environment variable; if set, docker-compose.privileged.yml is used too."""
+"""The environment variable that enables docker-compose.privileged.yml."""
 
 INSTALL = "`make engine` installs and starts Docker (Debian: docker.io, docker-compose)."
-FROM_A_CHECKOUT = "install from a checkout with `pip install -e '.[lab]'` to use this provider"
+CHECKOUT_ADVICE = "install from a checkout with `pip install -e '.[lab]'` to use this provider"
 READY_WITHIN_S = 30.0
 ANSWER_WITHIN_S = 10.0
 WORK_WITHIN_S = 60.0
@@ -57,7 +57,7 @@ def engine() -> Iterator["DockerClient"]:
     from docker.errors import DockerException
 
     try:
-        found = docker.from_env(timeout=ANSWER_WITHIN_S)  # this queries its version
+        found = docker.from_env(timeout=ANSWER_WITHIN_S)  # this queries the engine's version
         found.api.timeout = WORK_WITHIN_S
         yield found
     except (DockerException, requests.RequestException) as error:
@@ -73,7 +73,7 @@ class DockerLab(Lab):
     provider = "docker"
     capabilities = frozenset({Capability.SHARED_FOLDERS})
 
-    def __init__(self, layout: Layout, say: Say = lambda _: None) -> None:
+    def __init__(self, layout: Layout, say: ProgressCallback = lambda _: None) -> None:
         super().__init__(layout, say)
         self._project = f"pmxcfs-lab-{layout.lab}"
         # 10.97.0 is reserved for using compose without the lab.
@@ -83,7 +83,7 @@ class DockerLab(Lab):
         if os.geteuid() != 0:
             yield "root", "run this with sudo"
         if not (FOLDER / "docker-compose.yml").is_file():
-            yield "lab/docker-compose.yml", FROM_A_CHECKOUT
+            yield "lab/docker-compose.yml", CHECKOUT_ADVICE
         if not Path("/dev/fuse").is_char_device():
             yield "FUSE", "run `modprobe fuse`"
         try:
@@ -123,15 +123,15 @@ class DockerLab(Lab):
 
     def remove_nodes(self) -> None:
         with engine() as found:
-            for container in found.containers.list(all=True, filters=self._ours):
+            for container in found.containers.list(all=True, filters=self._project_filter):
                 container.remove(force=True, v=True)
-            for network in found.networks.list(filters=self._ours):
+            for network in found.networks.list(filters=self._project_filter):
                 network.remove()
         shutil.rmtree(self._layout.run, ignore_errors=True)
 
     def running(self) -> tuple[str, ...]:
         with engine() as found:
-            containers = found.containers.list(filters=self._ours)
+            containers = found.containers.list(filters=self._project_filter)
         return tuple(sorted(one.labels["com.docker.compose.service"] for one in containers))
 
     def enter_argv(self, node: str, argv: Sequence[str]) -> list[str]:
@@ -139,7 +139,7 @@ class DockerLab(Lab):
         return ["docker", "exec", "--interactive", *terminal, self._name(node), *argv]
 
     @property
-    def _ours(self) -> Mapping[str, str]:
+    def _project_filter(self) -> Mapping[str, str]:
         return {"label": f"com.docker.compose.project={self._project}"}
 
     def _name(self, node: str) -> str:
@@ -147,7 +147,7 @@ class DockerLab(Lab):
 
     def _service(self, plan: Plan, node: NodePlan) -> dict[str, object]:
         """Return the settings that override a node's service definition in docker-compose.yml."""
-        state = self._make_folders(node.name)
+        state = self._make_state_folder(node.name)
         shared = {path for path in os.environ.get(MOUNTS, "").split(":") if path}
         if node.binary is not None:
             shared.add(str(Path(node.binary).parent))

@@ -13,13 +13,13 @@ from pmxcfs_lab import machines
 from pmxcfs_lab.corosync_conf import hosts
 from pmxcfs_lab.node import boot, host
 from pmxcfs_lab.plan import Options, Plan
-from pmxcfs_lab.provider import BINDS, Say
+from pmxcfs_lab.provider import BINDS, ProgressCallback
 from pmxcfs_lab.record import STATE_ROOT, Layout
 
 
 def missing(image: str, options: Options) -> Iterator[tuple[str, str]]:
     """Yield what the image or the host lacks to boot a machine; see `Nodes.missing`."""
-    if _cgroups() is None:
+    if _cgroup_root() is None:
         yield "cgroup2", "mount the cgroup2 file system on /sys/fs/cgroup"
     state = STATE_ROOT if STATE_ROOT.exists() else STATE_ROOT.parent
     if subprocess.check_output(["stat", "--file-system", "--format=%T", state]) == b"overlayfs\n":
@@ -50,7 +50,7 @@ def missing(image: str, options: Options) -> Iterator[tuple[str, str]]:
 
 def prepare(
     layout: Layout, plan: Plan, node: str, shared: Sequence[str], listeners: dict[str, int]
-) -> boot.Boot:
+) -> boot.BootParameters:
     """Prepare the next boot of a machine, and return its boot parameters."""
     machines.make_secrets(layout.secrets)
     remove_cgroup(layout, node)  # a cgroup with systemd's controllers cannot be entered
@@ -66,12 +66,12 @@ def prepare(
             keys.mkdir(mode=0o700, exist_ok=True)
             binds[str(keys)] = str(folder)
     binds |= {each.binary: each.binary for each in plan.nodes if each.binary}
-    return boot.Boot(
+    return boot.BootParameters(
         image=str(plan.options.image),
         state=str(state),
         cgroup=str(_cgroup(layout, node)),
         secrets=str(layout.secrets) if is_new else None,
-        files=_first_files(plan, node) if is_new else {},
+        files=_first_boot_files(plan, node) if is_new else {},
         binds=binds,
         listeners=listeners,
         addresses={f"eth{link}": plan.address(node, link) for link in range(plan.options.links)},
@@ -79,7 +79,7 @@ def prepare(
     )
 
 
-def listen(layout: Layout, node: str, stack: ExitStack, say: Say) -> dict[str, int]:
+def listen(layout: Layout, node: str, stack: ExitStack, say: ProgressCallback) -> dict[str, int]:
     """Open listening sockets on the host for a machine's forwarded ssh and API ports.
 
     Returns the sockets' descriptors, keyed by the port number on the machine.
@@ -112,7 +112,7 @@ def remove_cgroup(layout: Layout, node: str) -> None:
             Path(folder).rmdir()
 
 
-def _first_files(plan: Plan, node: str) -> dict[str, str]:
+def _first_boot_files(plan: Plan, node: str) -> dict[str, str]:
     files = {
         "/etc/hostname": f"{node}\n",
         "/etc/hosts": hosts(plan),
@@ -125,10 +125,10 @@ def _first_files(plan: Plan, node: str) -> dict[str, str]:
 
 
 def _cgroup(layout: Layout, node: str) -> Path:
-    return Path(_cgroups() or "/nonexistent", f"pmxcfs-lab.{layout.lab}.{node}")
+    return Path(_cgroup_root() or "/nonexistent", f"pmxcfs-lab.{layout.lab}.{node}")
 
 
-def _cgroups() -> str | None:
+def _cgroup_root() -> str | None:
     """Return where cgroup2 is mounted."""
     mounts = (line.split() for line in Path("/proc/mounts").read_text().splitlines())
     return next((fields[1] for fields in mounts if fields[2] == "cgroup2"), None)

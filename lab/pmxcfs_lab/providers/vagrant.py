@@ -29,19 +29,19 @@ from pmxcfs_lab.provider import (
     SETTLED_WITHIN_S,
     SYSTEM_PATH,
     Completed,
-    Say,
+    ProgressCallback,
     on_all,
 )
-from pmxcfs_lab.providers.docker import FOLDER, FROM_A_CHECKOUT
+from pmxcfs_lab.providers.docker import CHECKOUT_ADVICE, FOLDER
 from pmxcfs_lab.record import Layout, claim, existing_labs, read_record
 
 LAST_LINES = 5
 
 TOOLS = {"vagrant": "vagrant", "ssh": "openssh-client", "rsync": "rsync"}
-"""Program -> Debian's package."""
+"""Maps each required program to the Debian package that provides it."""
 
 HYPERVISORS = ("VBoxManage", "libvirtd", "virtqemud")
-"""Programs of VirtualBox and libvirt, of which one is needed."""
+"""Programs that indicate VirtualBox or libvirt. At least one of them must be installed."""
 
 PACKAGES = "/srv/pmxcfs/lab"
 """The folder on the VMs in which lab/Vagrantfile puts this project's Python packages."""
@@ -60,7 +60,7 @@ SHOW_LOG = {
     "corosync output": ("journalctl", "--quiet", "--unit=corosync"),
     "init": ("journalctl", "--quiet", "--unit=pmxcfs-lab-node"),
 }
-"""Key of LOGS -> the command that prints it."""
+"""Maps each log's name to the command that prints the log on a VM."""
 
 PUT = 'mkdir -p "$(dirname "$1")" && cat >"$1" && chmod 755 "$1"'
 START_AGENT = """
@@ -80,7 +80,7 @@ connection.sendall(sys.stdin.buffer.read())
 while part := connection.recv(65536):
     sys.stdout.buffer.write(part)
 """
-"""Relays a request to a socket on a VM. It avoids imports, which take seconds under emulation."""
+"""A script that relays a request to a socket on a VM. It avoids imports, which are slow there."""
 
 SSH_SHARING = """
 Host *
@@ -90,7 +90,7 @@ Host *
   BatchMode yes
   LogLevel ERROR
 """
-"""Connection sharing, prepended to vagrant's ssh-config: a new connection takes seconds."""
+"""Settings prepended to vagrant's ssh-config to reuse connections, as a new one takes seconds."""
 
 SSH_TIMEOUTS = (
     f"-oConnectTimeout={ceil(10 * PATIENCE)}",
@@ -102,7 +102,7 @@ SSH_TIMEOUTS = (
 SSH_FAILED = 255
 """The exit status of ssh if it could not run the command."""
 
-AS_IN_A_SHELL = '"$@"; exit $?'
+EXIT_STATUS_WRAPPER = '"$@"; exit $?'
 """A wrapper that exits with 128 + N after signal N, which ssh and sudo would otherwise hide."""
 
 
@@ -114,10 +114,10 @@ class VagrantLab(Lab):
     python = "/usr/lib/pmxcfs/bin/python"
     path = SYSTEM_PATH
 
-    def __init__(self, layout: Layout, say: Say = lambda _: None) -> None:
+    def __init__(self, layout: Layout, say: ProgressCallback = lambda _: None) -> None:
         super().__init__(layout, say)
-        self._known = layout.state / "vagrant"
-        self._config = self._known / "ssh-config"
+        self._dotfile_folder = layout.state / "vagrant"
+        self._config = self._dotfile_folder / "ssh-config"
         record = read_record(layout.record)
         self.network = record.plan.network if record else NETWORKS[0]
 
@@ -137,7 +137,7 @@ class VagrantLab(Lab):
         if os.geteuid() != 0:
             yield "root", "run this with sudo"
         if not (FOLDER / "Vagrantfile").is_file():
-            yield "lab/Vagrantfile", FROM_A_CHECKOUT
+            yield "lab/Vagrantfile", CHECKOUT_ADVICE
         for program, package in TOOLS.items():
             if shutil.which(program) is None:
                 yield program, f"run `apt-get install {package}`"
@@ -147,7 +147,7 @@ class VagrantLab(Lab):
 
     def make_nodes(self, plan: Plan, guard_fd: int) -> None:
         self._layout.run.mkdir(mode=0o755, parents=True, exist_ok=True)
-        self._known.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._dotfile_folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._say(f"vagrant is starting {', '.join(plan.names)} (new machines take minutes)")
         vagrant = ["vagrant", "up", "--no-color", *plan.names]
         done = subprocess.run(
@@ -162,9 +162,9 @@ class VagrantLab(Lab):
         on_all(plan.names, lambda name: self._start_agent(plan, plan.node(name)))
 
     def remove_nodes(self) -> None:
-        if any(self._known.glob("machines/*/*/id")):
+        if any(self._dotfile_folder.glob("machines/*/*/id")):
             self._vagrant("destroy", "--force")
-        shutil.rmtree(self._known, ignore_errors=True)
+        shutil.rmtree(self._dotfile_folder, ignore_errors=True)
         shutil.rmtree(self._layout.run, ignore_errors=True)
 
     def running(self) -> tuple[str, ...]:
@@ -176,11 +176,12 @@ class VagrantLab(Lab):
         self, node: str, *argv: str, stdin: bytes = b"", timeout_s: float = EXEC_WITHIN_S
     ) -> Completed:
         done = super().exec(node, *argv, stdin=stdin, timeout_s=timeout_s)
-        # The command may have that status too, and a shared connection breaks without a message.
+        # Status 255 may be the command's own, and a shared ssh connection breaks silently, so check
+        # whether the node is still reachable.
         if done.exit_status == SSH_FAILED:
             check = super().exec(node, "true")
             if check.exit_status != 0:
-                said = _last(check.stderr)
+                said = _last_line(check.stderr)
                 raise LabError(f"{node} cannot be reached: {said}", "Boot it with `pmxcfs-lab up`.")
         return done
 
@@ -193,7 +194,7 @@ class VagrantLab(Lab):
             raise LabError(f"{node} is not running.", "Start it with `pmxcfs-lab up`.")
         terminal = "-t" if sys.stdout.isatty() else "-T"
         environment = [f"PATH={self.path}", f"PYTHONPATH={PACKAGES}"]
-        command = ["sudo", "--", "env", *environment, "sh", "-c", AS_IN_A_SHELL, "sh", *argv]
+        command = ["sudo", "--", "env", *environment, "sh", "-c", EXIT_STATUS_WRAPPER, "sh", *argv]
         return ["ssh", "-F", str(self._config), *SSH_TIMEOUTS, terminal, node, shlex.join(command)]
 
     def _send(self, node: str, socket: str, request: dict[str, Any], within_s: float) -> Any:  # noqa: ANN401
@@ -201,7 +202,7 @@ class VagrantLab(Lab):
         line = f"{json.dumps(request)}\n".encode()
         done = self.exec(node, self.python, "-ISc", RELAY, path, stdin=line, timeout_s=within_s)
         if done.exit_status != 0 or not done.stdout.endswith(b"\n"):
-            name, reason = request["verb"], _last(done.stderr)
+            name, reason = request["verb"], _last_line(done.stderr)
             raise LabError(f"{node} did not answer the request '{name}': {reason}.")
         answer = json.loads(done.stdout)
         if "error" in answer:
@@ -253,7 +254,7 @@ class VagrantLab(Lab):
             **os.environ,
             "VAGRANT_CHECKPOINT_DISABLE": "1",
             "VAGRANT_CWD": str(FOLDER),
-            "VAGRANT_DOTFILE_PATH": str(self._known),
+            "VAGRANT_DOTFILE_PATH": str(self._dotfile_folder),
             "NODES": str(len(record.plan.nodes) if record else self.nodes_max),
             "SUBNET": self.network,
             "CLUSTER": self._layout.lab,
@@ -300,5 +301,5 @@ def _attached_networks() -> Iterator[IPv4Network]:
             yield IPv4Network((ntohl(int(destination, 16)), int(mask, 16).bit_count()))
 
 
-def _last(text: bytes) -> str:
+def _last_line(text: bytes) -> str:
     return (text.decode(errors="replace").strip().splitlines() or ["no error output"])[-1]

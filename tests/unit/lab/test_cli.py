@@ -71,8 +71,8 @@ def test_the_table_fits_a_terminal_of_80_columns():
 
 
 def test_suggested_commands_can_be_pasted():
-    assert " ./lab.py --lab two kill 1 " in view.try_next("./lab.py", "two")
-    assert " sh kill 1 " in view.try_next("/bin/sh", "lab")
+    assert " ./lab.py --lab two kill 1 " in view.suggested_commands("./lab.py", "two")
+    assert " sh kill 1 " in view.suggested_commands("/bin/sh", "lab")
 
 
 def test_run_refuses_an_existing_lab(capsys, monkeypatch):

@@ -3,12 +3,12 @@
 import errno
 
 import pytest
-from pmxcfs_lab.node.disk_layer import Failures, Layer
+from pmxcfs_lab.node.disk_layer import DiskLayer, Failures
 
 
 @pytest.fixture
 def layer(tmp_path):
-    return Layer(tmp_path)
+    return DiskLayer(tmp_path)
 
 
 def make(layer, name, content):
@@ -41,7 +41,7 @@ def test_the_same_seed_tears_at_the_same_places(tmp_path):
     def run(name, seed):
         folder = tmp_path / name
         folder.mkdir()
-        layer = Layer(folder)
+        layer = DiskLayer(folder)
         layer.write("/file", b"b" * 30_000, 5000, make(layer, "/file", b"a" * 20_000))
         layer.cut_power(seed, 0.5)
         return (folder / "file").read_bytes()
@@ -91,7 +91,7 @@ def test_torn_power_cut_keeps_a_prefix_of_directory_changes(tmp_path):
     for seed in range(20):
         folder = tmp_path / str(seed)
         folder.mkdir()
-        layer = Layer(folder)
+        layer = DiskLayer(folder)
         for name in "abc":
             layer.create(f"/{name}", 0o644)
         layer.cut_power(seed, 0.5)

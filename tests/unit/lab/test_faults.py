@@ -20,7 +20,7 @@ from pmxcfs_lab.faults.links import (
     OneWayLoss,
     Partition,
 )
-from pmxcfs_lab.faults.services import EditAlone, Hang, Kill
+from pmxcfs_lab.faults.services import Hang, Kill, StandaloneEdit
 from pmxcfs_lab.faults.splits import ForcedQuorum
 from pmxcfs_lab.plan import Options, make_plan
 
@@ -46,12 +46,12 @@ def some_of_each():
         if kind.lacks(plan) is None
         for seed in range(20)
     ]
-    return [EditAlone("node3"), *(fault for fault in drawn if fault is not None)]
+    return [StandaloneEdit("node3"), *(fault for fault in drawn if fault is not None)]
 
 
 def test_every_kind_except_edit_alone_and_forced_quorum_can_be_drawn():
     drawn = {fault.name for fault in some_of_each()[1:]}
-    assert drawn == set(catalogue.CATALOGUE) - {EditAlone.name, ForcedQuorum.name}
+    assert drawn == set(catalogue.CATALOGUE) - {StandaloneEdit.name, ForcedQuorum.name}
 
 
 def test_new_node_fault_gets_a_random_node_by_default():

@@ -217,7 +217,7 @@ def test_light_nodes_refuse_machine_only_methods(paper, method):
 @pytest.mark.parametrize("words", [["df", "-h"], ["--", "df", "-h"]])
 def test_ssh_passes_options_on_to_the_command(paper, monkeypatch, words):
     started = []
-    monkeypatch.setattr("pmxcfs_lab.cli.machines.open_chosen", lambda _: paper)
+    monkeypatch.setattr("pmxcfs_lab.cli.machines.open_selected_lab", lambda _: paper)
     monkeypatch.setattr("os.execvp", lambda _, argv: started.append(argv))
     CliRunner().invoke(app, ["ssh", "2", *words])
     assert started == [["enter", "node2", "sh", "-c", "cd; df -h"]]
@@ -275,7 +275,7 @@ def test_up_without_options_repairs_a_lab_with_its_existing_plan(
     plan = make_plan("lab", 2, options=Options(token_ms=3000))
     lab.up(plan)
     lab.kill("node2")
-    monkeypatch.setattr("pmxcfs_lab.cli.command_line.open_chosen", lambda _: lab)
+    monkeypatch.setattr("pmxcfs_lab.cli.command_line.open_selected_lab", lambda _: lab)
     result = CliRunner().invoke(app, ["up", *words])
     assert (result.exit_code == 0) == (("node2", "pmxcfs") in lab.serving) == is_repaired
     assert lab.plan == plan
@@ -312,7 +312,7 @@ def test_a_cluster_is_not_reused_after_a_test_has_disabled_the_daemon(paper, tmp
     link.parent.mkdir(parents=True)
     link.symlink_to("../unit")
     paper.exec = run_here
-    when_new = repairing.snapshot_of(paper)
-    assert repairing.snapshot_of(paper) == when_new
+    initial_state = repairing.snapshot_of(paper)
+    assert repairing.snapshot_of(paper) == initial_state
     link.unlink()
-    assert repairing.snapshot_of(paper) != when_new
+    assert repairing.snapshot_of(paper) != initial_state

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from pmxcfs_lab.status import (
     NodeStatus,
-    compared,
+    compare_trees,
     read_probe,
     tree_digest,
     why_not_settled,
@@ -137,4 +137,4 @@ def test_node_that_differs_from_the_majority_is_marked_unequal():
     silent = replace(settled("node4"), fingerprint=None)
     rows = [settled("node1"), settled("node2"), odd, silent]
     verdicts = {"node1": True, "node2": True, "node3": False, "node4": None}
-    assert {row.name: row.equal for row in compared(rows)} == verdicts
+    assert {row.name: row.equal for row in compare_trees(rows)} == verdicts

@@ -10,7 +10,7 @@ import pytest
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.catalogue import KINDS, to_words
 from pmxcfs_lab.faults.links import Isolate
-from pmxcfs_lab.faults.services import EditAlone
+from pmxcfs_lab.faults.services import StandaloneEdit
 from pmxcfs_lab.plan import Options, make_plan
 from pmxcfs_lab.runs.scenario import (
     CHAOS,
@@ -72,7 +72,7 @@ def test_without_overlap_no_fault_begins_before_the_one_before_has_healed():
 def test_chaos_eventually_draws_every_available_kind():
     plan = make_plan("lab", 5, {"node2": "/usr/bin/older"}, options=PLAN.options)
     drawn = {fault.name for seed in range(30) for _, _, fault in CHAOS.schedule(seed, plan, 600.0)}
-    assert drawn == {kind.name for kind in KINDS} - {EditAlone.name}
+    assert drawn == {kind.name for kind in KINDS} - {StandaloneEdit.name}
 
 
 def test_fault_can_be_given_as_a_string_or_an_object():
