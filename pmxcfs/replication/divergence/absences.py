@@ -35,18 +35,18 @@ class Absences:
         self.in_sync: AbstractSet[NodeId] = frozenset()
         self.left = dict(left)
         self.confirmed = version
-        self._have_returned = False
+        self._has_unconfirmed_rejoin = False
 
     def is_unconfirmed(self, version: int) -> bool:
         """Whether any in-sync node is not yet confirmed to have all changes up to ``version``."""
-        return bool(self.in_sync) and (self._have_returned or self.confirmed < version)
+        return bool(self.in_sync) and (self._has_unconfirmed_rejoin or self.confirmed < version)
 
     def confirm(self, version: int) -> None:
         """Record that the nodes in sync have received everything up to a version."""
         if version > self.confirmed:
             self.confirmed = version
-        if self._have_returned:
-            self._have_returned = False
+        if self._has_unconfirmed_rejoin:
+            self._has_unconfirmed_rejoin = False
             for node_id in self.in_sync:
                 self.left.pop(node_id, None)
 
@@ -66,7 +66,7 @@ class Absences:
         """Mark ``nodes`` as in sync: they have this node's tree, or are copying it."""
         for node_id in nodes - self.in_sync:
             self.left.setdefault(node_id, self.left[OTHERS])
-            self._have_returned = True
+            self._has_unconfirmed_rejoin = True
         self.in_sync = nodes
 
     def note_copy(self, version: int) -> None:

@@ -107,7 +107,7 @@ class Past:
         if left is None:
             # No usable record. Assume that the other nodes have everything except the changes that
             # an earlier release recorded as unshared, or that ``pmxcfs -l`` made.
-            shared = _last_made_in_a_cluster(tree) if unshared_since is None else unshared_since - 1
+            shared = _last_clustered_version(tree) if unshared_since is None else unshared_since - 1
             left = {OTHERS: Fork(min(shared, lineage.version), lineage.version)}
         self.absences = Absences(left, lineage.version)
         # The undo log: version and changes of the latest operations, oldest first.
@@ -115,7 +115,7 @@ class Past:
         self._undo_log_bytes = 0
         # The encoded lineages received in the current synchronisation.
         self._received_lineages: dict[NodeId, bytes] = {}
-        # The nodes in sync that have proved that they have our tree.
+        # The in-sync nodes that are confirmed to have the local tree.
         self._caught_up: set[NodeId] = set()
 
     @property
@@ -126,7 +126,7 @@ class Past:
         return None if is_shared or shared >= self.lineage.version else shared + 1
 
     @property
-    def _knows_all(self) -> bool:
+    def _knows_all_nodes(self) -> bool:
         """Whether every configured node has been in sync with this one at some time.
 
         The set that is counted lacks this node, but includes the placeholder id ``OTHERS``. So its
@@ -140,7 +140,7 @@ class Past:
 
     def record(self) -> StorePast:
         """Return the effect that persists the tree's ancestry, so that it survives a restart."""
-        self._has_met_all |= self._knows_all
+        self._has_met_all |= self._knows_all_nodes
         facts = {
             "has_met_all": self._has_met_all,
             "is_open": self.lineage.current is not None,
@@ -164,8 +164,8 @@ class Past:
         # Nodes that left at an older version were handled when an earlier era began.
         gone = {node for node, fork in absences.left.items() if fork.possible == version}
         gone -= absences.in_sync
-        if self._knows_all:
-            # No unknown node remains for the placeholder to stand for.
+        if self._knows_all_nodes:
+            # Every configured node is known, so the placeholder OTHERS represents no node.
             gone.discard(OTHERS)
         # If the whole cluster is in sync, no node can diverge from this version.
         if gone and len(absences.in_sync) + 1 != self.cluster_size:
@@ -226,7 +226,7 @@ class Past:
         The nodes in ``others`` have this node's tree or are copying it. Those in ``equal`` already
         had it before the synchronisation.
         """
-        self.lineage.take(self._received_eras_of(self.lineage))
+        self.lineage.merge_eras(self._received_eras_of(self.lineage))
         self._received_lineages.clear()
         self.absences.note_agreement(others)
         drops = [effect for node_id in sorted(equal) for effect in self.note_caught_up(node_id)]
@@ -245,7 +245,7 @@ class Past:
         """
         # The winning tree's lineage. It has no eras if no winner has sent any (a C daemon).
         lineage = Lineage(theirs)
-        lineage.take(self._received_eras_of(lineage))
+        lineage.merge_eras(self._received_eras_of(lineage))
         version = ours.root.version
         by_lineage, is_complete = fork_of(self.lineage.eras, lineage.eras, version)
         is_only_behind = by_lineage.certain == version
@@ -270,7 +270,7 @@ class Past:
             effects.append(ChangesDropped())
         lost = [path for path in lost if _is_worth_keeping(path)]
         if lost:
-            # The trees have diverged in files that a merge would restore or report: keep ours.
+            # Files that a merge would restore or report have diverged: save the local tree.
             log.warning(
                 "this node's tree has diverged from the leader's: the synchronisation drops local "
                 "changes",
@@ -284,7 +284,7 @@ class Past:
             loss = self._loss(estimate, winners, theirs.root.version, tuple(lost))
             effects.append(KeepTree(tuple(ours.entries()), now_s, loss))
         # Adopt the winner's lineage. Our eras up to the fork are part of it too.
-        lineage.take(until(self.lineage.eras, by_lineage.certain))
+        lineage.merge_eras(until(self.lineage.eras, by_lineage.certain))
         self.lineage = lineage
         self.absences.note_copy(lineage.version)
         # The undo log belongs to the replaced tree.
@@ -370,7 +370,7 @@ def _narrowed(fork: Fork, ours: Tree, theirs: Tree) -> Fork:
 
     The lower bound is raised to the version of the newest entry that is identical in both trees.
     """
-    if fork.certain >= fork.possible:  # it is known exactly
+    if fork.certain >= fork.possible:  # the fork is already known exactly
         return fork
     return Fork(max(fork.certain, last_proven(ours, theirs, fork.possible)), fork.possible)
 
@@ -418,7 +418,7 @@ def _restore(record: bytes, lineage: Lineage) -> tuple[Mapping[NodeId, Fork], bo
     elif head != (version, lineage.fingerprint):
         # The tree was changed outside any recorded era, for example by another program.
         return None
-    lineage.take(eras)
+    lineage.merge_eras(eras)
     return (left, has_met_all) if OTHERS in left else None
 
 
@@ -430,7 +430,7 @@ def _is_worth_keeping(path: bytes) -> bool:
     return is_merged(path) or path == COROSYNC_CONF
 
 
-def _last_made_in_a_cluster(tree: Tree) -> int:
+def _last_clustered_version(tree: Tree) -> int:
     """Return the tree's version before any changes made in local mode (``pmxcfs -l``)."""
     # Changes made in local mode have the writer 0.
     if tree.root.writer:

@@ -26,11 +26,12 @@ from pmxcfs.tree.entry import ROOT_INODE, Change, Entry
 from pmxcfs.tree.tree import Tree
 
 FINGERPRINTS_MAX: Final = 513
-"""How many fingerprints an era keeps. A node can have 512 changes in flight."""
+"""How many tree checksums an era stores: one more than the changes a node can have in flight."""
 
 ERAS_MAX: Final = 1000
 RECENT_ERAS: Final = 8
-"""Older eras only keep their last fingerprint, and are dropped when all nodes are in sync."""
+"""How many of the latest eras are stored in full. Older eras only keep their last fingerprint,
+and are dropped when all nodes are in sync."""
 
 _ENTRY: Final = Struct("<QQQIII")  # inode, parent, version, writer, mtime, size
 _HEAD: Final = Struct("<QI")  # version, fingerprint
@@ -60,8 +61,8 @@ class Era:
 
     def fingerprint_at(self, version: int) -> int | None:
         """Return the tree's checksum (fingerprint) at ``version``; None if it was not recorded."""
-        place = len(self.fingerprints) - 1 - (self.ended_at - version)
-        return self.fingerprints[place] if 0 <= place < len(self.fingerprints) else None
+        offset = len(self.fingerprints) - 1 - (self.ended_at - version)
+        return self.fingerprints[offset] if 0 <= offset < len(self.fingerprints) else None
 
     def until(self, version: int) -> "Era":
         """Return a copy of this history segment (era), truncated to end at ``version``."""
@@ -109,7 +110,7 @@ class Lineage:
         total = self.fingerprint
         for change in changes:
             total += _share_of(change.after) - _share_of(change.before)
-        if version == self.version:  # see the defect in ``tree.apply.rename``
+        if version == self.version:  # a failed rename adds no version; see ``tree.apply.rename``
             self._fingerprints.pop()
         self.version, self.fingerprint = version, total & _U32_MAX
         self._fingerprints.append(self.fingerprint)
@@ -117,7 +118,7 @@ class Lineage:
     def end(self, *, saw_end: bool) -> None:
         """Close the current era (history segment), if any, and append it to the list of eras."""
         if self.current is not None:
-            self.take(self.all_eras(saw_end=saw_end))
+            self.merge_eras(self.all_eras(saw_end=saw_end))
             self.current = None
 
     def all_eras(self, *, saw_end: bool = False) -> list[Era]:
@@ -127,7 +128,7 @@ class Lineage:
         fingerprints = tuple(self._fingerprints)
         return [*self.eras, Era(self.current, self._began_at, self.version, saw_end, fingerprints)]
 
-    def take(self, eras: Iterable[Era]) -> None:
+    def merge_eras(self, eras: Iterable[Era]) -> None:
         """Merge ``eras``, records of this tree's history such as another node's, into the lineage.
 
         Of two records of the same era, the more detailed one is kept. Old eras are pruned.
@@ -137,7 +138,7 @@ class Lineage:
             if era.name not in by_name or _detail_of(era) > _detail_of(by_name[era.name]):
                 by_name[era.name] = era
         known = sorted(until(by_name.values(), self.version), key=lambda era: era.began_at)
-        old = [_brief(era) for era in known[-ERAS_MAX:-RECENT_ERAS]]
+        old = [_with_last_fingerprint(era) for era in known[-ERAS_MAX:-RECENT_ERAS]]
         self.eras = old + known[-RECENT_ERAS:]
 
 
@@ -191,8 +192,8 @@ def _fork_by_eras(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> t
             if end is not None:
                 return Fork(certain, end), True
             break
-    # They are identical up to ``certain``. Two different later eras that cover the same version
-    # count as a divergence there, which gives an upper bound.
+    # The trees are identical up to ``certain``. Two different later eras that cover the same
+    # version count as a divergence there, which gives an upper bound.
     later = [[era for era in eras if era.ended_at > certain] for eras in (ours, theirs)]
     for mine in later[0][:RECENT_ERAS]:
         for other in later[1]:
@@ -219,7 +220,7 @@ def _compare(one: Era, other: Era) -> tuple[int, int | None]:
             is_missed = is_end and not shorter.saw_end
             return (version, None) if is_missed else (shorter.began_at, version)
         if fingerprints[0] == fingerprints[1]:
-            # The newest state that both had.
+            # This is the newest tree state that both nodes had.
             return version, None if is_end else version
     return shorter.began_at, shorter.began_at
 
@@ -246,7 +247,7 @@ def _detail_of(era: Era) -> tuple[int, int]:
     return era.ended_at, len(era.fingerprints)
 
 
-def _brief(era: Era) -> Era:
+def _with_last_fingerprint(era: Era) -> Era:
     return Era(era.name, era.began_at, era.ended_at, era.saw_end, era.fingerprints[-1:])
 
 
@@ -267,16 +268,16 @@ def decode_lineage(data: bytes) -> tuple[tuple[int, int], list[Era]]:
     """
     eras: list[Era] = []
     try:
-        (version, fingerprint), place = _HEAD.unpack_from(data), _HEAD.size
-        while place < len(data):
-            name, began_at, ended_at, saw_end, count = _ERA.unpack_from(data, place)
+        (version, fingerprint), offset = _HEAD.unpack_from(data), _HEAD.size
+        while offset < len(data):
+            name, began_at, ended_at, saw_end, count = _ERA.unpack_from(data, offset)
             if count > FINGERPRINTS_MAX or len(eras) > ERAS_MAX:
                 raise ProtocolError(
                     "the encoded ancestry of a tree has too many history segments or checksums"
                 )
-            fingerprints = unpack_from(f"<{count}I", data, place + _ERA.size)
+            fingerprints = unpack_from(f"<{count}I", data, offset + _ERA.size)
             eras.append(Era(name, began_at, ended_at, saw_end, fingerprints))
-            place += _ERA.size + 4 * count
+            offset += _ERA.size + 4 * count
     except error as failure:
         raise ProtocolError(f"{len(data)} bytes are not a valid encoded tree ancestry") from failure
     return (version, fingerprint), eras

@@ -20,7 +20,7 @@ from pmxcfs.log import get_logger
 log = get_logger("dcdb")
 
 FALLBACK_DELAY_S = 5.0
-"""The delay before falling back to the local disk. A daemon restarts within seconds."""
+"""The delay before ``fsync`` falls back to the local disk only: enough for a daemon to restart."""
 
 
 @value(frozen=True, slots=True)
@@ -65,11 +65,11 @@ class Guarantee(Enum):
     """``fsync`` does not return yet, because quorum, other nodes or the node list are missing."""
 
 
-class Guarantees:
+class GuaranteeTracker:
     """Determines whether ``fsync`` waits for a majority of the nodes or only the local disk.
 
     Attributes:
-        present: the nodes that take part in the fsync group, ourselves among them.
+        present: the nodes that take part in the fsync group, including this one.
         is_quorate: whether this partition is quorate, as corosync reports it.
     """
 
@@ -94,7 +94,7 @@ class Guarantees:
         It runs while the cluster has quorum, but the nodes in the fsync group lack a majority of
         the votes. After ``FALLBACK_DELAY_S``, ``fsync`` only waits for the local disk.
         """
-        return self._are_too_few and self._minority_s < FALLBACK_DELAY_S
+        return self._lacks_majority and self._minority_s < FALLBACK_DELAY_S
 
     def learn_quorum(self, is_quorate: bool) -> None:
         """Record a change of quorum.
@@ -106,12 +106,12 @@ class Guarantees:
 
     def pass_time(self, passed_s: float) -> None:
         """Advance the timer for the local-disk fallback, and log if the guarantee has changed."""
-        self._minority_s = self._minority_s + passed_s if self._are_too_few else 0.0
+        self._minority_s = self._minority_s + passed_s if self._lacks_majority else 0.0
         if self.now is not Guarantee.NOTHING and self.now is not self._logged:
             self._log_guarantee()
 
     @property
-    def _are_too_few(self) -> bool:
+    def _lacks_majority(self) -> bool:
         is_known = self.is_quorate and bool(self.present) and self.votes.expected > 0
         return is_known and not self.votes.are_majority(self.present)
 

@@ -25,17 +25,17 @@ class FsyncMessageType(IntEnum):
     """The type of an fsync message."""
 
     ASK = 1
-    """A request: report when your disk has everything up to this point."""
+    """A request to report when the receiver's disk has all changes up to the given point."""
     DURABLE = 2
-    """A report: the sender's disk has everything up to this point."""
+    """A report: the sender's disk has all changes up to the given point."""
     CALL = 3
-    """A ping: reply at once. The point field holds the caller and the number of its call."""
+    """A ping, to be answered at once. The point field holds the sender and a sequence number."""
     HERE = 4
-    """The answer to CALL, with the same point."""
+    """The reply to a ping (CALL), which repeats its point field."""
 
 
 class NewerProtocolError(ProtocolError):
-    """The message has a newer protocol version, which we cannot decode."""
+    """An fsync message has a newer protocol version, which this daemon cannot decode."""
 
 
 @value(frozen=True, slots=True)
@@ -54,10 +54,10 @@ class Message:
 
 
 def decode(data: bytes) -> Message:
-    """Decode a message.
+    """Decode a message of the fsync group.
 
     Raises:
-        NewerProtocolError: it is in a later version.
+        NewerProtocolError: the message has a newer protocol version.
         ProtocolError: these bytes are not a message, or were corrupted in transit.
     """
     if len(data) < _HEAD.size:

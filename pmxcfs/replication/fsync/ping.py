@@ -17,31 +17,31 @@ from pmxcfs.replication.fsync.messages import FsyncMessageType, Message
 _CALLER = Struct(f"<II{DIGEST_BYTES - 8}x")
 
 UNANSWERED_MAX = 64
-"""How many answers may wait to be sent; there are never more members than this."""
+"""How many replies to pings may be queued for sending. No group has more members than this."""
 
 
 class Ping:
-    """Tracks who has answered our last ping (CALL), and whose pings we still have to answer."""
+    """Tracks the replies to this node's last ping (CALL), and the pings it has yet to answer."""
 
     def __init__(self) -> None:
         self._number = 0
         self._call: Point | None = None
         self._was_delivered = False
-        self._called: frozenset[Member] = frozenset()
-        self._here: set[Member] = set()
+        self._pinged: frozenset[Member] = frozenset()
+        self._replied: set[Member] = set()
         self._replies_due: list[Point] = []
 
     @property
     def is_complete(self) -> bool:
         """Whether all pinged members have replied, or no ping is outstanding."""
-        return self._call is None or (self._was_delivered and self._called <= self._here)
+        return self._call is None or (self._was_delivered and self._pinged <= self._replied)
 
     @property
     def answers(self) -> dict[NodeId, bool]:
         """For each pinged node, whether it has replied; empty until the ping is delivered."""
         if not self._was_delivered:
             return {}
-        return {member.node_id: member in self._here for member in self._called}
+        return {member.node_id: member in self._replied for member in self._pinged}
 
     def call(self, me: Member | None, members: Collection[Member]) -> bytes | None:
         """Start a ping and return its CALL message; None if we are not a member."""
@@ -51,14 +51,14 @@ class Ping:
             return None
         self._number += 1
         self._call = Point(self._number, _CALLER.pack(me.node_id, me.pid))
-        self._called, self._here = frozenset(members), {me}
+        self._pinged, self._replied = frozenset(members), {me}
         return Message(FsyncMessageType.CALL, self._call).encode()
 
     def receive(self, sender: Member, me: Member | None, message: Message) -> None:
         """Process a ping (CALL), or a reply (HERE) to this node's own ping."""
         if message.type is FsyncMessageType.HERE:
             if message.point == self._call:
-                self._here.add(sender)
+                self._replied.add(sender)
         elif sender == me:
             self._was_delivered |= message.point == self._call
         elif len(self._replies_due) < UNANSWERED_MAX:
@@ -66,8 +66,8 @@ class Ping:
 
     def keep(self, members: Collection[Member]) -> None:
         """Stop expecting ping replies from anyone who is no longer in ``members``."""
-        self._called = self._called.intersection(members)
-        if not self._called:
+        self._pinged = self._pinged.intersection(members)
+        if not self._pinged:
             self._call, self._was_delivered = None, False
 
     def take_replies(self) -> list[bytes]:

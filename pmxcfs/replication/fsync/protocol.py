@@ -29,7 +29,7 @@ from pmxcfs.replication.events import (
     SendFailed,
     Ticket,
 )
-from pmxcfs.replication.fsync.guarantee import Guarantee, Guarantees, Votes
+from pmxcfs.replication.fsync.guarantee import Guarantee, GuaranteeTracker, Votes
 from pmxcfs.replication.fsync.messages import (
     FsyncMessageType,
     Message,
@@ -61,7 +61,7 @@ class PendingFsync:
 
 ASK_PERIOD_S = 0.9
 """The retry interval for ASK. A reply is lost if its sender has left the group, and useless if it
-names a point that we no longer remember.
+names a point that is no longer in the local hash chain.
 """
 
 
@@ -105,7 +105,7 @@ class FsyncProtocol:
         self._chain = chain
         self._is_settled = is_settled
         self._tree_nodes = tree_nodes
-        self._guarantees = Guarantees()
+        self._guarantees = GuaranteeTracker()
         self._waiters: dict[Ticket, PendingFsync] = {}
         self._me: Member | None = None
         self._members: frozenset[Member] = frozenset()
@@ -116,8 +116,8 @@ class FsyncProtocol:
         self._reports: dict[NodeId, Point] = {}
         self._asks: dict[Member, Point] = {}
         # The position up to which our own disk is durable, and that of our last ASK; -1 if none.
-        self._own = -1
-        self._asked = -1
+        self._durable_position = -1
+        self._asked_position = -1
         self._asked_ago_s = 0.0
         self._is_ask_due = False
         self._warned_about: set[Member] = set()
@@ -188,7 +188,7 @@ class FsyncProtocol:
             waiter.is_on_disk = True
         self._begin_era()
         if sync_point is not None and sync_point.era == self._era:
-            self._own = max(self._own, sync_point.position)
+            self._durable_position = max(self._durable_position, sync_point.position)
         return self.advance()
 
     def learn_nodes(self, votes: Votes, names: Mapping[NodeId, str]) -> list[Effect]:
@@ -215,9 +215,9 @@ class FsyncProtocol:
                 self._me = me
             case Disconnected():
                 self._me = None
-                self._take_members(())
+                self._set_members(())
             case ConfigurationChange(members, _, joined):
-                self._take_members(members)
+                self._set_members(members)
                 self._is_ask_due |= bool(joined)  # new members have not received the ASK
             case Delivered(sender, data):
                 self._receive(sender, data)
@@ -237,10 +237,10 @@ class FsyncProtocol:
         self._begin_era()
         effects = self._assign_positions()
         self._accept_reports()
-        effects += self._answer_agreed()
+        effects += self._answer_majority()
         effects += self._answer_local()
-        effects += self._report()
-        effects += self._ask_others()
+        effects += self._send_durable()
+        effects += self._send_ask()
         return effects
 
     def _has_all_messages(self) -> bool:
@@ -256,7 +256,7 @@ class FsyncProtocol:
         if self._era != self._chain.era:
             self._era = self._chain.era
             self._position_of.clear()
-            self._own = self._asked = -1
+            self._durable_position = self._asked_position = -1
 
     def _assign_positions(self) -> list[Effect]:
         """Assign each pending ``fsync`` the message position that must become durable for it.
@@ -278,7 +278,7 @@ class FsyncProtocol:
             )
         return self._answer(lost, -EIO)
 
-    def _take_members(self, members: tuple[Member, ...]) -> None:
+    def _set_members(self, members: tuple[Member, ...]) -> None:
         self._members = frozenset(members) if self._me in members else frozenset()
         self._note_present()
         self._asks = {member: point for member, point in self._asks.items() if member in members}
@@ -295,7 +295,7 @@ class FsyncProtocol:
         try:
             message = decode(data)
         except ProtocolError as error:
-            self._warn_of(sender, error)
+            self._warn_invalid(sender, error)
             return
         if message.type in (FsyncMessageType.CALL, FsyncMessageType.HERE):
             self.ping.receive(sender, self._me, message)
@@ -306,7 +306,7 @@ class FsyncProtocol:
         else:
             self._reports[sender.node_id] = message.point
 
-    def _warn_of(self, sender: Member, error: ProtocolError) -> None:
+    def _warn_invalid(self, sender: Member, error: ProtocolError) -> None:
         """Log a warning about an invalid message, but only for the first one from each member."""
         if sender not in self._warned_about:
             self._warned_about.add(sender)
@@ -329,10 +329,10 @@ class FsyncProtocol:
             if self._chain.holds(point):
                 known = self._position_of.get(node_id, -1)
                 self._position_of[node_id] = max(known, point.position)
-        if self._me is not None and self._own >= 0:
-            self._position_of[self._me.node_id] = self._own
+        if self._me is not None and self._durable_position >= 0:
+            self._position_of[self._me.node_id] = self._durable_position
 
-    def _answer_agreed(self) -> list[Effect]:
+    def _answer_majority(self) -> list[Effect]:
         agreed = self._guarantees.votes.majority_position(self._position_of)
         done = [
             ticket
@@ -354,7 +354,7 @@ class FsyncProtocol:
             del self._waiters[ticket]
         return [Answer(ticket, result) for ticket in tickets]
 
-    def _report(self) -> list[Effect]:
+    def _send_durable(self) -> list[Effect]:
         """Reply DURABLE to members' ASK requests, or first request a disk sync if one is needed.
 
         After a synchronisation, pending local ``fsync`` calls also need another disk sync.
@@ -365,17 +365,19 @@ class FsyncProtocol:
             if waiter.is_on_disk and waiter.position is not None:
                 wanted.append(waiter.position)
         effects: list[Effect] = []
-        if any(position > self._own for position in wanted):
+        if any(position > self._durable_position for position in wanted):
             effects.append(SyncDisk())
-        own = self._chain.point_at(self._own)
-        answered = [member for member, point in due.items() if point.position <= self._own]
+        own = self._chain.point_at(self._durable_position)
+        answered = [
+            member for member, point in due.items() if point.position <= self._durable_position
+        ]
         if own is not None and answered:
             effects.append(Multicast(Message(FsyncMessageType.DURABLE, own).encode()))
             for member in answered:
                 del self._asks[member]
         return effects
 
-    def _ask_others(self) -> list[Effect]:
+    def _send_ask(self) -> list[Effect]:
         """Ask the other members to sync their disks (ASK) if local ``fsync`` calls are waiting.
 
         A retry repeats the position of the original request. If each retry asked for a newer
@@ -384,10 +386,10 @@ class FsyncProtocol:
         positions = [each.position for each in self._waiters.values() if each.position is not None]
         if not positions or self._me not in self._members:
             return []
-        is_open = min(positions) <= self._asked
+        is_open = min(positions) <= self._asked_position
         if is_open and not self._is_ask_due:
             return []
-        again = self._chain.point_at(self._asked) if is_open else None
+        again = self._chain.point_at(self._asked_position) if is_open else None
         point = again or self._chain.point
-        self._asked, self._asked_ago_s, self._is_ask_due = point.position, 0.0, False
+        self._asked_position, self._asked_ago_s, self._is_ask_due = point.position, 0.0, False
         return [Multicast(Message(FsyncMessageType.ASK, point).encode())]

@@ -12,7 +12,7 @@ def tell_without_a_sync(patch):
     def believe_oneself(self):
         if self._has_all_messages():
             self._begin_era()
-            self._own = self._chain.position
+            self._durable_position = self._chain.position
         return advance(self)
 
     patch.setattr(FsyncProtocol, "advance", believe_oneself)

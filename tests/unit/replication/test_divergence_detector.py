@@ -177,5 +177,5 @@ def test_the_record_of_a_node_whose_peers_flap_for_ever_stays_small():
     side.past.lineage.version = 600 * (ERAS_MAX + 20)
     full = tuple(range(FINGERPRINTS_MAX))
     starts = range(0, side.past.lineage.version, 600)
-    side.past.lineage.take(Era(b"%8d" % at, at, at + 600, True, full) for at in starts)
+    side.past.lineage.merge_eras(Era(b"%8d" % at, at, at + 600, True, full) for at in starts)
     assert 40 * 1024 < len(side.past.record().record) < 56 * 1024
