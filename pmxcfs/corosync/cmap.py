@@ -33,7 +33,7 @@ DEVICE_MODEL_KEY = "quorum.device.model"
 DEVICE_VOTES_KEY = "quorum.device.votes"
 TIMEOUTS_PREFIX = "runtime.config.totem."
 TIMEOUT_KEYS = (TIMEOUTS_PREFIX + "token", TIMEOUTS_PREFIX + "consensus")
-"""The keys of two timeouts in milliseconds. Both grow with the number of nodes."""
+"""The keys of corosync's token and consensus timeouts, in ms. Both grow with the cluster size."""
 
 _SINGLE_KEYS = (
     CLUSTER_NAME_KEY,
@@ -68,7 +68,7 @@ class CmapHandle(Handle[bool]):
         super().__init__("cmap")
 
     def read(self) -> dict[str, Value]:
-        """Return all keys about the cluster and its nodes; blocks, and may raise CorosyncError."""
+        """Return the cmap values for the cluster and its nodes; blocks, may raise CorosyncError."""
         with self._requests:
             handle_id = self._open_id("get")
             keys = [*_SINGLE_KEYS, *self._keys(handle_id, NODE_PREFIX)]
@@ -81,7 +81,7 @@ class CmapHandle(Handle[bool]):
         return int(handle[0])
 
     def _set_up(self, handle_id: int) -> None:
-        """Subscribe to change notifications, before the first read."""
+        """Subscribe to changes of the cmap keys. This precedes the first read, so none is lost."""
         changes = lib.CMAP_TRACK_ADD | lib.CMAP_TRACK_DELETE | lib.CMAP_TRACK_MODIFY
         events, notify = changes | lib.CMAP_TRACK_PREFIX, lib.pmxcfs_cmap_notified
         for prefix in (NODE_PREFIX, QUORUM_PREFIX, TIMEOUTS_PREFIX, CONFIG_VERSION_KEY):
@@ -104,21 +104,21 @@ class CmapHandle(Handle[bool]):
             lib.cmap_iter_finalize(handle_id, iterator[0])
 
     def _get(self, handle_id: int, key: str) -> Value | None:
-        """Return an integer or string; None if the key is missing or has another type."""
+        """Return a cmap key's integer or string value; None if missing or of another type."""
         size, kind = ffi.new("size_t *"), ffi.new("cmap_value_types_t *")
         code = lib.cmap_get(handle_id, key.encode(), ffi.NULL, size, kind)
         if code == Code.NOT_EXIST:
             return None
         check(code, "cmap_get")
-        room = ffi.new("char[]", int(size[0]) + 1)
-        code = lib.cmap_get(handle_id, key.encode(), room, size, kind)
+        buffer = ffi.new("char[]", int(size[0]) + 1)
+        code = lib.cmap_get(handle_id, key.encode(), buffer, size, kind)
         if code == Code.NOT_EXIST:
             return None
         check(code, "cmap_get")
         if kind[0] == lib.CMAP_VALUETYPE_STRING:
-            return ffi.string(room).decode(errors="replace")
+            return ffi.string(buffer).decode(errors="replace")
         integer = _INTEGER_TYPES.get(kind[0])
-        return int(ffi.cast(integer, room)[0]) if integer is not None else None
+        return int(ffi.cast(integer, buffer)[0]) if integer is not None else None
 
 
 def cluster_info(values: Mapping[str, Value]) -> ClusterInfo | None:
@@ -162,9 +162,9 @@ def node_settings(values: Mapping[str, Value]) -> list[dict[str, Value]]:
     """Group cmap's node list keys by node: one dict of settings per node, in list order."""
     fields_of: dict[int, dict[str, Value]] = {}
     for key, value in values.items():
-        place, _, field = key.removeprefix(NODE_PREFIX).partition(".")
-        if key.startswith(NODE_PREFIX) and place.isdecimal() and field:
-            fields_of.setdefault(int(place), {})[field] = value
+        position, _, field = key.removeprefix(NODE_PREFIX).partition(".")
+        if key.startswith(NODE_PREFIX) and position.isdecimal() and field:
+            fields_of.setdefault(int(position), {})[field] = value
     return [fields for _, fields in sorted(fields_of.items())]
 
 
@@ -191,7 +191,7 @@ class ClusterMapWatch(ServiceClient):
     async def run(self) -> None:
         """Track the configuration map, reconnecting when necessary, until cancelled."""
         while True:
-            await self.turn()
+            await self.wait_for_next_attempt()
             await self.attempt(CmapHandle(), self._listen)
 
     async def _listen(self, handle: CmapHandle) -> None:
@@ -221,5 +221,5 @@ def pmxcfs_cmap_notified(
     old_value: "CData",
     user_data: "CData",
 ) -> None:
-    """Record that a key has changed; the new values are read later."""
+    """Record that a cmap key has changed; a callback for libcmap. The values are read later."""
     callbacks.received.append(True)

@@ -4,7 +4,7 @@ A configuration that would keep corosync from starting, or leave the cluster wit
 written to any host. ``rules`` decides that from the content alone, so all nodes agree.
 
 Only one write runs at a time. Of the configurations that arrive meanwhile only the newest is
-queued, so a hanging disk blocks nobody, and the latest one is always written.
+queued, so a hanging disk does not block the daemon, and the latest one is always written.
 
 The program that changed the file blocks until the reload. Proxmox's tools rely on that: ``pvecm
 qdevice setup`` starts the device next, which fails unless corosync knows about it.
@@ -33,11 +33,13 @@ from pmxcfs.process.files import write_atomically
 log = get_logger("dcdb")
 
 CALLER_S_MAX = 10.0
-"""How long a program waits for the reload. Meanwhile the kernel locks the mount's root."""
+"""How long a program that has changed corosync.conf waits for corosync to reload it. Meanwhile the
+kernel keeps the mount's root directory locked.
+"""
 
 RELOAD_COMMAND = ("corosync-cfgtool", "-R")
 RELOAD_DELAY_S = 1.0
-"""Other nodes get this long to write their files before corosync makes all nodes read them."""
+"""The delay before the cluster-wide reload, so that all nodes can first write corosync.conf."""
 
 WRITE_S_MAX = 10.0
 """How long a write may take before a warning is logged. Newer configurations wait for it."""
@@ -45,7 +47,7 @@ WRITE_S_MAX = 10.0
 RELOAD_S_MAX = 30.0
 
 FINISH_S_MAX = 3.0
-"""How long publishing may continue after the daemon was told to stop."""
+"""How long writing and reloading corosync.conf may continue after the daemon was told to stop."""
 
 RECHECK_PERIOD_S = 2.0
 """How often to re-check for a key, user or directory that a configuration needs on this host."""
@@ -108,10 +110,12 @@ class Publisher:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._known: bytes | None = None  # last content from the tree, to detect manual edits
+        self._last_published: bytes | None = (
+            None  # last content from the tree, to detect manual edits
+        )
         self._text = b""
         self._notify = False
-        self._has_text = trio.Event()
+        self._has_queued = trio.Event()
         self._result: PublishResult | None = None
         self._is_reload_due = False
         self._is_written = trio.Event()
@@ -138,7 +142,7 @@ class Publisher:
             self._is_written = trio.Event()
         if self._is_in_effect.is_set():
             self._is_in_effect = trio.Event()
-        self._has_text.set()
+        self._has_queued.set()
 
     def in_effect(self) -> Future[None]:
         """Return a future that completes once the latest queued corosync.conf has been handled.
@@ -164,26 +168,26 @@ class Publisher:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._answer_callers)
             while True:
-                await self._wait_for_text()
-                notify, self._notify, self._has_text = self._notify, False, trio.Event()
+                await self._wait_for_queued()
+                notify, self._notify, self._has_queued = self._notify, False, trio.Event()
                 async with _finish_despite_cancel(FINISH_S_MAX if notify else 0.0):
                     await self._publish(self._text, notify=notify)
                 self._note_written(is_reload_due=False)
 
-    async def _wait_for_text(self) -> None:
+    async def _wait_for_queued(self) -> None:
         """Wait until a corosync.conf is queued for writing.
 
         If the last configuration was not written because this host lacks a key, user or directory,
         check periodically, and queue that configuration again once nothing is missing.
         """
         while self._result is PublishResult.LACKING:
-            if await self._is_outdated_within(RECHECK_PERIOD_S):
+            if await self._is_superseded_within(RECHECK_PERIOD_S):
                 return
-            if not await in_worker(self._still_lacks, self._text):
+            if not await in_worker(self._has_missing_requirements, self._text):
                 self.put(self._text, notify=True)
-        await self._has_text.wait()
+        await self._has_queued.wait()
 
-    def _still_lacks(self, text: bytes) -> bool:
+    def _has_missing_requirements(self, text: bytes) -> bool:
         return bool(missing_on_host(without_bom(text), self._path.parent, read_conf(self._path)))
 
     async def _answer_callers(self) -> None:
@@ -218,12 +222,12 @@ class Publisher:
         self._result = verdict
         if (
             notify
-            and _is_in_use(old_text)
+            and _describes_cluster(old_text)
             and verdict in (PublishResult.WRITTEN, PublishResult.REMOVED)
         ):
             self._is_reload_due = True
         self._note_written(is_reload_due=self._is_reload_due)
-        if verdict is PublishResult.BROKEN and await self._is_outdated_within(CHUNK_PAUSE_S_MAX):
+        if verdict is PublishResult.BROKEN and await self._is_superseded_within(CHUNK_PAUSE_S_MAX):
             return  # it was only the first part of a file that is written in chunks
         versions = {"tree_version": version_of(text), "host_version": version_of(old_text)}
         if verdict is PublishResult.WRITTEN:
@@ -232,18 +236,18 @@ class Publisher:
             log.warning(verdict.value, reason=str(reason), **versions)
         elif verdict not in (PublishResult.EMPTY, PublishResult.SAME):
             log.warning(verdict.value, **versions)
-        if self._is_reload_due and not await self._is_outdated_within(RELOAD_DELAY_S):
+        if self._is_reload_due and not await self._is_superseded_within(RELOAD_DELAY_S):
             self._is_reload_due = False
             await in_worker(_reload)
 
-    async def _is_outdated_within(self, seconds: float) -> bool:
+    async def _is_superseded_within(self, seconds: float) -> bool:
         """Wait up to ``seconds`` for a newer configuration; return whether one has arrived."""
         with trio.move_on_after(seconds):
-            await self._has_text.wait()
-        return self._has_text.is_set()
+            await self._has_queued.wait()
+        return self._has_queued.is_set()
 
     def _note_written(self, *, is_reload_due: bool) -> None:
-        if not self._has_text.is_set():
+        if not self._has_queued.is_set():
             self._is_written.set()
             if not is_reload_due:
                 self._is_in_effect.set()
@@ -270,18 +274,18 @@ class Publisher:
         reason = problems(text, host_text)[0] if verdict is PublishResult.BROKEN else None
         if verdict is PublishResult.WRITTEN and not is_listed(text):
             verdict = PublishResult.REMOVED
-        elif verdict is PublishResult.WRITTEN and _is_in_use(host_text):
+        elif verdict is PublishResult.WRITTEN and _describes_cluster(host_text):
             reason = next(iter(missing_on_host(text, self._path.parent, host_text)), None)
             verdict = verdict if reason is None else PublishResult.LACKING
         if verdict is PublishResult.WRITTEN:
-            if host_text and host_text != self._known:
-                self._keep(host_text, text)
+            if host_text and host_text != self._last_published:
+                self._back_up(host_text, text)
             write_atomically(self._path, text, MODE)
         if verdict in (PublishResult.WRITTEN, PublishResult.SAME):
-            self._known = text
+            self._last_published = text
         return verdict, host_text, reason
 
-    def _keep(self, host_text: bytes, text: bytes) -> None:
+    def _back_up(self, host_text: bytes, text: bytes) -> None:
         """Back up the host's corosync.conf before replacing it, as it may have manual edits."""
         moment = time.strftime("%Y%m%d-%H%M%S")
         kept = self._path.with_name(f"{self._path.name}{KEPT_INFIX}{moment}")
@@ -295,8 +299,8 @@ class Publisher:
         )
 
 
-def _is_in_use(host_text: bytes) -> bool:
-    """Whether the host's file describes a cluster. Debian's sample file does not."""
+def _describes_cluster(host_text: bytes) -> bool:
+    """Whether the host's corosync.conf describes a cluster. Debian's sample file does not."""
     return bool(host_text) and not settings_of(host_text).is_sample
 
 
@@ -308,10 +312,10 @@ async def _finish_despite_cancel(within_s: float) -> AsyncIterator[None]:
         try:
             await trio.sleep_forever()
         finally:
-            patience.deadline = trio.current_time() + within_s
+            scope.deadline = trio.current_time() + within_s
 
     async with trio.open_nursery() as nursery:
-        with trio.CancelScope(shield=within_s > 0) as patience:
+        with trio.CancelScope(shield=within_s > 0) as scope:
             nursery.start_soon(set_deadline)
             yield
         nursery.cancel_scope.cancel()
@@ -320,7 +324,7 @@ async def _finish_despite_cancel(within_s: float) -> AsyncIterator[None]:
 def _reload() -> None:
     """Make corosync on all nodes reload its configuration; kill the command if it hangs."""
     try:
-        ended = subprocess.run(
+        completed = subprocess.run(
             RELOAD_COMMAND, check=False, capture_output=True, timeout=RELOAD_S_MAX
         )
     except subprocess.TimeoutExpired:
@@ -329,6 +333,6 @@ def _reload() -> None:
         log.warning("cannot make corosync reload", command=RELOAD_COMMAND[0], error=str(error))
     else:
         # In corosync 3.1.9 the tool exits with 0 even if the reload is refused, but omits "Done".
-        if ended.returncode or b"Done" not in ended.stdout:
-            output = (ended.stdout + ended.stderr).decode(errors="replace").strip()
-            log.warning("corosync did not reload", status=ended.returncode, output=output)
+        if completed.returncode or b"Done" not in completed.stdout:
+            output = (completed.stdout + completed.stderr).decode(errors="replace").strip()
+            log.warning("corosync did not reload", status=completed.returncode, output=output)

@@ -90,12 +90,12 @@ class CpgHandle(Handle[CpgEvent]):
             self._requests.release()
         if code == Code.OK:
             return True
-        if code != _NOT_NOW:
+        if code != _WOULD_BLOCK:
             raise CorosyncError(code, "cpg_mcast_joined")
         return False
 
     def multicast_some(self, messages: Sequence[bytes]) -> int:
-        """Send messages as long as that is possible without waiting, and return how many were sent.
+        """Send messages to the group until sending would block, and return how many were sent.
 
         To learn why the next message was not sent, pass it to ``multicast_at_once``.
         """
@@ -115,7 +115,7 @@ class CpgHandle(Handle[CpgEvent]):
             self._requests.release()
 
     def needs_fragmenting(self, data: bytes) -> bool:
-        """Whether the library would fragment this message, and block on each fragment."""
+        """Whether libcpg would fragment this message, and block on each fragment."""
         return len(data) > self._unfragmented_bytes_max
 
     def _initialize(self) -> int:
@@ -178,4 +178,4 @@ def _members(addresses: "CData", count: int) -> tuple[Member, ...]:
 
 
 _AGREED: Final[int] = lib.CPG_TYPE_AGREED
-_NOT_NOW: Final[int] = lib.PMXCFS_NOT_NOW
+_WOULD_BLOCK: Final[int] = lib.PMXCFS_NOT_NOW

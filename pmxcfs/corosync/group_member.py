@@ -27,7 +27,7 @@ from pmxcfs.replication.events import (
 )
 
 DCDB_GROUP = b"pve_dcdb_v1\0"
-"""The group of the configuration tree. The NUL is part of its name."""
+"""The process group that replicates the configuration tree. The NUL is part of its name."""
 
 KVSTORE_GROUP = b"pve_kvstore_v1\0"
 """The group that replicates the status: published values, metrics and the cluster log."""
@@ -76,20 +76,23 @@ class CpgGroup(ServiceClient):
         self._quorum = quorum
         self._delivered = 0
         self._is_member = self._is_alone = False
-        self._leave_asked = trio.Event()
+        self._leave_requested = trio.Event()
         self._has_left_permanently = False
 
     @property
     def traffic(self) -> MessageCounts:
-        """The message counters of this group."""
+        """The counts of sent, delivered and queued messages of this process group."""
         return self._sender.traffic(self._delivered)
 
     def multicast(self, data: bytes) -> None:
-        """Send to all members, including this one; never blocks. Failures arrive as events."""
+        """Send a message to all members, including this one, without blocking.
+
+        If sending fails, the sink receives a ``SendFailed`` event.
+        """
         self._sender.put(data)
 
     def multicast_all(self, messages: Iterator[bytes]) -> None:
-        """Send an iterator's messages to the group, generating each one only when its turn comes.
+        """Send an iterator's messages to the group, generating each one just before it is sent.
 
         Messages that have not been generated when sending stops are not reported as failed.
         """
@@ -101,36 +104,36 @@ class CpgGroup(ServiceClient):
         Messages that are still queued are reported as failed.
         """
         self._has_left_permanently |= permanently
-        costs_others = not (permanently or self._is_alone)
-        if costs_others and not self._leave_asked.is_set():
+        affects_others = not (permanently or self._is_alone)
+        if affects_others and not self._leave_requested.is_set():
             self.note_left()
         self._sender.close()
-        self._leave_asked.set()
+        self._leave_requested.set()
 
     async def run(self) -> None:
         """Stay in the group, and rejoin it whenever necessary. Leave it when cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._sender.report_refusals)
             while not self._has_left_permanently:
-                await self.turn()
+                await self.wait_for_next_attempt()
                 await self._admission()
                 if not self._has_left_permanently:  # it may have been set while we waited
-                    await self.attempt(CpgHandle(), self._be_member)
+                    await self.attempt(CpgHandle(), self._run_membership)
 
-    async def _be_member(self, handle: CpgHandle) -> None:
-        """Join once, and stay a member until we leave or lose the connection to corosync.
+    async def _run_membership(self, handle: CpgHandle) -> None:
+        """Join the process group, and stay a member until we leave or lose the connection.
 
         Each attempt needs a new connection. After leaving a group, corosync (3.1.7 to 3.1.10,
         notify_lib_joinlist) answers every other join on the same connection with EXIST.
         """
-        self._leave_asked = trio.Event()
+        self._leave_requested = trio.Event()
         self._sink([Connected(handle.me)])
         self._on_change()
         try:
             await self._request(handle, handle.join, ANSWER_S_MAX)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._sender.run, handle)
-                nursery.start_soon(self._leave_when_asked, handle)
+                nursery.start_soon(self._leave_on_request, handle)
                 nursery.start_soon(self._receive, handle, nursery.cancel_scope)
         finally:
             self._is_member = False
@@ -139,10 +142,10 @@ class CpgGroup(ServiceClient):
 
     async def _receive(self, handle: CpgHandle, membership: trio.CancelScope) -> None:
         """Forward events until we have left the group; raise CorosyncError on connection loss."""
-        take = partial(self._take, handle, membership, callback_scheduler())
+        take = partial(self._dispatch_events, handle, membership, callback_scheduler())
         await serve_readable(handle.fd, take, is_first=True)
 
-    def _take(
+    def _dispatch_events(
         self, handle: CpgHandle, membership: trio.CancelScope, loop: CallbackScheduler
     ) -> bool:
         """Pass new corosync events to the sink; return false once this process has left the group.
@@ -154,21 +157,22 @@ class CpgGroup(ServiceClient):
         if events:
             loop.raise_priority()  # otherwise corosync preempts us for each further message
         if self._quorum is not None:
-            self._quorum.look()  # notifications that precede these events have arrived by now
-        for place, event in enumerate(events):
+            # Quorum notifications that precede these events have arrived by now.
+            self._quorum.process_pending()
+        for index, event in enumerate(events):
             if isinstance(event, Delivered):
                 self._delivered += 1
                 if event.sender == handle.me:
                     self._sender.note_delivered()
-            elif not self._is_in(event, handle):
-                self._sink(events[: place + 1])
-                membership.cancel()  # before another task tries to leave
+            elif not self._handle_membership_change(event, handle):
+                self._sink(events[: index + 1])
+                membership.cancel()  # at once, so that no other task requests a second leave
                 return False
         if events:
             self._sink(events)
         return True
 
-    def _is_in(self, change: ConfigurationChange, handle: CpgHandle) -> bool:
+    def _handle_membership_change(self, change: ConfigurationChange, handle: CpgHandle) -> bool:
         """Process a membership change; return false if it shows that this process has left.
 
         A change that omits this process before its join has completed does not count as leaving.
@@ -179,17 +183,17 @@ class CpgGroup(ServiceClient):
             return not self._is_member
         if not self._is_member:
             self._is_member = True
-            self._note_member()
+            self._on_joined()
         return True
 
-    def _note_member(self) -> None:
+    def _on_joined(self) -> None:
         self.note_success()
         self._log.info("joined the group", group=self._name.rstrip(b"\0").decode(), pid=os.getpid())
-        if not self._leave_asked.is_set():
+        if not self._leave_requested.is_set():
             self._sender.open()
 
-    async def _leave_when_asked(self, handle: CpgHandle) -> None:
-        await self._leave_asked.wait()
+    async def _leave_on_request(self, handle: CpgHandle) -> None:
+        await self._leave_requested.wait()
         self._log.info("leaving the group", for_good=self._has_left_permanently)
         await self._request(handle, handle.leave, CLOSE_S_MAX)
 

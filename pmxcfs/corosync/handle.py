@@ -23,13 +23,14 @@ from pmxcfs._corosync import ffi, lib
 from pmxcfs.loop.threads import in_thread
 
 DISPATCH_EVENTS_MAX = 64
-"""The maximum number of events per dispatch: enough for an efficient transaction, and few enough
-not to delay other work.
+"""The maximum number of events per dispatch: enough to commit them efficiently in one batch, and
+few enough not to delay other work.
 """
 
 ANSWER_S_MAX = 10.0
+"""The timeout for a request to corosync, after which the connection is aborted."""
 CLOSE_S_MAX = 2.0
-"""Timeouts for a request, and for leaving and closing. After them the connection is aborted."""
+"""The timeout for leaving a group or closing a connection, after which it is aborted."""
 
 Received = TypeVar("Received")
 Result = TypeVar("Result")
@@ -57,7 +58,7 @@ class Code(IntEnum):
     NO_SECTIONS = 27
 
 
-_MEANING = {
+_DESCRIPTIONS = {
     Code.LIBRARY: "corosync is not running or the connection broke",
     Code.TIMEOUT: "corosync does not answer: it hangs, or its machine is overloaded",
     Code.TRY_AGAIN: "corosync is busy",
@@ -95,7 +96,7 @@ class CorosyncError(Exception):
         if self.code not in set(Code):
             return f"{self.call} failed: {self.code}"
         code = Code(self.code)
-        meaning = f", {_MEANING[code]}" if code in _MEANING else ""
+        meaning = f", {_DESCRIPTIONS[code]}" if code in _DESCRIPTIONS else ""
         return f"{self.call} failed: {self.code} ({code.name}{meaning})"
 
 
@@ -123,24 +124,24 @@ class Handle(ABC, Generic[Received]):
         self._requests = threading.Lock()
         self._id: int | None = None
         self._fault: CorosyncError | None = None
-        self._line: socket.socket | None = None
+        self._socket: socket.socket | None = None
         self.fd = -1
 
     def open(self) -> None:
-        """Connect; blocks. After a CorosyncError the handle is closed again."""
+        """Connect to corosync; blocks. If this raises CorosyncError, the handle stays closed."""
         with self._requests:
             with self._table_lock:
                 self._id = self._initialize()
             try:
                 self.fd = self._get_fd(self._id)
-                self._line = socket.socket(fileno=os.dup(self.fd))
+                self._socket = socket.socket(fileno=os.dup(self.fd))
                 self._set_up(self._id)
             except CorosyncError:
                 self._finalize(self._id)
                 raise
 
     def close(self) -> None:
-        """Disconnect in any state; does nothing if closed. Blocks.
+        """Disconnect from corosync, unless the handle is already closed. Blocks.
 
         Waits for a request in progress. ``dispatch`` must not be called afterwards.
         """
@@ -149,15 +150,15 @@ class Handle(ABC, Generic[Received]):
                 self._tear_down(self._id)
                 self._finalize(self._id)
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Abort the connection, as if corosync had died. Never blocks; does nothing if closed.
 
         Requests in progress fail instead of blocking forever. corosync never receives data that it
         has not read yet, so a stuck message is not sent hours later.
         """
-        if self._line is not None:
+        if self._socket is not None:
             with suppress(OSError):
-                self._line.shutdown(socket.SHUT_RDWR)
+                self._socket.shutdown(socket.SHUT_RDWR)
 
     def dispatch(self) -> list[Received]:
         """Return the events that corosync has sent, at most ``DISPATCH_EVENTS_MAX``. Never blocks.
@@ -183,7 +184,7 @@ class Handle(ABC, Generic[Received]):
 
     @abstractmethod
     def _initialize(self) -> int:
-        """Connect and return the library's handle."""
+        """Hook for subclasses: connect to the corosync service, and return its library handle."""
 
     @abstractmethod
     def _set_up(self, handle_id: int) -> None:
@@ -208,8 +209,8 @@ class Handle(ABC, Generic[Received]):
         self._id = None
         with self._table_lock:
             getattr(lib, f"{self._service}_finalize")(handle_id)
-        if self._line is not None:
-            self._line.close()
+        if self._socket is not None:
+            self._socket.close()
 
 
 class _Callbacks:
@@ -247,10 +248,10 @@ async def request_with_timeout(
     *arguments: *Arguments,
     within_s: float = ANSWER_S_MAX,
 ) -> Result:
-    """Run a request in a thread. On timeout, abort the connection and raise CorosyncError."""
+    """Run a corosync request in a thread. On timeout, abort the connection; raise CorosyncError."""
     with trio.move_on_after(within_s):
         return await in_worker(request, *arguments)
-    handle.cut()
+    handle.abort()
     raise CorosyncError(Code.TIMEOUT, f"corosync's {request.__name__}")
 
 
@@ -272,5 +273,5 @@ async def close_with_timeout(handle: Handle[Any], within_s: float) -> bool:
     with trio.move_on_after(within_s, shield=True):
         await in_worker(handle.close)
         return True
-    handle.cut()
+    handle.abort()
     return False

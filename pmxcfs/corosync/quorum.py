@@ -70,34 +70,34 @@ class QuorumWatch(ServiceClient):
         self._on_ring = on_ring
         self._is_quorate = False
         self._handle: QuorumHandle | None = None
-        self._news = select.poll()
+        self._poller = select.poll()
 
-    def look(self) -> None:
+    def process_pending(self) -> None:
         """Process pending quorum notifications, without blocking."""
-        if self._handle is not None and self._news.poll(0):
-            with suppress(CorosyncError):  # our own task gets the same error, and handles it
-                self._hear(self._handle)
+        if self._handle is not None and self._poller.poll(0):
+            with suppress(CorosyncError):  # the ``run`` task gets the same error, and handles it
+                self._dispatch_notifications(self._handle)
 
     async def run(self) -> None:
         """Receive quorum notifications, reconnecting when necessary, until cancelled."""
         while True:
-            await self.turn()
+            await self.wait_for_next_attempt()
             await self.attempt(QuorumHandle(), self._listen)
 
     async def _listen(self, handle: QuorumHandle) -> None:
         self.note_success()
         descriptor = handle.fd
         self._handle = handle
-        self._news.register(descriptor, select.POLLIN)
+        self._poller.register(descriptor, select.POLLIN)
         try:
             while True:
                 await trio.lowlevel.wait_readable(descriptor)
-                self._hear(handle)
+                self._dispatch_notifications(handle)
         finally:
             self._handle = None
-            self._news.unregister(descriptor)
+            self._poller.unregister(descriptor)
 
-    def _hear(self, handle: QuorumHandle) -> None:
+    def _dispatch_notifications(self, handle: QuorumHandle) -> None:
         for notice in handle.dispatch():
             self._on_ring(notice.ring)
             self._report(notice.is_quorate)
@@ -119,6 +119,6 @@ class QuorumWatch(ServiceClient):
 def pmxcfs_quorum_notified(
     handle: int, quorate: int, ring: int, view_size: int, view: "CData"
 ) -> None:
-    """Record a quorum notification. It lists nodes, whereas group members are processes."""
+    """Store a quorum notification, so that ``dispatch`` can return it; a callback for libquorum."""
     nodes = frozenset(NodeId(int(view[index])) for index in range(view_size))
     callbacks.received.append(QuorumNotification(bool(quorate), nodes))

@@ -23,11 +23,12 @@ ABSENT_S = 0.5
 """How long to wait before connecting again if corosync was not running."""
 
 TICK_S = 1.0
+"""The minimum delay from the end of one connection to corosync to the next attempt."""
 GAP_S = 6.0
-"""The minimum delays before a new attempt: from the end of the last one, and from its start."""
+"""The minimum delay from the start of one connection to corosync to the next attempt."""
 
 PAUSE_S_MAX = 60.0
-"""The maximum backoff for a node that leaves repeatedly: each join costs a synchronisation."""
+"""The maximum backoff before rejoining a process group. Each join makes all members synchronise."""
 
 BACKOFF_RESET_S = 300.0
 """The backoff is reset if this much time has passed since the node last left the group."""
@@ -53,8 +54,8 @@ AnyHandle = TypeVar("AnyHandle", bound=Handle[Any])
 class ServiceClient:
     """The base class of clients that stay connected to a service of corosync.
 
-    A subclass loops over ``turn``, which waits for the backoff, and ``attempt``, which opens and
-    uses one connection. This class schedules reconnections, and warns once per outage.
+    A subclass loops over ``wait_for_next_attempt`` and ``attempt``, which opens and uses one
+    connection. This class schedules reconnections, and warns once per outage.
 
     Attributes:
         trouble: why the service does not work; None if it does.
@@ -72,7 +73,7 @@ class ServiceClient:
         self._left_at_s: float | None = None
         self._leaves = 0
 
-    async def turn(self) -> None:
+    async def wait_for_next_attempt(self) -> None:
         """Wait until the next connection attempt is due; the first attempt is due at once.
 
         A refused connection is cheap, so it is retried quickly to find a restarted corosync soon.
@@ -95,7 +96,9 @@ class ServiceClient:
         would block just as long. It ends when corosync responds or dies.
         """
         try:
-            await in_worker(call_with_late_warning, handle.open, ANSWER_S_MAX, self.note_silence)
+            await in_worker(
+                call_with_late_warning, handle.open, ANSWER_S_MAX, self.note_slow_connect
+            )
             self._has_connected = True
             await use(handle)
         except CorosyncError as error:
@@ -139,7 +142,7 @@ class ServiceClient:
             self._has_warned = True
         self._note_trouble(str(error))
 
-    def note_silence(self) -> None:
+    def note_slow_connect(self) -> None:
         """Record and log that corosync is slow to answer a connection request.
 
         This may be called from any thread.
@@ -151,7 +154,7 @@ class ServiceClient:
         )
 
     def note_success(self) -> None:
-        """Record that the service is available."""
+        """Record that the corosync service is available, which ends any outage."""
         if self._has_warned:
             self._log.info("corosync is available again")
         self._failing_since_s, self._has_warned = None, False

@@ -20,7 +20,7 @@ BYTES_IN_FLIGHT_MAX = 4 << 20
 """The maximum number of bytes in flight. A single message may be larger."""
 
 BATCH_BYTES_MAX = 256 << 10
-"""The batch size for generating and sending. Batching makes an empty node join an eighth faster."""
+"""The size of a batch of outgoing messages. Batching makes an empty node join an eighth faster."""
 
 
 class Outbox:
@@ -31,35 +31,35 @@ class Outbox:
 
     Attributes:
         waiting: the queued messages; an iterator stands for those that are not generated yet.
-        sizes_under_way: the sizes of the messages that were sent and not delivered yet.
+        sizes_in_flight: the sizes of the messages that were sent and not delivered yet.
     """
 
     def __init__(self) -> None:
         self.waiting: deque[bytes | Iterator[bytes]] = deque()
-        self.sizes_under_way: deque[int] = deque()
-        self._bytes_under_way = 0
+        self.sizes_in_flight: deque[int] = deque()
+        self._bytes_in_flight = 0
 
     def put_all(self, messages: Iterator[bytes]) -> None:
         """Queue an iterator whose messages are generated lazily, one at a time."""
         self.waiting.append(messages)
-        self._make_first()
+        self._generate_head()
 
     @property
     def has_room(self) -> bool:
         """Whether the next queued message can be sent without exceeding the in-flight limits."""
-        if not self.waiting or not self.sizes_under_way:  # a single message may have any size
+        if not self.waiting or not self.sizes_in_flight:  # a single message may have any size
             return True
-        if len(self.sizes_under_way) >= MESSAGES_IN_FLIGHT_MAX:
+        if len(self.sizes_in_flight) >= MESSAGES_IN_FLIGHT_MAX:
             return False
         first = self.waiting[0]
         assert isinstance(first, bytes), "the first message must have been generated"
-        return self._bytes_under_way + len(first) <= BYTES_IN_FLIGHT_MAX
+        return self._bytes_in_flight + len(first) <= BYTES_IN_FLIGHT_MAX
 
     def start(self) -> bytes:
         """Dequeue the first message, and count it as in flight."""
         data = self.pop()
-        self.sizes_under_way.append(len(data))
-        self._bytes_under_way += len(data)
+        self.sizes_in_flight.append(len(data))
+        self._bytes_in_flight += len(data)
         return data
 
     def pop(self) -> bytes:
@@ -67,7 +67,7 @@ class Outbox:
         data = self.waiting.popleft()
         assert isinstance(data, bytes), "the first message must have been generated"
         if self.waiting:
-            self._make_first()
+            self._generate_head()
         return data
 
     def start_some(self) -> list[bytes]:
@@ -81,33 +81,33 @@ class Outbox:
 
     def undo_start(self, data: bytes) -> None:
         """Undo the last ``start``: put a message that was not sent back at the queue's head."""
-        self._bytes_under_way -= self.sizes_under_way.pop()
+        self._bytes_in_flight -= self.sizes_in_flight.pop()
         self.waiting.appendleft(data)
 
     def note_delivered(self) -> None:
-        """Record that the oldest message in flight was delivered."""
-        if self.sizes_under_way:
-            self._bytes_under_way -= self.sizes_under_way.popleft()
+        """Record that corosync has delivered the oldest of our messages in flight."""
+        if self.sizes_in_flight:
+            self._bytes_in_flight -= self.sizes_in_flight.popleft()
 
-    def take_back(self) -> list[bytes]:
+    def drain(self) -> list[bytes]:
         """Empty the queue and return its messages; queued iterators are discarded, not expanded."""
         waiting = [data for data in self.waiting if isinstance(data, bytes)]
         self.waiting.clear()
         return waiting
 
-    def clear_under_way(self) -> None:
+    def clear_in_flight(self) -> None:
         """Reset the count of messages in flight, because this process has left the group."""
-        self.sizes_under_way.clear()
-        self._bytes_under_way = 0
+        self.sizes_in_flight.clear()
+        self._bytes_in_flight = 0
 
-    def _make_first(self) -> None:
+    def _generate_head(self) -> None:
         """If an iterator is at the head of the queue, generate its next message."""
         while self.waiting and not isinstance(first := self.waiting[0], bytes):
-            made = next(first, None)
-            if made is None:
+            message = next(first, None)
+            if message is None:
                 self.waiting.popleft()
             else:
-                self.waiting.appendleft(made)
+                self.waiting.appendleft(message)
 
 
 RETRY_S_MIN, RETRY_S_MAX = 0.005, 0.1
@@ -120,10 +120,10 @@ STALL_S_MAX = 10.0
 class Obstacle(Enum):
     """Why the first waiting message cannot be sent now."""
 
-    NOTHING_WAITS = auto()
-    TOO_MANY_UNDER_WAY = auto()
+    QUEUE_EMPTY = auto()
+    TOO_MANY_IN_FLIGHT = auto()
     COROSYNC_IS_BUSY = auto()
-    COROSYNC_DOES_NOT_READ = auto()
+    SOCKET_FULL = auto()
     NEEDS_FRAGMENTING = auto()
 
 
@@ -147,7 +147,7 @@ class Sender:
         self._handle: CpgHandle | None = None
         self._retry_s = RETRY_S_MIN
         self._progress_s = 0.0
-        self._news = trio.Event()
+        self._wakeup = trio.Event()
         self._refusals = trio.Event()
 
     def put(self, data: bytes) -> None:
@@ -160,7 +160,7 @@ class Sender:
         if len(waiting) == 1 and self._handle is not None:
             self._send_waiting(self._handle)
         if waiting:
-            self._news.set()
+            self._wakeup.set()
 
     def put_all(self, messages: Iterator[bytes]) -> None:
         """Send lazily generated messages. Never blocks.
@@ -173,7 +173,7 @@ class Sender:
             if is_first and self._handle is not None:
                 self._send_waiting(self._handle)
             if self._outbox.waiting:
-                self._news.set()
+                self._wakeup.set()
 
     def open(self) -> None:
         """Start accepting messages to send, because this process has joined the group."""
@@ -182,13 +182,13 @@ class Sender:
     def close(self) -> None:
         """Stop accepting messages and fail all queued ones, because we are leaving or have left."""
         self._is_open = False
-        self._refuse(self._outbox.take_back())
+        self._refuse(self._outbox.drain())
 
     def note_delivered(self) -> None:
         """Record that corosync has delivered one of our messages, so it is no longer in flight."""
         self._outbox.note_delivered()
         if self._outbox.waiting:
-            self._news.set()
+            self._wakeup.set()
 
     def traffic(self, delivered: int) -> MessageCounts:
         """Return the message counters; the caller supplies the number of delivered messages."""
@@ -199,13 +199,13 @@ class Sender:
             retries=self._retries,
             given_back=self._given_back,
             waiting=len(self._outbox.waiting),
-            under_way=len(self._outbox.sizes_under_way),
+            under_way=len(self._outbox.sizes_in_flight),
         )
 
     def take_refused(self) -> list[bytes]:
         """Close the sender at the end of a connection; return the messages that were not sent."""
         self.close()
-        self._outbox.clear_under_way()
+        self._outbox.clear_in_flight()
         refused, self._refused = self._refused, []
         return refused
 
@@ -225,10 +225,10 @@ class Sender:
             while True:
                 obstacle = self._send_available(handle)
                 while obstacle is Obstacle.NEEDS_FRAGMENTING:
-                    self._handle = None  # later messages wait, or they could overtake this one
+                    self._handle = None  # keeps ``put`` from sending later messages before this one
                     obstacle = await self._send_fragmented(handle)
                     self._handle = handle
-                await self._wait_out(obstacle, handle)
+                await self._wait_for_retry(obstacle, handle)
         finally:
             self._handle = None
 
@@ -244,8 +244,8 @@ class Sender:
         """Send queued messages until sending would block; return the reason for stopping."""
         outbox = self._outbox
         while outbox.waiting:
-            if outbox.sizes_under_way and not outbox.has_room:
-                return Obstacle.TOO_MANY_UNDER_WAY
+            if outbox.sizes_in_flight and not outbox.has_room:
+                return Obstacle.TOO_MANY_IN_FLIGHT
             if len(outbox.waiting) > 1 and self._send_some(handle):
                 continue
             data = outbox.start()
@@ -259,9 +259,9 @@ class Sender:
                 outbox.undo_start(data)
                 if handle.needs_fragmenting(data):
                     return Obstacle.NEEDS_FRAGMENTING
-                return Obstacle.COROSYNC_DOES_NOT_READ
+                return Obstacle.SOCKET_FULL
             self._note_sent(data)
-        return Obstacle.NOTHING_WAITS
+        return Obstacle.QUEUE_EMPTY
 
     def _send_some(self, handle: CpgHandle) -> bool:
         """Send one batch of queued messages without blocking; return whether any was sent."""
@@ -285,7 +285,7 @@ class Sender:
         data = self._outbox.start()
         failure: CorosyncError | None = None
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._give_up_in_time)
+            nursery.start_soon(self._fail_queued_on_stall)
             try:
                 await in_worker(handle.multicast, data)
             except CorosyncError as error:
@@ -298,30 +298,30 @@ class Sender:
             return Obstacle.COROSYNC_IS_BUSY
         return self._send_available(handle)
 
-    async def _give_up_in_time(self) -> None:
+    async def _fail_queued_on_stall(self) -> None:
         while True:
             await trio.sleep(STALL_S_MAX)
             if self._outbox.waiting:
-                self._give_up()
+                self._fail_queued()
 
-    async def _wait_out(self, obstacle: Obstacle, handle: CpgHandle) -> None:
+    async def _wait_for_retry(self, obstacle: Obstacle, handle: CpgHandle) -> None:
         """Wait until sending can be retried; fail the queued messages after a long stall."""
-        self._news = trio.Event()  # set by a new message, or by a delivery that makes room
-        if obstacle is Obstacle.NOTHING_WAITS:
-            await self._news.wait()
+        self._wakeup = trio.Event()  # set by a new message, or by a delivery that makes room
+        if obstacle is Obstacle.QUEUE_EMPTY:
+            await self._wakeup.wait()
             self._note_progress()
             return
-        with trio.move_on_at(self._progress_s + STALL_S_MAX) as patience:
-            if obstacle is Obstacle.COROSYNC_DOES_NOT_READ:
+        with trio.move_on_at(self._progress_s + STALL_S_MAX) as stall_timeout:
+            if obstacle is Obstacle.SOCKET_FULL:
                 await trio.lowlevel.wait_writable(handle.fd)
-            elif obstacle is Obstacle.TOO_MANY_UNDER_WAY:
-                await self._news.wait()
+            elif obstacle is Obstacle.TOO_MANY_IN_FLIGHT:
+                await self._wakeup.wait()
             else:
                 with trio.move_on_after(self._retry_s):
-                    await self._news.wait()
+                    await self._wakeup.wait()
                 self._retry_s = min(2 * self._retry_s, RETRY_S_MAX)
-        if patience.cancelled_caught:
-            self._give_up()
+        if stall_timeout.cancelled_caught:
+            self._fail_queued()
 
     def _note_sent(self, data: bytes) -> None:
         self._sent += 1
@@ -330,9 +330,9 @@ class Sender:
     def _note_progress(self) -> None:
         self._progress_s, self._retry_s = trio.current_time(), RETRY_S_MIN
 
-    def _give_up(self) -> None:
+    def _fail_queued(self) -> None:
         """Report all queued messages as failed, because corosync has accepted none for too long."""
-        waiting = self._outbox.take_back()
+        waiting = self._outbox.drain()
         self._log.warning(
             "corosync accepts no messages: failing all queued messages",
             messages=len(waiting),
@@ -352,7 +352,7 @@ class Sender:
             return True
         is_lost = error.code in (Code.LIBRARY, Code.BAD_HANDLE)
         self._is_open &= not is_lost
-        failed = self._outbox.take_back() if is_lost else [self._outbox.pop()]
+        failed = self._outbox.drain() if is_lost else [self._outbox.pop()]
         self._log.warning(
             "could not send messages to the process group", messages=len(failed), error=str(error)
         )

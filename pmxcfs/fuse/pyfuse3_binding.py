@@ -38,7 +38,7 @@ from pmxcfs.tree.entry import EntryType
 R = TypeVar("R")
 
 REQUESTS_AT_ONCE_MAX = 2 * CALLERS_MAX
-"""The maximum number of tasks. It leaves room for reads, however many changes are pending."""
+"""The maximum number of pyfuse3's worker tasks. Pending changes can never occupy all of them."""
 
 
 class Pyfuse3Connection:
@@ -54,12 +54,12 @@ class Pyfuse3Connection:
             raise OSError(EINVAL, str(error)) from error
 
     async def serve(self) -> None:
-        """Answer requests until stopped or unmounted."""
+        """Answer FUSE requests until stopped or unmounted."""
         with self._timeout.applied():
             await pyfuse3.main(max_tasks=REQUESTS_AT_ONCE_MAX)
 
     def stop(self) -> None:
-        """Stop taking requests."""
+        """Stop reading new FUSE requests from the kernel."""
         pyfuse3.terminate()
 
     def invalidate_attributes(self, number: InodeId) -> None:
@@ -98,7 +98,7 @@ class _Handlers(pyfuse3.Operations):
         self._loop = callback_scheduler()
         self._waiting: dict[trio.CancelScope, int] = {}
         self._signalled: set[trio.CancelScope] = set()
-        self._is_watching = False
+        self._is_check_scheduled = False
 
     async def lookup(self, parent: InodeId, name: bytes, ctx: RequestContext) -> EntryAttributes:
         def found() -> Stat:
@@ -110,8 +110,8 @@ class _Handlers(pyfuse3.Operations):
         return _entry(await self._answer("lookup", found))
 
     async def forget(self, inode_list: Sequence[tuple[InodeId, int]]) -> None:
-        for number, answers in inode_list:
-            self._fs.inodes.forget(number, answers)
+        for number, lookups in inode_list:
+            self._fs.inodes.forget(number, lookups)
 
     async def getattr(self, number: InodeId, ctx: RequestContext) -> EntryAttributes:
         return _attributes(await self._answer("getattr", self._fs.getattr, number))
@@ -141,11 +141,11 @@ class _Handlers(pyfuse3.Operations):
         return await self._answer("readlink", self._fs.readlink, number)
 
     async def statfs(self, ctx: RequestContext) -> pyfuse3.StatvfsData:
-        said, numbers = await self._answer("statfs", self._fs.statfs), pyfuse3.StatvfsData()
+        usage, numbers = await self._answer("statfs", self._fs.statfs), pyfuse3.StatvfsData()
         numbers.f_bsize = numbers.f_frsize = BLOCK_SIZE_BYTES
-        numbers.f_blocks, numbers.f_files = said.blocks, said.inodes
-        numbers.f_bfree = numbers.f_bavail = said.blocks_free
-        numbers.f_ffree = numbers.f_favail = said.inodes_free
+        numbers.f_blocks, numbers.f_files = usage.blocks, usage.inodes
+        numbers.f_bfree = numbers.f_bavail = usage.blocks_free
+        numbers.f_ffree = numbers.f_favail = usage.inodes_free
         numbers.f_namemax = STATFS_NAME_BYTES
         return numbers
 
@@ -237,29 +237,29 @@ class _Handlers(pyfuse3.Operations):
                     inodes.forget(found.number, 1)
                 break
 
-    async def _answer(self, name: str, handler: Callable[..., R], *asked: object) -> R:
+    async def _answer(self, name: str, handler: Callable[..., R], *arguments: object) -> R:
         """Run the handler of a request that never waits, and record the request in the metrics."""
 
         async def run() -> R:
-            return handler(*asked)
+            return handler(*arguments)
 
-        return await self._count(name, run())
+        return await self._run_measured(name, run())
 
     async def _wait(self, name: str, handler: Coroutine[Any, Any, R], caller: int) -> R:
         """Run the handler of a request that may wait, and record the request in the metrics.
 
         The request fails with EINTR if the calling process is killed meanwhile.
         """
-        with trio.CancelScope() as patience:
-            self._waiting[patience] = caller
-            self._watch()
+        with trio.CancelScope() as scope:
+            self._waiting[scope] = caller
+            self._schedule_check()
             try:
-                return await self._count(name, handler)
+                return await self._run_measured(name, handler)
             finally:
-                del self._waiting[patience]
+                del self._waiting[scope]
         raise pyfuse3.FUSEError(EINTR)
 
-    async def _count(self, name: str, handler: Coroutine[Any, Any, R]) -> R:
+    async def _run_measured(self, name: str, handler: Coroutine[Any, Any, R]) -> R:
         began_ns, errno = perf_counter_ns(), EINTR
         try:
             with self._timeout.suspended():
@@ -271,28 +271,28 @@ class _Handlers(pyfuse3.Operations):
             self._fs.requests.note(name, perf_counter_ns() - began_ns, errno)
         return result
 
-    def _watch(self) -> None:
+    def _schedule_check(self) -> None:
         """Schedule a check of the pending requests for timeouts and killed callers.
 
         This also temporarily raises the event loop's thread to corosync's scheduling priority.
         """
         self._loop.raise_priority()
-        if not self._is_watching:
-            self._is_watching = True
+        if not self._is_check_scheduled:
+            self._is_check_scheduled = True
             self._loop.call_later(CHECK_PERIOD_S, self._keep_priority)
-            self._loop.call_later(GRACE_S, self._look)
+            self._loop.call_later(GRACE_S, self._check_pending)
 
     def _keep_priority(self) -> None:
         """Renew the event loop thread's temporary priority boost if requests are still pending."""
         if self._waiting:
             self._loop.raise_priority()
 
-    def _look(self) -> None:
+    def _check_pending(self) -> None:
         """Fail the waiting requests that have timed out, or whose calling process is being killed.
 
         A process counts as being killed if it has a pending fatal signal at two consecutive checks.
         """
-        self._is_watching = False
+        self._is_check_scheduled = False
         self._fs.end_overdue()
         waiting = self._waiting.items()
         signalled = {scope for scope, caller in waiting if is_being_killed(caller, unseen=False)}
@@ -300,7 +300,7 @@ class _Handlers(pyfuse3.Operations):
             scope.cancel()
         self._signalled = signalled
         if self._waiting:
-            self._watch()
+            self._schedule_check()
 
 
 def _mtime_s(wanted: EntryAttributes, shown: Stat) -> int:

@@ -28,7 +28,7 @@ _ARMED = struct.pack("4l", 0, TIMEOUT_NS, 0, TIMEOUT_NS)
 """An ``itimerspec``. It repeats, since the first signal may arrive before the read has begun."""
 _DISARMED = bytes(len(_ARMED))
 
-_librt = ctypes.PyDLL("librt.so.1", use_errno=True)  # no call blocks, so they keep the GIL
+_librt = ctypes.PyDLL("librt.so.1", use_errno=True)  # keeps the GIL: timer calls never block
 
 
 class ReadTimeout(trio.abc.Instrument):
@@ -81,7 +81,7 @@ class ReadTimeout(trio.abc.Instrument):
             _librt.timer_settime(self._timer, 0, _ARMED, None)
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        """Disarm the timer."""
+        """Disarm the read timeout's timer after trio has run a step of any task."""
         self._disarm()
 
     def _disarm(self) -> None:

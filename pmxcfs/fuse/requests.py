@@ -1,16 +1,12 @@
 """Runs FUSE requests directly in libfuse's callback, and tracks those that have to wait.
 
-A request that waits for the process group is resumed when its result arrives. Only a request that
-waits for the disk gets a trio task.
+A request that waits for corosync to deliver its change is suspended, and resumed when the result
+arrives. Only a request that waits for the disk gets a trio task.
 
 Waiting callers can be interrupted. The kernel reports an interrupt only once per request, and does
 not name the signal. But SIGCHLD, or an alarm that the program handles, is no reason to abandon a
 change: a program that takes a lock under ``alarm`` must know whether it holds it. So this module
 inspects the caller's pending signals, which stay pending while it waits in the kernel.
-
-Attributes:
-    request that => A request that waits for corosync to deliver its change is suspended, and
-        resumed when the result arrives. Only a request that waits for the disk gets a trio task.
 """
 
 import signal
@@ -35,7 +31,7 @@ if TYPE_CHECKING:
 log = get_logger("main")
 
 GRACE_S = 1.0
-"""How long a caller still waits after a signal, since most changes succeed within this time."""
+"""How long a request may continue after its caller got a signal. Most changes finish by then."""
 
 CHECK_PERIOD_S = 0.5
 """How often to check for callers that have timed out or were interrupted."""
@@ -45,8 +41,8 @@ Reply = Callable[["CData", Any], object]
 """A function that sends the result of a handler to the kernel."""
 
 
-class _Waiting:
-    """A pending request.
+class _PendingRequest:
+    """A FUSE request that is waiting for its result.
 
     Attributes:
         cancel: aborts the wait, so that the request fails with EINTR.
@@ -74,17 +70,22 @@ class RequestRunner:
         self.operations = operations
         self._spawn = spawn
         self._loop = callback_scheduler()
-        self.waiting: dict[CData, _Waiting] = {}
-        self._is_watching = False
+        self.waiting: dict[CData, _PendingRequest] = {}
+        self._is_check_scheduled = False
         self._one_answered: trio.Event | None = None
 
     def answer(
-        self, request: "CData", name: str, reply: Reply, handler: Callable[..., Any], *asked: object
+        self,
+        request: "CData",
+        name: str,
+        reply: Reply,
+        handler: Callable[..., Any],
+        *arguments: object,
     ) -> None:
         """Handle a request that never waits, and record it in the metrics under ``name``."""
         began_ns, errno = perf_counter_ns(), 0
         try:
-            reply(request, handler(*asked))
+            reply(request, handler(*arguments))
         except Exception as error:
             errno = _refuse(request, error)
         self.operations.requests.note(name, perf_counter_ns() - began_ns, errno)
@@ -105,11 +106,11 @@ class RequestRunner:
         Use this instead of ``run`` for handlers that wait for disk I/O, which requires a task.
         """
         began_ns = perf_counter_ns()
-        patience = trio.CancelScope()
-        self._wait(request, patience.cancel)
+        scope = trio.CancelScope()
+        self._wait(request, scope.cancel)
 
         async def result() -> object:
-            with patience:
+            with scope:
                 return await handler
             raise OperationError(EINTR)
 
@@ -149,24 +150,24 @@ class RequestRunner:
         """Handle the kernel's notification that the caller of a pending request got a signal."""
         self.waiting[request].interrupted = thread, trio.current_time()
 
-    def _watch(self) -> None:
+    def _schedule_check(self) -> None:
         """Schedule a check of the pending requests for timeouts and killed callers.
 
         This also temporarily raises the event loop's thread to corosync's scheduling priority.
         """
         self._loop.raise_priority()
-        if not self._is_watching:
-            self._is_watching = True
-            self._loop.call_later(CHECK_PERIOD_S, self._look)
+        if not self._is_check_scheduled:
+            self._is_check_scheduled = True
+            self._loop.call_later(CHECK_PERIOD_S, self._check_pending)
 
-    def _look(self) -> None:
+    def _check_pending(self) -> None:
         """Check for timed-out and interrupted callers; repeat while requests are pending."""
-        self._is_watching = False
+        self._is_check_scheduled = False
         if self.waiting:
             self.operations.end_overdue()
             self._end_interrupted()
         if self.waiting:
-            self._watch()
+            self._schedule_check()
 
     def _end_interrupted(self) -> None:
         """Fail with EINTR each pending request whose calling process is being killed.
@@ -182,8 +183,8 @@ class RequestRunner:
 
     def _wait(self, request: "CData", cancel: Callable[[], None]) -> None:
         """Register a request as pending, until it is answered or interrupted."""
-        self.waiting[request] = _Waiting(cancel)
-        self._watch()
+        self.waiting[request] = _PendingRequest(cancel)
+        self._schedule_check()
         lib.pmxcfs_let_wait(request)
 
     def _end(self, request: "CData") -> None:

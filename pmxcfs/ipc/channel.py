@@ -10,7 +10,7 @@ import socket
 import struct
 
 NO_CONNECTION = 0
-"""The connection number of a heartbeat, a frame without a body that the proxy sends back."""
+"""The connection number that marks a heartbeat: an empty frame that the proxy echoes back."""
 
 REQUEST = struct.Struct("=IIiIII")
 """The header of a request to the daemon: size of the body, connection, and the client's pid, uid,
@@ -23,7 +23,7 @@ PING = RESPONSE.pack(0, NO_CONNECTION)
 PONG = REQUEST.pack(0, NO_CONNECTION, 0, 0, 0, 0)
 
 BUFFER_BYTES = 16 * 1024
-"""The initial size of the buffer, which grows to fit the largest frame."""
+"""The initial size of the receive buffer, which grows to fit the largest frame."""
 
 Frame = tuple[list[int], bytes]
 """A frame: the fields of its header apart from the size, and its body."""
@@ -32,23 +32,23 @@ Frame = tuple[list[int], bytes]
 class Channel:
     """One end of the socket connection between the daemon and the IPC proxy process.
 
-    ``arriving`` is the header format of the frames that the other end sends.
+    ``incoming_header`` is the header format of the frames that the other end sends.
 
     Attributes:
         unsent: the send buffer. Call ``flush_unsent`` when the socket is writable.
     """
 
-    def __init__(self, end: socket.socket, arriving: struct.Struct) -> None:
+    def __init__(self, end: socket.socket, incoming_header: struct.Struct) -> None:
         end.setblocking(False)
         self.socket = end
         self.unsent = bytearray()
-        self._arriving = arriving
+        self._incoming_header = incoming_header
         self._buffer = bytearray(BUFFER_BYTES)  # reused: allocating costs more than reading
         self._filled = 0
 
     def receive(self) -> list[Frame] | None:
         """Return all frames that have arrived completely; None if the other end is closed."""
-        buffer, header = self._buffer, self._arriving
+        buffer, header = self._buffer, self._incoming_header
         if self._filled == len(buffer):
             buffer += bytes(len(buffer))
         try:

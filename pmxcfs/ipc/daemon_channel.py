@@ -21,7 +21,7 @@ Responder = Callable[[Client, bytes], bytes | None]
 
 
 class DaemonChannel(Channel):
-    """Serves the requests of one proxy process.
+    """Answers the client requests that one IPC proxy process forwards to the daemon.
 
     Args:
         answer: returns the response to a request without blocking, or None if it must be called

@@ -33,7 +33,7 @@ log = get_logger("ipcs")
 
 PRIORITY_MAX = 7
 LOG_ENTRIES = 50
-"""The default number of log entries."""
+"""How many cluster log entries are returned if the client does not specify a number."""
 
 VMID_MIN = 100
 TOKENS = b"priv/token.cfg"

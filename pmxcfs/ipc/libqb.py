@@ -48,7 +48,7 @@ RequestCallback = Callable[[int, Client, bytes], None]
 
 
 class _Connection:
-    """A connected client.
+    """The state of one connected IPC client.
 
     Attributes:
         is_busy: whether one of its requests has no response yet.
@@ -80,19 +80,19 @@ class LibqbServer:
 
     Args:
         gid: the group whose processes may connect besides root; normally www-data.
-        receives: called with the connection number, client and data of every request. Reply with
+        on_request: called with the connection number, client and data of every request. Reply with
             ``answer``.
     """
 
-    def __init__(self, name: str, gid: int, receives: RequestCallback) -> None:
+    def __init__(self, name: str, gid: int, on_request: RequestCallback) -> None:
         self.poll = select.epoll()
         self._name = name.encode()
         self._gid = gid
-        self._receives = receives
+        self._on_request = on_request
         self._watches: dict[int, _Watch] = {}
         self._connections: dict[int, _Connection] = {}
         self._by_pointer: dict[CData, _Connection] = {}
-        self._newcomers: dict[int, float] = {}
+        self._unauthenticated: dict[int, float] = {}
         self._unsent: dict[int, _Connection] = {}
         self._jobs: list[tuple[CData, CData]] = []
         self._failure: BaseException | None = None
@@ -103,8 +103,8 @@ class LibqbServer:
         self._accept_at_s = 0.0
 
     def open(self) -> None:
-        """Start to accept clients; raise OSError if the name is in use, or the kernel refuses."""
-        callback = partial(ffi.def_extern, onerror=self._fail)
+        """Start accepting IPC clients; raise OSError on failure, e.g. if the name is in use."""
+        callback = partial(ffi.def_extern, onerror=self._store_failure)
         callback(name="pmxcfs_ipc_job_add", error=-EINVAL)(self._call_later)
         callback(name="pmxcfs_ipc_dispatch_set", error=-EINVAL)(self._watch)
         callback(name="pmxcfs_ipc_dispatch_del", error=-EINVAL)(self._unwatch)
@@ -121,12 +121,12 @@ class LibqbServer:
 
     def close(self) -> None:
         """Disconnect all clients, and remove the shared memory."""
-        for fd in list(self._newcomers):
+        for fd in list(self._unauthenticated):
             self._call(fd, self._watches[fd], select.EPOLLHUP)
         if self._service is not None:
             lib.qb_ipcs_destroy(self._service)
 
-    def react(self, fd: int, events: int) -> None:
+    def handle_event(self, fd: int, events: int) -> None:
         """Let libqb process an event of one of its descriptors."""
         if events & select.EPOLLERR:
             events |= select.EPOLLHUP
@@ -158,24 +158,27 @@ class LibqbServer:
             self._respond(connection)
 
     def wait_s(self) -> float | None:
-        """Return how many seconds the poll loop may sleep before it has to call ``tend``.
+        """Return how many seconds the poll loop may sleep before it has to call ``run_timers``.
 
         Return None if no retry or timeout is pending.
         """
         if self._unsent:
             return RESPONSE_PAUSE_S
-        if not (self._newcomers or self._accept_at_s):
+        if not (self._unauthenticated or self._accept_at_s):
             return None
-        due_s = [*self._newcomers.values(), *([self._accept_at_s] if self._accept_at_s else [])]
+        due_s = [
+            *self._unauthenticated.values(),
+            *([self._accept_at_s] if self._accept_at_s else []),
+        ]
         return max(min(due_s) - time.monotonic(), 0) + 0.001
 
-    def tend(self) -> None:
+    def run_timers(self) -> None:
         """Resend responses that did not fit into a client's buffer; drop clients that time out."""
         for connection in list(self._unsent.values()):
             self._respond(connection)
-        if self._newcomers:
+        if self._unauthenticated:
             now_s = time.monotonic()
-            for fd in [fd for fd, until_s in self._newcomers.items() if until_s < now_s]:
+            for fd in [fd for fd, until_s in self._unauthenticated.items() if until_s < now_s]:
                 self._call(fd, self._watches[fd], select.EPOLLHUP)
         if self._accept_at_s and self._accept_at_s < time.monotonic():
             self._accept_at_s = 0.0
@@ -225,21 +228,21 @@ class LibqbServer:
             return 0
         if connection is not None:
             connection.fd = fd
-            _keep_urgent_bytes_in_line(fd)
+            _set_oob_inline(fd)
         elif self._listener < 0:
             self._listener = fd
         else:
             self._has_accepted = True
-            if len(self._newcomers) >= UNAUTHENTICATED_MAX:
+            if len(self._unauthenticated) >= UNAUTHENTICATED_MAX:
                 return -EMFILE
-            self._newcomers[fd] = time.monotonic() + AUTHENTICATION_S_MAX
+            self._unauthenticated[fd] = time.monotonic() + AUTHENTICATION_S_MAX
         self._watches[fd] = watch
         self.poll.register(fd, watch.events)
         return 0
 
     def _unwatch(self, fd: int) -> int:
-        """Stop watching a descriptor."""
-        self._newcomers.pop(fd, None)
+        """Remove a descriptor from the poll set; a callback for libqb."""
+        self._unauthenticated.pop(fd, None)
         if self._watches.pop(fd, None) is not None:
             with suppress(OSError):
                 self.poll.unregister(fd)
@@ -254,8 +257,8 @@ class LibqbServer:
         """Return 0 if a client may connect, or the negative errno to refuse the client with."""
         if not may_connect(uid, gid, self._gid):
             return -EACCES
-        room = CONNECTIONS_MAX - (0 if uid == 0 else RESERVED_CONNECTIONS)
-        if len(self._connections) >= room:
+        limit = CONNECTIONS_MAX - (0 if uid == 0 else RESERVED_CONNECTIONS)
+        if len(self._connections) >= limit:
             return -EAGAIN
         buffer_bytes = lib.qb_ipcs_connection_get_buffer_size(pointer)
         if not REQUEST_HEADER_BYTES <= buffer_bytes <= BUFFER_BYTES_MAX:
@@ -271,7 +274,7 @@ class LibqbServer:
         return 0
 
     def _receive(self, pointer: "CData", request: "CData", size_bytes: int) -> int:
-        """Pass a client's request from libqb to the ``receives`` callback.
+        """Pass a client's request from libqb to the ``on_request`` callback.
 
         The client controls ``size_bytes``, so a request with an impossible size is passed on as
         empty.
@@ -281,7 +284,7 @@ class LibqbServer:
             size_bytes = 0
         data = ffi.buffer(request, size_bytes)[:]
         connection.is_busy = True
-        self._receives(connection.number, connection.client, data)
+        self._on_request(connection.number, connection.client, data)
         return 0
 
     def _forget(self, pointer: "CData") -> None:
@@ -291,24 +294,24 @@ class LibqbServer:
             del self._connections[connection.number]
             self._unsent.pop(connection.number, None)
 
-    def _fail(
+    def _store_failure(
         self, kind: type[BaseException], failure: BaseException, trace: TracebackType
     ) -> None:
         """Store a callback's exception until libqb returns, as exceptions can't pass through C."""
         self._failure = failure
 
 
-def _keep_urgent_bytes_in_line(fd: int) -> None:
+def _set_oob_inline(fd: int) -> None:
     """Set SO_OOBINLINE, so that libqb never blocks on a socket that polls as readable.
 
     Otherwise out-of-band data would make the socket readable, but a normal read would skip it and
     block.
     """
-    line = socket.socket(fileno=fd)
+    client_socket = socket.socket(fileno=fd)
     try:
-        line.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, 1)
+        client_socket.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, 1)
     finally:
-        line.detach()  # libqb still owns it
+        client_socket.detach()  # libqb still owns the descriptor
 
 
 _SERVICE_HANDLERS = ffi.new(

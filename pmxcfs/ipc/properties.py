@@ -22,7 +22,7 @@ TIME_SLICE_S = 0.002
 GUESTS_PER_CLOCK_CHECK = 16
 
 CACHED_QUERIES_MAX = 4
-"""How many different lists of properties have cached answers. Tools use one or two."""
+"""How many different lists of property names are cached. Proxmox's tools use one or two."""
 
 Properties = list[tuple[bytes, bytes]]
 """Names and values of a guest's properties."""
@@ -43,10 +43,10 @@ class _CacheEntry:
 
 
 class AllProperties:
-    """Answers requests for the properties of all guests at once."""
+    """Answers IPC requests for configuration properties of all guests, with a per-guest cache."""
 
     def __init__(self) -> None:
-        self._questions: dict[tuple[bytes, ...], dict[int, _CacheEntry]] = {}
+        self._queries: dict[tuple[bytes, ...], dict[int, _CacheEntry]] = {}
 
     def text(self, tree: Tree, guests: GuestList, names: Sequence[bytes]) -> bytes:
         """Return the named properties of all guests as JSON.
@@ -56,37 +56,41 @@ class AllProperties:
                 results so far are cached; call again to continue.
         """
         key = tuple(names)
-        known = self._questions.pop(key, {})
-        self._questions[key] = known  # now the most recently used
-        if len(self._questions) > CACHED_QUERIES_MAX:
-            del self._questions[next(iter(self._questions))]
+        known = self._queries.pop(key, {})
+        self._queries[key] = known  # now the most recently used
+        if len(self._queries) > CACHED_QUERIES_MAX:
+            del self._queries[next(iter(self._queries))]
         if len(known) > len(guests):
             for vmid in [vmid for vmid in known if guests.get(vmid) is None]:
                 del known[vmid]
-        return _whole(_texts(tree, guests, key, known))
+        return _json_object(_fragments(tree, guests, key, known))
 
 
-def _texts(
+def _fragments(
     tree: Tree, guests: GuestList, names: Sequence[bytes], known: dict[int, _CacheEntry]
 ) -> list[str]:
     """Return each guest's properties as a JSON fragment; ``known`` caches the fragments by VMID."""
-    texts, count, began_s, until_s = list[str](), 0, perf_counter(), 0.0
+    fragments, count, began_s, until_s = list[str](), 0, perf_counter(), 0.0
     for guest in guests:
-        read = known.get(guest.vmid)
-        if read is None or read.guest is not guest or tree.get(read.inode) is not read.config:
+        cached = known.get(guest.vmid)
+        if (
+            cached is None
+            or cached.guest is not guest
+            or tree.get(cached.inode) is not cached.config
+        ):
             config = tree.find(path_of(guest))
             if config is None:
                 continue
-            if count == 0:  # add the time spent on cached guests, or that would dominate
+            if count == 0:  # extend the slice by the scan time, or rescanning would dominate
                 until_s = 2 * perf_counter() - began_s + TIME_SLICE_S
             text = entry_text(guest.vmid, properties_of(config.data, names))
-            known[guest.vmid] = read = _CacheEntry(guest, config, text)
+            known[guest.vmid] = cached = _CacheEntry(guest, config, text)
             count += 1
             if count % GUESTS_PER_CLOCK_CHECK == 0 and perf_counter() > until_s:
                 raise UnfinishedError
-        if read.text:
-            texts.append(read.text)
-    return texts
+        if cached.text:
+            fragments.append(cached.text)
+    return fragments
 
 
 def path_of(guest: Guest) -> bytes:
@@ -107,7 +111,7 @@ def properties_of(config: bytes, names: Sequence[bytes]) -> Properties:
     end = config.find(b"\n[")
     values: dict[bytes, bytes] = {}
     repeats = 0
-    for match in _lines_of(tuple(names)).finditer(config, 0, end if end >= 0 else len(config)):
+    for match in _line_pattern(tuple(names)).finditer(config, 0, end if end >= 0 else len(config)):
         name, rest = match.groups()
         if value := _value(rest):
             repeats += names.count(name) if name in values else 0
@@ -118,7 +122,7 @@ def properties_of(config: bytes, names: Sequence[bytes]) -> Properties:
 
 
 @functools.lru_cache(64)
-def _lines_of(names: tuple[bytes, ...]) -> re.Pattern[bytes]:
+def _line_pattern(names: tuple[bytes, ...]) -> re.Pattern[bytes]:
     """Return a regular expression that matches the configuration lines for any of these names."""
     return re.compile(b"^(" + b"|".join(map(re.escape, names)) + b"):([^\n]*)", re.MULTILINE)
 
@@ -130,7 +134,7 @@ def _value(rest: bytes) -> bytes:
 
 def properties_text(vmid: int, found: Properties) -> bytes:
     """Return the properties of one guest as JSON."""
-    return _whole([entry_text(vmid, found)] if found else [])
+    return _json_object([entry_text(vmid, found)] if found else [])
 
 
 def entry_text(vmid: int, found: Properties) -> str:
@@ -143,6 +147,6 @@ def entry_text(vmid: int, found: Properties) -> str:
     return f'"{vmid}":{{{values}}}'
 
 
-def _whole(entries: Sequence[str]) -> bytes:
+def _json_object(entries: Sequence[str]) -> bytes:
     lines = ",\n".join(entries)
     return f"{{\n{lines}\n}}\n".encode()

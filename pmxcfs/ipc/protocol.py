@@ -41,7 +41,7 @@ class RequestId(IntEnum):
 
 
 class Client(NamedTuple):
-    """A connected process, with its credentials from the kernel.
+    """A process that is connected to the IPC service, with its credentials from the kernel.
 
     ``buffer_bytes`` limits the size of its requests and of our responses.
     """
@@ -66,7 +66,7 @@ def is_read_only(client: Client, group_gid: int) -> bool:
 
 
 def decode_request(request: bytes) -> bytes:
-    """Return the payload of a request, whose size has to match its header."""
+    """Return the payload of an IPC request; EINVAL if its size differs from that in its header."""
     if len(request) < _REQUEST_HEADER.size:
         raise OperationError(EINVAL)
     _, size = _REQUEST_HEADER.unpack_from(request)
@@ -117,7 +117,7 @@ def decode_text(payload: bytes) -> bytes:
 
 
 def decode_log(payload: bytes) -> tuple[int, bytes, bytes, bytes]:
-    """Return the priority, user, program and message to log. Each string has to end in NUL."""
+    """Decode a request to add a cluster log entry; return priority, user, program and message."""
     if len(payload) < _LOG_HEADER.size:
         raise OperationError(EINVAL)
     priority, ident_bytes, tag_bytes = _LOG_HEADER.unpack_from(payload)

@@ -43,7 +43,7 @@ _PR_SET_NO_NEW_PRIVS = 38
 _CAPABILITY_VERSION_3 = 0x2008_0522
 _CAP_CHOWN, _CAP_DAC_OVERRIDE, _CAP_FOWNER = 0, 1, 3
 
-_KEPT = 1 << _CAP_CHOWN | 1 << _CAP_DAC_OVERRIDE | 1 << _CAP_FOWNER
+_KEPT_CAPABILITIES = 1 << _CAP_CHOWN | 1 << _CAP_DAC_OVERRIDE | 1 << _CAP_FOWNER
 """The capabilities needed to create, chown and remove shared memory files."""
 
 DESCRIPTORS = CONNECTIONS_MAX + UNAUTHENTICATED_MAX + 128
@@ -55,10 +55,10 @@ class IpcProxy:
     Root and the group ``gid`` may connect to the service ``name``.
     """
 
-    def __init__(self, line: socket.socket, answers: ResponseCache, name: str, gid: int) -> None:
-        self._line = Channel(line, RESPONSE)
-        self._answers = answers
-        self._server = LibqbServer(name, gid, self._take)
+    def __init__(self, channel: socket.socket, cache: ResponseCache, name: str, gid: int) -> None:
+        self._channel = Channel(channel, RESPONSE)
+        self._cache = cache
+        self._server = LibqbServer(name, gid, self._on_request)
         self._is_writing = False
         self._ready: list[tuple[int, bytes]] = []
 
@@ -69,9 +69,9 @@ class IpcProxy:
             confine()
         except OSError as error:  # continue like the C daemon, which is never confined
             print(f"not confined ({error}), see docs/security.md", file=sys.stderr, flush=True)
-        self._server.poll.register(self._line.socket, select.EPOLLIN)
-        self._line.send(PONG)
-        boost.drop()  # inherited from a starting daemon; must end before clients are served
+        self._server.poll.register(self._channel.socket, select.EPOLLIN)
+        self._channel.send(PONG)
+        boost.drop()  # never serve clients at the real-time priority inherited from the daemon
         try:
             while self._serve_once():
                 pass
@@ -80,45 +80,45 @@ class IpcProxy:
 
     def _serve_once(self) -> bool:
         """Process pending events; return false when the daemon is gone."""
-        server, line = self._server, self._line
+        server, channel = self._server, self._channel
         wait_s = server.wait_s()
         for fd, events in server.poll.poll(wait_s, 1):
-            if fd != line.socket.fileno():
-                server.react(fd, events)
-            elif not self._serve_line(events):
+            if fd != channel.socket.fileno():
+                server.handle_event(fd, events)
+            elif not self._serve_channel(events):
                 return False
         if wait_s is not None:
-            server.tend()
-        if bool(line.unsent) != self._is_writing:
+            server.run_timers()
+        if bool(channel.unsent) != self._is_writing:
             self._is_writing = not self._is_writing
             write = select.EPOLLOUT if self._is_writing else 0
-            server.poll.modify(line.socket, select.EPOLLIN | write)
+            server.poll.modify(channel.socket, select.EPOLLIN | write)
         while self._ready:
             server.answer(*self._ready.pop())
         return True
 
-    def _serve_line(self, events: int) -> bool:
+    def _serve_channel(self, events: int) -> bool:
         if events & select.EPOLLOUT:
-            self._line.flush_unsent()
-        responses = self._line.receive()
+            self._channel.flush_unsent()
+        responses = self._channel.receive()
         for (number,), response in responses or ():
             if number == NO_CONNECTION:
-                self._line.send(PONG)
+                self._channel.send(PONG)
             else:
-                self._answers.keep(number, response)
+                self._cache.keep(number, response)
                 self._server.answer(number, response)
         return responses is not None
 
-    def _take(self, number: int, client: Client, request: bytes) -> None:
+    def _on_request(self, number: int, client: Client, request: bytes) -> None:
         """Handle a client's request: answer it from the cache, or forward it to the daemon.
 
         A cached response is queued, and sent after the current libqb callback has returned.
         """
-        answer = self._answers.find(number, client, request)
+        answer = self._cache.find(number, client, request)
         if answer is not None:
             self._ready.append((number, answer))
         else:
-            self._line.send(REQUEST.pack(len(request), number, *client), request)
+            self._channel.send(REQUEST.pack(len(request), number, *client), request)
 
 
 def confine() -> None:
@@ -137,9 +137,9 @@ def confine() -> None:
     flags = _MS_NOSUID | _MS_NODEV | _MS_NOEXEC
     _check(libc.mount, b"pmxcfs-ipc", NEW_ROOT.encode(), b"tmpfs", flags, b"size=64k,mode=755")
     inside = NEW_ROOT + SHARED_MEMORY
-    os.makedirs(inside)  # noqa: PTH103 - to import pathlib takes a tenth of this process's start
+    os.makedirs(inside)  # noqa: PTH103 - importing pathlib takes a tenth of the startup time
     _check(libc.mount, SHARED_MEMORY.encode(), inside.encode(), None, _MS_BIND, None)
-    # libqb changes the owner of a client's directory first, and then of the files in it by name.
+    # No symlinks: libqb chowns a directory to its client, and then chowns the files in it by name.
     flags |= _MS_BIND | _MS_REMOUNT | _MS_NOSYMFOLLOW
     _check(libc.mount, None, inside.encode(), None, flags, None)
     os.chdir(NEW_ROOT)
@@ -148,7 +148,7 @@ def confine() -> None:
     os.chdir("/")
     _check(libc.prctl, _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
     header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0)
-    sets = (ctypes.c_uint32 * 6)(_KEPT, _KEPT, 0, 0, 0, 0)
+    sets = (ctypes.c_uint32 * 6)(_KEPT_CAPABILITIES, _KEPT_CAPABILITIES, 0, 0, 0, 0)
     _check(libc.capset, header, sets)
 
 
@@ -166,11 +166,11 @@ def main(arguments: list[str]) -> NoReturn:
         signal.signal(number, signal.SIG_IGN)
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(DESCRIPTORS, hard), hard))
-    line, page, name, gid = arguments
+    channel, page, name, gid = arguments
     os.umask(0o077)
     try:
-        answers = ResponseCache(SharedPage(int(page)))
-        IpcProxy(socket.socket(fileno=int(line)), answers, name, int(gid)).run()
+        cache = ResponseCache(SharedPage(int(page)))
+        IpcProxy(socket.socket(fileno=int(channel)), cache, name, int(gid)).run()
     except OSError as error:
         sys.exit(error.errno or 1)
     sys.exit(0)

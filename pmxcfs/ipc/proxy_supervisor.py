@@ -33,7 +33,7 @@ PING_PERIOD_S = IDLE_PERIOD_S
 
 HEARTBEAT_STEPS_MAX = 20
 HEARTBEAT_STEP_S = 0.5
-"""The timeout for the proxy's answer to a heartbeat, as a number of steps and their length."""
+"""The proxy is killed if it does not answer a heartbeat within HEARTBEAT_STEPS_MAX such waits."""
 
 END_WAIT_S_MAX = 2.0
 END_POLL_S = 0.01
@@ -43,8 +43,10 @@ SHARED_MEMORY = Path("/dev/shm")
 _ISOLATED = ("-P", "-s")
 """Python options that prevent imports from the current directory and from a home directory."""
 
-_KNOWN = ("PYTHON", "PMXCFS_", "LANG", "LC_", "PATH", "LD_LIBRARY_PATH")
-"""Environment variables for the proxy. Others may be secret, and clients might read its memory."""
+_ENVIRONMENT_PREFIXES = ("PYTHON", "PMXCFS_", "LANG", "LC_", "PATH", "LD_LIBRARY_PATH")
+"""The prefixes of the environment variables that the proxy inherits. Other variables may contain
+secrets, and clients might be able to read the proxy's memory.
+"""
 
 _Process = subprocess.Popen[bytes]
 
@@ -66,9 +68,9 @@ class IpcService:
         self._name = name
         self._gid = gid
         self._answer = answer
-        self._is_heard = trio.Event()
-        self._is_settled = trio.Event()
-        self._has_complained = False
+        self._heartbeat_answered = trio.Event()
+        self._first_start_done = trio.Event()
+        self._has_logged_error = False
         self._installation = installation_id()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -78,15 +80,15 @@ class IpcService:
         the daemon serves the file system even without IPC.
         """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._serve_on)
-            await self._is_settled.wait()
+            nursery.start_soon(self._serve_forever)
+            await self._first_start_done.wait()
             task_status.started()
 
-    async def _serve_on(self) -> NoReturn:
+    async def _serve_forever(self) -> NoReturn:
         while True:
-            self._is_heard = trio.Event()
+            self._heartbeat_answered = trio.Event()
             try:
-                self._tell_end(await self._serve_once())
+                self._report_exit(await self._serve_once())
             except* OSError as failures:  # for example if no process can be started
                 self.trouble = str(failures.exceptions[0])
                 log.warning("the IPC service cannot start, retrying", error=self.trouble)
@@ -94,7 +96,7 @@ class IpcService:
                 # The file system is more important than this service.
                 self.trouble = "an unexpected error occurred, see the log"
                 log.exception("the IPC service failed, restarting it", exc_info=failures)
-            self._is_settled.set()
+            self._first_start_done.set()
             await trio.sleep(RESTART_PAUSE_S)
 
     async def _serve_once(self) -> _Process:
@@ -105,31 +107,35 @@ class IpcService:
         ours, theirs = socket.socketpair()
         with theirs:
             process = await in_thread(self._start, theirs)
-        line = DaemonChannel(ours, self._answer, self._note_heartbeat)
+        channel = DaemonChannel(ours, self._answer, self._note_heartbeat)
         try:
             async with trio.open_nursery() as watching:
-                watching.start_soon(self._watch, process, line)
-                watching.start_soon(line.run_sender)
+                watching.start_soon(self._watch, process, channel)
+                watching.start_soon(channel.run_sender)
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(line.serve)
+                    nursery.start_soon(channel.serve)
                     nursery.start_soon(_log_stderr, process)
                 watching.cancel_scope.cancel()
         finally:
             with trio.CancelScope(shield=True):
-                line.close()
-                await _wait_for_end(process)
+                channel.close()
+                await _wait_for_exit(process)
                 if process.returncode is None:
                     process.kill()
-                    await _wait_for_end(process)
-            _clean_up_after(process.pid)
+                    await _wait_for_exit(process)
+            _remove_shared_memory(process.pid)
         return process
 
-    def _start(self, its_end: socket.socket) -> _Process:
-        descriptors = its_end.fileno(), self.page.fd
+    def _start(self, proxy_end: socket.socket) -> _Process:
+        descriptors = proxy_end.fileno(), self.page.fd
         arguments = *map(str, descriptors), self._name, str(self._gid)
         return subprocess.Popen(
             [sys.executable, *_ISOLATED, "-m", "pmxcfs.ipc.proxy", *arguments],
-            env={name: text for name, text in os.environ.items() if name.startswith(_KNOWN)},
+            env={
+                name: text
+                for name, text in os.environ.items()
+                if name.startswith(_ENVIRONMENT_PREFIXES)
+            },
             pass_fds=descriptors,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
@@ -137,16 +143,16 @@ class IpcService:
             start_new_session=True,
         )
 
-    async def _watch(self, process: _Process, line: DaemonChannel) -> None:
+    async def _watch(self, process: _Process, channel: DaemonChannel) -> None:
         """Send heartbeats to the proxy, and kill it if it stops responding."""
-        while await self._hears():
+        while await self._wait_for_heartbeat():
             await sleep_until_tick(PING_PERIOD_S)
-            self._is_heard = trio.Event()
-            line.send(PING)
+            self._heartbeat_answered = trio.Event()
+            channel.send(PING)
         log.warning("the IPC proxy does not answer, killing it", pid=process.pid)
         process.kill()
 
-    async def _hears(self) -> bool:
+    async def _wait_for_heartbeat(self) -> bool:
         """Wait for the IPC proxy to answer a heartbeat; return false after a timeout.
 
         The timeout consists of many short waits. If the daemon itself is suspended for a long time,
@@ -154,36 +160,36 @@ class IpcService:
         """
         for _ in range(HEARTBEAT_STEPS_MAX):
             with trio.move_on_after(HEARTBEAT_STEP_S):
-                await self._is_heard.wait()
+                await self._heartbeat_answered.wait()
                 return True
         return False
 
     def _note_heartbeat(self) -> None:
         self.trouble = None
-        self._is_heard.set()
-        self._is_settled.set()
+        self._heartbeat_answered.set()
+        self._first_start_done.set()
 
-    def _tell_end(self, process: _Process) -> None:
+    def _report_exit(self, process: _Process) -> None:
         status = process.returncode
         if status == EADDRINUSE:
             self.trouble = f"another process already uses the IPC name {self._name}"
-            if not self._has_complained:
+            if not self._has_logged_error:
                 log.error(
                     "another process already serves IPC clients: stop it, or use --ipc-name",
                     name=self._name,
                 )
-            self._has_complained = True
+            self._has_logged_error = True
             return
         if installation_id() != self._installation:
             self.trouble = "pmxcfs was upgraded, but the old version is still running: restart it"
-            if not self._has_complained:
+            if not self._has_logged_error:
                 log.error(
                     "cannot start the IPC proxy, because an upgrade replaced this daemon's program "
                     "files: run systemctl restart pve-cluster"
                 )
-            self._has_complained = True
+            self._has_logged_error = True
             return
-        self._has_complained = False
+        self._has_logged_error = False
         reason = signal.Signals(-status).name if status and status < 0 else os.strerror(status or 0)
         log.warning("the IPC proxy has ended, restarting it", pid=process.pid, reason=reason)
 
@@ -192,7 +198,7 @@ async def _log_stderr(process: _Process) -> None:
     """Log what the proxy writes to standard error, which it only does in case of problems."""
     assert process.stderr is not None, "the proxy's standard error must be a pipe"
 
-    def tell() -> bool:
+    def log_output() -> bool:
         text = os.read(descriptor, PIPE_BUF)
         if text:
             log.error("the IPC proxy reports a problem", text=text.decode(errors="replace"))
@@ -200,17 +206,17 @@ async def _log_stderr(process: _Process) -> None:
 
     with process.stderr:
         descriptor = process.stderr.fileno()
-        await serve_readable(descriptor, tell)
+        await serve_readable(descriptor, log_output)
 
 
-async def _wait_for_end(process: _Process) -> None:
+async def _wait_for_exit(process: _Process) -> None:
     """Wait briefly for a process to exit. This polls, because no thread may be available."""
     with trio.move_on_after(END_WAIT_S_MAX):
         while process.poll() is None:  # noqa: ASYNC110 - waits for another process
             await trio.sleep(END_POLL_S)
 
 
-def _clean_up_after(pid: int) -> None:
+def _remove_shared_memory(pid: int) -> None:
     """Remove the libqb shared memory files that an exited proxy process has left behind.
 
     Files remain if the proxy was killed, or if a client has corrupted libqb's record of their

@@ -29,7 +29,7 @@ _CACHEABLE = (
     RequestId.GET_GUEST_PROPERTIES,
 )
 """Requests whose responses may be cached: they change nothing, depend only on the daemon's state
-and the cache key (``CacheKey``), and contain no secret to verify.
+and the cache key (``CacheKey``), and do not verify a secret, such as an API token.
 """
 
 _FIRST_BYTES = {bytes([request]) for request in _CACHEABLE}
@@ -38,7 +38,7 @@ _GENERATION, _COUNTS = 0, 8
 """Offsets in the shared page, in units of 8 bytes; the hit counters have their own cache line."""
 
 _PRIVATE = b"priv"
-"""Every private path contains this. Such files are not cached, as clients may read our memory."""
+"""Part of every private path. Those files are not cached: clients might read the proxy's memory."""
 
 CacheKey = tuple[bytes, int, int]
 """The cache key: the request, the client's gid and its buffer size. Apart from these, a response
@@ -85,38 +85,38 @@ class ResponseCache:
     def __init__(self, page: SharedPage) -> None:
         self._numbers = page.numbers
         self._generation = 0
-        self._answers: dict[CacheKey, bytes] = {}
+        self._responses: dict[CacheKey, bytes] = {}
         self._size_bytes = 0
-        self._asked: dict[int, tuple[CacheKey, int]] = {}
+        self._pending: dict[int, tuple[CacheKey, int]] = {}
 
     def find(self, number: int, client: Client, request: bytes) -> bytes | None:
         """Return the cached response to a request; None if the daemon has to answer it."""
         if request[:1] not in _FIRST_BYTES:
             return None
-        question = request, client.gid, client.buffer_bytes
+        key = request, client.gid, client.buffer_bytes
         generation = self._numbers[_GENERATION]
         if generation == self._generation:
-            answer = self._answers.get(question)
+            answer = self._responses.get(key)
             if answer is not None:
                 self._numbers[_COUNTS + request[0]] += 1
                 return answer
         if _PRIVATE not in request:
-            self._asked[number] = question, generation
+            self._pending[number] = key, generation
         return None
 
     def keep(self, number: int, answer: bytes) -> None:
         """Cache the daemon's response, unless the cache was invalidated since the request."""
-        question, generation = self._asked.pop(number, (None, 0))
-        if question is None or generation != self._numbers[_GENERATION]:
+        key, generation = self._pending.pop(number, (None, 0))
+        if key is None or generation != self._numbers[_GENERATION]:
             return
         if generation != self._generation:
-            self._answers.clear()
+            self._responses.clear()
             self._size_bytes = 0
             self._generation = generation
-        size_bytes = len(question[0]) + len(answer)
+        size_bytes = len(key[0]) + len(answer)
         has_room = self._size_bytes + size_bytes <= RESPONSES_BYTES_MAX
-        if has_room and len(self._answers) < RESPONSES_MAX:
-            self._answers[question] = answer
+        if has_room and len(self._responses) < RESPONSES_MAX:
+            self._responses[key] = answer
             self._size_bytes += size_bytes
 
 

@@ -73,7 +73,8 @@ def _schedule(thread: int, policy: int, priority: int) -> bool:
 
     It fails if the thread has exited, or if the system forbids it, as most containers do.
     """
-    # New threads only inherit the boost without the flag, but only CAP_SYS_NICE may clear it.
+    # First try without SCHED_RESET_ON_FORK, so that new threads inherit the priority. Clearing that
+    # flag requires CAP_SYS_NICE.
     for flag in (0, os.SCHED_RESET_ON_FORK):
         try:
             os.sched_setscheduler(thread, policy | flag, os.sched_param(priority))

@@ -5,13 +5,13 @@ from typing import Final
 from pmxcfs.ids import value
 
 SHORTEST_NS: Final = 1 << 14
-"""The upper bound of the first bucket, about 16 us; it doubles with each further bucket."""
+"""The upper bound of the first histogram bucket, about 16 us; it doubles with each bucket."""
 
 BUCKETS: Final = 21
 """The number of bounded buckets. The last one ends at 17 s, and an extra one counts the rest."""
 
 BOUNDS_S: Final = [(SHORTEST_NS << number) / 1e9 for number in range(BUCKETS)]
-"""The upper bounds of these buckets."""
+"""The upper bounds of the histogram buckets, in seconds."""
 
 _SHIFT: Final = SHORTEST_NS.bit_length() - 1
 
@@ -29,7 +29,7 @@ class Durations:
         self.total_ns = 0
 
     def note(self, duration_ns: int) -> None:
-        """Count an event with this duration."""
+        """Add a duration to the histogram."""
         bucket = (duration_ns >> _SHIFT).bit_length()
         self.counts[bucket if bucket < BUCKETS else BUCKETS] += 1
         self.total_ns += duration_ns

@@ -11,9 +11,9 @@ from pmxcfs.ids import value
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _EVENT = struct.Struct("iIII")
-_ENDS_OF_DIRECTORY = 0x400 | 0x800  # IN_DELETE_SELF, IN_MOVE_SELF
-_ENDS_OF_FILES = 0x8 | 0x40 | 0x80 | 0x200 | _ENDS_OF_DIRECTORY
-"""IN_CLOSE_WRITE, IN_MOVED_FROM, IN_MOVED_TO, IN_DELETE; see inotify(7)."""
+_DIRECTORY_EVENTS = 0x400 | 0x800  # IN_DELETE_SELF, IN_MOVE_SELF
+_WATCHED_EVENTS = 0x8 | 0x40 | 0x80 | 0x200 | _DIRECTORY_EVENTS
+"""The inotify(7) mask: IN_CLOSE_WRITE, IN_MOVED_FROM, IN_MOVED_TO, IN_DELETE, and the two above."""
 
 OUR_MOUNTS = Path("/proc/self/mountinfo")
 
@@ -27,37 +27,37 @@ def write_atomically(
     and its directory are fsynced, which may be slow. Without it, the old content may reappear after
     a power failure.
     """
-    draft = path.with_name(f"{path.name}.new")
+    temporary = path.with_name(f"{path.name}.new")
     try:
-        draft.unlink(missing_ok=True)
-        descriptor = os.open(draft, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600)
+        temporary.unlink(missing_ok=True)
+        descriptor = os.open(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600)
         with os.fdopen(descriptor, "wb") as file:
             if gid is not None:
                 os.fchown(descriptor, -1, gid)
             os.fchmod(descriptor, mode)  # regardless of the umask
             file.write(data)
         if is_synced:
-            rename_durably(draft, path)
+            rename_durably(temporary, path)
         else:
-            draft.rename(path)
+            temporary.rename(path)
     except OSError:
         with suppress(OSError):
-            draft.unlink()
+            temporary.unlink()
         raise
 
 
-def save_in_mount(path: Path, data: bytes, draft_name: str) -> None:
+def save_in_mount(path: Path, data: bytes, temporary_name: str) -> None:
     """Replace a file in the pmxcfs mount by renaming a temporary file, which is removed on failure.
 
     Unlike ``write_atomically``, it does not sync, and sets no mode, since the path determines that.
     """
-    draft = path.with_name(draft_name)
+    temporary = path.with_name(temporary_name)
     try:
-        draft.write_bytes(data)
-        draft.rename(path)
+        temporary.write_bytes(data)
+        temporary.rename(path)
     except BaseException:
         with suppress(OSError):
-            draft.unlink()
+            temporary.unlink()
         raise
 
 
@@ -69,7 +69,7 @@ def rename_durably(finished: Path, path: Path) -> None:
 
 
 def sync(path: Path) -> None:
-    """Sync a file or a directory."""
+    """Call fsync on the file or directory at ``path``."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -128,14 +128,15 @@ class DirectoryWatch:
         self._descriptor = _libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
         if (
             self._descriptor < 0
-            or _libc.inotify_add_watch(self._descriptor, os.fsencode(directory), _ENDS_OF_FILES) < 0
+            or _libc.inotify_add_watch(self._descriptor, os.fsencode(directory), _WATCHED_EVENTS)
+            < 0
         ):
             errno = ctypes.get_errno()
             self.close()
             raise OSError(errno, os.strerror(errno), str(directory))
 
     async def wait(self) -> None:
-        """Wait until a file is removed, replaced, or closed after it was open for writing."""
+        """Wait until a watched file is removed, replaced, or closed after writing."""
         import trio  # imported here, so that tools that only look up mounts start without it
 
         while True:
@@ -145,11 +146,11 @@ class DirectoryWatch:
                 _, kind, _, size_bytes = _EVENT.unpack_from(events, at)
                 at += _EVENT.size + size_bytes
                 name = events[at - size_bytes : at].rstrip(b"\0")
-                if name in self._names or kind & _ENDS_OF_DIRECTORY:
+                if name in self._names or kind & _DIRECTORY_EVENTS:
                     return
 
     def close(self) -> None:
-        """Stop watching."""
+        """Stop watching the directory, and close the inotify descriptor."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1

@@ -4,7 +4,7 @@ import os
 import time
 from pathlib import Path
 
-_UNPACKED = ".dpkg-new"
+_DPKG_NEW_SUFFIX = ".dpkg-new"
 """dpkg unpacks all files next to the old ones with this suffix, and then renames them."""
 
 UNPACKING_S_MAX = 30.0
@@ -16,13 +16,13 @@ _CODE = Path(__file__).parents[1]
 
 def wait_until_unpacked(code: Path = _CODE, wait_s: float = UNPACKING_S_MAX) -> None:
     """Wait while dpkg replaces the files, so that a start does not mix modules of two releases."""
-    give_up_s = time.monotonic() + wait_s
-    while _is_unpacking(code) and time.monotonic() < give_up_s:
+    deadline_s = time.monotonic() + wait_s
+    while _is_unpacking(code) and time.monotonic() < deadline_s:
         time.sleep(_PAUSE_S)
 
 
 def _is_unpacking(code: Path) -> bool:
-    return any(name.endswith(_UNPACKED) for _, _, names in os.walk(code) for name in names)
+    return any(name.endswith(_DPKG_NEW_SUFFIX) for _, _, names in os.walk(code) for name in names)
 
 
 def installation_id(marker: Path = _CODE / "__init__.py") -> tuple[int, int] | None:

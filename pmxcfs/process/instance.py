@@ -8,12 +8,6 @@ The directories themselves are locked too, in case the lock file is removed whil
 Other users may be able to open them, so these locks only count if root holds them.
 
 Source: docs/protocol/interfaces.md, "Process".
-
-Attributes:
-    daemon locks => A daemon locks a file in the directory of its database, as the C daemon does,
-        and one in its run directory. Both files are accessible to root only, because any user who
-        can open a file can also lock it. The locks also work across mount namespaces and
-        containers, and are always released when the process exits.
 """
 
 import fcntl
@@ -70,7 +64,7 @@ def daemon_of(database: Path) -> Daemon | None:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
-            daemon = _daemon_behind(descriptor, path)
+            daemon = _daemon_holding(descriptor, path)
             if daemon is not None:
                 return daemon
         finally:
@@ -167,7 +161,7 @@ def _lock(path: Path, opened: ExitStack) -> Daemon | None:
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        daemon = _daemon_behind(descriptor, path)
+        daemon = _daemon_holding(descriptor, path)
         if daemon is not None or not is_file:
             return daemon
     except OSError as error:
@@ -197,16 +191,16 @@ def _replace(path: Path, old: int, opened: ExitStack) -> Daemon | None:
     The new file is locked before it is renamed over the old file. The lock on the old file stays
     held as well.
     """
-    draft = path.with_name(f"{path.name}.new")
-    new = _open(draft, opened, is_file=True)
+    temporary = path.with_name(f"{path.name}.new")
+    new = _open(temporary, opened, is_file=True)
     try:
         fcntl.flock(new, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        if not (_is_at(new, draft) and _is_at(old, path)):
+        if not (_is_at(new, temporary) and _is_at(old, path)):
             return _lock(path, opened)  # another starting daemon won the race
         os.fchmod(new, 0o600)
         os.ftruncate(new, 0)
         os.pwrite(new, os.pread(old, _START_TIME_BYTES_MAX, 0), 0)
-        draft.rename(path)
+        temporary.rename(path)
     except BlockingIOError:
         return Daemon(None)  # another starting daemon is replacing it too
     except OSError as error:
@@ -227,7 +221,7 @@ def _is_open_to_others(descriptor: int, directory: Path) -> bool:
     return bool(found.st_mode & 0o077) or found.st_uid not in (0, directory.stat().st_uid)
 
 
-def _daemon_behind(descriptor: int, path: Path) -> Daemon | None:
+def _daemon_holding(descriptor: int, path: Path) -> Daemon | None:
     """Return the daemon that holds the flock on a file or directory, if the holder is a daemon.
 
     A holder counts as a daemon if it runs as root or as the directory's owner. The holder may be
@@ -239,7 +233,7 @@ def _daemon_behind(descriptor: int, path: Path) -> Daemon | None:
     directory = path.parent if is_file else path
     trusted = {0, directory.stat().st_uid}
     for pid in _holders_of(os.fstat(descriptor)):
-        if _accounts_of(pid) <= trusted:
+        if _uids_of(pid) <= trusted:
             return Daemon(pid)
     return Daemon(None) if is_file and not _is_open_to_others(descriptor, directory) else None
 
@@ -257,10 +251,10 @@ def _holders_of(wanted: os.stat_result) -> list[int]:
         place, _, inode = words[5].rpartition(":")
         if words[1] == "FLOCK" and inode == str(wanted.st_ino):
             found[place == device].append(int(words[4]))
-    return found[True] or found[False]  # some file systems show another device there
+    return found[True] or found[False]  # some file systems list another device in /proc/locks
 
 
-def _accounts_of(pid: int) -> set[int]:
+def _uids_of(pid: int) -> set[int]:
     """Return the set of a process's real, effective and saved uids; {-1} if it has exited.
 
     All three are needed to recognise an ordinary user who runs a setuid-root program.
@@ -278,7 +272,10 @@ def prepare_directories(options: Options, gid: int) -> None:
     try:
         for path, group in ((options.state_dir, 0), (options.run_dir, gid)):
             path.mkdir(mode=_DIRECTORY_MODE, parents=True, exist_ok=True)
-            if (path.stat().st_uid, path.stat().st_gid) != (0, group):  # a full disk may refuse it
+            if (path.stat().st_uid, path.stat().st_gid) != (
+                0,
+                group,
+            ):  # chown can fail on a full disk
                 os.chown(path, 0, group)
             _restrict(path, _DIRECTORY_MODE)
     except OSError as error:
@@ -331,28 +328,28 @@ def start_time(lock_file: Path, now_s: int) -> int:
         text = ""
     last_s = int(text) if text.isdecimal() else 0
     started_s = last_s + 1 if 0 <= last_s - now_s < STARTS_AHEAD_S_MAX else now_s
-    with suppress(OSError):  # the disk is full: the current time nearly always differs
+    with suppress(OSError):  # full disk: the next start nearly always has another time anyway
         lock_file.write_text(f"{started_s}")
     return started_s
 
 
 @contextmanager
 def pid_file(path: Path) -> Iterator[Callable[[], None]]:
-    """Yield a function that writes the PID file, which is removed at the end."""
-    is_there = False
+    """Yield a function that writes the PID file; remove the file when the ``with`` block ends."""
+    is_written = False
 
     def write() -> None:
-        nonlocal is_there
+        nonlocal is_written
         try:
             write_atomically(path, b"%d\n" % os.getpid(), mode=0o644, is_synced=False)
-            is_there = True
+            is_written = True
         except OSError as error:
             log.warning("cannot write the PID file", path=str(path), error=error.strerror)
 
     try:
         yield write
     finally:
-        if is_there:
+        if is_written:
             path.unlink(missing_ok=True)
 
 

@@ -33,7 +33,7 @@ PRIORITIES = {
     logging.ERROR: ("error", 3),
     logging.CRITICAL: ("crit", 2),
 }
-"""For each level: the word that the C daemon uses, and syslog's number."""
+"""Maps each log level to its name in the C daemon's log, and to its syslog priority."""
 
 TEXT_MAX = 8192
 """The maximum length of a string in a log event, which may come from other nodes or clients."""
@@ -43,7 +43,7 @@ PERIOD_S = 60.0
 """At most ``LINES_MAX`` lines with the same message are logged in this time."""
 
 MESSAGES_MAX = 256
-"""How many different messages are counted at a time; the oldest count is dropped first."""
+"""How many different messages the rate limiter tracks at a time; the oldest is evicted first."""
 
 QUEUE_MAX = 4096
 FLUSH_S_MAX = 1.0
@@ -54,9 +54,9 @@ SYSLOG_SOCKET = Path("/dev/log")
 _PARENT = logging.getLogger(IDENTIFIER)
 _STDERR = 2
 _FACILITY_DAEMON = 3
-_UNCOUNTED = (logging.DEBUG, logging.CRITICAL)  # debug was requested, critical is rare
-_NO_FIELD_LETTERS = re.compile(r"[^A-Z0-9_]")
-_LOST = "log lines were dropped, because the log output was blocked or closed"
+_UNCOUNTED = (logging.DEBUG, logging.CRITICAL)  # these levels are never rate-limited
+_INVALID_FIELD_CHARACTERS = re.compile(r"[^A-Z0-9_]")
+_DROPPED_MESSAGE = "log lines were dropped, because the log output was blocked or closed"
 
 Write = Callable[[logging.LogRecord], object]
 
@@ -82,10 +82,10 @@ def configure(*, debug: bool, is_foreground: bool = True, is_json: bool = False)
         is_json: log a JSON object per line to standard error.
     """
     accepting = logging.getLogger("trio.serve_listeners")
-    accepting.handlers, accepting.propagate = [_Accepting()], False
-    places = _places(is_foreground=is_foreground, is_json=is_json)
+    accepting.handlers, accepting.propagate = [_AcceptErrorHandler()], False
+    destinations = _destinations(is_foreground=is_foreground, is_json=is_json)
     _PARENT.handlers, _PARENT.propagate = (
-        [RepeatLimiter([LogOutput(each) for each in places])],
+        [RepeatLimiter([LogOutput(each) for each in destinations])],
         False,
     )
     _PARENT.setLevel(logging.DEBUG if debug else logging.INFO)
@@ -95,16 +95,16 @@ def log_suppressed_counts() -> None:
     """Log how many repeated messages the rate limit has suppressed; call this periodically."""
     for handler in _PARENT.handlers:
         if isinstance(handler, RepeatLimiter):
-            handler.tell()
+            handler.log_suppressed()
 
 
 def flush() -> None:
-    """Wait until all lines are written, up to a timeout."""
+    """Wait until all queued log lines are written, up to a timeout."""
     for handler in _PARENT.handlers:
         handler.flush()
 
 
-class _Accepting(logging.Handler):
+class _AcceptErrorHandler(logging.Handler):
     """Logs one line when a socket cannot accept clients, instead of trio's many tracebacks."""
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -131,19 +131,19 @@ class RepeatLimiter(logging.Handler):
     """
 
     def __init__(
-        self, outlets: Sequence["LogOutput"], clock: Callable[[], float] = time.monotonic
+        self, outputs: Sequence["LogOutput"], clock: Callable[[], float] = time.monotonic
     ) -> None:
         super().__init__()
-        self._outlets = outlets
+        self._outputs = outputs
         self._clock = clock
         self._periods: dict[tuple[str, int, str], _Period] = {}  # oldest first
 
     def emit(self, record: logging.LogRecord) -> None:
         """Forward a record to the outputs, unless its message has exceeded the rate limit."""
         record.facts = {name: _snapshot(fact) for name, fact in _facts_of(record).items()}
-        self.tell()
+        self.log_suppressed()
         if record.levelno in _UNCOUNTED:
-            self._pass_on(record)
+            self._forward(record)
             return
         key = record.name, record.levelno, record.msg
         if key not in self._periods:
@@ -154,9 +154,9 @@ class RepeatLimiter(logging.Handler):
         period.count += 1
         period.last = record
         if period.count <= LINES_MAX:
-            self._pass_on(record)
+            self._forward(record)
 
-    def tell(self, *, is_end: bool = False) -> None:
+    def log_suppressed(self, *, is_end: bool = False) -> None:
         """Log the number of suppressed messages for each rate-limit interval that has ended.
 
         With ``is_end``, the intervals that are still running are ended and logged too.
@@ -172,34 +172,34 @@ class RepeatLimiter(logging.Handler):
             self.release()
 
     def flush(self) -> None:
-        """Flush all outputs."""
-        for outlet in self._outlets:
-            outlet.flush()
+        """Wait until all log outputs have written their queued lines, up to a timeout."""
+        for output in self._outputs:
+            output.flush()
 
     def close(self) -> None:
         """Log the last counts of suppressed messages, and disable the outputs; called at exit."""
-        self.tell(is_end=True)
+        self.log_suppressed(is_end=True)
         self.flush()
-        self._outlets = ()  # Python aborts if a thread writes to standard error while it exits
+        self._outputs = ()  # Python aborts if a thread writes to standard error while it exits
         super().close()
 
     def _end(self, key: tuple[str, int, str]) -> None:
         period = self._periods.pop(key)
-        left_out = period.count - LINES_MAX
-        if left_out > 0:
+        suppressed = period.count - LINES_MAX
+        if suppressed > 0:
             passed_s = round(self._clock() - period.began_s)
             record = copy.copy(period.last)
-            record.msg = f"{record.msg} ... repeated {left_out} times in {passed_s} s"
+            record.msg = f"{record.msg} ... repeated {suppressed} times in {passed_s} s"
             record.traceback = ""
-            self._pass_on(record)
+            self._forward(record)
 
-    def _pass_on(self, record: logging.LogRecord) -> None:
-        for outlet in self._outlets:
-            outlet.put(record)
+    def _forward(self, record: logging.LogRecord) -> None:
+        for output in self._outputs:
+            output.put(record)
 
 
 class LogOutput:
-    """A log destination with its own queue and thread, so that a blocking ``write`` delays nobody.
+    """A log destination with its own queue and thread, so that logging never blocks the daemon.
 
     Lines that cannot be queued or written are dropped and counted.
     """
@@ -219,7 +219,7 @@ class LogOutput:
             self._count(1)
 
     def flush(self) -> None:
-        """Wait until all lines are written, up to a timeout."""
+        """Wait until the queued log lines of this output are written, up to a timeout."""
         written = threading.Event()
         with suppress(queue.Full):
             self._queue.put(written, timeout=FLUSH_S_MAX)
@@ -233,7 +233,7 @@ class LogOutput:
                 continue
             try:
                 if lost := self._lost:
-                    self._write(_loss(lost))
+                    self._write(_dropped_lines_record(lost))
                     self._count(-lost)
                 self._write(item)
             except (OSError, ValueError):  # the target is gone or closed
@@ -244,10 +244,10 @@ class LogOutput:
             self._lost += lost
 
 
-def _loss(count: int) -> logging.LogRecord:
+def _dropped_lines_record(count: int) -> logging.LogRecord:
     facts = {"facts": {"count": count}}
     return _PARENT.makeRecord(
-        f"{IDENTIFIER}.main", logging.WARNING, "", 0, _LOST, (), None, extra=facts
+        f"{IDENTIFIER}.main", logging.WARNING, "", 0, _DROPPED_MESSAGE, (), None, extra=facts
     )
 
 
@@ -255,7 +255,7 @@ def _loss(count: int) -> logging.LogRecord:
 
 
 def line_of(record: logging.LogRecord) -> str:
-    """Format an event like the C daemon, always on one line."""
+    """Format a log record as the C daemon does, always on one line."""
     facts = " ".join(f"{key}={value}" for key, value in _facts_of(record).items())
     sentence = f"{record.msg} ({facts})" if facts else str(record.msg)
     if not sentence.isprintable():  # it could start another line, or control a terminal
@@ -264,13 +264,13 @@ def line_of(record: logging.LogRecord) -> str:
 
 
 def text_of(record: logging.LogRecord) -> str:
-    """Format an event as a line, followed by its traceback if it has one."""
+    """Format a log record as a line, followed by its traceback if it has one."""
     traceback = _traceback_of(record)
     return f"{line_of(record)}\n{traceback}" if traceback else line_of(record)
 
 
 def json_of(record: logging.LogRecord) -> str:
-    """Format an event as one line of JSON."""
+    """Format a log record as one line of JSON."""
     value = {
         "time": round(record.created, 6),
         "priority": PRIORITIES[record.levelno][0],
@@ -284,7 +284,7 @@ def json_of(record: logging.LogRecord) -> str:
 
 
 def journal_datagrams(record: logging.LogRecord) -> Iterable[bytes]:
-    """Format an event for the journal, with each detail as a field named PMXCFS_..."""
+    """Format a log record for the journal; each key=value detail becomes a PMXCFS_* field."""
     fields = {_field_name(name): str(fact) for name, fact in _facts_of(record).items()}
     fields |= {
         "MESSAGE": text_of(record),
@@ -299,7 +299,7 @@ def journal_datagrams(record: logging.LogRecord) -> Iterable[bytes]:
 
 
 def syslog_datagrams(record: logging.LogRecord) -> Iterable[bytes]:
-    """Format an event for syslog, with a datagram for each line."""
+    """Format a log record for syslog, with a datagram for each line."""
     number = _FACILITY_DAEMON * 8 + PRIORITIES[record.levelno][1]
     moment = time.strftime("%b %e %H:%M:%S", time.localtime(record.created))
     for line in text_of(record).splitlines():
@@ -307,26 +307,26 @@ def syslog_datagrams(record: logging.LogRecord) -> Iterable[bytes]:
         yield text.encode(errors="backslashreplace")
 
 
-def to_stream(stream: TextIO, shape: Callable[[logging.LogRecord], str]) -> Write:
-    """Return a function that writes lines to a stream."""
+def to_stream(stream: TextIO, formatter: Callable[[logging.LogRecord], str]) -> Write:
+    """Return a function that formats a log record, and writes it to a stream as a line."""
 
     def write(record: logging.LogRecord) -> None:
-        stream.write(f"{shape(record)}\n")
+        stream.write(f"{formatter(record)}\n")
         stream.flush()
 
     return write
 
 
-def to_socket(path: Path, shape: Callable[[logging.LogRecord], Iterable[bytes]]) -> Write:
+def to_socket(path: Path, formatter: Callable[[logging.LogRecord], Iterable[bytes]]) -> Write:
     """Return a function that sends a log record to the unix datagram socket at ``path``.
 
-    ``shape`` formats the record. Each record uses a new socket, so that logging continues after
+    ``formatter`` formats the record. Each record uses a new socket, so that logging continues after
     journald or syslog is restarted.
     """
 
     def write(record: logging.LogRecord) -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
-            for datagram in shape(record):
+            for datagram in formatter(record):
                 connection.sendto(datagram, str(path))
 
     return write
@@ -341,7 +341,7 @@ def is_journal(descriptor: int) -> bool:
     return os.environ.get("JOURNAL_STREAM") == f"{seen.st_dev}:{seen.st_ino}"
 
 
-def _places(*, is_foreground: bool, is_json: bool) -> list[Write]:
+def _destinations(*, is_foreground: bool, is_json: bool) -> list[Write]:
     if is_journal(_STDERR) and not is_json:
         return [_host_log()]
     here = [] if sys.stderr is None else [to_stream(sys.stderr, json_of if is_json else text_of)]
@@ -383,7 +383,7 @@ def _escape(letter: str) -> str:
 
 
 def _field_name(fact: str) -> str:
-    return "PMXCFS_" + _NO_FIELD_LETTERS.sub("_", fact.upper())[:50]
+    return "PMXCFS_" + _INVALID_FIELD_CHARACTERS.sub("_", fact.upper())[:50]
 
 
 def _field(name: str, value: str) -> bytes:

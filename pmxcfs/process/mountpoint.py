@@ -26,7 +26,7 @@ NAMES_SHOWN_MAX = 5
 FOUND_PREFIX = "found-below-mount-"
 
 _GET_FLAGS, _SET_FLAGS, _IMMUTABLE = 0x80086601, 0x40086602, 0x10
-"""Source: ioctl_iflags(2)."""
+"""FS_IOC_GETFLAGS, FS_IOC_SETFLAGS and FS_IMMUTABLE_FL; see ioctl_iflags(2)."""
 
 
 def is_dead(mountpoint: Path) -> bool:
@@ -127,7 +127,10 @@ def _move(source: Path, target: Path) -> None:
 
 
 def _move_by_copying(source: Path, target: Path) -> None:
-    """Copy and remove a file. One that is being written stays, or later writes would be lost."""
+    """Move a file or directory to another file system, by copying and then removing it.
+
+    A file that is open for writing is not removed, because later writes to it would be lost.
+    """
     found = source.lstat()
     if stat.S_ISDIR(found.st_mode):
         target.mkdir(stat.S_IMODE(found.st_mode))

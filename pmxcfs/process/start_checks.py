@@ -29,7 +29,7 @@ FUSE_DEVICE = Path("/dev/fuse")
 FREE_BYTES_MIN = 40 * 1024
 """The free space that a new database needs. An existing one can be read on a full disk too."""
 ANSWER_S_MAX = 5.0
-"""How long a check waits for a mount or a name server."""
+"""How long a startup check waits for a mount or a name server to respond."""
 LOOKUP_S_MAX = 30
 """The timeout for resolving the host name at startup."""
 
@@ -83,11 +83,11 @@ def check_other_daemon(options: Options) -> Iterator[Advice]:
 
 
 def check_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
-    """Yield problems of the mount point, without waiting for a mount that hangs."""
+    """Yield the problems of the mount point that prevent a start, even if a mount there hangs."""
     mount = mount_on(mountpoint)
     if mount is None:
         yield from _check_files_below(mountpoint)
-    elif _in_time(lambda: is_dead(mountpoint)):  # one that hangs is not dead
+    elif _call_with_timeout(lambda: is_dead(mountpoint)):  # a hanging mount is not dead
         return  # startup removes the mount of a crashed daemon
     elif mount.kind.startswith("fuse"):
         sentence = f"{daemon_in(pid_file)} serves {mountpoint}: stop it first"
@@ -100,7 +100,7 @@ def check_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
 
 def check_address(name: str) -> Iterator[Advice]:
     """Yield a problem if the host's name has no usable address. Takes some seconds at most."""
-    if _in_time(lambda: resolve(name)) is None:
+    if _call_with_timeout(lambda: resolve(name)) is None:
         yield _no_address(name)
 
 
@@ -283,7 +283,7 @@ def _check_files_below(mountpoint: Path) -> Iterator[Advice]:
     )
 
 
-def _in_time(call: Callable[[], object]) -> object:
+def _call_with_timeout(call: Callable[[], object]) -> object:
     """Return the result of a call that may hang; None if it takes longer than ``ANSWER_S_MAX``."""
     results: list[object] = []
     thread = threading.Thread(target=lambda: results.append(call()), daemon=True)

@@ -38,30 +38,30 @@ class ServiceManager:
     def notify_ready(self, mode: str, mountpoint: object) -> None:
         """Report that the daemon is ready, so that dependent services can start."""
         self._state = f"READY=1\nSTATUS={mode}, mounted on {mountpoint}\n"
-        self._tell(self._state)
+        self._send(self._state)
 
     def notify_stopping(self) -> None:
         """Report that the daemon is stopping."""
         self._state = ""
-        self._tell("STOPPING=1\n")
+        self._send("STOPPING=1\n")
 
     def notify_failure(self, reason: str) -> None:
         """Tell systemd why the daemon has failed, so that ``systemctl status`` shows the reason."""
         self._state = ""
-        self._tell(f"STATUS={' '.join(reason.split())}\n")
+        self._send(f"STATUS={' '.join(reason.split())}\n")
 
     async def ping_watchdog(self) -> None:
-        """Notify the watchdog regularly, until cancelled."""
+        """Send keep-alives to systemd's watchdog regularly, until cancelled."""
         if self.watchdog_s is None:
             return
         while True:
-            self._tell(f"{self._state}WATCHDOG=1\n")
+            self._send(f"{self._state}WATCHDOG=1\n")
             await trio.sleep(self.watchdog_s / PINGS_PER_TIMEOUT)
 
-    def _tell(self, text: str) -> None:
+    def _send(self, text: str) -> None:
         if not self._address:
             return
-        # "@" means the NUL of an abstract address.
+        # A leading "@" stands for the NUL byte that begins an abstract socket address.
         address = "\0" + self._address[1:] if self._address.startswith("@") else self._address
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
             connection.setblocking(False)

@@ -195,7 +195,7 @@ async def test_quorum_is_polled_before_group_events_are_delivered(world, nursery
     order = []
 
     class Quorum:
-        def look(self):
+        def process_pending(self):
             order.append("quorum")
 
     group = CpgGroup(b"test\0", order.extend, quorum=Quorum())

@@ -89,10 +89,10 @@ async def test_close_during_a_hung_request_aborts_the_connection(handle):
 
 
 def test_aborting_an_unopened_handle_is_harmless(handle):
-    handle.cut()
+    handle.abort()
     handle.open()
     handle.close()
-    handle.cut()
+    handle.abort()
 
 
 async def test_slow_connect_triggers_a_notice(handle):

@@ -98,13 +98,13 @@ async def test_quorum_can_be_polled_synchronously(handle):
     """Group messages use another connection, and may arrive before the quorum notification."""
     listens, rings = trio.Event(), list[frozenset[NodeId]]()
     watch = QuorumWatch(lambda quorate: listens.set(), on_ring=rings.append)
-    watch.look()
+    watch.process_pending()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch.run)
         await listens.wait()
-        watch.look()
+        watch.process_pending()
         assert rings == [RING], "there is nothing new to be heard"
         handle.theirs.send(b"!")
-        watch.look()
+        watch.process_pending()
         assert rings == [RING, RING]
         nursery.cancel_scope.cancel()

@@ -38,7 +38,7 @@ def make():
 
 async def test_the_first_attempt_comes_at_once(autojump_clock):
     began_s = trio.current_time()
-    await make().turn()
+    await make().wait_for_next_attempt()
     assert trio.current_time() == began_s
 
 
@@ -49,7 +49,7 @@ async def test_failing_service_is_retried_every_six_seconds_and_absent_one_soone
     client = make()
     attempts_s = []
     for _ in range(3):
-        await client.turn()
+        await client.wait_for_next_attempt()
         attempts_s.append(trio.current_time())
         if is_there:
             await connect(client)
@@ -59,11 +59,11 @@ async def test_failing_service_is_retried_every_six_seconds_and_absent_one_soone
 
 async def test_a_service_that_had_been_up_is_tried_after_a_second(autojump_clock):
     client = make()
-    await client.turn()
+    await client.wait_for_next_attempt()
     await connect(client)
     await trio.sleep(3600)
     ended_s = trio.current_time()
-    await client.turn()
+    await client.wait_for_next_attempt()
     assert trio.current_time() == ended_s + 1.0
 
 
@@ -132,7 +132,7 @@ async def test_error_is_reported_from_first_failure_until_recovery(monkeypatch):
 def test_connect_timeout_is_logged_with_the_time_waited():
     client = make()
     with capture_logs() as lines:
-        client.note_silence()
+        client.note_slow_connect()
     (line,) = lines
     assert (line["log_level"], line["waited_s"]) == ("warning", ANSWER_S_MAX)
     assert "corosync does not answer" in line["event"]
@@ -141,13 +141,13 @@ def test_connect_timeout_is_logged_with_the_time_waited():
 
 async def _pauses_after_leaving(times, stays_s):
     client, pauses_s = make(), []
-    await client.turn()
+    await client.wait_for_next_attempt()
     for _ in range(times):
         await connect(client)
         await trio.sleep(stays_s)
         left_s = trio.current_time()
         client.note_left()
-        await client.turn()
+        await client.wait_for_next_attempt()
         pauses_s.append(trio.current_time() - left_s)
     return pauses_s
 
@@ -155,11 +155,11 @@ async def _pauses_after_leaving(times, stays_s):
 async def test_backoff_is_measured_from_the_leave_that_caused_it(autojump_clock):
     client = make()
     for _ in range(5):
-        await client.turn()
+        await client.wait_for_next_attempt()
         await connect(client)
         client.note_left()
-    await client.turn()
+    await client.wait_for_next_attempt()
     await trio.sleep(30 * 24 * 3600)
     began_s = trio.current_time()
-    await client.turn()  # rejoined after a leave that affected no other node
+    await client.wait_for_next_attempt()  # rejoined after a leave that affected no other node
     assert trio.current_time() - began_s <= GAP_S

@@ -55,9 +55,9 @@ def test_next_message_is_sent_as_soon_as_allowed_after_any_history(history):
             outbox.note_delivered()
         elif step == "lose":
             model.under_way.clear()
-            outbox.clear_under_way()
+            outbox.clear_in_flight()
         elif step == "take back":
-            assert set(outbox.take_back()) <= set(model.waiting)
+            assert set(outbox.drain()) <= set(model.waiting)
             model.waiting.clear()
         assert bool(outbox.waiting and outbox.has_room) == model.may_start()
 
@@ -76,5 +76,5 @@ def test_messages_are_generated_lazily_and_only_generated_ones_are_returned():
     outbox.put_all(messages)
     outbox.waiting.append(b"4")
     assert outbox.start_some() == [b"1"]
-    assert outbox.take_back() == [b"2", b"4"]
+    assert outbox.drain() == [b"2", b"4"]
     assert list(messages) == [b"3"]

@@ -114,7 +114,7 @@ def test_repeated_messages_are_suppressed_and_counted_after_the_period():
     assert len(limited.lines) == LINES_MAX
     limited.log(1, "something else")
     limited.now_s = PERIOD_S
-    limited.limiter.tell()
+    limited.limiter.log_suppressed()
     assert limited.lines[LINES_MAX:] == [
         "[dcdb] warning: something else (number=0)",
         "[dcdb] warning: it happened ... repeated 5 times in 60 s (number=24)",
