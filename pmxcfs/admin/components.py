@@ -17,7 +17,7 @@ from pmxcfs.rrd.writer import RrdWriter
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.writer import Writer
 
-if TYPE_CHECKING:  # it needs corosync's libraries, which a standalone node does not need
+if TYPE_CHECKING:  # the module needs corosync's libraries, which a standalone node may lack
     from pmxcfs.node.cluster import ClusterConnection
 
 

@@ -108,16 +108,16 @@ def differences(host_text: bytes, tree_text: bytes) -> Sequence[str]:
     """Return the settings that differ between the host's corosync.conf and the replicated one."""
     if host_text == tree_text or not host_text or not tree_text:
         return ()
-    here, there = (_flat(settings_of(text)) for text in (host_text, tree_text))
+    here, there = (_flatten(settings_of(text)) for text in (host_text, tree_text))
     changed = [key for key in {**here, **there} if here.get(key) != there.get(key)]
-    said = [
+    lines = [
         f"{key}: {here.get(key, 'missing')}, not {there.get(key, 'missing')}" for key in changed
     ]
-    more = len(said) - DIFFERENCES_MAX
-    return said if more <= 0 else [*said[:DIFFERENCES_MAX], f"{more} more"]
+    more = len(lines) - DIFFERENCES_MAX
+    return lines if more <= 0 else [*lines[:DIFFERENCES_MAX], f"{more} more"]
 
 
-def _flat(configuration: Configuration) -> dict[str, str]:
+def _flatten(configuration: Configuration) -> dict[str, str]:
     """Flatten a parsed corosync.conf into one dict, with keys such as ``node1 ring0_addr``."""
     found = {path: each.value for path, each in configuration.settings.items()}
     for link, settings in configuration.links.items():

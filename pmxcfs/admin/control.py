@@ -28,7 +28,7 @@ DRAIN_WAIT_S = 0.05
 
 REQUEST_BYTES_MAX = 4096
 CLIENTS_MAX = 16
-"""How many connections root may have at a time. All other users together get the same number."""
+"""The limit of concurrent connections for root. All other users share a second such limit."""
 
 _CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
 
@@ -86,7 +86,7 @@ class Request:
 
 
 RequestHandler = Callable[[Request], Awaitable[Reply] | AsyncGenerator[Reply, None]]
-"""Handles one type of request: with one reply, or with a stream that has no time limit."""
+"""A handler for one type of request. It returns one reply, or yields replies without a timeout."""
 
 
 def parse_request(line: bytes, *, is_root: bool) -> Request:
@@ -115,8 +115,8 @@ async def send_line(line: Callable[[], bytes], client: trio.SocketStream) -> Non
 class ControlServer:
     """Serves the control socket, and dispatches each request to its handler by name."""
 
-    def __init__(self, answerers: Mapping[str, RequestHandler]) -> None:
-        self._answerers = answerers
+    def __init__(self, handlers: Mapping[str, RequestHandler]) -> None:
+        self._handlers = handlers
         self._clients = {True: 0, False: 0}
 
     async def serve(self, client: trio.SocketStream) -> None:
@@ -131,22 +131,22 @@ class ControlServer:
                 await client.receive_some(REQUEST_BYTES_MAX)
 
     async def _answer(self, client: trio.SocketStream, *, is_root: bool) -> None:
-        with self._place(is_root=is_root), trio.move_on_after(CLIENT_WAIT_S_MAX) as patience:
+        with self._client_slot(is_root=is_root), trio.move_on_after(CLIENT_WAIT_S_MAX) as timeout:
             line = await read_until(client, b"\n", REQUEST_BYTES_MAX)
             request = parse_request(line, is_root=is_root)
-            if request.word not in self._answerers:
-                known = ", ".join(sorted(self._answerers))
+            if request.word not in self._handlers:
+                known = ", ".join(sorted(self._handlers))
                 raise RefusedError("unknown", f"unknown request; valid requests: {known}")
-            answer = self._answerers[request.word](request)
+            answer = self._handlers[request.word](request)
             if isinstance(answer, AsyncGenerator):
-                patience.deadline = float("inf")
+                timeout.deadline = float("inf")
                 is_endless = request.word != "log" or request.flag("follow")
                 await _stream(client, answer, is_endless=is_endless)
             else:
                 await _send(client, await answer)
 
     @contextmanager
-    def _place(self, *, is_root: bool) -> Iterator[None]:
+    def _client_slot(self, *, is_root: bool) -> Iterator[None]:
         """Reserve a connection slot for a client; raise RefusedError if all slots are in use.
 
         Connections of root count against a separate limit.

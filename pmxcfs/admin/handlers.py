@@ -37,7 +37,7 @@ from pmxcfs.tree.entry import is_private
 from pmxcfs.tree.paths import COROSYNC_CONF
 
 DISK_WAIT_S_MAX = 1.0
-"""The timeout for reading the state of the files on disk. After it, the disk is unresponsive."""
+"""The timeout for inspecting the database's files, after which the disk counts as unresponsive."""
 
 HISTORY_WAIT_S_MAX = 4.0
 """The timeout for flushing the history. Client and server abort a whole request after 5 s."""
@@ -59,8 +59,8 @@ class AdminHandlers:
     def __init__(self, components: Components) -> None:
         self._components = components
         # A hanging disk blocks no more threads than this, however often it is queried.
-        self._disk_looks = trio.CapacityLimiter(2)
-        self._began = now_s(), int(steady_s())
+        self._disk_limiter = trio.CapacityLimiter(2)
+        self._start_times = now_s(), int(steady_s())
         self._metrics_text = b""
         self._metrics_made_s = -METRICS_FRESH_S
 
@@ -91,13 +91,13 @@ class AdminHandlers:
         if trio.current_time() - self._metrics_made_s >= METRICS_FRESH_S:
             from pmxcfs.admin import metrics
 
-            state = await self._state(sees_private=False)
+            state = await self._state(include_private=False)
             self._metrics_made_s = trio.current_time()
             self._metrics_text = metrics.metrics_text(self._components, state)
         return self._metrics_text
 
     async def _status(self, request: Request) -> Reply:
-        return {"status": await self._state(sees_private=request.is_root)}
+        return {"status": await self._state(include_private=request.is_root)}
 
     async def _unmerged(self, request: Request) -> Reply:
         """Report which nodes have a kept tree whose changes have not been merged back yet.
@@ -107,20 +107,20 @@ class AdminHandlers:
         """
         replica = self._components.driver.replica
         names = [*nodes_with_unmerged_trees(replica, self._components.status)]
-        is_here = any(not tree["is_merged"] for tree in (await self._files()).lost_trees)
+        is_here = any(not tree["is_merged"] for tree in (await self._disk_snapshot()).lost_trees)
         return {"here": is_here and not replica.is_standalone, "elsewhere": names}
 
-    async def _state(self, *, sees_private: bool) -> NodeReport:
+    async def _state(self, *, include_private: bool) -> NodeReport:
         """Build this node's status report.
 
         For that, inspect the database's files and ping the other nodes' daemons, both concurrently.
-        The paths of held locks are only included with ``sees_private``.
+        The paths of held locks are only included with ``include_private``.
         """
         files, answers = DiskSnapshot(), dict[NodeId, bool]()
 
         async def ask_disk() -> None:
             nonlocal files
-            files = await self._files()
+            files = await self._disk_snapshot()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask_disk)
@@ -128,27 +128,27 @@ class AdminHandlers:
                 answers.update(await majority.ping_members())
         present_s = now_s()
         state = status_report(
-            self._components, files, answers, present_s, sees_private=sees_private
+            self._components, files, answers, present_s, include_private=include_private
         )
         for part in (state["quorum"], state["sync"], state["database"], *state["corosync"]):
             if part["since_s"] is not None:
-                part["since_s"] = self._on_present_clock(part["since_s"], present_s)
-        state["started_s"] = self._on_present_clock(state["started_s"], present_s)
+                part["since_s"] = self._correct_for_clock_step(part["since_s"], present_s)
+        state["started_s"] = self._correct_for_clock_step(state["started_s"], present_s)
         return state
 
-    def _on_present_clock(self, moment_s: int, present_s: int) -> int:
+    def _correct_for_clock_step(self, moment_s: int, present_s: int) -> int:
         """Correct a recorded timestamp if the system clock has been stepped since it was taken.
 
         A clock step is assumed if the timestamp is before the daemon's start, or in the future.
         Smaller steps go unnoticed.
         """
-        began_s, began_steady_s = self._began
+        began_s, began_steady_s = self._start_times
         ran_s = int(steady_s()) - began_steady_s
         if 0 <= present_s - moment_s <= ran_s + START_S_MAX:
             return moment_s
         return moment_s + present_s - began_s - ran_s
 
-    async def _files(self) -> DiskSnapshot:
+    async def _disk_snapshot(self) -> DiskSnapshot:
         """Inspect the database's files and disk in a thread, and return the findings.
 
         If the disk hangs or fails, the result has only default values, with ``answers`` false.
@@ -156,9 +156,9 @@ class AdminHandlers:
         components, replica = self._components, self._components.driver.replica
         entry = replica.memdb.tree.find(COROSYNC_CONF)
         text = None if entry is None else entry.data
-        look = partial(_look, components, text, merged_checksums(replica))
+        inspect_disk = partial(_inspect_disk, components, text, merged_checksums(replica))
         with trio.move_on_after(DISK_WAIT_S_MAX), suppress(OSError):
-            return await in_thread(look, abandon_on_cancel=True, limiter=self._disk_looks)
+            return await in_thread(inspect_disk, abandon_on_cancel=True, limiter=self._disk_limiter)
         return DiskSnapshot()
 
     async def _values(self, request: Request) -> Reply:
@@ -199,12 +199,12 @@ class AdminHandlers:
             return {"history": None}
         token, written = trio.lowlevel.current_trio_token(), trio.Event()
 
-        def tell() -> None:
+        def on_written() -> None:
             with suppress(trio.RunFinishedError):
                 token.run_sync_soon(written.set)
 
         self._components.feed.catch_up()
-        history.flush(tell)
+        history.flush(on_written)
         with trio.move_on_after(HISTORY_WAIT_S_MAX):
             await written.wait()
         doubt = history.trouble if written.is_set() else "the history's disk is too slow"
@@ -269,7 +269,9 @@ class AdminHandlers:
         }
 
 
-def _look(components: Components, tree_conf: bytes | None, merged: frozenset[str]) -> DiskSnapshot:
+def _inspect_disk(
+    components: Components, tree_conf: bytes | None, merged: frozenset[str]
+) -> DiskSnapshot:
     """Inspect the database's files and disk without opening the database.
 
     The call blocks if the disk hangs.
@@ -293,13 +295,13 @@ def _look(components: Components, tree_conf: bytes | None, merged: frozenset[str
 
 def _kept_trees(kept: Iterable[Path], merged: frozenset[str]) -> Iterator[KeptTreeReport]:
     for path in kept:
-        note = read_metadata(path)
-        if note is not None and not note.is_rescued:
-            is_merged = note.is_merged or note.checksum in merged
+        metadata = read_metadata(path)
+        if metadata is not None and not metadata.is_rescued:
+            is_merged = metadata.is_merged or metadata.checksum in merged
             yield {
                 "path": str(path),
-                "began_s": note.began_s,
-                "ended_s": note.ended_s,
+                "began_s": metadata.began_s,
+                "ended_s": metadata.ended_s,
                 "is_merged": is_merged,
             }
 

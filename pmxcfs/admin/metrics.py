@@ -32,7 +32,7 @@ IO_COUNTS = Path("/proc/self/io")
 
 Families = Iterator[Metric]
 
-Labelled = Mapping[str, float]
+ValuesByLabel = Mapping[str, float]
 """The values of a metric that has one label, keyed by the value of that label."""
 
 
@@ -323,17 +323,17 @@ def _disk() -> Families:
     )
 
 
-def gauges(name: str, text: str, label: str, values: Labelled) -> Metric:
+def gauges(name: str, text: str, label: str, values: ValuesByLabel) -> Metric:
     """Return a gauge with one label."""
-    return _filled(Gauge(name, text, labels=[label]), values)
+    return _with_samples(Gauge(name, text, labels=[label]), values)
 
 
-def counters(name: str, text: str, label: str, values: Labelled) -> Metric:
+def counters(name: str, text: str, label: str, values: ValuesByLabel) -> Metric:
     """Return a counter with one label; ``_total`` is appended to its name."""
-    return _filled(Counter(name, text, labels=[label]), values)
+    return _with_samples(Counter(name, text, labels=[label]), values)
 
 
-def _filled(family: Gauge | Counter, values: Labelled) -> Metric:
+def _with_samples(family: Gauge | Counter, values: ValuesByLabel) -> Metric:
     for word, value in values.items():
         family.add_metric([word], value)
     return family
@@ -364,5 +364,5 @@ def request_errors(name: str, text: str, requests: RequestCounts) -> Metric:
 
 def _buckets(durations: Durations) -> list[tuple[str, float]]:
     """Return the histogram buckets: each upper bound with its cumulative count."""
-    labels = [f"{bound_s:.6g}" for bound_s in BOUNDS_S]  # they must never change
+    labels = [f"{bound_s:.6g}" for bound_s in BOUNDS_S]  # keep these labels stable
     return list(zip([*labels, "+Inf"], accumulate(durations.counts), strict=True))

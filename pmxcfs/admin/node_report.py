@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import NotRequired, TypedDict
 
 CONTROL_VERSION = 1
-"""The version of the control socket's requests and answers."""
+"""The version of the control socket's protocol."""
 
 
 class QuorumReport(TypedDict):

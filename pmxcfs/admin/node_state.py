@@ -50,7 +50,7 @@ _WAIT_DESCRIPTIONS = {
     WaitKind.OWN_MESSAGE: "corosync has not yet delivered a write from this node",
     WaitKind.UPDATES: "the leader has not finished sending its updates",
 }
-"""Descriptions of waits for the report. Their log messages would also mention the timeout."""
+"""The report's wording for those waits whose log message does not fit, as it mentions a timeout."""
 
 
 @value(frozen=True, slots=True)
@@ -87,12 +87,12 @@ def status_report(
     answers: Mapping[NodeId, bool],
     now_s: int,
     *,
-    sees_private: bool,
+    include_private: bool,
 ) -> NodeReport:
     """Return this node's status report.
 
     ``answers`` tells for each node whether its daemon answered the ping that the caller has just
-    sent. The paths of held locks are only included with ``sees_private``.
+    sent. The paths of held locks are only included with ``include_private``.
     """
     driver, status, process = components.driver, components.status, components.process
     driver.read_clocks()
@@ -121,7 +121,7 @@ def status_report(
         "tree": _tree(replica),
         "guests": Counter(guest.node for guest in replica.memdb.guests),
         "database": _database(components, files, now_s),
-        "locks": _locks(components, now_s, sees_private=sees_private),
+        "locks": _locks(components, now_s, include_private=include_private),
         "waits": [*_waits(components, now_s)],
         "queue": {
             "callers": driver.caller_count,
@@ -244,7 +244,7 @@ def _member(
     return {
         "node_id": node.node_id,
         "name": node.name,
-        "is_this_node": _is_this(node, replica),
+        "is_this_node": _is_local_node(node, replica),
         "ip": None if ip is None else ip.decode(errors="replace"),
         "addresses": () if host is None else host.addresses,
         "is_invited": host is not None and host.is_invited,
@@ -261,7 +261,7 @@ def _member(
     }
 
 
-def _is_this(node: ClusterNode, replica: Replica) -> bool:
+def _is_local_node(node: ClusterNode, replica: Replica) -> bool:
     """Whether a node list entry is the local node; its name may differ from the host name."""
     if replica.node_id is None:
         return node.name == replica.node_name
@@ -305,9 +305,9 @@ def _database(components: Components, files: DiskSnapshot, now_s: int) -> Databa
     }
 
 
-def _locks(components: Components, now_s: int, *, sees_private: bool) -> LocksReport:
+def _locks(components: Components, now_s: int, *, include_private: bool) -> LocksReport:
     ages = list(components.driver.replica.memdb.locks.ages(now_s))
-    held = [_lock(path, age_s, components) for path, age_s in ages if sees_private]
+    held = [_lock(path, age_s, components) for path, age_s in ages if include_private]
     return {"count": len(ages), "lifetime_s": LOCK_LIFETIME_S, "held": held}
 
 

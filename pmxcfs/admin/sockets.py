@@ -21,36 +21,36 @@ log = get_logger("main")
 CLIENT_WAIT_S_MAX = 5
 """A client that sends no request, or does not read, is disconnected after this time."""
 
-Serve = Callable[[trio.SocketStream], Awaitable[None]]
+ClientHandler = Callable[[trio.SocketStream], Awaitable[None]]
 """A function that serves one client. The connection is closed when it returns."""
 
 
 async def accept_clients(
     listen: Callable[[], Awaitable[list[trio.SocketListener]]],
-    serve: Serve,
+    serve: ClientHandler,
     task_status: trio.TaskStatus[None],
-    **place: object,
+    **log_fields: object,
 ) -> NoReturn:
     """Listen on a socket, retrying after failures, and serve its clients until cancelled.
 
     ``task_status`` is notified after the first attempt to listen, even if that attempt failed.
-    ``place`` holds the log fields that identify the socket.
+    ``log_fields`` identify the socket in log messages.
     """
     listeners = []
     try:
         listeners = await listen()
     except OSError as error:
-        log.warning("cannot listen on a socket, trying again", **place, error=str(error))
+        log.warning("cannot listen on a socket, trying again", **log_fields, error=str(error))
     task_status.started()
     while not listeners:
         await sleep_until_tick(IDLE_PERIOD_S)
         with suppress(OSError):
             listeners = await listen()
-            log.info("listening on the socket after a retry", **place)
-    await trio.serve_listeners(partial(_serve_until_gone, serve), listeners)
+            log.info("listening on the socket after a retry", **log_fields)
+    await trio.serve_listeners(partial(_serve_ignoring_disconnect, serve), listeners)
 
 
-async def _serve_until_gone(serve: Serve, client: trio.SocketStream) -> None:
+async def _serve_ignoring_disconnect(serve: ClientHandler, client: trio.SocketStream) -> None:
     try:
         await serve(client)
     except* (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -60,14 +60,14 @@ async def _serve_until_gone(serve: Serve, client: trio.SocketStream) -> None:
 async def serve_socket(
     path: Path,
     gid: int,
-    serve: Serve,
+    serve: ClientHandler,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> NoReturn:
     """Serve a unix socket that only root and one group may connect to, until cancelled."""
     try:
         await accept_clients(partial(_listen, path, gid), serve, task_status, path=str(path))
     finally:
-        with suppress(OSError):  # it may never have been created
+        with suppress(OSError):  # the socket may never have been created
             path.unlink()  # noqa: ASYNC240  # the run directory is in memory
 
 
@@ -77,7 +77,7 @@ async def _listen(path: Path, gid: int) -> list[trio.SocketListener]:
     try:
         server.bind(str(path))
         os.chown(path, 0, gid, follow_symlinks=False)
-        path.chmod(0o660)  # noqa: ASYNC240  # nobody can connect before it listens
+        path.chmod(0o660)  # noqa: ASYNC240  # no client can connect before listen()
         server.listen(16)
     except OSError:
         server.close()

@@ -8,13 +8,13 @@ from pathlib import Path
 ACCESS_LOG = Path("/var/log/pveproxy/access.log")
 
 REQUEST_S_MAX = 2
-"""The longest time between a change and the log line of its request."""
+"""The longest expected delay between a change and pveproxy's log line for its request."""
 
 _TAIL_BYTES = 256 * 1024
 _REQUEST = re.compile(
     rb'^\S+ \S+ ([^-\s]\S*) \[([^]\n]+)\] "(?:POST|PUT|DELETE) [^"\n]*" [^4]', re.MULTILINE
 )
-"""A request that may have changed something: one with a status of 4xx was refused."""
+"""Matches the log line of a write request, unless it was refused with a 4xx status."""
 
 
 def web_user(time_s: float, log: Path = ACCESS_LOG) -> str | None:

@@ -8,12 +8,12 @@ from typing import NamedTuple
 from pmxcfs.history.process_identity import Identity, identity_of, read_proc
 
 UNDO_NAME = "pmxcfs-undo"
-"""The name that ``pmxcfs-ctl undo`` gives its process, so that it is an action of its own."""
+"""The process name that ``pmxcfs-ctl undo`` sets, so that its changes form a separate action."""
 
 _UNDO_PROGRAM = "pmxcfs-ctl undo"
 
 NO_LOGIN = 2**32 - 1
-"""The login user and the audit session of daemons."""
+"""The value of ``loginuid`` and ``sessionid`` in /proc for a process without a login session."""
 
 ANCESTORS_MAX = 16
 
@@ -86,7 +86,7 @@ def identify(processes: str, number: int, identity: Identity) -> Iterator[Author
         return
     name, session, start = identity
     login = _login_of(processes, number)
-    session = f"{login} {_number(f'{processes}/{number}/sessionid') or session}"
+    session = f"{login} {_read_audit_id(f'{processes}/{number}/sessionid') or session}"
 
     def author_of(line: bytes) -> Author:
         program, user = program_of(line or name.encode(), name)
@@ -108,7 +108,7 @@ def identify(processes: str, number: int, identity: Identity) -> Iterator[Author
 
 
 def account_of(login: int) -> str:
-    """Return the name of a user id on this node."""
+    """Return the account name of a uid on this node, or ``user UID`` if there is none."""
     try:
         return pwd.getpwuid(login).pw_name
     except KeyError:
@@ -120,9 +120,9 @@ def _login_of(processes: str, number: int) -> int | None:
 
     If the kernel's audit login uid is not set, the uid is taken from the process or its ancestors.
     """
-    login = _number(f"{processes}/{number}/loginuid")
+    login = _read_audit_id(f"{processes}/{number}/loginuid")
     for _ in range(ANCESTORS_MAX if login is None else 0):
-        found = _STATUS.match(read_proc(f"{processes}/{number}/status"))  # stat may wait for exec
+        found = _STATUS.match(read_proc(f"{processes}/{number}/status"))  # stat can block in exec
         if found is None:
             break
         if int(found["owner"]) or found["name"].startswith(b"sshd"):
@@ -131,7 +131,7 @@ def _login_of(processes: str, number: int) -> int | None:
     return login
 
 
-def _number(path: str) -> int | None:
+def _read_audit_id(path: str) -> int | None:
     """Read a process's ``loginuid`` or ``sessionid`` file in /proc; None if the value is not set.
 
     These values identify a login, and sudo and su do not change them.
@@ -145,7 +145,7 @@ _STATUS = re.compile(
 )
 _TASK = re.compile(r"task UPID:[^:]*:[^:]*:[^:]*:[^:]*:([^:\s]*):([^:\s]*):([^:\s]*):")
 _ANSIBLE = re.compile(r"AnsiballZ_(\w+)\.py")
-_WORKER = re.compile(r"(\w+) worker?\b")  # the kernel cuts a name after 15 bytes
+_WORKER = re.compile(r"(\w+) worker?\b")  # the kernel truncates process names to 15 bytes
 _WORD = re.compile(r"[a-z][a-z-]*|[0-9]+")
 _PATH = re.compile(r"/[\w/.-]*")
 
@@ -156,12 +156,12 @@ _INTERPRETERS = {
     "dash": re.compile(r"-[aefhklmnuvx]+"),
     "bash": re.compile(r"-[aefhklmnuvx]+"),
 }
-"""The options that may come before a script's name. Others, like -c, may be followed by code."""
+"""Each interpreter's options that may precede a script name. Others, like -c, may take code."""
 
 _TOOLS = frozenset(
     ("ha-manager", "pct", "pveceph", "pvecm", "pvenode", "pvesh", "pvesm", "pvesr", "pveum", "qm")
 )
-"""The commands of Proxmox VE. Their first words say what is done, and to which guest."""
+"""The Proxmox VE commands, whose first arguments name the subcommand and the guest."""
 
 _WORDS_MAX = 3
 
@@ -184,7 +184,7 @@ def program_of(line: bytes, name: str) -> tuple[str, str | None]:
     worker = _WORKER.match(words[0])
     if worker is not None:
         return f"{worker[1]} worker", None
-    program = _base(words.pop(0))
+    program = _basename(words.pop(0))
     if not program or " " in program:
         return name, None
     harmless = _INTERPRETERS.get(program.rstrip("0123456789."))
@@ -193,7 +193,7 @@ def program_of(line: bytes, name: str) -> tuple[str, str | None]:
             del words[0]
         if not words or words[0].startswith("-") or not words[0]:
             return program, None
-        program = _base(words.pop(0))
+        program = _basename(words.pop(0))
         module = _ANSIBLE.fullmatch(program)
         if module is not None:
             return f"ansible {module[1]}", None
@@ -206,5 +206,5 @@ def program_of(line: bytes, name: str) -> tuple[str, str | None]:
     return program, None
 
 
-def _base(path: str) -> str:
+def _basename(path: str) -> str:
     return path.rpartition("/")[2].removeprefix("-")

@@ -13,7 +13,7 @@ from pmxcfs.history.access_log import REQUEST_S_MAX, web_user
 from pmxcfs.history.author_lookup import Author
 from pmxcfs.history.author_tracker import Caller
 from pmxcfs.history.coalescing import AppliedCommit, Key
-from pmxcfs.history.recorder import AuthorNote
+from pmxcfs.history.recorder import Attribution
 from pmxcfs.log import get_logger
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.replication.events import Delivered, GroupEvent
@@ -34,7 +34,7 @@ class AuthorAnnouncer:
             this node is in a cluster.
     """
 
-    def __init__(self, record: Callable[[AuthorNote], None]) -> None:
+    def __init__(self, record: Callable[[Attribution], None]) -> None:
         self.multicast: Callable[[bytes], None] = lambda message: None
         self._record = record
         self._unannounced: dict[Caller, list[Key]] = {}
@@ -51,12 +51,12 @@ class AuthorAnnouncer:
         An author whose lookup in /proc is still running stays queued. Return true if no author
         remains queued.
         """
-        known = [caller for caller in self._unannounced if caller.is_known]
-        notes = [(caller.author, self._unannounced.pop(caller)) for caller in known]
-        self._send(notes)
-        for note in notes:
-            if note[0].is_web:
-                trio.lowlevel.spawn_system_task(self._guess, note)
+        known = [caller for caller in self._unannounced if caller.is_lookup_done]
+        attributions = [(caller.author, self._unannounced.pop(caller)) for caller in known]
+        self._send(attributions)
+        for attribution in attributions:
+            if attribution[0].is_web:
+                trio.lowlevel.spawn_system_task(self._announce_web_user, attribution)
         return not self._unannounced
 
     def receive(self, events: Sequence[GroupEvent]) -> None:
@@ -64,40 +64,42 @@ class AuthorAnnouncer:
         for event in events:
             if isinstance(event, Delivered):
                 try:
-                    for note in decode(event.sender.node_id, event.data):
-                        self._record(note)
+                    for attribution in decode(event.sender.node_id, event.data):
+                        self._record(attribution)
                 except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
                     log.debug(
                         "ignored a malformed message of the authors group",
                         sender=event.sender.node_id,
                     )
 
-    def _send(self, notes: list[AuthorNote]) -> None:
-        for note in notes:
-            self._record(note)
-        if notes:
-            told = [[author, [key[1:] for key in keys]] for author, keys in notes]
-            self.multicast(json.dumps({"authors": told}, separators=(",", ":")).encode())
+    def _send(self, attributions: list[Attribution]) -> None:
+        for attribution in attributions:
+            self._record(attribution)
+        if attributions:
+            encoded = [[author, [key[1:] for key in keys]] for author, keys in attributions]
+            self.multicast(json.dumps({"authors": encoded}, separators=(",", ":")).encode())
 
-    async def _guess(self, note: AuthorNote) -> None:
+    async def _announce_web_user(self, attribution: Attribution) -> None:
         """Announce the changes of a web interface worker again, with the probable user.
 
         The user is guessed from pveproxy's access log, after waiting for the request to be logged.
         """
-        author, keys = note
+        author, keys = attribution
         await trio.sleep(REQUEST_S_MAX)
         guess = await in_thread(web_user, keys[-1][2], abandon_on_cancel=True)
         if guess is not None:
             self._send([(author._replace(guess=guess), keys)])
 
 
-def decode(sender: int, message: bytes) -> list[AuthorNote]:
+def decode(sender: int, message: bytes) -> list[Attribution]:
     """Parse a message from node ``sender`` into authors, each with the ids of their changes."""
-    notes: list[AuthorNote] = []
+    attributions: list[Attribution] = []
     for fields, changes in json.loads(message)["authors"]:
         author = Author(*fields[: len(Author._fields)])
         words = author._replace(login=None)
         if not all(isinstance(word, str | None) for word in words):
             raise TypeError("the fields of an author must be strings")
-        notes.append((author, [(sender, int(version), int(time)) for version, time in changes]))
-    return notes
+        attributions.append(
+            (author, [(sender, int(version), int(time)) for version, time in changes])
+        )
+    return attributions

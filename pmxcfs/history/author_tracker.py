@@ -18,10 +18,10 @@ from pmxcfs.history.author_lookup import Author, identify
 from pmxcfs.history.process_identity import Identity, identity_of, is_running, process_of
 from pmxcfs.replication.events import Ticket
 
-READING_S_MAX: Final = 1.0
+LOOKUP_S_MAX: Final = 1.0
 
-TRUSTED_S: Final = 0.0003
-"""How long a process's cached identity is reused: too short for it to have called exec."""
+IDENTITY_CACHE_S: Final = 0.0003
+"""How long a process's cached identity is reused: too short for the process to have called exec."""
 
 TICKETS_MAX: Final = 4096
 PROCESSES_MAX: Final = 256
@@ -43,24 +43,24 @@ class Caller:
         self.identity = identity
         self.holder: LockHolder | None = None
         self.seen_s = monotonic()
-        self._until_s = self.seen_s + READING_S_MAX
+        self._deadline_s = self.seen_s + LOOKUP_S_MAX
         with suppress(RuntimeError):  # there are too many threads
-            start_new_thread(self._follow, (findings,))
+            start_new_thread(self._finish_lookup, (findings,))
 
     @property
-    def is_known(self) -> bool:
+    def is_lookup_done(self) -> bool:
         """Whether the lookup of this process's program and user has finished or timed out."""
-        return monotonic() >= self._until_s
+        return monotonic() >= self._deadline_s
 
     async def wait(self) -> None:
         """Wait until the lookup of this process's program and user has finished or timed out."""
-        while not self.is_known:  # noqa: ASYNC110  # only watchers wait, and seldom
+        while not self.is_lookup_done:  # noqa: ASYNC110  # only watchers wait, rarely
             await trio.sleep(0.002)
 
-    def _follow(self, findings: Iterator[Author]) -> None:
+    def _finish_lookup(self, findings: Iterator[Author]) -> None:
         for author in findings:
             self.author = author
-        self._until_s = 0.0
+        self._deadline_s = 0.0
 
 
 class LockHolder:
@@ -73,7 +73,7 @@ class LockHolder:
 
     @property
     def program(self) -> str | None:
-        """The program that the process runs, or ran."""
+        """The name of the program that the lock holder runs, or ran; None if unknown."""
         return self._caller.author.program
 
     @property
@@ -85,15 +85,15 @@ class LockHolder:
 class AuthorTracker:
     """Remembers which local process requested each change that is still in progress.
 
-    Callers only use ``note`` while ``are_wanted`` is true, which it is if the history is enabled or
+    Callers only use ``note`` while ``is_enabled`` is true, which it is if the history is enabled or
     a client is watching for changes.
 
     Attributes:
-        lock_holders: who last took or refreshed each lock on this node, by its path.
+        lock_holders: the local process that last took or refreshed each lock, by lock path.
     """
 
     def __init__(self, processes: str = "/proc") -> None:
-        self.are_wanted = False
+        self.is_enabled = False
         self._processes = processes
         self.lock_holders: dict[bytes, LockHolder] = {}
         self._by_ticket: dict[Ticket, Caller] = {}
@@ -101,7 +101,7 @@ class AuthorTracker:
 
     def note(self, ticket: Ticket, process: int) -> None:
         """Record that a process requests a change, and start looking up its author."""
-        if len(self._by_ticket) >= TICKETS_MAX:  # nobody was told of these changes
+        if len(self._by_ticket) >= TICKETS_MAX:  # these requests never led to a commit
             self._by_ticket.clear()
         self._by_ticket[ticket] = self._caller_of(process)
 
@@ -117,16 +117,16 @@ class AuthorTracker:
                 name, pid, parent = process_of(self._processes, parent)
             owner = caller if pid == process else self._caller_of(pid)
             caller.holder = LockHolder(self._processes, pid, owner) if owner.identity else None
-        if len(self.lock_holders) >= LOCKS_MAX:  # other nodes have removed them
+        if len(self.lock_holders) >= LOCKS_MAX:  # stale entries for locks that others removed
             self.lock_holders.clear()
-        if caller.holder is None:  # it runs in another pid namespace
+        if caller.holder is None:  # the process runs in another PID namespace
             self.lock_holders.pop(path, None)
         else:
             self.lock_holders[path] = caller.holder
 
     def _caller_of(self, process: int) -> Caller:
         caller, now_s = self._by_process.get(process), monotonic()
-        if caller is None or now_s - caller.seen_s >= TRUSTED_S:
+        if caller is None or now_s - caller.seen_s >= IDENTITY_CACHE_S:
             identity = identity_of(self._processes, process)
             if caller is None or caller.identity != identity:
                 if len(self._by_process) >= PROCESSES_MAX:

@@ -18,10 +18,10 @@ PAUSE_S: Final = 0.05
 """A save counts as finished once its file has not changed for this long."""
 
 LATE_S: Final = 2.0
-"""A change that arrives this long after its sender's time took place at some time in between."""
+"""If a change arrives this long after its sender's timestamp, it is dated between the two times."""
 
 Key = tuple[int, ...]
-"""The cluster-wide id of a change: its writer, the tree's version, and its message's time."""
+"""The cluster-wide id of a change: writer node id, tree version, and message timestamp."""
 
 _CHANGE_BYTES: Final = 400
 _STAMP: Final = Struct("<QIII")
@@ -60,8 +60,8 @@ class Step:
     The change took place at some time between ``since_s`` and ``time_s``.
 
     Attributes:
-        path: where the entry is or was; ``target`` is where a rename has put it.
-        before: the entry before the step, or None if there was none or nobody knows it.
+        path: the entry's path; for a rename the old path, with the new one in ``target``.
+        before: the entry before the step, or None if it did not exist or is unknown.
         after: the entry after the step, or None if it was removed.
         keys: the ids of the combined changes; empty if the step was found by comparing the tree
             with the last recorded state.
@@ -99,7 +99,7 @@ class StepCoalescer:
         self._steps: dict[Step, None] = {}
         self._unfinished: dict[Inode, Step] = {}
         self._renamed: set[Inode] = set()
-        """The entries whose last change was a rename, which is how a complete save ends."""
+        """The inodes whose last change was a rename, so that their last save is complete."""
 
     def take(self) -> list[Step]:
         """Return and clear the steps (future revisions) collected since the last call, in order."""
@@ -151,7 +151,7 @@ class StepCoalescer:
                 continue
             before = None if stamp is None else lost.get((path.rpartition(b"/")[2], stamp))
             if stamp == b"":
-                before = self.entries[ROOT_INODE]  # all directories are the same state
+                before = self.entries[ROOT_INODE]  # any directory entry will do
             if stamp and after is not None and not after.is_directory:
                 steps.append(Step("write", path, before, after))
                 continue
@@ -204,7 +204,7 @@ class StepCoalescer:
         ):
             earlier = None
         if before is not None and after is None and not old:
-            old = self._removed_state(before)
+            old = self._ha_status_path(before)
         if after is not None and new and (before is None or old == new):
             # Created or written: extend the unfinished step, unless a truncation begins a new save.
             if earlier is None or before is None or after.size < before.size:
@@ -240,7 +240,7 @@ class StepCoalescer:
         path = b"" if entry is None else path_of(entry, self.entries.get)
         return path if is_recorded(path) else b""
 
-    def _removed_state(self, entry: Entry) -> bytes:
+    def _ha_status_path(self, entry: Entry) -> bytes:
         """Return the path of a removed entry if it is an HA status file; otherwise empty.
 
         The removal of such a file is recorded so that undo can restore it with its directory.

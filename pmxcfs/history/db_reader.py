@@ -18,10 +18,10 @@ import apsw
 from pmxcfs.history.author_lookup import Author
 
 FORMAT = 1
-"""The ``user_version``. It never changes, since earlier releases set aside a file with another."""
+"""The SQLite ``user_version``. It is fixed, as earlier releases reject files with any other."""
 
 UNKNOWN_DIGEST = bytes(32)
-"""Takes the place of the digest of a content that was never recorded, or has been dropped."""
+"""The placeholder digest for file content that was never recorded, or has been pruned."""
 
 NOT_KEPT = (
     "that content is not kept on this node: it was never recorded, was dropped to save space (see "
@@ -33,7 +33,7 @@ READ_ERRORS = (apsw.Error, zlib.error)
 BUSY_TIMEOUT_MS = 5000
 
 CLOCK_TOLERANCE_MS = 1000
-"""If a revision is later than the next one by more than this, the clock was wrong."""
+"""If a revision's timestamp exceeds the next one's by more than this, the clock was wrong."""
 
 _SELECT = """
 SELECT changes.id, coalesce(time_ms, time_s * 1000 + 999), since_ms, version, writer, name, action,
@@ -44,11 +44,11 @@ LEFT JOIN in_place ON in_place.id = changes.id
 LEFT JOIN nodes ON nodes.id = writer
 WHERE {condition} ORDER BY changes.id DESC LIMIT :count
 """
-_NEAR = """
+_AT_OR_BELOW_PATH = """
 path = :path OR (path > :from AND path < :to) OR target = :path
 OR (target > :from AND target < :to) OR path = x''
 """
-_LATER_TABLES = {
+_OPTIONAL_TABLES = {
     "details": "id, time_ms, since_ms, author",
     "authors": "id, program, login, user",
     "clock_steps": "id, latest_ms",
@@ -115,8 +115,8 @@ class History:
     def __init__(self, path: Path) -> None:
         connection = connect(path)
         self._execute, self.close = connection.execute, connection.close
-        for name, columns in _LATER_TABLES.items():
-            if not connection.table_exists("main", name):  # an earlier release made the file
+        for name, columns in _OPTIONAL_TABLES.items():
+            if not connection.table_exists("main", name):  # an earlier release created the file
                 self._execute(f"CREATE TEMP TABLE {name} ({columns})")
 
     def revisions(self, path: bytes = b"", count: int = -1) -> list[Revision]:
@@ -126,7 +126,7 @@ class History:
         """
         values: dict[str, bytes | int]
         values = {"path": path, "from": path + b"/", "to": path + b"0", "count": count}
-        rows = self._execute(_SELECT.format(condition=_NEAR if path else "1"), values)
+        rows = self._execute(_SELECT.format(condition=_AT_OR_BELOW_PATH if path else "1"), values)
         newest_first = [Revision._make((*row[:-4], _author(*row[-4:]), row[1])) for row in rows]
         clock_steps = self._execute("SELECT id, latest_ms FROM clock_steps ORDER BY id").fetchall()
         return _with_corrected_times(newest_first, cast("list[tuple[int, int]]", clock_steps))
@@ -141,7 +141,7 @@ class History:
         return int(time.time() if first is None else first[1] + (first[0] > 1)) * 1000
 
     def state(self, key: str) -> Any:  # noqa: ANN401  # text or a number
-        """Return a value of the table ``state``, such as the run directory of the daemon."""
+        """Return a value from history.db's key-value table ``state``, such as ``run_dir``."""
         return self._execute("SELECT value FROM state WHERE key = ?", (key,)).get
 
     def content(self, digest: bytes | None) -> bytes | None:

@@ -25,16 +25,16 @@ class Rows:
         self.in_place: list[tuple[int]] = []
         self.contents: dict[bytes, tuple[int, bytes]] = {}
         self.private_contents: dict[bytes, tuple[int, bytes]] = {}
-        self._examined: dict[bytes, tuple[bytes, bytes, bool]] = {}
+        self._digest_cache: dict[bytes, tuple[bytes, bytes, bool]] = {}
 
     def add(self, step: Step, author: str | None) -> None:
         """Add the rows that store ``step`` as the next revision; ``author`` is encoded as JSON."""
         self.last_id = number = self.last_id + 1
         after, action, path = step.after, step.action, step.path
-        replaced = self._keep(step.before, path, is_lost=action != "touch")
+        replaced = self._add_content(step.before, path, is_lost=action != "touch")
         if step.before is None and action in ("write", "delete"):
             replaced = UNKNOWN_DIGEST
-        digest = self._keep(after, step.target or path, is_lost=False)
+        digest = self._add_content(after, step.target or path, is_lost=False)
         writer, version = (None, 0) if after is None else (after.writer, after.version)
         if step.keys:
             writer, version = step.keys[-1][0], step.keys[-1][1]
@@ -47,7 +47,7 @@ class Rows:
         if step.is_in_place:
             self.in_place.append((number,))
 
-    def _keep(self, entry: Entry | None, path: bytes, *, is_lost: bool) -> bytes | None:
+    def _add_content(self, entry: Entry | None, path: bytes, *, is_lost: bool) -> bytes | None:
         """Add a file's content to those to be stored, and return its digest; None if it is no file.
 
         The content of a secret file is only stored if the change removed or overwrote it
@@ -56,13 +56,13 @@ class Rows:
         if entry is None or entry.is_directory:
             return None
         content = entry.data or bytes(entry.size)  # a file may have a size and no data
-        known = self._examined.get(path)
+        known = self._digest_cache.get(path)
         if known is None or known[0] != content:
             known = content, sha256(content).digest(), is_secret(path, content)
-            self._examined[path] = known
+            self._digest_cache[path] = known
         _, digest, is_private = known
         if not is_private:
             self.contents[digest] = (self.last_id, content)
-        elif is_lost:  # a secret that is still there needs no copy
+        elif is_lost:  # a secret that is still in the tree needs no copy
             self.private_contents[digest] = (self._until_s, content)
         return digest

@@ -28,7 +28,7 @@ from pmxcfs.tree.entry import Entry
 
 log = get_logger("main")
 
-DAMAGES = (apsw.CorruptError, apsw.NotADBError)
+CORRUPTION_ERRORS = (apsw.CorruptError, apsw.NotADBError)
 WRITE_ERRORS = (OSError, apsw.Error)
 """The exceptions that opening or writing history.db can raise."""
 
@@ -42,10 +42,10 @@ PRIVATE_KEPT_S = 86_400
 EXPIRY_PERIOD_S = 600
 
 FREE_BYTES_MIN = 32 * 2**20
-"""The disk space that the history leaves free for config.db."""
+"""The disk space that the history must leave free, so that config.db can still be written."""
 
-_LOGS = ("-wal", "-shm")
-_AGES = {"contents": "last_id", "private_contents": "until_s"}
+_WAL_SUFFIXES = ("-wal", "-shm")
+_AGE_COLUMNS = {"contents": "last_id", "private_contents": "until_s"}
 _CONTENTS = "CREATE TABLE IF NOT EXISTS {} (digest BLOB PRIMARY KEY, {} INTEGER, packed BLOB)"
 _CREATE = f"""
 CREATE TABLE IF NOT EXISTS changes (
@@ -60,7 +60,7 @@ CREATE TABLE IF NOT EXISTS clock_steps (id INTEGER PRIMARY KEY, latest_ms INTEGE
 CREATE TABLE IF NOT EXISTS manifest (path BLOB PRIMARY KEY, stamp BLOB NOT NULL) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS nodes (id INTEGER PRIMARY KEY, name TEXT NOT NULL);
 CREATE TABLE IF NOT EXISTS state (key TEXT PRIMARY KEY, value) WITHOUT ROWID;
-{";".join(_CONTENTS.format(*table) for table in _AGES.items())};
+{";".join(_CONTENTS.format(*table) for table in _AGE_COLUMNS.items())};
 CREATE INDEX IF NOT EXISTS private_contents_by_age ON private_contents (until_s);
 CREATE TRIGGER IF NOT EXISTS forget_details AFTER DELETE ON changes BEGIN
   DELETE FROM details WHERE id = OLD.id;
@@ -74,8 +74,9 @@ END;
 PRAGMA user_version = {FORMAT};
 """
 _TO_DROP = {
-    # Each path's contents are summed up from its newest one, so the largest sum is the oldest
-    # content of the path with the most bytes. The last content of a small removed file goes last.
+    # The order of pruning. Each path has a running total of sizes from its newest content, so the
+    # oldest content of the path that uses most space is deleted first. The final content of a small
+    # removed file is deleted last.
     "contents": """
         SELECT rowid, size FROM (
           SELECT contents.rowid, length(packed) AS size, action, path, id,
@@ -92,8 +93,10 @@ _FORGET_DIGESTS = """
 UPDATE changes SET {0} = ?1 WHERE {0} != ?1
 AND {0} NOT IN (SELECT digest FROM contents) AND {0} NOT IN (SELECT digest FROM private_contents)
 """
-_KEEP = "INSERT INTO {} VALUES (?1, ?2, ?3) ON CONFLICT DO UPDATE SET {} = ?2"
-_NAME = "INSERT INTO nodes VALUES (?1, ?2) ON CONFLICT DO UPDATE SET name = ?2 WHERE name != ?2"
+_UPSERT_CONTENT = "INSERT INTO {} VALUES (?1, ?2, ?3) ON CONFLICT DO UPDATE SET {} = ?2"
+_UPSERT_NODE_NAME = (
+    "INSERT INTO nodes VALUES (?1, ?2) ON CONFLICT DO UPDATE SET name = ?2 WHERE name != ?2"
+)
 _CLOCK_STEP = """
 INSERT INTO clock_steps SELECT id, :latest FROM details WHERE id = :last AND time_ms > :latest
 ON CONFLICT DO UPDATE SET latest_ms = min(latest_ms, :latest)
@@ -106,7 +109,7 @@ _BUSIEST = """
 SELECT path, count(*), min(id) FROM changes WHERE action IN ('write', 'touch')
 GROUP BY path ORDER BY 2 DESC LIMIT 1
 """
-_THIN = """
+_COMBINE_REVISIONS = """
 UPDATE details SET since_ms = (SELECT time_s * 1000 FROM changes WHERE id = :first) WHERE id = :to;
 UPDATE changes SET replaced = :unknown WHERE id = :to;
 DELETE FROM changes WHERE path = :path AND action IN ('write', 'touch') AND id > :first AND id < :to
@@ -117,7 +120,7 @@ class HistoryStore:
     """Write access to history.db for one thread. After any error, open a new instance.
 
     Args:
-        path: the file is made if it is missing, and only its owner can read it.
+        path: the path of history.db. It is created if missing, and only its owner can read it.
         budget_bytes: the approximate size limit of the file.
         run_dir: the daemon's run directory, stored so that tools can ask the daemon to flush the
             history.
@@ -134,47 +137,49 @@ class HistoryStore:
         self._path, self._budget_bytes, self._name_of = path, budget_bytes, name_of
         self._run_dir = None if run_dir is None else str(run_dir)
         self._last_id = 0
-        self._check_room()
-        for suffix in ("", *_LOGS):  # SQLite gives new logs the mode of the file
+        self._check_free_space()
+        for suffix in ("", *_WAL_SUFFIXES):  # SQLite gives new WAL files the database's mode
             flags = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | (0 if suffix else os.O_CREAT)
             with suppress(FileNotFoundError):
                 descriptor = os.open(f"{path}{suffix}", flags, 0o600)
                 os.fchmod(descriptor, 0o600)
                 os.close(descriptor)
         self._connection = connect(path)
-        self._execute, self._many = self._connection.execute, self._connection.executemany
+        self._execute, self._execute_many = self._connection.execute, self._connection.executemany
         try:
             self._prepare()
         except WRITE_ERRORS:
             self.close()
             raise
-        # An earlier release that goes on with this file does not keep the manifest up to date.
+        # The manifest is stale if an earlier release has added revisions to this file since.
         self._has_manifest = self._state("manifest_id") == self._last_id
 
     def manifest(self) -> dict[bytes, bytes]:
         """Return the last recorded state of the tree: the ``stamp_of`` value of each path."""
-        self._check_room()
+        self._check_free_space()
         return dict(self._execute("SELECT * FROM manifest")) if self._has_manifest else {}
 
     def append(
         self,
         steps: Sequence[Step],
         authors: Sequence[Author | None],
-        named: Mapping[int, Author | None],
+        late_authors: Mapping[int, Author | None],
         version: int,
         time_s: float,
     ) -> int:
         """Store steps as new revisions with their authors; return the first revision's number.
 
-        ``named`` has authors that were learned late, by the number of the already stored revision.
+        ``late_authors`` has the authors of revisions that are already stored, by revision number.
         The history is marked as complete up to the tree version ``version`` and the time
         ``time_s``.
         """
         with self._transaction(version=version):
             first = self._add(steps, authors)
-            late = [(_text_of(author), number) for number, author in named.items()]
-            self._many("UPDATE details SET author = ? WHERE id = ?", late)
-            self._note(complete_ms=int(time_s * 1000) + 1 if time_s else self._state("complete_ms"))
+            late = [(_author_json(author), number) for number, author in late_authors.items()]
+            self._execute_many("UPDATE details SET author = ? WHERE id = ?", late)
+            self._set_state(
+                complete_ms=int(time_s * 1000) + 1 if time_s else self._state("complete_ms")
+            )
         return first
 
     def note_in_sync(self, time_s: float) -> None:
@@ -183,15 +188,15 @@ class HistoryStore:
         This is called at a clean shutdown, to date the start of the period without recording.
         """
         with self._transaction():
-            self._note(in_sync_ms=int(time_s * 1000))
+            self._set_state(in_sync_ms=int(time_s * 1000))
 
-    def note_steady(self, time_s: float) -> None:
+    def record_clock_stable_since(self, time_s: float) -> None:
         """Record the time since which the system clock has run without a forward jump.
 
         This is the time of the daemon's start, or of the latest such jump.
         """
         with self._transaction():
-            self._note(steady_ms=int(time_s * 1000))
+            self._set_state(steady_ms=int(time_s * 1000))
 
     def limit_times(self, latest_s: float) -> None:
         """Correct for a clock that was set back: nothing stored so far happened after ``latest_s``.
@@ -199,21 +204,26 @@ class HistoryStore:
         If history.db has later timestamps, this limit is stored, and readers apply it to the
         existing revisions.
         """
-        if not self._has_room():
+        if not self._has_free_space():
             return
         latest_ms = int(latest_s * 1000)
         times = {key: self._state(key) or 0 for key in ("begins_ms", "complete_ms", "in_sync_ms")}
         last_ms = self._execute("SELECT time_ms FROM details WHERE id = ?", (self._last_id,)).get
-        is_noted = self._execute("SELECT 1 FROM clock_steps WHERE id = ?", (self._last_id,)).get
-        if max(*times.values(), 0 if is_noted else last_ms or 0) <= latest_ms + CLOCK_TOLERANCE_MS:
+        has_clock_step = self._execute(
+            "SELECT 1 FROM clock_steps WHERE id = ?", (self._last_id,)
+        ).get
+        if (
+            max(*times.values(), 0 if has_clock_step else last_ms or 0)
+            <= latest_ms + CLOCK_TOLERANCE_MS
+        ):
             return
         with self._transaction():
             self._execute(_CLOCK_STEP, {"last": self._last_id, "latest": latest_ms})
-            self._note(in_sync_ms=0, steady_ms=min(self._state("steady_ms") or 0, latest_ms))
+            self._set_state(in_sync_ms=0, steady_ms=min(self._state("steady_ms") or 0, latest_ms))
             if times["begins_ms"] > latest_ms:
-                self._note(begins_ms=latest_ms)
+                self._set_state(begins_ms=latest_ms)
             if times["complete_ms"] > latest_ms:
-                self._note(complete_ms=min(latest_ms, self._time_after("time_ms", latest_ms)))
+                self._set_state(complete_ms=min(latest_ms, self._time_after("time_ms", latest_ms)))
 
     def end_gap(
         self,
@@ -237,7 +247,7 @@ class HistoryStore:
         time_ms, known = int(time_s * 1000), self._state("version")
         with self._transaction(version=version, run_dir=self._run_dir):
             if not self._last_id and not self._has_manifest:
-                self._note(begins_ms=time_ms)
+                self._set_state(begins_ms=time_ms)
             elif known != version or (steps and self._has_manifest):
                 gap = Step("missed", b"", None, None)
                 start_ms = None if has_diverged else self._start_of_gap(steps)
@@ -249,12 +259,12 @@ class HistoryStore:
                 number = self._add([gap, *steps] if self._has_manifest else [gap], None)
                 missed = 0 if known is None else max(0, version - known)
                 self._execute("UPDATE changes SET size = ? WHERE id = ?", (missed, number))
-                if not self._has_manifest:  # nobody knows what has changed in this gap
+                if not self._has_manifest:  # the changes in this gap are unknown
                     self._execute("DELETE FROM details WHERE id = ?", (number,))
             if not self._has_manifest:
                 self._execute("DELETE FROM manifest")
                 self._update_manifest(steps)
-                self._note(complete_ms=time_ms)
+                self._set_state(complete_ms=time_ms)
         self._has_manifest = True
 
     def keep_within_limits(self) -> None:
@@ -262,23 +272,25 @@ class HistoryStore:
         for table, share in SHARES.items():
             if self._used[table] > share * self._budget_bytes:
                 with self._transaction():
-                    self._cut(table, self._used[table] - int(0.9 * share * self._budget_bytes))
-                self._tidy()
+                    self._prune(table, self._used[table] - int(0.9 * share * self._budget_bytes))
+                self._compact()
 
     def expire(self, now_s: float) -> None:
         """Delete the stored contents of secret files whose retention period has ended."""
         is_due = "SELECT min(until_s) <= ? FROM private_contents"
-        if self._has_room() and self._execute(is_due, (now_s,)).get:  # even a read can cause SIGBUS
+        if (
+            self._has_free_space() and self._execute(is_due, (now_s,)).get
+        ):  # even a read can cause SIGBUS
             with self._transaction():
                 self._execute("DELETE FROM private_contents WHERE until_s <= ?", (now_s,))
-            self._tidy()
+            self._compact()
 
     def close(self) -> None:
         """Close history.db.
 
         On a full disk the WAL checkpoint is skipped, since it could cause SIGBUS on btrfs.
         """
-        self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, not self._has_room())
+        self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, not self._has_free_space())
         self._connection.close(True)
 
     def _start_of_gap(self, steps: Sequence[Step]) -> int | None:
@@ -307,17 +319,17 @@ class HistoryStore:
             "PRAGMA secure_delete = on; PRAGMA journal_size_limit = 1048576"
         ).fetchall()
         with self._connection:
-            if self._has_room(3 * self._path.stat().st_size):
+            if self._has_free_space(3 * self._path.stat().st_size):
                 self._convert_contents()
             self._execute(_CREATE)
-        self._tidy()
+        self._compact()
 
     def _convert_contents(self) -> None:
         """Migrate the content tables of earlier releases to tables with row ids.
 
         With row ids, SQLite can search for a digest without reading the stored contents.
         """
-        for table, age in _AGES.items():
+        for table, age in _AGE_COLUMNS.items():
             if self._execute("SELECT wr FROM pragma_table_list(?)", (table,)).get:
                 self._execute(
                     f"{_CONTENTS.format('converted', age)}; DROP TRIGGER IF EXISTS forget_private;"
@@ -325,7 +337,7 @@ class HistoryStore:
                     f"ALTER TABLE converted RENAME TO {table}"
                 )
 
-    def _has_room(self, size_bytes: int = 0) -> bool:
+    def _has_free_space(self, size_bytes: int = 0) -> bool:
         space = os.statvfs(self._path.parent)
         try:
             guard_against_sigbus(self._path.parent, size_bytes)
@@ -333,51 +345,53 @@ class HistoryStore:
             return False
         return space.f_bavail * space.f_frsize >= FREE_BYTES_MIN + size_bytes
 
-    def _check_room(self) -> None:
-        if not self._has_room():
+    def _check_free_space(self) -> None:
+        if not self._has_free_space():
             raise OSError(f"the disk has less than {FREE_BYTES_MIN // 2**20} MiB left")
 
     @contextmanager
     def _transaction(self, **state: "apsw.SQLiteValue") -> Iterator[None]:
-        self._check_room()
+        self._check_free_space()
         with self._connection:
             yield
             if state:
-                self._note(**state, id=self._last_id, manifest_id=self._last_id)
+                self._set_state(**state, id=self._last_id, manifest_id=self._last_id)
 
     def _state(self, key: str) -> int | None:
         value: int | None = self._execute("SELECT value FROM state WHERE key = ?", (key,)).get
         return value
 
-    def _note(self, **state: "apsw.SQLiteValue") -> None:
-        self._many("REPLACE INTO state VALUES (?, ?)", list(state.items()))
+    def _set_state(self, **state: "apsw.SQLiteValue") -> None:
+        self._execute_many("REPLACE INTO state VALUES (?, ?)", list(state.items()))
 
     def _add(self, steps: Sequence[Step], authors: Sequence[Author | None] | None) -> int:
         until_s = int(time.time() + PRIVATE_KEPT_S) // EXPIRY_PERIOD_S * EXPIRY_PERIOD_S
         first, rows = self._last_id + 1, Rows(self._last_id, until_s)
         for step, author in zip_longest(steps, authors or ()):
-            rows.add(step, _text_of(author))
-        self._many("INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows.changes)
-        self._many("REPLACE INTO details VALUES (?, ?, ?, ?)", rows.details)
-        self._many("REPLACE INTO in_place VALUES (?)", rows.in_place)
+            rows.add(step, _author_json(author))
+        self._execute_many(
+            "INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows.changes
+        )
+        self._execute_many("REPLACE INTO details VALUES (?, ?, ?, ?)", rows.details)
+        self._execute_many("REPLACE INTO in_place VALUES (?)", rows.in_place)
         self._last_id = rows.last_id
         self._used["changes"] += len(steps) * ROW_BYTES
-        self._keep("contents", rows.contents)
-        self._keep("private_contents", rows.private_contents)
+        self._store_contents("contents", rows.contents)
+        self._store_contents("private_contents", rows.private_contents)
         self._update_manifest(steps)
         for writer in {row[3] for row in rows.changes}:  # tools need names while the daemon is down
             if isinstance(writer, int) and (name := self._name_of(writer)):
-                self._execute(_NAME, (writer, name))
+                self._execute(_UPSERT_NODE_NAME, (writer, name))
         return first
 
-    def _keep(self, table: str, contents: Mapping[bytes, tuple[int, bytes]]) -> None:
+    def _store_contents(self, table: str, contents: Mapping[bytes, tuple[int, bytes]]) -> None:
         select = f"SELECT digest FROM {table} WHERE digest = ?"
-        known = {row[0] for row in self._many(select, list(zip(contents)))}
+        known = {row[0] for row in self._execute_many(select, list(zip(contents)))}
         rows = [
             (digest, age, b"" if digest in known else _packed(content))
             for digest, (age, content) in contents.items()
         ]
-        self._many(_KEEP.format(table, _AGES[table]), rows)
+        self._execute_many(_UPSERT_CONTENT.format(table, _AGE_COLUMNS[table]), rows)
         self._used[table] += sum(len(row[2]) for row in rows)
 
     def _update_manifest(self, steps: Sequence[Step]) -> None:
@@ -386,20 +400,20 @@ class HistoryStore:
             entries[step.path] = None
             entries[step.target or step.path] = step.after
         gone = [(path,) for path, entry in entries.items() if entry is None]
-        self._many("DELETE FROM manifest WHERE path = ?", gone)
+        self._execute_many("DELETE FROM manifest WHERE path = ?", gone)
         stamps = [(path, stamp_of(entry)) for path, entry in entries.items() if entry]
-        self._many("REPLACE INTO manifest VALUES (?, ?)", stamps)
+        self._execute_many("REPLACE INTO manifest VALUES (?, ?)", stamps)
 
-    def _cut(self, table: str, surplus_bytes: int) -> None:
+    def _prune(self, table: str, surplus_bytes: int) -> None:
         if table == "changes":
-            self._cut_rows(surplus_bytes // ROW_BYTES + 1)
+            self._prune_revisions(surplus_bytes // ROW_BYTES + 1)
             return
         for rowid, size in self._execute(_TO_DROP[table]).fetchall():
             if surplus_bytes > 0:
                 self._execute(f"DELETE FROM {table} WHERE rowid = ?", (rowid,))
                 surplus_bytes -= cast("int", size)
 
-    def _cut_rows(self, surplus: int) -> None:
+    def _prune_revisions(self, surplus: int) -> None:
         """Delete ``surplus`` revisions to save space.
 
         If the most frequently changed file has enough revisions, its old ones are combined into
@@ -411,12 +425,13 @@ class HistoryStore:
             of_path = nth.format("WHERE path = ? AND action IN ('write', 'touch')")
             to = self._execute(of_path, (path, surplus + 1)).get
             self._execute(
-                _THIN, {"path": path, "first": first, "to": to, "unknown": UNKNOWN_DIGEST}
+                _COMBINE_REVISIONS,
+                {"path": path, "first": first, "to": to, "unknown": UNKNOWN_DIGEST},
             )
         else:
             self._execute(f"DELETE FROM changes WHERE id < ({nth.format('')})", (surplus,))
 
-    def _tidy(self) -> None:
+    def _compact(self) -> None:
         """Erase the digests of deleted contents, compact the file, and recompute the space used.
 
         The digests must be erased because a digest is enough to test guesses of a password.
@@ -425,18 +440,18 @@ class HistoryStore:
             for column in ("digest", "replaced"):
                 self._execute(_FORGET_DIGESTS.format(column), (UNKNOWN_DIGEST,))
         self._execute("PRAGMA incremental_vacuum").fetchall()
-        with suppress(apsw.BusyError):  # until then the log has them
+        with suppress(apsw.BusyError):  # if busy, the digests stay in the WAL for now
             self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
         rows, self._last_id = self._execute("SELECT count(*), ifnull(max(id), 0) FROM changes").get
         self._used = {"changes": rows * ROW_BYTES}
-        for table in _AGES:
+        for table in _AGE_COLUMNS:
             self._used[table] = self._execute(f"SELECT total(length(packed)) FROM {table}").get
 
 
 def set_aside(path: Path, reason: Exception) -> None:
     """Rename a damaged history.db, which must be closed, so that a new one can be created."""
     aside = f"{path}.unusable-{time.strftime('%Y%m%d-%H%M%S')}"
-    for suffix in ("", *_LOGS):
+    for suffix in ("", *_WAL_SUFFIXES):
         with suppress(OSError):
             Path(f"{path}{suffix}").rename(aside + suffix)
     log.warning(
@@ -457,5 +472,5 @@ def _packed(content: bytes) -> bytes:
 
 
 @lru_cache(maxsize=64)
-def _text_of(author: Author | None) -> str | None:
+def _author_json(author: Author | None) -> str | None:
     return None if author is None else json.dumps(author, separators=(",", ":"))

@@ -24,13 +24,16 @@ QUEUE_MAX: Final = 1024
 """The maximum number of changes that are queued for one watcher."""
 
 BATCH_DELAY_S: Final = 0.05
-"""How long commits are batched before they are passed to the history and announced."""
+"""How long commits are batched before they are recorded, and their authors are announced."""
 
 BATCH_MAX: Final = 64
 
 
 class PathChange(NamedTuple):
-    """A change of one entry; see docs/protocol/interfaces.md, "The control socket"."""
+    """A change of one file or directory, as it is reported to watching clients.
+
+    Source: docs/protocol/interfaces.md, "The control socket".
+    """
 
     action: str
     path: bytes
@@ -47,8 +50,8 @@ class Watcher:
     """A client that watches a part of the tree.
 
     Args:
-        path: what to watch, with all below it; empty for all.
-        hides: tells which paths must not be shown to this watcher.
+        path: the file or directory to watch, recursively; empty for the whole tree.
+        hides: returns true for a path that must not be shown to this watcher.
     """
 
     def __init__(self, path: bytes, hides: Callable[[bytes], bool]) -> None:
@@ -59,7 +62,7 @@ class Watcher:
         self._has_changes = trio.Event()
 
     def put(self, change: PathChange) -> None:
-        """Queue a change, or count it as missed if there is no room."""
+        """Queue a change for this client, or count it as missed if the queue is full."""
         shown = self._view(change)
         if shown is None:
             return
@@ -96,9 +99,9 @@ class ChangeFeed:
     """Passes each change of the tree to watching clients and the history, if there are any.
 
     Args:
-        tree: returns the present tree, to which all changes are applied already.
+        tree: returns the current tree, to which the reported changes have already been applied.
         clock: returns UNIX seconds.
-        history: records the changes, unless that is turned off.
+        history: the recorder for history.db; None if the history is disabled.
 
     Attributes:
         authors: the tracker in which the FUSE mount records the process that requests each change.
@@ -109,12 +112,12 @@ class ChangeFeed:
         self, tree: Callable[[], Tree], clock: Callable[[], float], history: HistoryRecorder | None
     ) -> None:
         self.authors = AuthorTracker()
-        self.authors.are_wanted = history is not None
+        self.authors.is_enabled = history is not None
         self.announcer = None if history is None else AuthorAnnouncer(history.notes.append)
         self._tree, self._clock, self._history = tree, clock, history
         self._watchers: list[Watcher] = []
         self._batch: list[AppliedCommit] = []
-        self._is_timed = False
+        self._is_timer_set = False
         self._loop: CallbackScheduler | None = None
 
     def __len__(self) -> int:
@@ -126,16 +129,16 @@ class ChangeFeed:
         """Register and yield a Watcher for a path; unregister it when the ``with`` block ends."""
         watcher = Watcher(path, hides)
         self._watchers.append(watcher)
-        self.authors.are_wanted = True
+        self.authors.is_enabled = True
         try:
             yield watcher
         finally:
             self._watchers.remove(watcher)
-            self.authors.are_wanted = bool(self._watchers) or self._history is not None
+            self.authors.is_enabled = bool(self._watchers) or self._history is not None
 
     def put(self, effects: Sequence[Effect]) -> None:
         """Queue the changes of all ``Commit`` effects for watchers and the history; never block."""
-        if not self.authors.are_wanted:
+        if not self.authors.is_enabled:
             return
         now_s = self._clock()
         commits = [
@@ -156,12 +159,11 @@ class ChangeFeed:
                     self.announcer.add(commit, caller)
             if len(self._batch) >= BATCH_MAX:
                 self._record()
-            if not self._is_timed:
-                self._is_timed = True
-                self._loop = (
-                    self._loop or callback_scheduler()
-                )  # looking it up runs uncompiled code
-                self._loop.call_later(BATCH_DELAY_S, self._on_time)
+            if not self._is_timer_set:
+                self._is_timer_set = True
+                # The scheduler is cached, because looking it up runs uncompiled code.
+                self._loop = self._loop or callback_scheduler()
+                self._loop.call_later(BATCH_DELAY_S, self._on_batch_timer)
 
     def catch_up(self) -> bool:
         """Pass pending commits to the history, and send their authors to the other nodes.
@@ -176,10 +178,10 @@ class ChangeFeed:
             self._history.put(self._batch)
             self._batch = []
 
-    def _on_time(self) -> None:
-        self._is_timed = not self.catch_up()
-        if self._is_timed:
-            callback_scheduler().call_later(BATCH_DELAY_S, self._on_time)
+    def _on_batch_timer(self) -> None:
+        self._is_timer_set = not self.catch_up()
+        if self._is_timer_set:
+            callback_scheduler().call_later(BATCH_DELAY_S, self._on_batch_timer)
 
 
 def _fork_version(effects: Sequence[Effect]) -> int | None:

@@ -15,7 +15,7 @@ _SNAPSHOT = re.compile(rb"^\[(?!PENDING|pve:|special:)(.*)\]", re.MULTILINE)
 
 
 class Disk(NamedTuple):
-    """A volume in a configuration. ``key`` is its setting, such as ``scsi0`` or ``unused1``."""
+    """A disk in a guest's configuration. ``key`` is its option, such as ``scsi0``."""
 
     key: str
     volume: str
@@ -39,7 +39,7 @@ class Storage(NamedTuple):
 
     @property
     def attached(self) -> set[str]:
-        """The volumes that the guest uses."""
+        """The volume ids of the disks that are attached to the guest."""
         return {volume for volume, disk in self.disks.items() if disk.is_attached}
 
 
@@ -58,7 +58,7 @@ def storage_of(text: bytes) -> Storage:
 
 
 def switches_volume(old: Storage, latest: Storage) -> bool:
-    """Whether the old configuration attaches a volume in place of one that the guest uses now."""
+    """Whether restoring a guest's ``old`` configuration would swap one disk volume for another."""
     return bool(old.attached - latest.attached) and bool(latest.attached - old.attached)
 
 

@@ -13,7 +13,15 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from pmxcfs.history.db_reader import Revision
-from pmxcfs.history.timeline import ABSENT, EMPTY, PAUSE_MS, ActionId, Before, Timeline, Transition
+from pmxcfs.history.timeline import (
+    ABSENT,
+    EMPTY,
+    PAUSE_MS,
+    ActionId,
+    BeforeRevision,
+    Timeline,
+    Transition,
+)
 from pmxcfs.tree.paths import is_ha_state, is_swap_file, is_temporary_file
 
 
@@ -37,12 +45,12 @@ class Action(NamedTuple):
 
     @property
     def first(self) -> Revision:
-        """The action's first revision."""
+        """The first revision that this action (the changes of one command) recorded."""
         return self.changes[0].revision
 
     @property
     def last(self) -> Revision:
-        """The action's last revision."""
+        """The last revision that this action (the changes of one command) recorded."""
         return self.changes[-1].revision
 
 
@@ -77,11 +85,11 @@ def start_of_last_action(
             action.
     """
     action = actions[-1]
-    if ambiguity := _unclear_extent(timeline, action, actions[-2] if actions[1:] else None):
+    if ambiguity := _ambiguity_of(timeline, action, actions[-2] if actions[1:] else None):
         return ambiguity
     if action.last.author.is_undo and not is_exact:
         return Ambiguity.IS_UNDO
-    goals = timeline.goals(scopes, Before(action.first.number))
+    goals = timeline.goals(scopes, BeforeRevision(action.first.number))
     # Swap files are not restored, and of HA's status files only the removal is recorded.
     changed = [
         goal
@@ -92,11 +100,11 @@ def start_of_last_action(
     step = last_step(timeline, action, scopes)
     short_lived = {goal.path for goal in goals if goal.state is ABSENT and goal.is_unchanged}
     if not changed:
-        # If it has created and then removed every named path, only the removal can be meant.
+        # If the action created and then removed every named path, only the removal can be meant.
         return step if step and short_lived.issuperset(scopes) else Ambiguity.NO_EFFECT
     if step and not is_exact:
         only_created = all(goal.state is ABSENT for goal in changed)
-        # Its final removals have hit both older files and its own, so those were no scratch files.
+        # If its final removals cover both older files and its own, the latter were not temporary.
         removed_old_and_new = any(not is_temporary_file(path) for path in short_lived) and any(
             goal.undone[-1].after is ABSENT and goal.undone[-1].revision >= step for goal in changed
         )
@@ -118,9 +126,9 @@ def last_step(timeline: Timeline, action: Action, scopes: Collection[bytes]) -> 
     else:
         removals = list(takewhile(lambda each: each.after is ABSENT, reversed(action.changes)))
         start = removals[-1].revision if removals else action.last
-    # It is useful if it brings back a content that the action itself had written.
+    # Undoing only this phase is useful if it restores content that the action itself had written.
     written = {each.path for each in action.changes if each.revision.number < start.number}
-    for goal in timeline.goals(scopes, Before(start.number)):
+    for goal in timeline.goals(scopes, BeforeRevision(start.number)):
         is_own = goal.path in written
         has_content = goal.state is not ABSENT and (goal.state != EMPTY or start.action == "delete")
         if is_own and has_content and not goal.is_unchanged and not is_temporary_file(goal.path):
@@ -128,12 +136,10 @@ def last_step(timeline: Timeline, action: Action, scopes: Collection[bytes]) -> 
     return None
 
 
-def _unclear_extent(
-    timeline: Timeline, action: Action, previous: Action | None
-) -> Ambiguity | None:
+def _ambiguity_of(timeline: Timeline, action: Action, previous: Action | None) -> Ambiguity | None:
     """Return why it is uncertain which changes the last command made; None if it is certain."""
     first = action.first
-    if first.is_sync or timeline.hiding_gaps(Before(first.number)):
+    if first.is_sync or timeline.gaps_hiding_changes(BeforeRevision(first.number)):
         return Ambiguity.IN_GAP
     if previous is not None and previous.last.number > first.number:
         return Ambiguity.OVERLAPS

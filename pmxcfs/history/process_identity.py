@@ -1,7 +1,7 @@
 """Reads a process's identity from /proc. This is on the write path, so it is compiled."""
 
 Identity = tuple[str, ...]
-"""The name, the session and the start of a process; empty if it is gone or hidden."""
+"""A process's name, session id and start time; empty if the process is gone or not visible."""
 
 
 def identity_of(processes: str, number: int) -> Identity:
@@ -36,7 +36,7 @@ def process_of(processes: str, thread: int) -> tuple[str, int, int]:
 def read_proc(path: str) -> bytes:
     """Return the first 4096 bytes of a file in /proc; empty if it cannot be read."""
     try:
-        with open(path, "rb", buffering=0) as file:  # noqa: PTH123  # a Path costs as much again
+        with open(path, "rb", buffering=0) as file:  # noqa: PTH123  # a Path doubles the cost
             return file.read(4096)
     except OSError:
         return b""

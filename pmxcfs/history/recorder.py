@@ -12,7 +12,7 @@ from pathlib import Path
 from pmxcfs.history.author_lookup import Author
 from pmxcfs.history.coalescing import PAUSE_S, AppliedCommit, Key, Step, StepCoalescer
 from pmxcfs.history.db_reader import CLOCK_TOLERANCE_MS
-from pmxcfs.history.db_writer import DAMAGES, WRITE_ERRORS, HistoryStore, set_aside
+from pmxcfs.history.db_writer import CORRUPTION_ERRORS, WRITE_ERRORS, HistoryStore, set_aside
 from pmxcfs.log import get_logger
 from pmxcfs.replication.events import Commit
 from pmxcfs.tree.entry import Entry, combine_changes
@@ -20,21 +20,24 @@ from pmxcfs.tree.entry import Entry, combine_changes
 log = get_logger("main")
 
 GATHER_S = 1.0
-"""How long to gather changes for one transaction."""
+"""How long changes are collected, so that they are written in one transaction."""
 
 IDLE_S = 15.0
-"""How often to retry after a failure, and to look for private contents that have expired."""
+"""The interval for retrying after a write failure, and for deleting expired secret contents."""
 
-END_S_MAX = 2.0
+SHUTDOWN_WAIT_S_MAX = 2.0
 
 QUEUE_BYTES_MAX = 96 * 2**20
-"""The size limit of the queue; beyond it changes become a gap. The thread is woken much earlier."""
+"""The queue's size limit. Beyond it, the queued changes are only recorded as a gap.
+
+The recorder's thread is woken at a quarter of this size.
+"""
 
 REMEMBERED_MAX = 20_000
-"""The limit for stored changes whose author is not known yet, and for the reverse case."""
+"""How many revisions may wait for their author, and how many authors for their revision."""
 
-AuthorNote = tuple[Author, list[Key]]
-"""An author, and the keys of the changes that this author has made."""
+Attribution = tuple[Author, list[Key]]
+"""An author, and the ids of the changes that this author has made."""
 
 
 class HistoryRecorder:
@@ -57,25 +60,25 @@ class HistoryRecorder:
     def __init__(
         self, path: Path, open_store: Callable[[], HistoryStore], entries: Iterable[Entry]
     ) -> None:
-        self.notes: deque[AuthorNote] = deque(maxlen=REMEMBERED_MAX)
+        self.notes: deque[Attribution] = deque(maxlen=REMEMBERED_MAX)
         self.written = self.missed = 0
         self.trouble = ""
         self._path, self._open_store = path, open_store
         self._store: HistoryStore | None = None
         self._steps = StepCoalescer(entries)
         self._before_gap: list[Entry] | None = list(self._steps.entries.values())
-        """During a gap, the entries from before it; else None."""
+        """During a gap in the recording, the tree's entries from before the gap; else None."""
         self._fork_version: int | None = None
-        """During a gap in which this node's changes were dropped, a version from before them."""
-        self._followed_s = time.time()
+        """If local changes were dropped during a gap, a tree version from before them."""
+        self._last_commit_s = time.time()
         self._queued_at_s = time.monotonic()
-        self._stored_until_s: float | None = self._followed_s
+        self._stored_until_s: float | None = self._last_commit_s
         """The latest time that a stored revision can have; None once history.db was checked."""
-        self._steady_s: float | None = self._followed_s
-        """The time of the start, or of the clock's last forward jump; None once it is stored."""
+        self._clock_stable_since_s: float | None = self._last_commit_s
+        """The time of the daemon's start or the clock's last forward jump; None once stored."""
         self._in_sync_s: float | None = None
         self._revisions: dict[Key, tuple[int, list[Key]]] = {}
-        self._late: list[tuple[int, list[Key]]] = []
+        self._late_attributed: list[tuple[int, list[Key]]] = []
         self._queue: list[AppliedCommit] = []
         self._queued_bytes = 0
         self._flushes: list[Callable[[], object]] = []
@@ -106,7 +109,7 @@ class HistoryRecorder:
         self._in_sync_s = time_s
 
     def put(self, commits: list[AppliedCommit]) -> None:
-        """Queue commits; never blocks."""
+        """Queue commits for the recorder's thread to write to history.db; never block."""
         with self._work:
             was_idle = not self._queue
             self._queue += commits
@@ -137,35 +140,37 @@ class HistoryRecorder:
                 commits, flushes, is_last = self._queue, self._flushes, self._is_stopping
                 self._queue, self._flushes, self._queued_bytes = [], [], 0
                 queued_at_s = self._queued_at_s
-                if commits and not flushes:  # their authors are announced a moment later
+                if commits and not flushes:  # wait for the authors to be announced
                     self._work.wait_for(self._is_urgent, 4 * PAUSE_S)
-            # The monotonic clock says how old the stored revisions are, also if the time was set.
+            # The monotonic clock gives the age of the stored revisions, even after a clock step.
             monotonic_s, now_s = time.monotonic(), time.time()
             if now_s - monotonic_s > offset_s + CLOCK_TOLERANCE_MS / 1000:
-                self._steady_s = now_s
+                self._clock_stable_since_s = now_s
             offset_s = now_s - monotonic_s
             self._stored_until_s, stored_at_s = stored_at_s + offset_s, queued_at_s
-            self._take_notes()
-            self._follow(commits)
+            self._collect_authors()
+            self._apply_commits(commits)
             self._write(is_forced=is_last or bool(flushes))
             for on_written in flushes:
                 on_written()
-        if self._store is not None:  # so all changes are stored
+        if self._store is not None:  # the last write succeeded, so all changes are stored
             if self._in_sync_s is not None:
                 with suppress(*WRITE_ERRORS):  # then the next gap begins at the last change
                     self._store.note_in_sync(self._in_sync_s)
             self._store.close()
 
-    def _take_notes(self) -> None:
+    def _collect_authors(self) -> None:
         for remembered in (self._steps.authors, self._revisions):
             for key in list(islice(remembered, max(0, len(remembered) - REMEMBERED_MAX))):
                 del remembered[key]
         while self.notes:
             author, keys = self.notes.popleft()
             self._steps.authors.update(dict.fromkeys(keys, author))
-            self._late += [self._revisions[key] for key in keys if key in self._revisions]
+            self._late_attributed += [
+                self._revisions[key] for key in keys if key in self._revisions
+            ]
 
-    def _follow(self, commits: list[AppliedCommit]) -> None:
+    def _apply_commits(self, commits: list[AppliedCommit]) -> None:
         for is_copy, some in groupby(commits, attrgetter("is_copy")):
             if is_copy:
                 self._write(is_forced=True)
@@ -174,7 +179,7 @@ class HistoryRecorder:
                 self._steps.add(commit)
                 if commit.fork_version is not None and self._fork_version is None:
                     self._fork_version = commit.fork_version
-            self._followed_s = commit.time_s
+            self._last_commit_s = commit.time_s
             if is_copy:
                 self._write()
 
@@ -188,16 +193,16 @@ class HistoryRecorder:
         try:
             store = self._store = self._store or self._open_store()
             store.expire(time.time())
-            if self._steady_s is not None:
-                store.note_steady(self._steady_s)
-                self._steady_s = None
+            if self._clock_stable_since_s is not None:
+                store.record_clock_stable_since(self._clock_stable_since_s)
+                self._clock_stable_since_s = None
             if self._stored_until_s is not None:
                 store.limit_times(self._stored_until_s)
                 self._stored_until_s = None
             if self._before_gap is not None:
                 self._end_gap(store, self._before_gap)
                 self.missed += len(steps)
-            elif steps or self._late or is_forced:
+            elif steps or self._late_attributed or is_forced:
                 self._append(store, steps, version)
             self._before_gap, self._fork_version, steps = None, None, []
             store.keep_within_limits()
@@ -206,12 +211,12 @@ class HistoryRecorder:
             if self._store is not None:
                 with suppress(*WRITE_ERRORS):
                     self._store.close()
-            self._store, self._revisions, self._late = None, {}, []
+            self._store, self._revisions, self._late_attributed = None, {}, []
             if self._before_gap is None:
                 lost = (step.before for step in steps if step.before is not None)
                 self._before_gap = [*self._steps.entries.values(), *lost]
             is_first, self.trouble = not self.trouble, str(error)
-            if isinstance(error, DAMAGES):
+            if isinstance(error, CORRUPTION_ERRORS):
                 set_aside(self._path, error)
                 if is_first:
                     self._write()
@@ -231,7 +236,7 @@ class HistoryRecorder:
         store.end_gap(
             steps.compare(manifest, former),
             steps.version,
-            self._followed_s,
+            self._last_commit_s,
             lambda: max(known or 0, steps.last_unchanged_version(manifest)),
             has_diverged=known is not None,
         )
@@ -239,8 +244,8 @@ class HistoryRecorder:
     def _append(self, store: HistoryStore, steps: list[Step], version: int) -> None:
         """Store new revisions, and add authors that arrived late to already stored revisions."""
         authors = [self._steps.author_of(step.keys) for step in steps]
-        named = {number: self._steps.author_of(keys) for number, keys in self._late}
-        self._late = []
+        named = {number: self._steps.author_of(keys) for number, keys in self._late_attributed}
+        self._late_attributed = []
         first = store.append(steps, authors, named, version, self._steps.time_s)
         for number, (step, author) in enumerate(zip(steps, authors, strict=True), first):
             if author is None or author.is_web:
@@ -272,7 +277,7 @@ def record_history(
     try:
         yield recorder
     finally:
-        if not recorder.stop(END_S_MAX):
+        if not recorder.stop(SHUTDOWN_WAIT_S_MAX):
             log.warning(
                 "the history was not flushed in time at shutdown: the last changes may be missing "
                 "from it"

@@ -40,38 +40,38 @@ State = bytes | NoContent
 EMPTY: Final = sha256(b"").digest()
 
 PAUSE_MS = 2000
-"""A session that pauses for longer begins another action."""
+"""If a session makes no change for longer than this, its next change begins a new action."""
 
 FILLED_WITHIN_MS = 600_000
 """In ``slow-command >file``, truncating and filling the file are one action within this time."""
 
 _BUSY_AFTER, _BUSY_WITHIN_MS = 5, 75_000
-"""After so many revisions within this time, earlier releases recorded several saves as one."""
+"""Earlier releases combined a file's saves once it had this many revisions within this time."""
 
 
-class Since(NamedTuple):
+class SinceTime(NamedTuple):
     """The point to which ``undo --since`` goes back: a time in UNIX milliseconds."""
 
     moment_ms: int
 
 
-class Before(NamedTuple):
+class BeforeRevision(NamedTuple):
     """The point to which ``undo --before`` goes back: just before the revision with this number."""
 
     number: int
 
 
-class To(NamedTuple):
+class ToRevision(NamedTuple):
     """The point to which ``undo --to`` goes back: one file's state after revision ``number``."""
 
     number: int
 
 
-Target = Since | Before | To
+Target = SinceTime | BeforeRevision | ToRevision
 
 
 ActionId = NewType("ActionId", int)
-"""The number of an action's first revision; negative for the changes found after a gap."""
+"""An action's id: the number of its first revision; negative for changes found after a gap."""
 
 
 class _Session(NamedTuple):
@@ -95,7 +95,7 @@ class Transition(NamedTuple):
     after: State
 
 
-class Goal(NamedTuple):
+class TargetState(NamedTuple):
     """The state that a path had at the undo target (the point in the history to go back to).
 
     Attributes:
@@ -116,10 +116,10 @@ class Goal(NamedTuple):
 
 
 class Timeline:
-    """The recorded changes, by path.
+    """The history's changes, indexed by path, for looking up a path's state in the past.
 
     Args:
-        revisions: oldest first.
+        revisions: the revisions from history.db, oldest first.
         content_of: returns the content with a digest, or None if it is not kept.
         begins_ms: the earliest moment that the history covers.
 
@@ -141,9 +141,9 @@ class Timeline:
         self.resumptions: dict[ActionId, list[Revision]] = defaultdict(list)
         """By action, the revisions that continued writing a file after a long pause."""
         self.first_number = revisions[0].number if revisions else 1
-        """The oldest revision that is still kept."""
+        """The number of the oldest revision that has not been pruned."""
         self.last_corrected: Revision | None = None
-        """The latest revision that was recorded by a clock that was later set back."""
+        """The latest revision whose timestamp was corrected, because the clock was set back."""
         self._session_of_node: dict[int | None, str | None] = {}
         self._latest_of_session: dict[_Session, tuple[ActionId, int]] = {}
         """The latest action of each session, and the time of its latest revision."""
@@ -183,9 +183,9 @@ class Timeline:
         The result is empty if ``path`` is not a guest configuration.
         """
         guest = parse_guest_path(path)
-        return [each for each in self._places[guest.vmid] if each != path] if guest else []
+        return [each for each in self._paths_by_vmid[guest.vmid] if each != path] if guest else []
 
-    def goals(self, scopes: Iterable[bytes], target: Target) -> list[Goal]:
+    def goals(self, scopes: Iterable[bytes], target: Target) -> list[TargetState]:
         """Return the state to restore for each path that has changed since the point ``target``.
 
         Only paths at or below those in ``scopes`` are included.
@@ -193,33 +193,35 @@ class Timeline:
         goals = (self._goal(self.paths[path], target) for path in self.below(scopes))
         return [goal for goal in goals if goal is not None]
 
-    def hiding_gaps(self, target: Target) -> list[Revision]:
+    def gaps_hiding_changes(self, target: Target) -> list[Revision]:
         """Return the gaps in the recording that may hide changes made after the point ``target``.
 
         These are the gaps that span the target's time, and later gaps whose changes were never
         listed.
         """
         match target:
-            case Since(moment_ms):
+            case SinceTime(moment_ms):
                 later = [gap for gap in self.gaps if gap.time_ms >= moment_ms]
                 return [gap for gap in later if gap.since_ms is None or gap.since_ms < moment_ms]
-            case Before(number):
+            case BeforeRevision(number):
                 return [gap for gap in self.gaps if gap.since_ms is None and gap.number >= number]
-            case To():
+            case ToRevision():
                 return []
 
-    def just_before(self, revision: Revision, scopes: Collection[bytes]) -> Since | Before:
+    def just_before(
+        self, revision: Revision, scopes: Collection[bytes]
+    ) -> SinceTime | BeforeRevision:
         """Return the undo target that selects the state just before a revision.
 
         A time (``--since``) is preferred, since people can read it and use it on any node. The
         revision number (``--before``) is returned if the time would give a different result: two
         revisions may share a millisecond, and a clock may have been wrong.
         """
-        exact = Before(revision.number)
-        moment = Since(revision.time_ms if revision.since_ms is None else revision.since_ms)
+        exact = BeforeRevision(revision.number)
+        moment = SinceTime(revision.time_ms if revision.since_ms is None else revision.since_ms)
         is_equivalent = (
             moment.moment_ms >= self.begins_ms
-            and self.hiding_gaps(moment) == self.hiding_gaps(exact)
+            and self.gaps_hiding_changes(moment) == self.gaps_hiding_changes(exact)
             and self.goals(scopes, moment) == self.goals(scopes, exact)
         )
         return moment if is_equivalent else exact
@@ -229,7 +231,7 @@ class Timeline:
         return sorted(self.paths)
 
     @cached_property
-    def _places(self) -> dict[int, list[bytes]]:
+    def _paths_by_vmid(self) -> dict[int, list[bytes]]:
         places = defaultdict(list)
         for path in self.paths:
             if guest := parse_guest_path(path):
@@ -238,33 +240,33 @@ class Timeline:
 
     # The state of one path at a target
 
-    def _goal(self, changes: list[Transition], target: Target) -> Goal | None:
+    def _goal(self, changes: list[Transition], target: Target) -> TargetState | None:
         """Return a path's state at the point ``target``, given all its changes in order.
 
         Return None if it has not changed since, or if the history does not reach back that far and
         the path still exists.
         """
         path = changes[0].path
-        if isinstance(target, To):
+        if isinstance(target, ToRevision):
             for place, change in enumerate(changes):
                 if change.revision.number == target.number:
-                    return Goal(path, change.after, changes[place + 1 :] or [change])
+                    return TargetState(path, change.after, changes[place + 1 :] or [change])
             return None
         start = _count_before(changes, target)
         if start == len(changes):
             return None
-        is_before_history = isinstance(target, Since) and target.moment_ms < self.begins_ms
+        is_before_history = isinstance(target, SinceTime) and target.moment_ms < self.begins_ms
         if is_before_history and changes[-1].after is not ABSENT:
             return None  # without knowing the state, only restoring removed files is safe
         if gap := self._uncertain_revision(changes, start, target):
-            return Goal(path, UNKNOWN, changes[start:], gap)
-        # A guest never gets back the lock of a task, which nobody would release.
+            return TargetState(path, UNKNOWN, changes[start:], gap)
+        # Skip back over guest configurations with a task's lock, as nothing would release it.
         while start and parse_guest_path(path) and lock_of(self.text_of(changes[start].before)):
             start -= 1
-        return Goal(path, changes[start].before, changes[start:])
+        return TargetState(path, changes[start].before, changes[start:])
 
     def _uncertain_revision(
-        self, changes: list[Transition], start: int, target: Since | Before
+        self, changes: list[Transition], start: int, target: SinceTime | BeforeRevision
     ) -> Revision | None:
         """Return the revision that makes a path's state at the point ``target`` unknown, if any.
 
@@ -273,13 +275,13 @@ class Timeline:
         recording whose changes were never listed.
         """
         first = changes[start].revision
-        unlisted = (gap for gap in self.hiding_gaps(target) if gap.since_ms is None)
+        unlisted = (gap for gap in self.gaps_hiding_changes(target) if gap.since_ms is None)
         if any(gap.number < first.number for gap in unlisted):
             return first  # the path may have changed in a gap whose changes were never listed
-        if isinstance(target, Since):
+        if isinstance(target, SinceTime):
             for place in range(start, len(changes)):
                 if _earliest_ms(changes, place) < target.moment_ms:
-                    return changes[place].revision  # it may have been made before the moment
+                    return changes[place].revision  # it may predate the target time
         return None
 
     # Building the timeline
@@ -288,7 +290,7 @@ class Timeline:
         action = self._action_of(revision)
         before = ABSENT if revision.action in ("create", "mkdir") else _state(revision.replaced)
         after = ABSENT if revision.action == "delete" else _state(revision.digest)
-        if revision.target is not None:  # a rename: the entry appears there, and disappears here
+        if revision.target is not None:  # a rename changes two paths
             self._append(Transition(revision.target, revision, action, ABSENT, after))
             after = ABSENT
         self._append(Transition(revision.path, revision, action, before, after))
@@ -363,9 +365,9 @@ def _may_resume(revision: Revision, previous: Transition) -> bool:
     return revision.is_in_place and previous.after is not ABSENT and not is_swap_file(revision.path)
 
 
-def _count_before(changes: Sequence[Transition], target: Since | Before) -> int:
+def _count_before(changes: Sequence[Transition], target: SinceTime | BeforeRevision) -> int:
     """Return how many of a path's changes were certainly made before the point ``target``."""
-    if isinstance(target, Since):
+    if isinstance(target, SinceTime):
         earlier = takewhile(lambda each: each.revision.time_ms < target.moment_ms, changes)
     else:
         earlier = takewhile(lambda each: each.revision.number < target.number, changes)

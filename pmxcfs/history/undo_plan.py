@@ -25,11 +25,11 @@ from pmxcfs.history.timeline import (
     ABSENT,
     DIRECTORY,
     UNKNOWN,
-    Goal,
     State,
     Target,
+    TargetState,
     Timeline,
-    To,
+    ToRevision,
     Transition,
 )
 from pmxcfs.tree.guest_config import UUID, lock_of
@@ -83,10 +83,10 @@ class UndoStep:
         present: the current state of the path; ``text`` is its current content.
         content: the content to write, if the path is to become a file.
         refusal: why the undo leaves the path unchanged; None if the step is carried out.
-        warnings: what the operator must know, whether or not the step is refused.
+        warnings: messages for the operator, shown whether or not the step is refused.
     """
 
-    goal: Goal
+    goal: TargetState
     present: State
     text: bytes
     content: bytes = b""
@@ -95,7 +95,7 @@ class UndoStep:
 
     @property
     def changes_type(self) -> bool:
-        """Whether a file replaces a directory, or the other way round."""
+        """Whether this undo step replaces a directory with a file, or a file with a directory."""
         states = (self.goal.state, self.present)
         return DIRECTORY in states and ABSENT not in states
 
@@ -110,15 +110,17 @@ class UndoStep:
 
 
 class Planner:
-    """Plans an undo.
+    """Plans which files an undo restores or removes, and which it refuses to change.
 
-    The callback ``look_at`` returns a path's current state (content digest, directory or absent)
+    The callback ``read_state`` returns a path's current state (content digest, directory or absent)
     and its current content.
     """
 
-    def __init__(self, timeline: Timeline, look_at: Callable[[bytes], tuple[State, bytes]]) -> None:
+    def __init__(
+        self, timeline: Timeline, read_state: Callable[[bytes], tuple[State, bytes]]
+    ) -> None:
         self.timeline = timeline
-        self._look_at = look_at
+        self._read_state = read_state
 
     def plan(self, request: Request) -> list[UndoStep]:
         """Plan a change for each path that differs from its state at ``request.target``.
@@ -130,8 +132,8 @@ class Planner:
         steps: dict[bytes, UndoStep] = {}
         # Pass 1: check each path independently.
         for path, goal in goals.items():
-            step = UndoStep(goal, *self._look_at(path))
-            is_live_state = step.present is not ABSENT and is_ha_state(path)  # HA rewrote it
+            step = UndoStep(goal, *self._read_state(path))
+            is_live_state = step.present is not ABSENT and is_ha_state(path)  # HA has rewritten it
             if step.present != goal.state and not is_live_state:
                 steps[path] = step
                 step.refusal = self._check(step, request, is_named=path in named)
@@ -164,9 +166,9 @@ class Planner:
         if step.refusal.cause is Cause.GUEST_MOVED and step.present is ABSENT:
             paths.remove(step.goal.path)  # the guest gets its old configuration where it is now
         # ``--to`` takes only one path, so an override for other paths needs another target.
-        outgrows_to = isinstance(target, To) and paths != {step.goal.path}
+        outgrows_to = isinstance(target, ToRevision) and paths != {step.goal.path}
         if step.refusal.cause is Cause.STATE_UNKNOWN or outgrows_to:
-            # This is the nearest state that is known.
+            # Use the nearest known state as the target instead.
             target = self.timeline.just_before(step.goal.undone[0].revision, paths)
         # Add related paths until nothing is refused with all options; then use the fewest options.
         while True:
@@ -206,7 +208,7 @@ class Planner:
             return refusal
         risks = list(self._risks(step))
         needs_force = self._check_storage(step, risks)
-        may_overwrite = is_recorded or request.is_forced or isinstance(request.target, To)
+        may_overwrite = is_recorded or request.is_forced or isinstance(request.target, ToRevision)
         if not may_overwrite:
             return Refusal(Cause.NEEDS_CONSENT, "it has a later change that is not in the history")
         if step.changes_type and not request.is_exact:
@@ -263,7 +265,7 @@ class Planner:
         if step.present is ABSENT:
             for other in others:
                 if self.timeline.paths[other][-1].after is not ABSENT:
-                    old, now = self.timeline.text_of(goal.state), self._look_at(other)[1]
+                    old, now = self.timeline.text_of(goal.state), self._read_state(other)[1]
                     if _is_same_type(goal.path, other) and not _is_other_guest(old, now, changes):
                         reason = f"guest {guest.vmid} is now at {_name(other)}"
                         return Refusal(Cause.GUEST_MOVED, reason, (other,))
@@ -276,7 +278,7 @@ class Planner:
             changes = self._guest_changes(former)
             if _is_other_guest(self.timeline.text_of(former.state), step.text, changes):
                 continue
-            step.goal = Goal(goal.path, former.state, changes, former.gap)
+            step.goal = TargetState(goal.path, former.state, changes, former.gap)
             if former.gap is not None:
                 return Refusal(Cause.STATE_UNKNOWN, "its state at that time is unknown")
             if former.state == step.present:
@@ -296,7 +298,7 @@ class Planner:
             return None
         guest = parse_guest_path(other)
         stays = steps[other].refusal is not None if other in steps else other not in named
-        disks = storage_of(step.content).disks.keys() & storage_of(self._look_at(other)[1]).disks
+        disks = storage_of(step.content).disks.keys() & storage_of(self._read_state(other)[1]).disks
         if not (guest and stays and disks):
             return None
         reason = (
@@ -305,7 +307,7 @@ class Planner:
         )
         return Refusal(Cause.NEEDS_CONSENT, reason, (other,))
 
-    def _guest_changes(self, goal: Goal) -> list[Transition]:
+    def _guest_changes(self, goal: TargetState) -> list[Transition]:
         """Return the changes to a guest's configuration file, under whichever node it was stored.
 
         The list begins with the revision of the first change that ``goal`` undoes.
@@ -349,7 +351,7 @@ class Planner:
             )
             step.warnings += guest_storage.rolled_back(old)
         if not any(self._may_have_changed_storage(change) for change in changes):
-            # An editor changes no storage, so the old configuration fits as well as it did before.
+            # An editor does not change the storage, so the old configuration still matches it.
             for volume in sorted(old.attached - latest.attached):
                 step.warnings.append(f"{name} uses {old.disks[volume]} again")
             return False
@@ -395,7 +397,7 @@ class Planner:
         self,
         step: UndoStep,
         request: Request,
-        goals: Mapping[bytes, Goal],
+        goals: Mapping[bytes, TargetState],
         steps: Mapping[bytes, UndoStep],
     ) -> Refusal | None:
         """Check the removal of a path that appeared after the undo target; return any refusal."""
@@ -403,16 +405,16 @@ class Planner:
         there = None if origin is None else goals.get(origin)
         origin_existed = there is None or there.state is not ABSENT
         if origin is not None and origin_existed:
-            # It was renamed, and must not be lost unless its old path is, or will be, occupied.
+            # A renamed file may only be removed if its old path exists, or will be restored.
             back = steps.get(origin)
-            origin_stays_empty = back.refusal if back else self._look_at(origin)[0] is ABSENT
+            origin_stays_empty = back.refusal if back else self._read_state(origin)[0] is ABSENT
             if origin_stays_empty:
                 reason = f"it was moved here from {_name(origin)}"
                 return Refusal(Cause.NEEDS_CONSENT, reason, (origin,))
         only_moves_back = there is not None and there.state == step.present
         return None if request.is_exact or only_moves_back else Refusal(Cause.NEW, "it is new")
 
-    def _origin(self, goal: Goal, goals: Mapping[bytes, Goal]) -> bytes | None:
+    def _origin(self, goal: TargetState, goals: Mapping[bytes, TargetState]) -> bytes | None:
         """Return the path that the file at ``goal.path`` had before it was renamed.
 
         Return None if the file was not renamed, or was created by the same command that renamed it.
@@ -450,7 +452,7 @@ def _is_other_guest(old: bytes, latest: bytes, changes: Sequence[Transition]) ->
     old_uuid, latest_uuid = UUID.findall(old)[:1], UUID.findall(latest)[:1]
     if old_uuid and latest_uuid:
         return bool(old_uuid != latest_uuid)
-    # One program has removed the file and another has created it. Editors do both themselves.
+    # Assume reuse if one program removed the file and another created it. An editor does both.
     return any(
         one.revision.action == "delete"
         and (one.action, one.revision.author) != (later.action, later.revision.author)
@@ -470,7 +472,7 @@ def _person(revision: Revision) -> str | int | None:
 
 
 def _with_higher_version(text: bytes, latest: bytes) -> bytes:
-    with suppress(ConfError, UnicodeError):  # the mount refuses such a content, and says why
+    with suppress(ConfError, UnicodeError):  # the mount will reject it with a reason
         return raise_version(text.decode(), version_of(latest)).encode()
     return text
 

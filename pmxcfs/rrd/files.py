@@ -30,7 +30,7 @@ STEP_S = 60
 HEARTBEAT_S = 120
 
 FUTURE_S_MAX = 24 * 3600
-"""How far in the future a timestamp may be. A file rejects all values older than its newest."""
+"""How far in the future a sample may be dated, as an RRD file then rejects all earlier samples."""
 
 _CONSOLIDATIONS = ("AVERAGE", "MAX")
 _STEPS_AND_ROWS = ((1, 1440), (30, 1440), (360, 1440), (10080, 570))
@@ -48,13 +48,13 @@ _USUAL_NUMBER = r"(?:-?[0-9]{1,40}+(?:\.[0-9]{1,40}+)?+|U)"
 _NO_NUMBER = re.compile(r"[-+]?(nan|inf|infinity)", re.IGNORECASE)
 
 FILES_MAX = 32_768
-"""How many files there may be, including those of removed guests. No real cluster has so many."""
+"""The limit on RRD files, including those of removed guests. No real cluster has that many."""
 
 FREE_BYTES_MIN = 64 * 1024 * 1024
 """The free space to leave on the disk, which may hold the database too."""
 
 COUNT_PERIOD_S = 60.0
-"""How often the files are counted while there are too many, in case some were removed."""
+"""How often the RRD files are recounted while at the limit, in case some were removed."""
 
 _HEADER = struct.Struct("@4s5sdL")
 """The header of an RRD file in native layout: magic, version, float cookie, and column count."""
@@ -75,7 +75,7 @@ class FileRefusedError(Exception):
 
 
 class TooOldError(FileRefusedError):
-    """The file already has a value with the same or a later timestamp."""
+    """The RRD file already has a sample with the same or a later timestamp."""
 
 
 @value(frozen=True, slots=True)
@@ -191,10 +191,10 @@ def archive_update(key: bytes, text: bytes, now_s: int) -> ArchiveUpdate:
     Raises:
         ProtocolError: the key names no file, or the fields do not fit such a file.
     """
-    form, names = _form_of(key)
+    form, names = _parse_key(key)
     *live, written = text.split(b":", form.live)
     stamp, _, values = _ascii(written if len(live) == form.live else b"").partition(":")
-    if not _usual_values(form).fullmatch(values):
+    if not _fast_path_pattern(form).fullmatch(values):
         values = ":".join(_check_values(form, values.split(":")))
     padding = f":{_UNKNOWN}" * (len(form.schema.columns) - form.columns)
     fields = f"{_check_time(stamp, now_s)}:{values}{padding}"
@@ -220,23 +220,20 @@ class RrdFiles:
     def prepare(self, update: ArchiveUpdate, now_s: int) -> Path:
         """Return the path of the RRD file for a sample, and create the file if it is missing.
 
-        A file is validated once, and again if it has been replaced.
+        An existing file's header and column count are checked on first use, and again if the file
+        has been replaced.
 
         Raises:
             DirectoryMissingError: the RRD base directory does not exist.
             NoRoomError: there are too many files, or the disk is nearly full.
             FileRefusedError: the file cannot be created, or is not a matching RRD file.
-
-        Attributes:
-            file is => An existing file's header and column count are checked on first use, and
-                again if the file has been replaced.
         """
         # Use the configured path, not the resolved one: an operator can move the whole directory.
         try:
             found = os.stat(f"{self._directory}/{update.file}")  # noqa: PTH116  # twice as fast
         except OSError:
             return self._check(update, now_s)
-        identity = found.st_dev, found.st_ino, found.st_size  # its columns determine its size
+        identity = found.st_dev, found.st_ino, found.st_size  # size depends on the columns
         path, known = self._checked.get(update.file, (None, None))
         if path is None or identity != known:
             path = self._check(update, now_s)
@@ -256,7 +253,7 @@ class RrdFiles:
             raise FileRefusedError(f"a symbolic link points outside of {base}")
         try:
             if not path.exists():
-                self._take_room()
+                self._reserve_file()
                 path.parent.mkdir(parents=True, exist_ok=True)
                 _create(path, update, now_s)
             elif not path.is_file():
@@ -267,7 +264,7 @@ class RrdFiles:
             raise FileRefusedError(str(error)) from error
         return path
 
-    def _take_room(self) -> None:
+    def _reserve_file(self) -> None:
         """Count an RRD file that is about to be created, and enforce the limits for new files.
 
         Raise NoRoomError if there are too many files, or the disk is nearly full. The existing
@@ -292,8 +289,8 @@ def refusal(sentence: str) -> FileRefusedError:
     return TooOldError(sentence) if is_too_old else FileRefusedError(sentence)
 
 
-@functools.lru_cache(4096)  # each key comes every ten seconds
-def _form_of(key: bytes) -> tuple[_ValueFormat, str]:
+@functools.lru_cache(4096)  # each key is published every ten seconds
+def _parse_key(key: bytes) -> tuple[_ValueFormat, str]:
     """Parse a metrics key; return its value format and the node, guest or storage that it names."""
     name = _ascii(key)
     form = next((form for form in _FORMATS if name.startswith(form.prefix)), None)
@@ -306,7 +303,7 @@ def _form_of(key: bytes) -> tuple[_ValueFormat, str]:
 
 
 @functools.cache
-def _usual_values(form: _ValueFormat) -> re.Pattern[str]:
+def _fast_path_pattern(form: _ValueFormat) -> re.Pattern[str]:
     """Return a regular expression for a complete, valid sample; a match needs no further checks."""
     patterns = (
         _USUAL_INTEGER if name in form.schema.counters else _USUAL_NUMBER

@@ -52,7 +52,7 @@ class Rrdcached:
     Each command times out after ``ANSWER_S_MAX``, including connecting and reading the response.
 
     Attributes:
-        answered_s: the monotonic time of its last response.
+        answered_s: the monotonic time of rrdcached's last response.
     """
 
     def __init__(self, path: Path) -> None:
@@ -60,7 +60,7 @@ class Rrdcached:
         self._path = path
         self._socket: socket.socket | None = None
         self._deadline_s = 0.0
-        self._rest = b""
+        self._buffer = b""
 
     def update(self, path: Path, text: str) -> None:
         """Send one sample (``time:value:...``) to rrdcached, for the existing RRD file ``path``.
@@ -83,12 +83,16 @@ class Rrdcached:
         requests = [_request("UPDATE", str(path), text) for path, text in values]
         self._deadline_s = time.monotonic() + ANSWER_S_MAX
         try:
-            self._within_time().sendall(b"".join((_BATCH, *requests, _END_OF_BATCH)))
-            if self._answer(self._line()) is not None:  # BATCH refused: one reply per line, "." too
-                refusals = [self._answer(self._line()) for _ in (*requests, _END_OF_BATCH)]
+            self._socket_with_timeout().sendall(b"".join((_BATCH, *requests, _END_OF_BATCH)))
+            if (
+                self._read_response(self._read_line()) is not None
+            ):  # BATCH refused: one reply per line, "." too
+                refusals = [
+                    self._read_response(self._read_line()) for _ in (*requests, _END_OF_BATCH)
+                ]
                 return {index for index in range(len(requests)) if refusals[index] is None}
-            count = int(self._line().partition(" ")[0])
-            refused = {int(self._line().partition(" ")[0]) - 1 for _ in range(count)}
+            count = int(self._read_line().partition(" ")[0])
+            refused = {int(self._read_line().partition(" ")[0]) - 1 for _ in range(count)}
         except (OSError, EOFError, ValueError):
             self.close()
             return set()
@@ -107,19 +111,19 @@ class Rrdcached:
     def _command(self, *words: str) -> None:
         self._deadline_s = time.monotonic() + ANSWER_S_MAX
         try:
-            answer = self._answer(self._ask(_request(*words)))
+            answer = self._read_response(self._send_request(_request(*words)))
         except (OSError, ValueError) as error:
             self.close()
             raise NoResponseError(str(error)) from error
         if answer is not None:
             raise answer
 
-    def _answer(self, line: str) -> FileRefusedError | None:
+    def _read_response(self, line: str) -> FileRefusedError | None:
         """Read the rest of the response that begins with this line; return its error, if any."""
         status, _, sentence = line.partition(" ")
         count = int(status)
         for _ in range(count):
-            self._line()
+            self._read_line()
         self.answered_s = time.monotonic()
         return refusal(sentence) if count < 0 else None
 
@@ -127,14 +131,14 @@ class Rrdcached:
         """Close the connection, if there is one."""
         if self._socket is not None:
             self._socket.close()
-        self._socket, self._rest = None, b""
+        self._socket, self._buffer = None, b""
 
-    def _ask(self, request: bytes) -> str:
+    def _send_request(self, request: bytes) -> str:
         """Send a request and return the first line of the answer."""
         if self._socket is not None:
             try:
                 return self._exchange(request)
-            except (ConnectionError, EOFError):  # it was restarted since the last time
+            except (ConnectionError, EOFError):  # rrdcached has been restarted
                 self.close()
         self._connect()
         try:
@@ -145,7 +149,7 @@ class Rrdcached:
     def _connect(self) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            self._within_time().connect(str(self._path))
+            self._socket_with_timeout().connect(str(self._path))
         except OSError as error:
             if error.errno in (ENOENT, ECONNREFUSED):
                 self.close()
@@ -153,21 +157,21 @@ class Rrdcached:
             raise
 
     def _exchange(self, request: bytes) -> str:
-        self._within_time().sendall(request)
-        return self._line()
+        self._socket_with_timeout().sendall(request)
+        return self._read_line()
 
-    def _line(self) -> str:
-        while b"\n" not in self._rest:
-            if len(self._rest) > ANSWER_BYTES_MAX:
+    def _read_line(self) -> str:
+        while b"\n" not in self._buffer:
+            if len(self._buffer) > ANSWER_BYTES_MAX:
                 raise ValueError("rrdcached's response line is too long")
-            piece = self._within_time().recv(ANSWER_BYTES_MAX)
+            piece = self._socket_with_timeout().recv(ANSWER_BYTES_MAX)
             if not piece:
                 raise EOFError
-            self._rest += piece
-        line, _, self._rest = self._rest.partition(b"\n")
+            self._buffer += piece
+        line, _, self._buffer = self._buffer.partition(b"\n")
         return line.decode(errors="replace")
 
-    def _within_time(self) -> socket.socket:
+    def _socket_with_timeout(self) -> socket.socket:
         """Return the socket, with its timeout set to the time left for the current command."""
         left_s = self._deadline_s - time.monotonic()
         if left_s <= 0:
@@ -187,13 +191,13 @@ log = get_logger("status")
 
 
 QUEUE_MAX = 4096
-"""How many values may be queued. A large cluster publishes that many in some tens of seconds."""
+"""The limit of queued samples. A large cluster publishes that many in some tens of seconds."""
 
 RETRY_S = 5.0
-"""How long to wait after rrdcached did not answer, before it gets the next value."""
+"""How long samples are dropped after rrdcached did not answer, before it is tried again."""
 
 RESTART_S_MAX = 60.0
-"""How long values wait for a stopped rrdcached, which may come back and replay its journal."""
+"""How long to wait for a stopped rrdcached, which may restart and replay its journal."""
 
 RESTART_POLL_S = 0.25
 
@@ -229,7 +233,7 @@ class RrdWriter:
         self._lock = threading.Lock()
         self._has_values = threading.Event()
         self._is_stopping = threading.Event()
-        self._runner = threading.Thread(target=self._run, name="rrd", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="rrd", daemon=True)
 
     def __len__(self) -> int:
         """Return the number of queued values."""
@@ -237,14 +241,14 @@ class RrdWriter:
 
     def start(self) -> None:
         """Start the writer thread."""
-        self._runner.start()
+        self._thread.start()
 
     def stop(self, within_s: float) -> bool:
         """Let the writer thread write the queued values and exit; return false on a timeout."""
         self._is_stopping.set()
         self._has_values.set()
-        self._runner.join(within_s)
-        return not self._runner.is_alive()
+        self._thread.join(within_s)
+        return not self._thread.is_alive()
 
     def put(self, key: bytes, text: bytes) -> None:
         """Queue metrics for writing, without blocking.
@@ -269,12 +273,12 @@ class RrdWriter:
 
     def _write(self, values: Sequence[tuple[bytes, bytes, int]]) -> None:
         updates: list[tuple[bytes, Path, str]] = []
-        for key, text, came_s in values:
+        for key, text, queued_s in values:
             with self._count_failures(key):
-                update = archive_update(key, text, came_s)
-                updates.append((key, self._files.prepare(update, came_s), update.text))
-        is_left_alone = time.monotonic() < self._retry_at_s
-        together = [] if is_left_alone else [(path, fields) for _, path, fields in updates]
+                update = archive_update(key, text, queued_s)
+                updates.append((key, self._files.prepare(update, queued_s), update.text))
+        is_backing_off = time.monotonic() < self._retry_at_s
+        together = [] if is_backing_off else [(path, fields) for _, path, fields in updates]
         accepted = self._rrdcached.update_all(together)
         for index, (key, path, fields) in enumerate(updates):
             if index in accepted:
@@ -283,7 +287,7 @@ class RrdWriter:
                 self._count_dropped()
             else:
                 with self._count_failures(key):
-                    self._hand_over(path, fields)
+                    self._write_sample(path, fields)
                     self.written += 1
 
     @contextmanager
@@ -321,7 +325,7 @@ class RrdWriter:
             log.exception("unexpected error while writing metrics", key=name)
             self.refused += 1
 
-    def _hand_over(self, path: Path, text: str) -> None:
+    def _write_sample(self, path: Path, text: str) -> None:
         """Write one sample to its RRD file through rrdcached.
 
         If rrdcached is not running or refuses the file, write the sample directly with librrd.

@@ -54,7 +54,7 @@ def test_kept_tree_of_earlier_release_is_merged_using_its_merge_base(tmp_path, c
     unpack(STATES / "9075d37-lost-a-split.tar.xz", tmp_path)
     database, mount = tmp_path / "state/config.db", tmp_path / "mount"
     list(extract(tree_in(database), b"", mount))
-    assert Merger(database, mount, is_agreed=True, is_dry_run=False).merge(with_removals=True)
+    assert Merger(database, mount, assume_yes=True, is_dry_run=False).merge(with_removals=True)
     assert "saved by an earlier pmxcfs release" in capsys.readouterr().out
     guests = {path.name: path.read_text() for path in mount.glob("nodes/*/*/*")}
     assert guests == {"100.conf": "memory: 2\nname: a\n", "102.conf": "name: c\n"}

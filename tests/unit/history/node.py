@@ -19,7 +19,7 @@ from pmxcfs.history.coalescing import AppliedCommit
 from pmxcfs.history.db_reader import History
 from pmxcfs.history.db_writer import HistoryStore
 from pmxcfs.history.last_action import Ambiguity, actions_on, start_of_last_action
-from pmxcfs.history.timeline import ABSENT, DIRECTORY, Since, Timeline
+from pmxcfs.history.timeline import ABSENT, DIRECTORY, SinceTime, Timeline
 from pmxcfs.history.undo_plan import Planner, Request
 from pmxcfs.replication.events import Commit
 from pmxcfs.tree.entry import ROOT_INODE
@@ -153,7 +153,7 @@ class Node:
         """Return the plan of an undo, or the reason why the last action is ambiguous."""
         with self._open_history(None) as (history, _):
             timeline = Timeline(history.revisions(), history.content)
-            target = Since(since)
+            target = SinceTime(since)
             if since is None:
                 actions = actions_on(timeline, scopes)
                 start = start_of_last_action(timeline, actions, scopes, is_exact=is_exact)

@@ -138,7 +138,7 @@ async def test_the_command_line_of_a_later_program_is_not_taken(processes):
 
 
 async def test_a_process_is_looked_up_again_only_if_its_pid_was_reused(processes, monkeypatch):
-    monkeypatch.setattr("pmxcfs.history.author_tracker.TRUSTED_S", 0)
+    monkeypatch.setattr("pmxcfs.history.author_tracker.IDENTITY_CACHE_S", 0)
     processes.add(7, "ha-lrm", "ha-lrm")
     stat = processes.directory / "7/stat"
     stat.write_text(f"7 (ha-lrm) S 1{' 0' * 17} 100 0")

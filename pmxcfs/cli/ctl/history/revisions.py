@@ -36,7 +36,7 @@ from pmxcfs.history.last_action import actions_on, last_step
 from pmxcfs.history.timeline import (
     ABSENT,
     DIRECTORY,
-    Before,
+    BeforeRevision,
     State,
     Timeline,
     Transition,
@@ -207,9 +207,9 @@ def tree_path(path: str, mountpoint: Path, found: History | None = None) -> byte
     from_root = _resolve_links(Path(os.path.normpath(f"/{path.lstrip('/')}")).parts[1:])
     if path and place.is_relative_to(top):
         inner = _resolve_links(place.relative_to(top).parts)
-        if found is None or path[0] in "./" or _is_known(found, inner):
+        if found is None or path[0] in "./" or _has_revisions(found, inner):
             return inner
-        is_meant = _is_known(found, from_root) and not os.path.lexists(place)
+        is_meant = _has_revisions(found, from_root) and not os.path.lexists(place)
         return from_root if is_meant else inner
     if path.strip("/") and (not from_root or ".." in Path(path).parts):
         raise CommandError(f"{printable(os.fsencode(place))} is not in {mountpoint}")
@@ -272,7 +272,7 @@ def print_diff(path: bytes, old: bytes, new: bytes) -> None:
     is_terminal = sys.stdout.isatty()
     for line in difflib.unified_diff(before, after, f"{name} (before)", f"{name} (after)"):
         text = line.removesuffix("\n")
-        if is_terminal:  # a file may have any bytes, and a terminal obeys some of them
+        if is_terminal:  # escape control characters, which a terminal would interpret
             text = "\t".join(printable(part.encode()) for part in text.split("\t"))
         end = "\n" if line.endswith("\n") else "\n\\ No newline at end of file\n"
         sys.stdout.write(text + end)
@@ -308,7 +308,7 @@ def _before_last_change(timeline: Timeline, path: bytes) -> State:
     present = timeline.paths[path][-1].after
     for action in reversed(actions_on(timeline, [path])):
         for start in (action.first, last_step(timeline, action, [path])):
-            goals = timeline.goals([path], Before(start.number)) if start else []
+            goals = timeline.goals([path], BeforeRevision(start.number)) if start else []
             state = next((goal.state for goal in goals if goal.path == path), present)
             # If the action created the file, the diff of its last step is more informative.
             is_whole_file = state is ABSENT and last_step(timeline, action, [path])
@@ -387,7 +387,7 @@ def _to_json(row: Revision) -> dict[str, object]:
     }
 
 
-def _is_known(found: History, path: bytes) -> bool:
+def _has_revisions(found: History, path: bytes) -> bool:
     return any(row.path for row in found.revisions(path))
 
 

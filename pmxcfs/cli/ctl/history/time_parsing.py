@@ -74,7 +74,7 @@ def _parse_seconds(text: str, now_s: float) -> float | None:
         return None
     total_s = 0.0
     for number, unit in _PART.findall(found[2]):
-        name = unit or ("s" if found[1] or found[3] else "")  # 1430 could mean anything
+        name = unit or ("s" if found[1] or found[3] else "")  # a bare 1430 is ambiguous
         if (unit_s := _UNITS_S.get(name, _UNITS_S.get(name.lower()))) is None:
             return None
         total_s += float(number) * unit_s
@@ -92,7 +92,7 @@ def _timestamp_seconds(found: re.Match[str], now_s: float) -> float:
     hour, minute, second, *_ = *map(float, (found["time"] or "0:0").split(":")), 0.0
     wall = datetime(day.year, day.month, day.day, int(hour), int(minute), int(second), tzinfo=zone)
     if not (found["day"] or found["date"]) and wall.timestamp() - now_s >= _HALF_DAY_S:
-        wall -= timedelta(1)  # 23:55 is typed just after midnight
+        wall -= timedelta(1)  # just after midnight, 23:55 means yesterday
     if found["weekday"] and found["weekday"].lower() != wall.ctime()[:3].lower():
         raise ValueError(f"{wall:%Y-%m-%d} is a {wall:%A}")
     times = {wall.replace(fold=fold).timestamp() for fold in (0, 1)}
@@ -112,7 +112,7 @@ def _timestamp_seconds(found: re.Match[str], now_s: float) -> float:
 
 
 def _zone(name: str | None) -> tzinfo | None:
-    """Return a time zone; None stands for the local one."""
+    """Parse a time zone name or UTC offset; return None for the local time zone."""
     if name is None or name.upper() in ("Z", "UTC"):
         return None if name is None else UTC
     if name[0] in "+-":

@@ -23,7 +23,15 @@ from pmxcfs.cli.output import MountPoint, StateDir, plural, printable
 from pmxcfs.errors import CommandError
 from pmxcfs.history.db_reader import Revision
 from pmxcfs.history.last_action import Ambiguity, actions_on, start_of_last_action
-from pmxcfs.history.timeline import ABSENT, DIRECTORY, Before, Since, Target, Timeline, To
+from pmxcfs.history.timeline import (
+    ABSENT,
+    DIRECTORY,
+    BeforeRevision,
+    SinceTime,
+    Target,
+    Timeline,
+    ToRevision,
+)
 from pmxcfs.history.undo_plan import Cause, Planner, Request, UndoStep
 from pmxcfs.options import MOUNTPOINT, STATE_DIR, host_name
 from pmxcfs.tree.paths import is_recorded, is_temporary_file
@@ -73,7 +81,7 @@ def undo(
     is_dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Show what would be done, and change nothing.")
     ] = False,
-    is_agreed: Annotated[
+    assume_yes: Annotated[
         bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")
     ] = False,
     state_dir: StateDir = STATE_DIR,
@@ -111,17 +119,17 @@ def undo(
         scopes = list(dict.fromkeys(scopes))
         _check_recorded(timeline, scopes, target, mount, revisions)
         planner = Planner(timeline, cache(mount.read_state))
-        report = Report(planner, state_dir, mountpoint, is_agreed=is_agreed and not is_dry_run)
-        request = Request(target or Before(0), scopes, is_exact, is_forced)
+        report = Report(planner, state_dir, mountpoint, assume_yes=assume_yes and not is_dry_run)
+        request = Request(target or BeforeRevision(0), scopes, is_exact, is_forced)
         if target is None:
             request = _last_action(timeline, request, report, is_current=is_current)
         is_known = report.target(request, history.state("steady_ms") or 0)
-        is_known &= is_current or isinstance(target, To)
+        is_known &= is_current or isinstance(target, ToRevision)
         steps = planner.plan(request)
         report.plan(steps, request)
         doable = [step for step in steps if not step.refusal]
         is_complete = is_known and not any(_makes_incomplete(step, scopes) for step in steps)
-        if target is None and not doable:  # so the operator probably means an earlier action
+        if target is None and not doable:  # the operator probably means an earlier action
             report.choices(request)
             if not steps:
                 raise _ambiguity_error(Ambiguity.NO_EFFECT)
@@ -132,12 +140,12 @@ def undo(
         if not is_complete:
             raise CommandError("the undo would not be complete: the reasons are above")
         return
-    if doable and not is_agreed:
+    if doable and not assume_yes:
         try:
             question = f"{plural(len(doable), 'change')} in {mountpoint}: continue?"
             typer.confirm(question, err=True, abort=True)
         except typer.Abort:
-            echo(f"\nTo run this without confirmation: {report.command(request, is_agreed=True)}")
+            echo(f"\nTo run this without confirmation: {report.command(request, assume_yes=True)}")
             raise
     if failures := mount.apply(doable):
         echo(f"To try again: {report.command(request)}")
@@ -163,12 +171,12 @@ def _given_target(
     if to is not None and len(paths) != 1:
         raise typer.BadParameter("name exactly one file", param_hint="--to")
     if since is not None:
-        return Since(parse_since(since))
+        return SinceTime(parse_since(since))
     if before is not None:
-        return Before(before)
+        return BeforeRevision(before)
     if not any(paths):
         raise typer.BadParameter("name a file or a directory, or use --since", param_hint="PATH")
-    return None if to is None else To(to)
+    return None if to is None else ToRevision(to)
 
 
 def _expand_glob(scope: bytes, timeline: Timeline, mount: Mount) -> list[bytes]:
@@ -203,7 +211,9 @@ def _check_recorded(
     It is an error if nothing can be undone for one of the paths in ``scopes``, or if ``target``
     names a revision that does not exist.
     """
-    has_target = isinstance(target, Since | Before) or bool(actions_on(timeline, scopes))
+    has_target = isinstance(target, SinceTime | BeforeRevision) or bool(
+        actions_on(timeline, scopes)
+    )
     for scope in scopes:
         if has_target and timeline.below([scope]):
             continue
@@ -213,9 +223,11 @@ def _check_recorded(
                 f"{format_time_with_zone(timeline.begins_ms)}; another node's history may reach "
                 "further back"
             )
-    if isinstance(target, To):
+    if isinstance(target, ToRevision):
         change_of(timeline, scopes[0], target.number)
-    if isinstance(target, Before) and all(each.number != target.number for each in revisions):
+    if isinstance(target, BeforeRevision) and all(
+        each.number != target.number for each in revisions
+    ):
         raise CommandError(
             f"{host_name()} has no revision {target.number}; pmxcfs-ctl history lists them"
         )

@@ -12,7 +12,7 @@ from pmxcfs.cli.ctl.history.time_parsing import format_time_with_zone
 from pmxcfs.cli.output import format_time, plural, printable, shell_quote
 from pmxcfs.history.db_reader import Revision
 from pmxcfs.history.last_action import Action, actions_on, last_step
-from pmxcfs.history.timeline import ABSENT, DIRECTORY, EMPTY, Before, Since, To
+from pmxcfs.history.timeline import ABSENT, DIRECTORY, EMPTY, BeforeRevision, SinceTime, ToRevision
 from pmxcfs.history.undo_plan import Cause, Planner, Request, UndoStep
 from pmxcfs.options import MOUNTPOINT, STATE_DIR, host_name
 from pmxcfs.tree.paths import is_secret, is_temporary_file
@@ -21,9 +21,11 @@ SHOWN_MAX = 20
 """The maximum number of diffs that are printed, and of paths listed in one message."""
 
 ACTIONS_MAX = 5
-"""How many actions are offered to choose from."""
+"""How many recent actions are listed when the operator has to choose what to undo."""
 
 _UNDOES = {"restore": "removed", "revert": "changed", "remove": "created"}
+"""For each kind of undo step, the word for the change that it reverses."""
+
 _INDENT = " " * 9
 
 
@@ -34,32 +36,32 @@ class Report:
     """
 
     def __init__(
-        self, planner: Planner, state_dir: Path, mountpoint: Path, *, is_agreed: bool
+        self, planner: Planner, state_dir: Path, mountpoint: Path, *, assume_yes: bool
     ) -> None:
         self._planner, self._timeline = planner, planner.timeline
-        self._mountpoint, self._is_agreed = mountpoint.absolute(), is_agreed
+        self._mountpoint, self._assume_yes = mountpoint.absolute(), assume_yes
         places = {"--state-dir": (state_dir, STATE_DIR), "--mountpoint": (mountpoint, MOUNTPOINT)}
-        self._places = [
+        self._directory_options = [
             f"{option} {shell_quote(os.fsencode(given.absolute()))}"
             for option, (given, default) in places.items()
             if given != default
         ]
 
-    def command(self, request: Request, *, is_agreed: bool = False) -> str:
+    def command(self, request: Request, *, assume_yes: bool = False) -> str:
         """Return the ``pmxcfs-ctl undo`` command line that carries out an undo request.
 
         The target is written as an absolute time or a revision, so the command can be run later.
         """
         match request.target:
-            case Since(target_ms):
+            case SinceTime(target_ms):
                 options = [f"--since '{format_time_with_zone(target_ms)}'"]
-            case Before(number):
+            case BeforeRevision(number):
                 options = [f"--before {number}"]
-            case To(number):
+            case ToRevision(number):
                 options = [f"--to {number}"]
         options += ["--exact"] * request.is_exact + ["--force"] * request.is_forced
-        options += ["--yes"] * (is_agreed or self._is_agreed)
-        return self._line("undo", options, request.paths)
+        options += ["--yes"] * (assume_yes or self._assume_yes)
+        return self._command_line("undo", options, request.paths)
 
     def full_path(self, path: bytes) -> str:
         """Convert a path relative to the mount into an absolute path, quoted for the shell."""
@@ -75,12 +77,12 @@ class Report:
         target before that time may not select the right revisions.
         """
         timeline, target = self._timeline, request.target
-        if isinstance(target, Since):
+        if isinstance(target, SinceTime):
             echo(f"Going back to {format_time_with_zone(target.moment_ms)}.")
         else:
-            where = "just before revision" if isinstance(target, Before) else "revision"
+            where = "just before revision" if isinstance(target, BeforeRevision) else "revision"
             echo(f"Going back to {where} {target.number} of this node.")
-        gaps = timeline.hiding_gaps(target)
+        gaps = timeline.gaps_hiding_changes(target)
         for gap in gaps:
             if gap.since_ms is None:
                 echo(
@@ -92,14 +94,14 @@ class Report:
                     f"That time lies in a gap of this node's history ({_period(gap)}). Files that "
                     "were created and removed during it cannot be listed."
                 )
-        is_too_early = isinstance(target, Since) and target.moment_ms < timeline.begins_ms
+        is_too_early = isinstance(target, SinceTime) and target.moment_ms < timeline.begins_ms
         if is_too_early:
             echo("This node's history begins after that time, so only removed files are restored.")
-            earliest = replace(request, target=Since(timeline.begins_ms))
+            earliest = replace(request, target=SinceTime(timeline.begins_ms))
             self._offer("to go back to the start of the history", self.command(earliest))
         is_known = not (gaps or is_too_early)
         corrected = timeline.last_corrected
-        target_ms = target.moment_ms if isinstance(target, Since) else 0
+        target_ms = target.moment_ms if isinstance(target, SinceTime) else 0
         if corrected and corrected.time_ms < target_ms <= corrected.recorded_ms:
             echo(
                 f"This node's clock was set back after revision {corrected.number}, so all "
@@ -111,8 +113,10 @@ class Report:
                     "That may be wrong: if the clock was later set forward again, some of those "
                     "revisions may be newer than the given time."
                 )
-                self._offer("to find a revision for --before", self._line("history", [], []))
-        if not is_known and isinstance(target, Since):
+                self._offer(
+                    "to find a revision for --before", self._command_line("history", [], [])
+                )
+        if not is_known and isinstance(target, SinceTime):
             self._offer(
                 "another node's history may cover that time; run there", self.command(request)
             )
@@ -153,12 +157,14 @@ class Report:
         if others:
             echo(f"It also changed {_abbreviate_paths(others)}.")
             paths = [*request.paths, *others] if len(others) <= SHOWN_MAX else [b""]
-            goals = timeline.goals(paths, Before(first.number))
+            goals = timeline.goals(paths, BeforeRevision(first.number))
             if all(change.action == number for goal in goals for change in goal.undone):
                 whole = self._rollback_command(first, replace(request, paths=paths))
                 self._offer("to undo the whole action", whole)
             else:  # going back that far would revert other actions too
-                self._offer("to see what else has changed since", self._line("history", [], []))
+                self._offer(
+                    "to see what else has changed since", self._command_line("history", [], [])
+                )
 
     def choices(self, request: Request) -> None:
         """List the most recent actions, each with the command that rolls back to just before it."""
@@ -175,7 +181,7 @@ class Report:
                 )
                 echo(f"    {self._rollback_command(step, request)}")
         if len(actions) > ACTIONS_MAX:
-            echo(f"\nFor earlier ones: {self._line('history', [], paths[:1])}")
+            echo(f"\nFor earlier ones: {self._command_line('history', [], paths[:1])}")
 
     def _with_moved_guests(self, request: Request) -> list[bytes]:
         """Return the paths of an undo request, plus the other paths of guests among them.
@@ -193,10 +199,10 @@ class Report:
         request = replace(request, target=self._timeline.just_before(revision, request.paths))
         steps = self._planner.plan(request)
         causes = {step.refusal and step.refusal.cause for step in steps}
-        # In these two cases the command would do nothing but print another one.
+        # Avoid suggesting a command that would change nothing, and only suggest another command.
         if causes == {Cause.NEW}:
             request = replace(request, is_exact=True)
-        elif len(steps) == 1 and steps[0].refusal and steps[0].refusal.related:  # it was moved
+        elif len(steps) == 1 and steps[0].refusal and steps[0].refusal.related:  # a moved file
             override = self._planner.override(steps[0], request)
             request = override if override and not override.is_forced else request
         return self.command(request)
@@ -222,10 +228,10 @@ class Report:
             if step.refusal:
                 self._offer_override(step, request)
             elif len(steps) <= SHOWN_MAX:
-                self._details(step, is_alone=len(steps) == 1)
-        self._short_lived(request)
+                self._print_details(step, is_alone=len(steps) == 1)
+        self._list_short_lived_files(request)
 
-    def _details(self, step: UndoStep, *, is_alone: bool) -> None:
+    def _print_details(self, step: UndoStep, *, is_alone: bool) -> None:
         """Print the diff that an undo step will apply to a file.
 
         If it is the undo's only step (``is_alone``), also print how many revisions lie between the
@@ -240,7 +246,7 @@ class Report:
         ]
         if between and is_alone and not step.warnings:
             echo(f"This skips {plural(len(between), 'revision')} in between.")
-            latest = Request(To(between[-1]), [path])
+            latest = Request(ToRevision(between[-1]), [path])
             self._offer("to restore the latest of them instead", self.command(latest))
         if not isinstance(wanted, bytes):
             return
@@ -270,18 +276,20 @@ class Report:
             }
             self._offer(purposes.get(cause, "to undo it anyway"), self.command(override))
         elif cause is Cause.GUEST_MOVED:
-            self._move_back(step, step.refusal.related[0])
+            self._offer_guest_move(step, step.refusal.related[0])
         elif cause is Cause.VMID_IN_USE:
-            show = self._line("show", [f"--before {undone[0].revision.number}"], [path])
+            show = self._command_line("show", [f"--before {undone[0].revision.number}"], [path])
             self._offer(
                 "to print the guest's old configuration, which you can save under an unused VMID",
                 show,
             )
         else:
             where = ", here or on another node" if cause is Cause.CONTENT_NOT_KEPT else ""
-            self._offer(f"to find another revision{where}", self._line("history", [], [path]))
+            self._offer(
+                f"to find another revision{where}", self._command_line("history", [], [path])
+            )
 
-    def _move_back(self, step: UndoStep, other: bytes) -> None:
+    def _offer_guest_move(self, step: UndoStep, other: bytes) -> None:
         """Print the command that moves a migrated guest back to its previous node.
 
         An undo never moves a guest itself. ``other`` is the path of the guest's configuration on
@@ -298,7 +306,7 @@ class Report:
             move = f"mkdir -p {directory} && mv {self.full_path(new)} {self.full_path(old)}"
             self._offer("to move the guest back, if it is not running", move)
 
-    def _short_lived(self, request: Request) -> None:
+    def _list_short_lived_files(self, request: Request) -> None:
         """List the files that were created and removed again after the undo's target time."""
         goals = [
             goal
@@ -318,8 +326,8 @@ class Report:
     def _offer(self, purpose: str, command: str) -> None:
         echo(f"{_INDENT}{purpose}: {command}")
 
-    def _line(self, subcommand: str, options: list[str], paths: Iterable[bytes]) -> str:
-        words = [subcommand, *options, *self._places, *map(self.full_path, paths)]
+    def _command_line(self, subcommand: str, options: list[str], paths: Iterable[bytes]) -> str:
+        words = [subcommand, *options, *self._directory_options, *map(self.full_path, paths)]
         return f"pmxcfs-ctl {' '.join(words)}"
 
 

@@ -17,7 +17,7 @@ from pmxcfs.process.files import save_in_mount
 RECORDED_TREES_MAX: Final = 100
 VMID_MIN: Final = 100
 LOCK_WAIT_S: Final = 10.0
-"""How long to wait for the lock of a file. Proxmox VE waits just as long."""
+"""How long to wait for a file's cluster lock. Proxmox VE uses the same timeout."""
 
 SIDES: Final = ("before", "this-node", "cluster")
 
@@ -43,7 +43,7 @@ def apply_plan(plan: MergePlan, mountpoint: Path) -> list[tuple[MergeChange, str
     for path in plan.directories:
         _path_in(path, mountpoint).mkdir(parents=True, exist_ok=True)
     for path in plan.emptied:
-        with suppress(OSError):  # there may be something left in it
+        with suppress(OSError):  # the directory may not be empty
             _path_in(path, mountpoint).rmdir()
     return failed
 
@@ -163,8 +163,8 @@ def record_merged(
     lines = [" ".join([each, *proposed]) + "\n" for each, proposed in known.items()]
     place.parent.mkdir(exist_ok=True)
     _replace(place, "".join(lines[-RECORDED_TREES_MAX:]).encode())
-    with suppress(OSError), place.open("rb") as file:  # it fails without a majority of the nodes
-        os.fsync(file.fileno())  # so that this node's note does not outlive the changes
+    with suppress(OSError), place.open("rb") as file:  # fsync fails without a majority
+        os.fsync(file.fileno())  # make the merge durable before it is marked as done locally
 
 
 def _path_in(path: bytes, directory: Path) -> Path:

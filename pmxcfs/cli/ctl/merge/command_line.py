@@ -14,7 +14,7 @@ EXIT_UNFINISHED = 1
 
 
 def merge(
-    is_agreed: Annotated[
+    assume_yes: Annotated[
         bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")
     ] = False,
     is_dry_run: Annotated[
@@ -60,7 +60,7 @@ def merge(
     """
     from pmxcfs.cli.ctl.merge.merger import Merger  # importing SQLite is slow
 
-    merger = Merger(state_dir / DATABASE_NAME, mountpoint, is_agreed, is_dry_run)
+    merger = Merger(state_dir / DATABASE_NAME, mountpoint, assume_yes, is_dry_run)
     if is_dismissal and with_removals:
         raise typer.BadParameter(
             "--dismiss merges nothing, so it cannot be used with --removals. Run either "
@@ -70,7 +70,7 @@ def merge(
         "--dismiss": is_dismissal,
         "--removals": with_removals,
         "--dry-run": is_dry_run,
-        "--yes": is_agreed,
+        "--yes": assume_yes,
     }
     again = merger.command(*(option for option, is_given in given.items() if is_given))
     if os.geteuid() != 0:

@@ -29,15 +29,15 @@ _REMOVALS_MARKER = "removals-offered"
 
 @dataclass(slots=True)
 class Merger:
-    """One run of ``pmxcfs-ctl merge``.
+    """Carries out one run of ``pmxcfs-ctl merge``, with its command line options.
 
     Attributes:
-        is_agreed: whether to merge without asking.
+        assume_yes: whether to merge without asking for confirmation (``--yes``).
     """
 
     database: Path
     mountpoint: Path
-    is_agreed: bool
+    assume_yes: bool
     is_dry_run: bool
     _totals: report.Totals = field(default_factory=report.Totals)
 
@@ -73,7 +73,7 @@ class Merger:
             out.print("There is nothing to merge on this node.")
             return True
         results = [self._merge(path, removals) for path in paths]
-        if self._totals.has_finished_any:  # only the removals of the latest merge stay on offer
+        if self._totals.has_finished_any:  # --removals only applies to the latest merge
             for offer in offers:
                 offer.unlink()
         report.show_totals(self._totals, is_dry_run=self.is_dry_run)
@@ -94,7 +94,7 @@ class Merger:
             report.show_command("To dismiss these changes:", self.command("--dismiss"))
             return False
         question = "Dismiss these changes? They will not be offered again."
-        if not self.is_agreed and not self._ask(question, "--dismiss"):
+        if not self.assume_yes and not self._ask(question, "--dismiss"):
             return False
         for path in paths:
             mark_merged(path, read_metadata(path))
@@ -108,11 +108,11 @@ class Merger:
         """Yield the saved database copies (kept trees) that no node has merged yet."""
         merged = apply.merged_trees(self.mountpoint)
         for path in KeptTrees(self.database).kept():
-            note = read_metadata(path)
-            if note is None or (note.is_unmerged and note.checksum not in merged):
+            metadata = read_metadata(path)
+            if metadata is None or (metadata.is_unmerged and metadata.checksum not in merged):
                 yield path
-            elif note.is_unmerged and not self.is_dry_run:
-                mark_merged(path, note)  # another node with the same tree has merged it
+            elif metadata.is_unmerged and not self.is_dry_run:
+                mark_merged(path, metadata)  # another node with the same tree has merged it
 
     def _merge(self, path: Path, removals: Removals) -> bool:
         """Plan, confirm and apply the merge of one saved database; return true if complete."""
@@ -137,7 +137,7 @@ class Merger:
             report.show_command(purpose, self.command(*options))
             self._offer_removals(plan)
             return not (count or plan.conflicts)
-        if not self.is_agreed and (count or has_removals):
+        if not self.assume_yes and (count or has_removals):
             question = f"Merge {plural(count, 'change')} into the cluster?"
             if not self._ask(question if count else "Leave these files in the cluster?", *options):
                 self._offer_removals(plan)
@@ -187,7 +187,7 @@ class Merger:
         use. ``is_first`` is false if the database was merged earlier, and this run only applies the
         file removals that were skipped then.
         """
-        directory, note = _conflict_directory(path), read_metadata(path)
+        directory, metadata = _conflict_directory(path), read_metadata(path)
         vmids = apply.free_vmids(guests, self.mountpoint)
         vmid_conflicts = [each.versions for each in plan.conflicts if each.reason is Reason.NUMBER]
         offered = dict(zip(vmid_conflicts, vmids, strict=False)) if is_first else {}
@@ -195,9 +195,11 @@ class Merger:
             self._save_conflicts(plan, directory, offered)
         if is_first and any(each.is_removal for each in plan.conflicts):
             (directory / _REMOVALS_MARKER).touch(0o600)
-        if is_first and note is not None:
-            apply.record_merged(note.checksum, branch_of(path), offered.values(), self.mountpoint)
-        mark_merged(path, note)
+        if is_first and metadata is not None:
+            apply.record_merged(
+                metadata.checksum, branch_of(path), offered.values(), self.mountpoint
+            )
+        mark_merged(path, metadata)
         self._totals.add(len(plan.changes) + len(plan.directories), len(plan.conflicts), directory)
         self._totals.has_finished_any = True
 
@@ -213,7 +215,7 @@ class Merger:
         else:
             self._save_conflicts(plan, directory, {})
             question = "Have you copied all that you need? These changes will not be offered again."
-            if not self.is_agreed and self._ask(question, "--dismiss"):  # --yes must not dismiss
+            if not self.assume_yes and self._ask(question, "--dismiss"):  # --yes must not dismiss
                 mark_merged(path, read_metadata(path))
                 return True
             report.show_command(
@@ -238,7 +240,7 @@ class Merger:
         """Ask for confirmation; if declined, print the equivalent command with ``--yes``."""
         is_confirmed = False
         try:
-            is_confirmed = typer.confirm(question, err=True)  # raises at the end of the input
+            is_confirmed = typer.confirm(question, err=True)  # raises Abort at end of input
         finally:
             if not is_confirmed:
                 report.show_command(

@@ -16,7 +16,7 @@ SHOWN_MAX = 6
 """The maximum number of diff lines printed per conflict, and of section names per change."""
 
 _PUBLIC_KEYS = (b"priv/authorized_keys", b"priv/known_hosts")
-"""Private files that hold no secrets. The operator should see who is given access."""
+"""Files in ``priv`` without secrets. Their diff is shown, so the operator sees who gets access."""
 
 
 @dataclass(slots=True)
@@ -43,29 +43,31 @@ class Totals:
             self.directories.append(quote_path(directory))
 
 
-def show_totals(tally: Totals, *, is_dry_run: bool) -> None:
-    """Print the totals, which are the last line of the output."""
-    merged = f"{plural(tally.merged, 'change')} {'would be merged' if is_dry_run else 'merged'}"
+def show_totals(totals: Totals, *, is_dry_run: bool) -> None:
+    """Print the last line of a merge: how many changes were merged, and how many remain."""
+    merged = f"{plural(totals.merged, 'change')} {'would be merged' if is_dry_run else 'merged'}"
     where = (
-        f": see {join_words(tally.directories)}" if tally.directories and not is_dry_run else "."
+        f": see {join_words(totals.directories)}" if totals.directories and not is_dry_run else "."
     )
-    out.print(f"\n{merged}, {tally.left or 'nothing'} left for you{where}")
+    out.print(f"\n{merged}, {totals.left or 'nothing'} left for you{where}")
 
 
-def show_tree(path: Path, note: KeptTreeMetadata | None) -> None:
+def show_tree(path: Path, metadata: KeptTreeMetadata | None) -> None:
     """Print the path of a saved database copy (kept tree), and when its changes were made."""
-    out.print(f"{quote_path(path)} has changes that this node made{_when(note)}.")
+    out.print(f"{quote_path(path)} has changes that this node made{_period_text(metadata)}.")
 
 
-def show_plan(plan: MergePlan, path: Path, note: KeptTreeMetadata | None) -> None:
+def show_plan(plan: MergePlan, path: Path, metadata: KeptTreeMetadata | None) -> None:
     """Print what merging a saved database copy (kept tree) would do, with a diff of each change."""
     if not (plan.changes or plan.directories or plan.conflicts):
         which = "all relevant changes" if plan.superseded else "all changes"
-        out.print(f"The cluster has {which} that this node made{_when(note)}.")
+        out.print(f"The cluster has {which} that this node made{_period_text(metadata)}.")
     elif not plan.has_base:
         out.print(f"The merge base of {path} is not known, so nothing is merged automatically.")
     else:
-        out.print(f"The cluster does not have all changes that this node made{_when(note)}.")
+        out.print(
+            f"The cluster does not have all changes that this node made{_period_text(metadata)}."
+        )
     if plan.changes and has_older_base(path):
         out.print(
             "This database copy was saved by an earlier pmxcfs release, so its merge base may be "
@@ -169,5 +171,5 @@ def _diff(conflict: Conflict) -> list[bytes]:
     return moves + changed_lines(*conflict.texts)
 
 
-def _when(note: KeptTreeMetadata | None) -> str:
-    return "" if note is None else f" {format_period(note.began_s, note.ended_s)}"
+def _period_text(metadata: KeptTreeMetadata | None) -> str:
+    return "" if metadata is None else f" {format_period(metadata.began_s, metadata.ended_s)}"
