@@ -52,7 +52,7 @@ def _take_turn(folder, chance, record):
     model, node = record["model"], os.uname().nodename
     try:
         if chance.random() < 0.7:
-            _compare(cache_consistency.look(folder, chance), model)
+            _compare(cache_consistency.read_folder(folder, chance), model)
         for _ in range(chance.randint(1, 3)):
             description = cache_consistency.change(folder, model, chance)
             record["last"] = [*record["last"][-9:], f"{node} {description}"]

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from pmxcfs.cli.db.findings import Kind, Severity
+from pmxcfs.cli.db.findings import ProblemKind, Severity
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.schema import CREATE_TABLE
 from pmxcfs.tree.operations import Create, Mkdir, Write
@@ -93,7 +93,7 @@ class Damage:
 
     name: str
     inflict: Callable[[Path], None]
-    kind: Kind
+    kind: ProblemKind
     severity: Severity = Severity.REFUSED
     said: str = ""
     is_readable: bool = True
@@ -139,7 +139,9 @@ def damages_in(name):
         head, *statements = paragraph.splitlines()
         title, kind, *said = head.split(": ", 2)
         kind, _, tolerated = kind.partition(" ")
-        found.append(rows(title, Kind[kind], *(said or [""]), *statements, wrong=bool(tolerated)))
+        found.append(
+            rows(title, ProblemKind[kind], *(said or [""]), *statements, wrong=bool(tolerated))
+        )
     return found
 
 
@@ -224,30 +226,34 @@ def _another_database(path):
 
 
 FILE_DAMAGES = [
-    Damage("zero bytes", _empty, Kind.NO_ROWS, Severity.WRONG, is_readable=False),
-    Damage("only the header", _only_the_header, Kind.TRUNCATED, is_readable=False),
-    Damage("cut in half", _cut, Kind.TRUNCATED),
-    Damage("cut within a page", _cut_within_a_page, Kind.TRUNCATED),
+    Damage("zero bytes", _empty, ProblemKind.NO_ROWS, Severity.WRONG, is_readable=False),
+    Damage("only the header", _only_the_header, ProblemKind.TRUNCATED, is_readable=False),
+    Damage("cut in half", _cut, ProblemKind.TRUNCATED),
+    Damage("cut within a page", _cut_within_a_page, ProblemKind.TRUNCATED),
     Damage(
-        "without its log", _without_its_log, Kind.SCHEMA, said="without its -wal", is_readable=False
+        "without its log",
+        _without_its_log,
+        ProblemKind.SCHEMA,
+        said="without its -wal",
+        is_readable=False,
     ),
-    Damage("a page destroyed", _destroy_a_leaf, Kind.CORRUPT),
-    Damage("a bit flipped", _flip_a_bit_of_a_leaf, Kind.CORRUPT),
-    Damage("first page destroyed", _destroy_the_first_page_of_the_table, Kind.CORRUPT),
-    Damage("all rows forgotten", _forget_the_rows, Kind.CORRUPT),
-    Damage("a text file", _text_file, Kind.NOT_A_DATABASE, is_readable=False),
-    Damage("another magic", _other_magic, Kind.NOT_A_DATABASE),
-    Damage("another encoding", _other_encoding, Kind.SCHEMA, said="malformed"),
-    Damage("UTF-16", _two_bytes_a_letter, Kind.SCHEMA, said="UTF-16le", is_readable=False),
-    Damage("one byte", _one_byte, Kind.NOT_A_DATABASE, said="one byte", is_readable=False),
+    Damage("a page destroyed", _destroy_a_leaf, ProblemKind.CORRUPT),
+    Damage("a bit flipped", _flip_a_bit_of_a_leaf, ProblemKind.CORRUPT),
+    Damage("first page destroyed", _destroy_the_first_page_of_the_table, ProblemKind.CORRUPT),
+    Damage("all rows forgotten", _forget_the_rows, ProblemKind.CORRUPT),
+    Damage("a text file", _text_file, ProblemKind.NOT_A_DATABASE, is_readable=False),
+    Damage("another magic", _other_magic, ProblemKind.NOT_A_DATABASE),
+    Damage("another encoding", _other_encoding, ProblemKind.SCHEMA, said="malformed"),
+    Damage("UTF-16", _two_bytes_a_letter, ProblemKind.SCHEMA, said="UTF-16le", is_readable=False),
+    Damage("one byte", _one_byte, ProblemKind.NOT_A_DATABASE, said="one byte", is_readable=False),
     Damage(
         "another program's database",
         _another_database,
-        Kind.SCHEMA,
+        ProblemKind.SCHEMA,
         said="'cookies', which does not belong",
         is_readable=False,
     ),
-    rows("all rows deleted", Kind.NO_ROWS, "shows that it had rows", "DELETE FROM tree"),
+    rows("all rows deleted", ProblemKind.NO_ROWS, "shows that it had rows", "DELETE FROM tree"),
 ]
 
 SCHEMA_DAMAGES = damages_in("damaged_schemas.txt")

@@ -10,7 +10,7 @@ import pytest
 
 from pmxcfs.cli.db import snapshots
 from pmxcfs.cli.db.check import examine
-from pmxcfs.cli.db.findings import Kind, Severity
+from pmxcfs.cli.db.findings import ProblemKind, Severity
 from pmxcfs.cli.db.repair import perform_repair, repaired_tree
 from pmxcfs.errors import StorageError
 from pmxcfs.storage.database import Database
@@ -83,7 +83,7 @@ def test_check_finds_the_damage(path, damage):
     damage.inflict(path)
     found = {(problem.kind, problem.severity) for problem in examine(path).problems}
     assert (damage.kind, damage.severity) in found
-    assert Kind.DAEMON not in {kind for kind, _ in found}
+    assert ProblemKind.DAEMON not in {kind for kind, _ in found}
 
 
 @pytest.mark.parametrize("damage", DAMAGES, ids=str)

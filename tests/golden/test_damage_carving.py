@@ -8,7 +8,7 @@ import pytest
 
 from pmxcfs.cli.db import snapshots
 from pmxcfs.cli.db.check import examine
-from pmxcfs.cli.db.page_recovery import Image, carve
+from pmxcfs.cli.db.page_recovery import DatabaseImage, carve
 from pmxcfs.cli.db.repair import perform_repair
 from tests.golden.damage import (
     FILES,
@@ -40,7 +40,7 @@ def path(tmp_path):
 def test_a_recorded_database_is_read_as_sqlite_reads_it(name, tmp_path):
     unpack(RECORDED / f"{name}.tar.xz", tmp_path)
     database = tmp_path / name / "config.db"
-    carved = carve(Image.of(database))
+    carved = carve(DatabaseImage.of(database))
     connection = apsw.Connection(str(database))
     rows = connection.execute(f"SELECT inode, {COLUMNS} FROM tree").fetchall()
     connection.close()
@@ -56,7 +56,7 @@ def test_value_of_any_size_is_reassembled(path, size):
     connection = apsw.Connection(str(path))
     connection.execute("UPDATE tree SET data = ? WHERE name = 'user.cfg'", (content[:size],))
     connection.close()
-    found = {cell.record[6]: cell for cell in carve(Image.of(path)).rows}
+    found = {cell.record[6]: cell for cell in carve(DatabaseImage.of(path)).rows}
     assert (found[b"user.cfg"].record[7] or b"") == content[:size]
     assert found[b"user.cfg"].missing_bytes == 0
 
@@ -89,17 +89,17 @@ def test_deleted_entries_are_not_recovered(path):
 def test_a_page_that_refers_to_itself_is_read_once(path):
     patch(path, PAGE + 8, (2).to_bytes(4, "big"))
     assert path.read_bytes()[PAGE] == 5, "the table has to begin with an interior page"
-    carved = carve(Image.of(path))
+    carved = carve(DatabaseImage.of(path))
     numbers = [cell.rowid for cell in carved.rows + carved.unreferenced]
     assert len(numbers) == len(set(numbers)) > 60
 
 
 def test_cyclic_overflow_chain_terminates(path):
-    image = Image.of(path)
+    image = DatabaseImage.of(path)
     (large,) = (cell for cell in carve(image).rows if cell.record[6] == b"large")
     first, second = large.overflow[:2]
     patch(path, (second - 1) * PAGE, first.to_bytes(4, "big"))
-    (large,) = (cell for cell in carve(Image.of(path)).rows if cell.record[6] == b"large")
+    (large,) = (cell for cell in carve(DatabaseImage.of(path)).rows if cell.record[6] == b"large")
     assert large.overflow == (first, second)
     assert large.missing_bytes > 0
 
@@ -127,5 +127,5 @@ def test_another_page_size_is_read_too(tmp_path, path, page_bytes, reserved):
         connection.reserve_bytes("main", reserved)
     connection.execute("VACUUM")
     connection.close()
-    assert len(carve(Image.of(other)).rows) == len(carve(Image.of(path)).rows)
-    assert carve(Image.of(other)).damaged_pages == ()
+    assert len(carve(DatabaseImage.of(other)).rows) == len(carve(DatabaseImage.of(path)).rows)
+    assert carve(DatabaseImage.of(other)).damaged_pages == ()

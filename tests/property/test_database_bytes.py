@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from pmxcfs.cli.db import snapshots
 from pmxcfs.cli.db.check import examine
-from pmxcfs.cli.db.findings import Kind, Severity
+from pmxcfs.cli.db.findings import ProblemKind, Severity
 from pmxcfs.cli.db.repair import repaired_tree
 from pmxcfs.errors import StorageError
 from pmxcfs.storage.database import Database
@@ -114,7 +114,7 @@ def check_agrees_with_the_daemon(path):
     kinds = {problem.kind for problem in examination.problems}
     is_refused = any(problem.severity is Severity.REFUSED for problem in examination.problems)
     assert (tree is None) == is_refused
-    assert Kind.DAEMON not in kinds
+    assert ProblemKind.DAEMON not in kinds
     if tree is not None and not examination.problems:
         entries = list(examination.tree.entries())
         assert entries[1:] == list(tree.entries())[1:]

@@ -26,7 +26,7 @@ LENGTHS = (0, 12, 12, 12, 40, 5000, 70_000)
 APPENDED_UP_TO_BYTES = 200_000
 
 
-def look(folder: Path, chance: Random) -> Model:
+def read_folder(folder: Path, chance: Random) -> Model:
     """Read a test folder into a dictionary from each path to its content (None for a directory).
 
     Each path is checked with read, stat and readdir. If their results contradict each other, the
@@ -69,12 +69,12 @@ def change(folder: Path, model: Model, chance: Random) -> str:
     Return a description of the change.
     """
     while True:
-        way = chance.choice(_WAYS)
-        name, other = chance.sample(DIRECTORIES if way in _OF_DIRECTORIES else FILES, 2)
+        operation = chance.choice(_OPERATIONS)
+        name, other = chance.sample(DIRECTORIES if operation in _DIRECTORY_OPERATIONS else FILES, 2)
         places = {path.rpartition("/")[0] for path in (name, other)} - {""}
         text = (f"{chance.getrandbits(32):08x}-" * 8000)[: chance.choice(LENGTHS)]
-        if places <= model.keys() and way(folder, model, name, other, text):
-            return f"{way.__name__.strip('_')} {name} {other} {text[:9]}{len(text)}"
+        if places <= model.keys() and operation(folder, model, name, other, text):
+            return f"{operation.__name__.strip('_')} {name} {other} {text[:9]}{len(text)}"
 
 
 def digest(model: Model) -> str:
@@ -175,6 +175,6 @@ def _empty(folder: Path, model: Model, directory: str) -> None:
         (Path.rmdir if model.pop(name) is None else Path.unlink)(folder / name)
 
 
-_OF_FILES = (_rewrite, _overwrite, _append, _shorten, _move, _replace, _back_up, _remove)
-_OF_DIRECTORIES = (_make_directory, _make_directory, _remove_directory, _move_directory)
-_WAYS = (*_OF_FILES, *_OF_FILES, *_OF_DIRECTORIES)
+_FILE_OPERATIONS = (_rewrite, _overwrite, _append, _shorten, _move, _replace, _back_up, _remove)
+_DIRECTORY_OPERATIONS = (_make_directory, _make_directory, _remove_directory, _move_directory)
+_OPERATIONS = (*_FILE_OPERATIONS, *_FILE_OPERATIONS, *_DIRECTORY_OPERATIONS)

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from pmxcfs_lab.runs.run_data import Call, Facts, Interval, Span
+from pmxcfs_lab.runs.run_data import Call, FaultInterval, Interval, Recording
 from pmxcfs_lab.runs.run_format import Observation
 
 IN_FLIGHT_S = 2.0
@@ -28,7 +28,7 @@ PARTITIONS = frozenset({"isolate", "halves", "partition", "mute"})
 PARTIAL_PARTITIONS = frozenset({"majority_ring", "bridge", "one_way_loss"})
 """Fault kinds that leave it unpredictable which nodes corosync puts into one ring."""
 
-KEEP_THE_RING = frozenset(
+RING_PRESERVING = frozenset(
     {"link_quality", "lost_writes", "torn_writes", "bit_flips"}
     | {"disk_full", "disk_errors", "disk_slow"}
 )
@@ -37,12 +37,12 @@ KEEP_THE_RING = frozenset(
 SPLIT_BRAIN = frozenset({"forced_quorum", "edit_alone", "stale_winner"})
 """Fault kinds that cause a split brain: nodes accept changes independently of each other."""
 
-LOSE_UNSYNCED = frozenset({"lost_writes", "torn_writes", "power_off", "bit_flips"})
+DATA_LOSING = frozenset({"lost_writes", "torn_writes", "power_off", "bit_flips"})
 """Fault kinds that destroy a node's unsynced data, or its whole database."""
 
 
 @dataclass(frozen=True, slots=True)
-class Cut(Interval):
+class Disconnection(Interval):
     """An interval in which a node may be disconnected from the majority."""
 
     kept_until_s: float  # until then the node still has the changes that it accepted meanwhile
@@ -51,27 +51,29 @@ class Cut(Interval):
 class LossRules:
     """Decides from a run's faults and observations which changes must survive."""
 
-    def __init__(self, facts: Facts) -> None:
-        names, self._spans = facts.run.nodes, facts.spans
-        self._cut = {name: list(_cuts_of(facts, name)) for name in names}
-        self._observations = facts.observations
+    def __init__(self, recording: Recording) -> None:
+        names, self._spans = recording.run.nodes, recording.spans
+        self._disconnections = {name: list(_disconnections_of(recording, name)) for name in names}
+        self._observations = recording.observations
         self._c_daemons = {
-            look.node for look in facts.observations if look.quorate is not None and not look.sync
+            sample.node
+            for sample in recording.observations
+            if sample.quorate is not None and not sample.sync
         }
         self._outages = [
             span.began_s
-            for span in facts.spans
-            if span.kind in LOSE_UNSYNCED and all(span.hits(name) for name in names)
+            for span in recording.spans
+            if span.kind in DATA_LOSING and all(span.affects(name) for name in names)
         ]
 
-    def is_promised(self, call: Call) -> bool:
+    def must_survive(self, call: Call) -> bool:
         """Whether a change must survive even without fsync.
 
         That is the case if the change reached a majority of the nodes, and no later fault, such as
         a power failure, destroyed the unsynced data of all nodes.
         """
-        outlives = all(outage_s < call.ended_s for outage_s in self._outages)
-        return outlives and self.has_majority(call)
+        is_after_outages = all(outage_s < call.ended_s for outage_s in self._outages)
+        return is_after_outages and self.has_majority(call)
 
     def is_exclusive(self, call: Call) -> bool:
         """Whether it is a violation if another client also gets the lock or VMID of this call.
@@ -80,10 +82,10 @@ class LossRules:
         that node runs the C daemon. Nothing is guaranteed in a split brain in which the node lacks
         a majority, or if all nodes later lose their unsynced data.
         """
-        outlives = all(outage_s < call.ended_s for outage_s in self._outages)
-        is_split = self._has(SPLIT_BRAIN, call.node, call.began_s, call.ended_s + IN_FLIGHT_S)
+        is_after_outages = all(outage_s < call.ended_s for outage_s in self._outages)
+        is_split = self._has_fault(SPLIT_BRAIN, call.node, call.began_s, call.ended_s + IN_FLIGHT_S)
         is_answered_late = call.node not in self._c_daemons and not is_split
-        return outlives and (is_answered_late or self.has_majority(call))
+        return is_after_outages and (is_answered_late or self.has_majority(call))
 
     def has_majority(self, call: Call) -> bool:
         """Whether a call's change can be assumed to have reached a majority of the nodes.
@@ -91,7 +93,7 @@ class LossRules:
         That is the case if the call's node stayed connected to the majority during the call, and
         for IN_FLIGHT_S afterwards.
         """
-        return not any(self._cuts(call))
+        return not any(self._disconnections_around(call))
 
     def may_lose_to_a_stale_tree(self, call: Call) -> bool:
         """Whether a change may be discarded even after fsync, because an outdated tree replaces it.
@@ -101,7 +103,7 @@ class LossRules:
         """
         return any(
             span.kind in ("stale_winner", "mute")
-            and span.meets(call.began_s - NOTICED_AFTER_S, call.ended_s + IN_FLIGHT_S)
+            and span.overlaps(call.began_s - NOTICED_AFTER_S, call.ended_s + IN_FLIGHT_S)
             for span in self._spans
         )
 
@@ -115,8 +117,10 @@ class LossRules:
             return True
         for span in self._spans:
             way = str(span.fault.get("way"))
-            loses_disk = way == "empty_disk" or (span.kind == "bit_flips" and span.hits(call.node))
-            loses_power = span.kind in LOSE_UNSYNCED and span.hits(call.node)
+            loses_disk = way == "empty_disk" or (
+                span.kind == "bit_flips" and span.affects(call.node)
+            )
+            loses_power = span.kind in DATA_LOSING and span.affects(call.node)
             is_hit = loses_disk or loses_power or way.startswith("power")
             if is_hit and not is_synced and call.began_s < self._down_at(call.node, span.began_s):
                 return True
@@ -124,64 +128,76 @@ class LossRules:
 
     def _down_at(self, node: str, began_s: float) -> float:
         """Return when a node's daemon was first seen down after `began_s`, or else `began_s`."""
-        looks = (look for look in self._observations if look.node == node and look.t >= began_s)
-        return next((look.t for look in looks if not look.up.get("pmxcfs", True)), began_s)
+        samples = (
+            sample for sample in self._observations if sample.node == node and sample.t >= began_s
+        )
+        return next((sample.t for sample in samples if not sample.up.get("pmxcfs", True)), began_s)
 
-    def may_drop_at(self, call: Call) -> float:
+    def earliest_loss_s(self, call: Call) -> float:
         """Return the earliest time at which the call's node may have discarded the call's change.
 
         The result is infinite if no fault could discard the change. An fsync that succeeds after
         that time does not prove that the change is durable: the daemon reports a lost change only
         to the first fsync after the loss, and later fsyncs succeed.
         """
-        cuts = (cut.kept_until_s for cut in self._cuts(call))
+        cuts = (cut.kept_until_s for cut in self._disconnections_around(call))
         outages = (outage_s for outage_s in self._outages if outage_s >= call.ended_s)
         return min((*cuts, *outages), default=float("inf"))
 
-    def works_alone(self, call: Call) -> bool:
+    def is_in_local_mode(self, call: Call) -> bool:
         """Whether the call's node ran in local mode (`pmxcfs -l`), which does not replicate."""
-        return self._has({"edit_alone"}, call.node, call.began_s, call.ended_s)
+        return self._has_fault({"edit_alone"}, call.node, call.began_s, call.ended_s)
 
     def reverts_between(self, node: str, began_s: float, ended_s: float) -> bool:
         """Whether a fault in this interval may have rolled a node back to an older state."""
-        return self._has({*LOSE_UNSYNCED, "stale_winner"}, node, began_s, ended_s)
+        return self._has_fault({*DATA_LOSING, "stale_winner"}, node, began_s, ended_s)
 
-    def _has(self, kinds: Collection[str], node: str, began_s: float, ended_s: float) -> bool:
+    def _has_fault(self, kinds: Collection[str], node: str, began_s: float, ended_s: float) -> bool:
         return any(
             span.kind in kinds
-            and (span.hits(node) or span.kind in ("forced_quorum", "stale_winner"))
-            and span.meets(began_s, ended_s)
+            and (span.affects(node) or span.kind in ("forced_quorum", "stale_winner"))
+            and span.overlaps(began_s, ended_s)
             for span in self._spans
         )
 
-    def _cuts(self, call: Call) -> Iterator[Cut]:
-        for cut in self._cut.get(call.node, ()):
-            if cut.meets(call.began_s, call.ended_s + IN_FLIGHT_S):
+    def _disconnections_around(self, call: Call) -> Iterator[Disconnection]:
+        for cut in self._disconnections.get(call.node, ()):
+            if cut.overlaps(call.began_s, call.ended_s + IN_FLIGHT_S):
                 yield cut
 
 
-def _cuts_of(facts: Facts, node: str) -> Iterator[Cut]:
+def _disconnections_of(recording: Recording, node: str) -> Iterator[Disconnection]:
     """Yield the intervals in which a node was, or may have been, cut off from the majority."""
-    names = facts.run.nodes
-    looks = [(look.t, _is_healthy(look, names)) for look in facts.observations if look.node == node]
+    names = recording.run.nodes
+    samples = [
+        (sample.t, _is_healthy(sample, names))
+        for sample in recording.observations
+        if sample.node == node
+    ]
 
     def back_at(away_s: float) -> float:
         """Return when the node was first observed healthy after `away_s`."""
-        return next((t for t, is_well in looks if t > away_s and is_well), facts.final.t)
+        return next(
+            (t for t, is_healthy in samples if t > away_s and is_healthy), recording.final.t
+        )
 
     explained = []
-    for span in facts.spans:
+    for span in recording.spans:
         if _cuts_off(span, node, names):
-            yield Cut(span.began_s, back_at(span.ended_s), span.ended_s)
-        is_ours = _is_pmxcfs_only(span) or span.kind in LOSE_UNSYNCED & KEEP_THE_RING
-        if is_ours and span.hits(node):
+            yield Disconnection(span.began_s, back_at(span.ended_s), span.ended_s)
+        is_ours = _is_pmxcfs_only(span) or span.kind in DATA_LOSING & RING_PRESERVING
+        if is_ours and span.affects(node):
             explained.append(Interval(span.began_s, back_at(span.ended_s)))
-    for (_, was_well), (t, is_well) in pairwise([(0.0, True), *looks]):
-        if was_well and not is_well and not any(time.meets(t, back_at(t)) for time in explained):
-            yield Cut(t - NOTICED_AFTER_S, back_at(t), t)
+    for (_, was_healthy), (t, is_healthy) in pairwise([(0.0, True), *samples]):
+        if (
+            was_healthy
+            and not is_healthy
+            and not any(time.overlaps(t, back_at(t)) for time in explained)
+        ):
+            yield Disconnection(t - NOTICED_AFTER_S, back_at(t), t)
 
 
-def _cuts_off(span: Span, node: str, names: Sequence[str]) -> bool:
+def _cuts_off(span: FaultInterval, node: str, names: Sequence[str]) -> bool:
     """Whether a fault can make a node lose changes that have not reached the other nodes yet."""
     if _is_pmxcfs_only(span):
         return False
@@ -192,19 +208,19 @@ def _cuts_off(span: Span, node: str, names: Sequence[str]) -> bool:
         return not any(node in side and 2 * len(side) > len(names) for side in sides)
     if span.kind in PARTIAL_PARTITIONS or span.kind == "stale_winner":
         return True
-    return span.kind not in KEEP_THE_RING and span.hits(node)
+    return span.kind not in RING_PRESERVING and span.affects(node)
 
 
-def _is_pmxcfs_only(span: Span) -> bool:
+def _is_pmxcfs_only(span: FaultInterval) -> bool:
     """Whether a fault only affects pmxcfs, so that corosync still delivers sent messages."""
     return span.fault.get("service") == "pmxcfs" or span.kind == "restart_all"
 
 
-def _is_healthy(look: Observation, names: Sequence[str]) -> bool:
+def _is_healthy(sample: Observation, names: Sequence[str]) -> bool:
     """Whether an observation shows a node as quorate, in sync, and connected to a majority.
 
     The majority is counted in pmxcfs daemons that the node lists as members, not in corosync votes.
     """
-    has_majority = not look.members or 2 * len(look.members) > len(names)
-    is_synced = look.sync in (None, "synced") and look.up.get("pmxcfs", True)
-    return look.quorate is True and has_majority and is_synced
+    has_majority = not sample.members or 2 * len(sample.members) > len(names)
+    is_synced = sample.sync in (None, "synced") and sample.up.get("pmxcfs", True)
+    return sample.quorate is True and has_majority and is_synced

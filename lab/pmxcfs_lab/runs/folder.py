@@ -1,3 +1,9 @@
 """Re-exports `run_format` under its former name, for backward compatibility."""
 
+from pmxcfs_lab.runs import run_format
 from pmxcfs_lab.runs.run_format import *  # noqa: F403
+
+# The former names of these classes.
+Examined = run_format.InvariantResult
+Final = run_format.FinalState
+NodeAtTheEnd = run_format.FinalNodeState

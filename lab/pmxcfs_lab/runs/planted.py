@@ -37,10 +37,10 @@ GRACE_CHANGES = 60
 BUGS: dict[str, tuple[Method, type, str, str | None]] = {}
 """By validator: the faulty replacement, the class and method to patch, and the node (None: all)."""
 
-turn = itertools.count(1)
+call_counter = itertools.count(1)
 """Counts the calls of the method that has the bug."""
 
-first: dict[bytes, bytes] = {}
+first_contents: dict[bytes, bytes] = {}
 """The content of each file when it was first read through the IPC service."""
 
 
@@ -54,8 +54,8 @@ def bug(
     the bug to one node.
     """
 
-    def register(wrong: Method) -> None:
-        BUGS[validator] = (wrong, owner, name, on)
+    def register(replacement: Method) -> None:
+        BUGS[validator] = (replacement, owner, name, on)
 
     return register
 
@@ -64,7 +64,7 @@ def bug(
 async def _skip_some_renames(
     rename: Method, self: PmxcfsOperations, parent: InodeId, name: bytes, *target: object
 ) -> None:
-    if not name.startswith(b"draft") or next(turn) % 20:
+    if not name.startswith(b"draft") or next(call_counter) % 20:
         await rename(self, parent, name, *target)
 
 
@@ -72,8 +72,8 @@ async def _skip_some_renames(
 def _answer_with_old_content(content: Method, self: Handlers, path: bytes) -> bytes | None:
     found: bytes | None = content(self, path)
     if found is not None:
-        first.setdefault(path, found)
-    return found if next(turn) % 3 else first.get(path, found)
+        first_contents.setdefault(path, found)
+    return found if next(call_counter) % 3 else first_contents.get(path, found)
 
 
 @bug("holders", LockTable, "has_expired")
@@ -104,7 +104,7 @@ def _allow_a_second_configuration(*_: object) -> bool:
 def _set_later_times(
     apply: Method, self: Memdb, operation: Operation, writer: int, time: int, now_s: int
 ) -> object:
-    is_later = next(turn) > GRACE_CHANGES and isinstance(operation, Rename | Write)
+    is_later = next(call_counter) > GRACE_CHANGES and isinstance(operation, Rename | Write)
     return apply(self, operation, writer, time + is_later, now_s)
 
 
@@ -117,14 +117,14 @@ def _keep_no_lost_tree(*_: object) -> None:
 async def _leave_a_change_without_answer(
     submit: Method, self: Driver, operation: Operation
 ) -> object:
-    if next(turn) == GRACE_CHANGES:
+    if next(call_counter) == GRACE_CHANGES:
         await Future[None]()
     return await submit(self, operation)
 
 
 @bug("crashes", Driver, "submit", on="node2")
 async def _abort(submit: Method, self: Driver, operation: Operation) -> object:
-    if next(turn) == GRACE_CHANGES:
+    if next(call_counter) == GRACE_CHANGES:
         os.abort()
     return await submit(self, operation)
 
@@ -133,10 +133,10 @@ def main() -> None:
     """Inject the bug that the first argument names, then run the daemon."""
     if len(sys.argv) == 1:
         sys.exit(print(*BUGS))
-    wrong, owner, name, node = BUGS[sys.argv.pop(1)]
+    replacement, owner, name, node = BUGS[sys.argv.pop(1)]
     if node in (None, socket.gethostname()):
-        right = getattr(owner, name)
-        setattr(owner, name, lambda self, *arguments: wrong(right, self, *arguments))
+        original = getattr(owner, name)
+        setattr(owner, name, lambda self, *arguments: replacement(original, self, *arguments))
     run_daemon()
 
 

@@ -19,9 +19,9 @@ from bokeh.plotting import figure
 from bokeh.themes import Theme
 from bokeh.transform import factor_cmap, factor_hatch
 
-from pmxcfs_lab.runs.run_data import Call, Facts, Interval, Span
+from pmxcfs_lab.runs.run_data import Call, FaultInterval, Interval, Recording
 from pmxcfs_lab.runs.run_format import Observation
-from pmxcfs_lab.runs.run_statistics import SYNCED, UNSEEN, Stretch, rates
+from pmxcfs_lab.runs.run_statistics import NO_ANSWER, SYNCED, HealthInterval, rates
 
 Style = dict[str, Any]
 """Keyword arguments for a Bokeh plot or glyph."""
@@ -40,7 +40,7 @@ CONDITIONS = {
     "no quorum": ("#bf6d00", "right_diagonal_line"),
     "pmxcfs down": ("#7a7f87", "cross"),
     "corosync down": ("#8a6f6f", "diagonal_cross"),
-    UNSEEN: ("#9aa0a8", "horizontal_dash"),
+    NO_ANSWER: ("#9aa0a8", "horizontal_dash"),
 }
 """The colour and hatch pattern for each condition of a node."""
 
@@ -99,10 +99,10 @@ THEME = Theme(
 
 
 def draw(
-    facts: Facts,
+    recording: Recording,
     calls: Sequence[Call],
     chosen: Sequence[Call],
-    nodes: Sequence[Stretch],
+    nodes: Sequence[HealthInterval],
     duration_s: float,
 ) -> models.GridPlot:
     """Return all plots of a run, stacked vertically.
@@ -115,11 +115,11 @@ def draw(
     slices = models.ColumnDataSource(rates(calls, duration_s))
     source = _call_source(chosen)
     below = [
-        _fault_plot(x, facts.faults),
-        _node_plot(x, facts.run.nodes, nodes),
+        _fault_plot(x, recording.faults),
+        _node_plot(x, recording.run.nodes, nodes),
         _client_plot(x, source),
         _latency_plot(x, source, slices),
-        _version_plot(x, facts.run.nodes, facts.observations),
+        _version_plot(x, recording.run.nodes, recording.observations),
     ]
     line: Style = {"dimension": "height", "line_color": VIOLATION}
     marks: list[Any] = [
@@ -131,9 +131,9 @@ def draw(
             line_color=None,
             level="underlay",
         )
-        for fault in facts.spans
+        for fault in recording.spans
     ]
-    marks += [Line(location=v.t * MS, line_dash="dashed", **line) for v in facts.run.violations]
+    marks += [Line(location=v.t * MS, line_dash="dashed", **line) for v in recording.run.violations]
     marks.append(Line(line_width=2, visible=False, name="moment", **line))
     for plot, mark in product(below, marks):
         plot.add_layout(mark)
@@ -157,7 +157,7 @@ def _plot(x: models.Range1d, title: str, height: int, options: Style) -> figure:
     return plot
 
 
-def _rows(x: models.Range1d, title: str, names: Iterable[str], row_px: int) -> figure:
+def _timeline(x: models.Range1d, title: str, names: Iterable[str], row_px: int) -> figure:
     """Return an empty timeline plot with a labelled row for each of `names`, from the top down."""
     names = list(names) or [""]
     plot = _plot(x, title, row_px * len(names) + 90, {"y_range": names[::-1]})
@@ -200,15 +200,15 @@ def _overview(x: models.Range1d, slices: models.ColumnDataSource, end: float) ->
     return plot
 
 
-def _bars(plot: figure, parts: Sequence[Interval], facts: Sequence[str], style: Style) -> None:
+def _bars(plot: figure, parts: Sequence[Interval], fields: Sequence[str], style: Style) -> None:
     """Draw a horizontal bar for each interval in `parts`.
 
-    `facts` names the attributes of an interval that its tooltip shows. The first of them also
+    `fields` names the attributes of an interval that its tooltip shows. The first of them also
     selects the bar's row. The second is also written on the bar, if it fits when the plot is fully
     zoomed out.
     """
-    columns = {fact: [getattr(part, fact) for part in parts] for fact in facts}
-    row, text, *_ = facts
+    columns = {field: [getattr(part, field) for part in parts] for field in fields}
+    row, text, *_ = fields
     whole: Any = plot.x_range
     letter_s = CHARACTER_WIDTH * whole.end / MS
     labels = [
@@ -220,7 +220,7 @@ def _bars(plot: figure, parts: Sequence[Interval], facts: Sequence[str], style: 
     white: Style = {"text_color": "white", "text_font_size": "12px", "text_baseline": "middle"}
     plot.text("start", row, text="label", source=source, x_offset=5, **white)
     span = "@start{%M:%S.%3N} to @end{%M:%S.%3N}"
-    _hover(plot, [bars], **{fact: f"@{fact}" for fact in facts}, time=span)
+    _hover(plot, [bars], **{field: f"@{field}" for field in fields}, time=span)
 
 
 def _times(parts: Sequence[Interval | Call]) -> Style:
@@ -230,23 +230,23 @@ def _times(parts: Sequence[Interval | Call]) -> Style:
     }
 
 
-def _fault_plot(x: models.Range1d, faults: Sequence[Span]) -> figure:
+def _fault_plot(x: models.Range1d, faults: Sequence[FaultInterval]) -> figure:
     """Return the timeline of faults, with one row for each kind of fault and node.
 
     A fault that the lab could not inject is drawn as a thin line.
     """
-    plot = _rows(x, "Faults", dict.fromkeys(fault.title for fault in faults), 22)
+    plot = _timeline(x, "Faults", dict.fromkeys(fault.title for fault in faults), 22)
     _bars(plot, faults, ("title", "details", "state"), {"color": FAULT, "line_width": 2})
     return plot
 
 
-def _node_plot(x: models.Range1d, names: Sequence[str], nodes: Sequence[Stretch]) -> figure:
+def _node_plot(x: models.Range1d, names: Sequence[str], nodes: Sequence[HealthInterval]) -> figure:
     """Return the timeline of the nodes' states.
 
     A bar's colour shows the node's health, and its text lists the cluster members that the node
     sees. A line along the bar marks the times at which the node is the leader.
     """
-    plot = _rows(x, "Nodes and their members", names, 34)
+    plot = _timeline(x, "Nodes and their members", names, 34)
     conditions = list(CONDITIONS)
     colours, hatches = zip(*CONDITIONS.values(), strict=True)
     _bars(
@@ -275,8 +275,8 @@ def _node_plot(x: models.Range1d, names: Sequence[str], nodes: Sequence[Stretch]
 
 def _call_source(calls: Sequence[Call]) -> models.ColumnDataSource:
     """Return the Bokeh data source for the plotted calls."""
-    facts = ("id", "client", "node", "path", "errno", "outcome")
-    columns = _times(calls) | {fact: [getattr(call, fact) for call in calls] for fact in facts}
+    fields = ("id", "client", "node", "path", "errno", "outcome")
+    columns = _times(calls) | {field: [getattr(call, field) for call in calls] for field in fields}
     columns["call"] = [call.name for call in calls]
     columns["ms"] = [max(call.took_ms, MS_MIN) for call in calls]
     return models.ColumnDataSource(columns, name="calls")
@@ -320,7 +320,7 @@ def _scatter(plot: figure, source: models.ColumnDataSource, y: str) -> None:
 def _client_plot(x: models.Range1d, source: models.ColumnDataSource) -> figure:
     """Return the plot of calls: one row per client, and a line for the duration of each call."""
     clients = sorted(set(source.data["client"]))
-    plot = _rows(x, "Calls by client", clients, max(12, min(20, 420 // max(1, len(clients)))))
+    plot = _timeline(x, "Calls by client", clients, max(12, min(20, 420 // max(1, len(clients)))))
     _scatter(plot, source, "client")
     return plot
 
@@ -344,11 +344,13 @@ def _version_plot(x: models.Range1d, nodes: Sequence[str], seen: Sequence[Observ
     plot = _plot(x, "Tree version", 190 + legend_px, {"window_axis": "x"})
     plot.yaxis.formatter = models.BasicTickFormatter(use_scientific=False)
     for place, node in enumerate(nodes):
-        looks = [look for look in seen if look.node == node]
-        versions = [math.nan if look.tree_version is None else look.tree_version for look in looks]
+        samples = [sample for sample in seen if sample.node == node]
+        versions = [
+            math.nan if sample.tree_version is None else sample.tree_version for sample in samples
+        ]
         width = 1.5 + 7.5 * (1 - (place + 1) / len(nodes))
         colour = NODES[place % len(NODES)]
         line: Style = {"color": colour, "line_width": width, "legend_label": node}
-        plot.step([look.t * MS for look in looks], versions, mode="after", **line)
+        plot.step([sample.t * MS for sample in samples], versions, mode="after", **line)
     _legend_above(plot)
     return plot

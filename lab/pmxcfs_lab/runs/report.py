@@ -13,17 +13,17 @@ from bokeh.resources import INLINE
 
 from pmxcfs_lab.runs import plots, run_format
 from pmxcfs_lab.runs.plots import THEME
-from pmxcfs_lab.runs.run_data import REFUSED, Call, Span, read_facts
+from pmxcfs_lab.runs.run_data import REFUSED, Call, FaultInterval, read_recording
 from pmxcfs_lab.runs.run_statistics import (
+    NO_ANSWER,
     SYNCED,
-    UNSEEN,
-    Stretch,
+    HealthInterval,
     call_table,
-    clock,
-    drawn,
     duration_text,
+    format_elapsed,
+    health_intervals,
     latencies,
-    stretches,
+    sample_calls,
 )
 from pmxcfs_lab.runs.validators import catalogue
 
@@ -39,15 +39,17 @@ def write_report(folder: Path) -> Path:
 
 def page(folder: Path) -> str:
     """Return the HTML report for the run in a folder."""
-    facts = read_facts(folder)
-    run, invariants = facts.run, facts.run.invariants
-    if not invariants and facts.final.nodes:  # older run.json files lack them
-        invariants, _ = catalogue.examine(facts)
-    duration_s = max(1.0, run.duration_s, facts.final.t, *(v.t for v in run.violations))
-    nodes = stretches(facts.observations, duration_s)
+    recording = read_recording(folder)
+    run, invariants = recording.run, recording.run.invariants
+    if not invariants and recording.final.nodes:  # older run.json files lack them
+        invariants, _ = catalogue.examine(recording)
+    duration_s = max(1.0, run.duration_s, recording.final.t, *(v.t for v in run.violations))
+    nodes = health_intervals(recording.observations, duration_s)
     # An unanswered call is drawn as lasting until the end of the run.
-    calls = [one if one.ended_s < inf else replace(one, ended_s=duration_s) for one in facts.calls]
-    chosen = drawn(calls, {found.op for found in run.violations if found.op is not None})
+    calls = [
+        one if one.ended_s < inf else replace(one, ended_s=duration_s) for one in recording.calls
+    ]
+    chosen = sample_calls(calls, {found.op for found in run.violations if found.op is not None})
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(PAGE), autoescape=True, undefined=jinja2.StrictUndefined
     )
@@ -55,13 +57,13 @@ def page(folder: Path) -> str:
         "run": run,
         "started": f"{datetime.fromtimestamp(run.started_unix_s, UTC):%Y-%m-%d %H:%M:%S UTC}",
         "duration_s": duration_s,
-        "clock": clock,
+        "clock": format_elapsed,
         "violations": [
             {"at": v.t, "invariant": v.validator, "node": v.node, "what": v.text, "call": v.op}
             for v in run.violations
         ],
         "invariants": [asdict(invariant) for invariant in invariants],
-        "tiles": tiles(calls, facts.faults, nodes),
+        "tiles": tiles(calls, recording.faults, nodes),
         "choices": {
             "node": sorted({call.node for call in calls}),
             "client": sorted({call.client for call in calls}),
@@ -78,7 +80,7 @@ def page(folder: Path) -> str:
                 "what": f.details,
                 "then": f.state,
             }
-            for f in facts.faults
+            for f in recording.faults
         ],
         "files": [
             str(path.relative_to(folder))
@@ -86,33 +88,33 @@ def page(folder: Path) -> str:
             if path.is_file() and path.name != run_format.REPORT
         ],
     }
-    drawing = plots.draw(facts, calls, chosen, nodes, duration_s)
+    drawing = plots.draw(recording, calls, chosen, nodes, duration_s)
     template = environment.get_template("page.html")
     return file_html(drawing, INLINE, template=template, template_variables=words, theme=THEME)
 
 
 def tiles(
-    calls: Sequence[Call], faults: Sequence[Span], nodes: Sequence[Stretch]
+    calls: Sequence[Call], faults: Sequence[FaultInterval], nodes: Sequence[HealthInterval]
 ) -> list[tuple[str, str, str]]:
     """Return the key statistics for the top of the HTML report, each as (value, label, note)."""
     total, outcomes = len(calls), Counter(call.outcome for call in calls)
     open_ = outcomes["unknown"] + outcomes["unanswered"]
     median, late, slowest = map(duration_text, latencies(calls))
     refused = sum(fault.state == REFUSED for fault in faults)
-    known = [part for part in nodes if part.condition != UNSEEN]
+    known = [part for part in nodes if part.condition != NO_ANSWER]
     synced = [part for part in known if part.condition == SYNCED]
     known_s, synced_s = (sum(p.ended_s - p.began_s for p in parts) for parts in (known, synced))
     return [
         (f"{total:,}", "calls", f"of {len({call.client for call in calls})} clients"),
-        (f"{outcomes['ok']:,}", "ok", _part(outcomes["ok"], total)),
-        (f"{outcomes['fail']:,}", "failed", _part(outcomes["fail"], total)),
+        (f"{outcomes['ok']:,}", "ok", _percentage(outcomes["ok"], total)),
+        (f"{outcomes['fail']:,}", "failed", _percentage(outcomes["fail"], total)),
         (f"{open_:,}", "without a result", f"{outcomes['unanswered']:,} never answered"),
         (median, "median", "of ok calls"),
         (late, "99th percentile", f"slowest {slowest}"),
         (f"{len(faults) - refused}", "faults", f"{refused} refused"),
-        (_part(synced_s, known_s) or "-", "in sync", "of the nodes' time"),
+        (_percentage(synced_s, known_s) or "-", "in sync", "of the nodes' time"),
     ]
 
 
-def _part(part: float, whole: float) -> str:
+def _percentage(part: float, whole: float) -> str:
     return f"{100 * part / whole:.1f} %" if whole else ""

@@ -12,7 +12,7 @@ from pmxcfs_lab.runs import run_format
 from pmxcfs_lab.runs.run_format import (
     CallEvent,
     FaultEvent,
-    Final,
+    FinalState,
     Observation,
     Run,
     Violation,
@@ -82,13 +82,13 @@ class Interval:
     began_s: float
     ended_s: float
 
-    def meets(self, began_s: float, ended_s: float) -> bool:
+    def overlaps(self, began_s: float, ended_s: float) -> bool:
         """Whether this interval overlaps the given one."""
         return self.began_s <= ended_s and began_s <= self.ended_s
 
 
 @dataclass(frozen=True, slots=True)
-class Span(Interval):
+class FaultInterval(Interval):
     """The interval in which a fault was active: from its injection until it was healed.
 
     If the fault was never healed, the interval lasts until the end of the run.
@@ -114,18 +114,18 @@ class Span(Interval):
         fields = {key.strip("_"): value for key, value in self.fault.items() if key in rest}
         return re.sub('["{}:]', "", json.dumps(fields))
 
-    def hits(self, node: str) -> bool:
+    def affects(self, node: str) -> bool:
         """Whether the fault affects this node. A fault that names no node affects all nodes."""
-        named = re.findall(r'"(node\d+)"', json.dumps(self.fault))
-        return node in named or not named
+        calls_named = re.findall(r'"(node\d+)"', json.dumps(self.fault))
+        return node in calls_named or not calls_named
 
 
-def spans_of(events: Iterable[FaultEvent], end_s: float) -> list[Span]:
+def spans_of(events: Iterable[FaultEvent], end_s: float) -> list[FaultInterval]:
     """Return the interval of each fault, in chronological order.
 
     A fault that the lab could not inject has a duration of zero.
     """
-    spans: list[Span] = []
+    spans: list[FaultInterval] = []
     for event in events:
         if event.event == "heal":
             for place, span in enumerate(spans):
@@ -133,47 +133,47 @@ def spans_of(events: Iterable[FaultEvent], end_s: float) -> list[Span]:
                     spans[place] = replace(span, ended_s=event.t, state=HEALED)
                     break
         elif event.event == "inject":
-            spans.append(Span(event.t, max(event.t, end_s), event.fault, NOT_HEALED))
+            spans.append(FaultInterval(event.t, max(event.t, end_s), event.fault, NOT_HEALED))
         else:
-            spans.append(Span(event.t, event.t, event.fault, REFUSED))
+            spans.append(FaultInterval(event.t, event.t, event.fault, REFUSED))
     return sorted(spans, key=lambda span: span.began_s)
 
 
 @dataclass(frozen=True, slots=True)
-class Facts:
+class Recording:
     """Everything that was recorded about a run: the input of the validators."""
 
     run: Run
     calls: Sequence[Call]
     observations: Sequence[Observation]
-    faults: Sequence[Span]  # also those that were refused
-    final: Final
+    faults: Sequence[FaultInterval]  # also those that were refused
+    final: FinalState
     logs: Mapping[str, Mapping[str, str]]  # texts of the nodes' log files, by node and file name
 
     @property
-    def spans(self) -> list[Span]:
+    def spans(self) -> list[FaultInterval]:
         """The intervals of the run's faults, without the faults that the lab could not inject."""
         return [span for span in self.faults if span.state != REFUSED]
 
-    def named(self, *names: str) -> list[Call]:
+    def calls_named(self, *names: str) -> list[Call]:
         """Return the clients' calls of the given operations, such as "read" or "lock"."""
         return [call for call in self.calls if call.name in names]
 
 
-def read_facts(folder: Path) -> Facts:
+def read_recording(folder: Path) -> Recording:
     """Load the recording of a run from its folder; LabError if it is missing or damaged.
 
     An aborted run may lack final.json. In that case, `final.nodes` of the result is empty.
     """
     run = run_format.read_run(folder)
     history = list(run_format.read_history(folder))
-    looks = list(run_format.read_observations(folder))
+    samples = list(run_format.read_observations(folder))
     events = list(run_format.read_faults(folder))
     if (folder / run_format.FINAL).exists():
         final = run_format.read_final(folder)
     else:
-        records: Iterable[CallEvent | Observation | FaultEvent] = (*history, *looks, *events)
-        final = Final(max((record.t for record in records), default=0.0), {})
+        records: Iterable[CallEvent | Observation | FaultEvent] = (*history, *samples, *events)
+        final = FinalState(max((record.t for record in records), default=0.0), {})
     logs = {
         node: {
             path.name: path.read_text(errors="replace")
@@ -181,7 +181,7 @@ def read_facts(folder: Path) -> Facts:
         }
         for node in run.nodes
     }
-    return Facts(run, calls_of(history), looks, spans_of(events, final.t), final, logs)
+    return Recording(run, calls_of(history), samples, spans_of(events, final.t), final, logs)
 
 
 def digests(tree: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:

@@ -22,7 +22,7 @@ RUN = "run.json"  # a `Run`
 HISTORY = "history.jsonl"  # one `CallEvent` per line
 OBSERVATIONS = "observations.jsonl"  # one `Observation` per line
 FAULTS = "faults.jsonl"  # one `FaultEvent` per line
-FINAL = "final.json"  # a `Final`
+FINAL = "final.json"  # a `FinalState`
 NODES = "nodes"
 CAPTURE = "capture.pcap"
 REPORT = "report.html"
@@ -51,7 +51,7 @@ class Violation:
 
 
 @dataclass(frozen=True, slots=True)
-class Examined:
+class InvariantResult:
     """The result for one invariant in run.json: counts of checked items and of violations.
 
     Depending on the invariant, an item is a client call, a file, a lock or a log line.
@@ -78,7 +78,7 @@ class Run:
     duration_s: Seconds = 0.0  # 0 while the run is in progress
     verdict: Verdict = "aborted"  # also while in progress, so that a killed run is recognisable
     violations: tuple[Violation, ...] = ()  # in order of time
-    invariants: tuple[Examined, ...] = ()
+    invariants: tuple[InvariantResult, ...] = ()
     format: Literal[1] = FORMAT  # of all files of the folder
 
 
@@ -123,7 +123,7 @@ class FaultEvent:
 
 
 @dataclass(frozen=True, slots=True)
-class NodeAtTheEnd:
+class FinalNodeState:
     """The state of a node after all faults have healed."""
 
     tree: dict[str, dict[str, Any]] = field(default_factory=dict)  # as `probe.tree_entries`
@@ -145,11 +145,11 @@ class Exit:
 
 
 @dataclass(frozen=True, slots=True)
-class Final:
+class FinalState:
     """The state of all nodes at the end of a run, as stored in final.json."""
 
     t: float
-    nodes: dict[str, NodeAtTheEnd]
+    nodes: dict[str, FinalNodeState]
     exits: tuple[Exit, ...] = ()  # of services, in chronological order, without clean exits
     not_settled: str | None = None  # why the nodes did not converge
 
@@ -194,7 +194,7 @@ class RunWriter(ExitStack):
         """Record that a fault was injected, was healed, or could not be injected in this lab."""
         self._append(FAULTS, event)
 
-    def final(self, final: Final) -> None:
+    def final(self, final: FinalState) -> None:
         """Record the final state of all nodes."""
         (self.folder / FINAL).write_bytes(msgspec.json.encode(final) + b"\n")
 
@@ -203,7 +203,7 @@ class RunWriter(ExitStack):
         verdict: Verdict,
         duration_s: float,
         violations: Iterable[Violation] = (),
-        invariants: tuple[Examined, ...] = (),
+        invariants: tuple[InvariantResult, ...] = (),
     ) -> Run:
         """Write the result of the run, and return it."""
         in_order = tuple(sorted(violations, key=lambda violation: violation.t))
@@ -236,9 +236,9 @@ def read_run(folder: Path) -> Run:
     return _decode(text, Run, path)
 
 
-def read_final(folder: Path) -> Final:
+def read_final(folder: Path) -> FinalState:
     """Read final.json. Raise LabError if it is missing or damaged."""
-    return _decode(_read_file(folder, FINAL), Final, str(folder / FINAL))
+    return _decode(_read_file(folder, FINAL), FinalState, str(folder / FINAL))
 
 
 def _read_file(folder: Path, name: str) -> bytes:

@@ -23,10 +23,10 @@ CALLS_PER_SLICE_MIN = 25
 SILENCE_S = 3.0
 """After a longer gap between two observations, the node is drawn as not answering."""
 
-SYNCED, UNSEEN = "in sync", "gave no answer"
+SYNCED, NO_ANSWER = "in sync", "gave no answer"
 
 
-def drawn(calls: Sequence[Call], named: Collection[int] = ()) -> list[Call]:
+def sample_calls(calls: Sequence[Call], named: Collection[int] = ()) -> list[Call]:
     """Return a sample of the clients' calls for the report's plots.
 
     A browser cannot draw a million markers. The sample keeps the calls that matter: failed calls,
@@ -98,11 +98,11 @@ def rates(calls: Sequence[Call], duration_s: float) -> dict[str, list[float]]:
 
 
 @dataclass(frozen=True, slots=True)
-class Stretch(Interval):
+class HealthInterval(Interval):
     """An interval in which a node's condition (its health label in the report) did not change."""
 
     node: str
-    condition: str = UNSEEN  # a short label, such as "no quorum"
+    condition: str = NO_ANSWER  # a short label, such as "no quorum"
     members: str = ""  # node ids, separated by spaces
     leader: str = "-"  # a node id
 
@@ -121,27 +121,31 @@ def condition(seen: Observation) -> str:
     return SYNCED if seen.sync in ("synced", None) else "synchronising"
 
 
-def stretches(observations: Iterable[Observation], until_s: float) -> list[Stretch]:
+def health_intervals(observations: Iterable[Observation], until_s: float) -> list[HealthInterval]:
     """Return the intervals in which each node's health label was constant, up to `until_s`."""
     parts = []
-    for node, looks in grouped(observations, attrgetter("node")).items():
-        moments = [replace(looks[0], t=0.0), *looks, replace(looks[-1], t=until_s)]
+    for node, samples in grouped(observations, attrgetter("node")).items():
+        moments = [replace(samples[0], t=0.0), *samples, replace(samples[-1], t=until_s)]
         shown = [
-            (look.t, after.t, _shown(look) if after.t - look.t <= SILENCE_S else (UNSEEN,))
-            for look, after in pairwise(moments)
+            (
+                sample.t,
+                after.t,
+                _labels_of(sample) if after.t - sample.t <= SILENCE_S else (NO_ANSWER,),
+            )
+            for sample, after in pairwise(moments)
         ]
         for what, group in groupby(shown, key=itemgetter(2)):
             times = list(group)
-            parts.append(Stretch(times[0][0], times[-1][1], node, *what))
+            parts.append(HealthInterval(times[0][0], times[-1][1], node, *what))
     return parts
 
 
-def _shown(look: Observation) -> tuple[str, ...]:
-    members = " ".join(str(number) for number in sorted(look.members))
-    return condition(look), members, str(look.leader or "-")
+def _labels_of(sample: Observation) -> tuple[str, ...]:
+    members = " ".join(str(number) for number in sorted(sample.members))
+    return condition(sample), members, str(sample.leader or "-")
 
 
-def clock(t: float) -> str:
+def format_elapsed(t: float) -> str:
     """Format seconds since the start of a run as minutes and seconds, such as "1:05.3"."""
     tenths = round(t * 10)
     return f"{tenths // 600}:{tenths % 600 // 10:02d}.{tenths % 10}"

@@ -223,7 +223,7 @@ class Turns(Traffic):
         found = session.call(
             "turn-look",
             folder,
-            lambda: cache_consistency.look(mount / folder, chance),
+            lambda: cache_consistency.read_folder(mount / folder, chance),
             shows=cache_consistency.digest,
         )
         if not isinstance(found, OSError):
@@ -284,8 +284,10 @@ class Guests(Traffic):
         """
         for node in session.order.nodes:
             folder = f"nodes/{node}/qemu-server"
-            look = partial(session.mount.names, folder)
-            names = session.call("list", folder, look, shows=lambda names: f"{len(names)} names")
+            list_names = partial(session.mount.names, folder)
+            names = session.call(
+                "list", folder, list_names, shows=lambda names: f"{len(names)} names"
+            )
             if not isinstance(names, OSError) and name in names:
                 return f"{folder}/{name}"
         return None

@@ -186,7 +186,7 @@ def startup_problems(options: Options) -> Iterator[Advice]:
     The problems come in the order in which the daemon checks for them.
     """
     # Imported late, because they load SQLite and the event loop.
-    from pmxcfs.cli.db.check import damage_of
+    from pmxcfs.cli.db.check import damage_advice
     from pmxcfs.process import start_checks
 
     if os.geteuid() != 0:
@@ -196,7 +196,7 @@ def startup_problems(options: Options) -> Iterator[Advice]:
     yield from start_checks.check_host(options)
     others = list(start_checks.check_other_daemon(options))
     yield from others
-    yield from damage_of(options.database, other=another_node(options.corosync_conf))
+    yield from damage_advice(options.database, other=another_node(options.corosync_conf))
     hosts = settings_of(text_in_use(options.corosync_conf)).hosts
     own = next((host for host in hosts if host.name == options.node_name), None)
     if own is not None and (own.is_loopback or ip_of(own.address) is None):

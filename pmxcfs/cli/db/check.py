@@ -11,8 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from pmxcfs.advice import Advice
-from pmxcfs.cli.db.findings import Examination, Kind, Row, Severity
-from pmxcfs.cli.db.page_recovery import AT_ENCODING, MAGIC, UTF8, Image, Value, carve
+from pmxcfs.cli.db.findings import Examination, ProblemKind, Row, Severity
+from pmxcfs.cli.db.page_recovery import AT_ENCODING, MAGIC, UTF8, DatabaseImage, Value, carve
 from pmxcfs.cli.db.row_checks import check_rows
 from pmxcfs.cli.db.snapshots import private_connection, private_copy
 from pmxcfs.cli.output import format_time, plural
@@ -57,12 +57,12 @@ def examine(database: Path, *, is_complete: bool = False) -> Examination:
             "those confirmed by fsync. Its last change is from "
             f"{format_time(found.tree.root.mtime)}. pmxcfs-db snapshot makes complete copies"
         )
-        found.note(Kind.NO_JOURNAL, sentence, Severity.WARNING)
+        found.add_problem(ProblemKind.NO_JOURNAL, sentence, Severity.WARNING)
     _check_log(found, database, is_complete=is_complete)
     return found
 
 
-def sound_tree_of(database: Path) -> Tree:
+def load_undamaged_tree(database: Path) -> Tree:
     """Return the tree of a database that a daemon has written; raise StorageError if damaged."""
     examination = examine(database, is_complete=True)
     if not examination.is_sound:
@@ -70,7 +70,7 @@ def sound_tree_of(database: Path) -> Tree:
     return examination.tree
 
 
-def damage_of(database: Path, *, other: str | None) -> Iterator[Advice]:
+def damage_advice(database: Path, *, other: str | None) -> Iterator[Advice]:
     """Yield advice if the daemon would refuse to start with this database.
 
     ``other`` names another node of the cluster, if any, from which the files could be copied.
@@ -107,57 +107,57 @@ def _read_rows(found: Examination, copy: Path) -> None:
 
     This may modify the copy, by checkpointing its write-ahead log.
     """
-    image = Image.of(copy)
+    image = DatabaseImage.of(copy)
     _check_header(found, image, copy.stat().st_size)
     try:
         with private_connection(copy) as connection:
-            kind, faults = Kind.SCHEMA, schema.schema_faults(connection)
+            kind, faults = ProblemKind.SCHEMA, schema.schema_faults(connection)
             if not faults:
-                kind, faults = Kind.CORRUPT, schema.page_faults(connection, PAGE_FAULTS_MAX)
+                kind, faults = ProblemKind.CORRUPT, schema.page_faults(connection, PAGE_FAULTS_MAX)
             for fault in faults:
-                found.note(kind, fault)
+                found.add_problem(kind, fault)
             if not found.is_refused and (page_count := connection.pragma("page_count")):
                 found.rows = [Row(*values) for values in connection.execute(schema.SELECT)]
                 if not found.rows and page_count > schema.pages_without_rows(image.page_size):
-                    found.note(
-                        Kind.NO_ROWS,
+                    found.add_problem(
+                        ProblemKind.NO_ROWS,
                         "its table is empty, although the file's size shows that it had rows",
                     )
                 elif not found.rows:
                     sentence = "its table is empty; the daemon treats it as a new database"
-                    found.note(Kind.NO_ROWS, sentence, Severity.WRONG)
+                    found.add_problem(ProblemKind.NO_ROWS, sentence, Severity.WRONG)
     except StorageError as error:
         if not found.is_refused:
-            found.note(Kind.CORRUPT, f"SQLite cannot read it: {error}")
+            found.add_problem(ProblemKind.CORRUPT, f"SQLite cannot read it: {error}")
     if found.is_refused:
         _carve_rows(found, image)
 
 
-def _check_header(found: Examination, image: Image, size: int) -> None:
+def _check_header(found: Examination, image: DatabaseImage, size: int) -> None:
     first = image.page(1)
     if size == 0:
         sentence = "it is empty; the daemon would initialise it as a new database"
-        found.note(Kind.NO_ROWS, sentence, Severity.WRONG)
+        found.add_problem(ProblemKind.NO_ROWS, sentence, Severity.WRONG)
     elif not first.startswith(MAGIC):
-        found.note(Kind.NOT_A_DATABASE, "it does not begin like an SQLite database")
+        found.add_problem(ProblemKind.NOT_A_DATABASE, "it does not begin like an SQLite database")
     elif len(first) < image.page_size:
-        found.note(Kind.TRUNCATED, f"it is truncated: it has only {size} bytes")
+        found.add_problem(ProblemKind.TRUNCATED, f"it is truncated: it has only {size} bytes")
     elif image.number(first, AT_ENCODING) & 3 not in UTF8:
-        found.note(Kind.SCHEMA, "it stores text in another encoding than UTF-8")
+        found.add_problem(ProblemKind.SCHEMA, "it stores text in another encoding than UTF-8")
     if first.startswith(MAGIC) and (missing := image.missing_pages):
         sentence = f"it is truncated: {missing} pages of {image.page_count + missing} are missing"
-        found.note(Kind.TRUNCATED, sentence)
+        found.add_problem(ProblemKind.TRUNCATED, sentence)
     if image.log.fault:
-        found.note(Kind.LOG, image.log.fault, Severity.WARNING)
+        found.add_problem(ProblemKind.LOG, image.log.fault, Severity.WARNING)
     if image.log.ignored_frames:
         sentence = (
             f"{image.log.ignored_frames} pages at the end of the write-ahead log are not used: "
             "they belong to a change that was interrupted, or the log is damaged"
         )
-        found.note(Kind.LOG, sentence, Severity.WARNING)
+        found.add_problem(ProblemKind.LOG, sentence, Severity.WARNING)
 
 
-def _carve_rows(found: Examination, image: Image) -> None:
+def _carve_rows(found: Examination, image: DatabaseImage) -> None:
     """Recover the rows of a damaged database by parsing its pages, and store them in ``found``."""
     carved = carve(image)
     found.lost_pages = [(number, image.page(number)) for number in carved.damaged_pages]
@@ -185,10 +185,10 @@ def _check_limits(found: Examination) -> None:
             f"the files total {tree.content_size_bytes} bytes, more than the limit of "
             f"{CONTENT_BYTES_MAX}"
         )
-        found.note(Kind.TOO_MUCH, sentence, Severity.WARNING)
+        found.add_problem(ProblemKind.TOO_MUCH, sentence, Severity.WARNING)
     if len(tree) > ENTRIES_MAX:
         sentence = f"there are {len(tree)} entries, more than the limit of {ENTRIES_MAX}"
-        found.note(Kind.TOO_MUCH, sentence, Severity.WARNING)
+        found.add_problem(ProblemKind.TOO_MUCH, sentence, Severity.WARNING)
 
 
 def _incomplete_copy_warning(copy: Path) -> str | None:
@@ -219,7 +219,9 @@ def _load_like_the_daemon(found: Examination, copy: Path) -> None:
         with closing(Database.open(copy, now_s=0)) as database:
             database.load_memdb(now_s=0)
     except StorageError as error:
-        found.note(Kind.DAEMON, str(error).replace(str(copy), "it").partition(". List all")[0])
+        found.add_problem(
+            ProblemKind.DAEMON, str(error).replace(str(copy), "it").partition(". List all")[0]
+        )
 
 
 def _check_log(found: Examination, database: Path, *, is_complete: bool) -> None:
@@ -234,10 +236,10 @@ def _check_log(found: Examination, database: Path, *, is_complete: bool) -> None
                 f"{log.name} belongs to an earlier database that was replaced: pmxcfs renames the "
                 "log at its next start"
             )
-            found.note(Kind.FOREIGN_LOG, sentence, Severity.WARNING)
+            found.add_problem(ProblemKind.FOREIGN_LOG, sentence, Severity.WARNING)
     if len(found.tree) <= 1 and not (is_complete or found.problems or log.exists()):
         sentence = (
             "the tree is empty: was config.db copied without its config.db-wal? "
             "Copy both, or use pmxcfs-db snapshot"
         )
-        found.note(Kind.NO_LOG, sentence, Severity.WRONG)
+        found.add_problem(ProblemKind.NO_LOG, sentence, Severity.WRONG)

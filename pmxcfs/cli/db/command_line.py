@@ -128,7 +128,7 @@ def dump(
     """
     from pmxcfs.cli.db import report
 
-    tree = _tree_of(database)
+    tree = _load_tree(database)
     if as_json:
         out.print(report.entries_json(tree, with_content=content))
     else:
@@ -161,7 +161,7 @@ def extract(
     from pmxcfs.cli.db.import_extract import extract as extract_entries
 
     inner = os.fsencode(path).removeprefix(b"/etc/pve/").strip(b"/")
-    count = sum(1 for _ in extract_entries(_tree_of(database), inner, directory))
+    count = sum(1 for _ in extract_entries(_load_tree(database), inner, directory))
     out.print(f"{plural(count, 'file')} in {directory}")
 
 
@@ -198,8 +198,8 @@ def diff(
 
     differences = [
         difference
-        for difference in report.compare(_tree_of(first), _tree_of(second))
-        if not (only_content and difference.manner is report.DifferenceKind.METADATA)
+        for difference in report.compare(_load_tree(first), _load_tree(second))
+        if not (only_content and difference.kind is report.DifferenceKind.METADATA)
     ]
     if as_json:
         out.print(report.differences_json(differences))
@@ -347,10 +347,14 @@ def repair(
     if not is_confirmed and not (sys.stdin.isatty() and typer.confirm(f"Write {target}?")):
         notes.print(f"Nothing was written. To confirm: {command_with('--yes')}")
         raise typer.Exit(EXIT_DIFFERENT)
-    side = perform_repair(examination, target)
+    lost_and_found = perform_repair(examination, target)
     out.print(
         f"{target} is written"
-        + (f"; entries that could not be repaired are in {side}" if side else "")
+        + (
+            f"; entries that could not be repaired are in {lost_and_found}"
+            if lost_and_found
+            else ""
+        )
     )
     _check_written(target)
 
@@ -423,13 +427,15 @@ def files(
       pmxcfs-db files --clean
       pmxcfs-db files --remove config.db.merge-20260105T020000
     """
-    from pmxcfs.cli.db.files import Need, items_beside, removable_item, remove
+    from pmxcfs.cli.db.files import Retention, list_state_files, removable_item, remove
 
-    items = items_beside(database) if database.parent.is_dir() else []
+    items = list_state_files(database) if database.parent.is_dir() else []
     if not any(item.kind in ("database", "lock") for item in items):
         raise StorageError(f"there is no database {database}; name a config.db")
     chosen = [removable_item(name, items) for name in names or ()]
-    gone = [item for item in items if item in chosen or (is_cleaning and item.need is Need.SPARE)]
+    gone = [
+        item for item in items if item in chosen or (is_cleaning and item.need is Retention.SPARE)
+    ]
     for item in gone:
         remove(item)
     if as_json:
@@ -455,7 +461,7 @@ def files(
         notes.print(
             "There are no spare files (files that are no longer needed), so nothing was removed."
         )
-    elif any(item.need is Need.SPARE and item not in gone for item in items):
+    elif any(item.need is Retention.SPARE and item not in gone for item in items):
         notes.print("To remove the files listed as spare, which are no longer needed, add --clean.")
 
 
@@ -470,7 +476,7 @@ def _examine_readable(database: Path) -> "Examination":
     return examination
 
 
-def _tree_of(database: Path) -> "Tree":
+def _load_tree(database: Path) -> "Tree":
     """Return the tree of a database; if it is damaged, warn and return the repaired tree."""
     from pmxcfs.cli.db.repair import repaired_tree
 

@@ -13,7 +13,7 @@ from enum import StrEnum
 from functools import cached_property
 from pathlib import Path
 
-from pmxcfs.cli.db.check import sound_tree_of
+from pmxcfs.cli.db.check import load_undamaged_tree
 from pmxcfs.cli.db.repair import LOST_AND_FOUND_SUFFIX
 from pmxcfs.cli.db.report import DifferenceKind, compare
 from pmxcfs.cli.join_files import BEFORE_JOIN_PREFIX, GUESTS_TO_JOIN
@@ -26,13 +26,13 @@ from pmxcfs.storage.crash_recovery import PATHS_LOGGED_MAX, messages_of, paths_o
 from pmxcfs.storage.kept.merge_bases import read_metadata
 from pmxcfs.tree.tree import Tree
 
-_COMPANION = re.compile(
+_SIDECAR = re.compile(
     r"(.+)(-wal|-shm|-journal|-redo|-base|-certain|-fork|-note|(?<=Z)\.(?:unshared|past))"
 )
 """Matches a sidecar file, such as a write-ahead log. Group 1 is the name of its main file."""
 
 
-class Need(StrEnum):
+class Retention(StrEnum):
     """Whether a file in the database's directory is still needed, and so may not be removed.
 
     ``NEEDED`` files are in use, and ``FOREIGN`` files belong to another program; neither is ever
@@ -47,7 +47,7 @@ class Need(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Item:
+class StateFile:
     """A file or directory in the database's directory, as listed by ``pmxcfs-db files``.
 
     ``paths`` holds the main path, followed by its sidecar files such as a write-ahead log. ``kind``
@@ -57,14 +57,14 @@ class Item:
     paths: tuple[Path, ...]
     size_bytes: int
     kind: str
-    need: Need
+    need: Retention
     purpose: str
 
 
-_Verdict = tuple[Need, str]
+_Classification = tuple[Retention, str]
 
 
-def items_beside(database: Path) -> list[Item]:
+def list_state_files(database: Path) -> list[StateFile]:
     """List and classify all files in the directory of a database.
 
     If the database is a symbolic link, the directory of the link's target is included.
@@ -74,19 +74,19 @@ def items_beside(database: Path) -> list[Item]:
     directories = {directory.resolve(): directory for directory in (target.parent, database.parent)}
     groups: dict[Path, list[Path]] = {}
     for path in sorted(path for each in directories.values() for path in each.iterdir()):
-        companion = _COMPANION.fullmatch(path.name)
-        owner = path.with_name(companion[1]) if companion else path
+        sidecar = _SIDECAR.fullmatch(path.name)
+        owner = path.with_name(sidecar[1]) if sidecar else path
         groups.setdefault(owner if owner in groups else path, []).append(path)
     return [classifier.item_of(tuple(paths)) for paths in groups.values()]
 
 
-def removable_item(name: str, items: list[Item]) -> Item:
+def removable_item(name: str, items: list[StateFile]) -> StateFile:
     """Return the item that ``--remove`` names; raise StorageError if it may not be removed."""
     for item in items:
         if Path(name) in (item.paths[0], Path(item.paths[0].name)):
-            if item.need in (Need.NEEDED, Need.FOREIGN):
+            if item.need in (Retention.NEEDED, Retention.FOREIGN):
                 way = f"If you are sure: rm -r {shlex.quote(str(item.paths[0]))}"
-                if item.need is Need.NEEDED:
+                if item.need is Retention.NEEDED:
                     way = (
                         "pmxcfs-db files --clean removes only the files that are no longer needed."
                     )
@@ -103,7 +103,7 @@ def removable_item(name: str, items: list[Item]) -> Item:
     raise StorageError(f"pmxcfs-db files does not list {name}, so nothing was removed")
 
 
-def remove(item: Item) -> None:
+def remove(item: StateFile) -> None:
     """Delete a file or directory that ``pmxcfs-db files`` lists, with its sidecar files.
 
     The main file is deleted first, so that an interruption cannot leave a database without its
@@ -123,20 +123,22 @@ class _Classifier:
         self._link = link
         self._database = database
 
-    def item_of(self, paths: tuple[Path, ...]) -> Item:
+    def item_of(self, paths: tuple[Path, ...]) -> StateFile:
         path, size_bytes = paths[0], sum(map(_size_bytes, paths))
         for kind, pattern, verdict in self._kinds():
             if re.fullmatch(pattern, path.name):
                 need, purpose = verdict if isinstance(verdict, tuple) else verdict(path)
-                return Item(paths, size_bytes, kind, need, purpose)
-        return Item(
-            paths, size_bytes, "unknown", Need.FOREIGN, "This file does not belong to pmxcfs."
+                return StateFile(paths, size_bytes, kind, need, purpose)
+        return StateFile(
+            paths, size_bytes, "unknown", Retention.FOREIGN, "This file does not belong to pmxcfs."
         )
 
-    def _kinds(self) -> Iterator[tuple[str, str, _Verdict | Callable[[Path], _Verdict]]]:
+    def _kinds(
+        self,
+    ) -> Iterator[tuple[str, str, _Classification | Callable[[Path], _Classification]]]:
         """Yield (kind, regex for the file name, classification) for each known kind of file.
 
-        A classification is a pair of a ``Need`` and a description of the file's purpose, or a
+        A classification is a pair of a ``Retention`` and a description of the file's purpose, or a
         function that computes this pair from the file's path.
         """
         name, history = re.escape(self._database.name), re.escape(HISTORY_NAME)
@@ -163,12 +165,12 @@ class _Classifier:
             ),
         }
         for kind, (pattern, purpose) in needed.items():
-            yield kind, pattern, (Need.NEEDED, purpose)
+            yield kind, pattern, (Retention.NEEDED, purpose)
         temporary_files = rf"{name}\.(lost|common)-new.*|({name}|{re.escape(LOCK_NAME)}).*\.new"
         yield "draft", temporary_files, self._classify_temporary_file
         yield "kept-tree", rf"{name}\.lost-\d+T\d+", self._classify_kept_tree
         yield "left-out-journal", rf"{name}-redo\.\d+", _classify_journal
-        yield "found-below-mount", f"{FOUND_PREFIX}.+", self._classify_found
+        yield "found-below-mount", f"{FOUND_PREFIX}.+", self._classify_found_below_mount
         yield "before-join", f"{BEFORE_JOIN_PREFIX}.+", _classify_before_join
         to_review = {
             "guests-to-join": (
@@ -201,52 +203,61 @@ class _Classifier:
             "workshop": (r"\.pmxcfs-db-.+", "Temporary files of a running or killed pmxcfs-db."),
         }
         for kind, (pattern, purpose) in to_review.items():
-            yield kind, pattern, (Need.REVIEW, purpose)
-        yield "backup", "backup", (Need.FOREIGN, "Dumps that pvecm makes before a host joins.")
+            yield kind, pattern, (Retention.REVIEW, purpose)
+        yield "backup", "backup", (Retention.FOREIGN, "Dumps that pvecm makes before a host joins.")
 
-    def _classify_temporary_file(self, path: Path) -> _Verdict:
+    def _classify_temporary_file(self, path: Path) -> _Classification:
         if daemon_of(self._database) is not None:
-            return Need.NEEDED, "A temporary file that the daemon may be writing."
-        return Need.SPARE, "A temporary file that an earlier daemon did not finish."
+            return Retention.NEEDED, "A temporary file that the daemon may be writing."
+        return Retention.SPARE, "A temporary file that an earlier daemon did not finish."
 
-    def _classify_kept_tree(self, path: Path) -> _Verdict:
+    def _classify_kept_tree(self, path: Path) -> _Classification:
         what, note, kept = (
             "A kept tree: a copy of this node's tree before it was replaced or lost.",
             read_metadata(path),
-            _tree_in(path),
+            _load_tree_or_none(path),
         )
         if self._tree is None or kept is None:
             return (
-                Need.REVIEW,
+                Retention.REVIEW,
                 f"{what} It cannot be compared with the current database, because one of the two "
                 "is damaged or unreadable; see pmxcfs-db check.",
             )
         if note is not None and note.is_merged:
-            return Need.SPARE, f"{what} It was merged."
+            return Retention.SPARE, f"{what} It was merged."
         lacking = [
             difference.path
             for difference in compare(kept, self._tree)
-            if difference.manner in (DifferenceKind.REMOVED, DifferenceKind.CHANGED)
+            if difference.kind in (DifferenceKind.REMOVED, DifferenceKind.CHANGED)
         ]
         if not lacking:
-            return Need.SPARE, f"{what} The current tree has everything that is in it."
+            return Retention.SPARE, f"{what} The current tree has everything that is in it."
         command = shlex.join(["pmxcfs-db", "diff", str(path), str(self._database)])
         if note is not None and not note.is_rescued:
             command = "pmxcfs-ctl merge"
-        return Need.REVIEW, f"{what} It differs in {_named(lacking)}. See: {command}"
+        return (
+            Retention.REVIEW,
+            f"{what} It differs in {_abbreviate_paths(lacking)}. See: {command}",
+        )
 
-    def _classify_found(self, directory: Path) -> _Verdict:
+    def _classify_found_below_mount(self, directory: Path) -> _Classification:
         what = "Files that were written to /etc/pve while nothing was mounted."
         files = [
             path for path in sorted(directory.rglob("*")) if path.is_symlink() or not path.is_dir()
         ]
         names = {bytes(path.relative_to(directory)): path for path in files}
-        lacking = [name for name, path in names.items() if not self._has(name, path)]
+        lacking = [name for name, path in names.items() if not self._tree_has_copy(name, path)]
         if not lacking:
-            return Need.SPARE, f"{what} The current /etc/pve has identical copies of all of them."
-        return Need.REVIEW, f"{what} The current /etc/pve lacks this version of {_named(lacking)}."
+            return (
+                Retention.SPARE,
+                f"{what} The current /etc/pve has identical copies of all of them.",
+            )
+        return (
+            Retention.REVIEW,
+            f"{what} The current /etc/pve lacks this version of {_abbreviate_paths(lacking)}.",
+        )
 
-    def _has(self, name: bytes, file: Path) -> bool:
+    def _tree_has_copy(self, name: bytes, file: Path) -> bool:
         entry = None if self._tree is None else self._tree.find(name)
         if entry is None or entry.is_directory or file.is_symlink() or not file.is_file():
             return False
@@ -254,35 +265,38 @@ class _Classifier:
 
     @cached_property
     def _tree(self) -> Tree | None:
-        return _tree_in(self._database)
+        return _load_tree_or_none(self._database)
 
 
-def _classify_before_join(directory: Path) -> _Verdict:
+def _classify_before_join(directory: Path) -> _Classification:
     command = shlex.join(
         ["pmxcfs-db", "extract", str(directory / DATABASE_NAME), "/root/before-join"]
     )
     what = "The files that this host had before pmxcfs-ctl cluster join. It may be their only copy."
-    return Need.REVIEW, f"{what} See: {command}"
+    return Retention.REVIEW, f"{what} See: {command}"
 
 
-def _classify_journal(path: Path) -> _Verdict:
+def _classify_journal(path: Path) -> _Classification:
     what = "The journal of a crashed daemon, whose database was then changed or replaced."
     messages = messages_of(path.read_bytes())
     if not messages:
-        return Need.REVIEW, f"{what} No change can be read from it."
+        return Retention.REVIEW, f"{what} No change can be read from it."
     changes = plural(len(messages), "change")
-    return Need.REVIEW, f"{what} The tree may lack its {changes} of {_named(paths_of(messages))}."
+    return (
+        Retention.REVIEW,
+        f"{what} The tree may lack its {changes} of {_abbreviate_paths(paths_of(messages))}.",
+    )
 
 
-def _tree_in(database: Path) -> Tree | None:
+def _load_tree_or_none(database: Path) -> Tree | None:
     """Load the file tree from a database; return None if the database is damaged or unreadable."""
     try:
-        return sound_tree_of(database)
+        return load_undamaged_tree(database)
     except StorageError:
         return None
 
 
-def _named(paths: list[bytes]) -> str:
+def _abbreviate_paths(paths: list[bytes]) -> str:
     return abbreviate_names([printable(path) for path in paths], PATHS_LOGGED_MAX)
 
 

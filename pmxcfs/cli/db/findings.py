@@ -8,7 +8,7 @@ from pmxcfs.cli.output import printable
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.tree import Tree
 
-Stored: TypeAlias = int | float | str | bytes | None
+ColumnValue: TypeAlias = int | float | str | bytes | None
 
 
 class Severity(StrEnum):
@@ -22,7 +22,7 @@ class Severity(StrEnum):
     """The database is valid, but an operator should review this."""
 
 
-class Kind(StrEnum):
+class ProblemKind(StrEnum):
     """The categories of database problems. The values appear in the output of ``check --json``."""
 
     NOT_A_DATABASE = "not-a-database"
@@ -60,7 +60,7 @@ class Kind(StrEnum):
 class DatabaseProblem:
     """A problem in a database; ``inode`` is the affected row, or None for the whole file."""
 
-    kind: Kind
+    kind: ProblemKind
     severity: Severity
     sentence: str
     inode: int | None = None
@@ -74,12 +74,12 @@ class Row:
     ``missing_bytes`` is the length of the content that could not be read.
     """
 
-    inode: Stored
-    parent: Stored
-    version: Stored
-    writer: Stored
-    mtime: Stored
-    type: Stored
+    inode: ColumnValue
+    parent: ColumnValue
+    version: ColumnValue
+    writer: ColumnValue
+    mtime: ColumnValue
+    type: ColumnValue
     name: bytes | None
     data: bytes | None
     is_unreferenced: bool = False
@@ -124,9 +124,9 @@ class Examination:
     rejected_entries: list[RejectedEntry] = field(default_factory=list)
     corrections: list[str] = field(default_factory=list)
 
-    def note(
+    def add_problem(
         self,
-        kind: Kind,
+        kind: ProblemKind,
         sentence: str,
         severity: Severity = Severity.REFUSED,
         inode: int | None = None,

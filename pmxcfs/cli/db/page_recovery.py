@@ -24,7 +24,7 @@ _U32 = 0xFFFFFFFF
 
 
 @dataclass(frozen=True, slots=True)
-class Log:
+class WriteAheadLog:
     """A parsed SQLite write-ahead log.
 
     Attributes:
@@ -40,19 +40,19 @@ class Log:
     fault: str | None = None
 
 
-def read_log(content: bytes) -> Log:
+def read_log(content: bytes) -> WriteAheadLog:
     """Parse a write-ahead log up to its last valid commit, as SQLite does."""
     if not content:
-        return Log()
+        return WriteAheadLog()
     if len(content) < _HEADER.size:
-        return Log(fault=f"the write-ahead log has only {len(content)} bytes")
+        return WriteAheadLog(fault=f"the write-ahead log has only {len(content)} bytes")
     magic, _, page_size, _, salt1, salt2, *expected = _HEADER.unpack_from(content)
     if magic not in _MAGIC or not is_page_size(page_size):
-        return Log(fault="the write-ahead log has no header, so the whole log is ignored")
+        return WriteAheadLog(fault="the write-ahead log has no header, so the whole log is ignored")
     order = _MAGIC[magic]
     running = _checksum(order, (0, 0), content[: _HEADER.size - 8])
     if running != tuple(expected):
-        return Log(
+        return WriteAheadLog(
             fault="the header of the write-ahead log is damaged, so the whole log is ignored"
         )
     return _read_frames(content, page_size, order, (salt1, salt2), running)
@@ -65,7 +65,7 @@ def is_page_size(number: int) -> bool:
 
 def _read_frames(
     content: bytes, page_size: int, order: str, salts: tuple[int, int], running: Checksum
-) -> Log:
+) -> WriteAheadLog:
     committed: dict[int, bytes] = {}
     waiting: dict[int, bytes] = {}
     page_count = ignored = 0
@@ -86,7 +86,7 @@ def _read_frames(
         if is_sound and size_after:
             committed |= waiting
             waiting, page_count, ignored = {}, size_after, 0
-    return Log(committed, page_count, ignored)
+    return WriteAheadLog(committed, page_count, ignored)
 
 
 def _checksum(order: str, start: Checksum, content: bytes) -> Checksum:
@@ -114,8 +114,8 @@ _AT_PAGE_SIZE, _AT_RESERVED, _AT_PAGE_COUNT, _AT_FREE = 16, 20, 28, 32
 _AT_CHANGES, _AT_VALID_FOR = 24, 92
 
 
-class Image:
-    """The pages of an SQLite database file, content_after_write with those of its write-ahead log.
+class DatabaseImage:
+    """The pages of an SQLite database file, overlaid with those of its write-ahead log.
 
     Attributes:
         page_size: the page size in bytes. It is guessed from the content if the file's header
@@ -125,14 +125,14 @@ class Image:
     """
 
     def __init__(self, content: bytes, log: bytes = b"", page_size: int | None = None) -> None:
-        self.log: Log = read_log(log)
+        self.log: WriteAheadLog = read_log(log)
         declared = int.from_bytes(content[_AT_PAGE_SIZE : _AT_PAGE_SIZE + 2], "big")
         declared = 65536 if declared == 1 else declared
         is_whole = len(content) >= _FILE_HEADER_BYTES
         is_sound = is_whole and content.startswith(MAGIC) and is_page_size(declared)
         if page_size is None and self.log.pages:
             page_size = len(next(iter(self.log.pages.values())))
-        if page_size is None and is_sound and self._is_counted(content, declared):
+        if page_size is None and is_sound and self._matches_page_count(content, declared):
             page_size = declared
         self.page_size = page_size or _likely_page_size(content, declared)
         reserved = content[_AT_RESERVED] if is_sound else 0
@@ -140,14 +140,14 @@ class Image:
         self._content = content
         self.page_count = self.log.page_count or -(-len(content) // self.page_size)
 
-    def _is_counted(self, content: bytes, page_size: int) -> bool:
+    def _matches_page_count(self, content: bytes, page_size: int) -> bool:
         """Whether the number of pages in the header matches the length of the file."""
         count = self.number(content, _AT_PAGE_COUNT)
         is_valid = self.number(content, _AT_CHANGES) == self.number(content, _AT_VALID_FOR)
         return len(content) == count * page_size or not (is_valid or len(content) % page_size)
 
     @classmethod
-    def of(cls, database: Path) -> "Image":
+    def of(cls, database: Path) -> "DatabaseImage":
         """Read a database file and its write-ahead log."""
         log = database.with_name(database.name + "-wal")
         return cls(database.read_bytes(), log.read_bytes() if log.exists() else b"")
@@ -193,7 +193,7 @@ def _likely_page_size(content: bytes, declared: int) -> int:
     sample = content[:_SAMPLE_BYTES]
 
     def rows(page_size: int) -> int:
-        carved = carve(Image(sample, page_size=page_size))
+        carved = carve(DatabaseImage(sample, page_size=page_size))
         return len(carved.rows) + len(carved.unreferenced)
 
     return max(sorted(PAGE_SIZES, key=lambda size: size != declared), key=rows)
@@ -208,7 +208,7 @@ _COLUMNS_MAX = 100
 _CELL_BYTES_MIN = 4
 
 
-class DamagedError(Exception):
+class InvalidCellError(Exception):
     """The bytes at an offset of a page are not a valid cell."""
 
 
@@ -233,8 +233,8 @@ class Cell:
     missing_bytes: int = 0
 
 
-def read_cell(image: Image, page: bytes, start: int, used: set[int]) -> Cell:
-    """Parse the cell at offset ``start`` of a leaf page; raise DamagedError if it is invalid.
+def read_cell(image: DatabaseImage, page: bytes, start: int, used: set[int]) -> Cell:
+    """Parse the cell at offset ``start`` of a leaf page; raise InvalidCellError if invalid.
 
     ``used`` holds the numbers of the pages that are known to belong to something else, and so are
     not accepted as this cell's overflow pages.
@@ -242,7 +242,7 @@ def read_cell(image: Image, page: bytes, start: int, used: set[int]) -> Cell:
     size, at = _varint(page, start)
     rowid, at = _varint(page, at)
     if size > _PAYLOAD_BYTES_MAX:
-        raise DamagedError
+        raise InvalidCellError
     local = _local_bytes(size, image.usable)
     payload, end, pages = page[at : at + local], at + local, []
     if size > local:
@@ -264,7 +264,9 @@ def _local_bytes(size: int, usable: int) -> int:
     return local if local <= usable - 35 else least
 
 
-def _overflow(image: Image, number: int, size: int, used: set[int]) -> Iterator[tuple[int, bytes]]:
+def _overflow(
+    image: DatabaseImage, number: int, size: int, used: set[int]
+) -> Iterator[tuple[int, bytes]]:
     """Yield the number and content of each overflow page of a payload, while they are readable."""
     chain: set[int] = set()
     while size > 0 and number > 1 and number not in chain | used:
@@ -278,23 +280,23 @@ def _overflow(image: Image, number: int, size: int, used: set[int]) -> Iterator[
 
 
 def _record(payload: bytes, missing: int) -> Record:
-    """Decode the column values of a row in SQLite's record format; raise DamagedError if invalid.
+    """Decode a row in SQLite's record format; raise InvalidCellError if it is invalid.
 
     ``missing`` is the number of bytes lost at the end of ``payload``. Only the last column may be
     affected, and its value is then truncated.
     """
     header_size, at = _varint(payload, 0)
     if header_size > len(payload):
-        raise DamagedError
+        raise InvalidCellError
     kinds = []
     while at < header_size:
         kind, at = _varint(payload, at)
         kinds.append(kind)
     sizes = [_size_of(kind) for kind in kinds]
     if not kinds or len(kinds) > _COLUMNS_MAX or header_size + sum(sizes) > len(payload) + missing:
-        raise DamagedError
+        raise InvalidCellError
     if missing >= sizes[-1] > 0 or (missing and not sizes[-1]):
-        raise DamagedError
+        raise InvalidCellError
     values, at = [], header_size
     for kind, size in zip(kinds, sizes, strict=True):
         values.append(_value(kind, payload[at : at + size]))
@@ -319,7 +321,7 @@ def _value(kind: int, stored: bytes) -> Value:
         case 8 | 9:
             return kind - 8
         case 7 | 10 | 11:
-            raise DamagedError
+            raise InvalidCellError
     return stored
 
 
@@ -328,7 +330,7 @@ def _varint(content: bytes, at: int) -> tuple[int, int]:
     number = 0
     for index in range(9):
         if at >= len(content):
-            raise DamagedError
+            raise InvalidCellError
         byte = content[at]
         at += 1
         if index == 8:
@@ -362,22 +364,22 @@ class CarvedTable:
     damaged_pages: tuple[int, ...]
 
 
-def carve(image: Image) -> CarvedTable:
+def carve(image: DatabaseImage) -> CarvedTable:
     """Recover as many rows of the SQL table ``tree`` as possible by parsing the raw pages."""
     schema = _Carver(image, seen=set())
-    schema.follow(SCHEMA_ROOT)
+    schema.read_btree(SCHEMA_ROOT)
     root, others = _roots(image, [cell.record for cell in schema.rows])
     for other in others:
-        schema.follow(other)
+        schema.read_btree(other)
     carver = _Carver(image, schema.seen)
-    carver.follow(root)
-    carver.search()
+    carver.read_btree(root)
+    carver.scan_unreferenced_leaves()
     connected = {cell.rowid for cell in carver.rows}
     unreferenced = tuple(cell for cell in carver.unreferenced if cell.rowid not in connected)
     return CarvedTable(tuple(carver.rows), unreferenced, tuple(sorted(carver.damaged)))
 
 
-def _roots(image: Image, schema: Sequence[Record]) -> tuple[int, list[int]]:
+def _roots(image: DatabaseImage, schema: Sequence[Record]) -> tuple[int, list[int]]:
     """Return the root page of the table ``tree``, and those of other tables."""
     root, others = TREE_ROOT, []
     for record in schema:
@@ -392,14 +394,14 @@ def _roots(image: Image, schema: Sequence[Record]) -> tuple[int, list[int]]:
 class _Carver:
     """Recovers rows from the raw pages of a database. ``seen`` holds the pages visited so far."""
 
-    def __init__(self, image: Image, seen: set[int]) -> None:
+    def __init__(self, image: DatabaseImage, seen: set[int]) -> None:
         self.rows: list[Cell] = []
         self.unreferenced: list[Cell] = []
         self.damaged: set[int] = set()
         self._image = image
         self.seen = seen
 
-    def follow(self, root: int) -> None:
+    def read_btree(self, root: int) -> None:
         """Read all leaves of the B-tree below a root page."""
         waiting = [root]
         while waiting:
@@ -407,22 +409,22 @@ class _Carver:
             if number in self.seen:
                 continue
             self.seen.add(number)
-            if self._kind(number) == _INTERIOR:
+            if self._page_type(number) == _INTERIOR:
                 waiting += self._children(number)
             else:
                 self._read_leaf(number, self.rows)
 
-    def search(self) -> None:
+    def scan_unreferenced_leaves(self) -> None:
         """Scan for leaf pages that were not reached through the B-tree, and recover their rows."""
         skipped = self.seen | self._image.free_pages() | {SCHEMA_ROOT}
         for number in range(1, self._image.page_count + 1):
-            if number not in skipped and self._kind(number) == _LEAF:
+            if number not in skipped and self._page_type(number) == _LEAF:
                 self._read_leaf(number, self.unreferenced)
 
     def _read_leaf(self, number: int, found: list[Cell]) -> None:
         cells = list(self._cells(number, self._cell_offsets(number, _LEAF)))
         found += cells
-        if not self._is_accounted(number, cells):
+        if not self._accounts_for_all_bytes(number, cells):
             self.damaged.add(number)
             self.unreferenced += self._cells(number, self._uncounted_cell_offsets(number))
 
@@ -431,7 +433,7 @@ class _Carver:
         for at in places:
             try:
                 cell = read_cell(self._image, page, at, self.seen)
-            except DamagedError:
+            except InvalidCellError:
                 self.damaged.add(number)
                 continue
             if cell.missing_bytes:
@@ -442,13 +444,13 @@ class _Carver:
     def _children(self, number: int) -> list[int]:
         page = self._image.page(number)
         children = [self._image.number(page, at) for at in self._cell_offsets(number, _INTERIOR)]
-        children.append(self._image.number(page, _start_of(number) + 8))
+        children.append(self._image.number(page, _header_offset(number) + 8))
         return children[::-1]
 
     def _cell_offsets(self, number: int, kind: int) -> Iterator[int]:
         """Yield the offsets of a page's cells; mark it as damaged unless its type is ``kind``."""
-        page, start = self._image.page(number), _start_of(number)
-        if self._kind(number) != kind:
+        page, start = self._image.page(number), _header_offset(number)
+        if self._page_type(number) != kind:
             self.damaged.add(number)
             return
         first = start + _HEADER_BYTES[kind]
@@ -465,8 +467,8 @@ class _Carver:
 
     def _uncounted_cell_offsets(self, number: int) -> Iterator[int]:
         """Yield the offsets in a leaf's cell pointer array that lie beyond its cell count."""
-        page, start = self._image.page(number), _start_of(number)
-        if self._kind(number) != _LEAF:
+        page, start = self._image.page(number), _header_offset(number)
+        if self._page_type(number) != _LEAF:
             return
         first = start + _HEADER_BYTES[_LEAF]
         for place in range(first + 2 * _u16(page, start + 3), _u16(page, start + 5) - 1, 2):
@@ -474,10 +476,10 @@ class _Carver:
             if place < at < len(page) - 3:
                 yield at
 
-    def _is_accounted(self, number: int, cells: Sequence[Cell]) -> bool:
+    def _accounts_for_all_bytes(self, number: int, cells: Sequence[Cell]) -> bool:
         """Whether every byte of a leaf belongs to a cell or is marked as free."""
-        page, start = self._image.page(number), _start_of(number)
-        if self._kind(number) != _LEAF:
+        page, start = self._image.page(number), _header_offset(number)
+        if self._page_type(number) != _LEAF:
             return False
         taken = page[start + 7] + sum(cell.end - cell.start for cell in cells)
         free = _u16(page, start + 1)
@@ -487,12 +489,12 @@ class _Carver:
             free = following if following > free else 0
         return (_u16(page, start + 5) or 65536) + taken == self._image.usable
 
-    def _kind(self, number: int) -> int:
-        page, start = self._image.page(number), _start_of(number)
+    def _page_type(self, number: int) -> int:
+        page, start = self._image.page(number), _header_offset(number)
         return page[start] if len(page) > start + _HEADER_BYTES[_INTERIOR] and number > 0 else 0
 
 
-def _start_of(number: int) -> int:
+def _header_offset(number: int) -> int:
     return _FILE_HEADER_BYTES if number == SCHEMA_ROOT else 0
 
 

@@ -42,12 +42,12 @@ def repaired_tree(examination: Examination) -> Tree:
 
 def perform_repair(examination: Examination, target: Path) -> Path | None:
     """Write the repaired database; return its lost+found directory, or None if none is needed."""
-    tree, side = repaired_tree(examination), lost_and_found_of(target)
+    tree, lost_and_found = repaired_tree(examination), lost_and_found_of(target)
     refuse_existing(target)
     if examination.has_losses:
-        save(examination.rejected_entries, examination.lost_pages, side)
+        save(examination.rejected_entries, examination.lost_pages, lost_and_found)
     build(tree, target)
-    return side if examination.has_losses else None
+    return lost_and_found if examination.has_losses else None
 
 
 def lost_and_found_of(target: Path) -> Path:
@@ -56,7 +56,9 @@ def lost_and_found_of(target: Path) -> Path:
 
 
 def save(
-    rejected_entries: Iterable[RejectedEntry], pages: Iterable[tuple[int, bytes]], side: Path
+    rejected_entries: Iterable[RejectedEntry],
+    pages: Iterable[tuple[int, bytes]],
+    lost_and_found: Path,
 ) -> None:
     """Write everything that a repair leaves out to a new directory.
 
@@ -65,16 +67,20 @@ def save(
     its fields, the reason, and its file.
     """
     try:
-        side.mkdir(mode=DIRECTORY_MODE)
-        lines = [line for rejected in rejected_entries for line in _save_rejected(rejected, side)]
+        lost_and_found.mkdir(mode=DIRECTORY_MODE)
+        lines = [
+            line
+            for rejected in rejected_entries
+            for line in _save_rejected(rejected, lost_and_found)
+        ]
         for number, content in pages:
             name = f"page-{number}.bin" if content else None
             lines.append({"page": number, "saved": name})
             if name:
-                (side / name).write_bytes(content)
-        report = side / REPORT_NAME
+                (lost_and_found / name).write_bytes(content)
+        report = lost_and_found / REPORT_NAME
         report.write_text("".join(json.dumps(line) + "\n" for line in lines))
-        for path in (report, *side.glob("page-*.bin")):
+        for path in (report, *lost_and_found.glob("page-*.bin")):
             path.chmod(FILE_MODE)
     except FileExistsError as error:
         raise StorageError(
@@ -84,25 +90,25 @@ def save(
         raise StorageError(f"cannot write {error.filename}: {error.strerror}") from error
 
 
-def _save_rejected(rejected: RejectedEntry, side: Path) -> Iterator[dict[str, object]]:
+def _save_rejected(rejected: RejectedEntry, lost_and_found: Path) -> Iterator[dict[str, object]]:
     children: dict[Inode, list[Entry]] = defaultdict(list)
     for entry in rejected.below:
         children[entry.parent].append(entry)
-    waiting = [(rejected.entry, _free_path(rejected.entry, side), rejected.reason)]
+    waiting = [(rejected.entry, _unused_path(rejected.entry, lost_and_found), rejected.reason)]
     while waiting:
         entry, path, reason = waiting.pop()
-        yield _line_of(entry, reason, path.relative_to(side))
+        yield _report_record(entry, reason, path.relative_to(lost_and_found))
         if not entry.is_directory:
             write_file(entry, path)
             continue
         path.mkdir(mode=DIRECTORY_MODE)
         for child in children[entry.inode]:
             is_plain = len(child.name) <= FILE_NAME_BYTES_MAX
-            place = path / os.fsdecode(child.name) if is_plain else _free_path(child, path)
+            place = path / os.fsdecode(child.name) if is_plain else _unused_path(child, path)
             waiting.append((child, place, f"is below inode {entry.inode}"))
 
 
-def _free_path(entry: Entry, directory: Path) -> Path:
+def _unused_path(entry: Entry, directory: Path) -> Path:
     """Return an unused path in lost+found for an entry. The file name begins with its inode."""
     name = printable(entry.name).replace("/", "\\x2f")
     name = name.encode()[:_NAME_BYTES_KEPT].decode(errors="ignore")
@@ -114,7 +120,7 @@ def _free_path(entry: Entry, directory: Path) -> Path:
     return path
 
 
-def _line_of(entry: Entry, reason: str, path: Path) -> dict[str, object]:
+def _report_record(entry: Entry, reason: str, path: Path) -> dict[str, object]:
     return {
         "saved": str(path),
         "reason": f"{entry_label(entry)} {reason}",

@@ -46,7 +46,7 @@ class Difference:
     after: Entry | None
 
     @property
-    def manner(self) -> DifferenceKind:
+    def kind(self) -> DifferenceKind:
         """Return the kind of difference: added, removed, changed content, or only metadata."""
         if self.before is None or self.after is None:
             return DifferenceKind.ADDED if self.before is None else DifferenceKind.REMOVED
@@ -68,7 +68,7 @@ def compare(first: Tree, second: Tree) -> Iterator[Difference]:
     before, after = dict(_by_path(first)), dict(_by_path(second))
     for path in sorted(before.keys() | after.keys()):
         difference = Difference(path, before.get(path), after.get(path))
-        if difference.fields or difference.manner is not DifferenceKind.METADATA:
+        if difference.fields or difference.kind is not DifferenceKind.METADATA:
             yield difference
 
 
@@ -158,8 +158,8 @@ def show_differences(differences: Sequence[Difference], *, with_content: bool) -
             f"{name} {getattr(difference.before, name)} -> {getattr(difference.after, name)}"
             for name in difference.fields
         )
-        out.print(f"{_SIGNS[difference.manner]} {path}" + (f"  ({fields})" if fields else ""))
-        if with_content and difference.manner is not DifferenceKind.METADATA:
+        out.print(f"{_SIGNS[difference.kind]} {path}" + (f"  ({fields})" if fields else ""))
+        if with_content and difference.kind is not DifferenceKind.METADATA:
             _show_content(difference)
 
 
@@ -170,7 +170,7 @@ def differences_json(differences: Sequence[Difference]) -> str:
             {
                 "path": printable(difference.path),
                 "path_hex": difference.path.hex(),
-                "manner": difference.manner,
+                "manner": difference.kind,
                 "fields": difference.fields,
             }
             for difference in differences
@@ -178,7 +178,7 @@ def differences_json(differences: Sequence[Difference]) -> str:
     )
 
 
-def show_plan(examination: Examination, side: Path) -> None:
+def show_plan(examination: Examination, lost_and_found: Path) -> None:
     """Print the plan of a repair."""
     for sentence in examination.corrections:
         out.print(f"change   {sentence}")
@@ -193,7 +193,8 @@ def show_plan(examination: Examination, side: Path) -> None:
     out.print(f"keep     {len(tree)} entries, {tree.content_size_bytes} bytes")
     if examination.has_losses:
         out.print(
-            f"Everything set aside is written to {side}. The damaged database is not changed."
+            f"Everything set aside is written to {lost_and_found}. "
+            "The damaged database is not changed."
         )
 
 

@@ -9,12 +9,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from pmxcfs.cli.db.findings import (
+    ColumnValue,
     Examination,
-    Kind,
+    ProblemKind,
     RejectedEntry,
     Row,
     Severity,
-    Stored,
     entry_label,
 )
 from pmxcfs.cli.output import printable
@@ -24,7 +24,7 @@ from pmxcfs.tree.guests import is_guest_directory, parse_guest_path
 from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
 from pmxcfs.tree.tree import Tree
 
-NOWHERE = Inode(2**64 - 1)
+NO_PARENT = Inode(2**64 - 1)
 """The placeholder parent of an entry whose row has no valid parent."""
 
 VERSION_MAX = 2**63 - 1
@@ -61,7 +61,7 @@ class _TreeBuilder:
             winner = self._entries.setdefault(entry.inode, entry)
             if winner is not entry:
                 reason = f"has the inode number of {entry_label(winner)}"
-                self._note(Kind.DUPLICATE_INODE, entry, reason)
+                self._add_problem(ProblemKind.DUPLICATE_INODE, entry, reason)
                 found.rejected_entries.append(RejectedEntry(entry, reason))
             elif entry.inode != ROOT_INODE:
                 self._check_entry(row, entry)
@@ -74,7 +74,7 @@ class _TreeBuilder:
         likely_type = EntryType.DIRECTORY if is_parent else EntryType.FILE
         entry = Entry(
             Inode(_number(row.inode, 0) & _U64),
-            Inode(_number(row.parent, NOWHERE) & _U64),
+            Inode(_number(row.parent, NO_PARENT) & _U64),
             _number(row.version, 0) & _U64,
             _number(row.writer, 0) & _U32,
             _number(row.mtime, 0) & _U32,
@@ -86,13 +86,15 @@ class _TreeBuilder:
         self._check_numbers(row, entry)
         if not is_known:
             reason = f"is neither a file (8) nor a directory (4), but {row.type!r}"
-            self._note(Kind.UNKNOWN_TYPE, entry, reason)
+            self._add_problem(ProblemKind.UNKNOWN_TYPE, entry, reason)
         if not (is_known and isinstance(row.type, int)):
-            self._amend(entry, f"becomes a {entry.type.name.lower()}")
+            self._add_correction(entry, f"becomes a {entry.type.name.lower()}")
         if entry.is_directory and data and entry.inode != ROOT_INODE:
             reason = f"is a directory and has content, {entry.size} bytes"
-            self._note(Kind.DIRECTORY_WITH_CONTENT, entry, reason)
-            self._amend(entry, "is a directory, so the repair moves its content to lost+found")
+            self._add_problem(ProblemKind.DIRECTORY_WITH_CONTENT, entry, reason)
+            self._add_correction(
+                entry, "is a directory, so the repair moves its content to lost+found"
+            )
             self._set_content_aside(entry)
             return replace(entry, size=0, data=b"")
         return entry
@@ -101,46 +103,48 @@ class _TreeBuilder:
         for column in ("parent", "version", "writer", "mtime", "type"):
             value, limit = getattr(row, column), _LIMITS.get(column)
             if not isinstance(value, int):
-                shown, taken = _shown(value), getattr(entry, column)
-                self._note(
-                    Kind.WRONG_TYPE, entry, f"has {shown} as its {column}, which is not a number"
+                shown, taken = _format_value(value), getattr(entry, column)
+                self._add_problem(
+                    ProblemKind.WRONG_TYPE,
+                    entry,
+                    f"has {shown} as its {column}, which is not a number",
                 )
                 if column not in ("parent", "type"):
-                    self._amend(entry, f"gets {taken} as its {column} instead of {shown}")
+                    self._add_correction(entry, f"gets {taken} as its {column} instead of {shown}")
             elif limit is not None and not 0 <= value <= limit:
                 reason = (
                     f"has {value} as its {column}, which is out of range: only the bits "
                     f"{limit:#x} are used"
                 )
-                self._note(Kind.OUT_OF_RANGE, entry, reason, Severity.WARNING)
+                self._add_problem(ProblemKind.OUT_OF_RANGE, entry, reason, Severity.WARNING)
 
     def _check_entry(self, row: Row, entry: Entry) -> None:
         """Check the rules that concern an entry alone, such as those for its name and size."""
         if row.is_unreferenced:
-            self._note(
-                Kind.CUT_OFF,
+            self._add_problem(
+                ProblemKind.CUT_OFF,
                 entry,
                 "was found in an unused part of the database file, and may have been deleted",
             )
         if row.missing_bytes:
             reason = f"lacks the last {row.missing_bytes} bytes of its content"
-            self._set_aside(Kind.CUT_OFF, entry, reason)
+            self._set_aside(ProblemKind.CUT_OFF, entry, reason)
         if entry.name in (b".", b".."):
             reason = "has the reserved name . or .."
-            self._set_aside(Kind.BAD_NAME, entry, reason, Severity.WRONG)
+            self._set_aside(ProblemKind.BAD_NAME, entry, reason, Severity.WRONG)
         elif not entry.name:
-            self._set_aside(Kind.BAD_NAME, entry, "has no name")
+            self._set_aside(ProblemKind.BAD_NAME, entry, "has no name")
         elif b"/" in entry.name:
-            self._set_aside(Kind.BAD_NAME, entry, "has a slash in its name")
+            self._set_aside(ProblemKind.BAD_NAME, entry, "has a slash in its name")
         elif b"\0" in entry.name:
-            self._set_aside(Kind.BAD_NAME, entry, "has a NUL in its name")
+            self._set_aside(ProblemKind.BAD_NAME, entry, "has a NUL in its name")
         if max(entry.inode, entry.version) > INODE_MAX:
             self._reasons.setdefault(entry.inode, "has an invalid inode number")
         if entry.size > FILE_SIZE_BYTES_MAX:
             reason = (
                 f"has {entry.size} bytes, more than the limit of {FILE_SIZE_BYTES_MAX} for a file"
             )
-            self._set_aside(Kind.OVERSIZED, entry, reason, Severity.WRONG)
+            self._set_aside(ProblemKind.OVERSIZED, entry, reason, Severity.WRONG)
 
     def check_names(self) -> None:
         """Where several entries have the same path, keep one, preferably one without faults."""
@@ -149,27 +153,27 @@ class _TreeBuilder:
             twin = taken.setdefault((entry.parent, entry.name), entry)
             if twin is not entry:
                 reason = f"has the same directory and name as {entry_label(twin)}"
-                self._set_aside(Kind.DUPLICATE_NAME, entry, reason)
+                self._set_aside(ProblemKind.DUPLICATE_NAME, entry, reason)
 
     def check_parents(self) -> None:
         """Reject the entries whose parent is missing or is not a directory."""
         orphans: dict[Inode, list[Entry]] = defaultdict(list)
         for _, entry in sorted(self._entries.items()):
             parent = self._entries.get(entry.parent)
-            if entry.parent == NOWHERE:
-                self._set_aside(Kind.MISSING_PARENT, entry, "has no parent directory")
+            if entry.parent == NO_PARENT:
+                self._set_aside(ProblemKind.MISSING_PARENT, entry, "has no parent directory")
             elif parent is None and entry.parent != ROOT_INODE:
                 orphans[entry.parent].append(entry)
             elif parent is not None and not parent.is_directory:
                 reason = f"has a file as its parent: {entry_label(parent)}"
-                self._set_aside(Kind.FILE_AS_PARENT, entry, reason)
+                self._set_aside(ProblemKind.FILE_AS_PARENT, entry, reason)
         for inode, (first, *others) in orphans.items():
             more = f" and {len(others)} more" if others else ""
             sentence = (
                 f"inode {inode} is missing, the parent directory of {entry_label(first)}{more}"
             )
-            self._found.note(Kind.MISSING_PARENT, sentence, inode=inode)
-            top = Entry(inode, NOWHERE, 0, 0, 0, EntryType.DIRECTORY, b"missing-directory")
+            self._found.add_problem(ProblemKind.MISSING_PARENT, sentence, inode=inode)
+            top = Entry(inode, NO_PARENT, 0, 0, 0, EntryType.DIRECTORY, b"missing-directory")
             self._missing.append(top)
 
     def check_cycles(self) -> None:
@@ -185,7 +189,9 @@ class _TreeBuilder:
                 numbers = list(trail)
                 first, *others = sorted(numbers[numbers.index(inode) :])
                 through = f" through inode {', '.join(map(str, others))}" if others else ""
-                self._set_aside(Kind.CYCLE, self._entries[first], f"is its own ancestor{through}")
+                self._set_aside(
+                    ProblemKind.CYCLE, self._entries[first], f"is its own ancestor{through}"
+                )
             settled.update(trail)
 
     def build_tree(self) -> None:
@@ -198,15 +204,17 @@ class _TreeBuilder:
         tops += [(self._entries[inode], reason) for inode, reason in sorted(self._reasons.items())]
         for top, reason in tops:
             self._found.rejected_entries.append(
-                RejectedEntry(top, reason, tuple(_below(top.inode, children)))
+                RejectedEntry(top, reason, tuple(_descendants(top.inode, children)))
             )
-        placed = list(_below(ROOT_INODE, children))
+        placed = list(_descendants(ROOT_INODE, children))
         root = self._new_root(placed)
         tree = self._found.tree = Tree(root)
         for entry in placed:
             tree.put(entry)
             if entry.version > root.version:
-                self._amend(entry, f"gets the version {root.version} instead of {entry.version}")
+                self._add_correction(
+                    entry, f"gets the version {root.version} instead of {entry.version}"
+                )
                 tree.put(replace(entry, version=root.version))
 
     def _new_root(self, placed: list[Entry]) -> Entry:
@@ -225,7 +233,7 @@ class _TreeBuilder:
         root = replace(Tree.new().root, version=version)
         if row is None:
             sentence = "the version row (inode 0) is missing"
-            found.note(Kind.NO_VERSION_ROW, sentence, inode=ROOT_INODE)
+            found.add_problem(ProblemKind.NO_VERSION_ROW, sentence, inode=ROOT_INODE)
             found.corrections.append(f"{sentence}, and recreated with version {version}")
             return root
         self._check_version_row(row)
@@ -241,37 +249,41 @@ class _TreeBuilder:
         Also report each entry whose version or inode number is higher than the tree's version.
         """
         if row.name != ROOT_NAME:
-            self._note(Kind.VERSION_ROW, row, "is the version row, but has another name")
-            self._amend(row, f"gets the name {ROOT_NAME.decode()} again")
+            self._add_problem(
+                ProblemKind.VERSION_ROW, row, "is the version row, but has another name"
+            )
+            self._add_correction(row, f"gets the name {ROOT_NAME.decode()} again")
         if row.data:
             reason = f"is the version row and has content, {row.size} bytes"
-            self._note(Kind.VERSION_ROW, row, reason)
+            self._add_problem(ProblemKind.VERSION_ROW, row, reason)
             self._set_content_aside(row)
         if not 0 < row.version <= VERSION_MAX:
-            self._note(Kind.VERSION_ROW, row, f"gives the tree an invalid version: {row.version}")
+            self._add_problem(
+                ProblemKind.VERSION_ROW, row, f"gives the tree an invalid version: {row.version}"
+            )
             return
         for entry in self._entries.values():
             if entry.inode > row.version:
                 reason = f"has an inode number above the version of the tree, {row.version}"
-                self._note(Kind.INODE_ABOVE_VERSION, entry, reason)
+                self._add_problem(ProblemKind.INODE_ABOVE_VERSION, entry, reason)
             if entry.version > row.version:
                 reason = (
                     f"has version {entry.version}, which is higher than the tree's version "
                     f"{row.version}"
                 )
-                self._note(Kind.VERSION_ABOVE_VERSION, entry, reason, Severity.WRONG)
+                self._add_problem(ProblemKind.VERSION_ABOVE_VERSION, entry, reason, Severity.WRONG)
 
-    def _note(
-        self, kind: Kind, entry: Entry, reason: str, severity: Severity = Severity.REFUSED
+    def _add_problem(
+        self, kind: ProblemKind, entry: Entry, reason: str, severity: Severity = Severity.REFUSED
     ) -> None:
         """Record a problem of an entry. ``reason`` is printed after the entry's label."""
-        self._found.note(kind, f"{entry_label(entry)} {reason}", severity, entry.inode)
+        self._found.add_problem(kind, f"{entry_label(entry)} {reason}", severity, entry.inode)
 
     def _set_aside(
-        self, kind: Kind, entry: Entry, reason: str, severity: Severity = Severity.REFUSED
+        self, kind: ProblemKind, entry: Entry, reason: str, severity: Severity = Severity.REFUSED
     ) -> None:
         """Record a problem of an entry, and exclude the entry from the recovered tree."""
-        self._note(kind, entry, reason, severity)
+        self._add_problem(kind, entry, reason, severity)
         self._reasons.setdefault(entry.inode, reason)
 
     def _set_content_aside(self, directory: Entry) -> None:
@@ -280,7 +292,7 @@ class _TreeBuilder:
             RejectedEntry(content, "is a directory but had file content, which is saved here")
         )
 
-    def _amend(self, entry: Entry, correction: str) -> None:
+    def _add_correction(self, entry: Entry, correction: str) -> None:
         self._found.corrections.append(f"{entry_label(entry)} {correction}")
 
 
@@ -294,7 +306,7 @@ def _rank(pair: tuple[Row, Entry]) -> tuple[bool, int, int]:
     return not row.is_unreferenced and not row.missing_bytes, entry.version, entry.inode
 
 
-def _below(top: Inode, children: Mapping[Inode, list[Entry]]) -> Iterator[Entry]:
+def _descendants(top: Inode, children: Mapping[Inode, list[Entry]]) -> Iterator[Entry]:
     """Yield everything below a directory, each entry after its parent."""
     waiting = [top]
     while waiting:
@@ -312,9 +324,9 @@ def _check_guests(found: Examination) -> None:
     """
     tree = found.tree
 
-    def set_aside(kind: Kind, entry: Entry, reason: str) -> None:
+    def set_aside(kind: ProblemKind, entry: Entry, reason: str) -> None:
         path = printable(tree.path_of(entry.inode))
-        found.note(kind, f"inode {entry.inode} ('{path}') {reason}", inode=entry.inode)
+        found.add_problem(kind, f"inode {entry.inode} ('{path}') {reason}", inode=entry.inode)
         found.rejected_entries.append(RejectedEntry(tree.remove(entry.inode), reason))
 
     first: dict[int, Entry] = {}
@@ -324,17 +336,17 @@ def _check_guests(found: Examination) -> None:
         path = tree.path_of(entry.inode)
         if is_guest_directory(path):
             reason = "is a file, where only a directory can be"
-            set_aside(Kind.FILE_AS_GUEST_DIRECTORY, entry, reason)
+            set_aside(ProblemKind.FILE_AS_GUEST_DIRECTORY, entry, reason)
         elif guest := parse_guest_path(path):
             winner = first.setdefault(guest.vmid, entry)
             if winner is not entry:
                 other = printable(tree.path_of(winner.inode))
                 versions = f"version {winner.version} against {entry.version}"
                 reason = f"has the VMID of '{other}', which is newer ({versions})"
-                set_aside(Kind.DUPLICATE_VMID, entry, reason)
+                set_aside(ProblemKind.DUPLICATE_VMID, entry, reason)
 
 
-def _number(stored: Stored, default: int) -> int:
+def _number(stored: ColumnValue, default: int) -> int:
     """Convert a column value of any type to an integer; return ``default`` if that fails."""
     try:
         return default if stored is None else int(stored)
@@ -342,7 +354,7 @@ def _number(stored: Stored, default: int) -> int:
         return default
 
 
-def _shown(stored: Stored) -> str:
+def _format_value(stored: ColumnValue) -> str:
     if isinstance(stored, bytes):
         return f"'{printable(stored[:40])}'"
     return "nothing" if stored is None else f"'{printable(str(stored)[:40].encode())}'"

@@ -85,11 +85,11 @@ def copy_database(original: Path, copy: Path) -> None:
         try:
             journal = read_log(original)
             if _copy_through_sqlite(original, copy):
-                _add_changes(journal, copy)
+                _replay_journal(journal, copy)
                 return
             is_foreign = has_foreign_log(original)
             if _copy_bytes(original, copy, without_log=is_foreign):
-                _add_changes(b"" if is_foreign else journal, copy)
+                _replay_journal(b"" if is_foreign else journal, copy)
                 return
         except OSError as error:
             raise StorageError(f"cannot copy {original}: {error.strerror or error}") from error
@@ -105,7 +105,7 @@ def take_snapshot(database: Path, target: Path) -> Path:
     If the target is a directory, the file in it is named after the time (UTC).
     """
     if target.is_dir():
-        target = target / f"{database.name}.{_now()}"
+        target = target / f"{database.name}.{_timestamp()}"
     refuse_existing(target)
     with temporary_file_for(target) as temporary:
         _copy_as_one_file(database, temporary)
@@ -125,11 +125,11 @@ def restore(snapshot: Path, database: Path) -> Path | None:
     with exclude_daemon(link), temporary_file_for(database) as temporary:
         _copy_as_one_file(snapshot, temporary)
         try:
-            kept = _keep(database)
+            kept = _back_up(database)
             # Remove the old logs first. The old database then briefly lacks them, but the other
             # order is worse: SQLite would replay an old log into the new database.
             for ending in (*LOGS_AND_INDEX, *_SIDECARS):
-                _beside(database, ending).unlink(missing_ok=True)
+                _sidecar(database, ending).unlink(missing_ok=True)
             rename_durably(temporary, database)
         except OSError as error:
             raise StorageError(f"cannot replace {database}: {error}") from error
@@ -147,7 +147,7 @@ def settle(database: Path) -> int:
         raise StorageError(f"there is no {database}")
     with exclude_daemon(database):
         database = resolve_link(database)
-        left, journal = _beside(database, SUFFIX), read_log(database)
+        left, journal = _sidecar(database, SUFFIX), read_log(database)
         if not left.exists():
             return 0
         with closing(Database.open(database, now_s=int(time.time()))) as opened:
@@ -162,7 +162,7 @@ def settle(database: Path) -> int:
             opened.commit(replayed.changes, mark=0)
             opened.checkpoint()
         left.unlink(missing_ok=True)
-        _beside(database, BASE_SUFFIX).unlink(missing_ok=True)
+        _sidecar(database, BASE_SUFFIX).unlink(missing_ok=True)
     return replayed.count
 
 
@@ -207,7 +207,7 @@ def refuse_existing(target: Path) -> None:
 
     A leftover sidecar file, such as TARGET-wal or TARGET-redo, also counts.
     """
-    for path in (target, *(_beside(target, end) for end in LOGS_AND_INDEX)):
+    for path in (target, *(_sidecar(target, end) for end in LOGS_AND_INDEX)):
         if path.exists() or path.is_symlink():
             raise StorageError(f"{path} exists; nothing is overwritten. Use another name")
 
@@ -224,7 +224,7 @@ def exclude_daemon(database: Path) -> Iterator[None]:
 
 def files_of(database: Path) -> list[Path]:
     """Return those of a database file and SQLite's ``-wal`` and ``-journal`` files that exist."""
-    paths = [database, *(_beside(database, suffix) for suffix in LOGS)]
+    paths = [database, *(_sidecar(database, suffix) for suffix in LOGS)]
     return [path for path in paths if path.exists()]
 
 
@@ -276,12 +276,12 @@ def _copy_bytes(original: Path, copy: Path, *, without_log: bool) -> bool:
     """
     for old in files_of(copy):
         old.unlink()
-    before = _stamps(original)
+    before = _file_stamps(original)
     for source in [original] if without_log else files_of(original):
         target = copy.with_name(copy.name + source.name.removeprefix(original.name))
         shutil.copyfile(source, target)
         target.chmod(0o600)
-    return _stamps(original) == before and not _is_fresh(before)
+    return _file_stamps(original) == before and not _is_recently_modified(before)
 
 
 def _copy_as_one_file(original: Path, copy: Path) -> None:
@@ -299,7 +299,7 @@ def _copy_as_one_file(original: Path, copy: Path) -> None:
     copy.chmod(_MODE)
 
 
-def _add_changes(journal: bytes, copy: Path) -> None:
+def _replay_journal(journal: bytes, copy: Path) -> None:
     """Replay the redo journal into a copy of the database, unless the copy is damaged."""
     if not (journal and copy.stat().st_size):
         return
@@ -325,16 +325,16 @@ def _rename_no_replace(finished: Path, target: Path) -> None:
         finished.unlink()
 
 
-def _keep(database: Path) -> Path | None:
+def _back_up(database: Path) -> Path | None:
     """Back up a database and its sidecar files (``-wal``, ``-redo`` and others) as hard links.
 
     Returns the backup's path, DATABASE.TIME; None if none of these files exists.
     """
-    kept = database.with_name(f"{database.name}.{_now()}")
+    kept = database.with_name(f"{database.name}.{_timestamp()}")
     endings = ("", *LOGS, SUFFIX, *_SIDECARS)
-    present = [ending for ending in endings if _beside(database, ending).exists()]
+    present = [ending for ending in endings if _sidecar(database, ending).exists()]
     for ending in present:
-        os.link(_beside(database, ending), _beside(kept, ending))
+        os.link(_sidecar(database, ending), _sidecar(kept, ending))
     return kept if present else None
 
 
@@ -356,7 +356,7 @@ def _connection(path: Path | str, flags: int) -> Iterator[apsw.Connection]:
         raise StorageError(f"{type(error).__name__}: {error}") from error
 
 
-def _stamps(original: Path) -> list[tuple[str, int, int, int]]:
+def _file_stamps(original: Path) -> list[tuple[str, int, int, int]]:
     """Return the name, inode, size and mtime of a database file and its SQLite log files.
 
     Comparing two results shows whether the files were modified in between.
@@ -365,7 +365,7 @@ def _stamps(original: Path) -> list[tuple[str, int, int, int]]:
     return [(name, stat.st_ino, stat.st_size, stat.st_mtime_ns) for name, stat in stamps]
 
 
-def _is_fresh(stamps: list[tuple[str, int, int, int]]) -> bool:
+def _is_recently_modified(stamps: list[tuple[str, int, int, int]]) -> bool:
     now_ns = time.time_ns()
     return any(abs(now_ns - mtime_ns) < PAUSE_S * 1e9 for *_, mtime_ns in stamps)
 
@@ -373,7 +373,7 @@ def _is_fresh(stamps: list[tuple[str, int, int, int]]) -> bool:
 def _is_in_use(original: Path) -> bool:
     """Whether another process has the database open, judging by SQLite's lock on its -shm file."""
     try:
-        descriptor = os.open(_beside(original, "-shm"), os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = os.open(_sidecar(original, "-shm"), os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
         return False
     try:
@@ -384,9 +384,9 @@ def _is_in_use(original: Path) -> bool:
     return bool(answer[0] != fcntl.F_UNLCK)
 
 
-def _beside(database: Path, suffix: str) -> Path:
+def _sidecar(database: Path, suffix: str) -> Path:
     return database.with_name(database.name + suffix)
 
 
-def _now() -> str:
+def _timestamp() -> str:
     return time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())

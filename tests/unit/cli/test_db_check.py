@@ -5,7 +5,7 @@ import pytest
 
 from pmxcfs.cli.db import check
 from pmxcfs.cli.db.check import examine
-from pmxcfs.cli.db.findings import Examination, Kind, Row, Severity
+from pmxcfs.cli.db.findings import Examination, ProblemKind, Row, Severity
 from pmxcfs.cli.db.row_checks import check_rows
 from pmxcfs.cli.output import printable
 from pmxcfs.errors import StorageError
@@ -28,14 +28,14 @@ def findings(path):
 def test_tree_above_the_limits_is_only_a_warning(database, monkeypatch, limit, value):
     assert findings(database) == []
     monkeypatch.setattr(check, limit, value)
-    assert findings(database) == [(Kind.TOO_MUCH, Severity.WARNING)]
+    assert findings(database) == [(ProblemKind.TOO_MUCH, Severity.WARNING)]
     assert examine(database).is_sound
 
 
 def test_out_of_range_number_is_a_warning_and_truncated_as_by_the_daemon(database, load):
     sql(database, f"UPDATE tree SET mtime = {2**32 + 5}, type = 264 WHERE name = 'storage.cfg'")
     examination = examine(database)
-    assert findings(database) == [(Kind.OUT_OF_RANGE, Severity.WARNING)] * 2
+    assert findings(database) == [(ProblemKind.OUT_OF_RANGE, Severity.WARNING)] * 2
     assert examination.is_sound
     assert examination.tree.find(b"storage.cfg") == load(database).find(b"storage.cfg")
 
@@ -50,7 +50,7 @@ def test_ignored_wal_tail_is_a_warning(database, tmp_path):
     connection.close()
     log[-1] ^= 1
     copy.with_name("copy.db-wal").write_bytes(log)
-    assert findings(copy) == [(Kind.LOG, Severity.WARNING)]
+    assert findings(copy) == [(ProblemKind.LOG, Severity.WARNING)]
 
 
 def test_text_content_and_directory_with_empty_blob_are_valid(database):
@@ -66,9 +66,9 @@ def test_all_problems_of_one_row_are_listed(database):
         "UPDATE tree SET name = 'a/b', version = 999, inode = 500 WHERE name = 'storage.cfg'",
     )
     assert {kind for kind, _ in findings(database)} == {
-        Kind.BAD_NAME,
-        Kind.INODE_ABOVE_VERSION,
-        Kind.VERSION_ABOVE_VERSION,
+        ProblemKind.BAD_NAME,
+        ProblemKind.INODE_ABOVE_VERSION,
+        ProblemKind.VERSION_ABOVE_VERSION,
     }
 
 
@@ -78,7 +78,9 @@ def test_every_cycle_is_reported_once(database):
     sql(database, "INSERT INTO tree VALUES (22, 22, 1, 1, 1, 4, 'c', NULL)")
     sql(database, "INSERT INTO tree VALUES (23, 22, 1, 1, 1, 8, 'below', NULL)")
     sentences = [
-        problem.sentence for problem in examine(database).problems if problem.kind is Kind.CYCLE
+        problem.sentence
+        for problem in examine(database).problems
+        if problem.kind is ProblemKind.CYCLE
     ]
     assert sentences == [
         "inode 20 ('a') is its own ancestor through inode 21",
@@ -92,7 +94,7 @@ def test_error_found_only_by_the_daemon_is_listed(database, monkeypatch):
 
     monkeypatch.setattr(Database, "load", refuse)
     (problem,) = examine(database).problems
-    assert (problem.kind, problem.severity) == (Kind.DAEMON, Severity.REFUSED)
+    assert (problem.kind, problem.severity) == (ProblemKind.DAEMON, Severity.REFUSED)
     assert problem.sentence == "something new"
 
 

@@ -15,7 +15,7 @@ def test_equal_trees_have_no_difference(tree):
 def test_each_kind_of_difference_is_reported(make_tree):
     first = make_tree({b"same": b"1", b"gone": b"1", b"text": b"a\nb\n", b"d": None})
     second = make_tree({b"same": b"1", b"text": b"a\nc\n", b"new": b"1", b"d": b"file"})
-    found = [(difference.path, difference.manner) for difference in compare(first, second)]
+    found = [(difference.path, difference.kind) for difference in compare(first, second)]
     assert found == [
         (b"", DifferenceKind.METADATA),
         (b"d", DifferenceKind.CHANGED),

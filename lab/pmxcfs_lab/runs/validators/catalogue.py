@@ -3,13 +3,13 @@
 from collections.abc import Callable, Mapping, Sequence
 
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.runs.run_data import Facts, Finding
-from pmxcfs_lab.runs.run_format import Examined, Violation
+from pmxcfs_lab.runs.run_data import Finding, Recording
+from pmxcfs_lab.runs.run_format import InvariantResult, Violation
 from pmxcfs_lab.runs.validators import files, guests, locks, nodes, turns
 
-BY_NAME: Mapping[str, Callable[[Facts, Finding], None]] = {
-    judge.__name__: judge
-    for judge in (
+BY_NAME: Mapping[str, Callable[[Recording, Finding], None]] = {
+    validator.__name__: validator
+    for validator in (
         files.survival,
         files.monotony,
         files.merging,
@@ -31,7 +31,7 @@ def about(name: str) -> str:
     return str(BY_NAME[name].__doc__).partition(".")[0]
 
 
-def known(names: Sequence[str]) -> Sequence[str]:
+def validate_names(names: Sequence[str]) -> Sequence[str]:
     """Return the names unchanged. Raise LabError if one is not the name of a validator."""
     for name in names:
         if name not in BY_NAME:
@@ -40,14 +40,14 @@ def known(names: Sequence[str]) -> Sequence[str]:
 
 
 def examine(
-    facts: Facts, names: Sequence[str] = ()
-) -> tuple[tuple[Examined, ...], list[Violation]]:
+    recording: Recording, names: Sequence[str] = ()
+) -> tuple[tuple[InvariantResult, ...], list[Violation]]:
     """Check the named invariants (default: all) against a run's recording."""
     invariants, violations = [], []
-    for name in known(names) or BY_NAME:
+    for name in validate_names(names) or BY_NAME:
         found = Finding(name)
-        BY_NAME[name](facts, found)
+        BY_NAME[name](recording, found)
         counts = (found.examined, found.excused, len(found.violations))
-        invariants.append(Examined(name, about(name), *counts))
+        invariants.append(InvariantResult(name, about(name), *counts))
         violations += found.violations
     return tuple(invariants), violations

@@ -10,10 +10,10 @@ from operator import attrgetter
 
 from pmxcfs_lab.runs import text
 from pmxcfs_lab.runs.durability import LossRules
-from pmxcfs_lab.runs.run_data import Call, Facts, Finding, digests, grouped
+from pmxcfs_lab.runs.run_data import Call, Finding, Recording, digests, grouped
 
 
-def survival(facts: Facts, finding: Finding) -> None:
+def survival(recording: Recording, finding: Finding) -> None:
     """An acknowledged change is never lost, unless its tree is kept and all nodes report it.
 
     A kept tree is the backup of a tree that a synchronisation has replaced. `LossRules` decides
@@ -24,37 +24,41 @@ def survival(facts: Facts, finding: Finding) -> None:
     2. The newest update that must at least be backed up, or a later one, must be on all nodes, or
        in a kept tree that all nodes report.
     """
-    durability, syncs = LossRules(facts), grouped(facts.named("fsync"), attrgetter("client"))
-    trees = {name: digests(node.tree) for name, node in facts.final.nodes.items()}
+    durability, syncs = (
+        LossRules(recording),
+        grouped(recording.calls_named("fsync"), attrgetter("client")),
+    )
+    trees = {name: digests(node.tree) for name, node in recording.final.nodes.items()}
 
     def is_synced(call: Call) -> bool:
         """Whether the client that made a change then called fsync successfully, and in time.
 
         The fsync must have ended before any fault could make the node discard the change.
         """
-        dropped_s = durability.may_drop_at(call)
+        dropped_s = durability.earliest_loss_s(call)
         return any(
             sync.is_ok and call.ended_s <= sync.began_s and sync.ended_s <= dropped_s
             for sync in syncs.get(call.client, ())
         )
 
     def must_stay(call: Call) -> bool:
-        if durability.works_alone(call) or durability.may_lose_to_a_stale_tree(call):
+        if durability.is_in_local_mode(call) or durability.may_lose_to_a_stale_tree(call):
             return False
-        return durability.is_promised(call) or is_synced(call)
+        return durability.must_survive(call) or is_synced(call)
 
     def may_not_vanish(call: Call) -> bool:
         return not durability.may_vanish(call, is_synced=is_synced(call))
 
     reported = [
         files
-        for name, node in facts.final.nodes.items()
+        for name, node in recording.final.nodes.items()
         if all(
-            each.unmerged is None or name in each.unmerged for each in facts.final.nodes.values()
+            each.unmerged is None or name in each.unmerged
+            for each in recording.final.nodes.values()
         )
         for files in node.kept.values()
     ]
-    for path, updates in grouped(facts.named("update"), attrgetter("path")).items():
+    for path, updates in grouped(recording.calls_named("update"), attrgetter("path")).items():
         finding.examined += any(call.is_ok for call in updates)
         for is_owed, kept in ((must_stay, []), (may_not_vanish, reported)):
             owed = [number for number, call in enumerate(updates) if call.is_ok and is_owed(call)]
@@ -65,7 +69,10 @@ def survival(facts: Facts, finding: Finding) -> None:
                 how = "fsynced" if is_synced(last) else "acknowledged"
                 there = "other content" if trees[lost[0]].get(path) else "nothing"
                 where = f"{', '.join(lost)} has {there} in the end"
-                words = [f"{path}: {last.value} was {how}, and {where}", *_kept_copies(facts, last)]
+                words = [
+                    f"{path}: {last.value} was {how}, and {where}",
+                    *_kept_copies(recording, last),
+                ]
                 finding.violated_by(last, "; ".join(words))
                 break
         else:
@@ -78,12 +85,12 @@ def _is_missing(updates: Sequence[Call], found: Sequence[str | None]) -> bool:
     return bool(done) and not {_digest(call) for call in updates[done[-1] :]}.issuperset(found)
 
 
-def merging(facts: Facts, finding: Finding) -> None:
+def merging(recording: Recording, finding: Finding) -> None:
     """After a merge, no change is missing that any side of a partition has acknowledged."""
-    if not any(span.kind == "forced_quorum" for span in facts.spans):
+    if not any(span.kind == "forced_quorum" for span in recording.spans):
         return
-    trees = {name: digests(node.tree) for name, node in facts.final.nodes.items()}
-    for path, updates in grouped(facts.named("update"), attrgetter("path")).items():
+    trees = {name: digests(node.tree) for name, node in recording.final.nodes.items()}
+    for path, updates in grouped(recording.calls_named("update"), attrgetter("path")).items():
         done = [number for number, call in enumerate(updates) if call.is_ok]
         if not done:
             continue
@@ -94,25 +101,25 @@ def merging(facts: Facts, finding: Finding) -> None:
         if lost:
             there = "other content" if trees[lost[0]].get(path) else "nothing"
             words = f"{path}: {last.value} was acknowledged, and {lost[0]} has {there} in the end"
-            finding.violated_by(last, "; ".join([words, *_kept_copies(facts, last)]))
+            finding.violated_by(last, "; ".join([words, *_kept_copies(recording, last)]))
 
 
 def _digest(call: Call) -> str:
     return hashlib.sha256(text.content(call.value)).hexdigest()
 
 
-def _kept_copies(facts: Facts, call: Call) -> Iterator[str]:
+def _kept_copies(recording: Recording, call: Call) -> Iterator[str]:
     """Yield a description of each backup (kept tree) that contains an update the cluster lost."""
-    for name, node in facts.final.nodes.items():
+    for name, node in recording.final.nodes.items():
         for tree, files in node.kept.items():
             if files.get(call.path) == _digest(call):
-                ends = facts.final.nodes.items()
+                ends = recording.final.nodes.items()
                 silent = [other for other, end in ends if name not in (end.unmerged or ())]
                 but = f", but {', '.join(silent)} does not report that tree" if silent else ""
                 yield f"{name} keeps it in {tree}{but}"
 
 
-def monotony(facts: Facts, finding: Finding) -> None:
+def monotony(recording: Recording, finding: Finding) -> None:
     """A client never reads older content than before, or than its node has acknowledged.
 
     That is, a read must return content at least as new as the client's previous read of the file,
@@ -120,8 +127,8 @@ def monotony(facts: Facts, finding: Finding) -> None:
     that may be lost, and nodes that lost power. A read never returns partial content, unless the
     writer's node is being partitioned and the update has not been acknowledged yet.
     """
-    durability = LossRules(facts)
-    updates = facts.named("update")
+    durability = LossRules(recording)
+    updates = recording.calls_named("update")
     writes = {(call.path, call.value): call for call in updates}
     answered = deque(sorted((call for call in updates if call.is_ok), key=attrgetter("ended_s")))
     shown: dict[tuple[str, str], Call] = {}  # the latest call, by (client or node, path)
@@ -131,7 +138,7 @@ def monotony(facts: Facts, finding: Finding) -> None:
         return (
             write is None
             or not write.is_ok
-            or not durability.is_promised(write)
+            or not durability.must_survive(write)
             or durability.reverts_between(read.node, floor.ended_s, read.ended_s)
         )
 
@@ -149,7 +156,7 @@ def monotony(facts: Facts, finding: Finding) -> None:
             and not durability.has_majority(last)
         )
 
-    def complaint(read: Call) -> str | None:
+    def violation_of(read: Call) -> str | None:
         write = writes.get((read.path, read.value))
         if _is_torn(read):
             return None if is_uncertain(read) else ", which is incomplete"
@@ -163,13 +170,13 @@ def monotony(facts: Facts, finding: Finding) -> None:
                 return f" after {floor.value}"
         return None
 
-    for read in facts.named("read"):
+    for read in recording.calls_named("read"):
         while answered and answered[0].ended_s <= read.began_s:
             update = answered.popleft()
             shown[update.node, update.path] = update
         if read.is_ok:
             finding.examined += 1
-            words = complaint(read)
+            words = violation_of(read)
             if words is not None:
                 finding.violated_by(read, f"{read.client} read {read.value} in {read.path}{words}")
             if not _is_torn(read):

@@ -13,7 +13,7 @@ from math import inf
 from pathlib import PurePath
 
 from pmxcfs_lab.runs.durability import LossRules
-from pmxcfs_lab.runs.run_data import Call, Facts, Finding, grouped
+from pmxcfs_lab.runs.run_data import Call, Finding, Recording, grouped
 
 STATES_MAX = 4000
 """A VMID with more possible states than this is not checked, and its calls count as excused."""
@@ -31,23 +31,23 @@ class TooManyStatesError(Exception):
     """The concurrent calls on one VMID have too many possible orders to check them all."""
 
 
-def guests(facts: Facts, finding: Finding) -> None:
+def guests(recording: Recording, finding: Finding) -> None:
     """A VMID is unique at any time."""
-    for name, node in facts.final.nodes.items():
+    for name, node in recording.final.nodes.items():
         configurations = filter(CONFIGURATION.fullmatch, node.tree)
         for vmid, paths in grouped(configurations, _vmid).items():
             if len(paths) > 1:
                 words = f"VMID {vmid} has {len(paths)} configurations: {', '.join(sorted(paths))}"
-                finding.violated(facts.final.t, words, name)
-    durability = LossRules(facts)
+                finding.violated(recording.final.t, words, name)
+    durability = LossRules(recording)
     changes = [
         call
-        for call in facts.named("create", "migrate", "destroy")
+        for call in recording.calls_named("create", "migrate", "destroy")
         if call.outcome != "fail" and CONFIGURATION.fullmatch(call.path)
     ]
     for vmid, calls in grouped(changes, lambda call: _vmid(call.path)).items():
         finding.examined += len(calls)
-        sure = {call.id for call in calls if call.is_ok and _is_sure(call, durability)}
+        sure = {call.id for call in calls if call.is_ok and _must_take_effect(call, durability)}
         try:
             violating = _first_violation(calls, sure)
         except TooManyStatesError:
@@ -58,13 +58,15 @@ def guests(facts: Facts, finding: Finding) -> None:
             finding.violated_by(violating, f"{vmid}: {what} succeeded, but is not linearizable")
 
 
-def _is_sure(call: Call, durability: LossRules) -> bool:
+def _must_take_effect(call: Call, durability: LossRules) -> bool:
     """Whether an acknowledged call on a guest's configuration must have taken effect everywhere.
 
     Creating or migrating a guest acquires its VMID, which has a stronger guarantee than an ordinary
     change. Destroying a guest is an ordinary change.
     """
-    return durability.is_promised(call) if call.name == "destroy" else durability.is_exclusive(call)
+    return (
+        durability.must_survive(call) if call.name == "destroy" else durability.is_exclusive(call)
+    )
 
 
 def _vmid(path: str) -> str:

@@ -11,7 +11,7 @@ from operator import attrgetter
 
 from pmxcfs.tree.locks import LOCK_LIFETIME_S
 from pmxcfs_lab.runs.durability import LossRules
-from pmxcfs_lab.runs.run_data import Call, Facts, Finding, Interval, grouped
+from pmxcfs_lab.runs.run_data import Call, Finding, Interval, Recording, grouped
 
 FREE_WITHIN_S = LOCK_LIFETIME_S + 45.0
 """The time after its holder's crash within which another client must acquire a lock."""
@@ -34,11 +34,11 @@ class Hold(Interval):
     is_released: bool  # whether the release certainly reached a majority
 
 
-def holds_of(facts: Facts, durability: LossRules) -> Mapping[str, list[Hold]]:
+def holds_of(recording: Recording, durability: LossRules) -> Mapping[str, list[Hold]]:
     """Return the intervals in which clients held each lock, by path, in chronological order."""
     found: list[Hold] = []
     taken: dict[tuple[str, str], Call] = {}
-    for call in facts.calls:
+    for call in recording.calls:
         key = (call.client, call.path)
         if call.name == "lock" and call.is_ok:
             taken[key] = call
@@ -51,10 +51,10 @@ def holds_of(facts: Facts, durability: LossRules) -> Mapping[str, list[Hold]]:
     return grouped(found, lambda hold: hold.taken.path)
 
 
-def holders(facts: Facts, finding: Finding) -> None:
+def holders(recording: Recording, finding: Finding) -> None:
     """A lock has at most one holder."""
-    durability = LossRules(facts)
-    for path, holds in holds_of(facts, durability).items():
+    durability = LossRules(recording)
+    for path, holds in holds_of(recording, durability).items():
         sure = [hold for hold in holds if durability.is_exclusive(hold.taken)]
         finding.examined += len(sure)
         finding.excused += len(holds) - len(sure)
@@ -66,45 +66,45 @@ def holders(facts: Facts, finding: Finding) -> None:
             last = max(last or hold, hold, key=attrgetter("ended_s"))
 
 
-def progress(facts: Facts, finding: Finding) -> None:
+def progress(recording: Recording, finding: Finding) -> None:
     """Every client that waits for a lock acquires it, even if its holder has crashed."""
-    all_holds = holds_of(facts, LossRules(facts))
-    contended = facts.named("lock", "unlock", "abandon")
+    all_holds = holds_of(recording, LossRules(recording))
+    contended = recording.calls_named("lock", "unlock", "abandon")
     for path, calls in grouped(contended, attrgetter("path")).items():
         holds = all_holds.get(path, [])
         for hold in (hold for hold in holds if not hold.is_released):
-            due_s = _due_s(hold.began_s, facts)
-            is_free = _free_again_at(hold.began_s, holds, facts) < due_s
+            due_s = _due_s(hold.began_s, recording)
+            is_free = _free_again_at(hold.began_s, holds, recording) < due_s
             if hold.ended_s <= due_s < calls[-1].began_s and not is_free:
                 words = f"the abandoned lock {path} did not expire in time"
                 finding.violated_by(hold.taken, words, due_s)
         if all(call.name != "abandon" for call in calls):
-            _check_starvation(path, holds, calls, facts, finding)
+            _check_starvation(path, holds, calls, recording, finding)
 
 
-def _due_s(left_s: float, facts: Facts) -> float:
+def _due_s(left_s: float, recording: Recording) -> float:
     """Return the deadline by which another client must acquire an abandoned lock.
 
     A fault extends the deadline, because a restarted daemon starts the lock's expiry timer again.
     """
     due_s = left_s + FREE_WITHIN_S
-    for span in facts.spans:
+    for span in recording.spans:
         if left_s < span.ended_s and span.began_s < due_s:
             due_s = max(due_s, span.ended_s + FREE_WITHIN_S)
     return due_s
 
 
-def _free_again_at(left_s: float, holds: Sequence[Hold], facts: Facts) -> float:
+def _free_again_at(left_s: float, holds: Sequence[Hold], recording: Recording) -> float:
     """Return when a lock that was abandoned at `left_s` was next acquired by a client.
 
     The result is at most the deadline by which that must happen; see `_due_s`.
     """
     taken_s = (hold.began_s for hold in holds if hold.taken.began_s > left_s)
-    return min(_due_s(left_s, facts), *taken_s, float("inf"))
+    return min(_due_s(left_s, recording), *taken_s, float("inf"))
 
 
 def _check_starvation(
-    path: str, holds: Sequence[Hold], calls: Sequence[Call], facts: Facts, finding: Finding
+    path: str, holds: Sequence[Hold], calls: Sequence[Call], recording: Recording, finding: Finding
 ) -> None:
     """Report each client that tried to acquire the lock `path` for long enough, but never got it.
 
@@ -116,15 +116,17 @@ def _check_starvation(
     is_open = ("unknown", "unanswered")
     left = [(call.began_s, call.ended_s) for call in calls if call.outcome in is_open]
     left += [(hold.began_s, hold.began_s) for hold in holds if not hold.is_released]
-    troubled = [Interval(began_s, _free_again_at(left_s, holds, facts)) for began_s, left_s in left]
-    troubled += [Interval(span.began_s, span.ended_s + HEALED_S) for span in facts.spans]
+    troubled = [
+        Interval(began_s, _free_again_at(left_s, holds, recording)) for began_s, left_s in left
+    ]
+    troubled += [Interval(span.began_s, span.ended_s + HEALED_S) for span in recording.spans]
     winners = {hold.taken.client for hold in holds}
     for client in sorted({call.client for call in calls}):
         tries = [call for call in calls if call.client == client and call.name == "lock"]
         calm_s = sum(
             later.began_s - call.began_s
             for call, later in pairwise(tries)
-            if not any(time.meets(call.began_s, later.began_s) for time in troubled)
+            if not any(time.overlaps(call.began_s, later.began_s) for time in troubled)
         )
         if calm_s >= FAULT_FREE_S_MIN:
             finding.examined += 1

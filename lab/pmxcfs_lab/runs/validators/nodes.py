@@ -5,7 +5,7 @@ import re
 from collections import Counter
 
 from pmxcfs_lab import status
-from pmxcfs_lab.runs.run_data import Facts, Finding, Span, digests
+from pmxcfs_lab.runs.run_data import FaultInterval, Finding, Recording, digests
 from pmxcfs_lab.runs.run_format import VALUES_OF
 from pmxcfs_lab.runs.traffic import BOUND_S, BOUNDS_S
 
@@ -13,20 +13,20 @@ CLOCK_STEP_S = 1.0
 """The precision of a daemon's start time."""
 
 
-def bounds(facts: Facts, finding: Finding) -> None:
+def bounds(recording: Recording, finding: Finding) -> None:
     """Every call is answered within its time limit. Time with a frozen daemon does not count."""
-    finding.examined = len(facts.calls)
+    finding.examined = len(recording.calls)
     hangs = [
         span
-        for span in facts.spans
+        for span in recording.spans
         if span.kind == "hang" and span.fault.get("service") in ("pmxcfs", "all")
     ]
-    for call in facts.calls:
-        ended_s = min(call.ended_s, facts.final.t)
+    for call in recording.calls:
+        ended_s = min(call.ended_s, recording.final.t)
         waited_s = ended_s - call.began_s
         for span in hangs:
             hung_s = min(ended_s, span.ended_s) - max(call.began_s, span.began_s)
-            if hung_s > 0 and span.hits(call.node):
+            if hung_s > 0 and span.affects(call.node):
                 waited_s -= hung_s
         bound_s = BOUNDS_S.get(call.name, BOUND_S)
         if waited_s > bound_s and call.errno != "died":  # in older runs: the client died
@@ -35,7 +35,7 @@ def bounds(facts: Facts, finding: Finding) -> None:
             finding.violated_by(call, words, call.began_s + bound_s)
 
 
-def equality(facts: Facts, finding: Finding) -> None:
+def equality(recording: Recording, finding: Finding) -> None:
     """All nodes show the same files after healing, and the same status, values and databases.
 
     The values are the key-value status data that nodes publish through IPC, and exist only in
@@ -43,7 +43,7 @@ def equality(facts: Facts, finding: Finding) -> None:
     later do not get them. So a node's values are only compared if its most recently started daemon
     has published some. Source: docs/protocol/status.md, "Key-value group".
     """
-    final, nodes = facts.final, facts.final.nodes
+    final, nodes = recording.final, recording.final.nodes
     finding.examined = sum(len(node.tree) for node in nodes.values())
     if final.not_settled is not None:
         words = f"the nodes did not converge: {final.not_settled}"
@@ -52,7 +52,7 @@ def equality(facts: Facts, finding: Finding) -> None:
         finding.violated(final.t, line)
     shown = {"the rows of config.db are": {name: node.rows for name, node in nodes.items()}}
     unpublished = {
-        VALUES_OF.format(node=name) for name in nodes if not _publishes_values(facts, name)
+        VALUES_OF.format(node=name) for name in nodes if not _publishes_values(recording, name)
     }
     for view in sorted({view for node in nodes.values() for view in node.views}):
         if view in unpublished:
@@ -68,33 +68,33 @@ def equality(facts: Facts, finding: Finding) -> None:
                 finding.violated(final.t, words, name)
 
 
-def _publishes_values(facts: Facts, node: str) -> bool:
+def _publishes_values(recording: Recording, node: str) -> bool:
     """Whether the node's most recently started daemon has published a status value through IPC.
 
     Only then must all nodes have the same values for this node.
     """
-    since_unix_s = facts.final.nodes[node].daemon_since_unix_s
+    since_unix_s = recording.final.nodes[node].daemon_since_unix_s
     if since_unix_s is None:
         return True
-    since_s = since_unix_s + CLOCK_STEP_S - facts.run.started_unix_s
+    since_s = since_unix_s + CLOCK_STEP_S - recording.run.started_unix_s
     return any(
         call.name == "publish" and call.node == node and call.is_ok and call.began_s >= since_s
-        for call in facts.calls
+        for call in recording.calls
     )
 
 
-def keeping(facts: Facts, finding: Finding) -> None:
+def keeping(recording: Recording, finding: Finding) -> None:
     """Changes that a synchronisation discards are backed up, and mere restarts discard nothing."""
-    if facts.spans and all(map(_is_restart, facts.spans)):
-        for name, seen in facts.final.nodes.items():
+    if recording.spans and all(map(_is_restart, recording.spans)):
+        for name, seen in recording.final.nodes.items():
             finding.examined += 1
             for tree in seen.kept:
                 words = f"restarts alone caused changes to be discarded; their backup is {tree}"
-                finding.violated(facts.final.t, words, name)
-    for span in (span for span in facts.spans if span.kind == "edit_alone"):
+                finding.violated(recording.final.t, words, name)
+    for span in (span for span in recording.spans if span.kind == "edit_alone"):
         node, count = str(span.fault["node"]), int(span.fault["files"])
         finding.examined += count
-        seen = facts.final.nodes[node]
+        seen = recording.final.nodes[node]
         trees = [digests(seen.tree), *seen.kept.values()]
         edits = {f"edits-{node}/{number}": f"edit {number}" for number in range(1, count + 1)}
         lost = [
@@ -107,7 +107,7 @@ def keeping(facts: Facts, finding: Finding) -> None:
             finding.violated(span.ended_s, words, node)
 
 
-def _is_restart(span: Span) -> bool:
+def _is_restart(span: FaultInterval) -> bool:
     """Whether a fault is a plain restart, which must not make the cluster discard changes.
 
     These faults are a clean stop of any daemon, a restart of pmxcfs on all nodes, and a kill of
@@ -117,11 +117,11 @@ def _is_restart(span: Span) -> bool:
     return is_killed or span.kind in ("stop", "restart_all")
 
 
-NEVER = re.compile(
+CRASH_MESSAGE = re.compile(
     r"Traceback \(most recent call last\)|Segmentation fault|core dumped|[Aa]ssertion .*failed"
     r"|AddressSanitizer|double free|corrupted size|stack smashing|MemoryError"
 )
-SERIOUS = re.compile(r"^\[[\w-]+\] (?:error|crit): ")
+ERROR_PREFIX = re.compile(r"^\[[\w-]+\] (?:error|crit): ")
 """The beginning of log lines about errors."""
 
 _HANGING = re.compile(r"hang|stop|storm|slow|disk")
@@ -141,31 +141,31 @@ EXPECTED: dict[str, re.Pattern[str]] = {
 }
 """Prefixes of expected errors, also of earlier releases, and the faults that cause them."""
 
-CRASHES = frozenset(128 + number for number in (4, 6, 7, 8, 11))
+CRASH_STATUSES = frozenset(128 + number for number in (4, 6, 7, 8, 11))
 """Exit statuses for SIGILL, SIGABRT, SIGBUS, SIGFPE and SIGSEGV."""
 
-ENDS_LATER_S = 10.0
+EXIT_DELAY_S_MAX = 10.0
 
 
-def crashes(facts: Facts, finding: Finding) -> None:
+def crashes(recording: Recording, finding: Finding) -> None:
     """No daemon crashes, exits without a fault, or logs an unexpected error."""
-    kinds = " ".join(span.kind for span in facts.spans)
+    kinds = " ".join(span.kind for span in recording.spans)
     expected = tuple(beginning for beginning, faults in EXPECTED.items() if faults.search(kinds))
-    for node, logs in facts.logs.items():
-        is_ours = facts.run.binaries.get(node) is None
+    for node, logs in recording.logs.items():
+        is_this_release = recording.run.binaries.get(node) is None
         for name, text in logs.items():
             for line in text.splitlines():
                 finding.examined += 1
-                prefix = SERIOUS.match(line) if is_ours else None
+                prefix = ERROR_PREFIX.match(line) if is_this_release else None
                 is_serious = prefix and not line.startswith(expected, prefix.end())
-                if is_serious or NEVER.search(line):
-                    finding.violated(facts.final.t, f"{name}: {line[:300]}", node)
-    for exit_ in facts.final.exits:
+                if is_serious or CRASH_MESSAGE.search(line):
+                    finding.violated(recording.final.t, f"{name}: {line[:300]}", node)
+    for exit_ in recording.final.exits:
         by_fault = any(
-            (span.hits(exit_.node) or span.kind == "stale_winner")
-            and span.began_s - 1 <= exit_.t <= span.ended_s + ENDS_LATER_S
-            for span in facts.spans
+            (span.affects(exit_.node) or span.kind == "stale_winner")
+            and span.began_s - 1 <= exit_.t <= span.ended_s + EXIT_DELAY_S_MAX
+            for span in recording.spans
         )
-        if exit_.status in CRASHES or not by_fault:
+        if exit_.status in CRASH_STATUSES or not by_fault:
             words = f"{exit_.service} exited with status {exit_.status}"
             finding.violated(exit_.t, words, exit_.node)

@@ -7,25 +7,27 @@ Source: docs/guarantees.md, "Consistency under a lock".
 from operator import attrgetter
 
 from pmxcfs_lab.runs.durability import LossRules
-from pmxcfs_lab.runs.run_data import Call, Facts, Finding, grouped
+from pmxcfs_lab.runs.run_data import Call, Finding, Recording, grouped
 
 
-def turns(facts: Facts, finding: Finding) -> None:
+def turns(recording: Recording, finding: Finding) -> None:
     """The holder of a lock sees the previous holder's changes, and no path is stale.
 
     "No path is stale" means that no call fails with ESTALE. A read is not checked if the last
     change before it failed or may be lost. It is also not checked if the reader's or the writer's
     node runs the C daemon or an earlier release, which do not give this guarantee.
     """
-    losses = LossRules(facts)
+    losses = LossRules(recording)
 
-    def counts(call: Call) -> bool:
-        return call.is_ok and losses.is_promised(call) and _is_ours(facts, call)
+    def is_guaranteed(call: Call) -> bool:
+        return call.is_ok and losses.must_survive(call) and _runs_this_release(recording, call)
 
-    for call in facts.named("turn-look", "turn-change", "turn-peek"):
-        if call.errno == "ESTALE" and _is_ours(facts, call):
+    for call in recording.calls_named("turn-look", "turn-change", "turn-peek"):
+        if call.errno == "ESTALE" and _runs_this_release(recording, call):
             finding.violated_by(call, f"{call.client} got ESTALE in {call.path}")
-    for calls in grouped(facts.named("turn-look", "turn-change"), attrgetter("path")).values():
+    for calls in grouped(
+        recording.calls_named("turn-look", "turn-change"), attrgetter("path")
+    ).values():
         changes = [call for call in calls if call.name == "turn-change"]
         for look in (call for call in calls if call.name == "turn-look" and call.is_ok):
             before = [change for change in changes if change.began_s <= look.ended_s]
@@ -33,7 +35,12 @@ def turns(facts: Facts, finding: Finding) -> None:
                 continue
             last = before[-1]
             is_settled = all(change.ended_s < last.began_s for change in before[:-1])
-            if not (is_settled and last.ended_s < look.began_s and counts(last) and counts(look)):
+            if not (
+                is_settled
+                and last.ended_s < look.began_s
+                and is_guaranteed(last)
+                and is_guaranteed(look)
+            ):
                 finding.excused += 1
                 continue
             finding.examined += 1
@@ -42,11 +49,11 @@ def turns(facts: Facts, finding: Finding) -> None:
                 finding.violated_by(look, words)
 
 
-def _is_ours(facts: Facts, call: Call) -> bool:
+def _runs_this_release(recording: Recording, call: Call) -> bool:
     """Whether a call's node ran this release of the daemon, with or without an injected bug."""
     is_replaced = any(
-        span.kind == "other_binary" and span.hits(call.node) and span.began_s <= call.ended_s
-        for span in facts.spans
+        span.kind == "other_binary" and span.affects(call.node) and span.began_s <= call.ended_s
+        for span in recording.spans
     )
-    is_other = facts.run.binaries.get(call.node) and " --plant " not in facts.run.command
+    is_other = recording.run.binaries.get(call.node) and " --plant " not in recording.run.command
     return not is_replaced and not is_other

@@ -11,7 +11,7 @@ import typer
 
 from pmxcfs.cli.ctl.merge import apply, report
 from pmxcfs.cli.ctl.merge.conflict_commands import instructions, quote_path
-from pmxcfs.cli.db.check import sound_tree_of
+from pmxcfs.cli.db.check import load_undamaged_tree
 from pmxcfs.cli.output import notes, out, plural, printable
 from pmxcfs.errors import StorageError
 from pmxcfs.merge.files import Versions
@@ -118,13 +118,13 @@ class Merger:
         """Plan, confirm and apply the merge of one saved database; return true if complete."""
         options = () if removals is Removals.LEAVE else ("--removals",)
         try:
-            kept = sound_tree_of(path)
+            kept = load_undamaged_tree(path)
         except StorageError as error:
             notes.print(f"{error}. To dismiss this tree, run {self.command('--dismiss')}")
             self._totals.left += 1
             return False
         bases = self._bases(path, removals)
-        current = sound_tree_of(self.database)
+        current = load_undamaged_tree(self.database)
         plan = plan_merge(bases, kept, current, removals)
         report.show_plan(plan, path, read_metadata(path))
         if not plan.has_base:
@@ -144,7 +144,7 @@ class Merger:
                 report.show_command("To discard this node's changes:", self.command("--dismiss"))
                 self._totals.add(0, count + len(plan.conflicts))
                 return False
-            current = sound_tree_of(self.database)
+            current = load_undamaged_tree(self.database)
             if plan_merge(bases, kept, current, removals) != plan:
                 out.print("\nThe cluster has changed these files in the meantime.")
                 return self._merge(path, removals)
@@ -175,7 +175,7 @@ class Merger:
             )
             return []
         try:
-            return [sound_tree_of(base) for base in bases_of(path)]
+            return [load_undamaged_tree(base) for base in bases_of(path)]
         except StorageError as error:
             notes.print(f"The merge base cannot be read: {error}")
             return []

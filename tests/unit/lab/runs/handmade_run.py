@@ -3,8 +3,8 @@
 import hashlib
 
 from pmxcfs_lab.runs import text
-from pmxcfs_lab.runs.run_data import Call, Facts, Finding, Span
-from pmxcfs_lab.runs.run_format import Final, NodeAtTheEnd, Observation, Run
+from pmxcfs_lab.runs.run_data import Call, FaultInterval, Finding, Recording
+from pmxcfs_lab.runs.run_format import FinalNodeState, FinalState, Observation, Run
 from pmxcfs_lab.runs.validators.catalogue import BY_NAME
 
 END_S = 300.0
@@ -57,7 +57,7 @@ class Story:
         self.call("read", "f", began_s, began_s + 0.01, client=client, node=node, value=token)
 
     def fault(self, began_s, ended_s, name, **fields):
-        self.spans.append(Span(began_s, ended_s, {"name": name, **fields}))
+        self.spans.append(FaultInterval(began_s, ended_s, {"name": name, **fields}))
 
     def look(self, t, node, *, quorate=True, sync="synced"):
         up = {"corosync": True, "pmxcfs": True}
@@ -77,7 +77,7 @@ class Story:
 
     def facts(self):
         nodes = {
-            name: NodeAtTheEnd(
+            name: FinalNodeState(
                 self.trees[name],
                 self.views[name],
                 self.daemons_since.get(name),
@@ -88,10 +88,10 @@ class Story:
             for name in self.names
         }
         run = Run(1, self.names, "namespaces", "", 0.0, self.binaries, duration_s=END_S)
-        final = Final(END_S, nodes, tuple(self.exits), self.not_settled)
+        final = FinalState(END_S, nodes, tuple(self.exits), self.not_settled)
         calls = sorted(self.calls, key=lambda call: call.began_s)
         logs = self.logs
-        return Facts(run, calls, self.looks, self.spans, final, logs)
+        return Recording(run, calls, self.looks, self.spans, final, logs)
 
     def finding(self, validator):
         finding = Finding(validator)

@@ -10,7 +10,7 @@ from pmxcfs_lab.cli import app
 from pmxcfs_lab.faults.catalogue import to_json
 from pmxcfs_lab.plan import Options, make_plan
 from pmxcfs_lab.runs.run_format import read_faults, read_run
-from pmxcfs_lab.runs.runner import timed_of
+from pmxcfs_lab.runs.runner import timetable_of
 from pmxcfs_lab.runs.scenario import BRISK
 from typer.testing import CliRunner
 
@@ -41,7 +41,7 @@ def test_command_line_of_earlier_run_is_still_accepted():
 def test_seed_of_earlier_run_chooses_the_same_faults_at_the_same_frames():
     run = read_run(FOLDER)
     plan = make_plan("lab", len(run.nodes), options=Options(switch=True))
-    timed = timed_of(BRISK.schedule(run.seed, plan, 30.0), run.seed)
+    timed = timetable_of(BRISK.schedule(run.seed, plan, 30.0), run.seed)
     chosen = [(to_json(one.fault), one.event, one.moment) for one in timed]
     recorded = [(event.fault, event.event, event.frame) for event in read_faults(FOLDER)]
     assert json.loads(json.dumps(chosen)) == [list(event) for event in recorded]

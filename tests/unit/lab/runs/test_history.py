@@ -3,7 +3,7 @@
 from math import inf
 
 import pytest
-from pmxcfs_lab.runs.run_data import NOT_HEALED, REFUSED, Span, calls_of, spans_of
+from pmxcfs_lab.runs.run_data import NOT_HEALED, REFUSED, FaultInterval, calls_of, spans_of
 from pmxcfs_lab.runs.run_format import CallEvent, FaultEvent
 
 
@@ -40,10 +40,10 @@ def test_a_fault_lasts_until_it_is_healed_or_until_the_end():
         FaultEvent(5.0, "inject", cut),
     ]
     assert spans_of(events, 9.0) == [
-        Span(1.0, 4.0, cut),
-        Span(2.0, 2.0, {"name": "disk_full"}, REFUSED),
-        Span(3.0, 9.0, kill, NOT_HEALED),
-        Span(5.0, 9.0, cut, NOT_HEALED),
+        FaultInterval(1.0, 4.0, cut),
+        FaultInterval(2.0, 2.0, {"name": "disk_full"}, REFUSED),
+        FaultInterval(3.0, 9.0, kill, NOT_HEALED),
+        FaultInterval(5.0, 9.0, cut, NOT_HEALED),
     ]
 
 
@@ -53,6 +53,6 @@ def test_heal_without_inject_is_ignored():
 
 def test_fault_fields_are_formatted_as_text():
     fault = {"name": "halves", "groups": [["node1"], ["node2"]], "from_": "node1", "ms": 4}
-    span = Span(1.0, 2.0, fault)
+    span = FaultInterval(1.0, 2.0, fault)
     assert span.details == "groups [[node1], [node2]], from node1, ms 4"
-    assert [span.hits(f"node{number}") for number in (1, 2, 3)] == [True, True, False]
+    assert [span.affects(f"node{number}") for number in (1, 2, 3)] == [True, True, False]

@@ -9,7 +9,7 @@ from pmxcfs_lab.faults.links import Isolate
 from pmxcfs_lab.faults.services import Kill
 from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.runs.run_format import Run, RunWriter, read_faults
-from pmxcfs_lab.runs.runner import Injector, timed_of
+from pmxcfs_lab.runs.runner import Injector, timetable_of
 
 SCHEDULE = [(5.0, 15.0, Isolate("node3")), (12.0, 20.0, Kill("node1"))]
 
@@ -106,7 +106,11 @@ def test_heal_all_heals_every_fault_and_starts_every_node(stage):
 
 
 def test_the_seed_chooses_the_frames_before_which_faults_begin_and_end():
-    once, again, other = timed_of(SCHEDULE, 7), timed_of(SCHEDULE, 7), timed_of(SCHEDULE, 8)
+    once, again, other = (
+        timetable_of(SCHEDULE, 7),
+        timetable_of(SCHEDULE, 7),
+        timetable_of(SCHEDULE, 8),
+    )
     assert once == again != other
     assert [timed.moment // 1000 for timed in once] == [500, 1500, 1200, 2000]
     assert [timed.event for timed in once] == ["inject", "heal", "inject", "heal"]

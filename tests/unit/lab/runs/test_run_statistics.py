@@ -7,7 +7,7 @@ from typing import get_args
 
 import pytest
 from pmxcfs_lab.runs.run_data import Call, Outcome
-from pmxcfs_lab.runs.run_statistics import call_table, drawn, latencies, rates
+from pmxcfs_lab.runs.run_statistics import call_table, latencies, rates, sample_calls
 
 numbers = count()
 
@@ -32,11 +32,11 @@ def many():
 
 
 def test_slow_unknown_and_violating_calls_are_always_drawn(many):
-    chosen = drawn(many)
+    chosen = sample_calls(many)
     slowest = [call for call in many if call.took_ms > 400 or call.outcome == "unknown"]
     assert {call.id for call in slowest} <= {call.id for call in chosen}
     left_out = min({call.id for call in many} - {call.id for call in chosen})
-    assert left_out in {call.id for call in drawn(many, {left_out})}, "a violation names it"
+    assert left_out in {call.id for call in sample_calls(many, {left_out})}, "a violation names it"
 
 
 def test_rates_count_every_call(many):
@@ -55,7 +55,7 @@ def test_latencies_count_only_successful_calls():
 
 
 def test_without_calls_there_are_no_figures():
-    assert drawn([]) == []
+    assert sample_calls([]) == []
     assert call_table([]) == []
     assert all(isnan(ms) for ms in (*latencies([]), *rates([], 5.0)["p99_ms"]))
 

@@ -2,7 +2,7 @@
 
 import pytest
 from pmxcfs_lab.runs.run_format import Observation
-from pmxcfs_lab.runs.run_statistics import SYNCED, UNSEEN, condition, stretches
+from pmxcfs_lab.runs.run_statistics import NO_ANSWER, SYNCED, condition, health_intervals
 
 UP = {"corosync": True, "pmxcfs": True}
 
@@ -28,7 +28,9 @@ def test_node_condition_is_its_worst_observed_state(quorate, sync, up, expected)
 
 
 def test_consecutive_equal_observations_form_one_interval():
-    found = stretches([seen(0.0), seen(0.5), seen(1.0), seen(1.5, (1,)), seen(2.0, (1,))], 2.0)
+    found = health_intervals(
+        [seen(0.0), seen(0.5), seen(1.0), seen(1.5, (1,)), seen(2.0, (1,))], 2.0
+    )
     assert [(s.began_s, s.ended_s, s.members) for s in found] == [
         (0.0, 1.5, "1 2"),
         (1.5, 2.0, "1"),
@@ -36,8 +38,8 @@ def test_consecutive_equal_observations_form_one_interval():
 
 
 def test_long_gap_between_observations_is_shown_as_unseen():
-    found = stretches([seen(6.0), seen(6.5), seen(30.0), seen(30.5)], 50.0)
-    assert [(s.began_s, s.ended_s) for s in found if s.condition == UNSEEN] == [
+    found = health_intervals([seen(6.0), seen(6.5), seen(30.0), seen(30.5)], 50.0)
+    assert [(s.began_s, s.ended_s) for s in found if s.condition == NO_ANSWER] == [
         (0.0, 6.0),
         (6.5, 30.0),
         (30.5, 50.0),
