@@ -13,7 +13,7 @@ WAIT_S_MAX = 2.0
 
 
 def message(run_dir: str) -> str:
-    """Return the message; empty if there is nothing to merge, or the daemon does not answer."""
+    """Return the login warning; empty if nothing is unmerged, or the daemon does not answer."""
     try:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(WAIT_S_MAX)

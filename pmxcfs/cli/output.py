@@ -1,4 +1,7 @@
-"""Common options and formatting of the tools. Results go to stdout, diagnostics to stderr."""
+"""Command-line options and output formatting that pmxcfs-ctl and pmxcfs-db share.
+
+Results go to stdout, diagnostics to stderr.
+"""
 
 import codecs
 import io
@@ -57,14 +60,14 @@ RunDir = Annotated[
 ]
 MountPoint = Annotated[
     Path,
-    # As a plain Path it would be looked at, and a mount may hang.
+    # Without this parser, Typer would call stat() on the path, which blocks on a hung mount.
     typer.Option("--mountpoint", metavar="DIR", help="The daemon's --mountpoint.", parser=Path),
 ]
 
 
 def print_table(table: Table) -> None:
     """Print a table without trailing blanks."""
-    options = out.options.update(no_wrap=True, overflow="ignore")  # what print does
+    options = out.options.update(no_wrap=True, overflow="ignore")  # as Console.print does
     for line in out.render_lines(table, options, pad=False):
         text = Text.assemble(*((part.text, part.style or "") for part in line))
         text.rstrip()
@@ -84,7 +87,7 @@ def print_sentence(text: str, style: str = "", indent: str = "") -> None:
     out.print(Text(indent + text, style))
 
 
-def version_option(program: str) -> Any:  # noqa: ANN401  # typer does not say what its options are
+def version_option(program: str) -> Any:  # noqa: ANN401  # Typer types options as Any
     """Return the ``--version`` option for a program with subcommands."""
 
     def show(is_wanted: bool) -> None:

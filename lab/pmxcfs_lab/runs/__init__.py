@@ -1,1 +1,1 @@
-"""Fault-injection runs: scenarios, their clients, the recording, its validators and the report."""
+"""Fault-injection runs: scenarios, workload clients, recordings, validators and reports."""

@@ -18,10 +18,10 @@ Model = dict[str, str | None]
 
 DIRECTORIES = ("d", "e", "f", "d/d")
 FILES = tuple(f"{place}{name}" for place in ("", "d/", "e/", "d/d/") for name in ("a", "b", "a~"))
-"""Only a few names, so that each is reused while it is still in the kernels' caches."""
+"""The test files' paths. There are few, so each is reused while it is still in kernel caches."""
 
 LENGTHS = (0, 12, 12, 12, 40, 5000, 70_000)
-"""File sizes. Many are equal, so that neither size nor mtime reveals a change."""
+"""The sizes of written files. Many are equal, so that a change often leaves the size the same."""
 
 APPENDED_UP_TO_BYTES = 200_000
 

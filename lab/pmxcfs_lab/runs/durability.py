@@ -20,7 +20,7 @@ IN_FLIGHT_S = 2.0
 """A change that was acknowledged this long before a partition has reached the other nodes."""
 
 NOTICED_AFTER_S = 8.0
-"""The longest time until a node's status shows that it is partitioned."""
+"""The maximum delay between a network partition and its appearance in a node's status."""
 
 PARTITIONS = frozenset({"isolate", "halves", "partition", "mute"})
 """Fault kinds that partition the network cleanly, so that a majority can continue."""
@@ -45,7 +45,7 @@ DATA_LOSING = frozenset({"lost_writes", "torn_writes", "power_off", "bit_flips"}
 class Disconnection(Interval):
     """An interval in which a node may be disconnected from the majority."""
 
-    kept_until_s: float  # until then the node still has the changes that it accepted meanwhile
+    kept_until_s: float  # the node keeps the changes that it made while disconnected until then
 
 
 class LossRules:
@@ -67,7 +67,7 @@ class LossRules:
         ]
 
     def must_survive(self, call: Call) -> bool:
-        """Whether a change must survive even without fsync.
+        """Whether a call's change must still be in the cluster after the run, even without fsync.
 
         That is the case if the change reached a majority of the nodes, and no later fault, such as
         a power failure, destroyed the unsynced data of all nodes.

@@ -32,10 +32,10 @@ Method = Callable[..., Any]
 
 LOCKS = b"priv/lock/"
 GRACE_CHANGES = 60
-"""How many changes succeed first, for bugs that would prevent the start of a lab."""
+"""The number of changes that succeed before a bug takes effect, so that the lab can start."""
 
 BUGS: dict[str, tuple[Method, type, str, str | None]] = {}
-"""By validator: the faulty replacement, the class and method to patch, and the node (None: all)."""
+"""Maps a validator's name to its bug: (faulty function, class, method name, node or None: all)."""
 
 call_counter = itertools.count(1)
 """Counts the calls of the method that has the bug."""

@@ -54,7 +54,7 @@ MS = 1000.0
 """Milliseconds per second. Bokeh's time axes use milliseconds."""
 
 MS_MIN = 0.01
-"""Faster calls are plotted at this latency, since a logarithmic axis has no 0."""
+"""The lowest plotted latency. Faster calls are clamped to it, since a log axis has no 0."""
 
 CHARACTER_WIDTH = 0.008
 """The approximate width of one character, as a fraction of the plot's width."""
@@ -146,7 +146,7 @@ def draw(
 
 
 def _plot(x: models.Range1d, title: str, height: int, options: Style) -> figure:
-    """Return an empty time plot that zooms together with the others."""
+    """Return an empty plot with the time axis `x`; all plots that share `x` zoom together."""
     style: Style = {
         "tools": "xbox_zoom,xwheel_zoom,reset",
         "sizing_mode": "stretch_width",

@@ -41,7 +41,7 @@ def page(folder: Path) -> str:
     """Return the HTML report for the run in a folder."""
     recording = read_recording(folder)
     run, invariants = recording.run, recording.run.invariants
-    if not invariants and recording.final.nodes:  # older run.json files lack them
+    if not invariants and recording.final.nodes:  # run.json of earlier releases lacks these results
         invariants, _ = catalogue.examine(recording)
     duration_s = max(1.0, run.duration_s, recording.final.t, *(v.t for v in run.violations))
     nodes = health_intervals(recording.observations, duration_s)

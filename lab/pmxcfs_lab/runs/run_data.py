@@ -40,7 +40,7 @@ class Call:
     ended_s: float = inf  # when it was answered, however late
     outcome: Outcome = "unanswered"  # "unknown": it may or may not have taken effect
     errno: str | None = None
-    value: str = ""  # what was written or read
+    value: str = ""  # identifies the content that was written or read
 
     @property
     def is_ok(self) -> bool:
@@ -54,12 +54,12 @@ class Call:
 
 
 def calls_of(events: Iterable[CallEvent]) -> list[Call]:
-    """Return all calls in the order in which they were made."""
+    """Combine recorded start and end events into client calls, sorted by start time."""
     calls: dict[int, Call] = {}
     for event in events:
         who = (event.id, event.client, event.node, event.call, event.path, event.t)
         call = calls.get(event.id) or Call(*who, value=event.value or "")
-        # Older recordings mark a late answer as "unknown" without an errno. That is not an end.
+        # Older recordings mark a late answer as "unknown" without an errno. Ignore that event.
         if event.phase != "invoke" and (event.phase, event.errno) != ("unknown", None):
             errno, value = event.errno, event.value or call.value
             call = replace(call, ended_s=event.t, outcome=event.phase, errno=errno, value=value)
@@ -146,7 +146,7 @@ class Recording:
     run: Run
     calls: Sequence[Call]
     observations: Sequence[Observation]
-    faults: Sequence[FaultInterval]  # also those that were refused
+    faults: Sequence[FaultInterval]  # including the faults that the lab could not inject
     final: FinalState
     logs: Mapping[str, Mapping[str, str]]  # texts of the nodes' log files, by node and file name
 
@@ -195,7 +195,7 @@ class Finding:
 
     validator: str
     examined: int = 0  # the number of calls, files, locks or log lines that were checked
-    excused: int = 0  # the number of those that no guarantee covers, because of faults
+    excused: int = 0  # the number of items that no guarantee covers, because of faults
     violations: list[Violation] = field(default_factory=list)
 
     def violated(self, t: float, text: str, node: str | None = None) -> None:

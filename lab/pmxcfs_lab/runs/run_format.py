@@ -28,7 +28,7 @@ CAPTURE = "capture.pcap"
 REPORT = "report.html"
 
 VALUES_OF = "values of {node}"
-"""The key in `final.json` for a node's copy of the values that `node` has published."""
+"""The key in `final.json` for a node's copy of the status values that `node` has published."""
 
 Seconds = Annotated[float, msgspec.Meta(ge=0)]
 Count = Annotated[int, msgspec.Meta(ge=0)]
@@ -69,17 +69,17 @@ class Run:
     """The parameters and the result of a run, as stored in run.json."""
 
     seed: int  # determines the faults and the traffic
-    nodes: tuple[str, ...]  # their names, in order
+    nodes: tuple[str, ...]  # the names of the nodes, in order
     provider: str
     command: str  # the command line that repeats the run
     started_unix_s: float  # the origin of all times `t`
-    binaries: dict[str, str | None] = field(default_factory=dict)  # by node; None: this daemon
-    traffic: tuple[str, ...] = ()  # names of the kinds
+    binaries: dict[str, str | None] = field(default_factory=dict)  # daemon by node; None: default
+    traffic: tuple[str, ...] = ()  # the names of the workloads
     duration_s: Seconds = 0.0  # 0 while the run is in progress
-    verdict: Verdict = "aborted"  # also while in progress, so that a killed run is recognisable
-    violations: tuple[Violation, ...] = ()  # in order of time
+    verdict: Verdict = "aborted"  # "aborted" until the run finishes, in case it is killed
+    violations: tuple[Violation, ...] = ()  # in chronological order
     invariants: tuple[InvariantResult, ...] = ()
-    format: Literal[1] = FORMAT  # of all files of the folder
+    format: Literal[1] = FORMAT  # the format version of all files in the folder
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,8 +93,8 @@ class CallEvent:
     call: str  # "write", "rename", "mkdir", "read", ...
     path: str
     phase: Phase  # "unknown": the call ended, and may or may not have taken effect
-    errno: str | None = None  # name of the error
-    value: str | None = None  # what was written or read, as far as it is needed
+    errno: str | None = None  # the name of the error, such as "EIO"
+    value: str | None = None  # a short identifier of the content that was written or read
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,12 +103,12 @@ class Observation:
 
     t: Seconds
     node: str
-    members: tuple[int, ...] = ()  # node numbers of its group
+    members: tuple[int, ...] = ()  # the ids of the nodes that this node lists as members
     quorate: bool | None = None  # without quorum, the node refuses writes
-    sync: str | None = None  # "synced", "update", ...
-    leader: int | None = None  # node number
+    sync: str | None = None  # the synchronisation state: "synced", "update", ...
+    leader: int | None = None  # the id of the node whose tree won the last synchronisation
     tree_version: int | None = None
-    up: dict[str, bool] = field(default_factory=dict)  # by service, whether it answers
+    up: dict[str, bool] = field(default_factory=dict)  # whether each service responds, by name
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,16 +117,16 @@ class FaultEvent:
 
     t: Seconds
     event: FaultPhase
-    fault: dict[str, Any]  # {"name": ..., and its fields}; equal at its inject and its heal
+    fault: dict[str, Any]  # its name and parameters; equal in the inject and the heal event
     virtual_t: float | None = None  # the scheduled time, in the switch's virtual time if any
-    frame: Count | None = None  # the seeded switch's frame number
+    frame: Count | None = None  # the number of the frame at which the lab's switch triggered this
 
 
 @dataclass(frozen=True, slots=True)
 class FinalNodeState:
     """The state of a node after all faults have healed."""
 
-    tree: dict[str, dict[str, Any]] = field(default_factory=dict)  # as `probe.tree_entries`
+    tree: dict[str, dict[str, Any]] = field(default_factory=dict)  # see `probe.tree_entries`
     views: dict[str, str] = field(default_factory=dict)  # status views; must be equal on all nodes
     daemon_since_unix_s: float | None = None  # the start time that its daemon reports
     rows: str | None = None  # digest of the rows of config.db, after a clean shutdown
@@ -138,7 +138,7 @@ class FinalNodeState:
 class Exit:
     """The record that a service on a node, such as pmxcfs or corosync, exited for any reason."""
 
-    t: float  # when that was seen
+    t: float  # when the exit was detected
     node: str
     service: str
     status: int  # 128 + N for signal N
@@ -150,7 +150,7 @@ class FinalState:
 
     t: float
     nodes: dict[str, FinalNodeState]
-    exits: tuple[Exit, ...] = ()  # of services, in chronological order, without clean exits
+    exits: tuple[Exit, ...] = ()  # unclean exits of services, in chronological order
     not_settled: str | None = None  # why the nodes did not converge
 
 
@@ -205,7 +205,7 @@ class RunWriter(ExitStack):
         violations: Iterable[Violation] = (),
         invariants: tuple[InvariantResult, ...] = (),
     ) -> Run:
-        """Write the result of the run, and return it."""
+        """Store the run's verdict and violations in run.json, and return the updated `Run`."""
         in_order = tuple(sorted(violations, key=lambda violation: violation.t))
         run = replace(
             self._run,

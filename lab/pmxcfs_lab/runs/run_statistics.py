@@ -12,7 +12,7 @@ from pmxcfs_lab.runs.run_data import Call, Interval, Outcome, grouped
 from pmxcfs_lab.runs.run_format import Observation
 
 MARKS_MAX = 12_000
-"""The maximum number of calls plotted per outcome. These take a tenth of a second to draw."""
+"""The maximum number of calls plotted per outcome. A browser draws this many in about 0.1 s."""
 
 SLICES_MAX = 600
 """The maximum number of time slices for rates and percentiles: about one per two pixels."""
@@ -21,7 +21,7 @@ CALLS_PER_SLICE_MIN = 25
 """The minimum average number of calls per time slice, for a meaningful percentile."""
 
 SILENCE_S = 3.0
-"""After a longer gap between two observations, the node is drawn as not answering."""
+"""If two observations of a node are further apart than this, it is drawn as not answering."""
 
 SYNCED, NO_ANSWER = "in sync", "gave no answer"
 

@@ -17,15 +17,15 @@ from pmxcfs_lab.runs.traffic import EVERYDAY, Claims, Locks, Reads, Traffic, Upd
 
 QUIET_AT_THE_START_S = 3.0
 QUIET_AT_THE_END_S = 15.0
-"""The fault-free time before the traffic ends. Short runs use a quarter of their length."""
+"""The fault-free time at the end of a run with random faults; at most a quarter of the run."""
 
 
 @dataclass(frozen=True, slots=True)
 class During:
     """A fault that is injected at a fixed time, for a fixed duration."""
 
-    at_s: float  # when it begins, in seconds of the run
-    for_s: float  # how long it lasts
+    at_s: float  # when the fault begins, in seconds since the start of the run
+    for_s: float  # how long the fault lasts
     fault: Fault | str  # a `Fault`, or arguments of `pmxcfs-lab fault`: "isolate node=3"
 
     def resolved(self) -> tuple[float, float, Fault]:
@@ -41,7 +41,7 @@ class During:
 class Chaos:
     """A sequence of random faults, determined by the seed."""
 
-    kinds: tuple[str, ...] = ()  # names to choose from; all if empty
+    kinds: tuple[str, ...] = ()  # the fault kinds to choose from; all if empty
     lasts_s: tuple[float, float] = (3.0, 12.0)  # minimum and maximum duration of a fault
     pause_s: tuple[float, float] = (5.0, 15.0)  # minimum and maximum time between faults
     overlap: float = 0.0  # probability that a fault begins before the previous one has healed
@@ -63,7 +63,7 @@ class Chaos:
 class Scenario:
     """The definition of a run: its traffic, faults, cluster and invariants."""
 
-    name: str  # for `--scenario`
+    name: str  # the name by which `--scenario` selects it
     about: str  # one sentence: what happens, and what must hold
     traffic: tuple[Traffic, ...] = EVERYDAY  # the workloads of the clients
     faults: tuple[During, ...] | Chaos = ()  # at fixed times, or chosen by the seed
@@ -117,7 +117,7 @@ STALE_WINNERS = {
     "power_of_others": "Node 2 shuts down; a power failure wipes its last changes from the others.",
     "power_of_all": "All nodes lose power. Node 2 retains more unsynced changes, and boots last.",
 }
-"""The description of each `way` of the fault `stale_winner`."""
+"""The description of each variant (`way`) of `stale_winner`, a fault where an old tree wins."""
 
 SCENARIOS: tuple[Scenario, ...] = (
     CHAOS,

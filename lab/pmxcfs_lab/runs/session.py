@@ -73,7 +73,7 @@ class ClusterFiles:
     forget = close  # the former name, kept for client programs
 
     def names(self, folder: str) -> list[str]:
-        """Return the names in a folder."""
+        """Return the names of the entries in a folder, given relative to /etc/pve."""
         return [path.name for path in (self / folder).iterdir()]
 
 
@@ -113,14 +113,14 @@ def padded(name: str) -> bytes:
 class Order:
     """The settings with which the runner starts one client process of a workload."""
 
-    client: str  # its name
-    node: str  # where it runs
-    kind: str  # the name of a class in `traffic`
+    client: str  # the client's name
+    node: str  # the node on which the client runs
+    kind: str  # the name of its workload class in `traffic`
     options: dict[str, Any]  # the fields of that class
     nodes: list[str]  # all nodes of the lab
-    paths: list[str]  # files that others write
+    paths: list[str]  # the files that the run's clients write, for clients that read
     seed: str  # seeds the client's random choices
-    first: int  # the number of its first call
+    first: int  # the id of the client's first call
     began_s: float = 0.0  # when the run began, by this machine's monotonic clock
 
 
@@ -133,7 +133,7 @@ class Session:
         self.mount = ClusterFiles()
         self.service = IpcClient()
         self.folder = f"{FILES}/{order.client}"  # the client's own folder
-        self.number = order.first  # of the next call
+        self.number = order.first  # the id of the next call
         self._output = sys.stdout
         self._is_over = threading.Event()
         threading.Thread(target=self._wait_for_the_end, daemon=True).start()

@@ -50,7 +50,7 @@ LISTS = {
     "log": (8, struct.pack("<I12x", 0) + b"root@pam\0"),
     "members": (2, b""),
 }
-"""Requests of the IPC service. Source: docs/protocol/interfaces.md."""
+"""The number and payload of IPC requests for lists. Source: docs/protocol/interfaces.md."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,7 +59,7 @@ class Traffic:
 
     every_s: float = 0.1  # the average pause between two iterations of a client
     on: tuple[str, ...] = ()  # the nodes with a client; if empty, the workload's default
-    name: str = ""  # in the report and in names of clients; if empty, that of the class
+    name: str = ""  # used in the report and in client names; if empty, the class name
 
     @property
     def title(self) -> str:
@@ -67,7 +67,7 @@ class Traffic:
         return self.name or type(self).__name__.lower()
 
     def nodes(self, names: Sequence[str]) -> Sequence[str]:
-        """Return those of the lab's nodes that run a client."""
+        """Select, from the lab's nodes, those that run a client of this workload."""
         return self.on or names
 
     def shared(self, folder: str) -> list[str]:
@@ -171,7 +171,7 @@ class Locks(Traffic):
     """
 
     every_s: float = 0.15
-    names: tuple[str, ...] = ("file-storage_cfg", "domain-pve", "file-user_cfg")  # of the locks
+    names: tuple[str, ...] = ("file-storage_cfg", "domain-pve", "file-user_cfg")  # lock names
     hold_s: float = 0.1  # how long a lock is held
     abandoned: str | None = None  # an extra lock that its holder never releases
 
@@ -238,7 +238,7 @@ class Turns(Traffic):
 
     def _peek(self, session: Session, path: str, held: deque[int]) -> None:
         while len(held) >= self.held:
-            with suppress(OSError):  # its daemon has ended
+            with suppress(OSError):  # the daemon that opened the file has exited
                 os.close(held.popleft())
         with suppress(FileNotFoundError):
             held.append(os.open(session.mount / path, os.O_RDONLY))
@@ -377,7 +377,7 @@ EVERYDAY: tuple[Traffic, ...] = (
     Status(),
     Asks(),
 )
-"""The default traffic."""
+"""The workloads that a scenario runs by default."""
 
 
 def orders_of(traffic: Sequence[Traffic], nodes: Sequence[str], seed: int) -> list[Order]:

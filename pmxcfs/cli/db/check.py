@@ -29,7 +29,7 @@ PROBLEMS_SHOWN_MAX = 3
 
 _AT_LOG_MODE = 18
 _WITHOUT_LOG = b"\1"
-"""The header byte of a database that is not in WAL mode. Source: SQLite's file format."""
+"""The byte at offset _AT_LOG_MODE of a database that is not in WAL mode (SQLite file format)."""
 
 
 def examine(database: Path, *, is_complete: bool = False) -> Examination:
@@ -63,7 +63,7 @@ def examine(database: Path, *, is_complete: bool = False) -> Examination:
 
 
 def load_undamaged_tree(database: Path) -> Tree:
-    """Return the tree of a database that a daemon has written; raise StorageError if damaged."""
+    """Load the file tree from a daemon's database; raise StorageError if it is damaged."""
     examination = examine(database, is_complete=True)
     if not examination.is_sound:
         raise StorageError(f"{database} is damaged: see pmxcfs-db check {database}")
@@ -71,7 +71,7 @@ def load_undamaged_tree(database: Path) -> Tree:
 
 
 def damage_advice(database: Path, *, other: str | None) -> Iterator[Advice]:
-    """Yield advice if the daemon would refuse to start with this database.
+    """Yield repair instructions for the operator if the daemon would refuse this database.
 
     ``other`` names another node of the cluster, if any, from which the files could be copied.
     """

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 EXIT_DIFFERENT = 1
 EXIT_FAILURE = 2
 EXIT_USAGE = 255
-EXIT_SIGNAL = 128  # and the number of the signal
+EXIT_SIGNAL = 128  # the signal number is added to this
 
 ABOUT = """Check, compare, copy and repair pmxcfs databases (config.db) without mounting them.
 

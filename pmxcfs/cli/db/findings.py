@@ -156,5 +156,5 @@ class Examination:
 
 
 def entry_label(entry: Entry) -> str:
-    """Return the description of an entry for messages."""
+    """Return the label of a file or directory in messages: its inode number and name."""
     return f"inode {entry.inode} ('{printable(entry.name)}')"

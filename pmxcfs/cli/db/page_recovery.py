@@ -18,8 +18,8 @@ from pmxcfs.storage.schema import signed
 Checksum: TypeAlias = tuple[int, int]
 
 _HEADER = struct.Struct(">8I")  # magic, format, page size, checkpoint, two salts, checksum
-_FRAME = struct.Struct(">6I")  # page, pages of the database after a commit, two salts, checksum
-_MAGIC = {0x377F0682: "<", 0x377F0683: ">"}  # with the byte order of what the checksums cover
+_FRAME = struct.Struct(">6I")  # page number, page count after a commit, two salts, checksum
+_MAGIC = {0x377F0682: "<", 0x377F0683: ">"}  # magic number: byte order of the checksum input
 _U32 = 0xFFFFFFFF
 
 
@@ -100,14 +100,14 @@ def _checksum(order: str, start: Checksum, content: bytes) -> Checksum:
 
 MAGIC = b"SQLite format 3\0"
 PAGE_SIZES = (1024, 4096, 512, 2048, 8192, 16384, 32768, 65536)
-"""All page sizes of SQLite. This daemon uses the first, and the C daemon the second."""
+"""All page sizes that SQLite supports. This daemon uses 1024, and the C daemon 4096."""
 
 _SAMPLE_BYTES = 1024 * 1024
 
 _RESERVED_BYTES_MAX = 32
 AT_ENCODING = 56
 UTF8 = (0, 1)
-"""The offset of the text encoding in the header, and its last two bits for UTF-8."""
+"""The values of the two lowest bits of the header field at AT_ENCODING that mean UTF-8."""
 
 _AT_PAGE_SIZE, _AT_RESERVED, _AT_PAGE_COUNT, _AT_FREE = 16, 20, 28, 32
 # The page count is only valid if the change counter equals the "version-valid-for" number.
@@ -154,7 +154,7 @@ class DatabaseImage:
 
     @property
     def missing_pages(self) -> int:
-        """Return how many pages are missing, according to the header."""
+        """Return how many pages a truncated file lacks, compared with the count in its header."""
         first = self.page(1)
         is_valid = self.number(first, _AT_CHANGES) == self.number(first, _AT_VALID_FOR)
         if self.log.page_count or not is_valid:
@@ -343,7 +343,7 @@ def _varint(content: bytes, at: int) -> tuple[int, int]:
 
 SCHEMA_ROOT = 1
 TREE_ROOT = 2
-"""The root page of the table in every database that the C daemon or this one has made."""
+"""The root page of the SQL table ``tree`` in a database that either daemon has created."""
 
 _LEAF, _INTERIOR = 0x0D, 0x05
 _HEADER_BYTES = {_LEAF: 8, _INTERIOR: 12}
@@ -380,7 +380,7 @@ def carve(image: DatabaseImage) -> CarvedTable:
 
 
 def _roots(image: DatabaseImage, schema: Sequence[Record]) -> tuple[int, list[int]]:
-    """Return the root page of the table ``tree``, and those of other tables."""
+    """Return the root page of the SQL table ``tree``, and the root pages of all other tables."""
     root, others = TREE_ROOT, []
     for record in schema:
         match record[:4]:
@@ -477,7 +477,7 @@ class _Carver:
                 yield at
 
     def _accounts_for_all_bytes(self, number: int, cells: Sequence[Cell]) -> bool:
-        """Whether every byte of a leaf belongs to a cell or is marked as free."""
+        """Whether every byte of a leaf page's content area is in a cell or marked as free."""
         page, start = self._image.page(number), _header_offset(number)
         if self._page_type(number) != _LEAF:
             return False

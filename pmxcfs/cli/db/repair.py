@@ -28,7 +28,7 @@ _NAME_BYTES_KEPT = 100
 
 
 def repaired_tree(examination: Examination) -> Tree:
-    """Return the tree that a repair writes.
+    """Return the file tree that ``pmxcfs-db repair`` writes to the new database.
 
     If data was lost or corrected, the root's mtime is set to 0. In a synchronisation, another
     node's tree of the same version then wins.
@@ -36,7 +36,7 @@ def repaired_tree(examination: Examination) -> Tree:
     tree = Tree.from_entries(examination.tree.entries())
     if examination.has_losses or examination.corrections:
         tree.put(replace(tree.root, mtime=0))
-    Memdb(tree, now_s=0)  # the daemon will do the same
+    Memdb(tree, now_s=0)  # verifies that the daemon can load the tree
     return tree
 
 

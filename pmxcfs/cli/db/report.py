@@ -19,7 +19,7 @@ from pmxcfs.tree.paths import COROSYNC_CONF
 from pmxcfs.tree.tree import Tree
 
 FIELDS = ("inode", "version", "writer", "mtime")
-"""The fields in which two entries can differ, apart from their content."""
+"""The metadata fields of a file or directory that ``pmxcfs-db diff`` compares."""
 
 _STYLES = {Severity.REFUSED: "bold red", Severity.WRONG: "red", Severity.WARNING: "yellow"}
 
@@ -55,7 +55,7 @@ class Difference:
 
     @property
     def fields(self) -> tuple[str, ...]:
-        """Return the names of the fields that differ."""
+        """Return the names of the metadata fields, such as mtime, that differ between the trees."""
         if self.before is None or self.after is None:
             return ()
         return tuple(
@@ -64,7 +64,7 @@ class Difference:
 
 
 def compare(first: Tree, second: Tree) -> Iterator[Difference]:
-    """Yield the differences, ordered by path; the root's path is empty."""
+    """Yield the differences between two file trees, by path; the root's path is empty."""
     before, after = dict(_by_path(first)), dict(_by_path(second))
     for path in sorted(before.keys() | after.keys()):
         difference = Difference(path, before.get(path), after.get(path))
@@ -89,7 +89,7 @@ def text_difference(difference: Difference) -> list[str] | None:
 
 
 def show_findings(database: Path, examination: Examination) -> None:
-    """Print one line for each problem, and then the verdict on the database."""
+    """Print one line for each problem of a database, and then a summary of its state."""
     for problem in examination.problems:
         out.print(f"{problem.severity:8}", style=_STYLES[problem.severity], end=" ")
         out.print(f"{problem.kind}: {problem.sentence}")
@@ -121,7 +121,7 @@ def findings_json(database: Path, examination: Examination) -> str:
 
 
 def show_entries(tree: Tree) -> None:
-    """Print a table of all entries, by path."""
+    """Print a table of all files and directories in a tree, sorted by path."""
     table = Table(box=None, pad_edge=False)
     for name in ("inode", "version", "writer", "mtime", "type", "size"):
         table.add_column(name, justify="right", no_wrap=True)
@@ -179,7 +179,7 @@ def differences_json(differences: Sequence[Difference]) -> str:
 
 
 def show_plan(examination: Examination, lost_and_found: Path) -> None:
-    """Print the plan of a repair."""
+    """Print what a database repair will correct, move to lost+found, and keep."""
     for sentence in examination.corrections:
         out.print(f"change   {sentence}")
     for rejected in examination.rejected_entries:

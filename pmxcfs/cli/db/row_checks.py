@@ -28,7 +28,7 @@ NO_PARENT = Inode(2**64 - 1)
 """The placeholder parent of an entry whose row has no valid parent."""
 
 VERSION_MAX = 2**63 - 1
-"""SQLite's largest number; the version of a tree can't be larger."""
+"""The highest possible version of a tree: SQLite's largest integer."""
 
 INODE_MAX = 2**62
 """Larger inode numbers count as damage, because they would use up the tree's versions."""
@@ -48,11 +48,11 @@ def check_rows(found: Examination) -> None:
 
 
 class _TreeBuilder:
-    """Builds a tree from rows. Holds one entry per inode, and the reasons for rejecting some."""
+    """Builds a valid file tree from database rows, and records why any row is rejected."""
 
     def __init__(self, found: Examination) -> None:
         self._found = found
-        self._entries: dict[Inode, Entry] = {}  # by rank, so of two duplicates the winner is first
+        self._entries: dict[Inode, Entry] = {}  # sorted by `_rank`, highest first
         self._reasons: dict[Inode, str] = {}
         self._missing: list[Entry] = []  # substitutes for directories without a row
         parents = {row.parent for row in found.rows}
@@ -119,7 +119,7 @@ class _TreeBuilder:
                 self._add_problem(ProblemKind.OUT_OF_RANGE, entry, reason, Severity.WARNING)
 
     def _check_entry(self, row: Row, entry: Entry) -> None:
-        """Check the rules that concern an entry alone, such as those for its name and size."""
+        """Validate a single file or directory on its own, for example its name and size."""
         if row.is_unreferenced:
             self._add_problem(
                 ProblemKind.CUT_OFF,

@@ -36,7 +36,7 @@ from pmxcfs.storage.legacy_logs import BASE_SUFFIX
 from pmxcfs.tree.tree import Tree
 
 LOGS = ("-wal", "-journal")
-"""The suffixes of SQLite's logs, which hold changes that are not in the file yet."""
+"""The suffixes of SQLite's log files, which must be copied together with the database file."""
 
 LOGS_AND_INDEX = (*LOGS, "-shm", SUFFIX, BASE_SUFFIX)
 """The suffixes of all files that SQLite and the daemon keep beside a database."""
@@ -44,18 +44,21 @@ LOGS_AND_INDEX = (*LOGS, "-shm", SUFFIX, BASE_SUFFIX)
 TRIES = 100
 
 PAUSE_S = 0.05
-"""The timestamp granularity: a file this recent can change again without a new mtime."""
+"""The pause between two attempts to copy a database, and the assumed granularity of mtimes.
+
+A file that was modified more recently than this can change again without getting a new mtime.
+"""
 
 _FLOCK = struct.Struct("hh4xqqi4x")
 
-_SHM_LOCK_BYTE = 128  # SQLite: a shared lock on this byte of the -shm means that it is in use
+_SHM_LOCK_BYTE = 128  # SQLite locks this byte of the -shm file while the database is open
 
-# The errors of file systems without hard links, such as those of memory sticks.
+# The errors of link() on file systems without hard links, such as FAT on a USB stick.
 _WITHOUT_LINKS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
 
 _MODE = 0o600
 
-_SIDECARS = (".past", ".unshared")  # which changes other nodes may lack
+_SIDECARS = (".past", ".unshared")  # these files record which changes other nodes may lack
 
 
 @contextmanager
@@ -223,7 +226,7 @@ def exclude_daemon(database: Path) -> Iterator[None]:
 
 
 def files_of(database: Path) -> list[Path]:
-    """Return those of a database file and SQLite's ``-wal`` and ``-journal`` files that exist."""
+    """Return the paths of a database and its ``-wal`` and ``-journal`` files, if they exist."""
     paths = [database, *(_sidecar(database, suffix) for suffix in LOGS)]
     return [path for path in paths if path.exists()]
 
@@ -240,7 +243,7 @@ def private_connection(copy: Path) -> Iterator[apsw.Connection]:
 
 
 def _merge_log(connection: apsw.Connection) -> None:
-    connection.pragma("schema_version")  # only a connection that has read knows of the log
+    connection.pragma("schema_version")  # SQLite only opens the write-ahead log at the first read
     connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
 
 
@@ -263,7 +266,7 @@ def _copy_through_sqlite(original: Path, copy: Path) -> bool:
             while not backup.done:
                 backup.step(-1)
     except StorageError as error:
-        if not _is_in_use(original):  # its process has just ended
+        if not _is_in_use(original):  # the process that had it open has just exited
             return False
         raise StorageError(f"cannot copy {original}: {error}") from error
     return True
@@ -288,7 +291,7 @@ def _copy_as_one_file(original: Path, copy: Path) -> None:
     copy_database(original, copy)
     try:
         with private_connection(copy) as connection:
-            if connection.pragma("user_version"):  # the mark that connects it with a journal
+            if connection.pragma("user_version"):  # the journal mark: a reference to a journal
                 connection.pragma("user_version", 0)
                 connection.pragma("application_id", 0)
                 _merge_log(connection)

@@ -24,7 +24,7 @@ STILL_IN_FLIGHT_S = 10.0
 CONFIGURATION = re.compile(r"nodes/[^/]+/(?:qemu-server|lxc)/\d+\.conf")
 
 State = tuple[str | None, frozenset[int]]
-"""The configuration's path, and the ids of the calls in flight that have already taken effect."""
+"""A VMID's state: its configuration's path, and the ids of pending calls that took effect."""
 
 
 class TooManyStatesError(Exception):

@@ -17,7 +17,7 @@ FREE_WITHIN_S = LOCK_LIFETIME_S + 45.0
 """The time after its holder's crash within which another client must acquire a lock."""
 
 FAULT_FREE_S_MIN = 10.0
-"""Within this much fault-free time, every client must acquire a lock at least once."""
+"""A client that tries to get a lock for this much fault-free time must acquire it at least once."""
 
 HEALED_S = 5.0
 """How long after its end a fault may still have effects."""
@@ -58,7 +58,7 @@ def holders(recording: Recording, finding: Finding) -> None:
         sure = [hold for hold in holds if durability.is_exclusive(hold.taken)]
         finding.examined += len(sure)
         finding.excused += len(holds) - len(sure)
-        last: Hold | None = None  # of those before, the one that ends last
+        last: Hold | None = None  # of the earlier holds, the one that ends last
         for hold in sure:
             if last and hold.began_s < last.ended_s:
                 words = f"{path}: {hold.taken.client} acquired it while {last.taken.client} held it"

@@ -29,7 +29,7 @@ def bounds(recording: Recording, finding: Finding) -> None:
             if hung_s > 0 and span.affects(call.node):
                 waited_s -= hung_s
         bound_s = BOUNDS_S.get(call.name, BOUND_S)
-        if waited_s > bound_s and call.errno != "died":  # in older runs: the client died
+        if waited_s > bound_s and call.errno != "died":  # "died": older recordings, dead client
             end = "is not answered" if call.outcome == "unanswered" else "was answered"
             words = f"{call.name} of {call.path} by {call.client} {end} after {waited_s:.1f} s"
             finding.violated_by(call, words, call.began_s + bound_s)
@@ -122,7 +122,7 @@ CRASH_MESSAGE = re.compile(
     r"|AddressSanitizer|double free|corrupted size|stack smashing|MemoryError"
 )
 ERROR_PREFIX = re.compile(r"^\[[\w-]+\] (?:error|crit): ")
-"""The beginning of log lines about errors."""
+"""Matches the prefix of the daemon's log lines with the level error or crit."""
 
 _HANGING = re.compile(r"hang|stop|storm|slow|disk")
 _DISKS = re.compile(r"disk|io_|torn|flip|power")
@@ -139,7 +139,10 @@ EXPECTED: dict[str, re.Pattern[str]] = {
     "cannot use /var/lib/pve-cluster/config.db: IOError": re.compile(r"disk"),
     "cannot use /var/lib/pve-cluster/config.db": re.compile(r"flip"),
 }
-"""Prefixes of expected errors, also of earlier releases, and the faults that cause them."""
+"""Maps the start of an error message to a pattern for the fault kinds that may cause it.
+
+The messages of earlier releases are included.
+"""
 
 CRASH_STATUSES = frozenset(128 + number for number in (4, 6, 7, 8, 11))
 """Exit statuses for SIGILL, SIGABRT, SIGBUS, SIGFPE and SIGSEGV."""
