@@ -55,8 +55,9 @@ make_environment() {
     ln -sf python "$TARGET/bin/python3"
     "$TARGET/bin/python" -c 'import sys; sys.exit(sys.prefix == sys.base_prefix)' ||
         fail "$python does not recognise $TARGET as a virtual environment: choose another interpreter with PYTHON="
+    # Without --ignore-installed, pip would leave out packages that it finds in PYTHONPATH.
     "$1/venv/bin/pip" --quiet --python "$TARGET/bin/python" --disable-pip-version-check \
-        install --no-index --no-deps --no-compile --no-warn-script-location "$1"/*.whl
+        install --ignore-installed --no-index --no-deps --no-compile --no-warn-script-location "$1"/*.whl
     find "$TARGET/bin" -type f -delete
     find "$TARGET" -name direct_url.json -delete
     # Tests of other packages, SQLite's tools and loadable extensions are not needed.

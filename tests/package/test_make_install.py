@@ -11,6 +11,7 @@ def make(target, root, wheels):
     subprocess.run(
         ["make", target, f"DESTDIR={root}", f"WHEELS={wheels}", "PYTHON=/usr/bin/python3"],
         cwd=REPOSITORY,
+        env={**os.environ, "PYTHONPATH": str(REPOSITORY)},  # pip must not take this for installed
         check=True,
         capture_output=True,
         timeout=300,
