@@ -13,7 +13,10 @@ _REPOSITORY = __file__.removesuffix("/pmxcfs/__init__.py")
 
 
 def _recorded(name: str) -> str | None:
-    """Return VERSION or REVISION from the generated module ``_revision``; None in a checkout."""
+    """Return the VERSION or REVISION constant that the package build wrote to ``_revision.py``.
+
+    Return None in a source checkout, which has no such module.
+    """
     try:
         return str(getattr(import_module("pmxcfs._revision"), name))
     except ModuleNotFoundError:

@@ -188,9 +188,10 @@ async def _build_and_serve(
 
 
 def _connect(components: Components, store_for_merge: Callable[[MergeEffect], None]) -> None:
-    """Wire the drivers of the tree and of the cluster status to the daemon's other components.
+    """Give the two drivers their references to the daemon's other components.
 
-    The drivers use those components to send messages, invalidate caches and report changes.
+    A driver performs the I/O for a replicated state: one for the file tree, and one for the cluster
+    status. It needs the references to send messages, invalidate caches and report changes.
     """
     driver, cluster = components.driver, components.cluster
     driver.wiring = Wiring(
@@ -245,7 +246,7 @@ def _replica(options: Options, stored: OpenStorage) -> Replica:
         log.warning("forced local mode: other nodes will not get changes made here")
     elif not options.is_local and not is_cluster and options.corosync_conf.exists():
         log.warning(
-            "running standalone: this host has a corosync.conf, but the tree has none. "
+            "running standalone: this host has a corosync.conf, but /etc/pve has none. "
             "If this node belongs to a cluster, run pmxcfs-ctl explain",
             corosync_conf=options.corosync_conf,
         )
@@ -259,7 +260,10 @@ def _replica(options: Options, stored: OpenStorage) -> Replica:
 
 
 async def _status_node(options: Options, replica: Replica) -> StatusNode:
-    """Create this node's cluster status, with a startup entry in its cluster log."""
+    """Create this node's copy of the cluster status: node list, metrics and cluster log.
+
+    The cluster log starts with an entry about the daemon's start.
+    """
     ip = None
     if not replica.is_standalone:
         listed = address_of(replica)
@@ -321,11 +325,11 @@ async def _serve(
 
 
 def _note_in_sync(components: Components) -> None:
-    """At shutdown, record in the change history that this node has all of the cluster's changes.
+    """At shutdown, write a timestamp to ``history.db``: this node was up to date until now.
 
-    This is only recorded if the node is standalone or in the majority, so that no other network
-    partition can have accepted changes. The history cannot record changes while the daemon is
-    stopped; this timestamp marks the beginning of that gap.
+    The timestamp shows from when on changes may be missing from the history. It is only written if
+    the node is standalone, or in sync with a majority of the nodes. Otherwise another network
+    partition may already have accepted changes.
     """
     driver = components.driver
     has_majority = driver.replica.is_standalone or driver.fsyncs.guarantee is Guarantee.MAJORITY
@@ -351,9 +355,10 @@ async def _serve_mount(mount: Mount, ended: trio.Event) -> None:
 
 @asynccontextmanager
 async def _handle_signals(mount: Mount, supervisor: ServiceManager) -> AsyncIterator[None]:
-    """During the ``with`` block, stop serving the mount on SIGTERM or SIGINT, even at startup.
+    """Shut the daemon down if SIGTERM or SIGINT arrives during the ``with`` block.
 
-    That shuts the daemon down. SIGHUP does the same, unless the daemon runs under systemd.
+    The signal stops the FUSE mount, even during startup. SIGHUP has the same effect, unless the
+    daemon runs under systemd.
     """
     async with trio.open_nursery() as nursery:
         await nursery.start(_stop_on_signal, mount, supervisor)

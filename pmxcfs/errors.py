@@ -1,7 +1,8 @@
-"""Errors and exit statuses.
+"""The exception classes that all packages share, and the daemon's exit statuses.
 
-Two modules refuse changes. ``replication.replica`` refuses all changes in some states, for example
-without quorum, and ``tree.apply`` refuses those that are invalid for the current tree.
+Two other modules decide whether a change to a file is refused. ``replication.replica`` refuses all
+changes while the node is read-only, for example without quorum. ``tree.apply`` refuses invalid
+changes, such as removing a file that does not exist.
 
 Source: docs/protocol/interfaces.md, "Options and exit status".
 """
@@ -64,7 +65,9 @@ def is_thread_limit_error(error: BaseException) -> bool:
 
 
 class ExitStatus(enum.IntEnum):
-    """All exit statuses of the daemon, apart from 1 if Python itself cannot start.
+    """The exit statuses of the daemon.
+
+    Status 1 is not listed: it comes from Python itself, if the program cannot be started.
 
     systemd does not restart the daemon after ``USAGE`` or ``DAMAGED_DATABASE``, because it would
     only fail again.

@@ -1,13 +1,14 @@
 """The id types for nodes, processes and group members, and the ``value`` class decorator.
 
-A value class is an immutable dataclass. Frozen dataclasses take four times as long to instantiate,
-so immutability is only checked by mypy. For mypy and mypyc, ``value`` is ``dataclasses.dataclass``
-itself.
-
-Each change of the file tree creates about a dozen instances of value classes. Those classes have
-``Final`` fields and an explicit ``__init__``, since mypyc does not compile a dataclass's generated
-one, which then takes ten times as long.
+``value`` makes a dataclass whose instances must not be modified. Only mypy enforces that, because
+frozen dataclasses take four times as long to instantiate.
 """
+
+# For mypy and mypyc, ``value`` is ``dataclasses.dataclass`` itself.
+#
+# Each change of the file tree creates about a dozen instances of value classes. Those classes have
+# ``Final`` fields and an explicit ``__init__``. mypyc does not compile the ``__init__`` that
+# ``dataclass`` generates, which is therefore ten times slower.
 
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple, NewType

@@ -126,7 +126,7 @@ HISTORY_MIB_MAX = 2**20
 
 DESCRIPTION = "Mount the cluster file system, and replicate it to all nodes."
 EPILOG = """\
-All files are stored in STATE_DIR/config.db. If the tree has a corosync.conf, the daemon joins the
+All files are stored in STATE_DIR/config.db. If they include corosync.conf, the daemon joins the
 cluster, and is read-only without quorum. Otherwise, or with --local, it runs standalone. To recover
 the configuration of a dead node, run `pmxcfs -l` on a copy of its config.db.
 
@@ -141,7 +141,7 @@ _FLAGS = (
         "--foreground",
         "stay in the foreground; by default, fork and return once the mount is ready",
     ),
-    ("-l", "--local", "run standalone and writable, even if the tree belongs to a cluster"),
+    ("-l", "--local", "run standalone and writable, even if this node belongs to a cluster"),
 )
 _PATHS = (
     ("--mountpoint", MOUNTPOINT, "where to mount the file system"),
@@ -305,7 +305,9 @@ def command_line() -> argparse.ArgumentParser:
         choices=list(FuseBinding),
         help="FUSE library to use; default: %(default)s, which is faster",
     )
-    parser.add_argument("--gather-writes", action="store_true", help="no longer has any effect")
+    parser.add_argument(
+        "--gather-writes", action="store_true", help="obsolete option that no longer has any effect"
+    )
     parser.add_argument(
         "--keep-mounts",
         action="store_true",

@@ -1,6 +1,6 @@
 """Reports the state of both copies of corosync.conf for ``pmxcfs-ctl``.
 
-One copy is in the replicated tree (/etc/pve), and one on the host (/etc/corosync).
+The replicated copy is /etc/pve/corosync.conf. The local copy is /etc/corosync/corosync.conf.
 """
 
 from collections.abc import Sequence
@@ -21,17 +21,15 @@ DIFFERENCES_MAX = 8
 class HostConf:
     """The content of /etc/corosync/corosync.conf, and the results of checks on this host.
 
-    The checks also cover the tree's corosync.conf, which is the replicated copy in /etc/pve.
-
     Attributes:
-        text: the content of the host's file; None if it is missing, or the disk did not answer.
-        absent_addresses: the IP addresses that the host's file lists for this host, but that none
+        text: the content of that file; None if it is missing, or the disk did not answer.
+        absent_addresses: the IP addresses that the file lists for this host, but that none
             of its network interfaces has.
-        kept: the paths of the backups of earlier versions of the host's file.
-        is_listed: whether the tree's corosync.conf lists this host.
-        lack: describes a key file, user account or directory that the tree's corosync.conf needs,
+        kept: the paths of the backups of earlier versions of the file.
+        is_listed: whether /etc/pve/corosync.conf lists this host.
+        lack: describes a key file, user account or directory that /etc/pve/corosync.conf needs,
             but that is missing on this host; None if nothing is missing.
-        peers: the names of the other hosts in the tree's corosync.conf.
+        peers: the names of the other hosts in /etc/pve/corosync.conf.
     """
 
     text: bytes | None = None
@@ -73,10 +71,10 @@ def conf_state(
     refused: RefusedConf | None,
     other_cluster: str | None = None,
 ) -> ConfReport:
-    """Return the status report's section on corosync.conf.
+    """Build the part of the node's status report that describes corosync.conf.
 
-    The section covers the file in /etc/corosync, and the replicated file in /etc/pve if there is
-    one.
+    It covers /etc/corosync/corosync.conf (``host``), and /etc/pve/corosync.conf (``tree_text``) if
+    that file exists.
     """
     text, on_host = without_bom(tree_text or b""), settings_of(host.text or b"")
     in_tree = settings_of(text)
@@ -105,7 +103,7 @@ def conf_state(
 
 
 def differences(host_text: bytes, tree_text: bytes) -> Sequence[str]:
-    """Return the settings that differ between the host's corosync.conf and the replicated one."""
+    """Return the settings that differ between corosync.conf in /etc/corosync and in /etc/pve."""
     if host_text == tree_text or not host_text or not tree_text:
         return ()
     here, there = (_flatten(settings_of(text)) for text in (host_text, tree_text))

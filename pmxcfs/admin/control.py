@@ -90,7 +90,10 @@ RequestHandler = Callable[[Request], Awaitable[Reply] | AsyncGenerator[Reply, No
 
 
 def parse_request(line: bytes, *, is_root: bool) -> Request:
-    """Parse a request; raise RefusedError if this version does not understand it."""
+    """Parse one JSON line that a client has sent to the control socket.
+
+    Raise RefusedError if the line is too long, malformed, or has another protocol version.
+    """
     if len(line) > REQUEST_BYTES_MAX:
         raise RefusedError("bad-request", f"the request is longer than {REQUEST_BYTES_MAX} bytes")
     try:
@@ -100,7 +103,7 @@ def parse_request(line: bytes, *, is_root: bool) -> Request:
     if not isinstance(value, dict) or not isinstance(value.get("request"), str):
         raise RefusedError("bad-request", 'the key "request" is missing')
     if value.get("version") != CONTROL_VERSION:
-        sentence = f"this daemon only supports version {CONTROL_VERSION}"
+        sentence = f"this daemon only supports control protocol version {CONTROL_VERSION}"
         raise RefusedError("version", sentence)
     arguments = {key: item for key, item in value.items() if key not in ("request", "version")}
     return Request(value["request"], is_root, arguments)
@@ -147,9 +150,10 @@ class ControlServer:
 
     @contextmanager
     def _client_slot(self, *, is_root: bool) -> Iterator[None]:
-        """Reserve a connection slot for a client; raise RefusedError if all slots are in use.
+        """Count a client of the control socket as connected during the ``with`` block.
 
-        Connections of root count against a separate limit.
+        Raise RefusedError if ``CLIENTS_MAX`` clients are already connected. Root's clients are
+        counted separately, so other users cannot lock root out.
         """
         if self._clients[is_root] >= CLIENTS_MAX:
             raise RefusedError(

@@ -87,7 +87,7 @@ class AdminHandlers:
         )
 
     async def metrics(self) -> bytes:
-        """Return all metrics in Prometheus' format; they may be a second old."""
+        """Return all metrics in Prometheus' text format. The result is cached for one second."""
         if trio.current_time() - self._metrics_made_s >= METRICS_FRESH_S:
             from pmxcfs.admin import metrics
 
@@ -100,10 +100,11 @@ class AdminHandlers:
         return {"status": await self._state(include_private=request.is_root)}
 
     async def _unmerged(self, request: Request) -> Reply:
-        """Report which nodes have a kept tree whose changes have not been merged back yet.
+        """Handle the ``unmerged`` request: report which nodes have changes that await a merge.
 
-        A kept tree is the backup that a node saves when a synchronisation replaces its file tree.
-        Unlike the ``status`` request, this request sends no query to the other nodes.
+        When a synchronisation replaces a node's files, the node saves its old files as a backup.
+        The reply says which nodes have such a backup that has not been merged back yet. It is built
+        without querying the other nodes.
         """
         replica = self._components.driver.replica
         names = [*nodes_with_unmerged_trees(replica, self._components.status)]
@@ -137,10 +138,10 @@ class AdminHandlers:
         return state
 
     def _correct_for_clock_step(self, moment_s: int, present_s: int) -> int:
-        """Correct a recorded timestamp if the system clock has been stepped since it was taken.
+        """Adjust the UNIX time ``moment_s`` if the system clock has jumped since it was recorded.
 
-        A clock step is assumed if the timestamp is before the daemon's start, or in the future.
-        Smaller steps go unnoticed.
+        ``present_s`` is the current UNIX time. A jump is only detected if ``moment_s`` now lies in
+        the future, or before the daemon's start.
         """
         began_s, began_steady_s = self._start_times
         ran_s = int(steady_s()) - began_steady_s
@@ -188,12 +189,12 @@ class AdminHandlers:
         return {"metrics": (await self.metrics()).decode()}
 
     async def _history(self, request: Request) -> Reply:
-        """Handle the ``history`` request: write all queued changes to ``history.db``.
+        """Handle the ``history`` request: flush the queued file changes to ``history.db``.
 
-        In the reply, ``doubt`` gives a reason why the history may still lack recent changes.
+        If that database may still lack recent changes, the reply's ``doubt`` field says why.
         """
         if not request.is_root:
-            raise RefusedError("forbidden", "only root may use the history")
+            raise RefusedError("forbidden", "only root may use the history of file changes")
         history, driver = self._components.history, self._components.driver
         if history is None:
             return {"history": None}
@@ -207,7 +208,7 @@ class AdminHandlers:
         history.flush(on_written)
         with trio.move_on_after(HISTORY_WAIT_S_MAX):
             await written.wait()
-        doubt = history.trouble if written.is_set() else "the history's disk is too slow"
+        doubt = history.trouble if written.is_set() else "writing history.db takes too long"
         if not driver.is_settled or driver.replica.refusal is not None:
             doubt = doubt or "this node is read-only or not in sync, see pmxcfs-ctl explain"
         counts = {"written": history.written, "missed": history.missed}
@@ -272,9 +273,9 @@ class AdminHandlers:
 def _inspect_disk(
     components: Components, tree_conf: bytes | None, merged: frozenset[str]
 ) -> DiskSnapshot:
-    """Inspect the database's files and disk without opening the database.
+    """Collect the facts for a status report that need disk access, such as the free space.
 
-    The call blocks if the disk hangs.
+    The database is not opened. The call blocks if the disk hangs.
     """
     options, database = components.options, components.options.database
     space = os.statvfs(database.parent)

@@ -79,7 +79,7 @@ def _node(components: Components) -> Families:
         )
     yield Gauge(
         "pmxcfs_members",
-        "Daemons in the process group that replicates the tree.",
+        "Daemons in the corosync process group that replicates /etc/pve.",
         len(replica.members),
     )
     invited = {host.node_id for host in tree_hosts(replica) if host.is_invited}
@@ -102,7 +102,10 @@ def _health(state: NodeReport) -> Families:
     modes = {"tree": state["sync"]["mode"], "status": state["sync"]["status_group"]}
     synced = {group: mode == "synced" for group, mode in modes.items() if mode is not None}
     yield gauges(
-        "pmxcfs_synced", "Whether this node is in sync with a process group.", "group", synced
+        "pmxcfs_synced",
+        "Whether this node is in sync with the other nodes, by corosync process group.",
+        "group",
+        synced,
     )
     database = state["database"]
     yield Gauge(
@@ -125,7 +128,7 @@ def _health(state: NodeReport) -> Families:
         unmerged = [tree for tree in state.get("lost_trees", ()) if not tree["is_merged"]]
         yield Gauge(
             "pmxcfs_unmerged_trees",
-            "Backups of replaced trees (kept trees) on this node whose changes are not merged yet.",
+            "Backups of this node's files that a synchronisation replaced, and that await a merge.",
             len(unmerged) if state["mode"] == "cluster" else 0,
         )
 
@@ -136,7 +139,7 @@ def _tree(components: Components) -> Families:
     tree = replica.memdb.tree
     yield Gauge(
         "pmxcfs_tree_version",
-        "Version of the tree, which increases with each change.",
+        "Version of the /etc/pve tree, which increases with each change.",
         tree.root.version,
     )
     yield Gauge(
@@ -253,7 +256,8 @@ def _fsync(components: Components) -> Families:
     )
     yield Gauge(
         "pmxcfs_silent_members",
-        "Group members that did not respond to the last liveness query. C daemons are not counted.",
+        "Nodes whose pmxcfs did not answer the last ping. Nodes that run the original C pmxcfs "
+        "are not counted.",
         0 if majority is None else majority.count_silent(),
     )
 
@@ -324,12 +328,15 @@ def _disk() -> Families:
 
 
 def gauges(name: str, text: str, label: str, values: ValuesByLabel) -> Metric:
-    """Return a gauge with one label."""
+    """Build a Prometheus gauge with one series for each value of the label ``label``."""
     return _with_samples(Gauge(name, text, labels=[label]), values)
 
 
 def counters(name: str, text: str, label: str, values: ValuesByLabel) -> Metric:
-    """Return a counter with one label; ``_total`` is appended to its name."""
+    """Build a Prometheus counter with one series for each value of the label ``label``.
+
+    The exported name is ``name`` plus ``_total``.
+    """
     return _with_samples(Counter(name, text, labels=[label]), values)
 
 

@@ -21,18 +21,19 @@ class QuorumReport(TypedDict):
 
 
 class NewcomerReport(TypedDict):
-    """The status of a newcomer: a node whose database has never been in sync with its cluster.
+    """The status of a node whose database has never been in sync with its cluster.
 
-    ``waits_for`` names the nodes that it waits for, because they may have the cluster's files.
+    Such a node waits for absent nodes, because they may have the cluster's files. ``waits_for`` has
+    their names.
     """
 
     waits_for: Sequence[str]
 
 
 class SyncReport(TypedDict):
-    """The synchronisation state of the process group that replicates the tree.
+    """The state of the synchronisation of /etc/pve between this node and the other nodes.
 
-    ``leader`` is the node id of the member whose tree the last synchronisation chose.
+    ``leader`` is the id of the node whose files were chosen in the last synchronisation.
     """
 
     mode: str
@@ -82,9 +83,10 @@ class RefusedConf(TypedDict):
 
 
 class ConfReport(TypedDict, total=False):
-    """The state of corosync.conf in /etc/pve (the tree's file) and /etc/corosync (the host's).
+    """The results of checking and comparing the two copies of corosync.conf.
 
-    Older daemons omit some of the keys.
+    Below, "the tree's file" is /etc/pve/corosync.conf, and "the host's file" is
+    /etc/corosync/corosync.conf. Older daemons omit some of the keys.
 
     Attributes:
         tree_flaw: why corosync cannot work with the tree's file.
@@ -166,7 +168,10 @@ class MemberReport(TypedDict):
 
 
 class TreeReport(TypedDict):
-    """The file tree's version, its number of entries and content size, and the limits of both."""
+    """The version and size of the /etc/pve file tree.
+
+    The size is given in entries and in bytes, each with its limit.
+    """
 
     version: int
     mtime_s: int
@@ -191,8 +196,8 @@ class DatabaseReport(TypedDict):
         was_new_beside_kept_trees: whether the daemon had to create a new database at startup,
             although backups of earlier trees (kept trees) were in the same directory.
         free_bytes_needed: the free space needed to resume writing after the disk was full.
-        behind_because: why the database lags behind the journal (``config.db-redo``): the error
-            that keeps the journal's changes from being written to it.
+        behind_because: the error that keeps the changes in the redo journal (``config.db-redo``)
+            from being written to the database.
     """
 
     path: str
@@ -261,7 +266,7 @@ class QueueReport(TypedDict):
     Attributes:
         callers: the requests of local programs that are waiting for the result of a change.
         callers_max: the limit for ``callers``.
-        held_back: the local changes that are not sent until the nodes are in sync.
+        held_back: the local changes that will be sent once the nodes are in sync.
         behind_database: the events and requests that are waiting for the database.
         for_quorum: the process group events that are delayed until there is quorum.
     """
@@ -274,7 +279,7 @@ class QueueReport(TypedDict):
 
 
 class KeptTreeReport(TypedDict):
-    """A kept tree: the backup of a file tree that a synchronisation has replaced."""
+    """Describes a backup of this node's files, saved when a synchronisation replaced them."""
 
     path: str
     began_s: int | None
@@ -331,7 +336,10 @@ class NodeReport(TypedDict):
 
 
 class NodeView(NodeReport):
-    """The daemon's status, plus the facts that ``pmxcfs-ctl`` collects on the host itself."""
+    """The daemon's status report, extended by facts that ``pmxcfs-ctl`` checks itself.
+
+    Those facts are whether the file system is mounted, and how much shared memory is free.
+    """
 
     mounted: bool
     mount_is_hidden: NotRequired[bool]

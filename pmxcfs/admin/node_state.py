@@ -48,9 +48,9 @@ DATABASE_WAIT_S_NORMAL = 3
 
 _WAIT_DESCRIPTIONS = {
     WaitKind.OWN_MESSAGE: "corosync has not yet delivered a write from this node",
-    WaitKind.UPDATES: "the leader has not finished sending its updates",
+    WaitKind.UPDATES: "the synchronisation's source node has not finished sending its updates",
 }
-"""The report's wording for those waits whose log message does not fit, as it mentions a timeout."""
+"""Descriptions of waits for the status report, used instead of the waits' log messages."""
 
 
 @value(frozen=True, slots=True)
@@ -61,8 +61,8 @@ class DiskSnapshot:
 
     Attributes:
         kept_trees: the paths of all backups of earlier file trees in the database's directory.
-        lost_trees: details of those backups that were saved because a synchronisation replaced this
-            node's tree.
+        lost_trees: details of each backup that was saved because a synchronisation replaced this
+            node's files.
         left_out_journals: the paths of redo journals that a crashed daemon left behind, and that
             were not replayed because they did not match the database.
         found_below_mount: the directories to which the daemon has moved files that had been written
@@ -262,7 +262,11 @@ def _member(
 
 
 def _is_local_node(node: ClusterNode, replica: Replica) -> bool:
-    """Whether a node list entry is the local node; its name may differ from the host name."""
+    """Whether an entry of the cluster's node list describes this node.
+
+    Node ids are compared if this node's id is known, because the listed name may differ from the
+    host name. Otherwise names are compared.
+    """
     if replica.node_id is None:
         return node.name == replica.node_name
     return node.node_id == replica.node_id
@@ -325,10 +329,9 @@ def _lock(path: bytes, age_s: int, components: Components) -> LockReport:
 
 
 def node_name(node_id: int | None, replica: Replica, membership: ClusterMembers) -> str | None:
-    """Return the node name for the node id that is recorded as the writer of a change.
+    """Return the name of the node that made a change, given the node id stored with the change.
 
-    Id 0, which is recorded in standalone mode, means this node. The result is None if the name is
-    unknown.
+    A standalone node stores id 0, so 0 means this node. The result is None if the name is unknown.
     """
     if node_id == 0 or (replica.is_standalone and node_id is not None):
         return replica.node_name if node_id == 0 else f"node {node_id}"
@@ -351,7 +354,7 @@ def _waits(components: Components, now_s: int) -> Iterable[WaitReport]:
         yield {
             "who": "query",
             "kind": "delivery",
-            "what": "corosync has delivered nothing since this node queried the members",
+            "what": "corosync has delivered no message since this node pinged the other nodes",
             "waits_for": ["corosync"],
             "waited_s": round(stalled_s, 1),
         }
@@ -363,7 +366,7 @@ def _waits(components: Components, now_s: int) -> Iterable[WaitReport]:
         yield {
             "who": "arrival",
             "kind": "daemons",
-            "what": "corosync reaches these hosts, and their daemons may have newer changes",
+            "what": "waiting for pmxcfs on other reachable nodes, which may have newer changes",
             "waits_for": names or ["corosync"],
             "waited_s": round(arrival.waited_s, 1),
         }

@@ -2,12 +2,13 @@
 
 The node has no ``/etc/pve`` during that time. Startup needs ten times as much CPU time as in the C
 daemon, mostly for imports. On a busy host it could exceed the 10 s for which Proxmox's IPC clients
-keep retrying. A nice value would not help: it only applies within the service's own scheduling
-group.
-
-New threads and child processes inherit the boost. This module is imported before all others, so it
-imports nothing that the interpreter has not loaded already.
+keep retrying. New threads and child processes inherit the priority.
 """
+
+# A nice value would not help: it only applies within the service's own scheduling group.
+#
+# This module is imported before all others, so it imports nothing that the interpreter has not
+# loaded already.
 
 import os
 

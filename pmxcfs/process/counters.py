@@ -64,7 +64,7 @@ class MessageCounts:
         sent: our messages that corosync has accepted.
         delivered: delivered messages, including ours.
         retries: how often corosync returned TRY_AGAIN.
-        given_back: messages that could not be sent, and were returned to their originator.
+        given_back: messages that could not be sent, and were handed back to the sending component.
         waiting: entries in the send queue, which corosync has not accepted yet. All unsent messages
             of one synchronisation count as a single entry.
         under_way: messages in flight: accepted, but not yet delivered.

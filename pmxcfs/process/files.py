@@ -47,9 +47,10 @@ def write_atomically(
 
 
 def save_in_mount(path: Path, data: bytes, temporary_name: str) -> None:
-    """Replace a file in the pmxcfs mount by renaming a temporary file, which is removed on failure.
+    """Atomically replace a file in the pmxcfs mount: write a temporary file, then rename it.
 
-    Unlike ``write_atomically``, it does not sync, and sets no mode, since the path determines that.
+    The temporary file is removed on failure. Nothing is fsynced. No mode is set, because pmxcfs
+    derives a file's mode from its path.
     """
     temporary = path.with_name(temporary_name)
     try:

@@ -1,11 +1,11 @@
 """Ensures that only one daemon uses a database and a mount point.
 
 A daemon locks a file in the directory of its database, as the C daemon does, and one in its run
-directory. Anyone who can open a file can lock it, so only root can open these two. The locks also
+directory. Only root may open these files, since whoever opens one can lock it. The locks also
 work across mount namespaces and containers, and are always released when the process exits.
 
-The directories themselves are locked too, in case the lock file is removed while a daemon runs.
-Other users may be able to open them, so these locks only count if root holds them.
+The two directories are locked too, in case a lock file is removed while a daemon runs. Ordinary
+users may be able to lock a directory, so a directory lock held by such a user is ignored.
 
 Source: docs/protocol/interfaces.md, "Process".
 """
@@ -52,9 +52,11 @@ class Daemon:
 
 
 def daemon_of(database: Path) -> Daemon | None:
-    """Return the running daemon that uses a database, even if its lock file was removed.
+    """Return the running daemon that uses a database, or None if there is none.
 
-    The check briefly takes the locks itself. A daemon that starts at that moment waits and retries.
+    The daemon is found by its flocks on the lock file and on the database's directory. So it is
+    found even if the lock file was removed. Testing a lock holds it for an instant; a daemon that
+    starts just then retries.
     """
     for path in _locks_of(_directories_of(database)):
         try:
@@ -105,9 +107,10 @@ def claim_directories(options: Options) -> Iterator[None]:
 
 
 def _directories_of(database: Path) -> list[Path]:
-    """Return the directories to lock for a database: its own, and that of a symlink's target.
+    """Return the directories that must be locked to use a database.
 
-    They are sorted, so that all processes take the locks in the same order.
+    These are the database's directory and, if the database is a symlink, the directory of its
+    target. They are sorted, so that all processes take the locks in the same order.
     """
     return sorted({database.parent.resolve(), database.resolve().parent})
 
@@ -152,9 +155,10 @@ def _wait_for_lock(path: Path, wait_s: float, holder_activity: str) -> ExitStack
 
 
 def _lock(path: Path, opened: ExitStack) -> Daemon | None:
-    """Try to lock a lock file or a directory; if another daemon holds it, return that daemon.
+    """Try to flock a lock file or a directory, without waiting.
 
-    None means that the caller may proceed. The lock is released when ``opened`` is closed.
+    Return the other daemon that holds the lock, or None if no daemon does. A lock taken here is
+    released when ``opened`` is closed.
     """
     is_file = path.name == LOCK_NAME
     descriptor = _open(path, opened, is_file=is_file)
@@ -186,10 +190,11 @@ def _open(path: Path, opened: ExitStack, *, is_file: bool) -> int:
 
 
 def _replace(path: Path, old: int, opened: ExitStack) -> Daemon | None:
-    """Replace a lock file that other users may have open, and so could lock at any time.
+    """Replace a lock file that other users can open with a new, locked file of mode 0600.
 
-    The new file is locked before it is renamed over the old file. The lock on the old file stays
-    held as well.
+    A chmod would not be enough: a user who already has the old file open could still lock it. The
+    lock on the old file is not released. Return None on success, or the competing daemon if another
+    one got the lock first.
     """
     temporary = path.with_name(f"{path.name}.new")
     new = _open(temporary, opened, is_file=True)
@@ -222,12 +227,13 @@ def _is_open_to_others(descriptor: int, directory: Path) -> bool:
 
 
 def _daemon_holding(descriptor: int, path: Path) -> Daemon | None:
-    """Return the daemon that holds the flock on a file or directory, if the holder is a daemon.
+    """Return the daemon that holds the flock on a file or directory; None if no daemon holds it.
 
-    A holder counts as a daemon if it runs as root or as the directory's owner. The holder may be
-    invisible, because it runs in a container, or because the process that took the lock has exited
-    and a child has inherited it. Such a holder only counts as a daemon on a lock file that no other
-    user can open. In all other cases the result is None.
+    A process counts as a daemon if it runs as root, or as the directory's owner.
+
+    Sometimes the holder cannot be identified: it runs in a container, or has inherited the lock
+    from a parent that has exited. A daemon is then assumed only if ``path`` is a lock file that
+    ordinary users cannot open.
     """
     is_file = path.name == LOCK_NAME
     directory = path.parent if is_file else path
@@ -317,10 +323,11 @@ def _restrict(path: Path, mode: int) -> bool:
 
 
 def start_time(lock_file: Path, now_s: int) -> int:
-    """Return the daemon's start time to report to clients; it differs from the previous start's.
+    """Return the start time that the daemon reports to clients, and save it in the lock file.
 
-    Clients cache what they have read until this time or a version counter changes, and the counters
-    restart with each process. The time is stored in the lock file, which the caller has locked.
+    Clients detect a restart by a changed start time, and then drop their caches. So after a very
+    quick restart, the result is the previous start time plus one second, instead of ``now_s``. The
+    caller must hold the lock.
     """
     try:
         text = lock_file.read_text("ascii", "replace")
@@ -367,9 +374,10 @@ def restart_flag(path: Path, gid: int) -> Iterator[None]:
 
 
 def _set_flag(path: Path, gid: int, content: bytes) -> None:
-    """Write the restart flag as a new file, replacing the old one.
+    """Write the flag file that makes Proxmox's IPC clients retry while the daemon restarts.
 
-    A new file is needed because an IPC client that stops retrying removes the flag file it opened.
+    The file is replaced, not rewritten in place, because a client that gives up retrying removes
+    the flag file that it had opened. A failure is only logged.
     """
     try:
         write_atomically(path, content, mode=0o440, gid=gid, is_synced=False)

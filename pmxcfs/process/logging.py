@@ -364,9 +364,10 @@ def _facts_of(record: logging.LogRecord) -> dict[str, object]:
 
 
 def _snapshot(fact: object) -> object:
-    """Copy a log detail: keep a number or None, and convert anything else to a bounded string.
+    """Return an immutable copy of the value in a log message's key=value pair.
 
-    Another thread writes the line later, when the original object may have changed.
+    Numbers and None are returned as they are. Anything else becomes a string, truncated if it is
+    long. The copy is needed because another thread writes the log line later.
     """
     if isinstance(fact, bool | int | float | None):
         return fact

@@ -40,7 +40,10 @@ def is_dead(mountpoint: Path) -> bool:
 
 @contextmanager
 def keep_reachable(mountpoint: Path) -> Iterator[Path]:
-    """Yield a path that still leads to the mount point's on-disk directory after mounting."""
+    """Keep the directory underneath a mount point accessible; call this before mounting.
+
+    Yield a /proc/self/fd path to the directory, which still works once the mount covers it.
+    """
     descriptor = os.open(mountpoint, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         yield Path(f"/proc/self/fd/{descriptor}")

@@ -83,7 +83,10 @@ def check_other_daemon(options: Options) -> Iterator[Advice]:
 
 
 def check_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
-    """Yield the problems of the mount point that prevent a start, even if a mount there hangs."""
+    """Yield the problems of the mount point that would prevent the daemon from starting.
+
+    The check does not block, even if a FUSE mount on that directory hangs.
+    """
     mount = mount_on(mountpoint)
     if mount is None:
         yield from _check_files_below(mountpoint)
@@ -136,7 +139,7 @@ def repair_advice(
 
 
 def group_id() -> int:
-    """Return the gid of the group that may read the file system."""
+    """Return the gid of www-data, the group that may read the file system."""
     return grp.getgrnam(GROUP_NAME).gr_gid
 
 
@@ -145,13 +148,13 @@ async def own_address(
 ) -> str | None:
     """Return the IP address that this node announces to the other nodes.
 
-    This is the first non-loopback address that the node's name resolves to. A fresh Debian
-    installation has none, so the fallback is the address ``listed`` in corosync.conf. Without
-    either, the daemon does not start, since other nodes could not reach this one. But the result is
-    None if the name was given on the command line, or if the node ``is_removed`` from its cluster.
+    This is the first non-loopback address that the node's name resolves to. If there is none, the
+    result is ``listed``, the node's address in corosync.conf, unless the node ``is_removed`` from
+    its cluster.
 
-    Raises:
-        StartError: the host's name has no such address.
+    Without any address, other nodes cannot reach this one, so StartError is raised. In two cases
+    the daemon may still start, and None is returned: if the node was removed, or if its name was
+    set with ``--nodename``.
     """
     import trio  # imported here, so that the tools can run all other checks without it
 
@@ -170,7 +173,7 @@ async def own_address(
         return listed
     if not options.has_given_name and not is_removed:
         raise StartError(str(_no_address(options.node_name)))
-    log.warning("cannot publish an address: the node's name does not resolve")
+    log.warning("cannot announce an IP address to the cluster: the node's name does not resolve")
     return None
 
 

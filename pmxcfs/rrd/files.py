@@ -243,7 +243,7 @@ class RrdFiles:
     def _check(self, update: ArchiveUpdate, now_s: int) -> Path:
         """Create a sample's RRD file, or check the existing file's header; return its real path.
 
-        This raises the same errors as ``prepare``.
+        Raise DirectoryMissingError, NoRoomError or FileRefusedError if the file cannot be used.
         """
         if not self._directory.is_dir():
             raise DirectoryMissingError(str(self._directory))
@@ -298,7 +298,7 @@ def _parse_key(key: bytes) -> tuple[_ValueFormat, str]:
         raise ProtocolError("unknown kind of metrics")
     names = name.partition("/")[2].split("/")
     if len(names) != form.schema.names or not all(map(_NAME.fullmatch, names)):
-        raise ProtocolError("the key is not a valid file name")
+        raise ProtocolError("the metrics key is not a valid file name")
     return form, "/".join(names)
 
 
@@ -348,7 +348,7 @@ def _ascii(text: bytes) -> str:
     try:
         return text.decode("ascii")
     except UnicodeDecodeError:
-        raise ProtocolError("the key or value is not ASCII") from None
+        raise ProtocolError("the metrics key or value is not ASCII") from None
 
 
 def _check_columns(path: Path, update: ArchiveUpdate) -> None:

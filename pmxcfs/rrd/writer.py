@@ -74,9 +74,9 @@ class Rrdcached:
         self._command("UPDATE", str(path), text)
 
     def update_all(self, values: Sequence[tuple[Path, str]]) -> set[int]:
-        """Send values to rrdcached as a batch, and return the indexes of the accepted values.
+        """Send several samples to rrdcached in one batch; return the indexes of the accepted ones.
 
-        The result is empty if rrdcached did not answer, although it may still write the values.
+        If rrdcached does not answer, the result is empty, although it may still write the samples.
         """
         if self._socket is None:
             return set()
@@ -119,7 +119,10 @@ class Rrdcached:
             raise answer
 
     def _read_response(self, line: str) -> FileRefusedError | None:
-        """Read the rest of the response that begins with this line; return its error, if any."""
+        """Read the rest of an rrdcached response, given its first line.
+
+        Return an exception object if rrdcached reports an error, and otherwise None.
+        """
         status, _, sentence = line.partition(" ")
         count = int(status)
         for _ in range(count):
@@ -292,7 +295,7 @@ class RrdWriter:
 
     @contextmanager
     def _count_failures(self, key: bytes) -> Iterator[None]:
-        """Count and log the errors that keep a value from being written."""
+        """Catch any error from writing a sample in the ``with`` block; log it, and count it."""
         name = key.decode(errors="backslashreplace")
         try:
             yield

@@ -64,9 +64,9 @@ class UnreachableError(Exception):
 
 
 def ask(run_dir: Path, word: str, **arguments: object) -> JsonObject:
-    """Send a request to the daemon's control socket, and return its single response.
+    """Send the request named ``word`` to the daemon's control socket, and return the response.
 
-    Raises the same errors as ``follow``.
+    Raise UnreachableError if the daemon does not answer, and CommandError if it refuses.
     """
     for answer in follow(run_dir, word, is_endless=False, **arguments):
         return answer
@@ -76,7 +76,10 @@ def ask(run_dir: Path, word: str, **arguments: object) -> JsonObject:
 
 
 def status_of(run_dir: Path) -> NodeReport:
-    """Return the daemon's status report; raise the same errors as ``follow``."""
+    """Fetch the daemon's status report from its control socket.
+
+    Raise UnreachableError if the daemon does not answer, and CommandError if it refuses.
+    """
     report: NodeReport = ask(run_dir, "status")["status"]
     return report
 
@@ -125,9 +128,9 @@ def _parse_response(line: bytes) -> JsonObject:
 
 
 def _hanging_advice(run_dir: Path, sentence: str) -> Advice:
-    """Return the advice for a daemon that is running but does not answer.
+    """Return the diagnosis and suggested commands for a running daemon that does not answer.
 
-    ``sentence`` describes how the request failed, and becomes the first detail of the advice.
+    ``sentence`` describes how the request failed. It is shown as the first detail.
     """
     pid = _read_pid_file(run_dir)
     state = _daemon_state(pid)
@@ -146,7 +149,7 @@ def _hanging_advice(run_dir: Path, sentence: str) -> Advice:
 
 
 def _unreachable_advice(run_dir: Path, error: OSError) -> Advice:
-    """Return the advice for a failed connection to the control socket."""
+    """Return the likely cause and suggested commands after connecting to the daemon has failed."""
     if isinstance(error, PermissionError):
         sentence = "permission denied: only root and the group www-data may query pmxcfs"
         return Advice("not-allowed", sentence, (), ("sudo pmxcfs-ctl status",))
@@ -157,10 +160,10 @@ def _unreachable_advice(run_dir: Path, error: OSError) -> Advice:
     if state is not None:
         return Advice(
             "no-socket",
-            f"process {pid}, which the PID file names, has no {run_dir}/control.sock",
+            f"pmxcfs (process {pid}) has no {run_dir}/control.sock",
             (
-                "the daemon is starting or stopping, it is the C daemon, or the socket was "
-                "removed" + _state_description(state),
+                "either pmxcfs is starting or stopping, or it is the C daemon (which has no "
+                "control socket), or the socket was removed" + _state_description(state),
             ),
             (
                 f"ps -fp {pid}",
@@ -323,7 +326,10 @@ def _read_pid_file(run_dir: Path) -> int | None:
 
 
 def _daemon_state(pid: int | None) -> str | None:
-    """Return a daemon's state letter from /proc, such as T; None if the PID is not a pmxcfs."""
+    """Return the daemon's process state from /proc, such as "T" (stopped) or "Z" (zombie).
+
+    Return None if the process does not exist, or runs a program other than pmxcfs.
+    """
     letter = _process_state(pid)
     return letter if letter == "Z" or "pmxcfs" in _read(Path(f"/proc/{pid}/cmdline")) else None
 

@@ -12,10 +12,10 @@ UNREACHABLE = (
 
 
 def format_since(moment_s: int | None, status: NodeReport) -> str:
-    """Return a phrase for the time from the UNIX time ``moment_s`` until now: "for DURATION".
+    """Format how long a state has lasted that began at UNIX time ``moment_s``: "for DURATION".
 
-    The current time is taken from the daemon's status report. If ``moment_s`` is None, the phrase
-    is "since the start DURATION ago", with the daemon's uptime.
+    If ``moment_s`` is None, return "since the start DURATION ago", with the daemon's uptime. The
+    current time comes from ``status``.
     """
     if moment_s is None:
         return f"since the start {format_duration(status['now_s'] - status['started_s'])} ago"
@@ -43,25 +43,36 @@ def is_in_tree_group(status: NodeReport) -> bool:
 
 
 def is_only_invited(member: MemberReport) -> bool:
-    """Whether a host was invited but has not joined yet, and so does not count as missing."""
+    """Whether a host was invited to the cluster, but has not joined yet.
+
+    Such a host is not reported as a missing node.
+    """
     return member.get("is_invited", False) and not member["in_ring"]
 
 
 def addresses_of(member: MemberReport) -> list[str]:
-    """Return the addresses of a node's corosync links; if none are reported, its ``ip``, if any."""
+    """Return the addresses of a node's corosync links.
+
+    If the report has none, fall back to the address that the node's name resolves to. The list is
+    empty if that is unknown too.
+    """
     return [*member.get("addresses", ())] or [each for each in (member["ip"],) if each]
 
 
 def problem_of(member: MemberReport, status: NodeReport) -> str:
     """Return why a configured node is not fully taking part in replication; empty if it is."""
     if member["is_this_node"]:
-        return "" if member["in_group"] else "not in the process group: see pmxcfs-ctl explain"
+        return "" if member["in_group"] else "not replicating /etc/pve: see pmxcfs-ctl explain"
     if is_only_invited(member):
         return ""
     if not any(other["in_ring"] for other in status["members"]):
         return "unknown: this node gets no information from its own corosync"
     if member["in_ring"] and not is_in_tree_group(status):
-        return "" if member["in_status_group"] else "unknown: this node is not in the process group"
+        return (
+            ""
+            if member["in_status_group"]
+            else "unknown: the local pmxcfs has not joined corosync's process group"
+        )
     if not member["in_ring"]:
         return UNREACHABLE
     if not member["in_group"]:
@@ -70,11 +81,11 @@ def problem_of(member: MemberReport, status: NodeReport) -> str:
             "process group"
         )
     if member["awaited"]:
-        return "its pmxcfs has not sent its state: it hangs, or its host is overloaded"
+        return "its pmxcfs has not sent its state for the sync: it hangs, or its host is overloaded"
     if member["answers"] is False:
         return "its pmxcfs does not answer: it hangs, or its host is overloaded"
     if not member["in_status_group"]:
-        return "its metrics, address and log entries are missing"
+        return "its metrics, IP address and cluster log entries are missing on this node"
     return ""
 
 

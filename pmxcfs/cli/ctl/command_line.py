@@ -272,10 +272,10 @@ def _query_and_diagnose(run_dir: Path) -> tuple[NodeView, CorosyncState, Finding
 
 
 def _has_own_mount(state: NodeReport) -> bool:
-    """Whether the daemon's own mount namespace has a mount on the daemon's mount point.
+    """Whether the file system is mounted as seen from the daemon's mount namespace.
 
-    The caller's namespace may differ. Reading the daemon's mount table requires root; the result is
-    false if it cannot be read.
+    ``pmxcfs-ctl`` may run in another namespace, where the mount is not visible. The result is false
+    if the daemon's mount table cannot be read, which requires root.
     """
     with suppress(OSError):
         mounts = Path("/proc", str(state["pid"]), "mountinfo")

@@ -38,13 +38,13 @@ _COROSYNC_WORDS = {
     "works": "running",
     "dead": "not running",
     "hangs": "NOT RESPONDING",
-    "unknown": "unknown: only root can query it",
+    "unknown": "unknown: only root can query corosync",
 }
 
 _FSYNC_GUARANTEES = {
     "majority": "returns once a majority of the nodes has the data on disk",
     "this node": "returns once this node has the data on disk",
-    "nothing": "waits for quorum, or for other nodes",
+    "nothing": "blocks until there is quorum, or until other nodes respond",
 }
 
 Row = tuple[str, Text]
@@ -103,9 +103,10 @@ def _member_status(member: MemberReport, problem: str, status: NodeReport) -> Te
 
 
 def _was_query_delivered(status: NodeReport) -> bool:
-    """Whether corosync delivered the status query that the daemon broadcast to all nodes.
+    """Whether corosync delivered the ping that the daemon broadcast for this status report.
 
-    The sender receives its own broadcast, so an answer from this node proves the delivery.
+    A node also receives its own broadcasts. So if the local node has answered, the ping was
+    delivered.
     """
     return any(member["is_this_node"] and member["answers"] for member in status["members"])
 
@@ -174,7 +175,7 @@ def _rows(status: NodeReport, corosync: CorosyncState, found: Findings) -> Itera
         yield "sync", _sync(status)
         has_failed = status["database"]["state"] == "failed"
         guarantee = (
-            "fails, since the database has failed"
+            "returns an error, since config.db can no longer be written"
             if has_failed
             else _FSYNC_GUARANTEES.get(status["fsync"], "")
         )
@@ -258,7 +259,7 @@ def _locks(status: NodeReport) -> list[Text]:
         holder = holder_of(lock)
         is_old = lock["age_s"] > locks["lifetime_s"]
         text = f"{lock['path']}  held by {holder}, refreshed {format_duration(lock['age_s'])} ago"
-        text += ", expired: any node may take it" if is_old else ""
+        text += ", expired: any node may take the lock" if is_old else ""
         lines.append(Text(_escaped(text), WARNING if is_old else ""))
     return lines
 

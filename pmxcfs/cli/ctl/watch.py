@@ -26,7 +26,7 @@ class WatchCommand(TyperCommand):
     """The ``watch`` subcommand, whose parser leaves the arguments after ``--run`` unparsed."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:  # noqa: ANN401
-        """Parse the arguments up to ``--run``, and store the others in the context."""
+        """Parse the arguments up to ``--run``; save those after it in ``ctx.meta["command"]``."""
         end = args.index("--run") + 1 if "--run" in args else len(args)
         ctx.meta["command"] = args[end:]
         return super().parse_args(ctx, args[:end])

@@ -61,7 +61,7 @@ class WatchedFiles:
         return is_below and is_recorded(path) and not is_temporary_file(path)
 
     def absolute(self, path: bytes) -> bytes:
-        """Return the absolute path of a path in the tree."""
+        """Convert a path relative to the pmxcfs mount point into an absolute path."""
         return os.fsencode(self._mountpoint.absolute()) + b"/" + path
 
     def read(self, paths: Iterable[bytes] | None) -> Checksums | None:
@@ -244,5 +244,8 @@ def _run(command: Sequence[str], paths: Iterable[bytes]) -> bool:
         except OSError as error:
             raise CommandError(f"cannot run {command[0]}: {error.strerror}") from None
     if status:
-        notes.print(f"{command[0]} failed with status {status}; its next run gets the same paths")
+        notes.print(
+            f"{command[0]} failed with status {status}; it runs again at the next change, "
+            "and then also gets the paths of this run"
+        )
     return not status
