@@ -41,7 +41,10 @@ class Author(NamedTuple):
 
     @property
     def is_task(self) -> bool:
-        """Whether the author is a Proxmox task or an undo, whose changes are undone together."""
+        """Whether the change was made by a Proxmox VE task or by ``pmxcfs-ctl undo``.
+
+        All changes of one such process are undone together.
+        """
         return (self.session or "").startswith("task ")
 
     @property
@@ -75,11 +78,10 @@ class Author(NamedTuple):
 
 
 def identify(processes: str, number: int, identity: Identity) -> Iterator[Author]:
-    """Look up the program and user of the process with PID ``number``, yielding partial results.
+    """Look up the program and user of the process with PID ``number``, in up to three stages.
 
-    Each Author is more complete than the previous one. The first is available without blocking. The
-    later ones add the command line and the account name, whose lookups can block. ``processes`` is
-    the path of /proc.
+    Each stage yields an Author. The first stage never blocks. The second reads the command line,
+    and the third looks up the account name; both can block. ``processes`` is the path of /proc.
     """
     if not identity:
         yield Author(None if number else "a process in another container")

@@ -68,7 +68,7 @@ class AuthorAnnouncer:
                         self._record(attribution)
                 except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
                     log.debug(
-                        "ignored a malformed message of the authors group",
+                        "ignored a malformed corosync message about the author of a change",
                         sender=event.sender.node_id,
                     )
 
@@ -80,9 +80,10 @@ class AuthorAnnouncer:
             self.multicast(json.dumps({"authors": encoded}, separators=(",", ":")).encode())
 
     async def _announce_web_user(self, attribution: Attribution) -> None:
-        """Announce the changes of a web interface worker again, with the probable user.
+        """Tell all nodes which web interface user probably made these changes.
 
-        The user is guessed from pveproxy's access log, after waiting for the request to be logged.
+        The changes were first announced without a user. This waits until pveproxy has logged the
+        request, and then guesses the user from its access log.
         """
         author, keys = attribution
         await trio.sleep(REQUEST_S_MAX)

@@ -32,10 +32,11 @@ _HELPERS: Final = ("mkdir", "touch", "sudo", "timeout")
 
 
 class Caller:
-    """A local process that changes the tree, with its author (program and user).
+    """A local process that changes a file, with its author (program and user).
 
-    ``findings`` yields increasingly complete results of looking the process up. The first result is
-    read at once. A background thread reads the others, and updates ``author`` with each.
+    The author is looked up in stages, because some lookups can block. ``findings`` yields one
+    Author per stage. The constructor runs the first stage, which never blocks. A background thread
+    runs the remaining stages, and updates ``author`` after each.
     """
 
     def __init__(self, findings: Iterator[Author], identity: Identity | None = None) -> None:
@@ -85,8 +86,8 @@ class LockHolder:
 class AuthorTracker:
     """Remembers which local process requested each change that is still in progress.
 
-    Callers only use ``note`` while ``is_enabled`` is true, which it is if the history is enabled or
-    a client is watching for changes.
+    Call ``note`` only while ``is_enabled`` is true. That is the case if the history is enabled, or
+    if a client is watching for changes.
 
     Attributes:
         lock_holders: the local process that last took or refreshed each lock, by lock path.
@@ -136,5 +137,5 @@ class AuthorTracker:
         return caller
 
     def take(self, ticket: Ticket | None) -> Caller | None:
-        """Return and forget the process that made the request with this ticket; None if unknown."""
+        """Return and forget the process that made the request with the id ``ticket``, if known."""
         return None if ticket is None else self._by_ticket.pop(ticket, None)

@@ -102,15 +102,15 @@ class StepCoalescer:
         """The inodes whose last change was a rename, so that their last save is complete."""
 
     def take(self) -> list[Step]:
-        """Return and clear the steps (future revisions) collected since the last call, in order."""
+        """Return and clear the pending history revisions (steps), oldest first."""
         steps = list(self._steps)
         self._steps, self._unfinished = {}, {}
         return steps
 
     def add(self, commit: AppliedCommit) -> None:
-        """Apply a commit to the copy of the tree, and collect its changes as future revisions.
+        """Apply a commit to the private copy of the tree, and collect its changes for the history.
 
-        No steps are collected for a commit that results from a synchronisation.
+        Changes from a synchronisation are applied but not collected; ``compare`` finds them later.
         """
         key, time_s, changes = commit.key, commit.time_s, commit.changes
         if not commit.is_copy:
@@ -162,31 +162,38 @@ class StepCoalescer:
         return steps
 
     def last_unchanged_version(self, manifest: Mapping[bytes, bytes]) -> int:
-        """Return the highest entry version among the files that still match ``manifest``; else 0.
+        """Return a database version that the current tree and the last recorded tree both had.
 
-        ``manifest`` is the tree's last state stored in history.db. The current tree and the stored
-        one had the returned version in common.
+        ``manifest`` describes the files as history.db last recorded them. The result is the highest
+        version of any file that has not changed since then, or 0 if there is no such file.
         """
         stamps = set(manifest.values())
         files = (entry for entry in self.entries.values() if not entry.is_directory)
         return max((entry.version for entry in files if stamp_of(entry) in stamps), default=0)
 
     def author_of(self, keys: list[Key]) -> Author | None:
-        """Return the author of these changes; None if unknown, or if their sessions differ."""
+        """Return the author (program and user) of the changes with the ids ``keys``.
+
+        Return None if the author is unknown, or if the changes come from different tasks or logins.
+        """
         is_one = all(self._are_of_one_session(key, keys[-1]) for key in keys[:-1])
         return self.authors.get(keys[-1]) if is_one else None
 
     def _are_of_one_session(self, key: Key, other: Key) -> bool:
-        """Whether two changes come from the same node and session, so they may be combined."""
+        """Whether two changes come from the same task or login on the same node.
+
+        Only such changes may be combined into one revision.
+        """
         one, two = self.authors.get(key), self.authors.get(other)
         return key[0] == other[0] and (one and one.session) == (two and two.session)
 
     def _steps_of(
         self, change: Change, replaced: Entry | None, key: Key, time_s: float
     ) -> list[Step]:
-        """Return the steps (future revisions) that a change creates or is added to.
+        """Turn a change into pending history revisions (steps), and return them.
 
-        ``replaced`` is the file that the change overwrote, if the change is a rename.
+        A change that continues the saving of a file extends that file's pending revision. If the
+        change is a rename, ``replaced`` is the file that it overwrote.
         """
         before, after = change.before, change.after
         earlier = self._unfinished.pop(change.inode, None)
@@ -221,7 +228,7 @@ class StepCoalescer:
             return [earlier]
         if earlier is not None and earlier.before is None:
             # Renamed or removed right after its creation: a temporary file leaves no revision.
-            assert before is not None, "the earlier step has created this entry"
+            assert before is not None, "a renamed or removed entry must have existed before"
             is_beside = replaced is not None and replaced.parent == before.parent
             if is_beside or is_temporary_file(old) or (after is None and not before.size):
                 del self._steps[earlier]
@@ -243,7 +250,8 @@ class StepCoalescer:
     def _ha_status_path(self, entry: Entry) -> bytes:
         """Return the path of a removed entry if it is an HA status file; otherwise empty.
 
-        The removal of such a file is recorded so that undo can restore it with its directory.
+        The history ignores writes to these files. It does record their removal, so that undo can
+        restore a removed directory completely.
         """
         path = path_of(entry, self.entries.get)
         return path if path.endswith(b"_status") and is_ha_state(path) else b""

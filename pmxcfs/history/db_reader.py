@@ -1,6 +1,7 @@
-"""Reads history.db, and defines its revisions.
+"""Reads history.db, the database of past file changes, and defines the ``Revision`` record.
 
-The daemon only writes it (``db_writer``), and ``pmxcfs-ctl`` reads it, also while no daemon runs.
+``pmxcfs-ctl`` uses this module, which needs no running daemon. The daemon writes the database
+through ``db_writer``.
 
 Source: docs/protocol/history.md, "history.db".
 """
@@ -104,7 +105,10 @@ def connect(path: Path) -> apsw.Connection:
         connection.set_busy_timeout(BUSY_TIMEOUT_MS)
         connection.pragma("temp_store", "memory")
         if (found := connection.pragma("user_version")) not in (0, FORMAT):
-            raise apsw.NotADBError(f"its format is {found}, and only {FORMAT} is supported")
+            raise apsw.NotADBError(
+                f"the history database has format version {found}, but this release only "
+                f"supports version {FORMAT}"
+            )
         stack.pop_all()
     return connection
 
@@ -161,9 +165,9 @@ def _with_corrected_times(
 ) -> list[Revision]:
     """Return the revisions oldest first, with timestamps corrected where the clock was ahead.
 
-    A revision whose time is later than the next revision's, or than the present, gets the period in
-    which it must have been made. Each pair in ``clock_steps`` is a revision number and the latest
-    possible time of all revisions up to that number.
+    A revision cannot be newer than the next revision, or than the present. A timestamp that is too
+    late is lowered to that limit. ``clock_steps`` adds a limit for each time the clock was set
+    back: a revision number, and the latest possible time of all revisions up to that number.
     """
     latest_ms, revisions = int(time.time() * 1000), []
     for revision in newest_first:

@@ -1,4 +1,4 @@
-"""Converts coalesced changes into rows of history.db. The module is compiled for speed."""
+"""Converts file changes into rows of history.db. mypyc compiles this module for speed."""
 
 from hashlib import sha256
 

@@ -185,7 +185,8 @@ class HistoryStore:
     def note_in_sync(self, time_s: float) -> None:
         """Record that this node had received all of the cluster's changes until ``time_s``.
 
-        This is called at a clean shutdown, to date the start of the period without recording.
+        This is called at a clean shutdown. After the next start, the history then knows that any
+        changes it has missed were made after ``time_s``.
         """
         with self._transaction():
             self._set_state(in_sync_ms=int(time_s * 1000))
@@ -294,9 +295,10 @@ class HistoryStore:
         self._connection.close(True)
 
     def _start_of_gap(self, steps: Sequence[Step]) -> int | None:
-        """Return when a gap in the recording began: the last time the history was complete.
+        """Return when the recording was interrupted: the last time the history was complete.
 
-        Return None if that is unknown, or if a file that changed in the gap has an earlier mtime.
+        ``steps`` are the changes that were missed. Return None if the time is unknown, or if a
+        missed change has an earlier mtime, which shows that the stored time is wrong.
         """
         files = (step.after for step in steps if step.after is not None and self._has_manifest)
         oldest_ms = min(((file.mtime + LATE_S) * 1000 for file in files), default=math.inf)
@@ -416,8 +418,8 @@ class HistoryStore:
     def _prune_revisions(self, surplus: int) -> None:
         """Delete ``surplus`` revisions to save space.
 
-        If the most frequently changed file has enough revisions, its old ones are combined into
-        one. Otherwise the oldest revisions of the whole history are deleted.
+        If one file has enough revisions, old revisions of the most frequently changed file are
+        combined into one. Otherwise the oldest revisions of all files are deleted.
         """
         path, count, first = self._execute(_BUSIEST).get or (b"", 0, 0)
         nth = "SELECT id FROM changes {} ORDER BY id LIMIT 1 OFFSET ?"

@@ -137,7 +137,10 @@ class ChangeFeed:
             self.authors.is_enabled = bool(self._watchers) or self._history is not None
 
     def put(self, effects: Sequence[Effect]) -> None:
-        """Queue the changes of all ``Commit`` effects for watchers and the history; never block."""
+        """Queue committed changes for the watching clients and the history; never block.
+
+        ``effects`` is the output of the replication state machine, which includes the commits.
+        """
         if not self.authors.is_enabled:
             return
         now_s = self._clock()
@@ -185,10 +188,10 @@ class ChangeFeed:
 
 
 def _fork_version(effects: Sequence[Effect]) -> int | None:
-    """Return the last tree version known to be shared before this node's tree diverged.
+    """Return the last database version this node shared with the cluster before they diverged.
 
-    Return 0 if it is unknown, and None if the effects show no synchronisation that drops local
-    changes.
+    ``effects`` is the output of the replication state machine. Return None unless it reports a
+    synchronisation that discards local changes. Return 0 if it does, but the version is unknown.
     """
     for effect in effects:
         if isinstance(effect, KeepTree):

@@ -114,12 +114,12 @@ def start_of_last_action(
 
 
 def last_step(timeline: Timeline, action: Action, scopes: Collection[bytes]) -> Revision | None:
-    """Return the first revision of an action's final phase, to offer undoing only that phase.
+    """Return the revision at which the final phase of one command's changes begins.
 
-    An action is the changes of one command. Its final phase is the changes after its last long
-    pause. Without such a pause, it is the removals at the action's end, or else its last save.
-    Return None unless undoing only that phase would bring back content that the action itself had
-    written.
+    This lets the operator undo only that phase. The final phase is the changes after the command's
+    last long pause. If there was no pause, it is the removals at the end, or else the last save.
+
+    Return None if undoing that phase would restore nothing that the same command wrote earlier.
     """
     if resumptions := _resumptions(timeline, action):
         start = resumptions[-1]
@@ -158,6 +158,6 @@ def _ambiguity_of(timeline: Timeline, action: Action, previous: Action | None) -
 
 
 def _resumptions(timeline: Timeline, action: Action) -> list[Revision]:
-    """Return the revisions in which one command continued writing a file after a long pause."""
+    """Return the revisions in which a command resumed writing a file after a long pause."""
     resumptions = timeline.resumptions[action.changes[0].action]
     return [each for each in resumptions if action.first.number < each.number <= action.last.number]

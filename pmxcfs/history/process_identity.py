@@ -1,4 +1,7 @@
-"""Reads a process's identity from /proc. This is on the write path, so it is compiled."""
+"""Reads a process's name, session id and start time from /proc.
+
+This runs while files are written, so mypyc compiles the module for speed.
+"""
 
 Identity = tuple[str, ...]
 """A process's name, session id and start time; empty if the process is gone or not visible."""

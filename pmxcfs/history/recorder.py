@@ -1,4 +1,4 @@
-"""Records the history in a thread of its own; the event loop only queues what was committed."""
+"""Writes file changes to history.db in a background thread; the event loop only queues them."""
 
 import threading
 import time
@@ -228,9 +228,10 @@ class HistoryRecorder:
             self.trouble = ""
 
     def _end_gap(self, store: HistoryStore, former: list[Entry]) -> None:
-        """End a period without recording: store how the tree differs from its last recorded state.
+        """Store the changes that were missed while the history was not being recorded.
 
-        ``former`` has the entries from before that period, which supply the old file contents.
+        They are found by comparing the tree with its last recorded state. ``former`` has the tree's
+        entries from before the interruption, which supply the old file contents.
         """
         manifest, steps, known = store.manifest(), self._steps, self._fork_version
         store.end_gap(

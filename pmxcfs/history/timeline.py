@@ -23,7 +23,7 @@ from pmxcfs.tree.paths import is_swap_file
 
 
 class NoContent(Enum):
-    """The state of a path that is absent, is a directory, or whose state is unknown."""
+    """The states of a path that have no file content: absent, directory and unknown."""
 
     ABSENT = auto()
     DIRECTORY = auto()
@@ -186,18 +186,19 @@ class Timeline:
         return [each for each in self._paths_by_vmid[guest.vmid] if each != path] if guest else []
 
     def goals(self, scopes: Iterable[bytes], target: Target) -> list[TargetState]:
-        """Return the state to restore for each path that has changed since the point ``target``.
+        """Return the state to restore for each path that has changed since the undo target.
 
-        Only paths at or below those in ``scopes`` are included.
+        ``target`` is the time or revision to roll back to. Only paths at or below those in
+        ``scopes`` are included.
         """
         goals = (self._goal(self.paths[path], target) for path in self.below(scopes))
         return [goal for goal in goals if goal is not None]
 
     def gaps_hiding_changes(self, target: Target) -> list[Revision]:
-        """Return the gaps in the recording that may hide changes made after the point ``target``.
+        """Return the interruptions of the recording that make a rollback to ``target`` uncertain.
 
-        These are the gaps that span the target's time, and later gaps whose changes were never
-        listed.
+        An interruption counts if the target's time lies within it. A later interruption counts if
+        the history does not say which files changed during it.
         """
         match target:
             case SinceTime(moment_ms):
@@ -241,10 +242,11 @@ class Timeline:
     # The state of one path at a target
 
     def _goal(self, changes: list[Transition], target: Target) -> TargetState | None:
-        """Return a path's state at the point ``target``, given all its changes in order.
+        """Return the state that an undo to ``target`` must restore for one path.
 
-        Return None if it has not changed since, or if the history does not reach back that far and
-        the path still exists.
+        ``changes`` are all changes of the path, oldest first. Return None if the path has not
+        changed since the target. Also return None for an existing path if the target is older than
+        the history: its state is then unknown, so only removed files are safe to restore.
         """
         path = changes[0].path
         if isinstance(target, ToRevision):
@@ -268,11 +270,12 @@ class Timeline:
     def _uncertain_revision(
         self, changes: list[Transition], start: int, target: SinceTime | BeforeRevision
     ) -> Revision | None:
-        """Return the revision that makes a path's state at the point ``target`` unknown, if any.
+        """Return the revision that makes a path's state at the undo target uncertain, if any.
 
         ``changes[start:]`` are the path's changes that were recorded after the target. The state is
-        unknown if one of them may really have been made earlier, or if they follow a gap in the
-        recording whose changes were never listed.
+        uncertain if one of them may really have been made before the target. It is also uncertain
+        if the recording was interrupted before the first of them, and the missed changes are
+        unknown.
         """
         first = changes[start].revision
         unlisted = (gap for gap in self.gaps_hiding_changes(target) if gap.since_ms is None)
@@ -354,19 +357,22 @@ def is_replaced_by(removal: Revision, rename: Revision) -> bool:
 
 
 def _state(digest: bytes | None) -> State:
-    """Convert a digest from history.db to a path's state: directory, unknown, or the digest."""
+    """Convert a digest column of history.db to a file's content digest, DIRECTORY or UNKNOWN."""
     if digest is None:
         return DIRECTORY
     return UNKNOWN if digest == UNKNOWN_DIGEST else digest
 
 
 def _may_resume(revision: Revision, previous: Transition) -> bool:
-    """Whether a revision may be a further write of the same save as the file's previous change."""
+    """Whether a revision may continue saving a file, rather than begin a new save.
+
+    ``previous`` is the file's preceding change.
+    """
     return revision.is_in_place and previous.after is not ABSENT and not is_swap_file(revision.path)
 
 
 def _count_before(changes: Sequence[Transition], target: SinceTime | BeforeRevision) -> int:
-    """Return how many of a path's changes were certainly made before the point ``target``."""
+    """Return how many of a path's changes certainly precede the time or revision ``target``."""
     if isinstance(target, SinceTime):
         earlier = takewhile(lambda each: each.revision.time_ms < target.moment_ms, changes)
     else:

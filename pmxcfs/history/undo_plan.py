@@ -48,7 +48,7 @@ class Request:
 
 
 class Cause(Enum):
-    """The category of reason why an undo leaves a path unchanged."""
+    """The kinds of reasons for which an undo skips a path."""
 
     NEW = auto()
     """The path was created after the target. This alone does not make an undo incomplete."""
@@ -239,7 +239,7 @@ class Planner:
         people = {_person(each.revision) for each in undone if each.revision.action != "touch"}
         only_creates_directory = wanted is DIRECTORY and step.present is ABSENT
         if len(people) > 1 and not only_creates_directory:
-            yield "several people seem to have changed it"
+            yield "several people seem to have changed this file"
         if is_credential(path) and step.present is not ABSENT:
             yield "it is a key or a certificate that is in use"
         if path == COROSYNC_CONF and step.content != (latest := self._latest_text(step)):
@@ -252,10 +252,10 @@ class Planner:
     # Guests
 
     def _follow_guest(self, step: UndoStep, target: Target) -> Refusal | None:
-        """Adjust a step for a guest that has moved to another node since the undo target.
+        """Adjust the undo of a guest's configuration if the guest has moved to another node.
 
-        An undo never moves a guest. So a step for the guest's old path is refused, and a step for
-        its current path restores the configuration that the guest had at the old path.
+        An undo never moves a guest, so the file on the old node is not restored. Instead, the file
+        on the current node gets the content that the file on the old node had.
         """
         goal, guest = step.goal, parse_guest_path(step.goal.path)
         if guest is None or ABSENT not in (goal.state, step.present):
@@ -289,9 +289,10 @@ class Planner:
     def _check_renumbered(
         self, step: UndoStep, named: set[bytes], steps: Mapping[bytes, UndoStep]
     ) -> Refusal | None:
-        """Refuse to restore a guest configuration that has since been renamed to another VMID.
+        """Refuse to restore a guest's configuration if it would share disks with its renamed copy.
 
-        This only applies if the renamed guest stays, and both guests would then use the same disks.
+        This happens if the file was renamed to another VMID, and the undo leaves the renamed file
+        in place.
         """
         other = step.goal.undone[-1].revision.target
         if step.present is not ABSENT or other is None or not parse_guest_path(step.goal.path):
@@ -302,15 +303,15 @@ class Planner:
         if not (guest and stays and disks):
             return None
         reason = (
-            f"it is now guest {guest.vmid}, and the restored guest would share these disks "
-            f"with that guest: {', '.join(sorted(disks))}"
+            f"it is now guest {guest.vmid}, and restoring the old VMID would make both guests "
+            f"share these disks: {', '.join(sorted(disks))}"
         )
         return Refusal(Cause.NEEDS_CONSENT, reason, (other,))
 
     def _guest_changes(self, goal: TargetState) -> list[Transition]:
-        """Return the changes to a guest's configuration file, under whichever node it was stored.
+        """Return the changes to a guest's configuration since the undo target, oldest first.
 
-        The list begins with the revision of the first change that ``goal`` undoes.
+        Changes made while the guest was on another node are included.
         """
         places = [goal.path, *self.timeline.other_paths_of_guest(goal.path)]
         changes = in_order(each for path in places for each in self.timeline.paths[path])
@@ -331,10 +332,14 @@ class Planner:
         elif step.present is ABSENT and changes[-1].path != path:
             yield "was last on another node, and may be running there"
         if _is_other_guest(step.content, self._latest_text(step), changes):
-            yield "was another guest at that time: its VMID has been reused"
+            yield "had its VMID reused: the configuration to restore belongs to another guest"
 
     def _check_storage(self, step: UndoStep, risks: list[str]) -> bool:
-        """Add warnings and risks about a guest's storage; return whether ``--force`` is needed."""
+        """Check whether restoring a guest's configuration affects its disks or snapshots.
+
+        Warnings are added to ``step``. Problems that need the operator's consent are added to
+        ``risks``. Return true if the guest would switch to another volume, which needs ``--force``.
+        """
         guest = parse_guest_path(step.goal.path)
         if guest is None or not isinstance(step.goal.state, bytes):
             return False
@@ -382,9 +387,10 @@ class Planner:
         return not after or storage_of(before) != storage_of(after)
 
     def _latest_text(self, step: UndoStep) -> bytes:
-        """Return the current content of the step's file, or its last content if it was removed.
+        """Return the current content of the file to undo, or its last content if it was removed.
 
-        Past contents with the ``lock:`` setting of a Proxmox task are skipped.
+        For a removed file, contents with a ``lock:`` line are skipped, because they are
+        intermediate states of a Proxmox VE task.
         """
         if step.text:
             return step.text
@@ -400,7 +406,7 @@ class Planner:
         goals: Mapping[bytes, TargetState],
         steps: Mapping[bytes, UndoStep],
     ) -> Refusal | None:
-        """Check the removal of a path that appeared after the undo target; return any refusal."""
+        """Return why an undo must not remove a newly created path; None if it may."""
         origin = self._origin(step.goal, goals)
         there = None if origin is None else goals.get(origin)
         origin_existed = there is None or there.state is not ABSENT
@@ -438,7 +444,9 @@ def _keep_parent(parent: UndoStep, child: UndoStep) -> None:
         parent.refusal = Refusal(Cause.NEW, "it is new")
     else:
         parent.refusal = Refusal(
-            Cause.NEEDS_CONSENT, "a file in it is not removed", (child.goal.path,)
+            Cause.NEEDS_CONSENT,
+            "the directory contains a file that the undo does not remove",
+            (child.goal.path,),
         )
 
 

@@ -70,9 +70,9 @@ def last_proven(ours: Tree, theirs: Tree, at_most: int) -> int:
 def contradicts(ours: Tree, theirs: Tree) -> bool:
     """Whether the entries prove that the tree ``theirs`` is not a later version of ``ours``.
 
-    Each entry carries the tree version of its last change, and its inode number is the version at
-    which it was created. So if their tree descends from ours, whatever it has from versions up to
-    ours must be in our tree as well.
+    An entry's inode number is the tree version at which it was created. So an entry of ``theirs``
+    whose inode number is at most our version must also exist in ``ours``. The two entries must be
+    equal, unless ``theirs`` changed the entry after our version.
     """
     reached = ours.root.version
     return any(

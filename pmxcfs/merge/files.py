@@ -114,7 +114,7 @@ class ThreeTrees:
         )
 
     def differences(self) -> Iterator[Versions]:
-        """Yield each file that is not the same in the kept tree and the current one."""
+        """Yield each file that differs between the losing side's saved tree and the cluster's."""
         kept, current = self.kept.files, self.current.files
         renamed = self._renamed()
         for key in (kept.keys() | current.keys()) - set(renamed.values()):
@@ -129,9 +129,10 @@ class ThreeTrees:
                 yield Versions(self._latest.files[old], kept[new], None)
 
     def _tree_with_base(self, key: int | bytes) -> IndexedTree | None:
-        """Return the merge base candidate that has a file as it was when the trees diverged.
+        """Return the tree that holds the merge base (common ancestor) of the file ``key``.
 
-        The result is the earliest or the latest candidate tree, or None if that cannot be decided.
+        The two sides diverged somewhere between two stored trees. Return the stored tree that has
+        the file as it was at that moment, or None if that cannot be decided.
         """
         earliest, latest = self._earliest, self._latest
         early, late, now = (side.entries.get(key) for side in (earliest, latest, self.current))
@@ -142,10 +143,11 @@ class ThreeTrees:
         return None if late or not self.has_base or self._may_predate(key) else latest
 
     def _may_predate(self, key: int | bytes) -> bool:
-        """Whether a file may have existed when the trees diverged, although no stored base has it.
+        """Whether a file that is in no stored merge base may still be older than the partition.
 
-        If the merge base is only known to lie between two candidate trees, the file may have been
-        created after the first, and renamed or removed before the second.
+        The two sides may only be known to have diverged between two stored trees. A file can be
+        missing from both if it was created after the first, and renamed or removed before the
+        second.
         """
         first, last = self._earliest.tree.root.version, self._latest.tree.root.version
         if first == last:
@@ -158,11 +160,10 @@ class ThreeTrees:
         return is_renamed or was_received or may_be_replaced
 
     def _renamed(self) -> dict[int | bytes, int | bytes]:
-        """Map the old key (path or VMID) to the new one for files renamed in the kept tree.
+        """Map the old path or VMID to the new one, for each file that the losing side renamed.
 
-        Only renames to a previously unused name are included.
-
-        A temporary file that was renamed to its final name counts as a new file.
+        Only renames to a previously unused name are included. A temporary file that was renamed to
+        its final name counts as a new file.
         """
         taken = self._latest.files.keys() | self.current.files.keys()
         new = {

@@ -62,10 +62,10 @@ class Format:
 
 
 def is_covered_by(part: Part | None, other: Part | None) -> bool:
-    """Whether two versions of a file's part are equivalent, and ``part`` has no extra comments.
+    """Whether ``other`` has the same meaning as ``part``, and all of its comments.
 
-    ``part`` may lack comments of ``other``, because Proxmox VE drops comments when it writes a
-    file.
+    Both are versions of one section or entry of a file. ``other`` may have more comments, because
+    Proxmox VE drops comments when it writes a file.
     """
     if part is None or other is None:
         return part is other

@@ -33,10 +33,10 @@ _NO_PART: Final = Part(b"", b"", ())
 
 
 class Removals(Enum):
-    """How a merge treats files that the kept (losing) tree has removed and the cluster still has.
+    """How a merge treats files that the losing side has removed and the cluster still has.
 
-    LEAVE merges the other changes, and leaves these files in place. TOO merges the other changes,
-    and deletes these files too. ONLY applies just the removals and the changes that depend on them.
+    LEAVE keeps these files, and merges all other changes. TOO deletes these files, and merges all
+    other changes. ONLY deletes these files, and merges only the changes that depend on that.
     """
 
     LEAVE = auto()
@@ -84,7 +84,7 @@ class MergeChange:
     def file(self) -> File:
         """The file after the change; for a removal, the file before it."""
         file = self.after or self.before
-        assert file is not None, "a change has at least one side"
+        assert file is not None, "a change must have an old or a new version of the file"
         return file
 
 
@@ -167,8 +167,8 @@ class _Difference:
     def claims_of(self, side: Part | None) -> frozenset[ObjectRef]:
         """Return the resources that one side's change needs exclusively, such as VLAN tags.
 
-        ``side`` is that side's version of the part, or None if the side removed the part. Resources
-        gained or lost compared with the merge base, such as disks, are included.
+        ``side`` is that side's version of the section or entry, or None if it was removed. Disks
+        and other owned resources count if the change adds or removes them.
         """
         before, after = self.base or _NO_PART, side or _NO_PART
         return after.claims | (before.holds ^ after.holds)
@@ -383,7 +383,7 @@ def _as_part(file: File | None, base: File | None) -> Part | None:
 
 
 def _is_path_available(versions: Versions, trees: ThreeTrees) -> bool:
-    """Whether the cluster's tree allows writing the kept tree's version of a file at its path."""
+    """Whether a file from the losing side of a merge can be written to its path in the cluster."""
     kept, current = versions.kept, versions.current
     return kept is None or (current and current.path) == kept.path or _is_free(kept.path, trees)
 
@@ -458,10 +458,11 @@ def _mark_conflicts(differences: Sequence[_Difference], removals: Removals) -> N
 def _propagate_conflicts(
     differences: Sequence[_Difference], naming: Reason, removing: Reason
 ) -> None:
-    """Propagate conflicts to dependent changes, until no further change is affected.
+    """Mark changes as conflicts if they depend on a conflict; repeat until nothing changes.
 
-    A change gets the reason ``naming`` if it refers to an object that will differ between the two
-    sides, and ``removing`` if it removes or replaces an object that the cluster still refers to.
+    A change that refers to a conflicting object, such as a user, gets the reason ``naming``. A
+    change that removes or replaces an object that the cluster still uses gets the reason
+    ``removing``.
     """
     while True:
         disputed: dict[ObjectRef, ObjectRef | None] = {}
@@ -488,11 +489,11 @@ def _propagate_conflicts(
 
 
 def _is_disputed(each: _Difference) -> bool:
-    """Whether other changes must not refer to the object (such as a user) that a part defines.
+    """Whether an unmerged difference makes it unsafe to merge references to its object.
 
-    This is asked for a difference that is not merged. It is true if the object may then be missing
-    on one side, or be another object with the same name. A guest is also disputed if a change of
-    its configuration is not merged.
+    The object is, for example, the user or storage that the differing section defines. References
+    are unsafe if it may be missing on one side, or if its name may mean another object there. For a
+    guest, any unmerged change of its configuration makes them unsafe.
     """
     if any(file and file.guest for file in (each.versions.kept, each.versions.current)):
         return each.is_step or _is_replaced(each)
@@ -500,9 +501,9 @@ def _is_disputed(each: _Difference) -> bool:
 
 
 def _is_replaced(each: _Difference) -> bool:
-    """Whether only one of the kept and current trees has this part of a file.
+    """Whether a section or entry of a file exists on only one side of the merge.
 
-    For a guest, it is also true if the two trees have different guests with the same VMID.
+    For a guest, this is also true if the two sides have different guests with the same VMID.
     """
     kept, current = each.versions.kept, each.versions.current
     if current is not None and current.guest is not None:

@@ -163,9 +163,10 @@ def held_by(file: File) -> frozenset[ObjectRef]:
 
 
 def _scope_of(firewall: File) -> bytes:
-    """Return the suffix that qualifies names defined in a firewall file; empty for cluster.fw.
+    """Return the suffix `` in PATH`` that makes the names in a firewall file unique.
 
-    A firewall can use its own aliases, IP sets and groups, or those of the cluster firewall.
+    Each firewall file can define its own aliases, IP sets and groups. Names from cluster.fw get an
+    empty suffix, because every firewall can use them.
     """
     return b"" if firewall.path == b"firewall/cluster.fw" else b" in " + firewall.path
 

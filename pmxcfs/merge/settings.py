@@ -1,8 +1,9 @@
 """Decides whether two sides' changes to the settings of one section or user can be combined.
 
-Proxmox VE updates most settings one by one. The exceptions are settings that it checks against each
-other, and those that say what the section is, such as a storage's path: if one of these differs,
-the other side's change may have been meant for something else. Only listed settings are combined.
+Most settings are independent, so each side may change different ones. There are two exceptions.
+Some settings must be consistent with each other. Others identify the section, such as a storage's
+path: after one side changes it, the other side's edit may be meant for a different storage. Only
+the settings listed in this module are combined.
 """
 
 from collections.abc import Mapping
@@ -56,9 +57,10 @@ def settings_to_take(
     kept: Mapping[bytes, Value],
     current: Mapping[bytes, Value],
 ) -> list[bytes] | None:
-    """Return the keys of the settings to take from ``kept``; None if the two sides conflict.
+    """Merge one section's settings three ways; return the keys to copy from ``kept``.
 
-    A returned key that ``kept`` lacks is to be removed.
+    ``kept`` has the losing side's settings, and ``current`` the cluster's. A returned key that
+    ``kept`` lacks is to be removed. Return None if the two sides conflict.
     """
     differing = [key for key in {**kept, **current} if kept.get(key) != current.get(key)]
     ours = [key for key in differing if kept.get(key) != base.get(key)]

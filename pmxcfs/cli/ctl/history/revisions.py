@@ -105,7 +105,9 @@ def history(
     if as_json:
         return
     notes.print(
-        f"These are the revisions of {host_name()}." if rows else "No changes are recorded here."
+        f"These revision numbers are only valid on {host_name()}."
+        if rows
+        else "No changes are recorded here."
     )
     unnamed = {row.node for row in rows if row.node and row.author.program is None}
     if others := sorted(printable(node.encode()) for node in unnamed - {host_name()}):
@@ -194,10 +196,12 @@ def parse_since(text: str) -> int:
 def tree_path(path: str, mountpoint: Path, found: History | None = None) -> bytes:
     """Convert a path from the command line into a path relative to the root of /etc/pve.
 
-    Paths and symbolic links such as ``local`` are resolved by name, because the mount may be absent
-    or hang. A relative path is taken relative to the working directory if that leads into the
-    mount, and otherwise relative to the mount's root. The root is also used if the history
-    ``found`` has records only for that interpretation, and the other path does not exist.
+    A relative path starts at the working directory if it then lies inside the mount. Otherwise it
+    starts at the mount's root. It also starts at the root if only that gives a path with revisions
+    in the history ``found``, and no such file exists below the working directory.
+
+    Symbolic links such as ``local`` are resolved without accessing the mount, which may be absent
+    or hang.
     """
     try:
         here = Path.cwd()
@@ -238,8 +242,8 @@ def open_history(state_dir: Path) -> Iterator[tuple[History, bool]]:
             yield found, not doubt
     except FileNotFoundError:
         raise CommandError(
-            f"no history is kept in {state_dir}: start pmxcfs with --history 64, or without "
-            "--history 0, see DAEMON_OPTS in /etc/default/pmxcfs"
+            f"no history is kept in {state_dir}: to enable it, start pmxcfs with --history 64 "
+            "(the size limit in MiB), which is set in DAEMON_OPTS in /etc/default/pmxcfs"
         ) from None
     except PermissionError:
         raise CommandError(f"only root may read {path}") from None
@@ -299,11 +303,11 @@ def format_author(person: str | None, program: str | None) -> str:
 
 
 def _before_last_change(timeline: Timeline, path: bytes) -> State:
-    """Return the recorded state that ``diff`` compares a file with by default.
+    """Return the earlier state of a file that ``diff`` compares with by default.
 
-    This is the file's state before the last action (a group of related changes, such as one Proxmox
-    VE task) that altered it. If that action created the file and then changed it, it is the state
-    before the action's last step. Without such an action, it is the latest state.
+    This is the state before the last command or task that changed the file. If that command created
+    the file and then edited it, the state before the last edit is used. If no command changed the
+    file, its latest state is returned.
     """
     present = timeline.paths[path][-1].after
     for action in reversed(actions_on(timeline, [path])):
@@ -315,7 +319,8 @@ def _before_last_change(timeline: Timeline, path: bytes) -> State:
             if state != present and not is_whole_file:
                 if action.first.is_sync:
                     notes.print(
-                        "This diff covers a gap in the history, and may combine several actions."
+                        "This diff may combine several changes, because this node was not "
+                        "recording its history when they were made."
                     )
                 return state
     return present
@@ -341,7 +346,7 @@ def _public_content(found: History, path: bytes, state: State) -> bytes:
 def _change_line(change: Mapping[str, Any], number: int) -> str:
     """Format a change, given as a JSON object, as one line of ``history`` or ``watch`` output.
 
-    ``number`` is the revision number for ``history``, and the tree version for ``watch``.
+    ``history`` passes the revision number as ``number``. ``watch`` passes the database version.
     """
     node = change["node"] or ("-" if change["node_id"] is None else f"id {change['node_id']}")
     names = printable(change["path"].encode())

@@ -263,10 +263,10 @@ def _ambiguity_error(reason: Ambiguity) -> CommandError:
 
 
 def _makes_incomplete(step: UndoStep, scopes: Sequence[bytes]) -> bool:
-    """Whether this step of an undo is skipped for a reason that must be reported as a failure.
+    """Whether the undo skips this step's path, and must therefore exit with an error.
 
-    Skipping an editor's swap file, or a newer file that the operator did not name, is not a
-    failure.
+    Two skips are expected, so they are no error: an editor's swap file, and a newly created file
+    that the operator did not name.
     """
     if step.refusal is None or step.refusal.cause is Cause.SWAP_FILE:
         return False

@@ -1,4 +1,4 @@
-"""Prints the plan of an undo. For each skipped path it prints a command that includes it."""
+"""Prints the plan of an undo, and the commands that would undo the skipped paths anyway."""
 
 import os
 from collections.abc import Iterable, Sequence
@@ -72,9 +72,10 @@ class Report:
     def target(self, request: Request, steady_ms: int) -> bool:
         """Print the time or revision that the undo rolls back to, with any warnings about it.
 
-        Returns whether the history reliably covers that point. ``steady_ms`` is the UNIX time of
-        the daemon's start or of the clock's last forward jump. If the clock was also set back, a
-        target before that time may not select the right revisions.
+        Return whether the history reliably covers that time or revision.
+
+        ``steady_ms`` is the UNIX time since which the running daemon has seen no forward jump of
+        the clock. Before that time, timestamps from a clock that was set back are not trusted.
         """
         timeline, target = self._timeline, request.target
         if isinstance(target, SinceTime):
@@ -86,8 +87,8 @@ class Report:
         for gap in gaps:
             if gap.since_ms is None:
                 echo(
-                    f"Changes in a gap that ended at {format_time_with_zone(gap.time_ms)} are "
-                    "unknown."
+                    "This node's history has a gap that ended at "
+                    f"{format_time_with_zone(gap.time_ms)}. Changes made during it are unknown."
                 )
             else:
                 echo(
@@ -114,7 +115,8 @@ class Report:
                     "revisions may be newer than the given time."
                 )
                 self._offer(
-                    "to find a revision for --before", self._command_line("history", [], [])
+                    "to find a revision number to use with undo --before",
+                    self._command_line("history", [], []),
                 )
         if not is_known and isinstance(target, SinceTime):
             self._offer(
@@ -184,9 +186,9 @@ class Report:
             echo(f"\nFor earlier ones: {self._command_line('history', [], paths[:1])}")
 
     def _with_moved_guests(self, request: Request) -> list[bytes]:
-        """Return the paths of an undo request, plus the other paths of guests among them.
+        """Return the paths of an undo request, plus its guests' configuration paths on other nodes.
 
-        A guest's configuration file has had other paths if the guest was moved between nodes.
+        A guest's configuration file changes its path whenever the guest moves to another node.
         """
         paths = request.paths
         return [
@@ -247,7 +249,7 @@ class Report:
         if between and is_alone and not step.warnings:
             echo(f"This skips {plural(len(between), 'revision')} in between.")
             latest = Request(ToRevision(between[-1]), [path])
-            self._offer("to restore the latest of them instead", self.command(latest))
+            self._offer("to restore the latest skipped revision instead", self.command(latest))
         if not isinstance(wanted, bytes):
             return
         both = step.text + step.content
@@ -292,8 +294,8 @@ class Report:
     def _offer_guest_move(self, step: UndoStep, other: bytes) -> None:
         """Print the command that moves a migrated guest back to its previous node.
 
-        An undo never moves a guest itself. ``other`` is the path of the guest's configuration on
-        the node that the path of ``step`` does not refer to.
+        An undo never moves a guest itself. The guest's configuration has an old and a new path:
+        ``step`` has one of them, and ``other`` is the second.
         """
         old, new = (step.goal.path, other) if step.present is ABSENT else (other, step.goal.path)
         _, node, kind, name = old.split(b"/")
@@ -315,13 +317,18 @@ class Report:
             if goal.is_unchanged and not is_temporary_file(goal.path)
         ]
         for goal in goals[:SHOWN_MAX]:
-            echo(f"skip     {printable(goal.path)}: it was created and removed since")
+            echo(
+                f"skip     {printable(goal.path)}: it was created and removed after the undo target"
+            )
             restore = self._rollback_command(
                 goal.undone[-1].revision, Request(request.target, [goal.path])
             )
             self._offer("to restore it", restore)
         if len(goals) > SHOWN_MAX:
-            echo(f"skip     {len(goals) - SHOWN_MAX} more that were created and removed since")
+            echo(
+                f"skip     {len(goals) - SHOWN_MAX} more files that were created and removed "
+                "after the undo target"
+            )
 
     def _offer(self, purpose: str, command: str) -> None:
         echo(f"{_INDENT}{purpose}: {command}")

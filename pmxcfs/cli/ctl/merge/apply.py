@@ -123,12 +123,11 @@ def save_conflicts(conflicts: Iterable[Conflict], directory: Path) -> None:
 
 
 def merged_trees(mountpoint: Path) -> dict[str, list[str]]:
-    """Read the file in /etc/pve that lists the kept trees which have been merged.
+    """Read the file in /etc/pve that lists which saved database copies were already merged.
 
-    A kept tree is a copy of a node's database, saved before a synchronisation replaced it. The
-    result maps each tree's checksum to the other words on its line, as ``record_merged`` wrote
-    them: the id of the partition side that the tree came from, if known, and then the free VMIDs
-    that the merge suggested for guests whose VMID was taken.
+    A node saves such a copy before the cluster's data overwrites its own changes. The result maps
+    each copy's checksum to a list of words. The first is the id of the copy's side of the network
+    partition, if known. The rest are VMIDs that the merge suggested for renumbering guests.
     """
     lines = (_content_at(_path_in(MERGED_TREES, mountpoint)) or b"").decode(errors="replace")
     return {words[0]: words[1:] for line in lines.splitlines() if (words := line.split())}

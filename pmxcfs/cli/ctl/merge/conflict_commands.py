@@ -46,7 +46,7 @@ def instructions(
     ]
     handled = set()
     for versions, vmid in vmids.items():
-        assert versions.kept is not None, "this node has created the guest"
+        assert versions.kept is not None, "a guest to renumber must be in the saved database"
         heading = f"To keep this node's guest {versions.kept.key!r} under the free VMID {vmid}:"
         for old, new in _renumbered(versions, vmid, ours):
             commands[heading].append(

@@ -164,7 +164,7 @@ class Merger:
     def _bases(self, path: Path, removals: Removals) -> list[Tree]:
         """Return the candidate merge bases (common ancestors) of a saved database and the cluster.
 
-        If the stored bases are outdated or unreadable, this prints the reason and returns none.
+        If the stored bases are outdated or unreadable, print the reason and return an empty list.
         """
         merged = apply.merged_trees(self.mountpoint).values()
         if removals is not Removals.ONLY and any(branch_of(path) in words for words in merged):
