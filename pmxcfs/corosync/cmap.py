@@ -81,7 +81,7 @@ class CmapHandle(Handle[bool]):
         return int(handle[0])
 
     def _set_up(self, handle_id: int) -> None:
-        """Subscribe to changes of the cmap keys. This precedes the first read, so none is lost."""
+        """Subscribe to changes of the cmap keys before the first read, so no change is missed."""
         changes = lib.CMAP_TRACK_ADD | lib.CMAP_TRACK_DELETE | lib.CMAP_TRACK_MODIFY
         events, notify = changes | lib.CMAP_TRACK_PREFIX, lib.pmxcfs_cmap_notified
         for prefix in (NODE_PREFIX, QUORUM_PREFIX, TIMEOUTS_PREFIX, CONFIG_VERSION_KEY):
@@ -145,9 +145,9 @@ def cluster_info(values: Mapping[str, Value]) -> ClusterInfo | None:
 def _other_votes(values: Mapping[str, Value], node_votes: Sequence[int]) -> int:
     """Return how many of the cluster's votes belong to no node, such as a quorum device's.
 
-    A quorum device without configured votes has one vote less than there are nodes. An
-    ``expected_votes`` below the sum of all votes is ignored, since it would let both sides of a
-    network partition have quorum.
+    A quorum device without configured votes has one vote less than there are nodes. If
+    ``expected_votes`` exceeds the sum of all votes, the excess counts too. A lower value is
+    ignored, since it would let both sides of a network partition have quorum.
     """
     device_votes, expected = values.get(DEVICE_VOTES_KEY), values.get(EXPECTED_VOTES_KEY)
     if not values.get(DEVICE_MODEL_KEY):
@@ -221,5 +221,5 @@ def pmxcfs_cmap_notified(
     old_value: "CData",
     user_data: "CData",
 ) -> None:
-    """Record that a cmap key has changed; a callback for libcmap. The values are read later."""
+    """Callback for libcmap: record that a key has changed, but do not read its value yet."""
     callbacks.received.append(True)

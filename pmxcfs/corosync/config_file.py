@@ -1,7 +1,7 @@
-"""Copies corosync.conf from the tree to the host's file system, and makes corosync reload it.
+"""Copies corosync.conf from /etc/pve to /etc/corosync, and makes corosync reload it.
 
 A configuration that would keep corosync from starting, or leave the cluster without quorum, is not
-written to any host. ``rules`` decides that from the content alone, so all nodes agree.
+written to any host. ``pmxcfs.conf.rules`` decides that from the content alone, so all nodes agree.
 
 Only one write runs at a time. Of the configurations that arrive meanwhile only the newest is
 queued, so a hanging disk does not block the daemon, and the latest one is always written.
@@ -59,36 +59,36 @@ CHUNK_PAUSE_S_MAX = 0.5
 
 
 class PublishResult(Enum):
-    """The outcome of an attempt to copy the tree's corosync.conf to the host's file system.
+    """The outcome of an attempt to copy corosync.conf from /etc/pve to /etc/corosync.
 
     Every member except WRITTEN is a reason for not copying. The values are log messages.
     """
 
-    EMPTY = "the tree has no corosync.conf"
+    EMPTY = "/etc/pve/corosync.conf is missing or empty"
     SAME = "the host's corosync.conf is up to date"
-    BROKEN = "corosync could not work with the tree's corosync.conf; the host's copy is unchanged"
+    BROKEN = "corosync could not work with /etc/pve/corosync.conf: not copying it to /etc/corosync"
     LACKING = (
-        "the tree's corosync.conf needs a key, user or directory that this host lacks; the "
-        "host's copy is unchanged until the missing item is added"
+        "/etc/pve/corosync.conf needs a key file, user or directory that this host lacks: "
+        "not copying it to /etc/corosync until that is added"
     )
     NO_VERSION = (
-        "the tree's corosync.conf has no config_version above 0; the host's copy is unchanged"
+        "config_version is missing or 0 in /etc/pve/corosync.conf: not copying it to /etc/corosync"
     )
-    OLDER = "the host's corosync.conf is newer than the tree's"
-    REMOVED = "the tree's corosync.conf does not list this host; the host's copy is unchanged"
+    OLDER = "/etc/corosync/corosync.conf is newer than /etc/pve/corosync.conf: not replacing it"
+    REMOVED = "/etc/pve/corosync.conf does not list this host: not copying it to /etc/corosync"
     WRITTEN = "wrote corosync's configuration"
 
 
 def decide_publish(text: bytes, host_text: bytes | None) -> PublishResult:
-    """Decide whether the tree's corosync.conf should replace the host's file.
+    """Decide whether /etc/pve/corosync.conf should replace /etc/corosync/corosync.conf.
 
     Return WRITTEN if it should, and otherwise the reason why not. Different content with the same
     ``config_version`` does replace the host's file.
 
     Args:
-        text: the tree's file, empty if there is none.
-        host_text: the host's file, or None if there is none. If corosync would not start with it,
-            it is replaced regardless of its version.
+        text: the content of /etc/pve/corosync.conf, empty if there is none.
+        host_text: the content of the file in /etc/corosync, or None if there is none. If corosync
+            would not start with that file, it is replaced regardless of its version.
 
     Source: docs/protocol/replication.md, "corosync".
     """
@@ -106,7 +106,7 @@ def decide_publish(text: bytes, host_text: bytes | None) -> PublishResult:
 
 
 class Publisher:
-    """Keeps the host's corosync.conf, at ``path``, in sync with the one in the tree."""
+    """Keeps the file that corosync reads, at ``path``, in sync with /etc/pve/corosync.conf."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -132,7 +132,7 @@ class Publisher:
         an earlier call has requested.
 
         Args:
-            text: the tree's file, empty if there is none.
+            text: the content of /etc/pve/corosync.conf, empty if there is none.
             notify: whether to reload corosync, provided that the host had a file before. Only the
                 node that made the change requests this.
         """
@@ -162,8 +162,8 @@ class Publisher:
     async def run(self) -> None:
         """Write each corosync.conf queued by ``put`` to the host, until cancelled.
 
-        A pending corosync reload is completed despite cancellation. The daemon's next start would
-        find that the tree's file and the host's file are identical, and would not reload corosync.
+        A pending corosync reload is completed despite cancellation. Otherwise it would never
+        happen: after a restart, the daemon finds the host's file up to date and does not reload.
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._answer_callers)
@@ -202,9 +202,9 @@ class Publisher:
     async def _publish(self, text: bytes, *, notify: bool) -> None:
         """Copy ``text`` to the host's corosync.conf, unless it is older than that file or unusable.
 
-        With ``notify``, then make corosync reload on all nodes. A program may write corosync.conf
-        in chunks, so if newer content arrives within ``RELOAD_DELAY_S``, the reload is deferred
-        until that content has been written.
+        If ``notify`` is set, make corosync reload on all nodes afterwards. A program may write
+        corosync.conf in chunks, so if newer content arrives within ``RELOAD_DELAY_S``, the reload
+        is deferred until that content has been written.
         """
         self._result = None
         try:
@@ -300,7 +300,7 @@ class Publisher:
 
 
 def _describes_cluster(host_text: bytes) -> bool:
-    """Whether the host's corosync.conf describes a cluster. Debian's sample file does not."""
+    """Whether the host's corosync.conf is neither empty nor Debian's default sample file."""
     return bool(host_text) and not settings_of(host_text).is_sample
 
 

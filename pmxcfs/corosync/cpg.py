@@ -70,13 +70,12 @@ class CpgHandle(Handle[CpgEvent]):
             check(code, "cpg_mcast_joined")
 
     def multicast_at_once(self, data: bytes) -> bool:
-        """Send a message to the group if that is possible without blocking; else return false.
+        """Send a message to the process group if that does not block; return whether it was sent.
 
-        The library copies the message to a ring buffer in shared memory. Then it retries a one-byte
-        write to a socket until that succeeds, which takes forever if corosync hangs. So this method
-        first checks that the socket is writable; nobody else writes to it while we hold the lock.
-        Large messages are fragmented, with a reply to each fragment, so they are never sent this
-        way.
+        libcpg notifies corosync of each message through a socket, and blocks while that socket is
+        full. So this method first checks that the socket is writable, under a lock that excludes
+        other writers. It never sends a message that needs fragmenting, because libcpg would wait
+        for a reply to each fragment.
 
         Raises:
             CorosyncError: not sent; TRY_AGAIN while corosync has more than it can send.
@@ -97,7 +96,8 @@ class CpgHandle(Handle[CpgEvent]):
     def multicast_some(self, messages: Sequence[bytes]) -> int:
         """Send messages to the group until sending would block, and return how many were sent.
 
-        To learn why the next message was not sent, pass it to ``multicast_at_once``.
+        A failed send raises nothing. To get its error, pass the first unsent message to
+        ``multicast_at_once``.
         """
         first = list(takewhile(lambda data: not self.needs_fragmenting(data), messages))
         if not first or not self._requests.acquire(blocking=False):

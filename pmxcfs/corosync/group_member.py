@@ -1,7 +1,7 @@
 """Keeps this node in a closed process group of corosync as long as the daemon runs.
 
-One task per group receives events in small batches, so that nothing else is delayed. Another task
-sends.
+Each group has one task that receives events, and one that sends messages. Events are received in
+small batches, so that the daemon's other work is not delayed.
 """
 
 import os
@@ -47,10 +47,10 @@ class CpgGroup(ServiceClient):
 
     Args:
         sink: receives events in batches. It may call ``multicast`` and ``leave``. It is only called
-            from the tasks of ``run``, so never from within those two.
-        quorum: the quorum watcher, which is polled before any event is passed to ``sink``. Quorum
-            notifications use a separate connection, so they could otherwise be read late, and a
-            partitioned node would still apply messages that no other node receives.
+            from the tasks of ``run``, so these two methods never call it back.
+        quorum: the quorum watcher, which is polled before any event is passed to ``sink``.
+            Otherwise a loss of quorum, which arrives on a separate connection, could be noticed
+            late. An isolated node would then apply messages that no other node receives.
         admission: awaited before each attempt to join; returns when this node may join.
         on_change: called on every membership change. The sink receives an event too.
 
@@ -87,14 +87,14 @@ class CpgGroup(ServiceClient):
     def multicast(self, data: bytes) -> None:
         """Send a message to all members, including this one, without blocking.
 
-        If sending fails, the sink receives a ``SendFailed`` event.
+        If sending fails, the group's event callback receives a ``SendFailed`` event.
         """
         self._sender.put(data)
 
     def multicast_all(self, messages: Iterator[bytes]) -> None:
         """Send an iterator's messages to the group, generating each one just before it is sent.
 
-        Messages that have not been generated when sending stops are not reported as failed.
+        If sending is aborted, the rest of the iterator is dropped without a ``SendFailed`` event.
         """
         self._sender.put_all(messages)
 
@@ -141,14 +141,17 @@ class CpgGroup(ServiceClient):
             self._sink([*map(SendFailed, self._sender.take_refused()), Disconnected()])
 
     async def _receive(self, handle: CpgHandle, membership: trio.CancelScope) -> None:
-        """Forward events until we have left the group; raise CorosyncError on connection loss."""
+        """Pass corosync's events to the ``sink`` callback until this process has left the group.
+
+        Raise CorosyncError if the connection is lost.
+        """
         take = partial(self._dispatch_events, handle, membership, callback_scheduler())
         await serve_readable(handle.fd, take, is_first=True)
 
     def _dispatch_events(
         self, handle: CpgHandle, membership: trio.CancelScope, loop: CallbackScheduler
     ) -> bool:
-        """Pass new corosync events to the sink; return false once this process has left the group.
+        """Pass new corosync events to the ``sink`` callback; return false after leaving the group.
 
         Corosync continues to deliver messages after it has confirmed the leave. Those messages must
         not be applied.
@@ -175,7 +178,8 @@ class CpgGroup(ServiceClient):
     def _handle_membership_change(self, change: ConfigurationChange, handle: CpgHandle) -> bool:
         """Process a membership change; return false if it shows that this process has left.
 
-        A change that omits this process before its join has completed does not count as leaving.
+        While the join is still in progress, a member list without this process does not mean that
+        the process has left.
         """
         self._on_change()
         self._is_alone = change.members == (handle.me,)

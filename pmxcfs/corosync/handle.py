@@ -82,14 +82,14 @@ class CorosyncError(Exception):
 
     Attributes:
         code: corosync's error number, see ``Code``.
-        is_temporary: whether the request had no effect and may succeed later. This is not a
-            property, because mypyc's code for a property of an exception crashes.
+        is_temporary: whether the request had no effect and may succeed later.
     """
 
     def __init__(self, code: int, call: str) -> None:
         super().__init__(code, call)
         self.code = code
         self.call = call
+        # Not a property, because mypyc's code for a property of an exception crashes.
         self.is_temporary = code in _TEMPORARY
 
     def __str__(self) -> str:
@@ -153,8 +153,8 @@ class Handle(ABC, Generic[Received]):
     def abort(self) -> None:
         """Abort the connection, as if corosync had died. Never blocks; does nothing if closed.
 
-        Requests in progress fail instead of blocking forever. corosync never receives data that it
-        has not read yet, so a stuck message is not sent hours later.
+        Requests in progress fail instead of blocking forever. Data that corosync has not read yet
+        is discarded, so that a stuck message is not sent hours later.
         """
         if self._socket is not None:
             with suppress(OSError):
@@ -205,7 +205,7 @@ class Handle(ABC, Generic[Received]):
         return int(fd[0])
 
     def _finalize(self, handle_id: int) -> None:
-        """Close the handle. The result is ignored, as the library releases it in any case."""
+        """Release the library handle. Errors are ignored, as the handle is freed in any case."""
         self._id = None
         with self._table_lock:
             getattr(lib, f"{self._service}_finalize")(handle_id)
@@ -258,7 +258,10 @@ async def request_with_timeout(
 def call_with_late_warning(
     call: Callable[[], Result], after_s: float, on_late: Callable[[], None]
 ) -> Result:
-    """Return the result of ``call``; if it exceeds ``after_s``, run ``on_late`` in a thread."""
+    """Run ``call`` and return its result.
+
+    If it is still running after ``after_s`` seconds, a timer thread calls ``on_late``.
+    """
     timer = threading.Timer(after_s, on_late)
     timer.daemon = True
     timer.start()
@@ -269,7 +272,10 @@ def call_with_late_warning(
 
 
 async def close_with_timeout(handle: Handle[Any], within_s: float) -> bool:
-    """Close a connection, even if cancelled. On timeout, abort it and return false."""
+    """Close a corosync connection, even if this task is cancelled.
+
+    If closing takes longer than ``within_s`` seconds, abort the connection and return false.
+    """
     with trio.move_on_after(within_s, shield=True):
         await in_worker(handle.close)
         return True

@@ -76,8 +76,8 @@ class ServiceClient:
     async def wait_for_next_attempt(self) -> None:
         """Wait until the next connection attempt is due; the first attempt is due at once.
 
-        A refused connection is cheap, so it is retried quickly to find a restarted corosync soon.
-        Failed attempts to join a group are more expensive, because each makes all members
+        A refused connection is retried quickly, to find a restarted corosync soon. Repeated
+        attempts to join a process group wait longer, because each join makes all members
         synchronise.
         """
         now_s = trio.current_time()
@@ -92,8 +92,8 @@ class ServiceClient:
     async def attempt(self, handle: AnyHandle, use: Callable[[AnyHandle], Awaitable[None]]) -> None:
         """Open a connection, use it until it fails, and close it, even if this task is cancelled.
 
-        Connecting has no timeout, because there is no connection to abort yet, and another attempt
-        would block just as long. It ends when corosync responds or dies.
+        Opening the connection blocks until corosync responds or dies. A timeout would not help:
+        there is no connection to abort yet, and another attempt would block just as long.
         """
         try:
             await in_worker(
@@ -114,7 +114,7 @@ class ServiceClient:
                 self._log.warning("corosync does not answer, aborting the connection")
 
     def note_left(self) -> None:
-        """Record that this node leaves the group. The backoff grows with each repeated leave."""
+        """Record that this node leaves the process group; repeated leaves delay the next join."""
         now_s = trio.current_time()
         is_repeated = self._left_at_s is not None and now_s - self._left_at_s < BACKOFF_RESET_S
         self._leaves = self._leaves + 1 if is_repeated else 1

@@ -30,7 +30,7 @@ class Outbox:
     (sent, but not yet delivered back to this node) is limited, in case corosync hangs.
 
     Attributes:
-        waiting: the queued messages; an iterator stands for those that are not generated yet.
+        waiting: the queue. Each item is a message, or an iterator that yields messages lazily.
         sizes_in_flight: the sizes of the messages that were sent and not delivered yet.
     """
 
@@ -52,7 +52,7 @@ class Outbox:
         if len(self.sizes_in_flight) >= MESSAGES_IN_FLIGHT_MAX:
             return False
         first = self.waiting[0]
-        assert isinstance(first, bytes), "the first message must have been generated"
+        assert isinstance(first, bytes), "the queue must start with a message, not an iterator"
         return self._bytes_in_flight + len(first) <= BYTES_IN_FLIGHT_MAX
 
     def start(self) -> bytes:
@@ -65,7 +65,7 @@ class Outbox:
     def pop(self) -> bytes:
         """Remove and return the first waiting message."""
         data = self.waiting.popleft()
-        assert isinstance(data, bytes), "the first message must have been generated"
+        assert isinstance(data, bytes), "the queue must start with a message, not an iterator"
         if self.waiting:
             self._generate_head()
         return data
@@ -165,7 +165,7 @@ class Sender:
     def put_all(self, messages: Iterator[bytes]) -> None:
         """Send lazily generated messages. Never blocks.
 
-        If sending stops, messages that were not generated yet are not reported as failed.
+        If sending is aborted, the rest of the iterator is dropped without a call of ``on_failure``.
         """
         if self._is_open:
             is_first = not self._outbox.waiting
@@ -191,7 +191,7 @@ class Sender:
             self._wakeup.set()
 
     def traffic(self, delivered: int) -> MessageCounts:
-        """Return the message counters; the caller supplies the number of delivered messages."""
+        """Return this sender's message statistics, together with the given ``delivered`` count."""
         return MessageCounts(
             sent=self._sent,
             sent_bytes=self._sent_bytes,
@@ -233,7 +233,10 @@ class Sender:
             self._handle = None
 
     def _send_available(self, handle: CpgHandle) -> Obstacle:
-        """Send queued messages until sending would block; reset the stall timer if any was sent."""
+        """Send queued messages until sending would block; return the reason for stopping.
+
+        If any message was sent, restart the timeout that detects a hanging corosync.
+        """
         sent = self._sent
         obstacle = self._send_waiting(handle)
         if self._sent > sent:
@@ -279,8 +282,8 @@ class Sender:
         That blocks, so it is done in a worker thread. Afterwards, send further queued messages, and
         return the reason for stopping.
 
-        A fragmented message cannot be withdrawn, so it only counts as failed once the connection is
-        aborted. The messages queued behind it fail after ``STALL_S_MAX``, as usual.
+        If corosync hangs, the messages queued behind it fail after ``STALL_S_MAX`` seconds. The
+        partly sent message cannot be withdrawn, so it only fails once the connection is aborted.
         """
         data = self._outbox.start()
         failure: CorosyncError | None = None
@@ -341,10 +344,10 @@ class Sender:
         self._refuse(waiting)
 
     def _will_retry(self, data: bytes, error: CorosyncError) -> bool:
-        """Requeue a message if corosync was only busy, and return whether it was.
+        """Handle a failed send: if corosync was only busy, requeue the message and return true.
 
-        After any other error the message fails, and so do all queued ones if the connection is
-        lost.
+        After any other error, report the message as failed and return false. If the connection is
+        lost, report all queued messages as failed too.
         """
         self._outbox.undo_start(data)
         if error.is_temporary and self._is_open:

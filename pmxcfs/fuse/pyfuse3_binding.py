@@ -6,8 +6,8 @@ pyfuse3 omits some of the kernel's information, which this module works around:
 - A LOOKUP reply has a single field for the id and ``st_ino``. So its attributes are never cached,
   and programs get those of GETATTR.
 - Interrupts are not reported. So the signals of waiting callers are polled.
-- An mtime of "now" is not flagged as such, see ``_mtime_s``.
-- Its read of the device can block, see ``read_timeout``.
+- Setting the mtime to "now" looks like setting an explicit time, see ``_mtime_s``.
+- pyfuse3's read of ``/dev/fuse`` can block, see ``read_timeout``.
 """
 
 # pyfuse3 declares plain integers where these methods take ids.
@@ -274,7 +274,8 @@ class _Handlers(pyfuse3.Operations):
     def _schedule_check(self) -> None:
         """Schedule a check of the pending requests for timeouts and killed callers.
 
-        This also temporarily raises the event loop's thread to corosync's scheduling priority.
+        Also raise this thread to corosync's scheduling priority for a short time, so that corosync
+        does not keep preempting it while requests are pending.
         """
         self._loop.raise_priority()
         if not self._is_check_scheduled:
@@ -306,9 +307,9 @@ class _Handlers(pyfuse3.Operations):
 def _mtime_s(wanted: EntryAttributes, shown: Stat) -> int:
     """Return the mtime that a SETATTR request should set, in seconds.
 
-    For "now", pyfuse3 passes on the kernel's coarse clock, which lags behind the daemon's clock.
-    Just after a full second, that would move the mtime of a lock directory backwards, which all
-    nodes refuse. So a time slightly before a directory's current mtime leaves that mtime unchanged.
+    If the requested time is slightly before a directory's current mtime, return the current mtime.
+    The reason: for ``touch``, pyfuse3 reports the kernel's coarse clock, which lags behind the
+    daemon's clock. Renewing a lock directory could then move its mtime backwards, and would fail.
     """
     mtime_s, nanoseconds = divmod(int(wanted.st_mtime_ns), NANOSECONDS)
     lags = nanoseconds > NANOSECONDS // 2 and mtime_s + 1 == shown.mtime_s

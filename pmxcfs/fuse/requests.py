@@ -4,9 +4,9 @@ A request that waits for corosync to deliver its change is suspended, and resume
 arrives. Only a request that waits for the disk gets a trio task.
 
 Waiting callers can be interrupted. The kernel reports an interrupt only once per request, and does
-not name the signal. But SIGCHLD, or an alarm that the program handles, is no reason to abandon a
-change: a program that takes a lock under ``alarm`` must know whether it holds it. So this module
-inspects the caller's pending signals, which stay pending while it waits in the kernel.
+not name the signal. So this module reads the caller's pending signals from /proc, and only aborts
+the request for a fatal signal or SIGINT. A handled signal such as SIGALRM must not abort it, or a
+program that takes a lock would not know whether it got the lock.
 """
 
 import signal
@@ -153,7 +153,8 @@ class RequestRunner:
     def _schedule_check(self) -> None:
         """Schedule a check of the pending requests for timeouts and killed callers.
 
-        This also temporarily raises the event loop's thread to corosync's scheduling priority.
+        Also raise this thread to corosync's scheduling priority for a short time, so that corosync
+        does not keep preempting it while requests are pending.
         """
         self._loop.raise_priority()
         if not self._is_check_scheduled:
@@ -172,7 +173,7 @@ class RequestRunner:
     def _end_interrupted(self) -> None:
         """Fail with EINTR each pending request whose calling process is being killed.
 
-        The request first gets ``GRACE_S`` from the kernel's interrupt notification to complete.
+        After the kernel reports the interrupt, the request still has ``GRACE_S`` seconds to finish.
         """
         latest_s = trio.current_time() - GRACE_S
         for waiting in list(self.waiting.values()):
@@ -223,9 +224,10 @@ _SIGINT_BITS = 1 << (signal.SIGINT - 1)
 
 
 def is_being_killed(thread: int, *, unseen: bool = True) -> bool:
-    """Whether the thread has a pending fatal signal, or a pending SIGINT even if it is handled.
+    """Whether a thread has a pending signal that will kill it. Ctrl-C (SIGINT) counts too.
 
-    ``unseen`` is the result for a thread that has exited, or is in another pid namespace.
+    SIGINT counts even if the program handles it. Return ``unseen`` if the thread is not in /proc,
+    because it has exited or is in another pid namespace.
     """
     try:
         lines = Path(f"/proc/{thread}/status").read_bytes().split(b"\n")  # names may be non-UTF-8

@@ -24,8 +24,8 @@ class DaemonChannel(Channel):
     """Answers the client requests that one IPC proxy process forwards to the daemon.
 
     Args:
-        answer: returns the response to a request without blocking, or None if it must be called
-            again after the mount and other tasks have run.
+        answer: returns the response to a request without blocking. It returns None if it is not
+            finished yet, and is then called again after other tasks have run.
         on_heartbeat: called when the proxy has returned a heartbeat.
     """
 
@@ -66,7 +66,7 @@ class DaemonChannel(Channel):
             self._has_unsent.set()
 
     def _receive_and_answer(self) -> bool:
-        """Answer new requests; return false if some remain queued, or the proxy is gone."""
+        """Read and answer IPC requests; return false if any remain or the proxy has closed."""
         requests = self.receive()
         if requests is None:
             self._is_open = False
@@ -88,7 +88,7 @@ class DaemonChannel(Channel):
     def _answer_next(self) -> bool:
         """Answer the oldest queued IPC request, and return true.
 
-        If its handler needs another time slice, leave the request in the queue and return false.
+        If the handler pauses to let other tasks run, leave the request queued and return false.
         """
         frame = self._requests.popleft()
         (number, pid, uid, gid, buffer_bytes), request = frame

@@ -1,7 +1,7 @@
 """Answers the requests of the IPC service.
 
-No handler blocks. A request reads from memory, or changes this node's status. Such a change is sent
-to the other nodes after the client has received its response.
+No handler blocks. A request either reads from memory, or changes the status data that this node
+publishes. Such a change is sent to the other nodes after the client has received its response.
 
 Source: docs/protocol/interfaces.md, "IPC"; docs/security.md.
 """
@@ -177,7 +177,7 @@ class Handlers:
         return self._properties(self._guest(vmid), protocol.decode_names(rest))
 
     def _properties(self, guest: Guest | None, names: Sequence[bytes]) -> bytes:
-        """Return the named configuration properties of a guest as JSON; of all guests for None.
+        """Return the named config properties of ``guest`` as JSON, or of all guests if it is None.
 
         Raises:
             OperationError: EIO if ``guest`` is given, and its configuration is missing or empty.

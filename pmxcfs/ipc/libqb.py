@@ -1,12 +1,12 @@
-"""Runs libqb's IPC server with its own poll loop. Only the IPC proxy uses it.
+"""Runs libqb's IPC server, driven by the poll loop of the IPC proxy process.
 
 It adds limits that libqb lacks: for the number of connections, the time to authenticate, the size
 of buffers, and the time that a response waits for buffer space. Each connection has one request in
 progress, and the next one stays in its buffer until that is answered. If the process runs out of
 file descriptors, new clients have to wait.
 
-For each request libqb reads one byte from the client's socket, and may block there forever. So it
-is only called when the socket is readable, and is set to process one request per call
+For each request libqb reads one byte from the client's socket, which can block forever. So libqb is
+only called when the socket is readable, and is set to process one request per call
 (``QB_IPCS_RATE_SLOW``).
 """
 
@@ -276,8 +276,8 @@ class LibqbServer:
     def _receive(self, pointer: "CData", request: "CData", size_bytes: int) -> int:
         """Pass a client's request from libqb to the ``on_request`` callback.
 
-        The client controls ``size_bytes``, so a request with an impossible size is passed on as
-        empty.
+        ``size_bytes`` comes from the client and cannot be trusted. If it is out of range, the
+        callback receives an empty request.
         """
         connection = self._by_pointer[pointer]
         if not REQUEST_HEADER_BYTES <= size_bytes <= connection.client.buffer_bytes:

@@ -103,8 +103,8 @@ def properties_of(config: bytes, names: Sequence[bytes]) -> Properties:
     """Return the requested properties that a configuration sets, in the order of ``names``.
 
     Sections that begin with ``[`` contain snapshots and pending changes, and are ignored. If a
-    property is set more than once, the last line wins, but the search stops once there have been as
-    many duplicates as there are names.
+    property is set more than once, the last line found wins. The search stops early after
+    ``len(names)`` such duplicate lines.
     """
     if config.startswith(b"["):
         return []
@@ -128,7 +128,10 @@ def _line_pattern(names: tuple[bytes, ...]) -> re.Pattern[bytes]:
 
 
 def _value(rest: bytes) -> bytes:
-    """Return a property's value without surrounding white space; one space if it is blank."""
+    """Return a property's value, stripped of white space and cut at the first NUL.
+
+    A value that is all white space is reduced to its last character.
+    """
     return (rest.strip() or rest[-1:]).partition(b"\0")[0]
 
 

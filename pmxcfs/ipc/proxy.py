@@ -7,9 +7,9 @@ inherited file descriptors: the connection to the daemon, and the shared memory 
 cache. NAME is the libqb service name, and GID the group that may connect. The proxy exits when the
 daemon does.
 
-When a client disconnects, libqb removes files whose names are in memory that the client can write.
-So this process first drops the privileges that it does not need: access to all files except shared
-memory, and most capabilities. That limits what a client can make libqb do.
+When a client disconnects, libqb deletes the connection's files. It reads their names from shared
+memory, so a malicious client could make it delete other files. Therefore this process first drops
+most capabilities, and access to all files except shared memory.
 
 Source: docs/security.md.
 """
@@ -124,7 +124,8 @@ class IpcProxy:
 def confine() -> None:
     """Sandbox this process: drop most capabilities, and access to all files but shared memory.
 
-    No module can be imported after this. If the process is not root, nothing is done.
+    Python modules can no longer be read or imported after this. If the process is not root, nothing
+    is done.
 
     Raises:
         OSError: the kernel does not allow it; some restrictions may already apply.

@@ -1,6 +1,7 @@
 """Starts and supervises the IPC proxy; ``DaemonChannel`` handles the requests that it forwards.
 
-A proxy that dies or hangs is replaced, without effect on the mount.
+The proxy is a child process that accepts the libqb clients. If it dies or hangs, it is restarted,
+and the mounted file system keeps working.
 """
 
 import os
@@ -94,7 +95,7 @@ class IpcService:
                 log.warning("the IPC service cannot start, retrying", error=self.trouble)
             except* Exception as failures:
                 # The file system is more important than this service.
-                self.trouble = "an unexpected error occurred, see the log"
+                self.trouble = "an unexpected error occurred in the IPC service, see the log"
                 log.exception("the IPC service failed, restarting it", exc_info=failures)
             self._first_start_done.set()
             await trio.sleep(RESTART_PAUSE_S)
@@ -155,8 +156,8 @@ class IpcService:
     async def _wait_for_heartbeat(self) -> bool:
         """Wait for the IPC proxy to answer a heartbeat; return false after a timeout.
 
-        The timeout consists of many short waits. If the daemon itself is suspended for a long time,
-        that uses up only one of them, and so does not make the proxy look unresponsive.
+        The timeout is counted in short waits instead of elapsed time. So a long pause of the daemon
+        itself counts as one wait, and does not make the proxy look unresponsive.
         """
         for _ in range(HEARTBEAT_STEPS_MAX):
             with trio.move_on_after(HEARTBEAT_STEP_S):
@@ -210,7 +211,10 @@ async def _log_stderr(process: _Process) -> None:
 
 
 async def _wait_for_exit(process: _Process) -> None:
-    """Wait briefly for a process to exit. This polls, because no thread may be available."""
+    """Wait briefly for a process to exit.
+
+    This polls, because trio's own wait may need a new thread, which the system can refuse.
+    """
     with trio.move_on_after(END_WAIT_S_MAX):
         while process.poll() is None:  # noqa: ASYNC110 - waits for another process
             await trio.sleep(END_POLL_S)

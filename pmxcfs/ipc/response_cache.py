@@ -67,8 +67,8 @@ class SharedPage:
     def advance(self) -> None:
         """Invalidate the proxy's cached responses by incrementing the generation counter.
 
-        Only the daemon calls this. It increments its own copy of the counter, because the proxy can
-        write to the shared page.
+        Only the daemon calls this. It keeps the counter in private memory and copies it to the
+        shared page, because the proxy could have overwritten the value there.
         """
         self.generation += 1
         self.numbers[_GENERATION] = self.generation

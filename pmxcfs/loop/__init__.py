@@ -1,1 +1,1 @@
-"""The daemon's runtime: the event loop, its priority, threads, and coroutines without a task."""
+"""The daemon's event loop, with helpers for CPU priority, threads and lightweight coroutines."""

@@ -60,10 +60,10 @@ _running: "Final[list[CoroutineRunner]]" = []
 
 
 class CoroutineRunner:
-    """Runs a coroutine without a task.
+    """Runs a coroutine directly, without the overhead of a trio task.
 
-    The coroutine must pass on its result as a side effect, such as replying to the request, because
-    returning a value would incur the cost of a StopIteration exception.
+    The coroutine must deliver its result itself, for example by replying to a FUSE request. Return
+    values are not supported, because each would cost a StopIteration exception.
 
     Args:
         coroutine: may only await futures, and must not return a value or raise.

@@ -124,7 +124,11 @@ def callback_scheduler() -> CallbackScheduler:
 
 
 class _ReadHandler:
-    """A descriptor's read callback, with its priority, its end event, and any error it raised."""
+    """The callback for a readable file descriptor, and its state.
+
+    ``is_first`` gives it priority over other callbacks. ``ended`` is set once the callback has
+    finished for good, and ``error`` holds its exception, if any.
+    """
 
     def __init__(self, serve: Callable[[], bool], *, is_first: bool) -> None:
         self.serve = serve
@@ -155,10 +159,9 @@ class _Loop(CallbackScheduler):
     def call_from_thread(self, call: Callable[[], object]) -> None:
         """Queue a trio callback on the loop; trio calls this from its I/O thread.
 
-        The call blocks that thread until the loop has run all queued callbacks, by which time trio
-        has new work for the thread. Without this, trio would end the thread after ten idle seconds.
-        The loop can be blocked for longer, for example by a slow disk, and trio fails if it cannot
-        start another thread afterwards.
+        The call blocks until the loop has run all queued callbacks. This keeps the I/O thread alive
+        while the loop is stalled, for example by a slow disk. Otherwise trio would end the thread
+        after ten idle seconds, and would fail if the system refused to start a new one.
         """
         is_over = threading.Lock()
         is_over.acquire()

@@ -19,9 +19,10 @@ COROSYNC_PID_FILE = Path("/run/corosync.pid")
 
 
 class Priority:
-    """Manages the priority of one thread. ``call_later`` must run its callbacks in that thread.
+    """Temporarily raises one thread's CPU scheduling priority to that of corosync.
 
-    corosync's priority is cached, because looking it up would delay the program that is waiting.
+    The ``call_later`` argument must run its callbacks in that same thread. corosync's priority is
+    cached, because looking it up each time would slow down file system requests.
     """
 
     def __init__(self, call_later: Callable[[float, Callable[[], object]], None]) -> None:
@@ -57,7 +58,10 @@ class Priority:
                 os.sched_yield()
 
     def _take_priority(self) -> bool:
-        """Adopt corosync's priority; return false if that is not possible or not appropriate."""
+        """Give this thread corosync's scheduling priority, and return whether that succeeded.
+
+        Nothing changes if the thread already has a non-default scheduling policy or niceness.
+        """
         if not _has_default_policy(0) or os.getpriority(os.PRIO_PROCESS, 0):
             return False
         if self._corosync is None:
