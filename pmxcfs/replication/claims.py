@@ -37,8 +37,9 @@ class _Claim:
 
     Attributes:
         entry: the lock directory or guest configuration that the operation has created.
-        echo_at: the era and tree version at which an ECHO message was sent for this claim; None
-            until then. The delivery of that ECHO, or of a later one, lets the caller be answered.
+        echo_at: the synchronisation count and tree version at which an ECHO message was sent for
+            this acquisition; None until then. Once corosync delivers that ECHO or a later one, the
+            other nodes have the acquisition, and the caller is answered.
         is_contested: whether a synchronisation has happened since the operation was applied. It may
             have replaced the tree, so ``entry`` must be checked before reporting success.
         is_lost: whether sending a message has failed, which may have been this claim's ECHO.
@@ -81,13 +82,19 @@ class Claims:
     def note_applied(
         self, ticket: Ticket, operation: Operation, changes: Sequence[Change], era: int
     ) -> None:
-        """Track a local caller's applied operation if it has acquired a lock or a VMID."""
+        """Start tracking a local operation that has just acquired a lock or a VMID.
+
+        Other operations are ignored. ``era`` is the number of synchronisations so far.
+        """
         path, entry = claimed_path(operation, changes), changes[0].after
         if path is not None and entry is not None:
             self.pending[ticket] = _Claim(path, entry, era)
 
     def hold_answers(self, effects: Sequence[Effect]) -> list[Effect]:
-        """Return ``effects`` without the answers to unconfirmed lock or VMID acquisitions."""
+        """Remove from ``effects`` the replies to callers whose lock or VMID is still unconfirmed.
+
+        Those callers get their reply later, once the other nodes have received the request.
+        """
         pending = self.pending
         return [
             effect
@@ -96,10 +103,13 @@ class Claims:
         ]
 
     def begin_waiting(self, now: LogicalTime) -> bool:
-        """Assign unconfirmed lock and VMID acquisitions to a new ECHO; return whether any needs it.
+        """Return whether a lock or VMID acquisition needs an ECHO message to confirm it.
 
-        An acquisition needs one if no ECHO was sent for it since the last synchronisation. If the
-        result is true, the caller must send an ECHO that carries ``now`` (era and tree version).
+        The delivery of an ECHO proves that the other nodes have received all earlier messages. An
+        acquisition needs one if none was sent for it since the last synchronisation.
+
+        If the result is true, the caller must send an ECHO that carries ``now`` (synchronisation
+        count and tree version). The acquisitions are marked as waiting for that ECHO.
         """
         is_due = False
         for claim in self.pending.values():
@@ -109,7 +119,9 @@ class Claims:
         return is_due
 
     def answer(self, echoed: LogicalTime, tree: Tree) -> list[Effect]:
-        """Answer the lock and VMID acquisitions that preceded a just delivered ECHO message.
+        """Reply to the callers whose lock or VMID acquisition has now reached the other nodes.
+
+        These are the acquisitions sent before the ECHO message that corosync has just delivered.
 
         An acquisition fails if the membership has changed and its entry is no longer in ``tree``.
         """
@@ -125,17 +137,18 @@ class Claims:
         return effects
 
     def note_send_failed(self) -> None:
-        """Mark the acquisitions that await an ECHO as lost, because a message could not be sent.
+        """Mark lock and VMID acquisitions as unconfirmable, because sending a message failed.
 
-        The failed message may have been that ECHO.
+        This affects those that wait for a confirming ECHO message, which may be the failed one.
         """
         for claim in self.pending.values():
             claim.is_lost |= claim.echo_at is not None
 
     def fail(self, *, is_cut_off: bool) -> list[Effect]:
-        """Fail the lock and VMID acquisitions whose confirming ECHO message may be lost.
+        """Return EIO to callers whose lock or VMID acquisition can no longer be confirmed.
 
-        With ``is_cut_off`` (this node has left the group or refuses changes), fail all of them.
+        Normally these are the callers whose confirming ECHO message may not have been sent. With
+        ``is_cut_off`` (this node has left the group or refuses changes), all waiting callers fail.
         """
         effects: list[Effect] = []
         for ticket, claim in list(self.pending.items()):
@@ -146,7 +159,7 @@ class Claims:
 
 
 def _failure(ticket: Ticket, claim: _Claim) -> list[Effect]:
-    """Return the effects that fail a lock or VMID acquisition with EIO.
+    """Return the actions that report a lock or VMID acquisition as failed (EIO).
 
     They also remove the lock, if the operation took one, and invalidate the kernel's cache.
     """

@@ -44,18 +44,21 @@ _MESSAGE: Final = Struct("<IIQ")
 
 @value(frozen=True, slots=True)
 class Point:
-    """A position in the hash chain of applied messages: the message count, and the digest there."""
+    """A position in the hash chain of applied messages: a message count and the hash so far."""
 
     position: int
     digest: bytes
 
 
 class MessageChain:
-    """A hash chain over the messages applied since the last synchronisation (the current *era*).
+    """A hash chain over the messages applied since the last synchronisation.
+
+    Two members with the same hash have applied the same messages to the same tree.
 
     Attributes:
-        era: the number of the current era. Positions of different eras cannot be compared.
-        replacements: how many eras began with a tree that replaced this member's own.
+        era: how often the chain was restarted. Positions from before and after a restart cannot be
+            compared.
+        replacements: how many synchronisations have replaced this member's tree with another's.
         agreement: the seed of the chain: an id of the last synchronisation and of the leader's
             state, which is equal on all members.
         is_open: whether the chain is valid: true from the end of a synchronisation until the group
@@ -87,7 +90,7 @@ class MessageChain:
         return Point(self._hashed, self._digests[-1])
 
     def begin(self, agreement: bytes, *, is_replaced: bool) -> None:
-        """Restart the hash chain after a synchronisation, which begins a new era.
+        """Restart the hash chain of applied messages after a synchronisation.
 
         ``is_replaced`` says whether another member's tree has replaced the local one.
 
@@ -209,9 +212,13 @@ class GroupMembers:
         Raises ProtocolError if the sender is not a member, or has already sent its state.
         """
         if sender not in self.all:
-            raise ProtocolError(f"received a state from {sender}, which is not a member")
+            raise ProtocolError(
+                f"received a STATE message from {sender}, which is not a group member"
+            )
         if sender in self.states:
-            raise ProtocolError(f"received a second state from {sender}")
+            raise ProtocolError(
+                f"received a second state from {sender} in the same synchronisation"
+            )
         if state:
             self.states[sender] = state
 
@@ -236,11 +243,10 @@ class PendingCallers:
         return next(iter(self.ticket_of), None)
 
     def settle(self, count: int, result: int, repeated: Collection[int]) -> list[Answer]:
-        """Answer the caller of the delivered message with sequence number ``count``.
+        """Return ``result`` to the caller whose message, number ``count``, was just delivered.
 
-        Callers of earlier messages get EBUSY, because those messages were lost.
-
-        Callers of ``repeated`` (resent) messages keep waiting, because those are still in flight.
+        Messages arrive in order, so any earlier undelivered message is lost, and its caller gets
+        EBUSY. The messages in ``repeated`` are an exception: they were resent and can still arrive.
         """
         settled: list[Answer] = []
         for awaited in list(self.ticket_of):
@@ -327,7 +333,7 @@ class Core:
         self.effects.append(LeaveGroup(permanently=mode.is_final))
 
     def become_synced(self, effects: Sequence[Effect], now_s: int) -> None:
-        """Enter the mode SYNCED, and queue ``effects``.
+        """Enter the mode SYNCED, and add ``effects`` to the actions that this step returns.
 
         If the mode was not SYNCED before, also call the application's ``on_synced``.
         """
@@ -339,7 +345,10 @@ class Core:
             self.perform(self.application.on_synced(now_s), now_s)
 
     def perform(self, effects: Iterable[Effect], now_s: int) -> None:
-        """Queue the application's effects, converting each Send to a numbered Multicast."""
+        """Add the actions that the application requests to those that this step returns.
+
+        Each ``Send`` request becomes a ``Multicast`` with the next sequence number.
+        """
         for effect in effects:
             if not isinstance(effect, Send):
                 self.effects.append(effect)
@@ -354,10 +363,11 @@ class Core:
     def message(
         self, subtype: int, payload: bytes, now_s: int, ticket: Ticket | None = None
     ) -> Multicast:
-        """Return the effect that sends an application message.
+        """Build an application message with the next sequence number, as a ``Multicast`` request.
 
-        Call it only if ``Machine.may_send``, or members could apply it in different orders. The
-        caller with ``ticket`` is answered when the message is delivered to this node, or is lost.
+        Call it only if ``Machine.may_send`` is true, or members could apply messages in different
+        orders. The caller with ``ticket`` is answered when the message is delivered to this node,
+        or is lost.
         """
         self._message_count = count = self._message_count + 1
         if ticket is not None:
@@ -384,7 +394,7 @@ class Core:
 def _with_header(header: bytes, payloads: Iterable[bytes]) -> Iterator[bytes]:
     """Lazily yield each payload with ``header`` prepended.
 
-    This is a function because mypyc would turn a generator expression into a list.
+    A generator expression would not be lazy: the mypyc compiler turns it into a list.
     """
     for payload in payloads:
         yield header + payload

@@ -1,7 +1,7 @@
-"""The events of a group, and the effects that the pure code returns.
+"""The inputs (events) and outputs (effects) of the replication state machine.
 
-The driver carries out the effects in order. ``Application`` is the interface between the protocol
-and the replicated state.
+An effect is a request for I/O, such as sending a message. ``node/driver.py`` carries out the
+effects in order. ``Application`` is the interface between the protocol and the replicated data.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -68,7 +68,7 @@ Ticket = NewType("Ticket", int)
 
 
 class Effect:
-    """An action, such as I/O, that the pure code asks the driver to perform."""
+    """A request for I/O, which the replication code returns for its caller to carry out."""
 
     __slots__ = ()
 
@@ -117,7 +117,7 @@ class LeaveGroup(Effect):
 class Send(Effect):
     """An application's request to send a message without waiting for its result.
 
-    The driver never sees it, because ``Machine`` replaces it by a numbered Multicast.
+    The state machine (``Machine``) turns it into a ``Multicast`` with a sequence number.
     """
 
     subtype: Final[int]
@@ -178,7 +178,10 @@ class PublishCorosyncConf(Effect):
 
 @value(frozen=True, slots=True)
 class RemoveLock(Effect):
-    """Remove a lock whose acquisition was reported as failed, once changes are accepted again."""
+    """Remove a lock directory that was created, although its caller got an error.
+
+    The removal waits until this node accepts changes again.
+    """
 
     path: bytes
     entry: Entry
@@ -188,7 +191,7 @@ class RemoveLock(Effect):
 class ChangesDropped(Effect):
     """Make the next ``fsync`` fail, because a synchronisation has discarded local changes.
 
-    Changes to temporary files count too.
+    This also applies if only changes to temporary files were discarded.
     """
 
 
@@ -201,11 +204,11 @@ class Loss:
         winner_version: the version of that tree.
         fork: where the two trees diverged; None if that is unknown.
         undos: the undo records for the last changes of the replaced tree.
-        eras: the names of the history segments (eras) that led to the replaced tree.
+        eras: the names of the segments in the replaced tree's version history.
         paths: the paths that the replaced tree changed after diverging, and that differ in the
             winning tree.
-        branch: the name of the replaced tree's first era after the two trees diverged, which
-            identifies this side of the network partition; empty if that is unknown.
+        branch: the name of the first such segment after the two trees diverged. It identifies this
+            side of the network partition; empty if unknown.
     """
 
     winners: frozenset[NodeId]
@@ -219,7 +222,7 @@ class Loss:
 
 @value(frozen=True, slots=True)
 class KeepTree(Effect):
-    """Save a copy of the local tree (a *kept tree*) before the next commit replaces it.
+    """Save the local tree to a file for a later merge, before the next commit replaces it.
 
     ``loss`` is None if the tree belongs to another cluster, so that there is nothing to merge.
     """
@@ -231,14 +234,14 @@ class KeepTree(Effect):
 
 @value(frozen=True, slots=True)
 class StoreCommonTree(Effect):
-    """Store a snapshot of the tree as absent nodes last saw it, as a candidate merge base.
+    """Store a snapshot of the tree as absent nodes last saw it, for a later three-way merge.
 
     Attributes:
-        nodes: the ids of the absent nodes. The id 0 is a placeholder for all nodes that have never
-            been in sync with this one.
+        nodes: the ids of the absent nodes. The id 0 stands for all nodes that have never been in
+            sync with this one.
         entries: all files and directories of the snapshot.
         undos: the undo records for its last changes, which these nodes may not have received.
-        era: the name of the era that begins with this tree.
+        era: the name of the version history segment that starts at this snapshot.
     """
 
     nodes: frozenset[NodeId]
@@ -260,7 +263,7 @@ class DropCommonTrees(Effect):
 
 @value(frozen=True, slots=True)
 class StorePast(Effect):
-    """Persist the tree's ancestry record, which is needed to detect divergence after a restart.
+    """Store the tree's version history on disk, to detect diverged trees after a restart.
 
     The record must be stored before the next commit. If a tree was just copied from the leader,
     that copy must be committed first.
@@ -328,7 +331,7 @@ class Application:
         raise NotImplementedError
 
     def on_extension(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
-        """Process a message type that only this daemon knows (see ``wire.py``), in any mode.
+        """Process a message type that the C daemon does not know, even while not in sync.
 
         An invalid message is ignored.
         """

@@ -81,10 +81,10 @@ class StallDetector:
     _warn_at_s: float = 0.0
 
     def observe(self, wait: Wait | None, passed_s: float) -> bool:
-        """Add ``passed_s`` to the time for which the group has been blocked on ``wait``.
+        """Add ``passed_s`` to the duration of the group's current wait; true if it timed out.
 
-        ``wait`` is None if the group is not blocked. The time restarts when ``wait`` differs from
-        the previous call's. Return true once per wait, when it first exceeds its timeout.
+        ``wait`` describes what the group is waiting for, and is None if it is not blocked. The
+        duration restarts when ``wait`` changes. The result is true only once per wait.
         """
         if wait != self._wait:
             self._wait, self._is_late = wait, False
@@ -160,7 +160,7 @@ class StaleMembers:
 
     @property
     def has_suspects(self) -> bool:
-        """Whether any member has sent nothing yet, while corosync does not reach its node."""
+        """Whether a member may be dead: it has sent nothing, and corosync cannot reach its node."""
         return any(member.node_id not in self.ring for member in self.silent_s)
 
     def receive(self, member: Member) -> bool:
@@ -200,8 +200,8 @@ class StaleMembers:
         new, self.found = found - self.found, self.found | found
         if new:
             self._log.warning(
-                "ignoring stale members of the group: corosync still lists these processes, but "
-                "does not reach their nodes. Restart corosync on these nodes",
+                "ignoring stale members of the group (presumably dead processes): corosync still "
+                "lists them, but does not reach their nodes. Restart corosync on these nodes",
                 members=[f"node {member.node_id}, pid {member.pid}" for member in sorted(new)],
                 ring=sorted(self.ring),
             )
@@ -303,7 +303,10 @@ class RingChanged:
 
 @value(frozen=True, slots=True)
 class NodeListChanged:
-    """Event: corosync's node names have changed, or its time to drop a dead node (``ring_s``)."""
+    """Event: corosync's configuration has new node names or timeouts.
+
+    ``ring_s`` is how many seconds corosync needs to remove a dead node from its membership.
+    """
 
     names: Mapping[NodeId, str]
     ring_s: float = 0.0
@@ -342,9 +345,10 @@ class Monitor:
 
     @property
     def allows_fast_path(self) -> bool:
-        """Whether delivered messages may skip the checks for stale members and for late quorum.
+        """Whether a delivered message can go straight to the state machine, without any checks.
 
-        That is the case if every member has already sent a message, and no event is delayed.
+        That is the case if no event is queued to wait for quorum, and every member has proved that
+        it is alive by sending a message.
         """
         return not (self._stale.silent_s or self._delay.events)
 
@@ -399,7 +403,10 @@ class Monitor:
     def step(
         self, event: GroupEvent | MonitorEvent, now_s: int, *, is_quorate: bool
     ) -> list[Effect]:
-        """Process an event, or queue it until quorum is reported; also process due events."""
+        """Process an event, or queue it until corosync reports quorum.
+
+        Also process the queued events whose wait is over.
+        """
         machine = self._machine
         effects: list[Effect] = []
         if not isinstance(event, _GROUP_EVENTS):
@@ -467,7 +474,7 @@ class Monitor:
         if isinstance(event, Delivered):
             if self._stale.receive(event.sender):
                 self._effects += self._machine.leave(
-                    f"{event.sender} was considered a stale member, but has sent a message"
+                    f"{event.sender} was presumed dead, but has sent a message: resynchronising"
                 )
         elif isinstance(event, ConfigurationChange):
             members = self._stale.live_members(event.members)

@@ -206,13 +206,13 @@ class Replica:
 
     @property
     def unshared_since(self) -> int | None:
-        """The version of the first change that may exist only on this node, or None."""
+        """The tree version of the oldest change that may exist only on this node, or None."""
         past = self.application.past
         return None if past is None else past.unshared_since
 
     @property
     def past_record(self) -> bytes:
-        """The serialised ancestry of the tree, which is persisted to detect divergence."""
+        """The tree's serialised version history, which is stored to detect diverged trees."""
         past = self.application.past
         return b"" if past is None else past.record().record
 
@@ -265,7 +265,7 @@ class Replica:
         return self._finish(effects, now_s)
 
     def revert_past(self, record: bytes) -> None:
-        """Reset the tree's ancestry to the stored ``record``, after changes were rolled back."""
+        """Reset the tree's version history to the stored ``record``, after a rollback."""
         if self.application.past is not None:
             self.application.restore_past(record)
 
@@ -296,10 +296,10 @@ class Replica:
         self._is_stopping = True
 
     def reset_for_join(self, corosync_conf: bytes, now_s: int) -> list[Effect]:
-        """Reset the tree so that this node can join a different cluster.
+        """Empty the tree so that this node can join a different cluster.
 
-        The old tree is saved to a file and replaced with a placeholder that holds
-        ``corosync_conf``.
+        The old tree is saved to a file. The new one holds ``corosync_conf``, and will be replaced
+        by the cluster's tree in the first synchronisation.
 
         Call this only while this node is not in the group.
         """
@@ -311,22 +311,23 @@ class Replica:
     def may_bootstrap(self) -> bool:
         """Whether this node could make the first change of a new cluster (see ``bootstrap``).
 
-        It must still have the placeholder tree of a new node, have quorum, and be in sync.
+        The node must have quorum and be in sync. It must also still have the initial tree that a
+        node gets before it joins a cluster.
         """
         return self.is_newcomer and self.application.is_quorate and self._core.mode is Mode.SYNCED
 
     def bootstrap(self, now_s: int) -> list[Effect]:
-        """Make the first change of a new cluster, in which all members have placeholder trees.
+        """Make the first change in a new cluster, whose nodes all still have their initial tree.
 
-        Call this on one node only, and only once no absent node can have a real tree that the
-        members should copy instead.
+        The change only sets the mtime of corosync.conf. Call this on one node only. First make sure
+        that no absent node has existing cluster data, which the members should copy instead.
         """
         if not self.may_bootstrap:
             return []
         return self._send(SetMtime(COROSYNC_CONF, now_s), now_s)
 
     def publication(self) -> list[Effect]:
-        """Return the effect that copies the tree's corosync.conf to the host at daemon startup."""
+        """Return a request to copy the replicated corosync.conf to /etc/corosync at startup."""
         return self.application.publication(notify=True)
 
     def _process_event(self, event: HandledEvent, now_s: int) -> list[Effect]:
@@ -350,7 +351,7 @@ class Replica:
         return [*before, *self._machine.step(event, now_s)]
 
     def _end_era(self, event: ConfigurationChange | Disconnected) -> list[Effect]:
-        """Record a membership change or a disconnection in the tree's ancestry.
+        """Record a membership change or a disconnection in the tree's version history.
 
         This must happen before any queued message is applied.
         """
@@ -378,9 +379,9 @@ class Replica:
         return self._send_held(effects, now_s)
 
     def _update_startup_wait(self, now_s: int) -> list[Effect]:
-        """Re-evaluate whether this daemon must stay read-only until it has synced with the others.
+        """Re-evaluate whether this daemon must stay read-only until it is in sync with its peers.
 
-        If that state has changed, return the effect that sends a WAITING message to announce it.
+        If the answer has changed, return a request to tell the other members (WAITING message).
         """
         core = self._core
         in_sync = core.members.all if core.mode is Mode.SYNCED else frozenset()
@@ -453,9 +454,10 @@ class Replica:
         return [*effects, Answer(ticket, result)] if ticket is not None else list(effects)
 
     def _relies_on_reverted(self, operation: Operation, now_s: int) -> bool:
-        """Whether ``operation`` builds on a write that a recent synchronisation has rolled back.
+        """Whether a write or rename needs file content that a synchronisation has just discarded.
 
-        If so, log a warning; the caller then refuses the operation.
+        An example is renaming a temporary file whose content was lost. If so, log a warning; the
+        caller then refuses the operation.
         """
         steady_s = self.memdb.locks.steady_s(now_s)
         if not self.application.reverted.refuses(self.memdb.tree, operation, steady_s):

@@ -34,7 +34,10 @@ class _Reverted:
 
 @value(frozen=True, slots=True)
 class _Rewrite:
-    """A pending repair: ``content`` is written to the file if it still matches ``entry``."""
+    """The correct ``content`` for a file that a rollback has corrupted, not yet written back.
+
+    ``entry`` is the corrupted file. It is only overwritten if nobody has changed it since.
+    """
 
     entry: Entry
     content: bytes
@@ -100,10 +103,13 @@ class RevertedFiles:
         self._may_have_messages_in_flight = False
 
     def refuses(self, tree: Tree, operation: Operation, now_s: int) -> bool:
-        """Return whether a local request must be refused because it builds on a rolled-back write.
+        """Return whether a write or rename needs content that a synchronisation has discarded.
 
-        A file's rename is refused only the first time, so a retry is accepted. As a side effect, a
-        write or rename cancels any pending repair of the files that it touches.
+        An example is renaming a temporary file whose content was lost. A rename is refused only
+        once, so that a program can still do it deliberately.
+
+        As a side effect, this node gives up restoring the lost content of the files involved, so
+        that it does not overwrite the new change.
         """
         if self.rewrites and isinstance(operation, Rename | Write):
             self._cancel_rewrites(tree, operation)
@@ -122,11 +128,11 @@ class RevertedFiles:
     def note_own_operation(
         self, operation: Operation, changes: Sequence[Change]
     ) -> tuple[bool, list[Write]]:
-        """Process an operation of this node that all members have applied.
+        """Check whether a just applied local operation has corrupted a rolled-back file.
 
-        Returns:
-            Whether it depended on reverted content, so that its caller must get an error, and the
-            writes to send for a repair.
+        That happens if the operation needed content that a synchronisation has discarded. Return
+        whether it did, in which case its caller must get an error. Also return the writes to send
+        in order to restore such content.
         """
         has_damaged = False
         writes: list[Write] = []
@@ -146,9 +152,9 @@ class RevertedFiles:
         return has_damaged, writes
 
     def unfinished(self, tree: Tree) -> list[Write]:
-        """Return the writes that restart the file repairs which a synchronisation has interrupted.
+        """Return the writes that resume restoring corrupted files after another synchronisation.
 
-        Each is an empty write, the first step of a repair (see ``_probe``).
+        Each write is empty. Its delivery shows whether another node has changed the file meanwhile.
         """
         self.rewrites = {
             inode: item for inode, item in self.rewrites.items() if tree.get(inode) is not None
@@ -161,9 +167,10 @@ class RevertedFiles:
         return file if file is not None and file.now == entry else None
 
     def _begin_repair(self, operation: Operation, before: Entry, after: Entry) -> bool:
-        """Schedule a repair if an in-flight operation has corrupted a rolled-back file.
+        """If ``operation`` has corrupted a file, remember the correct content and return true.
 
-        Returns whether a repair was scheduled.
+        That happens if the operation was in flight while a synchronisation discarded an earlier
+        write to the same file.
         """
         file = self._still_reverted(before)
         if file is None:
@@ -179,10 +186,10 @@ class RevertedFiles:
         return False
 
     def _continue_repair(self, operation: Operation, before: Entry, after: Entry) -> bytes | None:
-        """Return the content that repairs a corrupted file if it is safe to write now, else None.
+        """Return the correct content of a corrupted file if it is safe to write now, else None.
 
-        It is safe if ``operation`` is the repair's probe (an empty write), and the file has not
-        changed since it was corrupted.
+        Before restoring a file, this node sends an empty write, to see all earlier writes of other
+        nodes. Restoring is safe if ``operation`` is that empty write, and the file is unchanged.
         """
         item = self.rewrites.get(before.inode)
         if item is None or not isinstance(operation, Write):
@@ -216,7 +223,7 @@ def _probe(path: bytes) -> Write:
 
 
 def _depends_on_lost_content(operation: Operation, file: _Reverted) -> bool:
-    """Whether an operation on a reverted file gives a wrong result without the lost content."""
+    """Whether a write or rename needs file content that a synchronisation has discarded."""
     if not isinstance(operation, Write):
         return isinstance(operation, Rename)
     offset, lost, now = operation.offset, file.lost.data, file.now.data

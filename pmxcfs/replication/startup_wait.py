@@ -44,11 +44,11 @@ class StartupWait:
         self._has_been_writable = False
 
     def note_joining(self) -> None:
-        """Restart the read-only startup wait, because this daemon is joining the group.
+        """Restart the read-only period in which a starting daemon waits for its peers.
 
-        Time spent outside the group must not count towards the timeout, since the daemon could not
-        synchronise with anyone then. Nothing changes if it has already been writable and in sync
-        since it gained quorum.
+        Call this when the daemon joins the group. Time outside the group must not count towards the
+        timeout, since no synchronisation was possible. A daemon that has already been writable and
+        in sync since it gained quorum does not wait again.
         """
         if not self._has_been_writable:
             self.is_complete, self.waited_s = False, 0.0
@@ -56,7 +56,7 @@ class StartupWait:
     def note_in_sync(self) -> None:
         """Record that this daemon is in sync with the group, even if it is the only member.
 
-        If its read-only startup wait is over by now, a later rejoin does not restart that wait.
+        If the daemon already accepts changes, it will not wait for its peers again after a rejoin.
         """
         self._has_been_writable = self.is_complete
 
@@ -94,8 +94,8 @@ class StartupWait:
                 self.awaited = absent
                 return
             log.warning(
-                "accepting changes without having synchronised with all nodes in the ring: if "
-                "those have newer changes, the trees diverge and must be merged",
+                "accepting changes without having synchronised with all nodes that corosync "
+                "reaches: if those have newer changes, the trees diverge and must be merged",
                 missing=sorted(absent),
                 waited_s=round(self.waited_s),
             )

@@ -200,7 +200,7 @@ class Machine:
     def leave(self, reason: str, errno: int = EBUSY) -> list[Effect]:
         """Leave the group; rejoining requires a full synchronisation.
 
-        Waiting callers get ``errno``. It is EIO where others may have applied their changes.
+        Waiting callers get ``errno``. Pass EIO if other nodes may have applied their changes.
         """
         self.core.abandon(Mode.LEAVE, reason, errno)
         return self._take_effects()

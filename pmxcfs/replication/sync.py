@@ -68,10 +68,12 @@ _OVERHEAD_BYTES = 256
 class DeliveryQueue:
     """Applies delivered messages, and queues those that arrive during a synchronisation.
 
-    While we receive updates, the members in sync continue to apply each other's messages. We apply
-    those (``_after_updates``) right after the updates, in delivery order. All other messages
-    (``_held``) wait until their sender and we have the same state. All members must apply them in
-    the same order: by sequence number (``count``), and for equal numbers in delivery order.
+    There are two queues. ``_after_updates`` has the messages that up-to-date members exchange while
+    this node is still copying the leader's state. They are applied right after the copy, in
+    delivery order.
+
+    ``_held`` has all other messages. Each waits until its sender and this node have the same state.
+    All members apply them in the same order: by sequence number, then by delivery.
     """
 
     def __init__(self, core: Core) -> None:
@@ -187,8 +189,8 @@ class DeliveryQueue:
     def resend_own(self) -> None:
         """Resend this node's queued messages so that new members get them, and clear the queue.
 
-        Messages that a former member may have applied are not resent, and count as lost: a new
-        member's tree may contain them already, and no change may be applied twice.
+        A message is dropped instead if a departed member may have applied it. The change could
+        return with that member's tree, and must not be applied twice.
         """
         for message in self._take_held():
             self._size_bytes -= _size_bytes(message)
@@ -304,10 +306,10 @@ class Synchronisation:
         core.application.drop_sync()
 
     def finish(self, now_s: int) -> None:
-        """Handle UPDATE_COMPLETE on a member that was already in sync.
+        """Handle the end of the leader's updates (UPDATE_COMPLETE) on a member that needed none.
 
-        All members are up to date now, so the queued messages that the previously outdated members
-        sent are applied.
+        All members are up to date now. So apply the messages that were queued because their senders
+        were outdated.
         """
         core = self._core
         core.members.synced = core.members.all

@@ -167,9 +167,9 @@ class TreeApplication(Application):
     def _truncate_message(self, operation: Write) -> list[Effect]:
         """Return an empty write that resets a file to size 0 if it has a size but no content.
 
-        A C daemon creates such a file when a program extends an empty one by truncation. It crashes
-        when that is read, and cannot copy the file from a node with this daemon. An empty write
-        repairs it, and changes nothing if the file has got content in the meantime.
+        Such a file results from calling truncate() on a C daemon to extend an empty file. The C
+        daemon crashes when the file is read, and cannot copy it from this daemon. The write is
+        harmless if the file has received content in the meantime.
         """
         entry = self.memdb.tree.find(operation.path)
         if entry is None or not entry.size or entry.data:
@@ -183,19 +183,19 @@ class TreeApplication(Application):
         return [Send(*encode_operation(Write(operation.path, 0, b"")))]
 
     def echo(self, now_s: int) -> Multicast:
-        """Return an ECHO message, whose delivery proves that all nodes got earlier messages."""
+        """Return an ECHO message: its delivery proves that all nodes got our earlier messages."""
         self._echoed = (self._chain.era, self.memdb.tree.root.version)
         self._has_unannounced_copy = False
         return _extension(wire.MessageType.ECHO, wire.encode_echo(*self._echoed), now_s)
 
     @property
     def is_echo_due(self) -> bool:
-        """Whether an ECHO message must be sent to confirm that other nodes have all changes.
+        """Whether to send an ECHO message, whose delivery proves that all nodes have our changes.
 
-        That is the case if some changes are unconfirmed, and no ECHO was sent for this version yet.
+        One is needed if some changes are unconfirmed, and none was sent for this tree version yet.
 
-        An ECHO is also due after this node has copied the leader's tree. It tells the other nodes
-        that they can delete the merge base stored for this node.
+        One is also needed after this node has copied the leader's tree. The other nodes then delete
+        the snapshots that they stored for merging with this node.
         """
         version = self.memdb.tree.root.version
         is_unconfirmed = self.past is not None and self.past.absences.is_unconfirmed(version)
@@ -203,10 +203,10 @@ class TreeApplication(Application):
         return is_due and self._echoed != (self._chain.era, version)
 
     def announce_waiting(self, now_s: int, *, is_new_group: bool = False) -> list[Effect]:
-        """Return a WAITING message if this daemon's read-only startup wait has begun or ended.
+        """Return a WAITING message if this daemon has started or stopped waiting for its peers.
 
-        A daemon that is still waiting repeats the message after a membership change
-        (``is_new_group``), since new members have not received it.
+        A starting daemon is read-only until it has synchronised with its peers. While it waits, it
+        repeats the message after each membership change (``is_new_group``) for the new members.
         """
         is_waiting = not self.startup_wait.is_complete
         if is_waiting == self._has_announced_waiting and not (is_waiting and is_new_group):
@@ -217,7 +217,11 @@ class TreeApplication(Application):
         return [_extension(wire.MessageType.WAITING, bytes([is_waiting]), now_s)]
 
     def on_extension(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
-        """Process a LINEAGE, WAITING or ECHO message; a malformed one is ignored."""
+        """Process a message type that the C daemon does not know; ignore a malformed message.
+
+        The types are LINEAGE (a tree's version history), WAITING (the sender is still read-only)
+        and ECHO (confirms that earlier messages have arrived).
+        """
         past, chain = self.past, self._chain
         if past is None:
             return ()
@@ -285,7 +289,9 @@ class TreeApplication(Application):
             StorageError: it is a tree that our next start would refuse; nothing has changed.
         """
         if self._leader_index is None:
-            raise ProtocolError("received UPDATE_COMPLETE without an update in progress")
+            raise ProtocolError(
+                "received UPDATE_COMPLETE, but this node is not copying the leader's tree"
+            )
         tree, changes = catch_up(self.memdb.tree, self._leader_index, self._updates.entries)
         ours = self.memdb.tree
         log.info("copied the tree of another node", changed=len(changes), version=tree.root.version)
@@ -314,7 +320,7 @@ class TreeApplication(Application):
         ]
 
     def reset_for_join(self, corosync_conf: bytes, now_s: int) -> list[Effect]:
-        """Save the tree to a file, and replace it with the placeholder tree of a joining node."""
+        """Save the tree to a file, and start a new one with ``corosync_conf`` to join a cluster."""
         old = self.memdb.tree
         tree, changes = reset_for_join(old, corosync_conf)
         self.memdb.replace(tree, now_s)
@@ -324,7 +330,7 @@ class TreeApplication(Application):
         return [kept, Commit(changes, is_copy=True), InvalidateAll(), *forgotten]
 
     def restore_past(self, record: bytes) -> Past:
-        """Reload the tree's ancestry (``Past``) from a stored record, as a restart would."""
+        """Reload the tree's version history from a stored record, as a restart would."""
         past = Past(self.memdb.tree, record)
         past.cluster_size = 0 if self.past is None else self.past.cluster_size
         self.past = past
@@ -341,10 +347,10 @@ class TreeApplication(Application):
         return tree_checksum(self.memdb.tree)
 
     def on_members(self, members: frozenset[Member], now_s: int) -> Sequence[Effect]:
-        """Handle a membership change: return the messages that must precede this node's STATE.
+        """Handle a membership change: return the messages to send before the synchronisation.
 
-        They announce that this daemon is still read-only (WAITING), and its tree's ancestry
-        (LINEAGE).
+        LINEAGE carries the version history of the local tree. WAITING is sent if this daemon is
+        still read-only after its start.
         """
         self._members = members
         self.startup_wait.waiting_members &= members
@@ -357,7 +363,7 @@ class TreeApplication(Application):
         return effects
 
     def on_agreed(self, now_s: int) -> Sequence[Effect]:
-        """Record in the tree's ancestry that all members now have this tree, or are copying it."""
+        """Record in the version history that all members now have this tree, or are copying it."""
         if self.past is None or self.me is None:
             return ()
         others = _nodes_of(self._members) - {self.me.node_id}
@@ -369,10 +375,10 @@ class TreeApplication(Application):
         return [Send(*encode_operation(write)) for write in writes]
 
     def publication(self, *, notify: bool) -> list[Effect]:
-        """Return the effect that copies the tree's corosync.conf to the host's file system.
+        """Return a request to copy the replicated corosync.conf to /etc/corosync.
 
-        The list is empty if the tree's file is missing or empty. ``notify`` makes corosync reload
-        it.
+        The list is empty if the replicated file is missing or empty. ``notify`` makes corosync
+        reload its configuration.
         """
         entry = self.memdb.tree.find(COROSYNC_CONF)
         if entry is None or entry.is_directory or not entry.data:
@@ -411,7 +417,7 @@ def _rewrite_messages(writes: Iterable[Write]) -> Iterator[Send]:
 
 
 def touches_corosync_conf(operation: Operation) -> bool:
-    """Whether an operation changes corosync.conf, so that each node must update its host copy."""
+    """Whether an operation changes corosync.conf, which each node then copies to /etc/corosync."""
     if isinstance(operation, (Create, Write)):
         return operation.path == COROSYNC_CONF
     return isinstance(operation, Rename) and operation.target == COROSYNC_CONF

@@ -57,7 +57,8 @@ class Epoch:
     It names the member that created it (``owner``), and how many membership changes that member has
     seen (``counter``).
 
-    16 bytes: counter, time, node id and process id, u32 each. Epochs are equal if all of them are.
+    It is encoded as four u32 fields: counter, time, node id and process id. Two identifiers are
+    equal only if all four fields are.
     """
 
     counter: int
@@ -102,12 +103,12 @@ def encode_normal(subtype: int, protocol_version: int, time_s: int, count: int) 
 def encode_extension(
     kind: MessageType, protocol_version: int, time_s: int, payload: bytes
 ) -> bytes:
-    """Encode an extension message, which has an all-zero epoch so that C daemons ignore it."""
+    """Encode a message that C daemons must ignore; its synchronisation id is all zeros."""
     return _STATE.pack(int(kind), 0, protocol_version, time_s & _U32_MAX, 0, 0, 0, 0) + payload
 
 
 def extension_payload(data: bytes) -> bytes | None:
-    """Return the payload of an extension message; None for any other protocol message."""
+    """Return the payload of a message type that the C daemon does not know; otherwise None."""
     return data[_STATE.size :] if data.startswith(_NO_EPOCH, _BASE_BYTES) else None
 
 
@@ -120,7 +121,7 @@ def encode_echo(era: int, version: int) -> bytes:
 
 
 def decode_echo(payload: bytes) -> tuple[int, int]:
-    """Return the sender's synchronisation count (era) and tree version from an ECHO payload."""
+    """Return the sender's synchronisation count and tree version from an ECHO message's payload."""
     _require(len(payload) == _ECHO.size, payload, "echo")
     era, version = _ECHO.unpack(payload)
     return era, version

@@ -259,8 +259,8 @@ class Ring:
     def walk(self, *, stops_early: bool = False) -> Iterator[LogEntry]:
         """Yield the entries of the ring buffer, newest first.
 
-        The oldest entry may link to an entry that has been overwritten. With ``stops_early``, that
-        oldest entry is omitted, as in the C daemon's output.
+        With ``stops_early``, skip the oldest entry if its predecessor has been overwritten. This
+        matches the output of the C daemon.
         """
         return _walk(bytes(self._data), stops_early=stops_early)
 
@@ -281,7 +281,9 @@ def decode_ring(data: bytes) -> list[LogEntry]:
         ProtocolError: the ring is malformed, or has invalid links.
     """
     if len(data) <= _HEAD.size or _HEAD.unpack_from(data)[0] != len(data):
-        raise ProtocolError(f"invalid cluster log of {len(data)} bytes")
+        raise ProtocolError(
+            f"invalid cluster log of {len(data)} bytes: too short, or its header gives another size"
+        )
     return list(_walk(data, stops_early=False))
 
 

@@ -122,7 +122,7 @@ def new_entry(
 def decode_entry(data: bytes) -> LogEntry:
     """Decode an entry that fills ``data`` exactly; raise ProtocolError otherwise."""
     if not _OVERHEAD_BYTES <= len(data) <= ENTRY_BYTES_MAX:
-        raise ProtocolError(f"invalid log entry of {len(data)} bytes")
+        raise ProtocolError(f"invalid log entry of {len(data)} bytes: too short or too long")
     _, _, uid, time_s, node, ident, pid, priority, *lengths = _HEADER.unpack_from(data)
     if _OVERHEAD_BYTES + sum(lengths) != len(data):
         raise ProtocolError(

@@ -182,5 +182,7 @@ def decode_update(payload: bytes) -> Update:
     """
     key, end, _ = payload[:KEY_FIELD_BYTES].partition(b"\0")
     if len(payload) < KEY_FIELD_BYTES or not end:
-        raise ProtocolError(f"invalid status value of {len(payload)} bytes")
+        raise ProtocolError(
+            f"invalid status value of {len(payload)} bytes: its key is truncated or unterminated"
+        )
     return Update(key, payload[KEY_FIELD_BYTES:])

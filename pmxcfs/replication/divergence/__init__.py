@@ -1,8 +1,8 @@
 """Detects whether and where this node's tree has diverged from the one that replaces it.
 
-- ``detector.py``: decides whether the tree is kept, and finds the fork. Start reading there.
-- ``lineage.py``: the eras that led to a tree, and the fork of two lineages
+- ``detector.py``: decides whether the local tree must be saved for a merge. Start reading there.
+- ``lineage.py``: a tree's version history, and where two such histories diverge
 - ``absences.py``: the version at which each absent node left
 
-The overview of kept trees and merge bases is in ``pmxcfs/storage/kept/__init__.py``.
+How diverged trees are saved and merged is described in ``pmxcfs/storage/kept/__init__.py``.
 """

@@ -1,8 +1,8 @@
 """Records the tree version at which each absent node left the group.
 
-These records determine for which nodes a snapshot must be stored as a candidate merge base. They
-are also the only way to estimate where the trees diverged if the other node does not send its
-tree's ancestry (lineage), as is the case with the C daemon.
+The records have two uses. They tell which nodes need a snapshot of the tree, as the base for a
+later three-way merge. They also give an estimate of where two trees diverged, if the other node
+sends no version history (the C daemon never does).
 """
 
 from collections.abc import Mapping
@@ -17,11 +17,11 @@ OTHERS: Final = NodeId(0)
 
 
 class Absences:
-    """Tracks which other nodes are in sync with this one, and which version the absent ones have.
+    """Tracks which other nodes are in sync, and which tree version each absent node has.
 
-    A node that leaves may have missed the latest changes. But it has certainly received the changes
-    that precede the last one sent by a node other than this one, and those that precede this node's
-    last delivered ECHO message, because corosync's token has visited all nodes since.
+    A node that leaves may have missed the latest changes. A change has certainly reached it if
+    corosync's token has visited all nodes since. Two events prove that: a later change sent by
+    another node, or the delivery of a later ECHO message of this node.
 
     Attributes:
         in_sync: the other nodes that are in sync.
@@ -38,7 +38,7 @@ class Absences:
         self._has_unconfirmed_rejoin = False
 
     def is_unconfirmed(self, version: int) -> bool:
-        """Whether any in-sync node is not yet confirmed to have all changes up to ``version``."""
+        """Whether some node that is in sync may still lack a change up to tree ``version``."""
         return bool(self.in_sync) and (self._has_unconfirmed_rejoin or self.confirmed < version)
 
     def confirm(self, version: int) -> None:
@@ -70,7 +70,7 @@ class Absences:
         self.in_sync = nodes
 
     def note_copy(self, version: int) -> None:
-        """Record that the local tree was replaced by the leader's, so no change is local-only."""
+        """Record that this node has copied the leader's tree, so it has no unreplicated changes."""
         self.confirmed = version
         # This can make ``certain`` exceed ``possible``; ``seen_with`` skips such records.
         self.left = {node: Fork(version, fork.possible) for node, fork in self.left.items()}
@@ -78,19 +78,20 @@ class Absences:
     def seen_with(self, nodes: AbstractSet[NodeId]) -> int:
         """Return the highest tree version that any of these absent nodes is known to have had.
 
-        Nodes that left before this node copied a newer tree are ignored. The result is 0 if all are
-        ignored.
+        A node is skipped if it left before this node copied a newer tree, since it may never have
+        had that tree. The result is 0 if all nodes are skipped.
         """
         forks = [self.left.get(node, self.left[OTHERS]) for node in nodes]
         return max((fork.certain for fork in forks if fork.certain <= fork.possible), default=0)
 
     def fork_with(self, nodes: AbstractSet[NodeId], version: int) -> Fork:
-        """Estimate the version range in which the tree of ``nodes`` diverged from the local tree.
+        """Estimate the range of versions in which the local tree and that of ``nodes`` diverged.
 
-        ``nodes`` all have the same tree, and ``version`` is the local tree's version. The lower
-        bound is the highest version that one of them had certainly received when it left. The upper
-        bound is the highest version at which any node left, since they may have copied that node's
-        tree.
+        All of ``nodes`` have the same tree. ``version`` is the local tree's version.
+
+        The range starts at the highest version that one of ``nodes`` had certainly received before
+        it left the group. It ends at the highest version at which any node left, because ``nodes``
+        may have copied the tree from that node.
         """
         if nodes & self.in_sync:
             return Fork(version, version)

@@ -1,13 +1,14 @@
 """Detects whether this node's tree has diverged from the one that replaces it, and where.
 
-In a synchronisation, all members copy one *winning* tree. Saving the local tree and merging it
-later both depend on the *fork*: the version at which our tree and the winning tree diverged. If
-that is our latest version, this node has merely missed changes. Otherwise its tree is saved as a
-kept tree, and the tree at the fork is the merge base.
+In a synchronisation, all members copy one tree. This module finds the *fork*: the last version that
+the local tree shares with that tree. If the fork is the latest local version, this node has merely
+missed changes. Otherwise the local tree is saved to a file for a three-way merge, whose base is the
+tree at the fork.
 
-The fork is computed from the lineages of both trees (``lineage.py``). If the winners do not send
-theirs, or there is a gap, it is estimated from the version at which they left (``absences.py``).
-This state is persisted whenever an era begins or ends, never per change. No clock is involved.
+The fork is computed from the version histories of both trees (``lineage.py``). If a history is
+missing or incomplete, the fork is estimated from the version at which the other nodes left
+(``absences.py``). These records are stored around membership changes, not at every write. No clock
+is involved.
 
 Start reading at ``Past.note_copy``. For the overview, see ``pmxcfs/storage/kept/__init__.py``.
 
@@ -75,9 +76,9 @@ class _ForkEstimate:
 
 
 class Past:
-    """Tracks the ancestry of this node's tree, to detect divergence in a synchronisation.
+    """Tracks the version history of this node's tree, to detect divergence from other trees.
 
-    It holds the tree's lineage (a list of *eras*, the periods between membership changes), the
+    The history is a list of *eras*: periods between membership changes. This class also holds the
     versions at which other nodes left, and a short undo log.
 
     The methods are called in this cycle:
@@ -120,18 +121,15 @@ class Past:
 
     @property
     def unshared_since(self) -> int | None:
-        """The version of the first change that may exist only on this node, or None."""
+        """The tree version of the oldest change that may exist only on this node, or None."""
         shared = max(fork.certain for fork in self.absences.left.values())
         is_shared = self.absences.in_sync or self.cluster_size == 1
         return None if is_shared or shared >= self.lineage.version else shared + 1
 
     @property
     def _knows_all_nodes(self) -> bool:
-        """Whether every configured node has been in sync with this one at some time.
-
-        The set that is counted lacks this node, but includes the placeholder id ``OTHERS``. So its
-        size can be compared directly with the cluster's.
-        """
+        """Whether every configured node has been in sync with this one at some time."""
+        # The counted set lacks this node but includes the id ``OTHERS``, so the sizes compare.
         return len(self.absences.in_sync | self.absences.left.keys()) >= self.cluster_size > 0
 
     def has_met(self, node_id: NodeId) -> bool:
@@ -139,7 +137,7 @@ class Past:
         return self._has_met_all or node_id in self.absences.in_sync | self.absences.left.keys()
 
     def record(self) -> StorePast:
-        """Return the effect that persists the tree's ancestry, so that it survives a restart."""
+        """Return a request to store the tree's version history, so that it survives a restart."""
         self._has_met_all |= self._knows_all_nodes
         facts = {
             "has_met_all": self._has_met_all,
@@ -150,13 +148,13 @@ class Past:
         return StorePast(json.dumps(facts).encode() + b"\n" + encode_lineage(self.lineage))
 
     def begin_era(self, agreement: bytes, tree: Tree, changes: Sequence[Change]) -> list[Effect]:
-        """Begin a new era (history segment) at the first change after a synchronisation.
+        """Start a new segment of the version history, at the first change after a synchronisation.
 
-        ``tree`` already contains ``changes``; call ``note_change`` next.
+        ``tree`` already contains ``changes``. Call ``note_change`` next.
 
-        Nodes that have left since the previous change will not receive these changes. So the tree
-        as it was before them is stored as a snapshot (*common tree*), a candidate merge base for
-        these nodes.
+        Nodes that have left since the previous change will miss ``changes``. So the result includes
+        a request to store a snapshot of the tree without them. It can serve as the base of a
+        three-way merge when those nodes return.
         """
         version, absences = self.lineage.version, self.absences
         name = self.lineage.begin(agreement)
@@ -176,7 +174,7 @@ class Past:
         return effects
 
     def note_change(self, changes: Sequence[Change], version: int) -> None:
-        """Add one operation's changes to the lineage and undo log; ``version`` is the new one."""
+        """Record an operation in the version history and undo log; ``version`` is the new one."""
         self.lineage.note(changes, version)
         undo_log = self._undo_log
         undo_log.append((version, changes))
@@ -185,7 +183,10 @@ class Past:
             self._undo_log_bytes -= _replaced_bytes(undo_log.popleft()[1])
 
     def note_caught_up(self, node_id: NodeId) -> Sequence[Effect]:
-        """Record that a node has this node's tree, and drop the merge bases stored for it."""
+        """Record that another node has the same tree as this one.
+
+        Return a request to delete the snapshots that were stored for merging with that node.
+        """
         if node_id in self._caught_up or node_id not in self.absences.in_sync:
             return ()
         self._caught_up.add(node_id)
@@ -196,7 +197,7 @@ class Past:
         return (DropCommonTrees(frozenset([node_id]), are_all),)
 
     def end_era(self, others: AbstractSet[NodeId] | None, *, saw_end: bool) -> list[Effect]:
-        """Close the current era (history segment), and return the effect that persists it.
+        """Close the current segment of the version history, and return a request to store it.
 
         Call this when the membership has changed, or this node has left the group.
 
@@ -215,7 +216,7 @@ class Past:
         return [self.record()]
 
     def receive(self, node_id: NodeId, lineage: bytes) -> None:
-        """Store another member's encoded tree ancestry until the synchronisation is complete."""
+        """Remember the version history that another member sent, until the synchronisation ends."""
         self._received_lineages[node_id] = lineage
 
     def note_agreement(
@@ -299,7 +300,7 @@ class Past:
         winner_version: int,
         paths: tuple[bytes, ...],
     ) -> Loss:
-        """Return the metadata (``Loss``) needed to merge the local tree once it is replaced."""
+        """Collect the facts needed to merge the local tree's changes after it is replaced."""
         eras, undos = self.lineage.eras, undos_of(self._undo_log)
         diverged_at = (estimate.for_base or estimate.at_risk).certain
         # Our first era after the fork identifies this side of the partition.
@@ -310,10 +311,10 @@ class Past:
     def _estimate(
         self, ours: Tree, theirs: Tree, by_lineage: Fork, winners: frozenset[NodeId], me: NodeId
     ) -> _ForkEstimate:
-        """Estimate where the two trees diverged when their recorded ancestry is incomplete.
+        """Estimate where the local and the leader's tree diverged, if a version history has gaps.
 
-        The estimate also uses the trees' content, and the versions at which the nodes that have the
-        leader's tree (``winners``) left.
+        The estimate uses the content of both trees, and the versions at which ``winners`` left the
+        group. ``winners`` are the nodes that have the leader's tree.
         """
         version = ours.root.version
         # The lower bound from hard evidence: the lineages, or an entry identical in both trees.
@@ -348,10 +349,9 @@ class Past:
         return _ForkEstimate(for_base=base, at_risk=likely)
 
     def _received_eras_of(self, lineage: Lineage) -> Iterable[Era]:
-        """Return the eras that other members have sent for the tree that ``lineage`` describes.
+        """Return the version history segments received from members that have a certain tree.
 
-        A member's LINEAGE message is used if it has the same tree version and checksum as
-        ``lineage``.
+        That tree is identified by the version and checksum in ``lineage``.
         """
         eras: list[Era] = []
         for data in self._received_lineages.values():
@@ -376,7 +376,7 @@ def _narrowed(fork: Fork, ours: Tree, theirs: Tree) -> Fork:
 
 
 def _restore(record: bytes, lineage: Lineage) -> tuple[Mapping[NodeId, Fork], bool] | None:
-    """Restore ``lineage`` from the ancestry record that an earlier process has stored.
+    """Load the tree's version history into ``lineage``, from a record stored before a restart.
 
     Returns the versions at which other nodes left, and whether every configured node has been in
     sync with this one.

@@ -65,7 +65,7 @@ class Era:
         return self.fingerprints[offset] if 0 <= offset < len(self.fingerprints) else None
 
     def until(self, version: int) -> "Era":
-        """Return a copy of this history segment (era), truncated to end at ``version``."""
+        """Return this segment of the version history, truncated to end at ``version``."""
         if version >= self.ended_at:
             return self
         fingerprints = self.fingerprints[: version - self.ended_at]
@@ -73,9 +73,9 @@ class Era:
 
 
 class Lineage:
-    """The ancestry of a tree, as a list of eras (periods between two membership changes).
+    """The version history of a tree, as a list of *eras*: periods between membership changes.
 
-    The list has gaps where another program has changed the tree.
+    The list has gaps where a program other than this daemon has changed the tree.
 
     Attributes:
         eras: the eras that have ended, oldest first. Eras without a change are left out.
@@ -94,7 +94,7 @@ class Lineage:
         self._fingerprints: deque[int] = deque(maxlen=FINGERPRINTS_MAX)
 
     def begin(self, agreement: bytes) -> bytes:
-        """Begin a new era (history segment) and return its name.
+        """Start a new segment of the version history, and return its name.
 
         Call this before recording the first change after a synchronisation. The name is derived
         from ``agreement``, which identifies that synchronisation.
@@ -116,22 +116,23 @@ class Lineage:
         self._fingerprints.append(self.fingerprint)
 
     def end(self, *, saw_end: bool) -> None:
-        """Close the current era (history segment), if any, and append it to the list of eras."""
+        """Close the open segment of the version history, if any, and add it to ``eras``."""
         if self.current is not None:
             self.merge_eras(self.all_eras(saw_end=saw_end))
             self.current = None
 
     def all_eras(self, *, saw_end: bool = False) -> list[Era]:
-        """Return all eras (history segments), including the open one up to the current version."""
+        """Return all segments of the version history, including the one that is still open."""
         if self.current is None:
             return self.eras
         fingerprints = tuple(self._fingerprints)
         return [*self.eras, Era(self.current, self._began_at, self.version, saw_end, fingerprints)]
 
     def merge_eras(self, eras: Iterable[Era]) -> None:
-        """Merge ``eras``, records of this tree's history such as another node's, into the lineage.
+        """Add segments to this version history, for example those received from another node.
 
-        Of two records of the same era, the more detailed one is kept. Old eras are pruned.
+        If a segment is already known, the more detailed record of it is kept. Old segments are
+        pruned.
         """
         by_name = {era.name: era for era in self.eras}
         for era in eras:
@@ -143,18 +144,17 @@ class Lineage:
 
 
 def until(eras: Iterable[Era], version: int) -> list[Era]:
-    """Return the eras (history segments) truncated so that none extends past ``version``."""
+    """Return the segments of a version history, truncated so that none extends past ``version``."""
     return [era.until(version) for era in eras if era.began_at < min(version, era.ended_at)]
 
 
 def fork_of(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> tuple[Fork, bool]:
-    """Return the version range in which two trees diverged, given the ancestry of both.
+    """Return the range of versions in which two trees diverged, given their version histories.
 
     ``version`` is the current version of the local tree.
 
-    The second result says whether the recorded ancestry was sufficient to decide. If not, one
-    lineage has a gap right after ``Fork.certain``, and the trees may have been identical for
-    longer.
+    The second result is false if one history has a gap where the range starts. The trees may then
+    have been identical for longer.
     """
     fork, is_complete = _fork_by_eras(ours, theirs, version)
     if fork.certain < fork.possible:
@@ -178,10 +178,10 @@ def _recent_fingerprint(eras: Sequence[Era], version: int) -> int | None:
 
 
 def _fork_by_eras(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> tuple[Fork, bool]:
-    """Return the version range in which two trees diverged, and whether it is exact.
+    """Return the range of versions in which two trees diverged, and whether it is exact.
 
-    This is the first step of ``fork_of``. It assumes that eras (history segments) with different
-    names contain different changes; ``fork_of`` then checks that with the trees' checksums.
+    This is the first step of ``fork_of``. It assumes that differently named segments of the version
+    histories contain different changes. ``fork_of`` then verifies that with checksums.
     """
     certain, possible = 0, version
     by_name = {era.name: era for era in theirs}
@@ -204,11 +204,10 @@ def _fork_by_eras(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> t
 
 
 def _compare(one: Era, other: Era) -> tuple[int, int | None]:
-    """Compare two nodes' records of the same era (period between two membership changes).
+    """Compare two nodes' records of the same period between two membership changes.
 
-    Returns:
-        The version up to which they are certainly identical, and the one after which they differ.
-        The latter is None if the shorter record is a prefix of the longer one.
+    Return two tree versions. Up to the first, both nodes certainly had identical trees. After the
+    second, their trees differ. The second is None if one record merely ends earlier.
     """
     shorter, longer = (one, other) if one.ended_at <= other.ended_at else (other, one)
     for version in range(shorter.ended_at, shorter.began_at, -1):
@@ -252,7 +251,7 @@ def _with_last_fingerprint(era: Era) -> Era:
 
 
 def encode_lineage(lineage: Lineage) -> bytes:
-    """Serialise a tree's ancestry: version, checksum and history segments (under 48 KiB)."""
+    """Serialise a tree's current version, checksum and version history (under 48 KiB)."""
     parts = [_HEAD.pack(lineage.version, lineage.fingerprint)]
     for era in lineage.all_eras():
         count = len(era.fingerprints)
@@ -262,9 +261,9 @@ def encode_lineage(lineage: Lineage) -> bytes:
 
 
 def decode_lineage(data: bytes) -> tuple[tuple[int, int], list[Era]]:
-    """Parse the output of ``encode_lineage``; raise ProtocolError if it is malformed.
+    """Parse a tree's serialised version history; raise ProtocolError if it is malformed.
 
-    The result is ``((version, fingerprint), eras)``.
+    Return ``((tree version, tree checksum), segments of the history)``.
     """
     eras: list[Era] = []
     try:
@@ -273,11 +272,13 @@ def decode_lineage(data: bytes) -> tuple[tuple[int, int], list[Era]]:
             name, began_at, ended_at, saw_end, count = _ERA.unpack_from(data, offset)
             if count > FINGERPRINTS_MAX or len(eras) > ERAS_MAX:
                 raise ProtocolError(
-                    "the encoded ancestry of a tree has too many history segments or checksums"
+                    "the encoded version history of a tree has too many segments or checksums"
                 )
             fingerprints = unpack_from(f"<{count}I", data, offset + _ERA.size)
             eras.append(Era(name, began_at, ended_at, saw_end, fingerprints))
             offset += _ERA.size + 4 * count
     except error as failure:
-        raise ProtocolError(f"{len(data)} bytes are not a valid encoded tree ancestry") from failure
+        raise ProtocolError(
+            f"the encoded version history of a tree is truncated ({len(data)} bytes)"
+        ) from failure
     return (version, fingerprint), eras

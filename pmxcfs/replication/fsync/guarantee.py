@@ -89,10 +89,10 @@ class GuaranteeTracker:
 
     @property
     def is_changing(self) -> bool:
-        """Whether the countdown to the local-disk fallback of ``fsync`` is running.
+        """Whether ``fsync`` is about to stop waiting for other nodes.
 
-        It runs while the cluster has quorum, but the nodes in the fsync group lack a majority of
-        the votes. After ``FALLBACK_DELAY_S``, ``fsync`` only waits for the local disk.
+        That is the case while the cluster has quorum, but the nodes in the fsync group lack a
+        majority of the votes. After ``FALLBACK_DELAY_S``, ``fsync`` only waits for the local disk.
         """
         return self._lacks_majority and self._minority_s < FALLBACK_DELAY_S
 
@@ -105,7 +105,10 @@ class GuaranteeTracker:
         self.pass_time(0.0)
 
     def pass_time(self, passed_s: float) -> None:
-        """Advance the timer for the local-disk fallback, and log if the guarantee has changed."""
+        """Advance the timer after which ``fsync`` stops waiting for an unavailable majority.
+
+        Log a message if ``fsync`` switches between waiting for a majority and for the local disk.
+        """
         self._minority_s = self._minority_s + passed_s if self._lacks_majority else 0.0
         if self.now is not Guarantee.NOTHING and self.now is not self._logged:
             self._log_guarantee()

@@ -129,10 +129,10 @@ class FsyncProtocol:
 
     @property
     def needs_time(self) -> bool:
-        """Whether timer events are needed.
+        """Whether a timer is running, so that ``pass_time`` must be called regularly.
 
-        They are while an ``fsync`` is pending, and during the delay before ``fsync`` falls back to
-        waiting for the local disk only.
+        A timer runs while an ``fsync`` is pending, and during the delay before ``fsync`` falls back
+        to waiting for the local disk only.
         """
         return bool(self._waiters) or self._guarantees.is_changing
 
@@ -142,7 +142,7 @@ class FsyncProtocol:
         return not (self._waiters or self._asks)
 
     def missing_nodes(self, ticket: Ticket) -> list[str]:
-        """Describe what an ``fsync`` call is waiting for: node names, quorum, or a group sync."""
+        """Describe what delays an ``fsync`` call: other nodes, missing quorum, or a resync."""
         waiter = self._waiters.get(ticket)
         position = None if waiter is None else waiter.position
         if not self._guarantees.is_quorate:
@@ -171,7 +171,10 @@ class FsyncProtocol:
         self._waiters.pop(ticket, None)
 
     def sync_point(self) -> SyncPoint | None:
-        """Return the message position that a disk sync starting now will cover; None if unknown."""
+        """Return up to which message a disk sync started now makes changes durable, or None.
+
+        None means that this position is not known at the moment.
+        """
         if not self._has_all_messages():
             return None
         return SyncPoint(self._chain.era, self._chain.position)
@@ -201,7 +204,11 @@ class FsyncProtocol:
         self._guarantees.learn_quorum(is_quorate)
 
     def pass_time(self, passed_s: float) -> list[Effect]:
-        """Advance two timers: for resending ASK, and for falling back to the local disk only."""
+        """Advance the timers of ``fsync``.
+
+        One repeats the request that the other nodes sync their disks. The other ends the wait for a
+        majority that is unavailable, after which the local disk is enough.
+        """
         self._note_present()
         self._guarantees.pass_time(passed_s)
         self._asked_ago_s += passed_s
@@ -248,10 +255,10 @@ class FsyncProtocol:
         return self._chain.is_open and self._is_settled()
 
     def _begin_era(self) -> None:
-        """Forget the nodes' durable positions if a synchronisation has restarted the hash chain.
+        """After a synchronisation, forget up to which message each node had synced its disk.
 
-        The DURABLE messages received from other nodes are retained, since they may already refer to
-        the new chain.
+        Message positions restart at each synchronisation. The received DURABLE messages are kept,
+        since they may already use the new positions.
         """
         if self._era != self._chain.era:
             self._era = self._chain.era
@@ -312,7 +319,7 @@ class FsyncProtocol:
             self._warned_about.add(sender)
             is_newer = isinstance(error, NewerProtocolError)
             log.warning(
-                "ignoring an fsync message of a newer version"
+                "ignoring an fsync message of a newer protocol version"
                 if is_newer
                 else "ignoring an invalid fsync message",
                 sender=f"node {sender.node_id}, pid {sender.pid}",
@@ -342,7 +349,7 @@ class FsyncProtocol:
         return self._answer(done, 0)
 
     def _answer_local(self) -> list[Effect]:
-        """If ``fsync`` has fallen back to the local disk, answer calls whose sync is done."""
+        """Answer the ``fsync`` calls whose local disk sync is done, if no majority is required."""
         if self.guarantee is not Guarantee.THIS_NODE:
             return []
         return self._answer(
@@ -355,9 +362,10 @@ class FsyncProtocol:
         return [Answer(ticket, result) for ticket in tickets]
 
     def _send_durable(self) -> list[Effect]:
-        """Reply DURABLE to members' ASK requests, or first request a disk sync if one is needed.
+        """Confirm to members waiting in ``fsync`` that their changes are on this node's disk.
 
-        After a synchronisation, pending local ``fsync`` calls also need another disk sync.
+        If the changes are not on disk yet, request a disk sync first. After a synchronisation,
+        pending local ``fsync`` calls also need another disk sync.
         """
         due = {member: point for member, point in self._asks.items() if self._chain.holds(point)}
         wanted = [point.position for point in due.values()]
