@@ -5,10 +5,11 @@ from contextlib import suppress
 
 
 def _leave_dead_directory() -> None:
-    """Re-enter the working directory if it is in a mount that a daemon restart has replaced.
+    """Recover if the working directory is in a dead FUSE mount, as after a restart of pmxcfs.
 
-    Libraries call ``getcwd`` at import time, which fails in a dead mount. If there is no new mount,
-    the program continues in /proc, where relative paths cannot create files.
+    Libraries call ``getcwd`` at import time, which fails in a dead mount. So change to ``$PWD``
+    again, which enters the new mount. If that fails, stay in /proc, where relative paths cannot
+    create files by accident.
     """
     try:
         os.getcwd()  # noqa: PTH109

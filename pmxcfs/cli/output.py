@@ -75,9 +75,9 @@ def print_table(table: Table) -> None:
 
 
 def print_sentence(text: str, style: str = "", indent: str = "") -> None:
-    """Print a sentence, wrapped at spaces, because a terminal would break it within words.
+    """Print text with word wrapping, since a terminal would break lines within words.
 
-    Don't use it for commands, which must stay on one line so that people can copy them.
+    Don't use this for shell commands, which must stay on one line so that people can copy them.
     """
     if sys.stdout.isatty():
         lines = textwrap.wrap(

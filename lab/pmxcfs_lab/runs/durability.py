@@ -1,10 +1,12 @@
-"""Decides which acknowledged changes must not be lost in a run with faults.
+"""Decides which acknowledged changes must not be lost in a test run with injected faults.
 
-A change that has reached a majority of the nodes must survive. A change may be missing from the
-cluster if its node was partitioned, or if a stale tree with a higher version replaced the tree with
-the change. In both cases the replaced tree must be saved as a backup (a kept tree), and all nodes
-must report that backup. Nothing is guaranteed for changes without fsync in a power failure, or for
-changes made through the C daemon.
+A change that has reached a majority of the nodes must survive. A change may go missing in two
+cases: its node was partitioned, or a synchronisation chose an outdated node's files because they
+had the higher version. The replaced files must then be saved in a backup, and all nodes must report
+that backup in their status.
+
+Nothing is guaranteed for changes without fsync in a power failure, or for changes made through the
+C daemon.
 
 Source: docs/guarantees.md, "Durability".
 """
@@ -49,7 +51,7 @@ class Disconnection(Interval):
 
 
 class LossRules:
-    """Decides from a run's faults and observations which changes must survive."""
+    """Decides which file changes must survive a test run, given its faults and node states."""
 
     def __init__(self, recording: Recording) -> None:
         names, self._spans = recording.run.nodes, recording.spans
@@ -76,11 +78,12 @@ class LossRules:
         return is_after_outages and self.has_majority(call)
 
     def is_exclusive(self, call: Call) -> bool:
-        """Whether it is a violation if another client also gets the lock or VMID of this call.
+        """Whether the cluster guarantees that no other client gets this call's lock or VMID.
 
-        That is the case even if the call's node was just being partitioned from the others, unless
-        that node runs the C daemon. Nothing is guaranteed in a split brain in which the node lacks
-        a majority, or if all nodes later lose their unsynced data.
+        There is no guarantee in three cases. First, all nodes later lose their unsynced data.
+        Second, the call's node lacks a majority during a split brain. Third, the node lacks a
+        majority and runs the C daemon, which grants a lock before the other nodes have confirmed
+        it.
         """
         is_after_outages = all(outage_s < call.ended_s for outage_s in self._outages)
         is_split = self._has_fault(SPLIT_BRAIN, call.node, call.began_s, call.ended_s + IN_FLIGHT_S)
@@ -96,10 +99,10 @@ class LossRules:
         return not any(self._disconnections_around(call))
 
     def may_lose_to_a_stale_tree(self, call: Call) -> bool:
-        """Whether a change may be discarded even after fsync, because an outdated tree replaces it.
+        """Whether an outdated node's files may replace a call's change, even after fsync.
 
-        A synchronisation chooses the tree with the highest version. After some faults, that tree
-        lacks changes that the majority has acknowledged.
+        In a synchronisation, all nodes copy the files of the node with the highest version. After
+        some faults, that node lacks changes that the majority has acknowledged.
         """
         return any(
             span.kind in ("stale_winner", "mute")
@@ -108,10 +111,10 @@ class LossRules:
         )
 
     def may_vanish(self, call: Call, *, is_synced: bool) -> bool:
-        """Whether a change may be lost completely, without even a copy in a backup (kept tree).
+        """Whether a change may be lost completely, without even a copy in a backup.
 
-        This applies to changes made through the C daemon, and to changes without fsync that precede
-        a power failure or the loss of a disk.
+        This applies to changes made through the C daemon. It also applies to changes that were not
+        fsynced before a power failure or the loss of a disk.
         """
         if call.node in self._c_daemons:
             return True
@@ -134,11 +137,10 @@ class LossRules:
         return next((sample.t for sample in samples if not sample.up.get("pmxcfs", True)), began_s)
 
     def earliest_loss_s(self, call: Call) -> float:
-        """Return the earliest time at which the call's node may have discarded the call's change.
+        """Return the earliest time at which a fault may have made a node discard a call's change.
 
-        The result is infinite if no fault could discard the change. An fsync that succeeds after
-        that time does not prove that the change is durable: the daemon reports a lost change only
-        to the first fsync after the loss, and later fsyncs succeed.
+        The result is infinite if there was no such fault. A successful fsync after that time does
+        not prove that the change is durable, because only the first fsync after a loss fails.
         """
         cuts = (cut.kept_until_s for cut in self._disconnections_around(call))
         outages = (outage_s for outage_s in self._outages if outage_s >= call.ended_s)
@@ -212,7 +214,10 @@ def _cuts_off(span: FaultInterval, node: str, names: Sequence[str]) -> bool:
 
 
 def _is_pmxcfs_only(span: FaultInterval) -> bool:
-    """Whether a fault only affects pmxcfs, so that corosync still delivers sent messages."""
+    """Whether a fault only affects the pmxcfs daemon, while corosync keeps running.
+
+    Messages that the daemon has already sent then still reach the other nodes.
+    """
     return span.fault.get("service") == "pmxcfs" or span.kind == "restart_all"
 
 

@@ -1,4 +1,4 @@
-"""Re-exports `run_format` under its former name, for backward compatibility."""
+"""The former name of the module `run_format`; re-exports it so that old imports still work."""
 
 from pmxcfs_lab.runs import run_format
 from pmxcfs_lab.runs.run_format import *  # noqa: F403

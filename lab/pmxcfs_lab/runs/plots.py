@@ -105,10 +105,11 @@ def draw(
     nodes: Sequence[HealthInterval],
     duration_s: float,
 ) -> models.GridPlot:
-    """Return all plots of a run, stacked vertically.
+    """Return all plots for the HTML report of a test run, stacked vertically.
 
-    Rates and percentiles are computed from all `calls`. Only the sample `chosen` is drawn with one
-    marker per call. `nodes` holds the intervals of each node's health.
+    `calls` are all file and IPC calls of the clients; rates and percentiles are computed from them.
+    `chosen` is the subset that is drawn with one marker per call. `nodes` says when each node was
+    healthy or not.
     """
     end = duration_s * MS
     x = models.Range1d(start=0.0, end=end, bounds=(0.0, end), min_interval=20, name="x")
@@ -201,11 +202,10 @@ def _overview(x: models.Range1d, slices: models.ColumnDataSource, end: float) ->
 
 
 def _bars(plot: figure, parts: Sequence[Interval], fields: Sequence[str], style: Style) -> None:
-    """Draw a horizontal bar for each interval in `parts`.
+    """Draw a horizontal bar on a timeline for each time interval in `parts`.
 
-    `fields` names the attributes of an interval that its tooltip shows. The first of them also
-    selects the bar's row. The second is also written on the bar, if it fits when the plot is fully
-    zoomed out.
+    `fields` names the interval attributes to show in the tooltip. The first attribute also selects
+    the bar's row. The second is also the bar's label, if the label fits without zooming in.
     """
     columns = {field: [getattr(part, field) for part in parts] for field in fields}
     row, text, *_ = fields
@@ -339,7 +339,10 @@ def _latency_plot(
 
 
 def _version_plot(x: models.Range1d, nodes: Sequence[str], seen: Sequence[Observation]) -> figure:
-    """Return the plot of tree versions. Line widths differ, so overlapping lines stay visible."""
+    """Return the plot of each node's file tree version over time.
+
+    Each node's line has a different width, so that overlapping lines stay visible.
+    """
     legend_px = 20 * math.ceil(len(nodes) / LEGEND_COLUMNS)
     plot = _plot(x, "Tree version", 190 + legend_px, {"window_axis": "x"})
     plot.yaxis.formatter = models.BasicTickFormatter(use_scientific=False)

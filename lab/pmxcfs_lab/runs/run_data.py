@@ -29,7 +29,7 @@ REFUSED = "refused: not supported by this lab"
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One call of a client, assembled from its recorded start and end events."""
+    """One file or IPC operation of a test client, built from its start and end events."""
 
     id: int  # unique in the run
     client: str
@@ -109,7 +109,7 @@ class FaultInterval(Interval):
 
     @property
     def details(self) -> str:
-        """The fault's parameters other than kind and node, for display: `service pmxcfs`."""
+        """The fault's parameters as display text, such as `service pmxcfs`; omits kind and node."""
         rest = self.fault.keys() - {"name", "node"}
         fields = {key.strip("_"): value for key, value in self.fault.items() if key in rest}
         return re.sub('["{}:]', "", json.dumps(fields))

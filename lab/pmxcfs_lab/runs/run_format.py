@@ -41,7 +41,7 @@ Record = TypeVar("Record")
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """An invariant that did not hold."""
+    """A violation of an invariant that was found in a test run."""
 
     validator: str  # the invariant's name
     t: Seconds  # when the violation became visible
@@ -232,7 +232,10 @@ def read_run(folder: Path) -> Run:
     text, path = _read_file(folder, RUN), str(folder / RUN)
     found = _decode(text, dict[str, Any], path).get("format", "none")
     if found != FORMAT:  # checked first, since another format has other fields
-        raise LabError(f"{path}: format {found}; this program reads format {FORMAT}.")
+        raise LabError(
+            f"{path} has file format {found}; this program reads format {FORMAT}. "
+            "Use the release of pmxcfs-lab that recorded the run."
+        )
     return _decode(text, Run, path)
 
 
@@ -255,12 +258,15 @@ def read_history(folder: Path) -> Iterator[CallEvent]:
 
 
 def read_observations(folder: Path) -> Iterator[Observation]:
-    """Yield the observations in recorded order. Raise LabError as `read_history` does."""
+    """Yield the recorded samples of node state, in order.
+
+    Raise LabError if their file is missing or damaged.
+    """
     return _read_lines(folder, OBSERVATIONS, Observation)
 
 
 def read_faults(folder: Path) -> Iterator[FaultEvent]:
-    """Yield the fault events in recorded order. Raise LabError as `read_history` does."""
+    """Yield the fault events in recorded order; LabError if their file is missing or damaged."""
     return _read_lines(folder, FAULTS, FaultEvent)
 
 
@@ -286,7 +292,7 @@ def fault_events(folder: Path) -> list[FaultEvent]:
 
 
 def differences(first: Path, second: Path) -> Iterator[str]:
-    """Yield a line for each way in which two recorded runs differ: in faults, or in verdict."""
+    """Compare the injected faults and the verdicts of two runs; yield a line per difference."""
     for one, other in zip_longest(fault_events(first), fault_events(second)):
         if one != other:
             yield f"the faults differ: {one}, then {other}"

@@ -99,7 +99,7 @@ def rates(calls: Sequence[Call], duration_s: float) -> dict[str, list[float]]:
 
 @dataclass(frozen=True, slots=True)
 class HealthInterval(Interval):
-    """An interval in which a node's condition (its health label in the report) did not change."""
+    """A time interval in which the report shows a node with the same health label."""
 
     node: str
     condition: str = NO_ANSWER  # a short label, such as "no quorum"

@@ -29,7 +29,10 @@ class During:
     fault: Fault | str  # a `Fault`, or arguments of `pmxcfs-lab fault`: "isolate node=3"
 
     def resolved(self) -> tuple[float, float, Fault]:
-        """Return (start, end, fault), parsing a `fault` string; raise LabError if it is invalid."""
+        """Return (start time, end time, fault). A fault given as text is parsed first.
+
+        Raise LabError if the fault is invalid.
+        """
         value = self.fault
         if isinstance(value, str):
             kind, *words = value.split()
@@ -100,7 +103,7 @@ CHAOS = Scenario(
 
 BRISK = Scenario(
     "brisk",
-    "A few short faults of five kinds within a minute. `make test` runs it.",
+    "A quick run with a few short, random faults. It is part of `make test`.",
     faults=Chaos(
         kinds=("isolate", "halves", "kill", "stop", "hang"), lasts_s=(3, 6), pause_s=(3, 5)
     ),
@@ -109,13 +112,13 @@ BRISK = Scenario(
 
 STALE_WINNERS = {
     "forced_quorum": "Node 2 is partitioned from the others, and an operator forces quorum on it.",
-    "late_daemons": "All daemons are stopped, node 2's first, and only node 2's is restarted.",
+    "late_daemons": "pmxcfs stops on node 2, then on the others, and restarts only on node 2.",
     "missing_daemon": "Node 2 was partitioned, then gets quorum with a node whose pmxcfs is down.",
     "empty_disk": "Node 2 was down, then gets quorum with a node that has lost its disk.",
     "quorum_device": "Two nodes and a quorum device: node 2 was down, then runs without node 1.",
     "hung_peers": "The other daemons hang while node 2 writes, and are killed.",
     "power_of_others": "Node 2 shuts down; a power failure wipes its last changes from the others.",
-    "power_of_all": "All nodes lose power. Node 2 retains more unsynced changes, and boots last.",
+    "power_of_all": "All nodes lose power. Node 2 has saved the most changes, but boots last.",
 }
 """The description of each variant (`way`) of `stale_winner`, a fault where an old tree wins."""
 
@@ -154,7 +157,7 @@ SCENARIOS: tuple[Scenario, ...] = (
     Scenario(
         "ghost-member",
         "Node 1 returns with an old corosync.conf. Its corosync joins and exits at once. No node "
-        "may wait forever for that stale member.",
+        "may wait forever for node 1's dead pmxcfs, which corosync still lists as a member.",
         traffic=(Updates(every_s=3.0), Reads()),
         faults=(During(6, 40, "old_configuration node=1"),),
         seconds=75,

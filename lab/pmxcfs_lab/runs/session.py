@@ -65,7 +65,7 @@ class ClusterFiles:
         return self._root is not None
 
     def close(self) -> None:
-        """Close the descriptor of the mount, so that `is_there` opens the current mount again."""
+        """Close the cached file descriptor of /etc/pve; `is_there` will open a new one."""
         root, self._root = self._root, None
         if root is not None:
             os.close(root)
@@ -139,9 +139,9 @@ class Session:
         threading.Thread(target=self._wait_for_the_end, daemon=True).start()
 
     def goes_on(self, pause_s: float) -> bool:
-        """Pause between two iterations of a client, and return whether the run continues.
+        """Pause a test client between two loop iterations; return whether it should continue.
 
-        The pause lasts about `pause_s` seconds, and then until /etc/pve is mounted.
+        Sleep for about `pause_s` seconds, and then wait until /etc/pve is mounted.
         """
         if self._is_over.wait(pause_s * (0.5 + self.chance.random())):
             return False
@@ -183,7 +183,10 @@ class Session:
         print(json.dumps({"t": t, **event, "phase": phase, **more}), file=self._output, flush=True)
 
     def _wait_for_the_end(self) -> None:
-        """Stop the client at EOF on standard input: the run is over, or the runner has died."""
+        """Wait for EOF on standard input, and then tell this test client to stop.
+
+        EOF means that the test run is over, or that the process which controls it has died.
+        """
         while os.read(0, 4096):
             pass
         self._is_over.set()

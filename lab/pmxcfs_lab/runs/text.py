@@ -14,24 +14,30 @@ TORN = "torn"
 
 
 def token(client: str, number: int, lines: int) -> str:
-    """Return the token (short content identifier) for a client, call number and line count."""
+    """Return the identifier of a test file's content, such as "updates-node2.17.40".
+
+    Its parts are the writing client, the number of the write call, and the file's line count.
+    """
     return f"{client}.{number}.{lines}"
 
 
 def content(text: str) -> bytes:
-    """Return the file content for a token (content identifier): the token on each line."""
+    """Return the test file content for an identifier of the form CLIENT.CALL.LINES.
+
+    The content is that identifier, repeated on LINES lines.
+    """
     return f"{text}\n".encode() * int(text.rpartition(".")[2])
 
 
 def number(text: str) -> int:
-    """Return the number of the write call that a token (content identifier) names."""
+    """Return the call number from a content identifier: 17 for "updates-node2.17.40"."""
     return int(text.rsplit(".", 2)[1])
 
 
 def recognised(found: bytes) -> str:
-    """Return the token (short content identifier) from which the bytes `found` were generated.
+    """Return the identifier that a test file repeats on each line, if the file is intact.
 
-    If the bytes are truncated or corrupt, return "torn" followed by the start of their first line.
+    If the content is truncated or corrupt, return "torn" followed by the start of its first line.
     """
     first = found.partition(b"\n")[0].decode(errors="replace")
     try:

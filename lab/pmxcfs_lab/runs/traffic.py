@@ -89,7 +89,7 @@ class Traffic:
 
 @dataclass(frozen=True, slots=True)
 class Updates(Traffic):
-    """Every node replaces files as management tools do: write a temporary file, then rename it."""
+    """A workload that replaces files as Proxmox VE does: write a temporary file, then rename it."""
 
     every_s: float = 0.25
     files: int = 4  # files per client; 0: a new file each time, which no client reads
@@ -164,10 +164,10 @@ def _size(found: bytes) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Locks(Traffic):
-    """Three clients contend for the same locks, hold each briefly, and release it.
+    """A workload in which three clients compete for the same locks, and hold each one briefly.
 
-    A client that finds a lock held asks the daemons to expire the lock. They do so once the lock is
-    120 s old.
+    A client that finds a lock taken requests its expiry. The daemons grant that request once the
+    lock is 120 s old.
     """
 
     every_s: float = 0.15
@@ -195,10 +195,10 @@ class Locks(Traffic):
 
 @dataclass(frozen=True, slots=True)
 class Turns(Traffic):
-    """Three clients take a lock in turn, read a shared folder, and change it at random.
+    """A workload in which three clients take turns to lock, read and change a shared folder.
 
-    Between its turns, each client reads files without the lock and keeps them open, to fill the
-    kernel's cache.
+    The changes are random. While a client does not hold the lock, it reads files and keeps them
+    open. This fills the kernel's cache, so that stale cache entries would show up.
     """
 
     every_s: float = 0.15
@@ -381,9 +381,9 @@ EVERYDAY: tuple[Traffic, ...] = (
 
 
 def orders_of(traffic: Sequence[Traffic], nodes: Sequence[str], seed: int) -> list[Order]:
-    """Return an `Order` (start-up settings) for each client process of a run's workloads.
+    """Return the start-up settings for each client process of a test run's workloads.
 
-    A workload has one client on each of its nodes. Every `Order` lists the files that the run's
+    A workload has one client on each of its nodes. The settings also list the files that all
     clients write, so that reading clients know which paths to read.
     """
     places = [(kind, node) for kind in traffic for node in kind.nodes(nodes)]

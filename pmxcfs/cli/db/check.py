@@ -1,7 +1,8 @@
-"""Reads a possibly damaged database, and checks the file. ``row_checks`` checks its rows.
+"""Reads a possibly damaged config.db, and checks its SQLite structure.
 
-An undamaged file is read with SQLite. If its pages or its schema are suspect, the pages are parsed
-directly, since a query might end early, never end, or return wrong rows.
+The module ``row_checks`` checks the rows. An undamaged file is read with SQLite. If its pages or
+its schema look damaged, the pages are parsed directly, since a query might end early, never end, or
+return wrong rows.
 """
 
 import shlex
@@ -192,12 +193,12 @@ def _check_limits(found: Examination) -> None:
 
 
 def _incomplete_copy_warning(copy: Path) -> str | None:
-    """Detect a database that was copied from a running daemon in a way that can lose changes.
+    """Detect a copy of a running daemon's database that may lack the latest changes.
 
-    Returns the first words of a warning, which the caller completes, or None. Two cases are
-    detected. If the database still refers to a redo journal, it was copied without that journal,
-    since a replay clears the reference. If it is not in WAL mode, which the daemon always uses, it
-    was restored from an SQL dump.
+    Return the first words of a warning, which the caller completes, or None. Two kinds of copy are
+    detected. One was made without the daemon's redo journal (config.db-redo), but still refers to
+    it. The other was restored from an SQL dump: it is not in WAL mode, which the daemon always
+    uses.
     """
     if mark_in(copy):
         return "it was copied from a running or crashed daemon without its journal, so it"

@@ -81,7 +81,10 @@ def list_state_files(database: Path) -> list[StateFile]:
 
 
 def removable_item(name: str, items: list[StateFile]) -> StateFile:
-    """Return the item that ``--remove`` names; raise StorageError if it may not be removed."""
+    """Return the file in ``items`` that the user named with ``pmxcfs-db files --remove``.
+
+    Raise StorageError if the file is not listed, or must not be removed.
+    """
     for item in items:
         if Path(name) in (item.paths[0], Path(item.paths[0].name)):
             if item.need in (Retention.NEEDED, Retention.FOREIGN):
@@ -136,10 +139,10 @@ class _Classifier:
     def _kinds(
         self,
     ) -> Iterator[tuple[str, str, _Classification | Callable[[Path], _Classification]]]:
-        """Yield (kind, regex for the file name, classification) for each known kind of file.
+        """Yield (kind, file name regex, classification) for each kind of file next to config.db.
 
-        A classification is a pair of a ``Retention`` and a description of the file's purpose, or a
-        function that computes this pair from the file's path.
+        The classification says whether the file is still needed, and what it is for. It is either a
+        pair (``Retention``, description), or a function that returns that pair for a path.
         """
         name, history = re.escape(self._database.name), re.escape(HISTORY_NAME)
         needed = {
@@ -155,13 +158,16 @@ class _Classifier:
             "history": (history, "The history for pmxcfs-ctl undo. It limits its own size."),
             "unshared": (
                 rf"{name}\.unshared",
-                "A marker that other nodes may lack some of this node's changes.",
+                "A marker file: this node has changes that may not have reached any other node.",
             ),
-            "past": (rf"{name}\.past", "The record of which changes other nodes may lack."),
+            "past": (
+                rf"{name}\.past",
+                "The version history of /etc/pve, used to detect changes that other nodes lack.",
+            ),
             "common-tree": (
                 rf"{name}\.common-\d+[-.].+",
-                "The merge base for nodes that are offline. It is removed automatically when "
-                "those nodes return.",
+                "A snapshot from when other nodes went offline, used as the merge base for their "
+                "changes. It is removed automatically when those nodes return.",
             ),
         }
         for kind, (pattern, purpose) in needed.items():
@@ -204,7 +210,14 @@ class _Classifier:
         }
         for kind, (pattern, purpose) in to_review.items():
             yield kind, pattern, (Retention.REVIEW, purpose)
-        yield "backup", "backup", (Retention.FOREIGN, "Dumps that pvecm makes before a host joins.")
+        yield (
+            "backup",
+            "backup",
+            (
+                Retention.FOREIGN,
+                "Database backups that pvecm makes before this host joins a cluster.",
+            ),
+        )
 
     def _classify_temporary_file(self, path: Path) -> _Classification:
         if daemon_of(self._database) is not None:
@@ -213,7 +226,7 @@ class _Classifier:
 
     def _classify_kept_tree(self, path: Path) -> _Classification:
         what, note, kept = (
-            "A kept tree: a copy of this node's tree before it was replaced or lost.",
+            "A backup of this node's /etc/pve from before it was replaced or lost (kept tree).",
             read_metadata(path),
             _load_tree_or_none(path),
         )
@@ -231,7 +244,7 @@ class _Classifier:
             if difference.kind in (DifferenceKind.REMOVED, DifferenceKind.CHANGED)
         ]
         if not lacking:
-            return Retention.SPARE, f"{what} The current tree has everything that is in it."
+            return Retention.SPARE, f"{what} All its files are also in the current database."
         command = shlex.join(["pmxcfs-db", "diff", str(path), str(self._database)])
         if note is not None and not note.is_rescued:
             command = "pmxcfs-ctl merge"
@@ -284,7 +297,8 @@ def _classify_journal(path: Path) -> _Classification:
     changes = plural(len(messages), "change")
     return (
         Retention.REVIEW,
-        f"{what} The tree may lack its {changes} of {_abbreviate_paths(paths_of(messages))}.",
+        f"{what} It has {changes} of {_abbreviate_paths(paths_of(messages))}, "
+        "which the current database may lack.",
     )
 
 

@@ -131,7 +131,10 @@ class Examination:
         severity: Severity = Severity.REFUSED,
         inode: int | None = None,
     ) -> None:
-        """Record a problem. By default it affects the whole file, and is fatal to the daemon."""
+        """Record a problem that the database check has found.
+
+        By default it concerns the whole file rather than one row, and prevents the daemon's start.
+        """
         self.problems.append(DatabaseProblem(kind, severity, sentence, inode))
 
     @property

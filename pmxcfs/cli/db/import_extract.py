@@ -25,13 +25,13 @@ VIRTUAL_LINKS = frozenset({b"local", b"lxc", b"openvz", b"qemu-server"})
 
 
 def read_directory(source: Path, now_s: int) -> tuple[Tree, list[bytes]]:
-    """Build a tree from a directory; return it, and the skipped virtual files and links.
+    """Build a pmxcfs file tree from a local directory; return the tree and the skipped paths.
 
-    All entries get the same mtime and writer 0. Names are imported in sorted order, so that equal
+    Paths that the daemon generates itself, such as .members, are skipped. All entries get the same
+    mtime, and node id 0 as their writer. Names are imported in sorted order, so that equal
     directories give equal trees.
 
-    Raises:
-        StorageError: some files cannot be in a tree; the message lists all of them.
+    Raises StorageError, with a list of the files, if pmxcfs cannot store some of them.
 
     Source: docs/protocol/filesystem.md, "Operations".
     """

@@ -355,8 +355,9 @@ _FREE_BYTES_MIN = 4
 class CarvedTable:
     """The rows recovered from a table's raw pages, and the numbers of the damaged pages.
 
-    ``unreferenced`` holds the rows found outside the B-tree: they were deleted, or their parent
-    page is damaged. None of them has the rowid of a row in ``rows``.
+    ``rows`` were reached through the table's B-tree. ``unreferenced`` holds additional rows from
+    pages outside the B-tree. Those were either deleted, or their parent page is damaged. No rowid
+    is in both.
     """
 
     rows: tuple[Cell, ...]
@@ -466,7 +467,7 @@ class _Carver:
                 self.damaged.add(number)
 
     def _uncounted_cell_offsets(self, number: int) -> Iterator[int]:
-        """Yield the offsets in a leaf's cell pointer array that lie beyond its cell count."""
+        """Yield a leaf page's cell pointers that lie beyond the cell count in its header."""
         page, start = self._image.page(number), _header_offset(number)
         if self._page_type(number) != _LEAF:
             return

@@ -30,8 +30,8 @@ _NAME_BYTES_KEPT = 100
 def repaired_tree(examination: Examination) -> Tree:
     """Return the file tree that ``pmxcfs-db repair`` writes to the new database.
 
-    If data was lost or corrected, the root's mtime is set to 0. In a synchronisation, another
-    node's tree of the same version then wins.
+    If data was lost or corrected, the root's mtime is set to 0. The mtime breaks ties between nodes
+    with the same tree version, so the cluster then prefers another node's undamaged copy.
     """
     tree = Tree.from_entries(examination.tree.entries())
     if examination.has_losses or examination.corrections:
@@ -60,11 +60,11 @@ def save(
     pages: Iterable[tuple[int, bytes]],
     lost_and_found: Path,
 ) -> None:
-    """Write everything that a repair leaves out to a new directory.
+    """Write the files and SQLite pages that a repair leaves out to a new lost+found directory.
 
-    Each entry is named after its inode, so that duplicate or invalid names lose nothing. Its
-    descendants keep their names where possible. ``report.json`` has a line for every entry, with
-    its fields, the reason, and its file.
+    The saved files are named by inode number, because their own names may be duplicate or invalid.
+    Files inside a saved directory keep their names where possible. ``report.json`` lists each
+    entry's metadata, why it was left out, and where it was saved.
     """
     try:
         lost_and_found.mkdir(mode=DIRECTORY_MODE)

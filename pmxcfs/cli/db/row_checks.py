@@ -60,7 +60,7 @@ class _TreeBuilder:
         for row, entry in sorted(pairs, key=_rank, reverse=True):
             winner = self._entries.setdefault(entry.inode, entry)
             if winner is not entry:
-                reason = f"has the inode number of {entry_label(winner)}"
+                reason = f"has the same inode number as {entry_label(winner)}"
                 self._add_problem(ProblemKind.DUPLICATE_INODE, entry, reason)
                 found.rejected_entries.append(RejectedEntry(entry, reason))
             elif entry.inode != ROOT_INODE:
@@ -85,12 +85,12 @@ class _TreeBuilder:
         )
         self._check_numbers(row, entry)
         if not is_known:
-            reason = f"is neither a file (8) nor a directory (4), but {row.type!r}"
+            reason = f"has type {row.type!r}, which is neither a file (8) nor a directory (4)"
             self._add_problem(ProblemKind.UNKNOWN_TYPE, entry, reason)
         if not (is_known and isinstance(row.type, int)):
             self._add_correction(entry, f"becomes a {entry.type.name.lower()}")
         if entry.is_directory and data and entry.inode != ROOT_INODE:
-            reason = f"is a directory and has content, {entry.size} bytes"
+            reason = f"is a directory, but has {entry.size} bytes of file content"
             self._add_problem(ProblemKind.DIRECTORY_WITH_CONTENT, entry, reason)
             self._add_correction(
                 entry, "is a directory, so the repair moves its content to lost+found"
@@ -110,7 +110,9 @@ class _TreeBuilder:
                     f"has {shown} as its {column}, which is not a number",
                 )
                 if column not in ("parent", "type"):
-                    self._add_correction(entry, f"gets {taken} as its {column} instead of {shown}")
+                    self._add_correction(
+                        entry, f"has its {column} corrected from {shown} to {taken}"
+                    )
             elif limit is not None and not 0 <= value <= limit:
                 reason = (
                     f"has {value} as its {column}, which is out of range: only the bits "
@@ -147,7 +149,7 @@ class _TreeBuilder:
             self._set_aside(ProblemKind.OVERSIZED, entry, reason, Severity.WRONG)
 
     def check_names(self) -> None:
-        """Where several entries have the same path, keep one, preferably one without faults."""
+        """Resolve duplicate paths: keep one entry for each path, preferably an undamaged one."""
         taken: dict[tuple[Inode, bytes], Entry] = {}
         for entry in sorted(self._entries.values(), key=lambda entry: entry.inode in self._reasons):
             twin = taken.setdefault((entry.parent, entry.name), entry)
@@ -177,7 +179,7 @@ class _TreeBuilder:
             self._missing.append(top)
 
     def check_cycles(self) -> None:
-        """Break each cycle of parent directories by rejecting its lowest inode."""
+        """Find directories that are their own ancestors; reject the lowest inode of each cycle."""
         settled: set[Inode] = set()
         for start in self._entries:
             trail: dict[Inode, None] = {}
@@ -218,11 +220,12 @@ class _TreeBuilder:
                 tree.put(replace(entry, version=root.version))
 
     def _new_root(self, placed: list[Entry]) -> Entry:
-        """Return the root entry of the recovered tree. Its version is that of the whole tree.
+        """Return the root entry of the recovered tree. It stores the version of the whole tree.
 
-        The stored version is kept unless it is invalid, or lower than the inode number of an entry
-        in ``placed`` (the entries of the recovered tree). It is then raised to the highest version
-        or inode number of any entry.
+        The stored version is kept if it is valid, and no entry in ``placed`` (the recovered
+        entries) has a higher inode number. Inode numbers are taken from the version counter, so a
+        lower version would reuse them. Otherwise the version is raised to the highest version or
+        inode number of any entry.
         """
         found, row = self._found, self._root
         stored = row.version if row else 0
@@ -250,11 +253,11 @@ class _TreeBuilder:
         """
         if row.name != ROOT_NAME:
             self._add_problem(
-                ProblemKind.VERSION_ROW, row, "is the version row, but has another name"
+                ProblemKind.VERSION_ROW, row, "stores the tree's version, but has the wrong name"
             )
             self._add_correction(row, f"gets the name {ROOT_NAME.decode()} again")
         if row.data:
-            reason = f"is the version row and has content, {row.size} bytes"
+            reason = f"should only store the tree's version, but has {row.size} bytes of content"
             self._add_problem(ProblemKind.VERSION_ROW, row, reason)
             self._set_content_aside(row)
         if not 0 < row.version <= VERSION_MAX:
@@ -297,10 +300,11 @@ class _TreeBuilder:
 
 
 def _rank(pair: tuple[Row, Entry]) -> tuple[bool, int, int]:
-    """Return the sort key by which one of several rows with the same inode or path is kept.
+    """Return the sort key that decides which of several duplicate rows a repair keeps.
 
-    A row that was read completely and is reachable in SQLite's B-tree ranks above any other row.
-    After that, the higher version wins, and then the higher inode number.
+    Duplicates have the same inode or path. A row that was read completely and is reachable in
+    SQLite's B-tree is preferred. After that, the higher version wins, and then the higher inode
+    number.
     """
     row, entry = pair
     return not row.is_unreferenced and not row.missing_bytes, entry.version, entry.inode
@@ -335,14 +339,14 @@ def _check_guests(found: Examination) -> None:
             continue
         path = tree.path_of(entry.inode)
         if is_guest_directory(path):
-            reason = "is a file, where only a directory can be"
+            reason = "is a file, but its path is reserved for a directory of guest configurations"
             set_aside(ProblemKind.FILE_AS_GUEST_DIRECTORY, entry, reason)
         elif guest := parse_guest_path(path):
             winner = first.setdefault(guest.vmid, entry)
             if winner is not entry:
                 other = printable(tree.path_of(winner.inode))
                 versions = f"version {winner.version} against {entry.version}"
-                reason = f"has the VMID of '{other}', which is newer ({versions})"
+                reason = f"has the same VMID as '{other}', which is newer ({versions})"
                 set_aside(ProblemKind.DUPLICATE_VMID, entry, reason)
 
 

@@ -76,13 +76,15 @@ def private_copy(original: Path) -> Iterator[Path]:
 def copy_database(original: Path, copy: Path) -> None:
     """Copy a database with all acknowledged changes, even while its daemon runs.
 
-    The daemon's redo journal (``-redo``) is replayed into the copy. It is read before the database,
-    so a change that the daemon moves from the journal to the database meanwhile is not missed. The
-    copy may have an SQLite write-ahead log (``-wal``). A write-ahead log left over from another
-    database is ignored together with the journal, as the daemon would do.
+    Recent changes are in the daemon's redo journal (``-redo``), which is replayed into the copy.
+    The journal is read first, so that no change is missed if the daemon moves it into the database
+    meanwhile. The copy may have its own SQLite write-ahead log (``-wal``).
 
-    Raises:
-        StorageError: the original cannot be read or keeps changing, or the copy cannot be written.
+    If the original's ``-wal`` file is left over from another database, both it and the journal are
+    ignored. The daemon does the same.
+
+    Raises StorageError if the original cannot be read or keeps changing, or if the copy cannot be
+    written.
     """
     for _ in range(TRIES):
         try:
@@ -117,11 +119,13 @@ def take_snapshot(database: Path, target: Path) -> Path:
 
 
 def restore(snapshot: Path, database: Path) -> Path | None:
-    """Replace a database with a snapshot; return the old database's backup path, if it existed.
+    """Replace a database with a snapshot, and keep the old database as a backup.
 
-    The backup includes the old database's write-ahead log and redo journal. Their originals are
-    deleted before the database is replaced. So after a crash between these steps, the old database
-    is still in place, but its latest changes may exist only in the backup.
+    Return the backup's path, or None if there was no old database. The backup includes the
+    write-ahead log and the redo journal.
+
+    The log and the journal are deleted just before the database is replaced. A crash at that moment
+    leaves the old database in place, but its latest changes may then exist only in the backup.
     """
     # A daemon's lock is in its state directory, even if the database there is only a link.
     link, database = database, resolve_link(database)
@@ -248,11 +252,11 @@ def _merge_log(connection: apsw.Connection) -> None:
 
 
 def _copy_through_sqlite(original: Path, copy: Path) -> bool:
-    """Copy a database with SQLite's backup API; return false if no other process has it open.
+    """Copy a database that another process has open, using SQLite's backup API.
 
-    The original is opened read-only, including its ``-shm`` file. A connection with write access
-    would truncate that file if the other process has lost its locks, which might crash that
-    process.
+    Return false if no other process has it open. The database and its ``-shm`` file are opened
+    read-only. With write access, SQLite would truncate the ``-shm`` file if the other process has
+    lost its file locks, and that process might crash.
     """
     if not _is_in_use(original):
         return False

@@ -87,7 +87,7 @@ def test_unapplied_journal_is_listed_with_its_changes(run, database, tree):
     crash_after(database, Create(b"a"), Create(b"b"), brought=[Create(b"stored")])
     database.unlink()
     Database.open(database, 5).close()
-    assert "its 2 changes of a, b." in listed(run, database)["config.db-redo.5"]["purpose"]
+    assert "has 2 changes of a, b, which" in listed(run, database)["config.db-redo.5"]["purpose"]
 
 
 @pytest.mark.parametrize("how", ["backup", "dump"])

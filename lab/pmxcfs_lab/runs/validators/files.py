@@ -14,15 +14,12 @@ from pmxcfs_lab.runs.run_data import Call, Finding, Recording, digests, grouped
 
 
 def survival(recording: Recording, finding: Finding) -> None:
-    """An acknowledged change is never lost, unless its tree is kept and all nodes report it.
+    """An acknowledged change is never lost, unless it is in a backup that all nodes report.
 
-    A kept tree is the backup of a tree that a synchronisation has replaced. `LossRules` decides
-    which guarantee each update of a file has, and the file's final content is checked twice:
-
-    1. The newest update that must stay in the cluster, or a later one, must be on all nodes.
-
-    2. The newest update that must at least be backed up, or a later one, must be on all nodes, or
-       in a kept tree that all nodes report.
+    A node makes such a backup when a synchronisation replaces its files. `LossRules` decides for
+    each write whether it must stay in the cluster, must at least be in a backup, or may be lost.
+    For each file, the newest write with each of the two guarantees is checked. Finding the content
+    of a later write also counts as success.
     """
     durability, syncs = (
         LossRules(recording),
@@ -68,7 +65,7 @@ def survival(recording: Recording, finding: Finding) -> None:
                 last = updates[owed[-1]]
                 how = "fsynced" if is_synced(last) else "acknowledged"
                 there = "other content" if trees[lost[0]].get(path) else "nothing"
-                where = f"{', '.join(lost)} has {there} in the end"
+                where = f"after the run {', '.join(lost)} has {there} at that path"
                 words = [
                     f"{path}: {last.value} was {how}, and {where}",
                     *_kept_copies(recording, last),
@@ -80,7 +77,10 @@ def survival(recording: Recording, finding: Finding) -> None:
 
 
 def _is_missing(updates: Sequence[Call], found: Sequence[str | None]) -> bool:
-    """Whether some node ends the run without a file's last acknowledged update or a later one."""
+    """Whether any node's final copy of a file lacks the last acknowledged write.
+
+    `found` holds the file's digest on each node. The content of a later write is accepted too.
+    """
     done = [number for number, call in enumerate(updates) if call.is_ok]
     return bool(done) and not {_digest(call) for call in updates[done[-1] :]}.issuperset(found)
 
@@ -100,7 +100,10 @@ def merging(recording: Recording, finding: Finding) -> None:
         lost = [name for name, tree in trees.items() if tree.get(path) not in legal]
         if lost:
             there = "other content" if trees[lost[0]].get(path) else "nothing"
-            words = f"{path}: {last.value} was acknowledged, and {lost[0]} has {there} in the end"
+            words = (
+                f"{path}: the write {last.value} was acknowledged, "
+                f"but after the run {lost[0]} has {there} at that path"
+            )
             finding.violated_by(last, "; ".join([words, *_kept_copies(recording, last)]))
 
 
@@ -109,23 +112,25 @@ def _digest(call: Call) -> str:
 
 
 def _kept_copies(recording: Recording, call: Call) -> Iterator[str]:
-    """Yield a description of each backup (kept tree) that contains an update the cluster lost."""
+    """Yield a description of each backup that still contains the lost write `call`."""
     for name, node in recording.final.nodes.items():
         for tree, files in node.kept.items():
             if files.get(call.path) == _digest(call):
                 ends = recording.final.nodes.items()
                 silent = [other for other, end in ends if name not in (end.unmerged or ())]
-                but = f", but {', '.join(silent)} does not report that tree" if silent else ""
+                but = f", but {', '.join(silent)} does not report that backup" if silent else ""
                 yield f"{name} keeps it in {tree}{but}"
 
 
 def monotony(recording: Recording, finding: Finding) -> None:
     """A client never reads older content than before, or than its node has acknowledged.
 
-    That is, a read must return content at least as new as the client's previous read of the file,
-    and as the last update that was acknowledged on the client's node. The exceptions are updates
-    that may be lost, and nodes that lost power. A read never returns partial content, unless the
-    writer's node is being partitioned and the update has not been acknowledged yet.
+    A read must be at least as new as the client's previous read of that file. It must also be at
+    least as new as the last write acknowledged on the client's node. Writes that a fault may have
+    discarded are exempt, and so are nodes that lost power.
+
+    A read must not return partial content either. The exception is an unacknowledged write whose
+    node is being partitioned, since only a part of it may have reached the other nodes.
     """
     durability = LossRules(recording)
     updates = recording.calls_named("update")

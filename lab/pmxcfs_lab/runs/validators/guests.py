@@ -1,10 +1,13 @@
-"""Checks that each VMID belongs to at most one configuration at any time.
+"""Checks that each VMID belongs to at most one guest configuration at any time.
 
 This is a linearizability check: the results of all calls must fit some sequential order. In that
 order no VMID is created twice, and a configuration is only moved or removed from its current path.
-A call with an unknown outcome, or whose change may be lost, can take effect at any time from its
-start until shortly after its end, or never. A move to the path to which another client has just
-moved the file may succeed, since the kernel finds the same file under both names.
+
+Some calls have an unknown outcome, or a fault may have discarded their change. Such a call may take
+effect at any time from its start until shortly after its end, or never.
+
+If two clients move a configuration to the same path, both may succeed. For the second client, the
+kernel finds the same file under the old and the new name.
 """
 
 import re
@@ -59,10 +62,10 @@ def guests(recording: Recording, finding: Finding) -> None:
 
 
 def _must_take_effect(call: Call, durability: LossRules) -> bool:
-    """Whether an acknowledged call on a guest's configuration must have taken effect everywhere.
+    """Whether a successful create, migrate or destroy of a guest must be visible on all nodes.
 
-    Creating or migrating a guest acquires its VMID, which has a stronger guarantee than an ordinary
-    change. Destroying a guest is an ordinary change.
+    Create and migrate acquire the VMID, so they are as safe from faults as taking a lock. Destroy
+    only has the weaker guarantee of an ordinary file change.
     """
     return (
         durability.must_survive(call) if call.name == "destroy" else durability.is_exclusive(call)

@@ -95,9 +95,9 @@ def _due_s(left_s: float, recording: Recording) -> float:
 
 
 def _free_again_at(left_s: float, holds: Sequence[Hold], recording: Recording) -> float:
-    """Return when a lock that was abandoned at `left_s` was next acquired by a client.
+    """Return when a client next acquired a lock that its holder abandoned at `left_s`.
 
-    The result is at most the deadline by which that must happen; see `_due_s`.
+    If no client acquired the lock by its expiry deadline (`_due_s`), return that deadline.
     """
     taken_s = (hold.began_s for hold in holds if hold.taken.began_s > left_s)
     return min(_due_s(left_s, recording), *taken_s, float("inf"))
@@ -108,10 +108,9 @@ def _check_starvation(
 ) -> None:
     """Report each client that tried to acquire the lock `path` for long enough, but never got it.
 
-    A client must have tried for FAULT_FREE_S_MIN seconds in total. Time during a fault does not
-    count. Neither does time in which the lock may have been orphaned, that is, held without a
-    client that will release it. A call with an unknown outcome may have orphaned the lock at any
-    time between its start and its end.
+    Long enough means FAULT_FREE_S_MIN seconds in total. Time during a fault does not count. Neither
+    does time in which the lock may have been orphaned: its holder crashed, or a call on the lock
+    had an unknown outcome.
     """
     is_open = ("unknown", "unanswered")
     left = [(call.began_s, call.ended_s) for call in calls if call.outcome in is_open]
@@ -131,5 +130,8 @@ def _check_starvation(
         if calm_s >= FAULT_FREE_S_MIN:
             finding.examined += 1
             if client not in winners:
-                words = f"{client} never acquired {path}, in {calm_s:.0f} s without a fault"
+                words = (
+                    f"{client} never acquired the lock {path}, "
+                    f"although it tried for {calm_s:.0f} s while no fault was active"
+                )
                 finding.violated(tries[-1].began_s, words, tries[0].node)

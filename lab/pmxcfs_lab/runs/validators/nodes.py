@@ -1,4 +1,4 @@
-"""Validators for nodes: convergence, time limits of calls, kept trees, and crashes."""
+"""Validators for nodes: convergence, response times, backups of discarded changes, and crashes."""
 
 import hashlib
 import re
@@ -69,9 +69,10 @@ def equality(recording: Recording, finding: Finding) -> None:
 
 
 def _publishes_values(recording: Recording, node: str) -> bool:
-    """Whether the node's most recently started daemon has published a status value through IPC.
+    """Whether a node has published a status value through IPC since its daemon last started.
 
-    Only then must all nodes have the same values for this node.
+    If not, the other nodes may disagree about its status values: nodes that joined after its
+    previous daemon exited never received them.
     """
     since_unix_s = recording.final.nodes[node].daemon_since_unix_s
     if since_unix_s is None:

@@ -137,7 +137,7 @@ def test_excusable_loss_must_be_in_a_kept_tree_and_reported_by_all_nodes(story):
     story.keeps(token)
     assert story.violations("survival") == []
     story.unmerged["node3"] = ()
-    assert "but node3 does not report that tree" in story.complaint("survival")
+    assert "but node3 does not report that backup" in story.complaint("survival")
 
 
 def test_c_daemon_may_lose_a_change_silently(story):
