@@ -1,10 +1,9 @@
 """Parses, validates and edits corosync.conf.
 
-The configuration exists in three places. The *tree's copy* is ``/etc/pve/corosync.conf``, which
-operators edit. Every daemon writes it to the *host's copy*, ``/etc/corosync/corosync.conf``. The
-*running configuration* is what corosync read there at its last start or reload. A mistake in the
-tree's copy reaches all hosts at once. If it stops corosync, the tree becomes read-only, so the
-mistake cannot be corrected in the same way.
+Operators edit ``/etc/pve/corosync.conf``. On every host, the daemon copies that file to
+``/etc/corosync/corosync.conf``, which corosync reads when it starts or reloads. So a mistake
+reaches all hosts at once. If it stops corosync, /etc/pve becomes read-only, and the file can no
+longer be corrected there.
 
 There are three levels of validation, each limited by the information that it has:
 
@@ -28,10 +27,10 @@ use has too is never a reason to refuse. When in doubt, put the rule into ``like
     dry_run             starts the real corosync with a file, in private namespaces
     impact              the effect of a change on the running nodes
     editing             adds and removes nodes, and preserves all other lines
-    cluster_identity    detects that a node's tree belongs to another cluster, before it joins
+    cluster_identity    detects that a node's files belong to another cluster, before a join
     running             queries the running corosync for its votes, links and versions
 
 Nothing here uses corosync's libraries, so the tools can import this package.
-``pmxcfs.corosync.config_file`` writes the host's copy, and the subcommands are in
+``pmxcfs.corosync.config_file`` writes /etc/corosync/corosync.conf, and the subcommands are in
 ``pmxcfs.cli.ctl.cluster``.
 """

@@ -1,15 +1,17 @@
 """Identifies clusters, so that a joining node's files do not replace the cluster's files.
 
-When nodes synchronise, all adopt the file tree with the highest version, whichever node has it. Two
-rules keep a joining node's tree from being chosen, in whatever order its corosync and its daemon
-are configured and started:
+When nodes synchronise, all adopt the copy of /etc/pve with the highest version, whichever node has
+it. Two rules keep a joining node's copy from being chosen:
 
-- A new database that imports the host's corosync.conf is marked as a newcomer's. Such a tree loses
-  against every other, and is read-only until its node has synchronised with an established node, or
-  with all listed hosts. See ``pmxcfs.tree.join_placeholder``.
-- Before the node joins the group, its tree's corosync.conf is compared with corosync's running
-  configuration. If that lists other hosts and the tree belongs to another cluster, the tree is
-  saved as a kept tree, and the node starts over as a newcomer.
+- A node that starts with a new database and an existing /etc/corosync/corosync.conf is marked as
+  new. Its copy has the lowest priority. The node is read-only until it has synchronised with an
+  established node, or with all listed hosts. See ``pmxcfs.tree.join_placeholder``.
+- Before a node joins the process group, its /etc/pve/corosync.conf is compared with the
+  configuration of the running corosync. If they describe different clusters, the node saves its
+  files as ``config.db.lost-DATE`` and starts over as a new node. This rule does not apply if
+  corosync lists only one host.
+
+The rules hold in whatever order corosync and the daemon are configured and started.
 
 Source: docs/protocol/replication.md, "Newcomers".
 """
@@ -38,7 +40,7 @@ class Cluster:
 
     @property
     def identities(self) -> frozenset[tuple[str, int, str]]:
-        """The name, id and first address of each host, without its ``quorum_votes``."""
+        """The set of (name, node id, first address) tuples of the cluster's hosts."""
         return frozenset((host.name, host.node_id, host.address) for host in self.hosts)
 
     @property
@@ -49,10 +51,13 @@ class Cluster:
     def is_different_from(self, other: "Cluster") -> bool:
         """Whether ``other`` is a different cluster, rather than another version of this one.
 
-        Equal UUIDs mean the same cluster. Otherwise they count as the same if they share a host,
-        because a cluster can be renamed or change addresses, but does not change everything at
-        once. With different names or UUIDs, that host must have the same name, id and address in
-        both. Debian's sample configuration only matches an identical list of hosts.
+        A cluster can be renamed or get new addresses, but not everything changes at once. So the
+        first of these rules that applies decides:
+
+        - If the UUIDs are equal, the clusters are the same.
+        - If either is Debian's sample configuration, all hosts must be identical.
+        - If the names or UUIDs differ, one host must have the same name, id and address in both.
+        - Otherwise, one host must have the same id in both, and the same name or address.
         """
         if self.uuid is not None and self.uuid == other.uuid:
             return False
@@ -78,17 +83,17 @@ def cluster_of(text: bytes) -> Cluster | None:
 
 
 class JoinDecision(Enum):
-    """Whether a node may join the cluster's process group with the files that it has."""
+    """What a node does about joining corosync's process group: join, reset its files, or wait."""
 
     JOIN = auto()
     RESET = auto()
-    """Join with an empty tree: /etc/corosync describes the running cluster, /etc/pve does not."""
+    """Join with an empty /etc/pve, because the node's files belong to a different cluster."""
     WAIT = auto()
-    """Do not join: corosync runs Debian's sample, or a cluster that matches no corosync.conf."""
+    """Do not join: corosync runs with Debian's sample configuration, or an unknown cluster's."""
 
 
 def decide_join(own: Cluster | None, host: Cluster | None, running: Cluster | None) -> JoinDecision:
-    """Decide whether a node may join the cluster's process group with the files that it has.
+    """Decide whether a node may join the process group, or has the files of another cluster.
 
     Args:
         own: the cluster that /etc/pve/corosync.conf describes; None if that file is missing or
@@ -112,10 +117,11 @@ def decide_join(own: Cluster | None, host: Cluster | None, running: Cluster | No
 
 
 def is_changing_cluster(own: Cluster | None, host: Cluster | None) -> bool:
-    """Whether /etc/corosync/corosync.conf describes another cluster than /etc/pve/corosync.conf.
+    """Whether this host has been configured to join a different cluster.
 
-    ``host`` is the cluster in the first file, and ``own`` the one in the second. If they differ,
-    this host is about to join ``host``, so the daemon must not overwrite the file in /etc/corosync.
+    ``own`` is the cluster that /etc/pve/corosync.conf describes, and ``host`` the cluster that
+    /etc/corosync/corosync.conf describes. If they differ, the daemon must not overwrite the file in
+    /etc/corosync.
     """
     if own is None or host is None or len(host.hosts) == 1:
         return False
@@ -163,17 +169,21 @@ def awaited_names(replica: Replica) -> list[str]:
 
 
 def may_bootstrap(replica: Replica, running: Cluster | None) -> bool:
-    """Whether this node should declare its own files the initial content of a new cluster.
+    """Whether this node should initialise a new cluster with its own files.
 
-    That is so if all listed nodes are connected and in sync, all of them have new databases, and
-    this node has the lowest id. In addition, ``running`` (the cluster that the running corosync is
-    configured for) must have the same hosts as /etc/pve/corosync.conf. Otherwise corosync's
-    membership proves nothing: with Debian's sample configuration, every host sees only itself, as
-    node 1.
+    All of these conditions must hold:
+
+    - All nodes in /etc/pve/corosync.conf are connected and in sync.
+    - All of them have new databases, so none has existing cluster files.
+    - This node has the lowest id.
+    - The configuration of the running corosync, ``running``, lists the same hosts as
+      /etc/pve/corosync.conf.
     """
     if not replica.is_newcomer or replica.mode is not Mode.SYNCED or not replica.members:
         return False
     own, present = tree_cluster(replica), {member.node_id for member in replica.members}
+    # With another node list, corosync's membership proves nothing: with Debian's sample
+    # configuration, every host sees only itself, as node 1.
     if own is None or running is None or own.identities != running.identities:
         return False
     return replica.node_id == min(present) and own.node_ids <= present

@@ -168,7 +168,8 @@ def _corosync(program: str, text: str) -> Iterator["subprocess.Popen[bytes]"]:
 def _sandboxed(text: str) -> bytes:
     """Rewrite a corosync.conf for a dry run, so that corosync does not modify the host's files.
 
-    Corosync still fails if the configuration refers to a path that the host lacks.
+    The log file and the state directory are redirected to a scratch directory. A path that is
+    invalid on this host is left unchanged, so that the dry run detects it.
     """
     found, lines = parse(text), text.split("\n")
     state = path_of(found.value("system.state_dir") or str(CREATED_BY_SYSTEMD[1]))

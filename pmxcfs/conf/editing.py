@@ -57,12 +57,15 @@ def parse(text: str) -> Configuration:
 
 
 def new_problems(text: str, in_use: str = "") -> list[str]:
-    """Return the fatal problems of a corosync.conf that the current one, ``in_use``, lacks."""
+    """Return the fatal problems of a new corosync.conf that the current one does not have.
+
+    ``text`` is the new content, and ``in_use`` the current content.
+    """
     return [str(problem) for problem in problems(encode(text), encode(in_use))]
 
 
 def raise_version(text: str, above: int = 0) -> str:
-    """Return the configuration with its config_version increased, to more than ``above``."""
+    """Return the corosync.conf ``text`` with a config_version above both its own and ``above``."""
     return with_version(text, max(parse(text).version, above) + 1)
 
 
@@ -118,7 +121,10 @@ def without_node(text: str, name: str) -> str:
 
 
 def with_votes(text: str, name: str, votes: int) -> str:
-    """Return the configuration with a node's votes changed, and its ``invited`` mark removed."""
+    """Return the corosync.conf ``text`` with the votes of the node ``name`` set to ``votes``.
+
+    If the node is marked as invited but not yet joined, that mark is removed.
+    """
     marks = {each.line for each in _section_of(text, name).settings if each.key == "invited"}
     text = "\n".join(line for at, line in enumerate(text.split("\n"), start=1) if at not in marks)
     section = _section_of(text, name)

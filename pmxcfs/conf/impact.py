@@ -88,11 +88,13 @@ def needs_restart(old: Configuration, new: Configuration) -> list[str]:
 
 
 def awaits_restart(configuration: Configuration, running: Mapping[str, str]) -> list[str]:
-    """Return the names of the settings in ``configuration`` that still need a corosync restart.
+    """Return the names of the corosync.conf settings that take effect only after a restart.
 
-    They are found by comparing the file's values with ``running``, the configuration map (cmap) of
-    the running corosync. A restart that is needed because a setting was deleted from the file
-    cannot be detected, since a reload deletes it from the map too.
+    Only settings whose value differs from that in ``running`` are returned. ``running`` is the
+    configuration map (cmap) of the running corosync.
+
+    Settings that were deleted from the file are not detected, because a reload also deletes them
+    from the cmap.
     """
     found = []
     for path in _READ_AT_START:
@@ -136,7 +138,7 @@ def _cut_off_reason(host: Host, new: Configuration, view: ClusterView) -> str | 
 
 
 def unused_addresses(old: Configuration, new: Configuration, view: ClusterView) -> Iterator[str]:
-    """Yield a warning for each new address that a running host does not have."""
+    """Yield a warning for each address that ``new`` assigns to a running host which lacks it."""
     for host in old.hosts:
         later = successor(host, new) if host.node_id in view.ring else None
         for address in () if later is None else later.addresses:
@@ -169,7 +171,7 @@ def changes_to_confirm(old: Configuration, new: Configuration) -> Iterator[str]:
     if old.is_encrypted and not new.is_encrypted:
         yield "without encryption, anyone on the network can join, and become root on all nodes"
     elif old.encryption[0] != new.encryption[0] == "none":
-        yield "without a cipher, anyone on the network can read all files"
+        yield "without a cipher (crypto_cipher), anyone on the network can read all of /etc/pve"
     for host in old.hosts:
         if (renamed := successor(host, new)) is not None and renamed.name != host.name:
             yield f"{host.name} would be listed as {renamed.name}, which must match its host name"

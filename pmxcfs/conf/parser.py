@@ -140,7 +140,7 @@ def addresses_of(node: Node) -> dict[int, Setting]:
 
 
 def ip_of(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """Parse a literal IP address as the C library does; return None for a host name."""
+    """Parse a literal IP address with the same rules as libc; return None for a host name."""
     with suppress(ValueError):
         literal = ipaddress.ip_address(address)
         return getattr(literal, "ipv4_mapped", None) or literal
@@ -425,10 +425,10 @@ def _subsystem_settings(section: Section) -> dict[str, Setting]:
 
 
 def _nodes(nodelist: Section) -> dict[int, Node]:
-    """Return the settings of each node in a ``nodelist`` section, by the node's position.
+    """Return the settings of each node in a ``nodelist`` section, by the node's index.
 
-    As in corosync, the position advances at every closing brace, so a subsection inside a ``node``
-    section shifts all later settings to the next position.
+    This reproduces a quirk of corosync: the index is incremented at every closing brace. So
+    settings that follow a subsection inside a ``node`` section are assigned to the next node.
     """
     nodes: dict[int, Node] = {}
     place = 0

@@ -71,9 +71,10 @@ def problems(text: bytes, in_use: bytes = b"") -> list[ConfProblem]:
 
 @lru_cache(maxsize=4)
 def _problems_by_stage(text: bytes) -> list[list[ConfProblem]]:
-    """Return the problems of a corosync.conf, grouped by validation stage.
+    """Return the problems of a corosync.conf, in one group for each stage of the validation.
 
-    The stages are separate because a problem in an early stage may cause those in later stages.
+    They are grouped because a problem from a later stage may be only a consequence of one from an
+    earlier stage.
     """
     found = read(text)
     if isinstance(found, ConfProblem):
@@ -111,7 +112,7 @@ def _check_totem(configuration: Configuration) -> Iterator[ConfProblem]:
     key = configuration.settings.get("totem.key")
     is_key_used = configuration.is_encrypted and "totem.keyfile" not in configuration.settings
     if key and is_key_used and len(key.value.encode(errors="surrogateescape")) < KEY_BYTES_MIN - 1:
-        sentence = f"the key has fewer than {KEY_BYTES_MIN - 1} characters"
+        sentence = f"the encryption key has fewer than {KEY_BYTES_MIN - 1} characters"
         yield ConfProblem(
             key.line, sentence, "delete this line, and create a key file with corosync-keygen"
         )
@@ -211,7 +212,7 @@ def _ip_version(address: str) -> int | None:
 
 
 def _check_address(setting: Setting, configuration: Configuration) -> Iterator[ConfProblem]:
-    """Check a single address, without comparing it with the others."""
+    """Report a node's ringN_addr if it is malformed, unreachable, or of the wrong IP version."""
     value, address = excerpt(setting.value), ip_of(setting.value)
     default = "ipv4" if configuration.transport == "udp" else ""
     family = configuration.value("totem.ip_version") or default
@@ -376,11 +377,14 @@ def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
         device_votes = configuration.number("quorum.device.votes")
         if device is None and (expected or sum(votes) != len(votes)):
             sentence = (
-                "the quorum device needs `votes`, because node votes or expected_votes are set"
+                "the quorum device needs `votes` to be set explicitly, because this file sets "
+                "expected_votes or custom quorum_votes"
             )
             yield ConfProblem(line("device.model"), sentence, "write `votes: 1` in device { }")
         elif device is not None and device_votes and expected and expected - device_votes < 2:
-            sentence = "the quorum device has too many votes for these expected_votes"
+            sentence = (
+                "the quorum device has too many votes: expected_votes must exceed them by 2 or more"
+            )
             yield ConfProblem(device.line, sentence, "delete the line `expected_votes`")
     elif (
         sum(votes) % 2

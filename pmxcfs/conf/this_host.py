@@ -58,9 +58,8 @@ def text_in_use(host_file: Path) -> bytes:
 def is_listed(text: bytes, *, may_resolve: bool = True) -> bool:
     """Whether the node list of a corosync.conf includes this host.
 
-    If ``may_resolve`` is false, no DNS lookup is made, since that can take seconds. The result is
-    then true whenever the list has a host name in place of an IP address, as it might be this
-    host's.
+    ``may_resolve=False`` avoids DNS lookups, which can take seconds. In that case, any address that
+    would need a lookup is assumed to belong to this host.
     """
     hosts = settings_of(text).hosts
     if own_host(hosts, may_resolve=may_resolve) is not None:
@@ -168,17 +167,15 @@ def resolve(address: str) -> list[Address]:
 
 
 def has_address(address: str) -> bool:
-    """Whether an interface of this host has an address, which may be a name to resolve."""
+    """Whether ``address``, an IP address or host name, belongs to an interface of this host."""
     own = interface_addresses()
     return any(each in own or each.is_loopback for each in resolve(address))
 
 
 def interface_addresses() -> list[Address]:
-    """Return the addresses of this host's interfaces.
-
-    Binding a socket would not tell: with ``ip_nonlocal_bind``, which keepalived needs, it succeeds
-    for any address. getifaddrs(3) needs netlink, which the daemon's unit forbids.
-    """
+    """Return the IPv4 and IPv6 addresses of this host's network interfaces."""
+    # getifaddrs(3) needs netlink, which the daemon's systemd unit forbids. Binding a socket is no
+    # test either: with ip_nonlocal_bind, which keepalived needs, it succeeds for any address.
     buffer = array.array("B", bytes(_IFREQ_BYTES * _IPV4_ADDRESSES_MAX))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         answer = fcntl.ioctl(

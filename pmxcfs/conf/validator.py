@@ -87,9 +87,11 @@ class ConfValidator:
         return problems(text, used) or missing_on_host(text, self.host_file.parent, used)
 
     def check_hosts(self, path: bytes, text: bytes, in_use: int, present: bytes) -> None:
-        """On a standalone node, refuse a corosync.conf that describes a cluster of other hosts.
+        """On a standalone node, refuse a new corosync.conf that belongs to an existing cluster.
 
-        This check also applies to a file that is written in place. See ``check`` for the arguments.
+        Such a file would make the node join that cluster, and possibly overwrite the cluster's
+        files. Unlike ``check``, which validates only renames, this method is also called for direct
+        writes to corosync.conf. It takes the same arguments.
         """
         if not self.is_alone:
             return

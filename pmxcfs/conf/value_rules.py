@@ -170,9 +170,10 @@ def _check_choice(setting: Setting, known: Sequence[str]) -> Iterator[ConfProble
 
 
 def _check_section(section: Section) -> Iterator[ConfProblem]:
-    """Yield a problem for each missing, forbidden or malformed key that corosync rejects.
+    """Yield a problem for each missing, forbidden or malformed key in a corosync.conf section.
 
-    Only sections with such rules are checked: logging, ``uidgid`` and an interface's ``member``.
+    Only the logging sections, ``uidgid`` and ``member`` (inside ``interface``) are checked, since
+    corosync has such rules only for them.
     """
     keys = {setting.key for setting in section.settings}
     match section.path:

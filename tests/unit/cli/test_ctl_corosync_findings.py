@@ -59,7 +59,7 @@ def test_qdevice_without_a_vote_is_reported_with_its_consequence():
     members = [member(1), member(2)]
     state = status(members=members, corosync_conf=SOUND | {"has_device": True})
     [concern] = findings(state, CorosyncState("works", 11, votes=votes)).concerns
-    assert concern.sentence == "the QDevice gives no vote"
+    assert concern.sentence == "the quorum device (QDevice) is not casting a vote"
     assert concern.details[0] == "if node2 fails, this node becomes read-only"
     votes["present"] = 3
     assert findings(state, CorosyncState("works", 11, votes=votes, device_votes=1)).is_healthy

@@ -73,8 +73,8 @@ def create(
 
 
 _NOT_NEW_MESSAGE = (
-    "Nothing was changed: this node is not new in its cluster, or has no quorum. "
-    "See pmxcfs-ctl explain"
+    "Nothing was changed: --anew only works on a newly joined node that has quorum and is still "
+    "waiting for the cluster's files. See pmxcfs-ctl explain"
 )
 
 
@@ -82,7 +82,8 @@ _NOT_NEW_MESSAGE = (
 def invite(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The new host's name.")],
     addresses: Annotated[
-        list[str], typer.Argument(metavar="ADDRESS...", help="The new host's address on each link.")
+        list[str],
+        typer.Argument(metavar="ADDRESS...", help="The new host's address on each corosync link."),
     ],
     is_shown: Annotated[
         bool, typer.Option("--show", help="Print the invitation even on a terminal.")

@@ -85,10 +85,10 @@ def change(edit: Callable[[str], str], *, waits_for_reload: bool = True) -> str:
 
 
 def _require_loaded(text: str) -> None:
-    """Fail if corosync runs an older version than ``text``, and refuses to reload.
+    """Fail if corosync uses an outdated configuration and cannot reload the current one.
 
-    ``text`` is the cluster's current corosync.conf. A further change would be based on it, so
-    corosync would refuse to load that change too.
+    ``text`` is the content of /etc/pve/corosync.conf. If corosync cannot reload that, it could not
+    reload an edited version of it either.
     """
     version = parse(text).version
     if 0 < running.version() < version and not running.reload():
@@ -134,7 +134,7 @@ def nodes_without_daemon() -> dict[int, str]:
 
 
 def wait_until_on_host(text: str) -> None:
-    """Wait until the daemon has copied this corosync.conf, or a later one, to /etc/corosync."""
+    """Wait until pmxcfs has installed corosync.conf ``text``, or a newer one, in /etc/corosync."""
     version = parse(text).version
     host.wait_until(
         lambda: version_of(encode(host.conf_text())) >= version,
@@ -201,10 +201,12 @@ def load_or_roll_back(text: str, before: str, staying: AbstractSet[int]) -> None
 
 
 def _check_ring(text: str, staying: AbstractSet[int]) -> None:
-    """Fail if a new corosync.conf has disconnected any of the nodes in ``staying``.
+    """Fail if a node has dropped out of corosync's membership after a configuration reload.
 
-    A test write to /etc/pve comes first, since it blocks until corosync has noticed any lost node.
+    ``text`` is the new corosync.conf. ``staying`` has the ids of the nodes that must still be
+    members. The check also fails if this node has become read-only.
     """
+    # This write to /etc/pve blocks until corosync has noticed any lost node.
     try:
         os.utime(TREE_CONF)
     except OSError:
@@ -254,13 +256,13 @@ def remove_vote(name: str) -> None:
 
 
 def wait_until_removed() -> None:
-    """Wait until the other nodes have dropped this host, after its removal from the node list.
+    """Wait until this host, just removed from corosync.conf, is disconnected from the cluster.
 
-    Normally each daemon copies a new corosync.conf to /etc/corosync and triggers a reload. A daemon
-    does neither if the new file no longer lists its host. So this function requests reloads itself
-    until this host is the only corosync member that it sees; a request on one node makes corosync
-    on every node reread its own file.
+    While it waits, the function repeatedly asks corosync on all nodes to reload. It returns when
+    the local corosync sees no other member.
     """
+    # Normally each daemon copies a new corosync.conf to /etc/corosync and triggers a reload. It
+    # does neither if the new file no longer lists its host, hence the explicit reloads.
 
     def is_removed() -> bool:
         if all(each["is_this_node"] for each in host.present_members()):
@@ -278,10 +280,10 @@ def wait_until_removed() -> None:
 
 @contextmanager
 def hold_lock() -> Iterator[None]:
-    """Hold the cluster lock for corosync.conf. It expires after two minutes.
+    """Hold the cluster-wide lock for editing corosync.conf, which expires after two minutes.
 
-    A lock that an earlier subcommand on this host could not release, because it was killed or the
-    node became read-only, is taken over at once.
+    An earlier ``pmxcfs-ctl cluster`` command on this host may have left the lock behind, because it
+    was killed or the node became read-only. Such a lock is taken over without waiting.
     """
     with HOST_LOCK.open("a+") as own:
         fcntl.flock(own, fcntl.LOCK_EX)
@@ -290,7 +292,7 @@ def hold_lock() -> Iterator[None]:
                 LOCK.rmdir()
         host.wait_until(
             _take_lock,
-            "another change of corosync.conf to end",
+            "another command to release the lock on corosync.conf",
             "try again",
             within_s=LOCK_TIMEOUT_S,
         )
@@ -330,7 +332,7 @@ def _take_lock() -> bool:
 
 
 def _has_holder_left(status: NodeReport) -> bool:
-    """Whether the cluster lock for corosync.conf is held by a node that has left the cluster.
+    """Whether the holder of the corosync.conf lock is a node that has left the cluster.
 
     Such a node can no longer release the lock.
     """

@@ -72,7 +72,7 @@ def join(invitation: Invitation, *, assume_yes: bool, is_forced: bool) -> None:
     """Join the cluster of an invitation. The cluster's files replace those of this host."""
     cluster, me = parse(invitation.conf), host_name()
     node = cluster.host(invitation.node)
-    assert node is not None, "an invitation lists its host"
+    assert node is not None, "the invitation's corosync.conf must list the invited host"
     _refuse_member_of_another(invitation.conf)
     _check_host(invitation, cluster, node)
     name, kept = cluster.value("totem.cluster_name"), None
@@ -120,9 +120,9 @@ def join(invitation: Invitation, *, assume_yes: bool, is_forced: bool) -> None:
 
 
 def _refuse_member_of_another(invited_to: str) -> None:
-    """Refuse to join a cluster while this host is one of several nodes of a different cluster.
+    """Fail if this host already belongs to a different cluster that has other nodes.
 
-    ``invited_to`` is the corosync.conf of the cluster to join.
+    ``invited_to`` is the corosync.conf of the cluster that this host is about to join.
     """
     text = conf_update.tree_text() or host.conf_text()
     own = settings_of(encode(text))
@@ -168,7 +168,7 @@ def _remove_from_node_list(text: str, me: str, *, assume_yes: bool) -> None:
         conf_update.remove_vote(me)
         conf_update.change(lambda now: editing.without_node(now, me), waits_for_reload=False)
     elif is_listed:
-        question = f"Without quorum {me} cannot tell the others that it is leaving. Continue?"
+        question = f"{me} has no quorum, so it cannot tell the other nodes it is leaving. Continue?"
         host.require_confirmation(question, assume_yes=assume_yes)
         notes.print(f"run this on one of the other nodes: pmxcfs-ctl cluster remove {me}")
         return
@@ -212,7 +212,7 @@ def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> N
 
 
 def _restart_with(text: str) -> None:
-    """Restart corosync and the daemon with this corosync.conf, unless they already use it."""
+    """Install ``text`` as corosync.conf and restart corosync and pmxcfs, unless already done."""
     found = host.status()
     version = parse(text).version
     is_used = host.conf_text() == text and running.version() == version
@@ -230,14 +230,13 @@ def _with_vote(text: str, name: str) -> str:
 def _is_already_configured(invited_to: str, first_text: str) -> bool:
     """Whether an earlier, interrupted ``cluster join`` has already set this host up.
 
-    That is so if the host has a database, and its corosync.conf is for the same cluster and either
-    equals ``first_text`` or is at least as new as the invitation's. A host that was removed and is
-    invited again does not count: its corosync.conf is older, so corosync would exit.
+    The host must have a config.db, and a corosync.conf for the cluster that it is joining. That
+    file must equal ``first_text``, or be at least as new as ``invited_to``. An older file is left
+    over from an earlier membership in the cluster, and would make corosync exit.
 
     Args:
         invited_to: the corosync.conf in the invitation.
-        first_text: the corosync.conf that a join installs first: the invitation's, with
-            config_version 0.
+        first_text: ``invited_to`` with config_version 0, which a join installs as its first step.
     """
     text = host.conf_text()
     if not (STATE_DIR / DATABASE_NAME).exists() or not _is_same_cluster(text, invited_to):
@@ -288,9 +287,10 @@ def _save_guests(guests: dict[Path, bytes]) -> None:
 
 
 def _copy_guests_to_cluster() -> None:
-    """Copy the guest configurations that were saved before the join into /etc/pve.
+    """Copy this host's VM and container configurations into /etc/pve, after joining a cluster.
 
-    Each saved file is deleted once it has been copied.
+    They were saved to a local directory before the join. Each saved file is deleted once it has
+    been copied.
     """
     home = MOUNTPOINT / "nodes" / host_name()
     for path in sorted(SAVED_GUESTS_DIR.glob("*/*.conf")):
@@ -318,7 +318,7 @@ def _remove_conf_from_tree() -> None:
     try:
         host.wait_until(
             host.is_writable,
-            "pmxcfs to start without the cluster",
+            "pmxcfs to start in local mode",
             "pmxcfs-ctl explain says why",
         )
         TREE_CONF.unlink(missing_ok=True)

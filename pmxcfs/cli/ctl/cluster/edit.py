@@ -151,9 +151,10 @@ def _open_editor(path: Path) -> None:
 
 
 def _is_unchanged(before: str, after: str) -> bool:
-    """Whether an edit left corosync.conf unchanged, ignoring a lower config_version.
+    """Whether corosync.conf is the same before and after an edit.
 
-    A file that was generated from a template may have a lower version than the cluster's file.
+    A decrease of config_version alone does not count as a change, because a file that is generated
+    from a template often has an outdated version.
     """
     version = version_of(encode(before))
     is_older = 0 <= version_of(encode(after)) < version and not editing.new_problems(after)
@@ -190,7 +191,7 @@ def _validate(before: str, after: str, *, is_local: bool) -> ValidationResult:
         return ValidationResult(errors=[*map(str, missing)])
     new = parse(after)
     if this_host.own_host(new.hosts) is None:
-        remedy = "pmxcfs-ctl cluster leave takes it out of the cluster"
+        remedy = "to remove this host from the cluster, use pmxcfs-ctl cluster leave"
         return ValidationResult(
             errors=[f"this host, {host_name()}, is not in the node list; {remedy}"]
         )
@@ -240,7 +241,11 @@ def _add_dry_run(review: ValidationResult, after: str, in_use: str) -> None:
 def _add_impact(
     review: ValidationResult, old: Configuration, new: Configuration, ring: set[int]
 ) -> None:
-    """Add the effects of a corosync.conf change to ``review``: restarts, lost nodes or quorum."""
+    """Record in ``review`` how a corosync.conf change would affect the running cluster.
+
+    The change may need a corosync restart, disconnect nodes, or cost the cluster its quorum.
+    ``ring`` has the ids of the current corosync members.
+    """
     own = this_host.own_host(old.hosts)
 
     @cache
@@ -318,7 +323,7 @@ def _apply(
 
 
 def _publish(before: str, after: str, review: ValidationResult) -> None:
-    """Write the configuration to the cluster, and roll it back if a reload fails."""
+    """Write the edited corosync.conf to /etc/pve, and roll it back if corosync's reload fails."""
     with conf_update.hold_lock():
         if conf_update.current_conf() != before:
             raise CommandError("somebody else has changed corosync.conf meanwhile: edit it again")

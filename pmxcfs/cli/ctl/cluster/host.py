@@ -182,9 +182,10 @@ def start_if_stopped() -> None:
 def wait_until(
     is_true: Callable[[], bool], what: str, advice: str, *, within_s: float = DEFAULT_TIMEOUT_S
 ) -> None:
-    """Poll until ``is_true()``, with a progress note after 3 s; on timeout fail with ``advice``.
+    """Poll until ``is_true()`` returns true; raise CommandError after ``within_s`` seconds.
 
-    ``what`` completes the phrase "waiting for".
+    ``what`` names the awaited event, for a "waiting for ..." note that is printed after 3 s.
+    ``advice`` is appended to the timeout error.
     """
     began_s, is_announced = time.monotonic(), False
     while not is_true():
@@ -200,7 +201,7 @@ def wait_until(
 
 
 def is_writable() -> bool:
-    """Whether this node accepts changes."""
+    """Whether the local pmxcfs daemon reports that it accepts writes to /etc/pve."""
     found = status()
     return found is not None and found["writable"]
 
@@ -208,7 +209,8 @@ def is_writable() -> bool:
 def refuses_writes(found: NodeReport) -> bool:
     """Whether a write to /etc/pve would fail, according to the daemon's status report ``found``.
 
-    The result is false during a normal synchronisation with quorum, when writes are only delayed.
+    A write that would only be delayed does not count. Writes are delayed while a node with quorum
+    synchronises its files with the other nodes.
     """
     is_synchronising = found["sync"]["mode"] != "synced" and not found["sync"]["stuck"]
     may_wait = found["quorum"]["quorate"] and found["database"]["state"] == "writable"
@@ -216,7 +218,7 @@ def refuses_writes(found: NodeReport) -> bool:
 
 
 def wait_until_writable(advice: str = "", *, within_s: float = DEFAULT_TIMEOUT_S) -> None:
-    """Wait until this node accepts changes in its cluster; fail early if corosync has exited."""
+    """Wait until this node is a writable cluster member; fail early if corosync has exited."""
 
     def is_member() -> bool:
         found = status()

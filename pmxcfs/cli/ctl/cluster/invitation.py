@@ -32,7 +32,7 @@ class Invitation:
     guests: tuple[int, ...] = ()
 
     def encode(self) -> str:
-        """Encode the invitation as text with a checksum. Re-wrapping the text is harmless."""
+        """Encode the invitation as text with a checksum that survives re-wrapping of the lines."""
         fields = {**asdict(self), "key": base64.b64encode(self.key).decode(), "version": 1}
         body = json.dumps(fields, separators=(",", ":")).replace(" ", "\\u0020")
         return f"{_HEADER}\n{body}\n{_TRAILER}{_digest(body)}\n"
@@ -55,7 +55,10 @@ class Invitation:
         bodies = (squeezed, *re.findall(r'\{"node": .*\}', text))
         body = next((each for each in bodies if end.startswith(_digest(each))), None)
         if body is None:
-            raise CommandError("the invitation is damaged or incomplete: print it again")
+            raise CommandError(
+                "the invitation is damaged or incomplete: get a new one with pmxcfs-ctl "
+                "cluster invite"
+            )
         fields: dict[str, Any] = json.loads(body)
         if fields.pop("version") != 1:
             raise CommandError("the invitation is from a newer pmxcfs: upgrade this host first")

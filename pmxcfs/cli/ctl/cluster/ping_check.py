@@ -1,8 +1,11 @@
-"""Listens for corosync's pings on a new host, to see whether its invitation is still valid.
+"""Checks that a new host can safely join a cluster, by listening for corosync's pings.
 
-Every running corosync pings all hosts in its node list. So before a host starts corosync, it can
-detect which nodes are up, and whether a firewall blocks them. This matters because a corosync whose
-node list lacks a member of the ring can never join, and stalls the ring at each attempt.
+A running corosync pings every host in its node list, including invited hosts. The pings tell a new
+host which nodes are up, and that no firewall blocks them.
+
+A ping from a node that the invitation does not list means that the invitation is outdated. The host
+must not start corosync with that node list: it could never join, and each attempt would stall the
+cluster.
 """
 
 import socket

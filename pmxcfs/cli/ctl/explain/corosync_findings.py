@@ -146,9 +146,9 @@ def _authkey_commands(status: NodeReport) -> list[str]:
 
 
 def _conf(status: NodeReport) -> ConfReport:
-    """Return the ``corosync_conf`` part of the daemon's status report.
+    """Return the ``corosync_conf`` section of the daemon's status report.
 
-    The result is empty for a daemon of an earlier release, whose report lacks that part.
+    The result is empty if the daemon is an older release that does not report this section.
     """
     return status.get("corosync_conf", {})
 
@@ -214,9 +214,10 @@ def _missing_address_advice(addresses: Sequence[str], status: NodeReport) -> Adv
         f"corosync.conf has {join_words(addresses)} for this node, and no interface here has that "
         "address",
         (
-            "so corosync cannot reach the other nodes, which may be working without this one",
-            "to keep the new address, write it into corosync.conf on a node that is writable; if "
-            "there is none, do it here with --local",
+            "without its address, corosync cannot reach the other nodes, which may be working "
+            "without this node",
+            "to keep this host's new address, put it into corosync.conf on a writable node; if no "
+            "node is writable, run pmxcfs-ctl cluster edit --local here",
         ),
         (
             "ip -brief address",
@@ -359,7 +360,7 @@ def corosync_concerns(status: NodeReport, corosync: CorosyncState) -> Iterator[A
     elif conf.get("host_flaw") and corosync.state == "works":
         yield Advice(
             "corosync-conf-doubtful",
-            "corosync runs, but would not work after a restart with its corosync.conf",
+            f"corosync is running, but an error in {HOST_CONF} would break it at its next restart",
             (str(conf["host_flaw"]),),
             (EDIT,),
         )
@@ -385,7 +386,7 @@ def _check_qdevice(status: NodeReport, corosync: CorosyncState) -> Iterator[Advi
         details.insert(0, f"if {' or '.join(others)} fails, this node becomes read-only")
     yield Advice(
         "device",
-        "the QDevice gives no vote",
+        "the quorum device (QDevice) is not casting a vote",
         tuple(details),
         (
             "systemctl status corosync-qdevice",
@@ -433,7 +434,8 @@ def _refused_reload_advice(tree: int, host: int, used: int) -> Advice:
         "corosync-conf",
         "corosync is not using the current corosync.conf",
         (
-            f"/etc/pve has version {tree}, this host {host}, and corosync uses {used}",
+            f"config_version is {tree} in /etc/pve, {host} in /etc/corosync, and {used} in the "
+            "running corosync",
             "corosync cannot reload some changes, such as a new address for a link in use: they "
             "need a restart of corosync on all nodes",
         ),
@@ -474,7 +476,7 @@ def _sample_conf_advice() -> Advice:
 
 
 def _missing_conf_advice(status: NodeReport) -> Advice:
-    """Report that /etc/pve/corosync.conf is missing; without it the daemon starts standalone."""
+    """Report that /etc/pve/corosync.conf is missing, so that pmxcfs starts without a cluster."""
     restore = f"cp {HOST_CONF} {TREE_CONF}"
     if status["mode"] == "cluster":
         return Advice(

@@ -36,9 +36,10 @@ _CGROUP_PATTERNS: Final = (
 
 
 def dead_mounts(mountpoint: Path) -> Iterator[Advice]:
-    """Yield advice for each service or container that still uses an exited daemon's mount.
+    """Yield advice for each service or container that still has a dead mount of /etc/pve.
 
-    The mount of the running daemon is never accessed.
+    A mount is dead if the pmxcfs process that served it has exited. The check does not access the
+    mount of the running pmxcfs.
     """
     own_mounts = list(_fuse_mounts(Path("/proc/self")))
     is_dead = {device: False for device, path in own_mounts if path == os.fsencode(mountpoint)}
@@ -59,13 +60,13 @@ def _advice(process: Path, paths: list[str]) -> Advice:
         commands[-1] += "   # and then mount it again"
     else:
         holder, commands = _holder_of(process)
-    sentence = f"{holder} still has the mount of an earlier pmxcfs at {', '.join(paths)}"
+    sentence = f"{holder} still has a dead mount from before a pmxcfs restart at {', '.join(paths)}"
     details = ('each access there fails with "Transport endpoint is not connected"',)
     return Advice("dead-mount", sentence, details, tuple(commands))
 
 
 def _holder_of(process: Path) -> tuple[str, list[str]]:
-    """Return the service or container of a process, and the commands that restart it."""
+    """Return the service or container that a process runs in, and the commands to restart it."""
     with suppress(OSError):
         groups = (process / "cgroup").read_text(errors="replace").splitlines()
         for pattern, name, command in _CGROUP_PATTERNS:
@@ -89,7 +90,7 @@ def _process_of_each_namespace() -> Iterator[Path]:
 
 
 def _fuse_mounts(process: Path) -> Iterator[tuple[bytes, bytes]]:
-    """Yield device and path of each FUSE mount that a process sees and that may be a pmxcfs."""
+    """Yield (device, mount point) of each pmxcfs-like FUSE mount in a process's mount table."""
     with suppress(OSError):
         for line in (process / "mountinfo").read_bytes().splitlines():
             place, _, kind = line.partition(b" - ")

@@ -151,7 +151,10 @@ def _check_mount(status: NodeView) -> Iterator[Advice]:
 
 
 def _check_startup_wait(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
-    """Report that this node has quorum, but stays read-only until it is in sync with the others."""
+    """Report that this node is read-only while it waits to synchronise with the other nodes.
+
+    The daemon waits like this for up to 10 s after it has started or regained quorum.
+    """
     wait = next((each for each in status["waits"] if each["who"] == "arrival"), None)
     if wait is None or status.get("newcomer") or corosync.state in ("dead", "hangs"):
         return
@@ -179,27 +182,28 @@ def _check_sync(status: NodeReport, *, is_cut_off: bool) -> Iterator[Advice]:
             yield from _check_delivery(status, wait)
     elif mode in ("start-sync", "update"):
         sentence = (
-            "the nodes are synchronising their trees: writes block, and fail with EBUSY after 10 s"
+            "the nodes are synchronising their files: writes block, and fail with EBUSY after 10 s"
         )
         yield Advice("not-synced", sentence, waited, _commands_for(wait, status))
     elif mode == "start" and not is_cut_off:
-        sentence = "this node is not in the process group yet: writes block until it has joined"
+        sentence = "pmxcfs has not joined corosync's process group yet: writes block until it has"
         yield Advice("joining", sentence, waited, ("corosync-cpgtool", LOGS))
     elif mode == "leave" and database == "writable":
         sentence = (
-            "this node is leaving the process group, and will rejoin automatically to resynchronise"
+            "pmxcfs is leaving corosync's process group, and will rejoin automatically to "
+            "resynchronise its files"
         )
         yield Advice("leaving", sentence, waited, (LOGS,))
     elif mode == "version-error":
         yield Advice(
             "version",
-            "another member uses a newer protocol: this node cannot join until it is upgraded",
+            "another node uses a newer protocol version: upgrade pmxcfs on this node to rejoin",
             (),
             (LOGS, "apt update && apt full-upgrade", "systemctl restart pve-cluster"),
         )
     elif mode == "error" and database != "failed":
         sentence = (
-            "this node could not copy the tree from the other nodes, and cannot rejoin until "
+            "this node could not copy /etc/pve from the other nodes, and cannot rejoin until "
             "pmxcfs is restarted"
         )
         yield Advice("out", sentence, (), (LOGS, "systemctl restart pve-cluster"))
@@ -213,7 +217,10 @@ def _check_delivery(status: NodeReport, write: WaitReport | None) -> Iterator[Ad
             "corosync-stalled",
             f"corosync has delivered nothing for {format_duration(query['waited_s'])}: writes "
             "block",
-            ("a node has just failed and corosync forms a new ring, or the network loses packets",),
+            (
+                "either a node has just failed and corosync is forming a new membership, or the "
+                "network is losing packets",
+            ),
             commands,
         )
     elif write is not None and write["waited_s"] >= WAIT_S_NORMAL:
@@ -268,7 +275,7 @@ def _failed_database_advice(status: NodeReport, began: str, details: tuple[str, 
         replacing = [f"{writable} && {aside}"]
     elif rescued is None:
         kept = (
-            "the tree is in memory only: copy /etc/pve before you restart pmxcfs, or the files "
+            "the files are in memory only: copy /etc/pve before you restart pmxcfs, or they "
             "may be lost"
         )
         saving = ["cp -r /etc/pve /root/pve-before-restart"]
@@ -278,7 +285,7 @@ def _failed_database_advice(status: NodeReport, began: str, details: tuple[str, 
             f"pmxcfs-db restore /root/pve-before-restart.db {path}   # if the check finds damage",
         ]
     else:
-        kept = f"the tree as it was in memory is saved in {rescued}"
+        kept = f"the contents of /etc/pve were saved from memory to {rescued}"
         replacing = [
             f"pmxcfs-db check {path}",
             f"pmxcfs-db restore {rescued} {path}   # if the check finds damage",
@@ -350,7 +357,7 @@ def _check_members(status: NodeReport, corosync: CorosyncState) -> Iterator[Advi
 
 
 def _check_clocks(status: NodeReport) -> Iterator[Advice]:
-    """Report clock skew between nodes, naming the node that disagrees with the most other nodes."""
+    """Report clock skew between nodes, naming the node whose clock is the outlier."""
     ahead_s = {
         member["name"]: member.get("clock_ahead_s") or 0
         for member in status["members"]
@@ -377,7 +384,7 @@ def _check_clocks(status: NodeReport) -> Iterator[Advice]:
     yield Advice(
         "clock",
         sentence,
-        ("locks, tickets, certificates and the log depend on the time",),
+        ("locks, login tickets, certificates and the cluster log need synchronised clocks",),
         tuple(f"ssh {quote_argument(name)} timedatectl" for name in wrong),
     )
 
@@ -386,11 +393,11 @@ def _check_capacity(status: NodeReport) -> Iterator[Advice]:
     """Report if /etc/pve is near a capacity limit, or the database's disk is full or slow."""
     tree, database = status["tree"], status["database"]
     for of, used, limit in (
-        ("entries", tree["entries"], tree["entries_max"]),
-        ("bytes of content", tree["bytes"], tree["bytes_max"]),
+        ("files and directories", tree["entries"], tree["entries_max"]),
+        ("total file size", tree["bytes"], tree["bytes_max"]),
     ):
         if percent(used, limit) >= NEAR_LIMIT_PERCENT:
-            sentence = f"the tree has reached {percent(used, limit)} % of its limit of {of}"
+            sentence = f"/etc/pve has reached {percent(used, limit)} % of its limit on {of}"
             yield Advice("near-limit", sentence, (), ("du -a /etc/pve | sort -n | tail -n 20",))
     if database["state"] != "writable":
         return
@@ -425,7 +432,9 @@ def _check_status_group(status: NodeReport) -> Iterator[Advice]:
 def _check_fsync(status: NodeReport) -> Iterator[Advice]:
     wait = next((each for each in status["waits"] if each["who"] == "fsync"), None)
     if wait is not None and wait["waited_s"] >= WAIT_S_NORMAL:
-        sentence = f"{plural(wait['callers'], 'caller')} of fsync waiting for the disks"
+        sentence = (
+            f"{plural(wait['callers'], 'caller')} of fsync waiting for the nodes to write to disk"
+        )
         yield Advice("fsync-waits", sentence, (_wait_sentence(wait),), _commands_for(wait, status))
 
 
@@ -439,16 +448,17 @@ def _check_name(status: NodeReport) -> Iterator[Advice]:
     if this is not None and this["name"] != status["node"] and not _lists_other_cluster(status):
         yield Advice(
             "other-name",
-            f"this host is called {status['node']}, but {this['name']} in corosync.conf",
+            f"this host is called {status['node']}, but {this['name']} in corosync.conf: the two "
+            "names must match",
             ("tools look for a node's files and address under its host name",),
             ("hostname", "grep -A 5 'node {' /etc/pve/corosync.conf"),
         )
 
 
 def _check_new_database(status: NodeReport) -> Iterator[Advice]:
-    """Report that a standalone node started with a new database, although a saved copy exists.
+    """Report that a standalone node started with a new config.db, although a backup exists.
 
-    The copy is a ``config.db.lost-DATE`` file with the node's earlier files, which can be restored.
+    The backup is a ``config.db.lost-DATE`` file, from which the earlier /etc/pve can be restored.
     """
     kept, path = status["kept_trees"], status["database"]["path"]
     is_new = status["database"]["was_new_beside_kept_trees"]
@@ -470,9 +480,10 @@ def _check_new_database(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
-    """Report each node that has changes which ``pmxcfs-ctl merge`` has yet to recover.
+    """Report each node whose changes were overwritten when it rejoined the cluster.
 
-    A node has such changes if a synchronisation replaced its diverged files with the cluster's.
+    This happens after a split brain. The node has saved its own version of the files, and is
+    reported until ``pmxcfs-ctl merge`` has recovered the changes.
     """
     for name in status.get("unmerged_elsewhere", ()):
         yield Advice(
@@ -531,15 +542,18 @@ def _notices(status: NodeReport) -> Iterator[Advice]:
     if kept:
         yield Advice(
             "kept-trees",
-            f"{plural(len(kept), 'older tree')} kept beside the database; remove those that you "
-            "no longer need",
+            f"the database's directory has {plural(len(kept), 'older version')} of /etc/pve; "
+            "remove those that you no longer need",
             tuple(kept),
             (f"pmxcfs-db diff {kept[-1]} {status['database']['path']}", "pmxcfs-db files"),
         )
     if status["unshared_since"] is not None and (
         status["mode"] == "cluster" or status["forced_local"]
     ):
-        sentence = f"changes since version {status['unshared_since']} may be on this node only"
+        sentence = (
+            f"changes to /etc/pve since version {status['unshared_since']} may not have been "
+            "replicated to any other node"
+        )
         yield Advice("unshared", sentence)
     conf = status.get("corosync_conf")
     if status["forced_local"] and (conf is None or conf["tree_config_version"] is not None):
@@ -547,7 +561,11 @@ def _notices(status: NodeReport) -> Iterator[Advice]:
             "local", "pmxcfs was started with --local: other nodes do not get this node's changes"
         )
     if status["restart_flag"]:
-        yield Advice("restart-flag", "the restart flag is set: tools wait for pmxcfs to return")
+        yield Advice(
+            "restart-flag",
+            "the restart flag file exists, so Proxmox tools keep retrying their connection to "
+            "pmxcfs instead of failing at once",
+        )
     if status["debug"]:
         yield Advice("debug", "debug logging is on", (), ("pmxcfs-ctl debug off",))
 
@@ -555,9 +573,10 @@ def _notices(status: NodeReport) -> Iterator[Advice]:
 def _check_never_synced(status: NodeReport) -> Iterator[Advice]:
     """Report the nodes with which this node's database has never been synchronised.
 
-    This happens if the database is new, restored, or was last used by a different daemon. Those
-    nodes may then have changes that this node lacks, even changes that it once acknowledged.
+    Such nodes exist if config.db is new, was restored from a backup, or was last used by another
+    daemon, such as the C pmxcfs. They may have changes that are missing on this node.
     """
+    # The missing changes may even include writes that this node once acknowledged.
     names = [str(each["name"]) for each in status["members"] if not each.get("was_in_sync", True)]
     if names and status["mode"] == "cluster" and status["writable"]:
         yield Advice(
@@ -571,7 +590,8 @@ def _check_never_synced(status: NodeReport) -> Iterator[Advice]:
 def _check_set_aside(status: NodeReport) -> Iterator[Advice]:
     """Report the files that the daemon moved aside at startup, for the operator to review.
 
-    These are journals that could not be replayed, and files written to the unmounted /etc/pve.
+    There are two kinds: redo logs of config.db that could not be replayed after a crash, and files
+    that were written into the /etc/pve directory while it was not mounted.
     """
     if journals := status.get("left_out_journals"):
         yield Advice(
@@ -584,8 +604,8 @@ def _check_set_aside(status: NodeReport) -> Iterator[Advice]:
     if directories := status.get("found_below_mount"):
         yield Advice(
             "found-below-mount",
-            "files were written while nothing was mounted: copy those that you need back to "
-            "/etc/pve",
+            "files were written while nothing was mounted on /etc/pve, and were moved aside: copy "
+            "back those that you need",
             tuple(directories),
             ("pmxcfs-db files   # lists the files that /etc/pve lacks",),
         )
@@ -601,8 +621,12 @@ def _check_stray_guests(status: NodeReport) -> Iterator[Advice]:
             place, ours = (shlex.quote(f"/etc/pve/nodes/{node}") for node in (name, status["node"]))
             yield Advice(
                 "stray-guests",
-                f"{plural(count, 'guest')} of {name}, which is not a node of this cluster",
-                ("a host that is renamed or removed leaves its guests behind",),
+                f"/etc/pve has {plural(count, 'guest')} of {name}, which is not a node of this "
+                "cluster",
+                (
+                    "when a host is renamed or removed, its guest configurations stay under its "
+                    "old name",
+                ),
                 (
                     f"ls {place}/*/*.conf",
                     f"mkdir -p {ours}/qemu-server && mv {place}/qemu-server/*.conf "
@@ -614,8 +638,8 @@ def _check_stray_guests(status: NodeReport) -> Iterator[Advice]:
 def _check_stale_metrics(status: NodeReport) -> Iterator[Advice]:
     """Report nodes that have stopped sending RRD metrics, which may mean that their pmxcfs hangs.
 
-    Only nodes that cannot be asked for their status directly are checked, such as those that run
-    the C daemon.
+    This check is a fallback for nodes that do not support status queries, such as those that run
+    Proxmox's original C pmxcfs.
     """
     for member in status["members"]:
         age_s, is_asked = member["metrics_age_s"], member["answers"] is not None

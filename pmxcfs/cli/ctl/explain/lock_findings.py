@@ -79,7 +79,10 @@ def _old_lock_advice(lock: LockReport, status: NodeReport) -> Advice:
         "lock-old",
         f"the lock {lock['path']} is held by {holder_of(lock)}, and was last refreshed "
         f"{format_duration(lock['age_s'])} ago",
-        ("this daemon cannot tell whether the program still runs", _expiry_sentence(lock, status)),
+        (
+            "pmxcfs cannot tell whether the program that holds the lock still runs",
+            _expiry_sentence(lock, status),
+        ),
         (*remote_check, f"{_removal_command(lock, status)}   # only if the program has ended"),
     )
 
