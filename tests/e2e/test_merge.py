@@ -2,7 +2,7 @@
 
 import pytest
 from pmxcfs_lab.eventually import eventually
-from pmxcfs_lab.faults.splits import ForcedQuorum
+from pmxcfs_lab.faults.split_brain import ForcedQuorum
 
 from .recipes import Cook, recipes_in
 

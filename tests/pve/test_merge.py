@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from pmxcfs_lab.faults.splits import ForcedQuorum
+from pmxcfs_lab.faults.split_brain import ForcedQuorum
 from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.providers import open_lab
 

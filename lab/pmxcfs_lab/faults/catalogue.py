@@ -9,7 +9,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 import msgspec
 
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.faults import disks, links, services, splits, stale_winner
+from pmxcfs_lab.faults import disks, links, services, split_brain, stale_winner
 from pmxcfs_lab.faults.fault import ALL_NODES, NODE_FIELDS, Fault
 from pmxcfs_lab.plan import Plan, node_name
 
@@ -40,7 +40,7 @@ KINDS: tuple[type[Fault], ...] = (
 """The fault kinds that `draw` chooses from by default. Any change alters the faults of a seed."""
 
 MORE_KINDS: tuple[type[Fault], ...] = (
-    splits.ForcedQuorum,
+    split_brain.ForcedQuorum,
     links.Mute,
     services.RestartAll,
     stale_winner.StaleWinner,

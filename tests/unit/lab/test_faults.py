@@ -21,7 +21,7 @@ from pmxcfs_lab.faults.links import (
     Partition,
 )
 from pmxcfs_lab.faults.services import Hang, Kill, StandaloneEdit
-from pmxcfs_lab.faults.splits import ForcedQuorum
+from pmxcfs_lab.faults.split_brain import ForcedQuorum
 from pmxcfs_lab.plan import Options, make_plan
 
 from tests.unit.lab.fake_provider import PLAN
