@@ -62,7 +62,7 @@ class Admission:
             self._became_newcomer.set()
 
     def is_changing_cluster(self) -> bool:
-        """Whether the host's corosync.conf belongs to another cluster than the tree does."""
+        """Whether the host's corosync.conf and the copy in /etc/pve describe different clusters."""
         return is_changing_cluster(
             tree_cluster(self._driver.replica), cluster_of(read_conf(self._path))
         )

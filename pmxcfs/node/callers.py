@@ -1,13 +1,14 @@
-"""Limits the number of waiting local callers, and removes the orphaned locks they leave behind.
+"""Limits how many local write requests may wait, and removes locks that failed requests leave.
 
 Each waiting FUSE request uses memory and one of a limited number of request slots. Reads must
 always work, so writes are refused before they occupy all slots.
 
 A program takes a lock by creating a directory below ``priv/lock``, and releases it by removing the
-directory. If the group hangs, either can fail with an unknown outcome. A lock that was created
-after its caller got an error, or that was not removed, would block everybody until it expires. So
-it is removed as soon as possible with an ``Unlock`` message, as expired locks are. That message
-carries the lock's checksum, so a lock that was taken or refreshed in the meantime is not affected.
+directory. If corosync stops delivering messages, either call can fail with an unknown outcome. A
+lock that was created after its caller got an error, or that was not removed, would block everybody
+until it expires. So it is removed as soon as possible with an ``Unlock`` message, as expired locks
+are. That message carries the lock's checksum, so a lock that was taken or refreshed in the meantime
+is not affected.
 """
 
 from collections.abc import Callable
@@ -62,7 +63,7 @@ class OrphanedLocks:
         return remove
 
     def on_refused(self, operation: Operation) -> None:
-        """Remember a lock whose removal was refused, because the group did not accept changes."""
+        """Remember a lock whose ``rmdir`` failed while changes were refused, to retry later."""
         if isinstance(operation, Delete) and is_lock_path(operation.path):
             entry = self._replica.memdb.tree.find(operation.path)
             if entry is not None and entry.is_directory:

@@ -85,7 +85,10 @@ class ClusterConnection:
 
     @property
     def other_cluster(self) -> str | None:
-        """The name of corosync's cluster if the local tree belongs to another one, else None."""
+        """The cluster name that corosync reports, if this node's files are from another cluster.
+
+        The node does not join the replication group in that case. Otherwise the value is None.
+        """
         return self._admission.other_cluster
 
     def troubles(self) -> dict[str, Outage | None]:

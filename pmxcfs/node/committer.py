@@ -1,4 +1,4 @@
-"""Stores the changes of each batch of effects, and handles storage errors.
+"""Stores the tree changes that the replication code produces, and handles storage errors.
 
 Changes that do not fit into the journal wait until the database has stored them. Meanwhile they are
 rolled back in memory, so that they are not visible, and no other event is processed. If the
@@ -38,7 +38,10 @@ FAILURES_MAX = 60
 
 @dataclass(eq=False, slots=True)
 class Batch:
-    """A batch of effects whose changes could not be stored yet, with the last storage error."""
+    """Tree changes that could not be stored yet, with the last storage error.
+
+    ``effects`` are the commands, such as replies to callers, that must wait until they are stored.
+    """
 
     effects: list[Effect]
     changes: list[Change]
@@ -48,9 +51,10 @@ class Batch:
 
 
 class Committer:
-    """Writes the changes in a replica's effects to the database, and handles write errors.
+    """Writes the replica's tree changes to the database, and handles write errors.
 
-    All methods return the effects that are to be performed now, in order.
+    An *effect* is a command from the replica, such as "send this message" or "answer this caller".
+    All methods return the effects that the driver must execute now, in order.
 
     Attributes:
         waiting: the batch of effects whose changes could not be stored yet, or None.
@@ -74,7 +78,9 @@ class Committer:
         self.may_join.set()
 
     def commit(self, effects: list[Effect]) -> list[Effect]:
-        """Store the tree changes in ``effects``, and return the effects to perform now.
+        """Store the tree changes among the replica's commands (``effects``).
+
+        Return the commands that can be executed now, such as replies to callers.
 
         If the storage is temporarily unavailable, the changes are rolled back in memory, the whole
         batch becomes ``waiting``, and the result is empty. Do not call this while another batch is
@@ -158,9 +164,9 @@ class Committer:
     def _write(self, effects: list[Effect], changes: list[Change]) -> None:
         """Store the changes; if they replace a diverged tree, first save a copy of that tree.
 
-        The tree's ancestry record (``StorePast``) is stored before ordinary changes, but after a
-        tree that was copied from another node. A crash between the two writes therefore never
-        leaves a record of changes that the tree never had.
+        The tree's version history (``config.db.past``) is written before ordinary changes, but
+        after a tree that was copied from another node. With this order, a crash between the two
+        writes cannot leave a history that lists changes which the tree never had.
         """
         messages: list[AppliedMessage | None] = []
         before = after = b""
@@ -185,7 +191,10 @@ class Committer:
             self._past_record = record
 
     def _reapply_waiting(self) -> list[Effect]:
-        """Reapply the waiting batch in memory, now that it is stored, and return its effects."""
+        """Reapply in memory the changes that waited for the database, which has now stored them.
+
+        Return the commands (effects) that were held back with them, such as replies to callers.
+        """
         batch, self.waiting = self.waiting, None
         assert batch is not None
         if batch.failures:
@@ -210,7 +219,7 @@ class Committer:
         return self._refused(effects, self._replica.on_disk_failed(self._clock()))
 
     def _refused(self, effects: list[Effect], consequences: list[Effect]) -> list[Effect]:
-        """Return the effects that must still be executed for a batch that could not be stored.
+        """Return the commands (effects) to execute after a batch of changes could not be stored.
 
         Waiting callers get EIO, and requests to leave the group remain. Outgoing messages are
         dropped, which is harmless: in a cluster, this node is about to leave the group, and a

@@ -1,4 +1,7 @@
-"""Passes events to the replica and carries out its effects, in order and without waiting.
+"""Runs the replica, the state machine that replicates the tree, and does its I/O.
+
+The driver passes events to the replica, and executes in order the commands (effects) that it
+returns, such as sending a message or storing a change.
 
 The driver is synchronous: an event of the group, the quorum service or a local caller is processed
 at once, with everything that follows from it. Only local callers wait, for their answers. While the
@@ -93,7 +96,7 @@ class ConfPublisher(Protocol):
 
 @value(frozen=True, slots=True)
 class Wiring:
-    """The components and callbacks through which a driver executes effects; none may block.
+    """The components and callbacks that do the I/O for a ``Driver``; none of them may block.
 
     ``daemon.py`` creates this object.
 
@@ -195,7 +198,7 @@ class Driver:
 
     @property
     def needs_time(self) -> bool:
-        """Whether a timeout is running, so that ``TimePassed`` is needed every second."""
+        """Whether a timeout is pending, so that the timer must send a tick every second."""
         return self.replica.needs_time
 
     @property
@@ -204,7 +207,7 @@ class Driver:
         return Ticket(self._last_ticket + 1)
 
     def start_standalone(self, pid: Pid) -> None:
-        """Make a standalone node writable, by simulating a process group with it as only member."""
+        """Make a standalone node writable, by simulating a process group with only this node."""
         me = Member(LOCAL_NODE_ID, pid)
         self.feed((Connected(me), ConfigurationChange((me,), joined=(me,))))
 
@@ -293,7 +296,7 @@ class Driver:
                 answer.set(None)
 
     def feed(self, events: Sequence[Event]) -> None:
-        """Process events in order, and perform their effects.
+        """Pass events to the replica in order, and execute the commands (effects) that result.
 
         The events are only queued if this is called while an effect is being executed, or while
         earlier changes are waiting for the database.
@@ -317,7 +320,10 @@ class Driver:
         self._pump(self.committer.retry)
 
     def stop_waiting(self) -> None:
-        """Fail the changes waiting for the database, and refuse new ones until ``retry`` works."""
+        """Fail the changes that are waiting for the database with EIO.
+
+        New changes are refused until ``retry`` finds that the database is writable again.
+        """
         self._pump(self.committer.stop_waiting)
 
     def on_storage_failed(self, error: StorageError) -> None:
@@ -341,7 +347,7 @@ class Driver:
     def reset_for_join(self, corosync_conf: bytes) -> None:
         """Reset the tree so that this node can join a different cluster.
 
-        The old tree is saved to a file and replaced with a placeholder that holds
+        The old tree is saved to a file and replaced with a minimal tree that holds only
         ``corosync_conf``.
 
         Do not call this while the node is in a group, or a batch waits for the database.
@@ -361,7 +367,9 @@ class Driver:
         self._pump(lambda: self.replica.bootstrap(int(self._clock())))
 
     def _pump(self, begin: Callable[[], list[Effect]] | None = None) -> None:
-        """Execute the effects that ``begin`` returns, then process the queued events and requests.
+        """Process the queued events and local requests, and execute the resulting I/O commands.
+
+        If ``begin`` is given, it is called first, and the commands that it returns are executed.
 
         Processing stops early if a batch of changes has to wait for the database.
         """

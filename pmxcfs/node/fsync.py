@@ -176,19 +176,20 @@ class FsyncDriver:
 
     @property
     def guarantee(self) -> Guarantee:
-        """What ``fsync`` can guarantee now: a majority of the disks, the local disk, or nothing."""
+        """Which disks ``fsync`` currently waits for: a majority of the nodes', ours, or none."""
         return self._node.guarantee
 
     @property
     def needs_time(self) -> bool:
-        """Whether a timeout is running, so that ``TimePassed`` is needed every second."""
+        """Whether a timeout is pending, so that the timer must send a tick every second."""
         return self._node.needs_time
 
     @property
     def stalled_s(self) -> float | None:
-        """The seconds since this node sent a ping after which corosync has delivered nothing.
+        """How many seconds corosync has been silent since this node sent a ping to the group.
 
-        None if corosync has delivered an event since, or ``STALL_S`` has not passed yet.
+        None if corosync has delivered any event since the ping, or if the silence is still shorter
+        than ``STALL_S``.
         """
         if self._undelivered_since_s is None:
             return None
@@ -210,7 +211,7 @@ class FsyncDriver:
         return FsyncWait(len(self._callers), tuple(whom), trio.current_time() - caller.began_s)
 
     def feed(self, events: Iterable[GroupEvent | TimePassed]) -> None:
-        """Process events in order, and perform their effects."""
+        """Pass group events and timer ticks to the fsync protocol, and do the I/O it asks for."""
         for event in events:
             if isinstance(event, TimePassed):
                 self._perform(self._node.pass_time(event.passed_s))
@@ -234,7 +235,7 @@ class FsyncDriver:
         self._node.learn_quorum(is_quorate)
 
     def on_progress(self) -> None:
-        """Re-check pending fsyncs after a commit. This runs for every change."""
+        """Check whether waiting ``fsync`` calls can proceed; called after each stored change."""
         if not self._node.is_idle:
             self._perform(self._node.advance())
 
@@ -425,7 +426,7 @@ class Fsyncs:
 
     @property
     def guarantee(self) -> Guarantee:
-        """What ``fsync`` can guarantee now: a majority of the disks, the local disk, or nothing."""
+        """Which disks ``fsync`` currently waits for: a majority of the nodes', ours, or none."""
         return Guarantee.THIS_NODE if self.majority is None else self.majority.guarantee
 
     async def wait(self) -> None:

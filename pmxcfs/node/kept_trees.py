@@ -1,4 +1,4 @@
-"""Stores merge base snapshots in a worker thread, and announces unmerged kept trees.
+"""Writes the snapshots needed to merge after a split brain, and announces outstanding merges.
 
 A *kept tree* is the copy on disk of a local tree that diverged and was replaced by the cluster's.
 
@@ -96,9 +96,9 @@ async def run_kept_trees(
 
 
 def do_job(job: MergeEffect, kept_trees: KeptTrees) -> None:
-    """Store or delete on disk the data for later merges that ``job`` describes; blocks.
+    """Write, sync or delete the files needed to merge diverged trees later; blocks on disk I/O.
 
-    ``KeepTree`` needs no action here, because ``Writer`` has already saved that tree.
+    ``job`` says which files. For a ``KeepTree`` job, ``Writer`` has already saved the tree itself.
     """
     match job:
         case StorePast():
@@ -116,7 +116,7 @@ def merged_checksums(replica: Replica) -> frozenset[str]:
 
 
 def nodes_with_unmerged_trees(replica: Replica, status: StatusDriver) -> list[str]:
-    """Return the names of the other nodes that report kept trees which still need a merge."""
+    """Return the names of the other nodes that report an unmerged ``config.db.lost-DATE`` file."""
     known = status.node.status
     pid_of = {member.node_id: str(member.pid) for member in replica.members}
     names = []

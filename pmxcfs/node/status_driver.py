@@ -1,4 +1,4 @@
-"""Passes events to ``StatusNode``, which replicates status data, and executes its effects.
+"""Does the I/O for ``StatusNode``, the state machine that replicates the nodes' status data.
 
 No method blocks. Status values that local programs publish are set at once, and sent to the other
 nodes shortly afterwards.
@@ -44,11 +44,11 @@ class StatusDriver:
 
     @property
     def needs_time(self) -> bool:
-        """Whether a timeout is running, so that ``TimePassed`` is needed every second."""
+        """Whether a timeout is pending, so that the timer must send a tick every second."""
         return self.node.needs_time
 
     def feed(self, events: Iterable[StatusEvent]) -> None:
-        """Process events in order, and perform their effects."""
+        """Pass events to the status state machine in order, and do the I/O that it asks for."""
         for event in events:
             # Any event but a delivery may end the membership that the queued messages are for.
             if not isinstance(event, Delivered):
@@ -84,7 +84,7 @@ class StatusDriver:
 
         They compare the timestamp of the message with their own clocks.
 
-        Without pvestatd an idle node sends nothing else.
+        This message is needed because an idle node sends no others unless pvestatd is running.
         """
         address = self.node.status.own_address()
         if address is not None and self.node.mode is Mode.SYNCED:

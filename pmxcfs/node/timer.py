@@ -1,4 +1,4 @@
-"""Tells the drivers how much time has passed, so that pure code can detect timeouts.
+"""Sends timer ticks to the protocol state machines, which need them to detect timeouts.
 
 Periodic tasks are aligned to multiples of their periods and so run together, so that an idle daemon
 rarely wakes up.
@@ -49,25 +49,28 @@ STEP_S_MAX = 2.0
 
 
 class TimeListener(Protocol):
-    """A driver that needs to know how much time has passed."""
+    """An object that receives timer ticks (``TimePassed`` events), to detect timeouts."""
 
     @property
     def needs_time(self) -> bool:
-        """Whether a timeout is running, so that ``TimePassed`` is needed every second."""
+        """Whether a timeout is pending, so that the timer must send a tick every second."""
 
     def feed(self, events: Sequence[TimePassed], /) -> None:
         """Process an event that says how much time has passed."""
 
 
 class Ticker:
-    """Sends ``TimePassed`` to its listeners: each second while a timeout runs, else rarely."""
+    """Sends timer ticks (``TimePassed`` events) to its listeners.
+
+    It ticks every second while a listener has a timeout pending, and rarely otherwise.
+    """
 
     def __init__(self, *listeners: TimeListener) -> None:
         self._listeners = listeners
         self._is_waiting = trio.Event()
 
     def speed_up(self) -> None:
-        """Leave the slow idle rate, so that a new timeout is checked each second; never blocks."""
+        """Switch from the slow idle rate to one tick per second, as a timeout has started."""
         self._is_waiting.set()
 
     async def run(self) -> None:

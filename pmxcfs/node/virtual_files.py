@@ -1,7 +1,7 @@
 """The virtual files and links in the root directory: names, modes and content.
 
-The mount and the IPC service return the same bytes. They are exactly the C daemon's, except where
-those would be invalid JSON.
+The mount and the IPC service return the same bytes. The content matches the C daemon's byte for
+byte, except where the C daemon produces invalid JSON.
 
 Source: docs/protocol/status.md, "Status texts".
 """
@@ -269,8 +269,8 @@ def status_files(
 ) -> list[VirtualObject]:
     """Return the virtual files and symlinks of the root directory, in listing order.
 
-    Programs poll some of them constantly. Their content is cached until ``generation`` returns a
-    different number.
+    Programs poll some of them constantly. Their content is therefore cached until the change
+    counter that ``generation`` returns has a new value.
     """
 
     def cached(name: bytes, create: Callable[[], bytes]) -> VirtualFile:

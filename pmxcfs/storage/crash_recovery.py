@@ -89,17 +89,17 @@ def has_foreign_log(database: Path) -> bool:
 def _read_wal(database: Path) -> bytes:
     """Return a database's write-ahead log; empty if the log only changes the first page.
 
-    Such a log only updates the journal mark (``user_version``), and contains no rows.
+    Such a log contains no rows. It only updates the journal position in the database header.
     """
     log = read_log(database, "-wal")
     return b"" if {_number_at(0, frame) for frame in _frames_in(log)} == {1} else log
 
 
 def _marks_in(log: bytes) -> set[int]:
-    """Return the ``user_version`` values that a database can have if this SQLite WAL is its own.
+    """Return the ``user_version`` values that the database belonging to this SQLite WAL can have.
 
-    ``user_version`` holds the journal mark. The values are those that the WAL writes, and the one
-    from before its first write. The set is empty if the WAL contains no mark.
+    The daemon stores its journal position in ``user_version``. The result has each value that the
+    WAL writes, and the value before its first write. It is empty if the WAL stores no position.
     """
     pages = [frame[_FRAME_HEADER_BYTES:] for frame in _frames_in(log) if _number_at(0, frame) == 1]
     marked = [page for page in pages if _number_at(_MARK_AT, page)]
@@ -148,7 +148,7 @@ def set_aside_foreign_logs(database: Path, now_s: int) -> None:
 
 
 def left_out_journals(database: Path) -> list[Path]:
-    """Return the journals that were renamed or copied at startup, as they could not be replayed."""
+    """Return the paths of the journal files that crash recovery could not replay and set aside."""
     return sorted(database.parent.glob(f"{database.name}{SUFFIX}.*[0-9]"))
 
 

@@ -151,7 +151,7 @@ class Database:
         return tree
 
     def load_memdb(self, now_s: int) -> Memdb:
-        """Return the tree with its guests and locks, or raise DamagedDatabaseError."""
+        """Load the tree and build its guest list and lock table, or raise DamagedDatabaseError."""
         tree = self.load()
         try:
             return Memdb(tree, now_s)
@@ -163,7 +163,7 @@ class Database:
 
         Args:
             changes: in the order in which they were made; an inode may occur several times.
-            mark: the new journal mark; None keeps the current one.
+            mark: the journal position that these changes reach; None keeps the stored one.
 
         Raises:
             TemporaryStorageError: the database is locked or the disk full; nothing was written.
@@ -396,7 +396,9 @@ def prepare(connection: apsw.Connection) -> None:
         connection.execute(schema.CREATE_TABLE)
     mode = connection.pragma("journal_mode", "wal")
     if mode != "wal":
-        raise StorageError(f"it has the journal mode {mode!r} and cannot use a write-ahead log")
+        raise StorageError(
+            f"the database cannot use a write-ahead log: it has the journal mode {mode!r}"
+        )
     connection.pragma("synchronous", "full")  # the journal drops changes once they are committed
     connection.pragma("wal_autocheckpoint", 0)
     connection.pragma("cache_size", -CACHE_KIB)

@@ -88,9 +88,9 @@ def unstored_messages(halves: Sequence[Half]) -> list[AppliedMessage]:
 
 
 def _oldest_mark(halves: Sequence[Half]) -> int:
-    """Return the lowest journal position (mark) that this journal's database can have.
+    """Return the oldest journal position from which this journal can bring a database up to date.
 
-    A database with a lower mark is an old copy.
+    A database at an earlier position is an old copy.
     """
     last = halves[-1]
     if last.is_first:
@@ -153,8 +153,7 @@ def _bytes_of(checksum: int) -> bytes:
 class Journal:
     """Appends changes to the journal, a redo log with two alternating buffers (halves).
 
-    The file need not exist yet: ``prepare`` creates it. ``append`` refuses changes until
-    ``release`` has then been called.
+    Before the first ``append``, call ``prepare``, which creates the file, and then ``release``.
 
     Attributes:
         size_bytes: the size of all records that the database may lack.
@@ -181,8 +180,8 @@ class Journal:
     def append(self, messages: Sequence[AppliedMessage | None]) -> bool:
         """Append messages to the journal; return false if they were not stored.
 
-        That is the case if the journal is closed or full, or if a message is None, which stands for
-        changes that no message can replay.
+        They are not stored if the journal is closed or full, or if one of them is None. None stands
+        for changes that cannot be replayed from a message, such as a tree copied from another node.
         """
         if not self.is_open:
             return False
@@ -219,11 +218,11 @@ class Journal:
         return self._end - self._start > HALF_BYTES // 2
 
     def turn(self) -> int:
-        """Switch appending to the journal's other buffer (half), and return its sequence number.
+        """Switch to the other of the journal's two buffers, and return its sequence number.
 
-        That number is the mark to store in the database together with all changes so far. If the
-        other half still has changes that the database lacks, the journal accepts no changes until
-        the database has caught up.
+        Store that number in the database together with all changes so far. If the other buffer
+        still has changes that the database lacks, the journal accepts no changes until the database
+        has caught up.
         """
         self._number += 1
         can_go_on = self.is_open and self._is_other_free
@@ -232,9 +231,9 @@ class Journal:
         return self._number
 
     def release(self) -> None:
-        """Allow the journal's inactive buffer (half) to be reused.
+        """Allow the inactive one of the journal's two buffers to be overwritten.
 
-        Call this once the database has synced all changes up to the last ``turn``.
+        Call this once the database has synced all changes from before the last buffer switch.
         """
         if self._descriptor < 0:
             return

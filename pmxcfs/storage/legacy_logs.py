@@ -55,9 +55,11 @@ def messages_in(content: bytes) -> list[AppliedMessage]:
 def has_foreign_log(path: Path) -> bool:
     """Whether the write-ahead log beside a database was written for another file.
 
-    The log belongs to the database if each sector is as it was when the log began, or as in the
-    log, since a crash can interrupt a checkpoint. So copies of the whole directory are accepted, on
-    any host. Without a ``-base`` file the log is accepted too.
+    An earlier release stored checksums of the database's sectors in ``config.db-base`` when it
+    began the log. The log belongs to the database if each sector matches either its checksum or its
+    copy in the log; a crash during a checkpoint leaves a mixture of both. Only content is compared,
+    so a copy of the whole directory is accepted on any host. If ``config.db-base`` is missing, the
+    log is accepted too.
     """
     try:
         base, log = Path(f"{path}{BASE_SUFFIX}").read_bytes(), Path(f"{path}-wal").read_bytes()

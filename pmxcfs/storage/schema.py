@@ -181,15 +181,15 @@ def schema_faults(connection: apsw.Connection) -> list[str]:
     if not connection.pragma("page_count"):
         # SQLite treats a file of one byte as empty.
         path = connection.db_filename("main")
-        return ["it is only one byte long"] if path and Path(path).stat().st_size else []
+        return ["the file is only one byte long"] if path and Path(path).stat().st_size else []
     if (encoding := connection.pragma("encoding")) != "UTF-8":
-        return [f"its text encoding is {encoding} instead of UTF-8"]
+        return [f"the database's text encoding is {encoding} instead of UTF-8"]
     objects = [
         (_text(kind), _text(name), root, _text(sql))
         for kind, name, root, sql in connection.execute(_SCHEMA)
     ]
     faults = [
-        f"it contains the {kind} {name!r}, which does not belong there"
+        f"the database contains the {kind} {name!r}, which does not belong there"
         for kind, name, _, _ in objects
         if kind != "table" or not (name == TABLE or name.startswith(_STATISTICS))
     ]
@@ -198,7 +198,7 @@ def schema_faults(connection: apsw.Connection) -> list[str]:
     ]
     if not declarations:
         return [
-            f"it has no table {TABLE!r}; it may have been copied without its -wal file",
+            f"the database has no table {TABLE!r}; it may have been copied without its -wal file",
             *faults,
         ]
     ((root, sql),) = declarations

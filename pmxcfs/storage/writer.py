@@ -106,7 +106,9 @@ class Writer:
         self._waiting = changes
         self._wanted.set()
         self._urgent.set()
-        raise self.trouble or TemporaryStorageError("the database is being written")
+        raise self.trouble or TemporaryStorageError(
+            "the changes are waiting for the next database write"
+        )
 
     @property
     def persistent_error(self) -> str | None:
@@ -116,7 +118,7 @@ class Writer:
         )
 
     def withdraw(self) -> None:
-        """Cancel the changes that could not be journalled, and are still queued for the database.
+        """Cancel the queued changes that bypassed the journal and are not in the database yet.
 
         This is called when the requests that made them have failed.
         """
@@ -228,11 +230,10 @@ class Writer:
         self.journal.close(is_needed=is_needed)
 
     def _write_last(self) -> None:
-        """At shutdown, write all changes to the database, and reset its journal mark to 0.
+        """At shutdown, write all changes to the database, and reset its journal position to 0.
 
-        The mark (the journal position that the database has reached) is not reset if rows remain in
-        the write-ahead log: 0 is not unique, so the next start could not tell which database the
-        log belongs to.
+        The position is not reset if rows remain in SQLite's write-ahead log. The next start needs
+        it to check that the log belongs to this database, and every cleanly closed database has 0.
         """
         can_clear = True
         try:
@@ -286,10 +287,10 @@ class Writer:
         self.journal.prepare()
 
     def _finish_waiting(self, transaction: _Transaction) -> None:
-        """After a database write, mark the changes in it that bypassed the journal as stored.
+        """After a transaction, record that its changes which bypassed the journal are now stored.
 
-        If they were withdrawn during the write, queue their reversal, and raise
-        TemporaryStorageError.
+        Their requests may have been cancelled while the transaction ran. In that case, queue
+        changes that undo them in the database, and raise TemporaryStorageError.
         """
         stored = transaction.waiting
         if stored is None or not transaction.is_done:
@@ -302,7 +303,10 @@ class Writer:
         # until another transaction has removed them, or the journal would not match the database.
         self._transaction = None
         self.note([Change(change.after, change.before) for change in reversed(stored)])
-        raise TemporaryStorageError("refused changes have to be rolled back in the database")
+        raise TemporaryStorageError(
+            "the database contains changes whose requests were cancelled: they must be removed "
+            "before new changes are accepted"
+        )
 
     def _end(self) -> None:
         """Finish a transaction: let the journal drop the changes that the database now has."""

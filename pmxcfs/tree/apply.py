@@ -1,4 +1,4 @@
-"""The checks and effects of each operation, which must be identical on all replicas.
+"""Validates and applies each file operation; all nodes must do this in exactly the same way.
 
 Every function takes the Workspace and its operation, and returns a result of zero or more. It
 raises OperationError before it changes anything. The order of the checks is part of the protocol,
@@ -367,7 +367,7 @@ def _move_guest(work: Workspace, operation: Rename) -> None:
 
 
 def expired_lock(work: Workspace, request: UnlockRequest) -> Unlock | None:
-    """Return the Unlock operation to send if the requested lock is unchanged and has expired.
+    """Handle a request to release a lock: return an Unlock operation if the lock has expired.
 
     This function changes only the lock timers, not the tree. Only the member with the lowest node
     id may send the returned operation.

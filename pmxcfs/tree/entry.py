@@ -75,7 +75,7 @@ class Entry:
     def stamped(self, version: int, writer: int, mtime: int) -> "Entry":
         """Return this entry with the version, writer and mtime of a change.
 
-        ``dataclasses.replace`` would be too slow for that, as it is never compiled.
+        This is faster than ``dataclasses.replace``, which mypyc does not compile.
         """
         return Entry(
             self.inode,
@@ -113,7 +113,7 @@ class Change:
         """The inode that changed."""
         if self.after is not None:
             return self.after.inode
-        assert self.before is not None, "a change has at least one side"
+        assert self.before is not None, "a change needs an old or a new entry"
         return self.before.inode
 
 

@@ -1,4 +1,4 @@
-"""Reads locks and disks from a guest's configuration, for both undo and merge."""
+"""Parses the lock and the disks in a guest's configuration file, for undo and merge commands."""
 
 import re
 from typing import Final

@@ -80,11 +80,12 @@ class Index:
     def decode(cls, data: bytes) -> "Index":
         """Decode an index; raise ProtocolError if it is malformed."""
         if len(data) < _HEADER.size:
-            raise ProtocolError(f"an index of {len(data)} bytes is too short")
+            raise ProtocolError(f"a tree index of {len(data)} bytes is too short")
         version, last_inode, writer, mtime, count, size = _HEADER.unpack_from(data)
         if size != len(data) or size != _HEADER.size + count * _ENTRY.size:
             raise ProtocolError(
-                f"an index of {len(data)} bytes declares {size} bytes and {count} entries"
+                f"a tree index of {len(data)} bytes declares {size} bytes and {count} entries, "
+                "which does not match its length"
             )
         digests, last = data[_HEADER.size :], -1
         if not digests or _INODE.unpack_from(digests) != (ROOT_INODE,):
@@ -136,7 +137,7 @@ _ENTRY_OVERHEAD_BYTES = 256
 
 
 class TreeUpdate:
-    """Collects the entries that the leader sends in a synchronisation."""
+    """Collects the tree entries that the node with the newest tree sends in a synchronisation."""
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
@@ -151,13 +152,18 @@ class TreeUpdate:
         self._size_bytes += _ENTRY_OVERHEAD_BYTES + len(payload)
         if self._size_bytes > UPDATES_BYTES_MAX:
             raise ProtocolError(
-                f"after {len(self.entries)} updates the leader's tree exceeds the size limit"
+                f"the tree received in a synchronisation exceeds the size limit after "
+                f"{len(self.entries)} entries"
             )
         self.entries.append(decode_update(payload))
 
 
 def differing_inodes(leader: Index, others: Iterable[Index]) -> list[Inode]:
-    """Return the sorted inodes of the leader that are missing or different on another member."""
+    """Return the inodes that a synchronisation must send, sorted.
+
+    These are the entries of ``leader``, the newest tree, that are missing or different in at least
+    one of the other members' trees.
+    """
     differing: set[Inode] = set()
     for index in others:
         theirs = _ENTRY.iter_unpack(index.digests)
@@ -204,7 +210,7 @@ def _entries_of(tree: Tree, leader: Index, updates: Sequence[Entry]) -> Iterable
 
 
 def _without_padding(entry: Entry, digest: Digest | None) -> Entry:
-    """Restore an entry received in a synchronisation to the form that it has on the sending node.
+    """Remove the zero padding that the sender added to a file's content in a synchronisation.
 
     A file that has a size but no data is sent as zeros. These zeros are removed again if
     ``digest``, the entry's digest in the leader's index, shows that the original has none.

@@ -1,9 +1,10 @@
-"""The placeholder tree of a *newcomer*: a node that has never synchronised with its cluster.
+"""The initial (placeholder) tree of a node that has never synchronised with its cluster.
 
 In a synchronisation, the tree with the highest version replaces the others as a whole; the latest
-mtime breaks a tie. A newcomer's tree must always lose, so it has the lowest version that a tree
-with a corosync.conf can have, and mtime 0 until its first change. It therefore needs no separate
-flag: the state is stored in the database, and C daemons compare it in the same way.
+mtime breaks a tie. The tree of such a node (a *newcomer*) must always lose. So it has the lowest
+version that a tree with a corosync.conf can have, and mtime 0 until its first change. No separate
+flag is needed: version and mtime are stored in the database, and C daemons compare them in the same
+way.
 
 Source: docs/protocol/replication.md, "Newcomers".
 """
@@ -32,10 +33,10 @@ def is_placeholder(tree: Tree) -> bool:
 
 
 def reset_for_join(tree: Tree, corosync_conf: bytes) -> tuple[Tree, tuple[Change, ...]]:
-    """Return the placeholder tree for joining a cluster, and the changes that lead to it.
+    """Return a minimal tree for joining a cluster, and the changes that turn ``tree`` into it.
 
-    The placeholder contains this corosync.conf, and loses against the cluster's tree in the first
-    synchronisation.
+    The minimal tree contains only this corosync.conf. Its version is so low that the cluster's tree
+    replaces it in the first synchronisation.
     """
     size = len(corosync_conf)
     conf = Entry(

@@ -32,10 +32,11 @@ class LockTable:
         self._has_steady_clock = False
 
     def follow(self, steady_s: float, now_s: float) -> None:
-        """Measure lock ages by a monotonic clock, which reads ``steady_s`` at time ``now_s``.
+        """Record the offset between the wall clock and the monotonic clock that measures lock ages.
 
-        Both have sub-second precision. Changes of less than a second in the offset between the
-        clocks are ignored: rounding them each time could let locks expire early.
+        ``steady_s`` (monotonic) and ``now_s`` (wall clock) are simultaneous readings, with
+        fractions of a second. The offset is only updated if it has moved by a second or more,
+        because repeated rounding could let locks expire early.
         """
         shift_s = steady_s - now_s
         if not self._has_steady_clock:

@@ -164,7 +164,7 @@ def decode_operation(subtype: int, payload: bytes) -> Operation:
             return Unlock(path, checksum)
         return UnlockRequest(path, checksum)
     if len(payload) < _FILE_OPERATION_BYTES:
-        raise ProtocolError(f"a file operation of {len(payload)} bytes is too short")
+        raise ProtocolError(f"a file operation message of {len(payload)} bytes is too short")
     size: int
     offset: int
     path_size: int
@@ -175,8 +175,8 @@ def decode_operation(subtype: int, payload: bytes) -> Operation:
     target_end = path_end + target_size
     if len(payload) != target_end + size:
         raise ProtocolError(
-            f"a file operation of {len(payload)} bytes declares sizes {path_size} + {target_size} "
-            f"+ {size}"
+            f"a file operation message of {len(payload)} bytes declares sizes that do not match "
+            f"its length: path {path_size}, target {target_size}, data {size}"
         )
     path = payload[_FILE_OPERATION_BYTES : path_end - 1]
     if not path_size or payload[path_end - 1] or 0 in path:
@@ -217,30 +217,33 @@ def encode_update(entry: Entry) -> bytes:
             entry.type,
         )
     except struct.error as error:
-        raise ValueError(f"a number of {entry} does not fit: {error}") from error
+        raise ValueError(
+            f"cannot encode {entry}: a number does not fit its field: {error}"
+        ) from error
     return fields + name + entry.data.ljust(entry.size, b"\0")
 
 
 def decode_update(payload: bytes) -> Entry:
     """Decode an entry received in a synchronisation; raise ProtocolError if it is malformed."""
     if len(payload) < _UPDATE.size:
-        raise ProtocolError(f"an update of {len(payload)} bytes is too short")
+        raise ProtocolError(f"a received tree entry of {len(payload)} bytes is too short")
     fields = _UPDATE.unpack_from(payload)
     parent, inode, version, writer, mtime, size, name_size, type_number = fields
     if len(payload) != _UPDATE.size + name_size + size:
         raise ProtocolError(
-            f"an update of {len(payload)} bytes declares sizes {name_size} + {size}"
+            f"a received tree entry of {len(payload)} bytes declares sizes that do not match its "
+            f"length: name {name_size}, data {size}"
         )
     name_end = _UPDATE.size + name_size
     name = _text(payload[_UPDATE.size : name_end])
     try:
         entry_type = EntryType(type_number)
     except ValueError:
-        raise ProtocolError(f"an update has the unknown type {type_number}") from None
+        raise ProtocolError(f"a received tree entry has the unknown type {type_number}") from None
     if entry_type is EntryType.DIRECTORY and size:
-        raise ProtocolError(f"an update has content for the directory with inode {inode}")
+        raise ProtocolError(f"a received tree entry (inode {inode}) is a directory but has content")
     if (inode == ROOT_INODE) != (not name) or (not name and entry_type is EntryType.FILE):
-        raise ProtocolError(f"an update of inode {inode} has the invalid name {name!r}")
+        raise ProtocolError(f"a received tree entry (inode {inode}) has the invalid name {name!r}")
     return Entry(
         Inode(inode),
         Inode(parent),
@@ -266,7 +269,9 @@ def _pack_file_operation(
     try:
         fields: bytes = _FILE_OPERATION.pack(len(data), offset, len(path) + 1, len(target), flags)
     except struct.error as error:
-        raise ValueError(f"a number does not fit 32 bits: {error}") from error
+        raise ValueError(
+            f"cannot encode a file operation: a number does not fit 32 bits: {error}"
+        ) from error
     return fields + path + b"\0" + target + data
 
 

@@ -1,6 +1,6 @@
 """The state of one node: the tree, and the guests, locks and counters derived from it.
 
-``AppliedMessage`` is defined here too. Replaying one on the same tree repeats the same change.
+It also defines ``AppliedMessage``, the record from which a change can be replayed.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -85,7 +85,7 @@ class Memdb:
         """Replace the tree by one that was loaded, or received in a synchronisation.
 
         Raises:
-            StorageError: the tree breaks the rules for guests. Nothing has changed then.
+            StorageError: a VMID is duplicated, or a guest directory is a file. Nothing changes.
         """
         guests = copy(self.guests)
         guests.rebuild(tree)

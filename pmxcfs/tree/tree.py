@@ -193,7 +193,9 @@ class Tree:
 
 def _check_root(root: Entry) -> None:
     if not root.is_directory or root.parent != ROOT_INODE or root.name:
-        raise StorageError(f"the root (inode 0) is not a directory without name and parent: {root}")
+        raise StorageError(
+            f"the root (inode 0) must be a directory without name and parent, but is: {root}"
+        )
     if not 0 < root.version <= _VERSION_MAX:
         raise StorageError(f"the version of the tree is out of range: {root.version}")
 

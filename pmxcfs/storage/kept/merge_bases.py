@@ -1,4 +1,6 @@
-"""Stores common trees, merge bases and the metadata of kept trees beside the database.
+"""Stores the files needed for a three-way merge after a split brain, beside the database.
+
+A *kept tree* (``config.db.lost-DATE``) is a copy of this node's tree from before it was replaced.
 
 A *common tree* is a snapshot from which a merge base can be built. ``config.db.common-812-2+3`` is
 the last tree (version 812) that this node had before nodes 2 and 3 were separated from it.
@@ -57,7 +59,9 @@ PER_NODE_MAX: Final = 3
 
 @value(frozen=True, slots=True)
 class KeptTreeMetadata:
-    """The metadata of a kept tree (its ``-note`` file): why it was kept, and whether it is merged.
+    """The metadata of a saved tree (``config.db.lost-DATE``), stored in its ``-note`` file.
+
+    It says why the tree was saved, and whether it has been merged.
 
     Attributes:
         checksum: the tree's checksum, which is the same on all nodes that kept that tree.
@@ -97,7 +101,7 @@ def read_metadata(kept: Path) -> KeptTreeMetadata | None:
 
 
 def mark_lost(kept: Path, entries: Iterable[Entry], loss: Loss) -> None:
-    """Write a kept tree's metadata: a synchronisation replaced the tree, so it needs a merge."""
+    """Record that a ``config.db.lost-DATE`` file holds a diverged tree that needs a merge."""
     tree, winners = Tree.from_entries(entries), tuple(sorted(loss.winners))
     checksum = tree_checksum(tree).hex()
     _write_metadata(
@@ -106,30 +110,33 @@ def mark_lost(kept: Path, entries: Iterable[Entry], loss: Loss) -> None:
 
 
 def mark_rescued(kept: Path, ended_s: int) -> None:
-    """Write a kept tree's metadata: the tree was kept because the database failed."""
+    """Record that a ``config.db.lost-DATE`` file was saved because the database had failed."""
     _write_metadata(kept, KeptTreeMetadata("", None, ended_s, (), 0, is_rescued=True))
 
 
 def bases_of(kept: Path) -> list[Path]:
-    """Return the files with a kept tree's merge base candidates: the latest, then the earliest.
+    """Return the merge base files of a saved tree (``config.db.lost-DATE``), the newer first.
 
-    ``-base`` is the latest. ``-certain``, the earliest, only exists if the base is not known
-    exactly. It is written first, so without ``-base`` the pair is incomplete, and the result is
-    empty.
+    Usually there is one, ``-base``. If the version at which the trees diverged is only known as a
+    range, ``-base`` is the tree at its end and ``-certain`` the tree at its start. ``-base`` is
+    written last, so the result is empty if that file is missing.
     """
     paths = (_beside(kept, suffix) for suffix in (BASE, CERTAIN))
     return list(takewhile(Path.exists, paths))
 
 
 def branch_of(kept: Path) -> str | None:
-    """Return an id shared by all kept trees from the same side of a partition; None if unknown."""
+    """Return an id for the side of the network partition on which a saved tree was changed.
+
+    All ``config.db.lost-DATE`` files from the same side have the same id. None if it is unknown.
+    """
     with suppress(OSError, IndexError):
         return f"branch={_beside(kept, FORK).read_text(errors='replace').split()[2]}"
     return None
 
 
 def has_older_base(kept: Path) -> bool:
-    """Whether an earlier release stored a kept tree's merge base.
+    """Whether the merge base of a ``config.db.lost-DATE`` file was written by an earlier release.
 
     Such a base may be older than the version at which the trees really diverged.
     """
@@ -137,12 +144,12 @@ def has_older_base(kept: Path) -> bool:
 
 
 def mark_merged(kept: Path, note: KeptTreeMetadata | None) -> None:
-    """Record that a kept tree was merged, or is not needed any more."""
+    """Record that a saved tree (``config.db.lost-DATE``) was merged, or is no longer needed."""
     _write_metadata(kept, replace(note or KeptTreeMetadata("", None, 0, (), 0), is_merged=True))
 
 
 def remove_tree(path: Path) -> None:
-    """Remove a kept tree or a temporary database, with all files that belong to it."""
+    """Delete a ``config.db.lost-DATE`` file or a temporary database, with its companion files."""
     for suffix in ("", "-wal", "-shm", "-journal", BASE, CERTAIN, FORK, NOTE):
         _beside(path, suffix).unlink(missing_ok=True)
 
@@ -194,7 +201,10 @@ class CommonTreeFiles:
             self._temporary_path(_COMMON_TEMPORARY)
 
     def complete(self, kept: Path, entries: Sequence[Entry], loss: Loss) -> None:
-        """Store the merge base of a kept tree; mark the tree as merged if it equals the base."""
+        """Store the merge base (common ancestor) for a saved tree, ``config.db.lost-DATE``.
+
+        If the saved tree equals that base, there is nothing to merge, so it is marked as merged.
+        """
         fork, note = loss.fork, read_metadata(kept)
         if fork is None or note is None:
             return
@@ -218,7 +228,10 @@ class CommonTreeFiles:
             )
         except (OSError, StorageError) as error:
             log.warning(
-                "cannot store the merge base of a kept tree", path=str(kept), error=str(error)
+                "cannot store the merge base for the saved copy of this node's tree: its changes "
+                "may have to be merged by hand",
+                path=str(kept),
+                error=str(error),
             )
 
     def _source(
@@ -226,8 +239,8 @@ class CommonTreeFiles:
     ) -> tuple[Iterable[Entry], Sequence[Undo]] | None:
         """Return a tree and the undo records that rewind it to where the two sides diverged.
 
-        The tree is the kept tree itself or a stored snapshot. Return None if neither can be rewound
-        that far.
+        The tree is either ``entries``, this node's diverged tree, or a stored snapshot. Return None
+        if neither can be rewound that far.
         """
         if _can_rewind_to(fork, _root_of(entries).version, loss.undos):
             return entries, loss.undos
@@ -242,8 +255,9 @@ class CommonTreeFiles:
     def _legacy_bases(self, fork: Fork, loss: Loss) -> list[tuple[Entry, ...]]:
         """Return merge base candidates from the snapshots that an earlier release has stored.
 
-        These snapshots have no undo records. The result is the oldest and the newest of those
-        stored for the winning nodes, or empty unless the trees diverged between their two versions.
+        These snapshots have no undo records, so they cannot be rewound. Take the oldest and the
+        newest snapshot stored for the nodes whose tree replaced ours. Return them if the trees
+        diverged between those two versions, and nothing otherwise.
         """
         names = {_OTHERS, *map(str, loss.winners)}
         paths = {
@@ -302,7 +316,7 @@ def _can_rewind_to(fork: Fork, version: int, undos: Sequence[Undo]) -> bool:
 
 
 def _are_unchanged(paths: Sequence[bytes], base: Iterable[Entry], kept: Iterable[Entry]) -> bool:
-    """Whether all these paths have equivalent content in both trees; false if there are none."""
+    """Whether each path has equivalent content in both trees; false if ``paths`` is empty."""
     before, after = Tree.from_entries(base), Tree.from_entries(kept)
     for path in paths:
         old, new = before.find(path), after.find(path)
@@ -320,8 +334,8 @@ def _root_of(entries: Iterable[Entry]) -> Entry:
 def _encode_undos(era: bytes, undos: Iterable[Undo]) -> bytes:
     """Encode the content of an ``.undo`` file.
 
-    It is the 8-byte id of an era (the period between two synchronisations), followed by the
-    version, inode, length and entry of each undo record.
+    The file begins with ``era``, an 8-byte id of the period between two synchronisations. Each undo
+    record follows, as version, inode, length and entry.
     """
     parts = [era]
     for undo in undos:

@@ -1,13 +1,16 @@
-"""The file ``config.db.past``, which persists the tree's lineage and when other nodes left.
+"""The file ``config.db.past``, which is used to find the version at which two trees diverged.
 
-The record (see ``replication/divergence/detector.py``) is replaced when an era begins or ends, and
+It holds one record: the tree's version history, and the version at which each absent node left.
+
+The record (see ``replication/divergence/detector.py``) is replaced after membership changes, and
 that must not make a write wait for a disk sync. So it is written in place, and synced later: with
 the journal or the database, whichever is synced first. A power failure must not destroy the last
 synced record, so the file has two slots. A slot holds a magic number, the record's sequence number,
 its length, a CRC-32 of these fields and the record, and the record itself. The valid slot with the
 higher sequence number is the current one.
 
-Earlier releases kept a version in ``config.db.unshared`` instead, which is read once.
+Earlier releases only stored the first version that other nodes may lack, in ``config.db.unshared``.
+That file is read once, after an upgrade.
 """
 
 import os
@@ -121,7 +124,7 @@ class PastFile:
                 self._is_new = True
                 os.posix_fallocate(descriptor, 0, 2 * _SLOT_BYTES)
             if os.pwrite(descriptor, slot, self._free_slot * _SLOT_BYTES) < len(slot):
-                raise OSError("the record was only partly written")
+                raise OSError("the write to config.db.past was incomplete")
         finally:
             os.close(descriptor)
 

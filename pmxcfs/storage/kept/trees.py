@@ -73,11 +73,12 @@ class KeptTrees:
         path = self._keep(to_keep.entries, to_keep.now_s, to_keep.loss)
         self._last = to_keep
         log.warning(
-            "saved a copy of this node's tree, which a synchronisation replaces", path=str(path)
+            "saved a copy of this node's tree before replacing it with the cluster's",
+            path=str(path),
         )
 
     def unmerged(self) -> list[str]:
-        """Return the checksums of the kept trees that may have changes which the cluster lacks."""
+        """Return the checksums of the saved trees (``config.db.lost-DATE``) that need a merge."""
         return [
             note.checksum for note in map(read_metadata, self.kept()) if note and note.is_unmerged
         ]
@@ -100,14 +101,14 @@ class KeptTrees:
             mark_rescued(path, now_s)
         restore = shlex.join(["pmxcfs-db", "restore", str(path), str(self._database)])
         log.critical(
-            "kept the tree that is in memory: if the database is missing or damaged, stop the "
-            "daemon and restore this copy",
+            "kept the tree that is in memory by saving it to a file: if the database is missing or "
+            "damaged, stop the daemon and restore this copy",
             path=str(path),
             command=restore,
         )
 
     def warn_if_any(self) -> None:
-        """Warn if kept trees of a previous database exist; called when the database is new."""
+        """Warn if ``config.db.lost-DATE`` files exist; called when the database is new."""
         if kept := self.kept():
             self.was_new_beside_kept = True
             log.warning(
@@ -147,7 +148,7 @@ class KeptTrees:
             now_s += 1
 
     def _drop_old(self, newest: Path) -> None:
-        """Delete the oldest kept trees beyond ``KEPT_MAX``, except those still to be merged.
+        """Delete all but the newest ``KEPT_MAX`` ``config.db.lost-DATE`` files; keep unmerged ones.
 
         ``newest`` is never removed, since the clock may be wrong.
         """

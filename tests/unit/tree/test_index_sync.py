@@ -226,7 +226,7 @@ def test_sync_updates_are_limited_to_four_times_the_tree_size_limit(
     for inode in (1, 2, 3):
         updates.collect(an_update(inode))
     with pytest.raises(
-        ProtocolError, match=r"^after 3 updates the leader's tree exceeds the size limit"
+        ProtocolError, match=r"^the tree received .* exceeds the size limit after 3 entries"
     ):
         updates.collect(an_update(4))
     assert [entry.inode for entry in updates.entries] == [1, 2, 3]
@@ -235,5 +235,5 @@ def test_sync_updates_are_limited_to_four_times_the_tree_size_limit(
     updates = TreeUpdate()
     updates.collect(an_update(1))
     updates.collect(an_update(2))
-    with pytest.raises(ProtocolError, match=r"^after 2 updates"):
+    with pytest.raises(ProtocolError, match=r"size limit after 2 entries"):
         updates.collect(an_update(3))

@@ -102,9 +102,9 @@ def test_rename_over_a_newer_entry_can_be_reverted():
 
 
 UNSOUND = [
-    ("a root with a name", [replace(ROOT, name=b"x")], "not a directory without name"),
-    ("a root that is a file", [replace(ROOT, type=EntryType.FILE)], "not a directory without name"),
-    ("a root with a parent", [replace(ROOT, parent=A.inode), A], "not a directory without name"),
+    ("a root with a name", [replace(ROOT, name=b"x")], "directory without name"),
+    ("a root that is a file", [replace(ROOT, type=EntryType.FILE)], "directory without name"),
+    ("a root with a parent", [replace(ROOT, parent=A.inode), A], "directory without name"),
     ("one inode twice", [ROOT, A, replace(A, name=b"c")], "inode 2 appears twice"),
     ("a directory with a size", [ROOT, replace(A, size=1)], "directory and has content"),
     ("a directory with data", [ROOT, replace(A, data=b"x")], "directory and has content"),
