@@ -1,6 +1,7 @@
-"""The control protocol of the lab's helper processes: one JSON line each way on a Unix socket.
+"""The protocol for controlling the lab's helper processes, such as its Ethernet switch.
 
-The key "verb" of a request is the name of the requested operation.
+A client sends one line of JSON over a Unix socket, and receives one line of JSON. The request's key
+"verb" names the operation.
 """
 
 import json
@@ -73,7 +74,7 @@ def reply(connection: socket.socket, work: Callable[[], object]) -> None:
 
 @contextmanager
 def _short_alias(path: Path) -> Iterator[str]:
-    """Yield an alias of a socket path that fits the limit of 107 bytes, however long the path."""
+    """Yield a short path to the same socket, since Unix socket paths are limited to 107 bytes."""
     folder = os.open(path.parent, os.O_PATH)
     try:
         yield f"/proc/self/fd/{folder}/{path.name}"

@@ -38,9 +38,10 @@ def wait_while(
     hint: str = LOOK,
     every_s: float = POLL_S,
 ) -> None:
-    """Call `reason` repeatedly until it returns None instead of a reason to keep waiting.
+    """Poll the function `reason` until it returns None.
 
-    On timeout, raise a LabError whose message consists of `complaint` and the last reason.
+    While the wait must go on, `reason` returns a text that says why. After `within_s` seconds, a
+    LabError is raised with `complaint` followed by the last such text.
     """
     deadline_s = time.monotonic() + within_s
     while (why := reason()) is not None:

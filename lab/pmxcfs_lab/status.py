@@ -37,10 +37,10 @@ class NodeStatus:
 
 
 def read_probe(name: str, seen: Mapping[str, Any] | None) -> NodeStatus:
-    """Convert the output of `node.probe.inspect_node` for the node `name` to a `NodeStatus`.
+    """Build the `NodeStatus` of the node `name` from the raw report `seen`.
 
-    `seen` is that output plus the states of the node's services, or None if the node's agent did
-    not respond.
+    The report has the output of `node.probe.inspect_node`, plus the states of the node's services.
+    It is None if the node did not respond.
     """
     if seen is None:
         return NodeStatus(name, corosync="no answer", pmxcfs="no answer")
@@ -92,10 +92,10 @@ def tree_digest(tree: Tree) -> str:
 
 
 def compare_trees(rows: Sequence[NodeStatus]) -> list[NodeStatus]:
-    """Compare the nodes' trees, and return copies of the statuses with `equal` filled in.
+    """Return copies of the statuses, with `equal` saying which nodes agree on /etc/pve.
 
-    `equal` is True if the node's tree has the most common fingerprint (hash) among `rows`, False if
-    it has another one, and None if its fingerprint is unknown.
+    `equal` is True if the node's hash of /etc/pve is the most common one among `rows`. It is False
+    for any other hash, and None if the hash is unknown.
     """
     counted = Counter(row.fingerprint for row in rows if row.fingerprint)
     most = counted.most_common(1)[0][0] if counted else None
@@ -126,12 +126,13 @@ def why_not_settled(
             (row.quorate, "not quorate"),
             (local or row.sync in (None, "synced"), f"sync state {row.sync}"),
             (local or is_in_group, f"members are {', '.join(row.members) or 'none'}"),
-            (local or busy or row.fingerprint, "the tree checksum is not available yet"),
+            (local or busy or row.fingerprint, "pmxcfs has not reported a checksum yet"),
         ):
             if not is_met:
                 return f"{row.name}: {reason}"
     if not (local or busy) and len({row.fingerprint for row in rows}) > 1:
-        return f"the trees differ: {', '.join(f'{r.name} {str(r.fingerprint)[:8]}' for r in rows)}"
+        checksums = ", ".join(f"{row.name} {str(row.fingerprint)[:8]}" for row in rows)
+        return f"the trees differ: {checksums} (checksums of /etc/pve)"
     return None
 
 

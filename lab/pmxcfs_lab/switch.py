@@ -1,12 +1,11 @@
-"""The lab's own switch: a userspace Ethernet switch with seeded, reproducible impairments.
+"""A userspace Ethernet switch that drops, delays and corrupts frames reproducibly, by a seed.
 
 `python -m pmxcfs_lab.switch SOCKET` runs until killed, and its network interfaces disappear with
 it. It accepts control requests on the socket: see `links.SwitchControl`.
 
-The switch has a virtual clock that follows real time in ticks of 10 ms. Tick N owns the 1000 frame
-numbers from N * 1000 on. Each Ethernet frame takes the next free number, and the numbers left over
-at the end of a tick are skipped. A frame number therefore identifies a point in time, and an event
-that is scheduled for a frame number happens even if there is no traffic.
+Faults are scheduled by frame number, and frame numbers double as a clock. Every 10 ms, the number
+jumps to the next multiple of 1000. In between, each forwarded frame increments it. A scheduled
+fault therefore starts on time even if there is no traffic.
 """
 
 import fcntl
@@ -35,16 +34,17 @@ FRAMES_PER_TICK = 1000
 
 
 def frame_at(virtual_s: float, frames_later: int = 0) -> int:
-    """Convert a virtual time to a frame number of the switch.
+    """Convert seconds on the switch's clock to the frame number used to schedule a fault.
 
-    The result is the first frame number of the 10 ms tick at `virtual_s`, plus `frames_later`.
+    The switch reserves 1000 frame numbers for every 10 ms. The result is the first number of the
+    interval at `virtual_s`, plus `frames_later`.
     """
     return round(virtual_s * TICKS_PER_S) * FRAMES_PER_TICK + frames_later
 
 
 @dataclass(frozen=True, slots=True)
 class TimetableEntry:
-    """A change of link rules that the switch applies just before Ethernet frame number `frame`."""
+    """A scheduled start or end of a fault, due just before Ethernet frame number `frame`."""
 
     frame: int
     key: str  # identifies the fault whose link rules are replaced
@@ -132,9 +132,10 @@ class Switch:
         self.begin(0, [])
 
     def begin(self, seed: int, entries: list[TimetableEntry]) -> None:
-        """Restart the switch's virtual clock and frame numbering, and schedule the rule changes.
+        """Load a new schedule of fault starts and ends, and reset the clock and frame count.
 
-        `entries` replace any earlier schedule. `seed` determines which frames are impaired.
+        `entries` replace any earlier schedule. `seed` determines which frames are dropped, delayed
+        or corrupted.
         """
         self._seed = seed
         self._states: dict[Direction, DirectionState] = {}
@@ -144,15 +145,15 @@ class Switch:
         self._fired: list[dict[str, Any]] = []
 
     def fired(self, since: int = 0) -> list[dict[str, Any]]:
-        """Return the scheduled link rule changes that were applied since `begin`, oldest first.
+        """Return the scheduled fault starts and ends that have happened so far, oldest first.
 
-        The first `since` changes are skipped. Each item is the `note` of a `TimetableEntry`, plus
-        its virtual time and frame number.
+        The first `since` events are skipped. Each item is the event's description
+        (`TimetableEntry.note`), plus its time and frame number.
         """
         return self._fired[since:]
 
     def plug(self, interface: str, node: str, link: int, node_id: int) -> None:
-        """Create a TAP interface, and add it as the port for a node's link."""
+        """Create a TAP interface as the switch port that connects `node` to network `link`."""
         self.ports[ethernet_address(link, node_id)] = Port(node, link, open_tap(interface))
 
     def unplug(self, fd: int) -> None:
@@ -163,14 +164,17 @@ class Switch:
         os.close(fd)
 
     def shape(self, key: str, rules: tuple[Rule, ...]) -> None:
-        """Replace the link rules of the fault identified by `key`. Empty `rules` remove them."""
+        """Set the traffic rules (loss, delay, ...) of the network fault named `key`.
+
+        They replace that fault's earlier rules, so empty `rules` end the fault.
+        """
         self._shapes.pop(key, None)
         if rules:
             self._shapes[key] = rules
         self._qualities = table(self._shapes)
 
     def shapes(self) -> dict[str, tuple[Rule, ...]]:
-        """Return all active link rules, grouped by the key of the fault that set them."""
+        """Return the active traffic rules (loss, delay, ...), keyed by the fault that set them."""
         return self._shapes
 
     def capture(self, path: str | None) -> None:
@@ -188,7 +192,7 @@ class Switch:
                 self._receive(port, os.read(port.fd, FRAME_SIZE_MAX))
 
     def pass_time(self) -> float | None:
-        """Apply the scheduled rule changes and deliver the delayed frames that are due.
+        """Start or end the scheduled faults that are due, and deliver due delayed frames.
 
         Returns the seconds until this method must be called again, or None if nothing is pending.
         """
@@ -211,7 +215,7 @@ class Switch:
         return {"virtual_t": frame // FRAMES_PER_TICK / TICKS_PER_S, "frame": frame}
 
     def _fire(self) -> None:
-        """Apply the scheduled rule changes that are due before the next frame."""
+        """Start or end the scheduled faults that are due before the next Ethernet frame."""
         while self._entries and self._entries[0].frame <= self._next_frame:
             entry = self._entries.pop(0)
             self.shape(entry.key, entry.rules)

@@ -163,4 +163,6 @@ def test_missing_privileges_are_reported_in_one_line(host):
     [line] = host.try_to("pmxcfs-lab up", "user").stderr.splitlines()
     assert "run this with sudo, or run `sudo usermod --add-subuids" in line
     said = host.try_to("pmxcfs-lab up --image debian", "user").stderr
-    assert said == "pmxcfs-lab: Machines and their images need root: run this with sudo.\n"
+    assert (
+        said == "pmxcfs-lab: Building, removing and booting images need root: run this with sudo.\n"
+    )

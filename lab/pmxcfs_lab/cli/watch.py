@@ -74,7 +74,7 @@ def watch(
 
 
 def active_run(runs: Path) -> Path | None:
-    """Return the folder of the newest run if that run is still in progress, or else None."""
+    """Return the newest test run's folder in `runs` if that run is in progress, or else None."""
     newest = max(runs.glob(f"*/{HISTORY}"), key=lambda path: path.stat().st_mtime, default=None)
     if newest is None or time.time() - newest.stat().st_mtime > RUN_IS_ALIVE_S:
         return None
@@ -115,7 +115,7 @@ def frame(lab: Lab, run: Path | None) -> RenderableType:
 
 
 def run_line(name: str, calls: Sequence[Call]) -> Text:
-    """Return a run's summary line: its name, elapsed time, and calls per second by outcome."""
+    """Return a test run's summary line: name, elapsed time, and client calls/s by outcome."""
     moments = [call.began_s if call.ended_s == inf else call.ended_s for call in calls]
     now_s = max(moments, default=0.0)
     recent = Counter(call.outcome for call in calls if call.ended_s > now_s - RECENT_S)

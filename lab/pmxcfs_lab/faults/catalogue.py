@@ -96,10 +96,10 @@ def to_words(fault: Fault) -> str:
 
 
 def draw(chance: Random, plan: Plan, kinds: Sequence[str] | None = None) -> Fault:
-    """Return a random fault that a lab with this plan supports.
+    """Return a random fault that can be injected into the cluster described by `plan`.
 
-    The fault is of one of `kinds`, by default of any kind in KINDS. The result depends only on the
-    state of the random generator `chance` and on the plan.
+    `kinds` restricts the choice to these fault names, and defaults to the list KINDS. The same
+    `plan` and the same state of the random generator `chance` always give the same fault.
     """
     rest = [kind_named(name) for name in kinds or [kind.name for kind in KINDS]]
     while rest:
@@ -107,7 +107,7 @@ def draw(chance: Random, plan: Plan, kinds: Sequence[str] | None = None) -> Faul
         fault = None if kind.lacks(plan) else kind.draw(chance, plan)
         if fault is not None:
             return fault
-    raise LabError(f'None of these faults is possible in lab "{plan.lab}".')
+    raise LabError(f'None of the requested faults is possible in lab "{plan.lab}".')
 
 
 def kind_named(name: str) -> type[Fault]:

@@ -17,9 +17,10 @@ ALL_NODES = "all"
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A fault that can be injected into a lab. Its fields give its location and severity.
+    """The base class of all faults that can be injected into a test cluster.
 
-    `catalogue` parses the fields from user input, and validates them by their type annotations.
+    The dataclass fields are the fault's settings, such as the affected node or a loss rate. The
+    module `catalogue` parses them from user input, and validates them by their type annotations.
     """
 
     name: ClassVar[str]
@@ -32,7 +33,7 @@ class Fault:
 
     @classmethod
     def lacks(cls, plan: Plan) -> str | None:
-        """Return why a lab with this plan does not support this kind of fault, or None."""
+        """Return why this kind of fault is impossible in the cluster `plan` describes, or None."""
         if len(plan.names) < cls.nodes_min:
             return f"This fault needs a lab of at least {cls.nodes_min} nodes."
         if cls.needs_corosync and plan.local:
@@ -43,9 +44,10 @@ class Fault:
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
-        """Return a random fault of this kind, or None if the kind is not generated for this plan.
+        """Return a fault of this kind with random settings, for the cluster `plan` describes.
 
-        The result depends only on the state of the random generator `chance` and on the plan.
+        Return None if this kind is never chosen at random for such a cluster. The same `plan` and
+        the same state of the random generator `chance` always give the same fault.
         """
         return None
 

@@ -30,9 +30,9 @@ class LinkFault(Fault):
     nodes_min = 2
 
     def rules(self, plan: Plan) -> tuple[Rule, ...]:
-        """Return the link rules that implement this fault.
+        """Return the rules that drop or degrade traffic between nodes to produce this fault.
 
-        Raises LabError if the fault's fields are not valid for a lab with this plan.
+        Raises LabError if the fault's settings do not fit the cluster that `plan` describes.
         """
         raise NotImplementedError
 
@@ -80,7 +80,10 @@ class Halves(LinkFault):
 
     def rules(self, plan: Plan) -> tuple[Rule, ...]:
         if len(self.one) != len(plan.names) // 2:
-            raise LabError(f"The field `one` must list half of the nodes ({len(plan.names) // 2}).")
+            raise LabError(
+                f"The field `one` must list half of the nodes ({len(plan.names) // 2}), "
+                "which form one side of the partition."
+            )
         return cuts_between((self.one, _others(plan, *self.one)))
 
 
@@ -120,7 +123,10 @@ class Bridge(LinkFault):
 
     def rules(self, plan: Plan) -> tuple[Rule, ...]:
         if self.node in self.one:
-            raise LabError("The bridge node cannot also be listed in the field `one`.")
+            raise LabError(
+                "The bridge node cannot also be listed in the field `one`, which names one side "
+                "of the partition: the bridge node stays connected to both sides."
+            )
         return cuts_between((self.one, _others(plan, self.node, *self.one)))
 
 
@@ -205,9 +211,10 @@ class LinkQuality(LinkFault):
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
-        """Return a fault with one to three random impairments, or None if the lab has no switch.
+        """Return a fault with one to three random impairments, such as packet loss or delay.
 
-        Most of the impairments are mild enough for corosync to tolerate.
+        Most of them are mild enough for corosync to tolerate. Return None if the lab was created
+        without its userspace Ethernet switch (`up --switch`).
         """
         if not plan.options.switch:
             return None
@@ -227,7 +234,9 @@ class LinkQuality(LinkFault):
 
     def rules(self, plan: Plan) -> tuple[Rule, ...]:
         if not ANY_LINK <= self.link < plan.options.links:
-            raise LabError(f"There is no link {self.link} in this lab.")
+            raise LabError(
+                f"There is no link {self.link} in this lab (corosync links are numbered from 0)."
+            )
         quality = Quality(**{field.name: getattr(self, field.name) for field in fields(Quality)})
         if quality == Quality():
             raise LabError("Specify at least one impairment, for example loss=0.1.")

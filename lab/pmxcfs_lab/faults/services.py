@@ -200,8 +200,8 @@ class OtherBinary(NodeFault):
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
         """Return a fault that makes a random node run the pmxcfs executable of another node.
 
-        Only executables that the plan names explicitly are considered. Return None if the plan
-        names none, or if all nodes run the same one.
+        Only executables that the user has chosen explicitly (`up --binary`) are considered. Return
+        None if there are none, or if all nodes run the same one.
         """
         known = sorted({node.binary for node in plan.nodes if node.binary is not None})
         if not known:

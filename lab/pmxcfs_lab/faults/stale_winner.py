@@ -1,8 +1,7 @@
-"""Failure sequences after which the cluster adopts a tree that lacks acknowledged changes.
+"""Faults that make a cluster lose acknowledged changes, because an outdated node wins a sync.
 
-During a sequence, the test clients make the changes that will be lost. At the end, one node (the
-stale node) lacks those changes but has the highest tree version, so the other nodes copy its tree
-in the next synchronisation.
+When nodes synchronise, all copy the /etc/pve tree with the highest version number. Each fault lets
+one node (the "stale node") miss the test clients' changes, and yet reach the highest version.
 
 Source: docs/guarantees.md, "How a change can still be lost".
 """
@@ -84,7 +83,7 @@ class StaleWinner(NodeFault):
 
 
 def _why_unsupported(way: SequenceName, plan: Plan) -> str | None:
-    """Return why a lab does not support a failure sequence, or None."""
+    """Return why the `StaleWinner` variant `way` is impossible in this cluster, or None."""
     if way == "quorum_device":
         is_possible = plan.options.qdevice and len(plan.names) == 2
         return None if is_possible else "This fault needs two nodes and a quorum device."
@@ -95,10 +94,11 @@ def _why_unsupported(way: SequenceName, plan: Plan) -> str | None:
 
 
 class _FailureSequences:
-    """Implements each failure sequence of `StaleWinner` as one method.
+    """The variants of the `StaleWinner` fault, one method each.
 
-    `stale` is the node that misses changes, and `others` are all remaining nodes. `helpers` are
-    just enough of `others` to form a majority together with the stale node.
+    Each variant makes the node `stale` miss changes, and yet reach the highest tree version.
+    `others` are all remaining nodes. `helpers` are just enough of them to form a majority together
+    with `stale`.
     """
 
     def __init__(self, lab: Lab, stale: str) -> None:
@@ -153,9 +153,10 @@ class _FailureSequences:
         self._start_the_others()
 
     def power_of_all(self) -> None:
-        """Cut the power of all nodes, so that only the stale node keeps its unsynced writes.
+        """Cut the power of all nodes, so that only the node `self.stale` keeps its unsynced writes.
 
-        The other nodes restart first. The stale node stays down until the fault is healed.
+        The other nodes then restart and make new changes. `self.stale` misses those changes,
+        because it stays down until the fault is healed.
         """
         self._write_without_fsync()
         on_all(self.lab.plan.names, self.lab.kill)
@@ -164,10 +165,10 @@ class _FailureSequences:
         self._start_the_others()
 
     def _write_without_fsync(self) -> None:
-        """Make many changes on the stale node, without fsync.
+        """Write a file 500 times on the node `self.stale`, without fsync.
 
-        Earlier changes are synced first: in a new lab, a power failure would otherwise undo the
-        creation of the cluster.
+        The other nodes first flush their earlier changes to disk. Otherwise, the simulated power
+        failure that follows could also erase the corosync.conf of a newly created cluster.
         """
         on_all(self.others, lambda name: self.lab.run(name, "sync", "/etc/pve/corosync.conf"))
         self.lab.run(self.stale, "sh", "-c", MANY_WRITES)

@@ -1,9 +1,10 @@
-"""Schedules faults reproducibly, on the virtual clock of the lab's userspace Ethernet switch.
+"""Schedules the start and end of faults so that a test run can be repeated exactly.
 
-The switch numbers the Ethernet frames that it forwards (see `pmxcfs_lab.switch`), and each
-injection or healing is scheduled for a frame number. The switch applies a network fault itself,
-just before that frame. For other faults it only reports that they are due, and the caller injects
-or heals them.
+The lab's userspace Ethernet switch numbers the frames that it forwards, and these numbers serve as
+the clock (see `pmxcfs_lab.switch`). Each start or end is scheduled for a frame number.
+
+The switch itself starts and ends network faults. For other faults, such as killing a daemon, it
+only reports that they are due, and the caller acts on the report.
 """
 
 import time
@@ -39,10 +40,10 @@ class Timed:
 
 
 def draw_moment(chance: Random, virtual_s: float) -> int:
-    """Choose the frame number at which the lab's switch triggers an event due at `virtual_s`.
+    """Return the Ethernet frame number at which to start or end a fault due at `virtual_s`.
 
-    `virtual_s` is in seconds on the switch's virtual clock. The result is the first frame number at
-    that time, plus a small random offset.
+    The lab's switch schedules faults by frame number. `virtual_s` is in seconds since the schedule
+    began. The result is the first frame number at that time, plus a small random offset.
     """
     return frame_at(virtual_s, chance.randint(0, FRAMES_LATER_MAX))
 
@@ -53,15 +54,15 @@ def is_applied_by_switch(fault: Fault) -> bool:
 
 
 def begin(lab: Lab, seed: int, timetable: Sequence[Timed]) -> None:
-    """Reset the virtual time of the lab's switch, and load a schedule of faults into it.
+    """Load a schedule of faults into the lab's Ethernet switch, and restart its clock at zero.
 
-    The seed determines which frames are dropped, delayed or otherwise impaired.
+    `seed` determines which frames the faults drop, delay or corrupt.
     """
     lab.switch().ask("begin", seed=seed, entries=[_entry(timed, lab.plan) for timed in timetable])
 
 
 def fired(lab: Lab, since: int = 0) -> list[dict[str, Any]]:
-    """Return the scheduled fault events that have occurred since `begin` was called.
+    """Return the fault starts and ends that have come due since `begin` loaded their schedule.
 
     The first `since` events are skipped. Each event is a dict with "event", "fault", "virtual_t"
     and "frame". The complete list for a given timetable is identical in every run.
@@ -71,7 +72,10 @@ def fired(lab: Lab, since: int = 0) -> list[dict[str, Any]]:
 
 
 def events(lab: Lab, within_s: float) -> Iterator[dict[str, Any]]:
-    """Yield scheduled fault events as they occur; LabError after `within_s` seconds without one."""
+    """Yield each scheduled start or end of a fault when it comes due.
+
+    Raises LabError if none comes due for `within_s` seconds.
+    """
     seen, until_s = 0, time.monotonic() + within_s
     while time.monotonic() < until_s:
         for event in fired(lab, since=seen):

@@ -28,10 +28,11 @@ SUFFIX = ".image"
 
 
 def find(text: str, say: ProgressCallback) -> str:
-    """Resolve an image name, or a colon-separated list of folders, to absolute folders.
+    """Return the absolute folder of a root file system image from which nodes can boot.
 
-    An image name takes precedence over a relative path, since many projects have a `debian/`
-    folder.
+    `text` is an image name, or a colon-separated list of overlay folders, for which such a list is
+    returned. If an image and a local folder have the same name, the image is used: many projects
+    have an unrelated `debian/` folder.
     """
     if text == DEBIAN and text not in names():
         with _locked(say):
@@ -121,4 +122,4 @@ def _delete_unused() -> None:
 
 def _require_root() -> None:
     if not IS_ROOT:
-        raise LabError("Machines and their images need root: run this with sudo.")
+        raise LabError("Building, removing and booting images need root: run this with sudo.")

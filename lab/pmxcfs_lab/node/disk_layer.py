@@ -81,12 +81,13 @@ class UnsyncedWrites:
 
 
 class DiskLayer:
-    """The FUSE operations, which pass through to a backing folder and inject disk failures.
+    """A FUSE file system that passes calls to a backing folder, and simulates disk failures.
 
-    Writes reach the backing folder at once, and the overwritten content is saved until the next
-    fsync so that a simulated power failure can restore it. Directory changes behave as in a
-    journalling file system: those up to some point survive a power failure, and all later ones are
-    rolled back.
+    Writes reach the backing folder at once. The overwritten content is saved until the next fsync,
+    so that a simulated power failure can restore it.
+
+    Recent file creations, renames and removals can be lost too. As in a journalling file system, a
+    power failure keeps the oldest few of them and undoes the rest.
     """
 
     use_ns = True  # tells mfusepy that timestamps are integer nanoseconds
@@ -115,7 +116,7 @@ class DiskLayer:
         self._commit_directory_changes()
 
     def init(self, path: str) -> None:
-        """Start the control socket. libfuse calls this in the background process."""
+        """Start a thread that accepts disk fault requests. libfuse calls this after mounting."""
         listener = control.listen(AGENT / SOCKET)
         threading.Thread(target=answer, args=(self, listener), daemon=True).start()
 

@@ -21,7 +21,10 @@ SYSTEM_FOLDERS = frozenset(
 
 
 def without_capabilities(*further: str) -> list[str]:
-    """Return a command prefix that drops the capabilities in DROPPED and in `further`."""
+    """Return a `setpriv` command prefix that keeps a node from altering the host.
+
+    It drops Linux capabilities such as setting the clock (see DROPPED), plus those in `further`.
+    """
     dropped = ",".join(f"-{name}" for name in (*DROPPED, *further))
     return ["setpriv", f"--bounding-set={dropped}", f"--inh-caps={dropped}"]
 

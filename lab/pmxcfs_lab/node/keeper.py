@@ -1,8 +1,10 @@
-"""The keeper: a supervisor process that starts a machine again when the machine reboots.
+"""A supervisor process that starts a namespace-based node again when the node reboots.
 
-In a PID namespace, reboot(2) kills process 1 with SIGHUP for a restart, and with SIGINT for a
-power-off; `unshare` passes that on. The arguments are the lab, the node, the folder for this
-process's PID file, and the command that boots the machine.
+In a PID namespace, reboot(2) only kills process 1: with SIGHUP for a restart, or with SIGINT for a
+power-off. This process waits for the node to exit, and boots it again after SIGHUP.
+
+The arguments are the lab's name, the node's name, the folder for this process's PID file, and the
+command that boots the node.
 """
 
 import os
@@ -17,9 +19,9 @@ SUFFIX = ".keeper"
 
 
 def pid_files(folder: Path, node: str) -> list[Path]:
-    """Return the PID files of a node's keeper (supervisor) processes.
+    """Return the PID files of the supervisor processes that restart `node` when it reboots.
 
-    During a reboot, both the old and the new keeper have a PID file.
+    Normally there is one. During a reboot, the old and the new supervisor each have one.
     """
     return list(folder.glob(f"{node}.*{SUFFIX}"))
 

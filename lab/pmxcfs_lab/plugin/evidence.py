@@ -67,7 +67,7 @@ def _save_node(lab: Lab, node: str, folder: Path) -> None:
 
 @contextmanager
 def _recording_errors(path: Path) -> Iterator[None]:
-    """Catch a LabError while collecting the diagnostic file `path`, and write the error there."""
+    """Catch a LabError in the `with` block, and write it to `path` in place of the diagnostics."""
     try:
         yield
     except LabError as error:

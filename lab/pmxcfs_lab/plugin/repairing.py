@@ -28,10 +28,10 @@ REMOVE = "cd /etc/pve && test -e .version && xargs -0 rm -rf --"
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The parts of a cluster's state that a test can change, but that `repair` does not reset.
+    """A cluster's node list, node configuration and files in /etc/pve at one moment.
 
-    Comparing a snapshot from before a test with one from after it shows whether the next test can
-    reuse the cluster.
+    Snapshots from before and after a test are compared. If they differ, the test has left lasting
+    changes, and the next test cannot reuse the cluster.
     """
 
     plan: Plan
@@ -74,8 +74,8 @@ def restore(lab: Lab, initial_state: Snapshot) -> None:
     repair(lab, RESTORED_WITHIN_S)
     if _node_states(lab) != initial_state.hosts:
         raise LabError(
-            "A node's configuration has changed, or a node has saved a discarded tree "
-            "(config.db.lost-DATE)."
+            "A node's configuration has changed during the test, or pmxcfs has replaced a node's "
+            "database and left a backup (config.db.lost-DATE)."
         )
     for node, files in initial_state.files.items():
         if added := lab.trees([node])[node].keys() - files.keys():

@@ -18,7 +18,7 @@ from pmxcfs_lab.record import STATE_ROOT, Layout
 
 
 def missing(image: str, options: Options) -> Iterator[tuple[str, str]]:
-    """Yield what the image or the host lacks to boot a machine; see `Nodes.missing`."""
+    """Yield a pair (missing prerequisite, how to get it) for each obstacle to booting `image`."""
     if _cgroup_root() is None:
         yield "cgroup2", "mount the cgroup2 file system on /sys/fs/cgroup"
     state = STATE_ROOT if STATE_ROOT.exists() else STATE_ROOT.parent
@@ -51,7 +51,7 @@ def missing(image: str, options: Options) -> Iterator[tuple[str, str]]:
 def prepare(
     layout: Layout, plan: Plan, node: str, shared: Sequence[str], listeners: dict[str, int]
 ) -> boot.BootParameters:
-    """Prepare the next boot of a machine, and return its boot parameters."""
+    """Create the password, ssh key and folders for booting a node; return its boot parameters."""
     machines.make_secrets(layout.secrets)
     remove_cgroup(layout, node)  # a cgroup with systemd's controllers cannot be entered
     state = layout.node_state(node)

@@ -227,7 +227,8 @@ class VagrantLab(Lab):
     def _reserved_network(self) -> Iterator[str]:
         """Yield the lab's subnet, choosing a free subnet for a new lab.
 
-        A newly chosen subnet stays locked against other labs until it is stored in lab.json.
+        A newly chosen subnet is locked during the `with` block, so that no other lab can choose it
+        before the caller has saved it in lab.json.
         """
         root = self._layout.state_root
         labs = existing_labs(root, self._layout.run_root)

@@ -160,7 +160,7 @@ def test_only_the_kinds_asked_for_are_drawn():
 
 
 def test_draw_fails_if_no_requested_kind_is_available():
-    with pytest.raises(LabError, match="None of these faults"):
+    with pytest.raises(LabError, match="None of the requested faults"):
         catalogue.draw(Random(1), make_plan("lab", 1), ["isolate", "halves"])
 
 

@@ -210,7 +210,7 @@ def test_the_inventory_of_light_nodes_needs_no_ssh_server(paper):
 
 @pytest.mark.parametrize("method", ["power_off", "boot", "reboot", "access"])
 def test_light_nodes_refuse_machine_only_methods(paper, method):
-    with pytest.raises(LabError, match="Only nodes with an image"):
+    with pytest.raises(LabError, match="Only nodes created with --image"):
         getattr(paper, method)("node1")
 
 

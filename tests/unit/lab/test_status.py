@@ -97,7 +97,7 @@ def test_two_nodes_that_agree_have_settled():
         ({"members": ("node2",)}, "node2: members are node2"),
         ({"members": ("node1", "node2", "node3")}, "node2: members are node1, node2, node3"),
         ({"fingerprint": "other"}, "the trees differ"),
-        ({"fingerprint": None}, "node2: the tree checksum is not available yet"),
+        ({"fingerprint": None}, "node2: pmxcfs has not reported a checksum yet"),
     ],
 )
 def test_reason_for_not_being_settled_is_reported(changed, reason):
