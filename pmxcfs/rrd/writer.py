@@ -236,7 +236,7 @@ class RrdWriter:
         self._lock = threading.Lock()
         self._has_values = threading.Event()
         self._is_stopping = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="rrd", daemon=True)
+        self._writer_thread = threading.Thread(target=self._run, name="rrd", daemon=True)
 
     def __len__(self) -> int:
         """Return the number of queued values."""
@@ -244,14 +244,14 @@ class RrdWriter:
 
     def start(self) -> None:
         """Start the writer thread."""
-        self._thread.start()
+        self._writer_thread.start()
 
     def stop(self, within_s: float) -> bool:
         """Let the writer thread write the queued values and exit; return false on a timeout."""
         self._is_stopping.set()
         self._has_values.set()
-        self._thread.join(within_s)
-        return not self._thread.is_alive()
+        self._writer_thread.join(within_s)
+        return not self._writer_thread.is_alive()
 
     def put(self, key: bytes, text: bytes) -> None:
         """Queue metrics for writing, without blocking.
