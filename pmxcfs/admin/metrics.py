@@ -273,7 +273,7 @@ def _groups(components: Components) -> Families:
         "sent": ("pmxcfs_group_messages_sent", "Messages that corosync accepted."),
         "sent_bytes": (
             "pmxcfs_group_sent_bytes",
-            "Size of the messages that corosync accepted.",
+            "Total bytes of the messages that this node has sent through corosync.",
         ),
         "delivered": (
             "pmxcfs_group_messages_delivered",

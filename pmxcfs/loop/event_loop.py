@@ -99,7 +99,7 @@ async def serve_readable(
 
 
 class CallbackScheduler:
-    """Runs delayed callbacks without requiring a trio task of the caller.
+    """Runs callbacks after a delay. It can be used from code that is not async.
 
     The daemon's event loop subclasses it. This base class is the fallback under plain ``trio.run``,
     and starts a system task for each callback.

@@ -177,7 +177,7 @@ class Replica:
 
     @property
     def needs_time(self) -> bool:
-        """Whether a timeout is running, so that ``TimePassed`` is needed frequently."""
+        """Whether a timeout is running. If so, the driver must send ``TimePassed`` often."""
         return self.monitor.needs_time or bool(self.startup_wait.awaited or self._claims.pending)
 
     @property

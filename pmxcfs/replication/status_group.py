@@ -154,7 +154,7 @@ class StatusNode:
 
     @property
     def needs_time(self) -> bool:
-        """Whether a timeout is running, so that ``TimePassed`` is needed frequently."""
+        """Whether a timeout is running. If so, the driver must send ``TimePassed`` often."""
         return self._monitor.needs_time
 
     @property

@@ -431,7 +431,7 @@ def files(
 
     items = list_state_files(database) if database.parent.is_dir() else []
     if not any(item.kind in ("database", "lock") for item in items):
-        raise StorageError(f"there is no database {database}; name a config.db")
+        raise StorageError(f"there is no database {database}; pass the path of a config.db")
     chosen = [removable_item(name, items) for name in names or ()]
     gone = [
         item for item in items if item in chosen or (is_cleaning and item.need is Retention.SPARE)

@@ -162,7 +162,7 @@ class FsyncProtocol:
         return self.advance()
 
     def ping_members(self) -> list[Effect]:
-        """Ping all members; ``ping`` collects the replies."""
+        """Ping all members. Their replies are collected in the attribute ``ping``."""
         call = self.ping.call(self._me, self._members)
         return [] if call is None else [Multicast(call)]
 

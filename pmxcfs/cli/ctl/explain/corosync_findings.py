@@ -442,7 +442,7 @@ def _refused_reload_advice(tree: int, host: int, used: int) -> Advice:
         (
             "corosync-cfgtool -R",
             f"{LOGS}   # shows why, if the reload fails",
-            "systemctl restart corosync   # if the log asks for it: one node at a time",
+            "systemctl restart corosync   # only if the log asks for it. Do one node at a time",
         ),
     )
 

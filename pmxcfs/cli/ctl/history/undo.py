@@ -62,8 +62,8 @@ def undo(
         typer.Option(
             "--exact",
             help=(
-                "Also remove files that were created after the target time or revision. If the "
-                "last action was an undo, revert it."
+                "Restore the earlier state exactly: also remove files that were created since. "
+                "Use this to revert a previous undo, too."
             ),
         ),
     ] = False,
