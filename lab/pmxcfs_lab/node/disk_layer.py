@@ -57,18 +57,26 @@ class UnsyncedWrites:
     """The data needed to roll a file back to its last fsync in a simulated power failure.
 
     `size` is the file's size at that fsync. `sectors` maps the number of each sector written since
-    then to its previous content.
+    then to its previous content. `shortest` is the smallest size that the file has had since.
     """
 
     size: int
+    shortest: int
     sectors: dict[int, bytes] = field(default_factory=dict)
 
     def roll_back(self, path: Path, chance: Random, keep: float) -> None:
-        """Roll back the file's unsynced sectors. Each survives with probability `keep`."""
+        """Roll back the file's unsynced sectors. Each survives with probability `keep`.
+
+        A truncation is atomic, as in a journalling file system: the data that it removed comes
+        back completely, or not at all.
+        """
         size = path.stat().st_size
         kept = [sector for sector in sorted(self.sectors) if chance.random() < keep]
         has_new_size = chance.random() < keep
+        if self.shortest < self.size and not has_new_size:
+            kept = [sector for sector in kept if (sector + 1) * SECTOR_SIZE <= self.shortest]
         left = size if has_new_size else self.size
+        old_until = self.shortest if has_new_size else self.size
         if size >= self.size and not has_new_size:
             left = max(self.size, *(min(size, (sector + 1) * SECTOR_SIZE) for sector in kept), 0)
         with path.open("r+b") as file:
@@ -77,7 +85,8 @@ class UnsyncedWrites:
                 start = sector * SECTOR_SIZE
                 if sector not in kept and start < left:
                     file.seek(start)
-                    file.write(old[: left - start])
+                    restored = old[: max(0, old_until - start)].ljust(SECTOR_SIZE, b"\0")
+                    file.write(restored[: left - start])
 
 
 class DiskLayer:
@@ -178,8 +187,9 @@ class DiskLayer:
         now = self._backing_path(path).stat().st_size
         self._apply_failures("write", path, grows=length > now)
         with self._backing_path(path).open("r+b", buffering=0) as file:
-            self._save_old_sectors(file.fileno(), min(length, now), max(0, now - length))
+            unsynced = self._save_old_sectors(file.fileno(), min(length, now), max(0, now - length))
             file.truncate(length)
+            unsynced.shortest = min(unsynced.shortest, length)
 
     def fsync(self, path: str, datasync: int, fh: int) -> None:
         self._apply_failures("fsync", path)
@@ -220,15 +230,20 @@ class DiskLayer:
         if self.failures.full and grows:
             raise OSError(errno.ENOSPC, "the disk is full")
 
-    def _save_old_sectors(self, descriptor: int, offset: int, length: int) -> None:
-        """Save the synced content of the sectors that are about to be overwritten."""
+    def _save_old_sectors(self, descriptor: int, offset: int, length: int) -> UnsyncedWrites:
+        """Save the synced content of the sectors that are about to be overwritten.
+
+        Return the file's rollback data, which has them.
+        """
         found = os.fstat(descriptor)
-        on_disk = self._unsynced.setdefault(found.st_ino, UnsyncedWrites(found.st_size)).sectors
+        new = UnsyncedWrites(found.st_size, shortest=found.st_size)
+        unsynced = self._unsynced.setdefault(found.st_ino, new)
         behind = -(-(offset + length) // SECTOR_SIZE) if length else 0
         for sector in range(offset // SECTOR_SIZE, behind):
-            if sector not in on_disk:
+            if sector not in unsynced.sectors:
                 old = os.pread(descriptor, SECTOR_SIZE, sector * SECTOR_SIZE)
-                on_disk[sector] = old.ljust(SECTOR_SIZE, b"\0")
+                unsynced.sectors[sector] = old.ljust(SECTOR_SIZE, b"\0")
+        return unsynced
 
     def _commit_directory_changes(self) -> None:
         """Make all file creations, renames and removals so far survive a power failure.

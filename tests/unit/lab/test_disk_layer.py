@@ -57,6 +57,24 @@ def test_power_cut_reverts_an_unsynced_truncation(layer, tmp_path):
     assert (tmp_path / "file").read_bytes() == b"abc" * 1000
 
 
+@pytest.mark.parametrize("rewritten", [b"", b"b" * 10_240])
+def test_a_truncation_is_never_torn(tmp_path, rewritten):
+    """Part of an old write-ahead log would corrupt a database, which no real disk does."""
+    old, has_old_data = b"a" * 5120, set()
+    for seed in range(20):
+        folder = tmp_path / str(seed)
+        folder.mkdir()
+        layer = DiskLayer(folder)
+        file = make(layer, "/file", old)
+        layer.truncate("/file", 0)
+        layer.write("/file", rewritten, 0, file)
+        layer.cut_power(seed, 0.5)
+        content = (folder / "file").read_bytes()
+        assert content == old or b"a" not in content
+        has_old_data.add(content == old)
+    assert has_old_data == {True, False}
+
+
 def test_lost_sectors_beyond_the_old_end_read_as_zeros(layer, tmp_path):
     layer.write("/file", b"b" * 51_200, 512, make(layer, "/file", b"a" * 512))
     layer.cut_power(3, 0.5)
