@@ -209,7 +209,7 @@ class Database:
             TemporaryStorageError: another process is reading, or the disk is full.
             StorageError: the disk has failed.
         """
-        self._prepare_write(self._log_bytes())
+        self._prepare_write(_wal_bytes(self._path))
         try:
             self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
         except apsw.Error as error:
@@ -262,7 +262,7 @@ class Database:
         """Close the database. SQLite removes its WAL files unless another process is reading it."""
         if self._is_writable and self._last_stat is not None:
             try:
-                self._prepare_write(self._log_bytes())
+                self._prepare_write(_wal_bytes(self._path))
                 with suppress(apsw.Error):  # the WAL remains, and is checkpointed at the next start
                     self._connection.wal_checkpoint()
             except FullDiskError:
@@ -283,12 +283,6 @@ class Database:
                 schema.harden(connection)
                 prepare(connection)
             self._connection, self._is_writable = connection, True
-
-    def _log_bytes(self) -> int:
-        try:
-            return Path(f"{self._path}-wal").stat().st_size
-        except OSError:
-            return 0
 
     def _write(self, change: Change) -> None:
         before, after = change.before, change.after
@@ -345,13 +339,24 @@ def _connection_to(
         yield connection
     except (apsw.Error, OSError, StorageError) as error:
         system_errno = 0
+        is_damaged = isinstance(error, (*_SIGNS_OF_DAMAGE, DamagedDatabaseError))
         if connection is not None:
             system_errno = connection.system_errno
+            # The damage may be in the WAL. A checkpoint would copy it into an intact database.
+            if is_damaged and _wal_bytes(path):
+                connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
             connection.close(True)
-        if isinstance(error, (*_SIGNS_OF_DAMAGE, DamagedDatabaseError)):
+        if is_damaged:
             raise DamagedDatabaseError(str(error)) from error
         check_free_space(path.parent)  # a full disk causes many different SQLite errors
         raise storage_error_class(error, system_errno)(str(error)) from error
+
+
+def _wal_bytes(path: Path) -> int:
+    try:
+        return Path(f"{path}-wal").stat().st_size
+    except OSError:
+        return 0
 
 
 def _size_bytes(change: Change) -> int:

@@ -198,6 +198,21 @@ def test_load_sees_changes_committed_since_open(path):
     database.close()
 
 
+def test_a_database_with_a_damaged_wal_is_refused_and_left_unchanged(path, database, tmp_path):
+    """SQLite would apply the valid start of the log at close, and truncate the database."""
+    wal, copy = Path(f"{path}-wal"), tmp_path / "copy.db"
+    valid_bytes = wal.stat().st_size
+    change(database, Memdb(database.load(), NOW_S), Create(b"f"), Write(b"f", 0, b"x" * 50_000))
+    log = wal.read_bytes()
+    database.checkpoint()
+    files = {copy: path.read_bytes(), Path(f"{copy}-wal"): log[:valid_bytes].ljust(len(log), b"\0")}
+    for file, content in files.items():
+        file.write_bytes(content)
+    with pytest.raises(StorageError, match="malformed"):
+        Database.open(copy, NOW_S)
+    assert {file: file.read_bytes() for file in files} == files
+
+
 def test_wal_without_its_database_is_kept(path):
     orphan = path.with_name("config.db-wal")
     orphan.write_bytes(b"what was changed last")
