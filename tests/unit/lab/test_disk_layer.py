@@ -59,7 +59,7 @@ def test_power_cut_reverts_an_unsynced_truncation(layer, tmp_path):
 
 @pytest.mark.parametrize("rewritten", [b"", b"b" * 10_240])
 def test_a_truncation_is_never_torn(tmp_path, rewritten):
-    """Part of an old write-ahead log would corrupt a database, which no real disk does."""
+    """Restoring only part of a truncated write-ahead log would corrupt a database."""
     old, has_old_data = b"a" * 5120, set()
     for seed in range(20):
         folder = tmp_path / str(seed)
