@@ -10,7 +10,7 @@ def main() -> None:
     except ModuleNotFoundError as error:
         if (error.name or "").startswith("pmxcfs"):
             raise
-        sys.exit(f"pmxcfs-lab: the package {error.name} is missing: pip install 'pmxcfs[lab]'")
+        sys.exit(f"pmxcfs-lab: the package {error.name} is missing: run pip install 'pmxcfs[lab]'")
     run()
 
 

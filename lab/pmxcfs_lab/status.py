@@ -132,7 +132,7 @@ def why_not_settled(
                 return f"{row.name}: {reason}"
     if not (local or busy) and len({row.fingerprint for row in rows}) > 1:
         checksums = ", ".join(f"{row.name} {str(row.fingerprint)[:8]}" for row in rows)
-        return f"the trees differ: {checksums} (checksums of /etc/pve)"
+        return f"the checksums of /etc/pve differ: {checksums}"
     return None
 
 

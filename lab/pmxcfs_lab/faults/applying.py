@@ -35,7 +35,7 @@ class Active:
         active = self.faults()
         reason = fault.available(self._lab)
         if reason is not None:
-            raise LabError(f"The fault {fault.name} is not possible here: {reason}")
+            raise LabError(f"The fault {fault.name} is not possible in this lab: {reason}")
         if not active:
             self._lab.wait()
         others = [
@@ -56,7 +56,7 @@ class Active:
         """Heal a fault. If no other fault remains active, wait until all nodes are in sync."""
         active = self.faults()
         if fault not in active:
-            raise LabError(f'Lab "{self._lab.name}" does not have this fault: {to_json(fault)}.')
+            raise LabError(f'This fault is not active in lab "{self._lab.name}": {to_json(fault)}.')
         active.remove(fault)
         fault.heal(self._lab)
         self._write(active)

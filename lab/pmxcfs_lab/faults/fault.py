@@ -39,7 +39,7 @@ class Fault:
         if cls.needs_corosync and plan.local:
             return "The nodes of this lab run standalone, without corosync."
         if cls.needs_disk and not plan.options.disk:
-            return "This fault needs disks that can fail: start the lab with `--disk`."
+            return "This fault needs simulated disks: start the lab with `--disk`."
         return None
 
     @classmethod

@@ -124,8 +124,8 @@ class Bridge(LinkFault):
     def rules(self, plan: Plan) -> tuple[Rule, ...]:
         if self.node in self.one:
             raise LabError(
-                "The bridge node cannot also be listed in the field `one`, which names one side "
-                "of the partition: the bridge node stays connected to both sides."
+                "The field `one` lists one side of the partition. It cannot include the bridge "
+                "node, which stays connected to both sides."
             )
         return cuts_between((self.one, _others(plan, self.node, *self.one)))
 

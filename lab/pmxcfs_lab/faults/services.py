@@ -215,7 +215,10 @@ class OtherBinary(NodeFault):
         if reason is None and lab.exec(self.node, "test", "-x", self.program).exit_status != 0:
             reason = f"{self.node} cannot run {self.program}."
             if lab.plan.options.image:
-                reason += f" Copy the file to the node, or add its folder to ${MOUNTS} before `up`."
+                reason += (
+                    f" Copy the file to the node, or add its folder to ${MOUNTS} "
+                    "before you run `up`."
+                )
         return reason
 
     def inject(self, lab: Lab) -> None:

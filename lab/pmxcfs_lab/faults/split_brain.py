@@ -78,4 +78,8 @@ def _wait_for_votes(lab: Lab, node: str, count: int) -> None:
         votes = re.search(r"^Total votes:\s+(\d+)", shown, re.MULTILINE)
         return None if votes and int(votes[1]) == count else f"{node} does not see {count} votes"
 
-    wait_while(reason, VOTES_WITHIN_S, "corosync did not detect the network partition or its end")
+    wait_while(
+        reason,
+        VOTES_WITHIN_S,
+        "corosync did not detect that the network was partitioned or reconnected",
+    )

@@ -88,7 +88,7 @@ def _why_unsupported(way: SequenceName, plan: Plan) -> str | None:
         is_possible = plan.options.qdevice and len(plan.names) == 2
         return None if is_possible else "This fault needs two nodes and a quorum device."
     if way.startswith("power") and not plan.options.disk:
-        return "This fault needs disks that can fail: start the lab with `--disk`."
+        return "This fault needs simulated disks: start the lab with `--disk`."
     is_possible = way == "late_daemons" or len(plan.names) > 2
     return None if is_possible else "This fault needs a lab of at least 3 nodes."
 

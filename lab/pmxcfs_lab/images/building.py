@@ -76,7 +76,7 @@ class Recipe:
         for source in self.sources:
             is_file = source.endswith((".list", ".sources")) and Path(source).is_file()
             if not is_file and not source.startswith("deb "):
-                advice = 'Give a line such as "deb URL SUITE main", or a .list or .sources file.'
+                advice = 'Specify a line such as "deb URL SUITE main", or a .list or .sources file.'
                 raise LabError(f'"{source}" is not an apt source.', advice)
         for package in self.packages:
             if package.endswith(".deb") and not Path(package).is_file():
@@ -178,4 +178,4 @@ def _run(argv: Sequence[str], log: Path, say: ProgressCallback) -> None:
         errors = list(dict.fromkeys(filter(ERROR_LINE.match, lines)))
         said = errors[:ERROR_LINES_MAX] or lines[-ERROR_LINES_MAX:]
         message = "\n".join(["The image could not be built:", *said])
-        raise LabError(message, f"The whole output is in {log}.")
+        raise LabError(message, f"The full output is in {log}.")

@@ -101,7 +101,7 @@ def _locked(say: ProgressCallback) -> Iterator[None]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            say("waiting for another command that builds an image")
+            say("waiting for another command to finish building or removing an image")
             fcntl.flock(lock, fcntl.LOCK_EX)
         try:
             yield

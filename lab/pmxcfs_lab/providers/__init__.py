@@ -26,7 +26,7 @@ def open_lab(name: str, say: ProgressCallback, provider: str | None = None) -> L
     record = read_record(layout.record)
     if record is not None and provider not in (None, record.provider):
         raise LabError(
-            f'Lab "{name}" was made by the provider {record.provider}, not by {provider}.',
+            f'Lab "{name}" was created with the provider {record.provider}, not {provider}.',
             f"Choose another lab with LAB=name, or set PROVIDER={record.provider}.",
         )
     provider = provider or (record.provider if record is not None else DEFAULT)

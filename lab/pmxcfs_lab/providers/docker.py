@@ -34,7 +34,7 @@ FOLDER = Path(pmxcfs_lab.__file__).parent.parent
 PRIVILEGED = "PMXCFS_LAB_PRIVILEGED"
 """The environment variable that enables docker-compose.privileged.yml."""
 
-INSTALL = "`make engine` installs and starts Docker (Debian: docker.io, docker-compose)."
+INSTALL = "To install and start Docker (Debian: docker.io, docker-compose), run `make engine`."
 CHECKOUT_ADVICE = "install from a checkout with `pip install -e '.[lab]'` to use this provider"
 READY_WITHIN_S = 30.0
 ANSWER_WITHIN_S = 10.0
@@ -63,7 +63,7 @@ def engine() -> Iterator["DockerClient"]:
     except (DockerException, requests.RequestException) as error:
         if any(isinstance(each, requests.Timeout) for each in (error, error.__context__)):
             hint = "`systemctl restart docker` may help."
-            raise LabError("The container engine does not answer.", hint) from None
+            raise LabError("The container engine is not responding.", hint) from None
         raise LabError(f"A request to the container engine failed: {error}", INSTALL) from None
 
 
@@ -202,5 +202,7 @@ def _build_image() -> str:
         stdout=subprocess.PIPE,
     )
     if done.returncode != 0:
-        raise LabError("The image of the nodes could not be built.", "See the build output above.")
+        raise LabError(
+            "The nodes' container image could not be built.", "See the build output above."
+        )
     return done.stdout.strip()

@@ -95,7 +95,7 @@ def listen(layout: Layout, node: str, stack: ExitStack, say: ProgressCallback) -
         except OSError:
             say(
                 f"{node}: host port {before.get(port)} is in use, so another port is forwarded; "
-                f"`pmxcfs-lab access {node}` shows the new port"
+                f"to see the new port, run `pmxcfs-lab access {node}`"
             )
             listener = socket.create_server((machines.HOST, 0))
         sockets[port] = stack.enter_context(listener)

@@ -148,7 +148,9 @@ class VagrantLab(Lab):
     def make_nodes(self, plan: Plan, guard_fd: int) -> None:
         self._layout.run.mkdir(mode=0o755, parents=True, exist_ok=True)
         self._dotfile_folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._say(f"vagrant is starting {', '.join(plan.names)} (new machines take minutes)")
+        self._say(
+            f"vagrant is starting {', '.join(plan.names)} (creating a VM takes a few minutes)"
+        )
         vagrant = ["vagrant", "up", "--no-color", *plan.names]
         done = subprocess.run(
             vagrant, stdout=sys.stderr, env=self._environment, pass_fds=[guard_fd]
@@ -244,7 +246,7 @@ class VagrantLab(Lab):
                 with held:
                     yield network
                 return
-        advice = "`pmxcfs-lab list` shows the labs, and `down` removes one."
+        advice = "Remove a lab with `pmxcfs-lab down`. To see all labs, run `pmxcfs-lab list`."
         raise LabError(f"All subnets from {NETWORKS[0]} to {NETWORKS[-1]} are in use.", advice)
 
     @property

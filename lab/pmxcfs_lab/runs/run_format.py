@@ -233,7 +233,7 @@ def read_run(folder: Path) -> Run:
     found = _decode(text, dict[str, Any], path).get("format", "none")
     if found != FORMAT:  # checked first, since another format has other fields
         raise LabError(
-            f"{path} has file format {found}; this program reads format {FORMAT}. "
+            f"{path} has file format {found}, but this program only reads format {FORMAT}. "
             "Use the release of pmxcfs-lab that recorded the run."
         )
     return _decode(text, Run, path)

@@ -113,10 +113,10 @@ BRISK = Scenario(
 STALE_WINNERS = {
     "forced_quorum": "Node 2 is partitioned from the others, and an operator forces quorum on it.",
     "late_daemons": "pmxcfs stops on node 2, then on the others, and restarts only on node 2.",
-    "missing_daemon": "Node 2 was partitioned, then gets quorum with a node whose pmxcfs is down.",
-    "empty_disk": "Node 2 was down, then gets quorum with a node that has lost its disk.",
+    "missing_daemon": "Node 2 was partitioned, then gains quorum with a node whose pmxcfs is down.",
+    "empty_disk": "Node 2 was down, then gains quorum with a node that has lost its disk.",
     "quorum_device": "Two nodes and a quorum device: node 2 was down, then runs without node 1.",
-    "hung_peers": "The other daemons hang while node 2 writes, and are killed.",
+    "hung_peers": "While node 2 writes, the other nodes' daemons hang. They are then killed.",
     "power_of_others": "Node 2 shuts down; a power failure wipes its last changes from the others.",
     "power_of_all": "All nodes lose power. Node 2 has saved the most changes, but boots last.",
 }
@@ -133,8 +133,8 @@ SCENARIOS: tuple[Scenario, ...] = (
     ),
     Scenario(
         "corosync-killed-under-load",
-        "All nodes write fast while corosync is killed on one node, then on another. The mount "
-        "there becomes read-only at once, and recovers by itself.",
+        "All nodes write fast while corosync is killed on one node, then on another. The "
+        "affected node's mount becomes read-only at once, and recovers by itself.",
         traffic=(*EVERYDAY, Updates(name="load", every_s=0.02, files=1)),
         faults=(
             During(6, 8, "kill node=2 service=corosync"),
@@ -150,7 +150,7 @@ SCENARIOS: tuple[Scenario, ...] = (
     Scenario(
         "stale-node-with-edits",
         "Node 3 leaves, its files are edited with `pmxcfs -l`, and it rejoins. The other nodes' "
-        "files replace node 3's, and the edits must be saved in a backup (kept tree).",
+        "files replace node 3's, and the edits must be saved in a backup.",
         faults=(During(6, 14, "edit_alone node=3 files=5"),),
         seconds=40,
     ),
@@ -198,7 +198,7 @@ SCENARIOS: tuple[Scenario, ...] = (
     Scenario(
         "all-restart",
         "pmxcfs is restarted on all nodes at once, four times, while each node creates files. "
-        "No file may be lost, and no node may need a backup of discarded changes (kept tree).",
+        "No file may be lost, and no node may need a backup of discarded changes.",
         traffic=(deposits(every_s=0.1),),
         faults=_four_times("restart_all seed={turn}"),
         seconds=42,
@@ -227,9 +227,8 @@ SCENARIOS: tuple[Scenario, ...] = (
     ),
     Scenario(
         "mute-node-in-a-burst",
-        "Node 1's outgoing packets are dropped while eight programs write there, and the others "
-        "change little. The discarded changes must be in a backup (kept tree) that all nodes "
-        "report.",
+        "Node 1's outgoing packets are dropped while eight programs write on that node. The other "
+        "nodes make few changes. The discarded changes must be in a backup that all nodes report.",
         traffic=(
             *(Updates(name=f"burst{n}", every_s=0.001, lines=1, on=("node1",)) for n in range(8)),
             Updates(name="rare", every_s=4.0, files=0, sync_one_in=1, on=("node2",)),
@@ -240,8 +239,8 @@ SCENARIOS: tuple[Scenario, ...] = (
     *(
         Scenario(
             f"stale-{way.replace('_', '-')}",
-            f"{story} Node 2's outdated files then replace the others'. The replaced files must be "
-            "in backups (kept trees) that all nodes report.",
+            f"{story} Node 2's outdated files then replace those of the other nodes. The replaced "
+            "files must be in backups that all nodes report.",
             traffic=(Updates(name="deposits", every_s=0.3, files=0, lines=5, sync_one_in=syncs),),
             faults=(During(3, 1, f"stale_winner node=2 way={way}"),),
             nodes=2 if way == "quorum_device" else 3,
@@ -255,7 +254,7 @@ SCENARIOS: tuple[Scenario, ...] = (
     Scenario(
         "upheaval",
         "Random faults: all daemons restart, a node's outgoing packets are dropped, or a node's "
-        "outdated files replace the others'.",
+        "outdated files replace those of the other nodes.",
         faults=Chaos(("restart_all", "mute", "stale_winner"), lasts_s=(30, 35), pause_s=(10, 15)),
         seconds=300,
         disk=True,

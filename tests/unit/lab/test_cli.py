@@ -45,7 +45,7 @@ def test_the_labs_name_may_come_from_the_environment(capsys, monkeypatch):
     ("arguments", "words"),
     [
         (["--lab", "A/B", "status"], "not a valid name for a lab"),
-        (["up", "--nodes", "33"], "1 to 32 nodes"),
+        (["up", "--nodes", "33"], "between 1 and 32 nodes"),
         (["--provider", "podman", "up"], 'There is no provider "podman"'),
         (["--provider", "docker", "up", "--nodes", "6"], "docker supports at most 5 nodes"),
         (["up", "--binary", "2=/nonexistent"], "no file /nonexistent"),
@@ -80,13 +80,13 @@ def test_run_refuses_an_existing_lab(capsys, monkeypatch):
     monkeypatch.setattr(runs, "existing_labs", lambda: ["mine"])
     monkeypatch.setenv("LAB", "mine")
     said = run(capsys, "run", "--minutes", "1")
-    assert 'Lab "mine" exists already: a run creates its own lab' in said
+    assert 'Lab "mine" already exists. A run needs a new lab' in said
 
 
 def test_replay_refuses_an_existing_output_folder(capsys, tmp_path):
     write_run(tmp_path / "first")
     said = run(capsys, "replay", str(tmp_path / "first"), "--folder", str(tmp_path / "first"))
-    assert "exists already" in said
+    assert "already exists" in said
 
 
 @pytest.mark.parametrize("verb", ["", *typer.main.get_command(cli.app).commands])

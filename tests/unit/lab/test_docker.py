@@ -15,7 +15,7 @@ cli.main()
 """
 
 
-@pytest.mark.parametrize(("runs", "problem"), [(True, "does not answer"), (False, "make engine")])
+@pytest.mark.parametrize(("runs", "problem"), [(True, "is not responding"), (False, "make engine")])
 def test_broken_docker_engine_is_reported(runs, problem, tmp_path):
     path = f"{tmp_path}/docker.sock"
     with socket.socket(socket.AF_UNIX) as engine:

@@ -174,7 +174,7 @@ def test_draw_fails_if_no_requested_kind_is_available():
         (OneWayLoss("node1", "node1"), "must name different nodes"),
         (LinkQuality(), "at least one impairment"),
         (LinkQuality(loss=0.5, link=1), "no link 1"),
-        (LinkQuality(delay_ms=5.0), "packet loss is the only"),
+        (LinkQuality(delay_ms=5.0), "can only drop packets"),
     ],
 )
 def test_unavailable_fault_is_refused_with_a_reason_and_has_no_effect(lab, fault, reason):
@@ -184,7 +184,7 @@ def test_unavailable_fault_is_refused_with_a_reason_and_has_no_effect(lab, fault
 
 
 def test_a_side_or_a_ring_of_the_wrong_nodes_is_refused():
-    with pytest.raises(LabError, match="cannot also be listed"):
+    with pytest.raises(LabError, match="cannot include the bridge"):
         Bridge("node1", ("node1",)).rules(FIVE)
     with pytest.raises(LabError, match="every node of the lab exactly once"):
         MajorityRing(("node1",)).rules(FIVE)
@@ -201,7 +201,7 @@ def test_another_process_heals_active_faults_in_reverse_order(lab):
 
 
 def test_inactive_fault_cannot_be_healed(lab):
-    with pytest.raises(LabError, match="does not have this fault"):
+    with pytest.raises(LabError, match="fault is not active"):
         Active(lab).heal(Isolate("node1"))
 
 

@@ -34,7 +34,7 @@ def test_standalone_nodes_start_no_corosync_and_keep_their_tree(lab, database):
 def test_a_second_up_with_another_plan_is_refused_and_changes_nothing(lab):
     lab.up(PLAN)
     lab.asked.clear()
-    with pytest.raises(LabError, match="exists already"):
+    with pytest.raises(LabError, match="already exists"):
         lab.up(make_plan("lab", 3))
     assert lab.asked == []
 

@@ -96,7 +96,7 @@ def test_two_nodes_that_agree_have_settled():
         ({"sync": "update"}, "node2: sync state update"),
         ({"members": ("node2",)}, "node2: members are node2"),
         ({"members": ("node1", "node2", "node3")}, "node2: members are node1, node2, node3"),
-        ({"fingerprint": "other"}, "the trees differ"),
+        ({"fingerprint": "other"}, "the checksums of /etc/pve differ"),
         ({"fingerprint": None}, "node2: pmxcfs has not reported a checksum yet"),
     ],
 )

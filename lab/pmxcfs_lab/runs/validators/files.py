@@ -65,9 +65,9 @@ def survival(recording: Recording, finding: Finding) -> None:
                 last = updates[owed[-1]]
                 how = "fsynced" if is_synced(last) else "acknowledged"
                 there = "other content" if trees[lost[0]].get(path) else "nothing"
-                where = f"after the run {', '.join(lost)} has {there} at that path"
+                where = f"after the run there is {there} at that path on {', '.join(lost)}"
                 words = [
-                    f"{path}: {last.value} was {how}, and {where}",
+                    f"{path}: the write {last.value} was {how}, but {where}",
                     *_kept_copies(recording, last),
                 ]
                 finding.violated_by(last, "; ".join(words))
@@ -102,7 +102,7 @@ def merging(recording: Recording, finding: Finding) -> None:
             there = "other content" if trees[lost[0]].get(path) else "nothing"
             words = (
                 f"{path}: the write {last.value} was acknowledged, "
-                f"but after the run {lost[0]} has {there} at that path"
+                f"but after the run there is {there} at that path on {lost[0]}"
             )
             finding.violated_by(last, "; ".join([words, *_kept_copies(recording, last)]))
 
@@ -119,7 +119,7 @@ def _kept_copies(recording: Recording, call: Call) -> Iterator[str]:
                 ends = recording.final.nodes.items()
                 silent = [other for other, end in ends if name not in (end.unmerged or ())]
                 but = f", but {', '.join(silent)} does not report that backup" if silent else ""
-                yield f"{name} keeps it in {tree}{but}"
+                yield f"{name} has that write in the backup {tree}{but}"
 
 
 def monotony(recording: Recording, finding: Finding) -> None:

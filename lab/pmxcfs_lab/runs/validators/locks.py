@@ -61,7 +61,10 @@ def holders(recording: Recording, finding: Finding) -> None:
         last: Hold | None = None  # of the earlier holds, the one that ends last
         for hold in sure:
             if last and hold.began_s < last.ended_s:
-                words = f"{path}: {hold.taken.client} acquired it while {last.taken.client} held it"
+                words = (
+                    f"{path}: {hold.taken.client} acquired the lock "
+                    f"while {last.taken.client} held it"
+                )
                 finding.violated_by(hold.taken, words)
             last = max(last or hold, hold, key=attrgetter("ended_s"))
 

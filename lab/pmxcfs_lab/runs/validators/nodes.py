@@ -64,7 +64,7 @@ def equality(recording: Recording, finding: Finding) -> None:
         for name, text in texts.items():
             if text != common:
                 here, there = (str(value or "nothing")[:120] for value in (text, common))
-                words = f"{what} different from most nodes: {here}, not {there}"
+                words = f"{what} different: this node has {here}, but most nodes have {there}"
                 finding.violated(final.t, words, name)
 
 

@@ -115,7 +115,7 @@ def test_invalid_line_is_reported(tmp_path, line, complaint):
         ("", "truncated"),
         ("[]", "Expected `object`"),
         ("{}", "format none"),
-        ('{"format": 2, "seed": 1}', "format 2; this program reads format 1"),
+        ('{"format": 2, "seed": 1}', "format 2, but this program only reads format 1"),
         ('{"format": 1, "seed": "x"}', r"Expected `int`, got `str` - at `\$.seed`"),
     ],
 )

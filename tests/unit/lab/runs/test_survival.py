@@ -126,7 +126,7 @@ def test_violation_names_the_kept_tree_that_has_the_lost_write(story):
     token = story.update(1, 1.0)
     digest = hashlib.sha256(text.content(token)).hexdigest()
     story.kept["node2"] = {"config.db.lost-1": {"f": digest}}
-    assert "node2 keeps it in config.db.lost-1" in story.complaint("survival")
+    assert "node2 has that write in the backup config.db.lost-1" in story.complaint("survival")
 
 
 def test_excusable_loss_must_be_in_a_kept_tree_and_reported_by_all_nodes(story):
