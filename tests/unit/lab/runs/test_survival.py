@@ -18,7 +18,7 @@ def test_last_acknowledged_write_must_survive(story):
 
 def test_write_missing_on_one_node_is_a_violation_that_names_the_node(story):
     story.ends_with(story.update(1, 1.0), "node1", "node3")
-    assert "node2 has nothing" in story.complaint("survival")
+    assert "nothing at that path on node2" in story.complaint("survival")
 
 
 def test_later_write_with_unknown_outcome_may_be_final(story):
