@@ -4,7 +4,7 @@ import sys
 
 
 def main() -> None:
-    """Run the command line, or name the missing package if the `lab` extra is not installed."""
+    """Run `pmxcfs-lab`. If the `lab` extra is not installed, report the missing package."""
     try:
         from pmxcfs_lab.cli import main as run
     except ModuleNotFoundError as error:

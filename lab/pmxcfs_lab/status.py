@@ -1,4 +1,4 @@
-"""Evaluates node probes: each node's status, whether all are in sync, and how trees differ."""
+"""Evaluates node probes: each node's status, whether all are in sync, and how /etc/pve differs."""
 
 import hashlib
 import json
@@ -81,8 +81,8 @@ def _service_state(
 def tree_digest(tree: Tree) -> str:
     """Return a digest of the owner, size, mtime and content of all entries.
 
-    Modes are excluded because they depend on quorum, and a node without quorum may have an equal
-    tree.
+    Modes are excluded because they depend on quorum, and a node without quorum may still have
+    identical files.
     """
     entries = {
         path: {key: value for key, value in entry.items() if key != "mode"}
@@ -110,10 +110,10 @@ def why_not_settled(
 ) -> str | None:
     """Return the reason why these nodes are not in sync yet, or None if they are.
 
-    Nodes are in sync when exactly these nodes form a quorate cluster and have equal trees.
+    Nodes are in sync when exactly these nodes form a quorate cluster and agree on /etc/pve.
 
-    Standalone nodes (`local`) need only be mounted. While clients write (`busy`), the trees need
-    not be equal.
+    Standalone nodes (`local`) need only be mounted. While clients write (`busy`), /etc/pve may
+    differ between nodes.
     """
     for row in rows:
         # Another daemon's .members only lists nodes that are also in its status group. So it may

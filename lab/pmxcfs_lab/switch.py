@@ -1,4 +1,4 @@
-"""A userspace Ethernet switch that drops, delays and corrupts frames reproducibly, by a seed.
+"""A userspace Ethernet switch that drops, delays and corrupts frames, reproducibly from a seed.
 
 `python -m pmxcfs_lab.switch SOCKET` runs until killed, and its network interfaces disappear with
 it. It accepts control requests on the socket: see `links.SwitchControl`.
@@ -192,7 +192,7 @@ class Switch:
                 self._receive(port, os.read(port.fd, FRAME_SIZE_MAX))
 
     def pass_time(self) -> float | None:
-        """Start or end the scheduled faults that are due, and deliver due delayed frames.
+        """Start or end the scheduled faults that are due, and deliver frames whose delay is over.
 
         Returns the seconds until this method must be called again, or None if nothing is pending.
         """

@@ -27,7 +27,7 @@ class LabBackend(BaseBackend):  # type: ignore[misc] # testinfra has no types
 
 
 def connect(lab: Lab, node: str) -> testinfra.host.Host:
-    """Return the testinfra host for a node of a lab that is up."""
+    """Return the testinfra host for a node of a running lab."""
     return testinfra.host.Host(LabBackend(lab, node))
 
 

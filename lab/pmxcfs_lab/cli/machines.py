@@ -1,4 +1,4 @@
-"""The subcommands for machines, their images, and remote access to nodes."""
+"""The subcommands for machines (nodes that boot systemd), images, and remote access to nodes."""
 
 import json
 import os
@@ -48,9 +48,9 @@ def image(
 ) -> None:
     """Build or rebuild an image for `up --image`.
 
-    The image is a Debian with systemd, sshd and corosync. Unless one of the packages provides a
-    pmxcfs, the one from this Python environment is installed. The command needs root, and prints
-    the image's folder.
+    The image is a Debian system with systemd, sshd and corosync. Unless a --package provides
+    pmxcfs, the pmxcfs from the current Python environment is installed. The command needs root, and
+    prints the image's folder.
     """
     if remove:
         store.remove(name, progress_printer())
@@ -61,7 +61,7 @@ def image(
 
 
 def images() -> None:
-    """List the images that were built."""
+    """List the images built on this host."""
     for name in store.names():
         say(f"{name}: {describe(store.ROOT / name)}")
 
@@ -84,9 +84,10 @@ def ssh(
 
 
 def inventory(context: typer.Context) -> None:
-    """Print an inventory for Ansible, with the group pmxcfs.
+    """Print an Ansible inventory that lists the nodes in the group "pmxcfs".
 
-    Save it as a .yml or .json file. For machines it contains root's password.
+    Save it as a .yml or .json file. If the nodes boot from an image, it contains their root
+    password.
     """
     print(remote_access.inventory(open_selected_lab(context)))
 
@@ -96,7 +97,7 @@ def access(
     node: NodeArgument,
     as_json: Annotated[bool, typer.Option("--json", help="Print machine-readable JSON.")] = False,
 ) -> None:
-    """Show the addresses of a machine's ssh and API, and root's password and key."""
+    """Show a machine's ssh and API addresses, and its root password and ssh key."""
     values = asdict(open_selected_lab(context).access(node))
     if as_json:
         print(json.dumps(values))

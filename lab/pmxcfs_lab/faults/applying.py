@@ -66,7 +66,7 @@ class Active:
     def heal_all(self, *, waits: bool = True) -> list[Fault]:
         """Heal all faults, the newest first, and reconnect the network. Return the healed faults.
 
-        With `waits`, and if there were any faults, wait until all nodes are in sync.
+        If `waits` is true and any fault was active, wait until all nodes are in sync.
         """
         healed = self.faults()[::-1]
         for fault in healed:

@@ -134,9 +134,9 @@ class Bridge(LinkFault):
 class MajorityRing(LinkFault):
     """A partial partition in which every node reaches a different majority of the nodes.
 
-    `ring` arranges all nodes in a circle. Each node receives traffic only from as many of its
-    nearest neighbours as it needs for a majority: first its predecessor, then its successor, and so
-    on.
+    `ring` arranges all nodes in a circle. Each node receives traffic only from its nearest
+    neighbours, and only from as many as it needs for a majority. They are chosen in this order: its
+    predecessor, then its successor, and so on.
     """
 
     name = "majority_ring"

@@ -47,7 +47,7 @@ class _DaemonFault(NodeFault):
 
 @dataclass(frozen=True, slots=True)
 class Kill(_DaemonFault):
-    """Daemons of a node are killed, as by kill -9; healing starts them."""
+    """A node's daemons are killed with SIGKILL. Healing restarts them."""
 
     name = "kill"
 
@@ -57,7 +57,7 @@ class Kill(_DaemonFault):
 
 @dataclass(frozen=True, slots=True)
 class Stop(_DaemonFault):
-    """Daemons of a node are stopped cleanly; healing starts them."""
+    """A node's daemons are stopped cleanly. Healing restarts them."""
 
     name = "stop"
 
@@ -134,8 +134,8 @@ class StandaloneEdit(NodeFault):
     """A node leaves the cluster and runs standalone (`-l`), and files are written on that node.
 
     Healing stops the standalone daemon and starts the node in cluster mode. This fault is never
-    generated at random: if the node has made more changes than the other nodes, its tree replaces
-    theirs (docs/guarantees.md).
+    generated at random: if the node has made more changes than the other nodes, its /etc/pve
+    replaces theirs (docs/guarantees.md).
     """
 
     name = "edit_alone"
@@ -232,7 +232,7 @@ class OtherBinary(NodeFault):
 
 @dataclass(frozen=True, slots=True)
 class OldConfiguration(NodeFault):
-    """A node restarts with an older corosync.conf than the other nodes, so its corosync exits.
+    """A node restarts with an outdated corosync.conf, so its corosync exits.
 
     The node may briefly join the cluster before corosync exits. In that case, corosync on the other
     nodes keeps listing the node's pmxcfs as a member of the process group (CPG). Healing copies the

@@ -16,9 +16,9 @@ VOTES_WITHIN_S = 30.0
 class ForcedQuorum(Fault):
     """A network partition with quorum forced on each side, which causes a split brain.
 
-    On healing, one side's tree replaces the others, and `pmxcfs-ctl merge` is run on all nodes to
-    recover the discarded changes. This fault is never generated at random, because conflicting
-    changes remain lost.
+    On healing, one side's /etc/pve replaces that of the other sides, and `pmxcfs-ctl merge` is run
+    on all nodes to recover the discarded changes. This fault is never generated at random, because
+    conflicting changes remain lost.
     """
 
     name = "forced_quorum"
@@ -49,7 +49,7 @@ class ForcedQuorum(Fault):
     def reconnect(self, lab: Lab) -> None:
         """Reconnect the network and restore corosync's expected votes.
 
-        The nodes then synchronise, and all adopt the tree of one side.
+        The nodes then synchronise, and all adopt the /etc/pve of one side.
         """
         lab.heal()  # other link faults too, since all nodes must see each other
         restore_quorum(lab)
@@ -71,7 +71,7 @@ def restore_quorum(lab: Lab) -> None:
 
 
 def _wait_for_votes(lab: Lab, node: str, count: int) -> None:
-    """Wait until corosync reports `count` votes, which takes some seconds after a partition."""
+    """Wait until corosync reports `count` votes. After a partition, this takes a few seconds."""
 
     def reason() -> str | None:
         shown = lab.exec(node, "corosync-quorumtool", "-s", "-i").stdout.decode()

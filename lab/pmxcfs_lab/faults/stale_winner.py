@@ -1,7 +1,7 @@
 """Faults that make a cluster lose acknowledged changes, because an outdated node wins a sync.
 
 When nodes synchronise, all copy the /etc/pve tree with the highest version number. Each fault lets
-one node (the "stale node") miss the test clients' changes, and yet reach the highest version.
+one node (the "stale node") miss the test clients' changes, but still reach the highest version.
 
 Source: docs/guarantees.md, "How a change can still be lost".
 """
@@ -42,9 +42,9 @@ MANY_WRITES = 'for number in $(seq 500); do echo "$number" >/etc/pve/lead || exi
 
 @dataclass(frozen=True, slots=True)
 class StaleWinner(NodeFault):
-    """A node misses the changes of the other nodes, but reaches a higher tree version.
+    """A node misses the other nodes' changes, but its /etc/pve reaches a higher version.
 
-    On healing, the tree of this stale node therefore replaces the tree of the other nodes.
+    On healing, this stale node's /etc/pve therefore replaces that of the other nodes.
 
     `way` selects the failure sequence. With `late_daemons`, the stale node is started first after
     all daemons were stopped. With `missing_daemon`, `empty_disk`, `quorum_device` and
@@ -96,7 +96,7 @@ def _why_unsupported(way: SequenceName, plan: Plan) -> str | None:
 class _FailureSequences:
     """The variants of the `StaleWinner` fault, one method each.
 
-    Each variant makes the node `stale` miss changes, and yet reach the highest tree version.
+    Each variant makes the node `stale` miss changes, but still reach the highest /etc/pve version.
     `others` are all remaining nodes. `helpers` are just enough of them to form a majority together
     with `stale`.
     """
@@ -185,7 +185,7 @@ class _FailureSequences:
     def _let_clients_write(self, nodes: Sequence[str]) -> None:
         """Give the test clients time to write on `nodes`, then write and fsync /etc/pve/synced.
 
-        Writing that file ensures that the tree changes even in a lab without clients.
+        Writing that file ensures that /etc/pve changes even in a lab without clients.
         """
         self.lab.wait(nodes, busy=True)
         time.sleep(CLIENT_WRITES_S)

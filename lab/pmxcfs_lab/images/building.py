@@ -1,4 +1,4 @@
-"""Builds an image: a Debian root directory with systemd, sshd, corosync and a pmxcfs."""
+"""Builds an image: a Debian root directory with systemd, sshd, corosync and pmxcfs."""
 
 import os
 import platform
@@ -148,7 +148,7 @@ def _default_release() -> str:
 
 
 def _run(argv: Sequence[str], log: Path, say: ProgressCallback) -> None:
-    """Run a build step and report its progress; LabError with apt's errors if it fails."""
+    """Run a build step and report its progress. On failure, raise LabError with apt's errors."""
     environment = {**os.environ, "PATH": SYSTEM_PATH, "LC_ALL": "C.UTF-8"}
     environment.pop("TMPDIR", None)  # the image has no such folder
     lines = []

@@ -30,9 +30,9 @@ SUFFIX = ".image"
 def find(text: str, say: ProgressCallback) -> str:
     """Return the absolute folder of a root file system image from which nodes can boot.
 
-    `text` is an image name, or a colon-separated list of overlay folders, for which such a list is
-    returned. If an image and a local folder have the same name, the image is used: many projects
-    have an unrelated `debian/` folder.
+    `text` is an image name, or a colon-separated list of overlay folders. For a list, the result is
+    also a colon-separated list. If an image and a local folder have the same name, the image is
+    used: many projects have an unrelated `debian/` folder.
     """
     if text == DEBIAN and text not in names():
         with _locked(say):

@@ -233,7 +233,7 @@ class DiskLayer:
     def _save_old_sectors(self, descriptor: int, offset: int, length: int) -> UnsyncedWrites:
         """Save the synced content of the sectors that are about to be overwritten.
 
-        Return the file's rollback data, which has them.
+        Return the file's rollback data, which includes the saved sectors.
         """
         found = os.fstat(descriptor)
         new = UnsyncedWrites(found.st_size, shortest=found.st_size)
@@ -246,7 +246,7 @@ class DiskLayer:
         return unsynced
 
     def _commit_directory_changes(self) -> None:
-        """Make all file creations, renames and removals so far survive a power failure.
+        """Make all previous file creations, renames and removals survive a power failure.
 
         Removed and replaced files were kept under hidden names for a rollback, and are now deleted.
         """

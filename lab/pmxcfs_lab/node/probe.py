@@ -1,4 +1,4 @@
-"""Inspects a node from the inside: corosync, the daemon's status, and the mounted tree.
+"""Inspects a node from the inside: corosync, the daemon's status, and the files in /etc/pve.
 
 The probe works with any pmxcfs implementation. This project's daemon reports its state on a status
 socket. The state of other daemons, such as the C daemon, is read from their mount.
@@ -65,7 +65,7 @@ def inspect_node(*, with_tree: bool) -> dict[str, object]:
 
 
 def corosync_answers() -> bool:
-    """Return whether corosync responds to corosync-quorumtool, whether or not it has quorum."""
+    """Return whether corosync responds to corosync-quorumtool, with or without quorum."""
     command = ["corosync-quorumtool", "-s", "-i"]
     try:
         done = subprocess.run(command, capture_output=True, timeout=ANSWER_WITHIN_S)

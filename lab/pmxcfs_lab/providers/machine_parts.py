@@ -106,7 +106,7 @@ def listen(layout: Layout, node: str, stack: ExitStack, say: ProgressCallback) -
 
 
 def remove_cgroup(layout: Layout, node: str) -> None:
-    """Remove the cgroups of a machine that is off."""
+    """Remove the cgroups of a powered-off machine."""
     for folder, _, _ in os.walk(_cgroup(layout, node), topdown=False):
         with suppress(OSError):
             Path(folder).rmdir()

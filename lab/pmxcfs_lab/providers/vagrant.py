@@ -107,7 +107,7 @@ EXIT_STATUS_WRAPPER = '"$@"; exit $?'
 
 
 class VagrantLab(Lab):
-    """A lab of virtual machines. The host has the first address of their network."""
+    """A lab of virtual machines. The host uses the first IP address in their subnet."""
 
     provider = "vagrant"
     offset = 10

@@ -130,7 +130,7 @@ class LossRules:
         return False
 
     def _down_at(self, node: str, began_s: float) -> float:
-        """Return when a node's daemon was first seen down after `began_s`, or else `began_s`."""
+        """Return when a node's daemon was first seen down after `began_s`; `began_s` if never."""
         samples = (
             sample for sample in self._observations if sample.node == node and sample.t >= began_s
         )

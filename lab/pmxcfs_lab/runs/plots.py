@@ -1,8 +1,8 @@
 """The Bokeh plots of the report, which share one time axis and one toolbar.
 
 Every colour has a contrast ratio of at least 3 on both the light and the dark theme. Shapes or
-hatching repeat what the colours show, so that outcomes can be told apart with red-green colour
-blindness.
+hatching carry the same information as the colours, so that readers with red-green colour blindness
+can tell outcomes apart.
 """
 
 import math

@@ -185,7 +185,7 @@ def read_recording(folder: Path) -> Recording:
 
 
 def digests(tree: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:
-    """Return a mapping from each file path in a node's tree to the file's SHA-256."""
+    """Return a mapping from each file path in a node's /etc/pve to the file's SHA-256."""
     return {path: entry["sha256"] for path, entry in tree.items() if "sha256" in entry}
 
 

@@ -158,7 +158,7 @@ class RunWriter(ExitStack):
     """Writes a run's folder while the run is in progress. Lines are written unbuffered.
 
     Several threads and processes may write to one folder, since each line is a single append. The
-    verdict stays "aborted" until `finish` is called.
+    run's overall result (`verdict`) stays "aborted" until `finish` is called.
     """
 
     def __init__(self, folder: Path, run: Run) -> None:
@@ -205,7 +205,7 @@ class RunWriter(ExitStack):
         violations: Iterable[Violation] = (),
         invariants: tuple[InvariantResult, ...] = (),
     ) -> Run:
-        """Store the run's verdict and violations in run.json, and return the updated `Run`."""
+        """Store the run's result and violations in run.json, and return the updated `Run`."""
         in_order = tuple(sorted(violations, key=lambda violation: violation.t))
         run = replace(
             self._run,
@@ -292,7 +292,7 @@ def fault_events(folder: Path) -> list[FaultEvent]:
 
 
 def differences(first: Path, second: Path) -> Iterator[str]:
-    """Compare the injected faults and the verdicts of two runs; yield a line per difference."""
+    """Compare the injected faults and the results of two runs; yield a line per difference."""
     for one, other in zip_longest(fault_events(first), fault_events(second)):
         if one != other:
             yield f"the faults differ: {one}, then {other}"

@@ -166,8 +166,8 @@ def _size(found: bytes) -> str:
 class Locks(Traffic):
     """A workload in which three clients compete for the same locks, and hold each one briefly.
 
-    A client that finds a lock taken requests its expiry. The daemons grant that request once the
-    lock is 120 s old.
+    If a lock is already taken, the client asks the daemons to expire it. The daemons grant that
+    request once the lock is 120 s old.
     """
 
     every_s: float = 0.15

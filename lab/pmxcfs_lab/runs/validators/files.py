@@ -86,7 +86,7 @@ def _is_missing(updates: Sequence[Call], found: Sequence[str | None]) -> bool:
 
 
 def merging(recording: Recording, finding: Finding) -> None:
-    """After a merge, no change is missing that any side of a partition has acknowledged."""
+    """After a merge, every change acknowledged on any side of a partition is present."""
     if not any(span.kind == "forced_quorum" for span in recording.spans):
         return
     trees = {name: digests(node.tree) for name, node in recording.final.nodes.items()}
@@ -123,7 +123,7 @@ def _kept_copies(recording: Recording, call: Call) -> Iterator[str]:
 
 
 def monotony(recording: Recording, finding: Finding) -> None:
-    """A client never reads older content than before, or than its node has acknowledged.
+    """A read is never older than the client's previous read, or its node's acknowledged writes.
 
     A read must be at least as new as the client's previous read of that file. It must also be at
     least as new as the last write acknowledged on the client's node. Writes that a fault may have

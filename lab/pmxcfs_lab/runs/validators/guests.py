@@ -35,7 +35,7 @@ class TooManyStatesError(Exception):
 
 
 def guests(recording: Recording, finding: Finding) -> None:
-    """A VMID is unique at any time."""
+    """No two guests ever have the same VMID at the same time."""
     for name, node in recording.final.nodes.items():
         configurations = filter(CONFIGURATION.fullmatch, node.tree)
         for vmid, paths in grouped(configurations, _vmid).items():
@@ -64,8 +64,8 @@ def guests(recording: Recording, finding: Finding) -> None:
 def _must_take_effect(call: Call, durability: LossRules) -> bool:
     """Whether a successful create, migrate or destroy of a guest must be visible on all nodes.
 
-    Create and migrate acquire the VMID, so they are as safe from faults as taking a lock. Destroy
-    only has the weaker guarantee of an ordinary file change.
+    Create and migrate acquire the VMID, so they have the same guarantee under faults as taking a
+    lock. Destroy only has the weaker guarantee of an ordinary file change.
     """
     return (
         durability.must_survive(call) if call.name == "destroy" else durability.is_exclusive(call)

@@ -70,7 +70,7 @@ def holders(recording: Recording, finding: Finding) -> None:
 
 
 def progress(recording: Recording, finding: Finding) -> None:
-    """Every client that waits for a lock acquires it, even if its holder has crashed."""
+    """Every client that waits for a lock acquires it, even if the lock's holder has crashed."""
     all_holds = holds_of(recording, LossRules(recording))
     contended = recording.calls_named("lock", "unlock", "abandon")
     for path, calls in grouped(contended, attrgetter("path")).items():

@@ -14,7 +14,7 @@ CLOCK_STEP_S = 1.0
 
 
 def bounds(recording: Recording, finding: Finding) -> None:
-    """Every call is answered within its time limit. Time with a frozen daemon does not count."""
+    """Every call is answered within its time limit. Time while a daemon is frozen is excluded."""
     finding.examined = len(recording.calls)
     hangs = [
         span
@@ -36,7 +36,7 @@ def bounds(recording: Recording, finding: Finding) -> None:
 
 
 def equality(recording: Recording, finding: Finding) -> None:
-    """All nodes show the same files after healing, and the same status, values and databases.
+    """After all faults are healed, all nodes have the same files, status, values and databases.
 
     The values are the key-value status data that nodes publish through IPC, and exist only in
     memory. When the publishing daemon exits, the other nodes keep its values, but nodes that join
@@ -85,7 +85,7 @@ def _publishes_values(recording: Recording, node: str) -> bool:
 
 
 def keeping(recording: Recording, finding: Finding) -> None:
-    """Changes that a synchronisation discards are backed up, and mere restarts discard nothing."""
+    """Changes that a synchronisation discards are backed up, and plain restarts discard nothing."""
     if recording.spans and all(map(_is_restart, recording.spans)):
         for name, seen in recording.final.nodes.items():
             finding.examined += 1
@@ -152,7 +152,7 @@ EXIT_DELAY_S_MAX = 10.0
 
 
 def crashes(recording: Recording, finding: Finding) -> None:
-    """No daemon crashes, exits without a fault, or logs an unexpected error."""
+    """No daemon crashes or logs an unexpected error, and daemons only exit because of a fault."""
     kinds = " ".join(span.kind for span in recording.spans)
     expected = tuple(beginning for beginning, faults in EXPECTED.items() if faults.search(kinds))
     for node, logs in recording.logs.items():

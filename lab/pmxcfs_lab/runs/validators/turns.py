@@ -11,11 +11,11 @@ from pmxcfs_lab.runs.run_data import Call, Finding, Recording, grouped
 
 
 def turns(recording: Recording, finding: Finding) -> None:
-    """The holder of a lock sees the previous holder's changes, and no path is stale.
+    """The holder of a lock sees the previous holder's changes, and no call fails with ESTALE.
 
-    "No path is stale" means that no call fails with ESTALE. A read is not checked if the last
-    change before it failed or may be lost. It is also not checked if the reader's or the writer's
-    node runs the C daemon or an earlier release, which do not give this guarantee.
+    A read is not checked if the last change before it failed or may be lost. It is also not checked
+    if the reader's or the writer's node runs the C daemon or an earlier release, which do not give
+    this guarantee.
     """
     losses = LossRules(recording)
 
