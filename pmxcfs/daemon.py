@@ -77,7 +77,7 @@ def run(options: Options, ready: Callable[[], None]) -> ExitStatus:
     for reason in options.ignored:
         log.warning("ignored an invalid option: correct it in /etc/default/pmxcfs", reason=reason)
     if options.gather_writes:
-        log.warning("--gather-writes no longer has any effect: remove it from the options")
+        log.warning("--gather-writes no longer has any effect: remove it from the daemon's options")
     try:
         start_checks.raise_first(start_checks.check_host(options))
         gid = start_checks.group_id()
@@ -243,7 +243,7 @@ def _replica(options: Options, stored: OpenStorage) -> Replica:
     """Create this node's replica of the configuration tree, in cluster or standalone mode."""
     is_cluster = has_corosync_conf(stored.memdb.tree)
     if options.is_local and is_cluster:
-        log.warning("forced local mode: other nodes will not get changes made here")
+        log.warning("forced local mode: changes on this node will not be replicated to other nodes")
     elif not options.is_local and not is_cluster and options.corosync_conf.exists():
         log.warning(
             "running standalone: this host has a corosync.conf, but /etc/pve has none. "

@@ -126,16 +126,17 @@ HISTORY_MIB_MAX = 2**20
 
 DESCRIPTION = "Mount the cluster file system, and replicate it to all nodes."
 EPILOG = """\
-All files are stored in STATE_DIR/config.db. If they include corosync.conf, the daemon joins the
-cluster, and is read-only without quorum. Otherwise, or with --local, it runs standalone. To recover
-the configuration of a dead node, run `pmxcfs -l` on a copy of its config.db.
+The file system is stored in STATE_DIR/config.db. If it contains a corosync.conf, the daemon joins
+the cluster, and the file system is read-only without quorum. Without that file, or with --local,
+the daemon runs standalone. To recover the configuration of a dead node, run `pmxcfs -l` on a copy
+of its config.db.
 
-Exit status: 0 after a clean stop, 64 for invalid options, 65 for a damaged database (a restart does
-not help with either), 255 for any other failure.
+Exit status: 0 after a clean stop, 64 for invalid options, 65 for a damaged database, 255 for any
+other failure. After status 64 or 65, restarting the daemon does not help.
 """
 
 _FLAGS = (
-    ("-d", "--debug", "log debug messages; the same as writing 1 to .debug"),
+    ("-d", "--debug", "log debug messages; the same as writing 1 to /etc/pve/.debug"),
     (
         "-f",
         "--foreground",
@@ -145,7 +146,7 @@ _FLAGS = (
 )
 _PATHS = (
     ("--mountpoint", MOUNTPOINT, "where to mount the file system"),
-    ("--state-dir", STATE_DIR, "directory for config.db, its journal and the history"),
+    ("--state-dir", STATE_DIR, "directory for config.db, its journal and the change history"),
     (
         "--run-dir",
         RUN_DIR,
@@ -281,7 +282,7 @@ def command_line() -> argparse.ArgumentParser:
         default=FSYNC_WAIT_S,
         metavar="SECONDS",
         help="how long fsync waits for a majority of the nodes to store the file on disk; "
-        "0: only wait for this node's disk (default: %(default)g)",
+        "0 waits only for this node's disk (default: %(default)g)",
     )
     parser.add_argument(
         "--history",
@@ -289,8 +290,8 @@ def command_line() -> argparse.ArgumentParser:
         type=_mebibytes,
         default=HISTORY_MIB,
         metavar="MIB",
-        help="record changes in a file of at most this size, for pmxcfs-ctl history, show, diff "
-        "and undo; 0: record nothing (default: %(default)d)",
+        help="maximum size of the change history, which the pmxcfs-ctl commands history, show, "
+        "diff and undo use; 0 disables the history (default: %(default)d)",
     )
     parser.add_argument(
         "--metrics-listen",
@@ -303,7 +304,7 @@ def command_line() -> argparse.ArgumentParser:
         default=FuseBinding.LOWLEVEL,
         type=FuseBinding,
         choices=list(FuseBinding),
-        help="FUSE library to use; default: %(default)s, which is faster",
+        help="FUSE library to use; default: %(default)s, the faster of the two",
     )
     parser.add_argument(
         "--gather-writes", action="store_true", help="obsolete option that no longer has any effect"
@@ -311,14 +312,14 @@ def command_line() -> argparse.ArgumentParser:
     parser.add_argument(
         "--keep-mounts",
         action="store_true",
-        help="no longer has any effect: mounts below the mount point are always preserved",
+        help="obsolete and without effect: mounts below the mount point are always preserved",
     )
     parser.add_argument(
         "--ignore-chmod",
         dest="ignores_chmod",
         action="store_true",
-        help="let every chmod and chown succeed without effect, for tools that require them. "
-        "By default, a call that would remove permissions fails",
+        help="let every chmod and chown succeed without effect, for tools that cannot handle "
+        "a failure of these calls. By default, a call that would remove permissions fails",
     )
     parser.add_argument(
         "--version", action=_Version, nargs=0, help="print version and revision, and exit"
@@ -343,12 +344,14 @@ def _local_address(text: str) -> LocalAddress:
         ) from None
     if not address.is_loopback:
         raise argparse.ArgumentTypeError(
-            f"other machines can reach {address}, and metrics have no authentication; use a "
-            "loopback "
-            "address like 127.0.0.1:19221, and put a proxy in front of it"
+            f"{address} may be reachable from other machines, but the metrics endpoint has no "
+            "authentication; use a loopback address like 127.0.0.1:19221, and put a proxy in "
+            "front of it"
         )
     if not (port.isascii() and port.isdigit() and 0 < int(port) < 1 << 16):
-        raise argparse.ArgumentTypeError(f"{port!r} is not a port; use 1 to 65535")
+        raise argparse.ArgumentTypeError(
+            f"{port!r} is not a port number; use a number from 1 to 65535"
+        )
     return LocalAddress(str(address), int(port))
 
 
@@ -364,5 +367,8 @@ def _absolute(text: str) -> Path:
 
 def _service_name(text: str) -> str:
     if not _SERVICE_NAME.fullmatch(text):
-        raise argparse.ArgumentTypeError("must be 1 to 64 letters, digits, dots, - and _")
+        raise argparse.ArgumentTypeError(
+            "must be 1 to 64 characters long, and contain only letters, digits, dots, hyphens "
+            "and underscores"
+        )
     return text

@@ -95,7 +95,9 @@ class IpcService:
                 log.warning("the IPC service cannot start, retrying", error=self.trouble)
             except* Exception as failures:
                 # The file system is more important than this service.
-                self.trouble = "an unexpected error occurred in the IPC service, see the log"
+                self.trouble = (
+                    "an unexpected error occurred in the IPC service (see the pmxcfs log)"
+                )
                 log.exception("the IPC service failed, restarting it", exc_info=failures)
             self._first_start_done.set()
             await trio.sleep(RESTART_PAUSE_S)
@@ -150,7 +152,7 @@ class IpcService:
             await sleep_until_tick(PING_PERIOD_S)
             self._heartbeat_answered = trio.Event()
             channel.send(PING)
-        log.warning("the IPC proxy does not answer, killing it", pid=process.pid)
+        log.warning("the IPC proxy process is not responding: killing it", pid=process.pid)
         process.kill()
 
     async def _wait_for_heartbeat(self) -> bool:
@@ -173,10 +175,11 @@ class IpcService:
     def _report_exit(self, process: _Process) -> None:
         status = process.returncode
         if status == EADDRINUSE:
-            self.trouble = f"another process already uses the IPC name {self._name}"
+            self.trouble = f"another process already uses the IPC service name {self._name}"
             if not self._has_logged_error:
                 log.error(
-                    "another process already serves IPC clients: stop it, or use --ipc-name",
+                    "another process already serves IPC clients under this service name: "
+                    "stop that process, or choose a different name with --ipc-name",
                     name=self._name,
                 )
             self._has_logged_error = True
@@ -192,7 +195,9 @@ class IpcService:
             return
         self._has_logged_error = False
         reason = signal.Signals(-status).name if status and status < 0 else os.strerror(status or 0)
-        log.warning("the IPC proxy has ended, restarting it", pid=process.pid, reason=reason)
+        log.warning(
+            "the IPC proxy process has exited: restarting it", pid=process.pid, reason=reason
+        )
 
 
 async def _log_stderr(process: _Process) -> None:

@@ -114,7 +114,11 @@ class CoroutineRunner:
             self.awaited = awaited
             awaited.then(self.run)
         else:
-            self._raise(TypeError(f"a coroutine without a task cannot wait for {awaited!r}"))
+            self._raise(
+                TypeError(
+                    f"a coroutine outside a trio task can only await a Future, not {awaited!r}"
+                )
+            )
 
 
 def _ignore() -> None:

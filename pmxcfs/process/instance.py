@@ -210,7 +210,7 @@ def _replace(path: Path, old: int, opened: ExitStack) -> Daemon | None:
         return Daemon(None)  # another starting daemon is replacing it too
     except OSError as error:
         raise StartError(f"cannot replace {path}: {error.strerror}") from error
-    log.info("replaced the lock file, as other users could open it", path=path)
+    log.info("replaced the lock file, because unprivileged users were able to open it", path=path)
     return None
 
 

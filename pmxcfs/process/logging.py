@@ -110,7 +110,9 @@ class _AcceptErrorHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Log why a socket cannot accept clients: a lack of descriptors or memory."""
         reason = record.exc_info[1] if record.exc_info else record.getMessage()
-        get_logger("main").warning("a socket cannot accept clients now", reason=str(reason))
+        get_logger("main").warning(
+            "temporarily unable to accept connections on a listening socket", reason=str(reason)
+        )
 
 
 # Rate limiting.

@@ -103,16 +103,16 @@ def _move_aside(below: Path, names: Sequence[str], mountpoint: Path, into: Path)
             kept.rmdir()  # if it is empty
     if errors:
         log.warning(
-            "files were written while nothing was mounted, and cannot be moved out of the mount "
-            "point: they stay hidden below the mount until the next start",
+            "files were written while nothing was mounted on the mount point, and they cannot be "
+            "moved aside: the mount hides them, and pmxcfs will try again at its next start",
             mountpoint=mountpoint,
             files=abbreviate_names(list(errors)),
             error=str(next(iter(errors.values()))),
         )
     if moved := [name for name in names if name not in errors]:
         log.warning(
-            "files were written while nothing was mounted: moved them out of the mount point. "
-            "Copy the files that you need back into the mounted file system",
+            "files were written while nothing was mounted on the mount point, and have been moved "
+            "aside. Copy any that you need back into the mounted file system",
             mountpoint=mountpoint,
             files=abbreviate_names(moved),
             kept=str(kept),
@@ -148,7 +148,7 @@ def _move_by_copying(source: Path, target: Path) -> None:
     else:
         os.mknod(target, found.st_mode, found.st_rdev)
     if is_open:
-        raise OSError(EBUSY, "a program still has it open for writing", source.name)
+        raise OSError(EBUSY, "a program still has the file open for writing", source.name)
     source.unlink()
 
 

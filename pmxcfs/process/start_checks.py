@@ -60,7 +60,8 @@ def check_host(options: Options) -> Iterator[Advice]:
     except OSError as error:
         yield Advice(
             "no-fuse",
-            f"cannot open {FUSE_DEVICE} ({error.strerror}): in a container, the host must allow it",
+            f"cannot open {FUSE_DEVICE} ({error.strerror}): in a container, the host must grant "
+            "access to this device",
             (),
             ("modprobe fuse", f"ls -l {FUSE_DEVICE}"),
         )
@@ -74,7 +75,10 @@ def check_other_daemon(options: Options) -> Iterator[Advice]:
         yield Advice(
             "other-daemon",
             f"{other} already uses {database}",
-            ("the running daemon uses a different --run-dir, or is Proxmox's C daemon",),
+            (
+                "the running daemon either was started with a different --run-dir, "
+                "or is Proxmox's C daemon",
+            ),
             (
                 f"fuser -v {shlex.quote(str(options.lock_file))}",
                 "ps -C pmxcfs -o pid,lstart,args",
@@ -123,8 +127,8 @@ def repair_advice(
     ]
     if has_cluster:
         hint = (
-            "start corosync and the other nodes first; move this database away only if another "
-            "node is writable, which shows that the cluster still has all files"
+            "start corosync and the other nodes first. Move this database aside only if /etc/pve "
+            "is writable on another node, which shows that the cluster still has all files"
         )
         commands: tuple[str, ...] = (
             f"ssh {other} pmxcfs-ctl status | grep 'state  *writable' && {aside}",
@@ -133,7 +137,7 @@ def repair_advice(
     elif is_readable:
         hint, commands = "restore a recent snapshot, or repair the database", tuple(restoring)
     else:
-        hint = "restore a snapshot, or move the database away to start without any files"
+        hint = "restore a snapshot, or move the database aside to start with an empty /etc/pve"
         commands = (*restoring, f"{aside}   # without a snapshot")
     return Advice("database-damaged", f"the database {database} is damaged", (hint,), commands)
 
@@ -167,7 +171,8 @@ async def own_address(
         return address
     if listed is not None and not is_removed:
         log.info(
-            "the host name does not resolve to a usable address: using the one from corosync.conf",
+            "the host name does not resolve to a usable address: "
+            "using this node's address from corosync.conf",
             address=listed,
         )
         return listed
@@ -195,8 +200,8 @@ def _no_address(name: str) -> Advice:
     return Advice(
         "no-address",
         f"the name of this host, {name}, does not resolve to an address that other nodes can "
-        f"reach (127.* and ::1 don't count): add a line with its address and {name} to "
-        "/etc/hosts",
+        f"reach (127.* and ::1 don't count): add a line to /etc/hosts that maps {name} to "
+        "this host's IP address",
         (),
         (f"getent ahosts {name}", "editor /etc/hosts"),
     )
@@ -229,12 +234,12 @@ def _check_disk(directory: Path) -> Iterator[Advice]:
         return  # startup creates it, or reports why it cannot
     place = shlex.quote(str(directory))
     free_bytes = disk.f_bfree * disk.f_frsize
-    hint = "the first start needs free space for a new database"
+    hint = "pmxcfs needs free space to create its database at the first start"
     if disk.f_flag & os.ST_RDONLY:
         yield Advice(
             "disk-read-only",
-            f"the disk of {directory} is read-only",
-            ("the kernel remounts a file system read-only after a disk error",),
+            f"the file system containing {directory} is read-only",
+            ("the kernel may have remounted the file system read-only after a disk error",),
             ("dmesg | tail -n 30", f"findmnt --target {place}"),
         )
     elif (directory / DATABASE_NAME).exists():
@@ -242,7 +247,7 @@ def _check_disk(directory: Path) -> Iterator[Advice]:
     elif free_bytes < FREE_BYTES_MIN:
         yield Advice(
             "disk-full",
-            f"the disk of {directory} is full: {free_bytes} bytes are free",
+            f"the file system containing {directory} is full: only {free_bytes} bytes are free",
             (hint,),
             (
                 f"df -h {place}",
@@ -252,7 +257,7 @@ def _check_disk(directory: Path) -> Iterator[Advice]:
     elif disk.f_files and not disk.f_ffree:
         yield Advice(
             "disk-full",
-            f"the disk of {directory} has no free inodes: it has too many files",
+            f"the file system containing {directory} has no free inodes: it has too many files",
             (hint,),
             (
                 f"df -i {place}",
@@ -275,9 +280,12 @@ def _check_files_below(mountpoint: Path) -> Iterator[Advice]:
         return  # startup moves away files in /etc/pve, which has no other purpose
     yield Advice(
         "mountpoint-not-empty",
-        f"mountpoint is not empty: {mountpoint} has {abbreviate_names(names)}, "
+        f"mountpoint is not empty: {mountpoint} contains {abbreviate_names(names)}, "
         "which the mount would hide",
-        ("once pmxcfs runs, copy the files that you need back into the mounted file system",),
+        (
+            "move these files aside; once pmxcfs is running, copy any that you need back into "
+            "the mounted file system",
+        ),
         (
             "mkdir -p /root/found-below-mount",
             f"find {place} -xdev -mindepth 1 -maxdepth 1 "

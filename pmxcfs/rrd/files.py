@@ -279,7 +279,7 @@ class RrdFiles:
             raise NoRoomError(f"there are already {self._count} RRD files")
         disk = os.statvfs(self._directory)
         if disk.f_bavail * disk.f_frsize < FREE_BYTES_MIN:
-            raise NoRoomError(f"less than {FREE_BYTES_MIN >> 20} MiB of the disk are free")
+            raise NoRoomError(f"less than {FREE_BYTES_MIN >> 20} MiB of disk space is free")
         self._count += 1
 
 
@@ -359,12 +359,12 @@ def _check_columns(path: Path, update: ArchiveUpdate) -> None:
     with path.open("rb", buffering=0) as file:
         header = file.read(_HEADER.size)
     if len(header) < _HEADER.size or not header.startswith(_MAGIC):
-        raise FileRefusedError(f"{path} is damaged: remove it, and a new one will be created")
+        raise FileRefusedError(f"{path} is damaged: remove it, and a new file will be created")
     count, wanted = _HEADER.unpack(header)[-1], len(update.schema.columns)
     if count != wanted:
         raise FileRefusedError(
-            f"{path} has {count} columns instead of {wanted}: move it away, and a new one will be "
-            "created"
+            f"{path} has {count} columns instead of {wanted}: move it aside, and a new file will "
+            "be created"
         )
 
 

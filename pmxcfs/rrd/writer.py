@@ -312,18 +312,19 @@ class RrdWriter:
             self._refuse("RRD update error", name, error)
         except DirectoryMissingError as error:
             self._drop(
-                "there is no directory for RRD files; create it, or start pmxcfs with --rrd-dir",
+                "the directory for RRD files does not exist; create it, "
+                "or specify another one with --rrd-dir",
                 directory=str(error),
             )
         except NoRoomError as error:
             self._drop(
-                "no room for more RRD files; remove those of deleted guests",
+                "no room for more RRD files; remove the RRD files of deleted guests",
                 reason=str(error),
                 key=name,
             )
         except NoResponseError as error:
             self._retry_at_s = time.monotonic() + RETRY_S
-            self._drop("rrdcached does not answer", reason=str(error))
+            self._drop("rrdcached is not responding", reason=str(error))
         except Exception:
             log.exception("unexpected error while writing metrics", key=name)
             self.refused += 1
@@ -361,7 +362,7 @@ class RrdWriter:
         self.refused += 1
 
     def _drop(self, sentence: str, **facts: object) -> None:
-        log.warning(f"metrics are not written: {sentence}", **facts)
+        log.warning(f"discarding metrics: {sentence}", **facts)
         self._count_dropped()
 
     def _count_dropped(self) -> None:

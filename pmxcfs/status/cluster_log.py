@@ -282,7 +282,8 @@ def decode_ring(data: bytes) -> list[LogEntry]:
     """
     if len(data) <= _HEAD.size or _HEAD.unpack_from(data)[0] != len(data):
         raise ProtocolError(
-            f"invalid cluster log of {len(data)} bytes: too short, or its header gives another size"
+            f"invalid cluster log of {len(data)} bytes: it is too short, "
+            "or does not match the size in its header"
         )
     return list(_walk(data, stops_early=False))
 

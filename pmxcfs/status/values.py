@@ -72,7 +72,8 @@ class Table:
             self.values.pop(key, None)
         elif size_bytes > TABLE_BYTES_MAX or (before is None and len(self.values) >= KEYS_MAX):
             raise LimitExceededError(
-                f"{self._owner} exceeds the limit for status values, with {len(self.values)} keys"
+                f"{self._owner} exceeds the limit for status values: too many keys or too much "
+                f"data (it already has {len(self.values)} keys)"
             )
         else:
             self.values[key] = Value(data, 0 if before is None else (before.version + 1) % 2**32)

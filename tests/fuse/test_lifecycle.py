@@ -146,7 +146,7 @@ def test_a_mount_point_that_is_not_empty_is_refused(new_daemon):
     daemon.mountpoint.mkdir()
     (daemon.mountpoint / ".hidden").touch()
     said = daemon.fail_to_start("-l")
-    assert f"mountpoint is not empty: {daemon.mountpoint} has .hidden" in said
+    assert f"mountpoint is not empty: {daemon.mountpoint} contains .hidden" in said
     assert f"find {daemon.mountpoint} " in said
     assert not daemon.is_mounted
 

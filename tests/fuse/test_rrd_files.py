@@ -91,7 +91,7 @@ def test_hung_rrdcached_does_not_block_ipc_mount_or_shutdown(daemon, rrdcached, 
         (daemon.mountpoint / "file").write_text(f"{number}")
 
     def is_said():
-        assert [line for line in daemon.log if "rrdcached does not answer" in line]
+        assert [line for line in daemon.log if "rrdcached is not responding" in line]
 
     eventually(is_said, within_s=WITHIN_S, every_s=EVERY_S)
     assert (daemon.mountpoint / "file").read_text() == f"{MESSAGES - 1}"

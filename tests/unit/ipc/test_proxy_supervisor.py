@@ -65,8 +65,8 @@ async def test_hung_proxy_is_replaced_and_cleaned_up(nursery, monkeypatch):
         client.close()
         nursery.cancel_scope.cancel()
     assert [entry["event"] for entry in logs[:2]] == [
-        "the IPC proxy does not answer, killing it",
-        "the IPC proxy has ended, restarting it",
+        "the IPC proxy process is not responding: killing it",
+        "the IPC proxy process has exited: restarting it",
     ]
 
 

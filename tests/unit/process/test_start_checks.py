@@ -67,7 +67,7 @@ def test_missing_group_prevents_startup(monkeypatch):
 @pytest.mark.parametrize(
     ("field", "value", "said"),
     [
-        (3, 1, r"is full: 4096 bytes are free: df -h"),
+        (3, 1, r"is full: only 4096 bytes are free: df -h"),
         (6, 0, r"has no free inodes: .*: df -i"),
         (8, os.ST_RDONLY, r"is read-only: dmesg"),
     ],
@@ -78,7 +78,7 @@ def test_unwritable_disk_is_reported_before_sqlite_fails(tmp_path, monkeypatch, 
     disk = list(os.statvfs(tmp_path))
     disk[field] = value
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result(disk))
-    with pytest.raises(StartError, match=f"the disk of .* {said}"):
+    with pytest.raises(StartError, match=f"the file system containing .* {said}"):
         raise_first(check_host(options))
 
 

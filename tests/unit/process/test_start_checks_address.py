@@ -35,7 +35,7 @@ def test_first_non_loopback_address_is_chosen(monkeypatch, found, chosen):
 
 async def test_host_name_with_only_a_loopback_address_prevents_startup(monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", resolving("127.0.1.1"))
-    with pytest.raises(StartError, match=r"add a line .* node1 to /etc/hosts"):
+    with pytest.raises(StartError, match="add a line to /etc/hosts that maps node1 "):
         await start_checks.own_address(Options("node1"))
 
 

@@ -20,8 +20,8 @@ STORAGE = b"pve-storage-9.0/n/s"
 FILE = "pve-storage-9.0/n/s"
 WITHIN_S = 20.0
 
-CROWDED = "metrics are not written: no room for more RRD files; remove those of deleted guests"
-SILENT = "metrics are not written: rrdcached does not answer"
+CROWDED = "discarding metrics: no room for more RRD files; remove the RRD files of deleted guests"
+SILENT = "discarding metrics: rrdcached is not responding"
 EVERY_S = 0.005
 
 
@@ -256,7 +256,7 @@ def test_file_with_another_schema_is_refused_and_left_unchanged(scene, rrdcached
     assert scene.counts == (0, 2, 0)
     assert file.read_bytes() == before
     assert set(sentences(logs)) == {"RRD update error"}
-    assert "1 columns instead of 2: move it away" in logs[0]["reason"]
+    assert "1 columns instead of 2: move it aside" in logs[0]["reason"]
 
 
 @pytest.mark.needs("rrdcached")

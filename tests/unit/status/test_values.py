@@ -181,7 +181,7 @@ def test_number_of_keys_per_node_is_limited(status):
     for number in range(KEYS_MAX):
         status.receive(TWO, Update(b"kv/%d" % number, b"a"), NOW_S)
     with pytest.raises(
-        ProtocolError, match="node 2 exceeds the limit for status values, with 1024 keys"
+        ProtocolError, match=r"node 2 exceeds the limit for status values: .* has 1024 keys"
     ):
         status.receive(TWO, Update(b"kv/more", b"a"), NOW_S)
     status.receive(TWO, Update(b"kv/0", b"bb"), NOW_S)
