@@ -90,7 +90,7 @@ def detach() -> Callable[[], None]:
     The parent never returns: it exits with 0 when the child is ready, with the child's status if
     the child exited first, and with 255 if the child was killed or could not be started. If the
     parent is interrupted, it also terminates the child. The child keeps standard error until it is
-    ready, so that the user sees why a start fails.
+    ready, so that the user sees any startup error.
     """
     sys.stdout.flush()
     sys.stderr.flush()

@@ -188,10 +188,10 @@ async def _build_and_serve(
 
 
 def _connect(components: Components, store_for_merge: Callable[[MergeEffect], None]) -> None:
-    """Give the two drivers their references to the daemon's other components.
+    """Connect the file tree driver and the status driver to the daemon's other components.
 
-    A driver performs the I/O for a replicated state: one for the file tree, and one for the cluster
-    status. It needs the references to send messages, invalidate caches and report changes.
+    A driver performs the I/O for one replicated state machine. It needs the other components to
+    send messages, invalidate caches and report changes.
     """
     driver, cluster = components.driver, components.cluster
     driver.wiring = Wiring(
@@ -325,9 +325,9 @@ async def _serve(
 
 
 def _note_in_sync(components: Components) -> None:
-    """At shutdown, write a timestamp to ``history.db``: this node was up to date until now.
+    """At shutdown, record in ``history.db`` that this node was up to date until now.
 
-    The timestamp shows from when on changes may be missing from the history. It is only written if
+    Later changes may be missing from the history. The timestamp is only written if
     the node is standalone, or in sync with a majority of the nodes. Otherwise another network
     partition may already have accepted changes.
     """
@@ -340,8 +340,8 @@ def _note_in_sync(components: Components) -> None:
 async def _first_synchronisation(replica: Replica) -> None:
     """Wait briefly for the first synchronisation, so that a quorate node starts writable.
 
-    Scripts write right after ``systemctl restart``. The wait has a short timeout, so that startup
-    is not held up by other nodes whose daemons are not running.
+    Scripts expect to write to ``/etc/pve`` right after ``systemctl restart``. The wait has a short
+    timeout, so that startup is not held up by other nodes whose daemons are not running.
     """
     with trio.move_on_after(FIRST_SYNCHRONISATION_S_MAX):
         while replica.startup_wait.awaited and replica.mode is not Mode.SYNCED:  # noqa: ASYNC110

@@ -53,7 +53,7 @@ class TemporaryStorageError(StorageError):
 
 
 class FullDiskError(TemporaryStorageError):
-    """The database's disk is full."""
+    """The file system containing the database is full."""
 
 
 NO_THREAD = "cannot start a thread: this host has reached its process limit"

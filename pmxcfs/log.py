@@ -3,7 +3,7 @@
     log = get_logger("dcdb")
     log.warning("leaving the group", reason="no state", node_id=3)
 
-``process/logging.py`` decides where lines go, and which are suppressed.
+``process/logging.py`` decides where log lines are written, and which ones are suppressed.
 """
 
 import logging

@@ -84,12 +84,12 @@ class Options:
 
     @property
     def database(self) -> Path:
-        """The SQLite file that holds the tree."""
+        """The path of config.db, the SQLite database that stores the contents of ``/etc/pve``."""
         return resolve_link(self.state_dir / DATABASE_NAME)
 
     @property
     def history(self) -> Path:
-        """The SQLite file with the history of changes, if one is kept."""
+        """The path of the SQLite database for the change history, if that is enabled."""
         return self.state_dir / HISTORY_NAME
 
     @property

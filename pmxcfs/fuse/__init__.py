@@ -1,8 +1,9 @@
-"""The FUSE file system: serves the kernel's requests from the tree, and turns writes into changes.
+"""The FUSE file system: serves reads from memory, and submits writes for replication.
 
 A program that takes a lock must see what the previous holder wrote, on any node. The kernel caches
 names, attributes and content, and a notification that invalidates a name or content can block. So
-the mount never sends one. It only lets the kernel cache what cannot become stale:
+the daemon never sends such a notification, and only lets the kernel cache data that cannot become
+stale:
 
 **Every access to a file by path causes one LOOKUP. A file's id identifies one version of its
 content, and a directory's id identifies its path.**
@@ -35,11 +36,11 @@ never reused, and it is not the ``st_ino`` that programs see.
 ``attributes``           modes, times and directory listings, encoded for the kernel
 ``operations``           one method for each kind of request; checks changes and submits them
 ``lowlevel``             the default binding to libfuse, with ``requests.c`` and ``ffi_build``
-``requests``             runs that binding's requests without tasks, and releases killed callers
-``pyfuse3_binding``      the other binding, with ``read_timeout``
-``mount``                mounts and unmounts with either one
+``requests``             runs that binding's requests without tasks; aborts them on fatal signals
+``pyfuse3_binding``      the alternative binding, with ``read_timeout``
+``mount``                mounts and unmounts with either binding
 =======================  ==========================================================================
 
-``tests/e2e/test_turns.py`` tries to break the rule, and ``make test-kernels`` does so on Debian's
-kernels. docs/guarantees.md lists the resulting guarantees for programs.
+``tests/e2e/test_turns.py`` tries to break the caching rule, and ``make test-kernels`` does so on
+Debian's kernels. docs/guarantees.md lists the resulting guarantees for programs.
 """

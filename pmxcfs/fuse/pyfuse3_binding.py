@@ -3,8 +3,8 @@
 pyfuse3 omits some of the kernel's information, which this module works around:
 
 - A write has no flags and no pid. So OPEN is implemented, and the file handle stores both.
-- A LOOKUP reply has a single field for the id and ``st_ino``. So its attributes are never cached,
-  and programs get those of GETATTR.
+- A LOOKUP reply has a single field for the id and ``st_ino``. So the attributes in that reply are
+  never cached, and programs see the attributes from GETATTR instead.
 - Interrupts are not reported. So the signals of waiting callers are polled.
 - Setting the mtime to "now" looks like setting an explicit time, see ``_mtime_s``.
 - pyfuse3's read of ``/dev/fuse`` can block, see ``read_timeout``.

@@ -2,11 +2,11 @@
 
 pyfuse3 waits until the device is readable, and then reads it in the event loop's thread. If the
 caller is killed in between, the kernel withdraws its request. The read then blocks the whole daemon
-until some program sends the next one.
+until some program sends another request.
 
-A non-blocking descriptor does not help: EAGAIN ends ``pyfuse3.main`` and cancels all requests in
-progress. But pyfuse3 does retry after EINTR. So a timer interrupts the thread with a signal. It is
-armed only while one of pyfuse3's workers executes pyfuse3's own code.
+A non-blocking descriptor does not help: EAGAIN terminates ``pyfuse3.main`` and cancels all requests
+in progress. But pyfuse3 does retry after EINTR. So a timer interrupts the thread with a signal. The
+timer is armed only while one of pyfuse3's workers executes pyfuse3's own code.
 """
 
 import ctypes

@@ -136,7 +136,7 @@ class RequestRunner:
     # Pending requests
 
     async def all_answered(self) -> None:
-        """Wait until no request is pending. Call this after new requests have been stopped."""
+        """Wait until no request is pending. Call this once no new requests are being read."""
         while self.waiting:
             self._one_answered = trio.Event()
             await self._one_answered.wait()
@@ -201,7 +201,7 @@ def _refuse(request: "CData", error: Exception) -> int:
 
 
 def errno_of(error: Exception) -> int:
-    """Return the errno for a failed request. An unexpected exception is logged, and gives EIO."""
+    """Return the errno for a failed request. An unexpected exception is logged, and maps to EIO."""
     if isinstance(error, OperationError):
         return error.errno
     log.error("a FUSE request failed unexpectedly", exc_info=error)

@@ -1,4 +1,4 @@
-"""Serves Proxmox's management tools, which read through libqb instead of the mount.
+"""The IPC service, which Proxmox's management tools query through libqb instead of the mount.
 
 The libqb server (``libqb.py``) runs in a separate process, the *IPC proxy* (``proxy.py``), which
 the daemon starts and supervises (``proxy_supervisor.py``). On a cache miss (``response_cache.py``),

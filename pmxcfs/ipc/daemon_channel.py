@@ -66,7 +66,7 @@ class DaemonChannel(Channel):
             self._has_unsent.set()
 
     def _receive_and_answer(self) -> bool:
-        """Read and answer IPC requests; return false if any remain or the proxy has closed."""
+        """Read and answer IPC requests; return false if any remain queued, or at EOF."""
         requests = self.receive()
         if requests is None:
             self._is_open = False

@@ -1,9 +1,9 @@
 """Runs libqb's IPC server, driven by the poll loop of the IPC proxy process.
 
-It adds limits that libqb lacks: for the number of connections, the time to authenticate, the size
-of buffers, and the time that a response waits for buffer space. Each connection has one request in
-progress, and the next one stays in its buffer until that is answered. If the process runs out of
-file descriptors, new clients have to wait.
+It adds limits that libqb lacks: on the number of connections, the time to authenticate, the size
+of buffers, and the time that a response waits for buffer space. Each connection has at most one
+request in progress; further requests stay in its buffer until that one is answered. If the process
+runs out of file descriptors, new clients have to wait.
 
 For each request libqb reads one byte from the client's socket, which can block forever. So libqb is
 only called when the socket is readable, and is set to process one request per call
@@ -76,7 +76,7 @@ class _Watch:
 class LibqbServer:
     """A libqb IPC server that accepts clients under one service name.
 
-    libqb's poll handlers have no context argument, so there can be one server per process.
+    libqb's poll handlers have no context argument, so there can be only one server per process.
 
     Args:
         gid: the group whose processes may connect besides root; normally www-data.
@@ -127,7 +127,7 @@ class LibqbServer:
             lib.qb_ipcs_destroy(self._service)
 
     def handle_event(self, fd: int, events: int) -> None:
-        """Let libqb process an event of one of its descriptors."""
+        """Let libqb process an event on one of its descriptors."""
         if events & select.EPOLLERR:
             events |= select.EPOLLHUP
         watch = self._watches.get(fd)
@@ -185,7 +185,7 @@ class LibqbServer:
             self.poll.modify(self._listener, self._watches[self._listener].events)
 
     def _pause_listener(self) -> None:
-        """Stop accepting clients for a moment, because there are no descriptors left."""
+        """Stop accepting clients for a moment, because no file descriptors are left."""
         self._accept_at_s = time.monotonic() + ACCEPT_PAUSE_S
         self.poll.modify(self._listener, 0)
 

@@ -66,7 +66,7 @@ def is_read_only(client: Client, group_gid: int) -> bool:
 
 
 def decode_request(request: bytes) -> bytes:
-    """Return the payload of an IPC request; EINVAL if its size differs from that in its header."""
+    """Return the payload of an IPC request; EINVAL if the header's size field is wrong."""
     if len(request) < _REQUEST_HEADER.size:
         raise OperationError(EINVAL)
     _, size = _REQUEST_HEADER.unpack_from(request)
@@ -149,7 +149,7 @@ def decode_vmid(payload: bytes) -> tuple[int, bytes]:
 
 
 def decode_names(payload: bytes) -> Sequence[bytes]:
-    """Return the requested property names: at least one, each beginning with a to z."""
+    """Return the requested property names: at least one, each starting with a lowercase letter."""
     count, names = payload[:1], payload[1:].split(b"\0")
     if len(names) - 1 != int.from_bytes(count) or names.pop() or not names:
         raise OperationError(EINVAL)

@@ -63,7 +63,7 @@ class IpcProxy:
         self._ready: list[tuple[int, bytes]] = []
 
     def run(self) -> None:
-        """Serve until the daemon closes the connection; raise OSError if the name is taken."""
+        """Serve until the daemon closes the connection; raise OSError if ``name`` is in use."""
         self._server.open()
         try:
             confine()
@@ -128,7 +128,7 @@ def confine() -> None:
     is done.
 
     Raises:
-        OSError: the kernel does not allow it; some restrictions may already apply.
+        OSError: the kernel refused a step; the earlier steps may already be in effect.
     """
     if os.geteuid() != 0:
         return

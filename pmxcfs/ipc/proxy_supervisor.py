@@ -158,8 +158,8 @@ class IpcService:
     async def _wait_for_heartbeat(self) -> bool:
         """Wait for the IPC proxy to answer a heartbeat; return false after a timeout.
 
-        The timeout is counted in short waits instead of elapsed time. So a long pause of the daemon
-        itself counts as one wait, and does not make the proxy look unresponsive.
+        The timeout is measured as a number of short waits, not as elapsed time. So a long pause of
+        the daemon itself counts as one wait, and does not make the proxy look unresponsive.
         """
         for _ in range(HEARTBEAT_STEPS_MAX):
             with trio.move_on_after(HEARTBEAT_STEP_S):

@@ -96,7 +96,7 @@ class CoroutineRunner:
         self._raise(OperationError(EINTR))
 
     def _raise(self, error: Exception) -> None:
-        """Raise an error in the waiting coroutine, and continue it."""
+        """Resume the waiting coroutine by raising an exception in it."""
         _running.append(self)
         try:
             awaited = self._parts.throw(error)

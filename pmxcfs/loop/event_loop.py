@@ -6,8 +6,8 @@ calls and two system calls per wakeup. So this loop handles requests and message
 callbacks. Everything else runs in trio tasks, and trio waits for their I/O in a separate thread
 ("guest mode").
 
-Messages of other nodes are handled before any request, so a request sees everything that has
-arrived.
+Messages from other nodes are handled before any request, so a request sees all changes that have
+already arrived.
 
 The loop keeps trio's I/O thread alive, since the system may refuse to start another one later. This
 requires that trio's threads are used for nothing else: make blocking calls with
@@ -73,8 +73,8 @@ async def serve_readable(
 ) -> None:
     """Call a function whenever a descriptor is readable, until it returns false.
 
-    Exceptions of the function are raised here. It must not block, and is called again if it leaves
-    data unread.
+    Exceptions from the callback propagate to the caller. The callback must not block, and is called
+    again if it leaves data unread.
 
     Args:
         descriptor: must stay open until this returns.
@@ -160,7 +160,7 @@ class _Loop(CallbackScheduler):
         """Queue a trio callback on the loop; trio calls this from its I/O thread.
 
         The call blocks until the loop has run all queued callbacks. This keeps the I/O thread alive
-        while the loop is stalled, for example by a slow disk. Otherwise trio would end the thread
+        while the loop is stalled, for example by a slow disk. Otherwise trio would stop the thread
         after ten idle seconds, and would fail if the system refused to start a new one.
         """
         is_over = threading.Lock()
@@ -207,7 +207,7 @@ class _Loop(CallbackScheduler):
             server.ended.set()
 
     def run(self) -> _Outcome:
-        """Run the event loop until trio's main task has ended; return its result or exception."""
+        """Run the event loop until trio's main task finishes; return its result or exception."""
         while self._outcome is None:
             ready = self._poll.poll(self._wait_s(), READY_MAX)
             self._priority.share()

@@ -1,7 +1,8 @@
 """Gives the event loop corosync's scheduling priority while a program's write is replicated.
 
-That is a real-time priority, unless corosync.conf disables it. Without it, corosync constantly
-preempts the loop. Our other threads and child processes keep their normal priority.
+corosync runs at real-time priority, unless corosync.conf disables that. If the loop has a lower
+priority, corosync constantly preempts the loop. Our other threads and child processes keep their
+normal priority.
 """
 
 import os
@@ -49,7 +50,7 @@ class Priority:
         """Yield the CPU to corosync if this thread has a raised priority and shares corosync's CPU.
 
         Call this between any two events: if corosync is starved of CPU time for too long, the other
-        nodes drop this one from the cluster.
+        nodes drop this node from the cluster membership.
         """
         if self._shares_processor and self._until_s:
             now_s = monotonic()

@@ -1,1 +1,1 @@
-"""The daemon as a process on its host: logging, lock and PID files, start checks, systemd."""
+"""Integrates the daemon with its host: logging, lock and PID files, startup checks, systemd."""

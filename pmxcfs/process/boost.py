@@ -1,8 +1,8 @@
 """Gives the daemon real-time priority while it starts and while it stops.
 
-The node has no ``/etc/pve`` during that time. Startup needs ten times as much CPU time as in the C
-daemon, mostly for imports. On a busy host it could exceed the 10 s for which Proxmox's IPC clients
-keep retrying. New threads and child processes inherit the priority.
+The node has no ``/etc/pve`` during startup and shutdown. This daemon needs ten times as much CPU
+time to start as the C daemon, mostly for imports. On a busy host, startup could exceed the 10 s for
+which Proxmox's IPC clients keep retrying. New threads and child processes inherit the priority.
 """
 
 # A nice value would not help: it only applies within the service's own scheduling group.
@@ -61,7 +61,7 @@ def _threads() -> list[int]:
 
 
 def _scheduling_of(thread: int) -> tuple[int, int] | None:
-    """Return a thread's policy and priority; None if it has ended."""
+    """Return a thread's policy and priority; None if the thread has exited."""
     try:
         policy = os.sched_getscheduler(thread) & ~os.SCHED_RESET_ON_FORK
         return policy, os.sched_getparam(thread).sched_priority

@@ -58,7 +58,7 @@ class RequestCounts:
 
 @value(frozen=True, slots=True)
 class MessageCounts:
-    """The message counters of a process group.
+    """The message counters for one corosync process group.
 
     Attributes:
         sent: our messages that corosync has accepted.

@@ -91,7 +91,8 @@ def mount_on(directory: Path, mounts: Path = OUR_MOUNTS) -> HostMount | None:
 
     The directory itself is not accessed, because a hanging FUSE daemon would block the access.
 
-    The path may contain symbolic links. ``mounts`` is the mount table of some process.
+    The path may contain symbolic links. ``mounts`` is the mount table to read, which may be another
+    process's.
     """
     wanted = os.fsencode(_resolve_links(directory))
     found = None
@@ -118,7 +119,7 @@ def _unescape(field: bytes) -> bytes:
 
 
 class DirectoryWatch:
-    """Detects when other processes change the named files of a directory. Close it after use.
+    """Watches specific files in a directory for changes by other processes. Close it after use.
 
     Raises:
         OSError: there are no more inotify watches.

@@ -15,7 +15,7 @@ _CODE = Path(__file__).parents[1]
 
 
 def wait_until_unpacked(code: Path = _CODE, wait_s: float = UNPACKING_S_MAX) -> None:
-    """Wait while dpkg replaces the files, so that a start does not mix modules of two releases."""
+    """Wait until dpkg has unpacked pmxcfs, to avoid importing modules from two releases."""
     deadline_s = time.monotonic() + wait_s
     while _is_unpacking(code) and time.monotonic() < deadline_s:
         time.sleep(_PAUSE_S)

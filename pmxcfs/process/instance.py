@@ -1,8 +1,8 @@
 """Ensures that only one daemon uses a database and a mount point.
 
-A daemon locks a file in the directory of its database, as the C daemon does, and one in its run
-directory. Only root may open these files, since whoever opens one can lock it. The locks also
-work across mount namespaces and containers, and are always released when the process exits.
+A daemon locks a file in its database's directory, as the C daemon does, and another in its run
+directory. Only root may open these files, since any user who can open a file can lock it. The locks
+also work across mount namespaces and containers, and are always released when the process exits.
 
 The two directories are locked too, in case a lock file is removed while a daemon runs. Ordinary
 users may be able to lock a directory, so a directory lock held by such a user is ignored.
@@ -75,7 +75,7 @@ def daemon_of(database: Path) -> Daemon | None:
 
 
 def daemon_in(pid_file: Path) -> Daemon:
-    """Return the daemon that a PID file names; its ``pid`` is None if that process is gone."""
+    """Return the daemon recorded in a PID file; its ``pid`` is None if that process is gone."""
     with suppress(OSError, ValueError):
         pid = int(pid_file.read_text())
         if Path(f"/proc/{pid}").exists():
@@ -84,7 +84,7 @@ def daemon_in(pid_file: Path) -> Daemon:
 
 
 def claim_database(database: Path) -> AbstractContextManager[None]:
-    """Lock a database for a tool that replaces the file; raise StartError if it is in use.
+    """Lock a database so that a tool can replace it; raise StartError if it is in use.
 
     The path may be a link. Its directory must exist.
     """
@@ -289,7 +289,7 @@ def prepare_directories(options: Options, gid: int) -> None:
 
 
 def make_files_private(state_dir: Path) -> None:
-    """Make all files of a locked state directory readable for root only.
+    """Make all files in a locked state directory readable only by root.
 
     SQLite gives its own files the mode of the database, so call this before opening the database.
 
@@ -362,7 +362,7 @@ def pid_file(path: Path) -> Iterator[Callable[[], None]]:
 
 @contextmanager
 def restart_flag(path: Path, gid: int) -> Iterator[None]:
-    """Create the restart flag file when the daemon is ready, and rewrite it at a clean stop.
+    """Create the restart flag file when the daemon is ready, and empty it at a clean stop.
 
     While the flag file exists, Proxmox's IPC client retries for 10 s instead of failing. The file
     exists for as long as the daemon runs, so that clients also retry after a crash. It contains

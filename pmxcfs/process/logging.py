@@ -1,8 +1,8 @@
 """The daemon's log, with lines like ``[domain] priority: message (key=value ...)``.
 
 All modules log with ``log.get_logger(DOMAIN)``, which passes each event to ``logging``. Lines go to
-standard error, the journal or syslog. Each of these has a queue and a thread. If one hangs, its
-lines are dropped and counted, and the daemon never waits.
+standard error, the journal or syslog. Each of these outputs has a queue and a thread. If an output
+hangs, its lines are dropped and counted, and the daemon never waits.
 
 Source: docs/administration.md, "Read the log", and
 https://systemd.io/JOURNAL_NATIVE_PROTOCOL/
@@ -62,12 +62,12 @@ Write = Callable[[logging.LogRecord], object]
 
 
 def is_debug_on() -> bool:
-    """Whether debug lines are logged."""
+    """Whether debug logging is enabled."""
     return _PARENT.level == logging.DEBUG
 
 
 def set_debug(is_on: bool) -> None:
-    """Turn debug lines on or off while the daemon runs, and log it."""
+    """Turn debug logging on or off at runtime, and log the change."""
     _PARENT.setLevel(logging.DEBUG if is_on else logging.INFO)
     get_logger("main").info("debug logging was switched", on=is_on)
 

@@ -1,8 +1,8 @@
-"""Detects a mount whose FUSE daemon has exited, and moves away files that a mount would hide.
+"""Detects a mount whose FUSE daemon has exited, and moves aside files that a mount would hide.
 
 While no daemon runs, ``/etc/pve`` is an ordinary writable directory, which administrators' repair
 scripts rely on. Files written there end up on the host's disk, where the next mount would hide
-them. So each start moves such files away.
+them. So the daemon moves such files aside at startup.
 """
 
 import fcntl
@@ -54,7 +54,7 @@ def keep_reachable(mountpoint: Path) -> Iterator[Path]:
 def move_hidden_files(below: Path, mountpoint: Path, into: Path) -> None:
     """Move all files that a mount hides into a new directory.
 
-    Files that cannot be moved stay hidden below the mount, and the log names them.
+    Files that cannot be moved stay hidden below the mount, and their names are logged.
 
     Args:
         below: the underlying directory, from ``keep_reachable``. Once it is mounted over, no
@@ -165,7 +165,7 @@ def _is_open_for_writing(path: Path) -> bool:
 
 
 def abbreviate_names(names: Sequence[str], at_most: int = NAMES_SHOWN_MAX) -> str:
-    """Format a list of names for a message: the first ``at_most``, and the number of the others."""
+    """Format a list of names for a message: the first ``at_most``, then a count of the rest."""
     shown = ", ".join(names[:at_most])
     more = len(names) - at_most
     return f"{shown} and {more} more" if more > 0 else shown

@@ -43,7 +43,7 @@ def raise_first(obstacles: Iterable[Advice]) -> None:
 
 
 def check_host(options: Options) -> Iterator[Advice]:
-    """Yield the problems of this host that prevent a start, other than a daemon already running."""
+    """Yield the host problems that prevent startup, except for an already running daemon."""
     if os.geteuid() != 0:
         yield Advice("not-root", "only root can start pmxcfs", (), ("sudo pmxcfs",))
         return
@@ -87,7 +87,7 @@ def check_other_daemon(options: Options) -> Iterator[Advice]:
 
 
 def check_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
-    """Yield the problems of the mount point that would prevent the daemon from starting.
+    """Yield any problems with the mount point that would prevent the daemon from starting.
 
     The check does not block, even if a FUSE mount on that directory hangs.
     """
@@ -106,7 +106,7 @@ def check_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
 
 
 def check_address(name: str) -> Iterator[Advice]:
-    """Yield a problem if the host's name has no usable address. Takes some seconds at most."""
+    """Yield a problem if the host name has no usable address. Blocks for a few seconds at most."""
     if _call_with_timeout(lambda: resolve(name)) is None:
         yield _no_address(name)
 
@@ -116,8 +116,9 @@ def repair_advice(
 ) -> Advice:
     """Return instructions and commands for recovering from a damaged database.
 
-    In a cluster, the node can get the tree back from the other nodes. The commands first check that
-    another node is writable, so that they never move away the only remaining copy.
+    In a cluster, the node can get the contents of ``/etc/pve`` back from the other nodes. The
+    commands first check that another node is writable, so that they never move the only remaining
+    copy aside.
     """
     name = shlex.quote(str(database))
     aside = f"mkdir -p /root/damaged && mv --backup=numbered {name}* /root/damaged/"
@@ -183,7 +184,7 @@ async def own_address(
 
 
 def resolve(name: str) -> str | None:
-    """Return the first address of a name that is not a loopback address. Blocks."""
+    """Return the first non-loopback address that a host name resolves to. This call blocks."""
     try:
         found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     except OSError:
@@ -224,9 +225,9 @@ def _check_directory(directory: Path) -> Iterator[Advice]:
 
 
 def _check_disk(directory: Path) -> Iterator[Advice]:
-    """Yield a problem if the directory's disk is read-only, or too full to create config.db.
+    """Yield a problem if the directory's file system is read-only, or too full for a new config.db.
 
-    A full disk is no problem here if the database already exists.
+    A full file system is not reported if the database already exists.
     """
     try:
         disk = os.statvfs(directory)

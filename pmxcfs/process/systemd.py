@@ -1,8 +1,8 @@
 """Notifies systemd of readiness, shutdown and failures, and sends watchdog keep-alives.
 
 The watchdog restarts a daemon that sends no notification for too long. Notifications come from a
-task of the event loop, which also processes all requests and messages. So if the loop hangs, they
-stop. Sending never blocks: if systemd's socket is full, the notification is dropped. Each
+task of the event loop, which also processes all requests and messages. So the notifications stop if
+the loop hangs. Sending never blocks: if systemd's socket is full, the notification is dropped. Each
 keep-alive therefore repeats ``READY=1`` and the status text.
 
 Source: sd_notify(3), sd_watchdog_enabled(3).

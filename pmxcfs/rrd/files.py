@@ -1,9 +1,9 @@
 """Maps metrics to RRD files, defines their columns, and creates and updates the files.
 
-Nodes of all versions publish the same kinds of metrics, newer ones with more columns. All are
-written to files with one schema version: missing columns are padded, and extra ones dropped. Keys
-become file names, and values are passed to librrd, so anything that is not clearly valid is
-rejected.
+Nodes of all versions publish the same kinds of metrics, newer ones with more columns. Metrics of
+every version are written to files with the same schema version: missing columns are padded, and
+extra ones dropped. Keys become file names, and values are passed to librrd, so anything that is not
+clearly valid is rejected.
 
 Every new key creates a file of 1 to 1.5 MB on every node, which is never removed. So the number of
 files is limited; otherwise a client that keeps using new keys could fill the disks of all nodes.
@@ -189,7 +189,7 @@ def archive_update(key: bytes, text: bytes, now_s: int) -> ArchiveUpdate:
     ``key`` must be passed without its ``rrd/`` prefix, and ``text`` without its final NUL.
 
     Raises:
-        ProtocolError: the key names no file, or the fields do not fit such a file.
+        ProtocolError: the key does not map to an RRD file, or the fields do not match its schema.
     """
     form, names = _parse_key(key)
     *live, written = text.split(b":", form.live)
@@ -205,8 +205,8 @@ class RrdFiles:
     """Creates and validates the RRD files below a base directory, which must already exist.
 
     All methods block on disk I/O. The base directory's own path may contain symbolic links, but
-    links that lead out of it are refused. The modes of new files and directories follow from the
-    daemon's umask.
+    links that lead out of it are refused. The daemon's umask determines the modes of new files and
+    directories.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -291,7 +291,7 @@ def refusal(sentence: str) -> FileRefusedError:
 
 @functools.lru_cache(4096)  # each key is published every ten seconds
 def _parse_key(key: bytes) -> tuple[_ValueFormat, str]:
-    """Parse a metrics key; return its value format and the node, guest or storage that it names."""
+    """Parse a metrics key; return its value format and the name of its node, guest or storage."""
     name = _ascii(key)
     form = next((form for form in _FORMATS if name.startswith(form.prefix)), None)
     if form is None:

@@ -3,7 +3,7 @@
 rrdcached caches values for up to an hour. If a newer value is written directly to a file meanwhile,
 rrdcached loses all its cached values for that file. So a file is only written directly if rrdcached
 has been down for longer than a restart takes, or was told to flush that file. This module has its
-own rrdcached client, because that of librrd has no timeouts.
+own rrdcached client, because librrd's client has no timeouts.
 
 Source: rrdcached(1), "PROTOCOL".
 """

@@ -1,9 +1,9 @@
 """The cluster log: the latest entries of all nodes, in order and without duplicates.
 
-It is kept in a ring buffer, which members exchange as a whole. The first eight bytes are its size
-and the offset of the newest entry (u32 each), 0 if there is none. Entries are aligned to eight
-bytes, and contain the offset of the next older one. New entries overwrite the oldest, but links to
-those remain, so links have to be validated.
+It is kept in a ring buffer, which nodes exchange as a whole. The first eight bytes are two u32
+values: the buffer's size, and the offset of the newest entry (0 if there is none). Entries are
+aligned to eight bytes, and contain the offset of the next older one. New entries overwrite the
+oldest, but links to the overwritten entries remain, so links have to be validated.
 
 Source: docs/protocol/status.md, "Cluster log".
 """

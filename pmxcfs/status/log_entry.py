@@ -173,9 +173,10 @@ def escape_message(text: bytes, limit: int) -> bytes:
 
     Args:
         text: the client's message; it ends at its first NUL.
-        limit: the length of the result at which no further character is added. The last escape
-            sequence may exceed it by ``OVERHANG_MAX`` bytes. A longer one is omitted, because other
-            nodes would reject the entry as too long (which happens with the C daemon).
+        limit: the length at which the result is truncated. The last escape sequence may extend up
+            to ``OVERHANG_MAX`` bytes beyond it. A sequence that would extend further is omitted,
+            because other nodes would reject the entry as too long (which happens with the C
+            daemon).
     """
     text = text.partition(b"\0")[0]
     try:

@@ -130,8 +130,9 @@ class ClusterStatus:
 
         Return whether the value consists of metrics that should be written to an RRD file.
 
-        If the sender is not in the configuration yet, a few of its values are buffered until it is,
-        since they are only sent once. Metrics are sent periodically, so they are not buffered.
+        If the sender is not in the configuration yet, a few of its values are buffered until it is
+        added, because values are sent only once. Metrics are sent periodically, so they are not
+        buffered.
 
         Raises:
             ProtocolError: the value is not valid for its key.
@@ -158,8 +159,8 @@ class ClusterStatus:
         """Store a key-value pair that this node publishes; return the update for the other nodes.
 
         Raises:
-            OperationError: EFBIG, the value is too long; ENOMEM as in the C daemon, it is invalid
-                for its key, or there are too many values.
+            OperationError: EFBIG if the value is too long. ENOMEM, as in the C daemon, if the value
+                is invalid for its key or there are too many values.
         """
         if len(value) > VALUE_BYTES_MAX:
             raise OperationError(EFBIG)
@@ -258,5 +259,5 @@ class ClusterMembers:
 
 
 def is_metrics(update: Update) -> bool:
-    """Whether a key belongs to metrics, which are also written to RRD files."""
+    """Whether an update contains metrics, which are also written to RRD files."""
     return update.key.startswith(METRICS_PREFIX)

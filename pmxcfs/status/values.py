@@ -1,6 +1,6 @@
-"""The values and metrics that nodes publish, and their messages.
+"""The key-value pairs and metrics that nodes publish, and the messages that carry them.
 
-The history of metrics goes into files, see ``pmxcfs.rrd``.
+The history of metrics is stored in RRD files; see ``pmxcfs.rrd``.
 
 Source: docs/protocol/status.md, "Key-value group" and "Status texts".
 """
@@ -95,7 +95,7 @@ class MetricsDump:
 
 
 class Metrics:
-    """The latest metrics by their key, for example ``pve2-vm/100``."""
+    """The latest metrics sample for each key, such as ``pve2-vm/100``."""
 
     def __init__(self) -> None:
         self._samples: dict[bytes, _Sample] = {}
@@ -142,7 +142,7 @@ class Metrics:
 
 
 class StatusSubtype(IntEnum):
-    """The kinds of messages in the status group. Subtype 2 does not exist."""
+    """The kinds of messages sent to the status process group. Subtype 2 does not exist."""
 
     UPDATE = 1
     LOG = 3
