@@ -99,7 +99,9 @@ def parse_request(line: bytes, *, is_root: bool) -> Request:
     try:
         value = json.loads(line.partition(b"\n")[0])
     except (ValueError, RecursionError):
-        raise RefusedError("bad-request", "the request is not one line of JSON") from None
+        raise RefusedError(
+            "bad-request", "the request must be valid JSON on a single line"
+        ) from None
     if not isinstance(value, dict) or not isinstance(value.get("request"), str):
         raise RefusedError("bad-request", 'the key "request" is missing')
     if value.get("version") != CONTROL_VERSION:
@@ -157,7 +159,7 @@ class ControlServer:
         """
         if self._clients[is_root] >= CLIENTS_MAX:
             raise RefusedError(
-                "busy", f"the control socket already has {CLIENTS_MAX} clients; try again"
+                "busy", f"the control socket is at its limit of {CLIENTS_MAX} clients; try again"
             )
         self._clients[is_root] += 1
         try:

@@ -194,7 +194,7 @@ class AdminHandlers:
         If that database may still lack recent changes, the reply's ``doubt`` field says why.
         """
         if not request.is_root:
-            raise RefusedError("forbidden", "only root may use the history of file changes")
+            raise RefusedError("forbidden", "only root may access the history of file changes")
         history, driver = self._components.history, self._components.driver
         if history is None:
             return {"history": None}
@@ -208,9 +208,11 @@ class AdminHandlers:
         history.flush(on_written)
         with trio.move_on_after(HISTORY_WAIT_S_MAX):
             await written.wait()
-        doubt = history.trouble if written.is_set() else "writing history.db takes too long"
+        doubt = history.trouble if written.is_set() else "writing history.db is taking too long"
         if not driver.is_settled or driver.replica.refusal is not None:
-            doubt = doubt or "this node is read-only or not in sync, see pmxcfs-ctl explain"
+            doubt = (
+                doubt or "this node is read-only or not in sync; run pmxcfs-ctl explain for details"
+            )
         counts = {"written": history.written, "missed": history.missed}
         return {"history": {**counts, "doubt": doubt}}
 

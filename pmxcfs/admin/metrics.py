@@ -96,7 +96,7 @@ def _node(components: Components) -> Families:
 def _health(state: NodeReport) -> Families:
     """Yield the health metrics, from the same report that ``pmxcfs-ctl status`` shows."""
     yield Gauge(
-        "pmxcfs_writable", "Whether a write to the mount would succeed now.", state["writable"]
+        "pmxcfs_writable", "Whether a write to /etc/pve would succeed now.", state["writable"]
     )
     yield Gauge("pmxcfs_quorate", "Whether this node has quorum.", state["quorum"]["quorate"])
     modes = {"tree": state["sync"]["mode"], "status": state["sync"]["status_group"]}
@@ -110,25 +110,27 @@ def _health(state: NodeReport) -> Families:
     database = state["database"]
     yield Gauge(
         "pmxcfs_database_writable",
-        "Whether the database or its journal accepts changes.",
+        "Whether changes can be stored, either in config.db or in its redo journal.",
         database["state"] == "writable",
     )
     yield Gauge(
         "pmxcfs_database_behind",
-        "Whether changes stay in the journal, because the database cannot be written.",
+        "Whether changes are held in the redo journal because config.db cannot be written.",
         database.get("behind_because") is not None,
     )
     if database["free_bytes"] is not None:
         yield Gauge(
             "pmxcfs_database_free_bytes",
-            "Free space on the database's disk; missing if the disk does not respond.",
+            "Free space on the file system containing config.db; absent if the disk is "
+            "not responding.",
             database["free_bytes"],
         )
     if database["answers"]:
         unmerged = [tree for tree in state.get("lost_trees", ()) if not tree["is_merged"]]
         yield Gauge(
             "pmxcfs_unmerged_trees",
-            "Backups of this node's files that a synchronisation replaced, and that await a merge.",
+            "Backups of /etc/pve on this node that have not been merged back yet. A backup is "
+            "saved when a synchronisation discards local changes.",
             len(unmerged) if state["mode"] == "cluster" else 0,
         )
 
@@ -143,14 +145,22 @@ def _tree(components: Components) -> Families:
         tree.root.version,
     )
     yield Gauge(
-        "pmxcfs_tree_entries", "Number of files and directories, including the root.", len(tree)
+        "pmxcfs_tree_entries",
+        "Number of files and directories in /etc/pve, including the root directory.",
+        len(tree),
     )
     yield Gauge(
-        "pmxcfs_tree_entries_limit", "Maximum number of files and directories.", ENTRIES_MAX
+        "pmxcfs_tree_entries_limit",
+        "Maximum number of files and directories in /etc/pve.",
+        ENTRIES_MAX,
     )
-    yield Gauge("pmxcfs_tree_content_bytes", "Total size of all files.", tree.content_size_bytes)
     yield Gauge(
-        "pmxcfs_tree_content_limit_bytes", "Maximum total size of all files.", CONTENT_BYTES_MAX
+        "pmxcfs_tree_content_bytes", "Total size of all files in /etc/pve.", tree.content_size_bytes
+    )
+    yield Gauge(
+        "pmxcfs_tree_content_limit_bytes",
+        "Maximum total size of all files in /etc/pve.",
+        CONTENT_BYTES_MAX,
     )
     yield Gauge(
         "pmxcfs_locks",
@@ -160,18 +170,18 @@ def _tree(components: Components) -> Families:
     ages_s = [age_s for _, age_s in replica.memdb.locks.ages(int(time.time()))]
     yield Gauge(
         "pmxcfs_oldest_lock_age_seconds",
-        "Time since the last refresh of the oldest lock.",
+        "Longest time that any current cluster lock has gone without a refresh.",
         max(ages_s, default=0),
     )
     yield Gauge("pmxcfs_guests", "Number of guest configurations.", len(list(replica.memdb.guests)))
     yield Counter(
         "pmxcfs_applied_operations",
-        "Changes applied to the tree, from all nodes.",
+        "Changes from all nodes that this node has applied to /etc/pve.",
         replica.application.applied,
     )
     yield Counter(
         "pmxcfs_applied_bytes",
-        "Bytes that programs on all nodes have written to files.",
+        "Bytes that programs on all nodes have written to files in /etc/pve.",
         replica.application.applied_bytes,
     )
 
@@ -208,27 +218,27 @@ def _database(components: Components) -> Families:
     driver, storage = components.driver, components.storage
     yield histogram(
         "pmxcfs_database_commit_duration_seconds",
-        "Time to commit a batch of changes, usually to the journal.",
+        "Time to commit a batch of changes, usually to the redo journal.",
         driver.committer.durations,
     )
     yield histogram(
         "pmxcfs_database_sync_duration_seconds",
-        "Time to sync the journal to disk.",
+        "Time to sync the database's redo journal to disk.",
         components.syncs.durations,
     )
     yield histogram(
         "pmxcfs_database_checkpoint_duration_seconds",
-        "Time to checkpoint the journal's changes into the database.",
+        "Time to checkpoint the changes in the redo journal into config.db.",
         storage.durations,
     )
     yield Counter(
         "pmxcfs_database_log_written_bytes",
-        "Bytes written to the journal.",
+        "Bytes written to the database's redo journal.",
         storage.journal.written_bytes,
     )
     yield Gauge(
         "pmxcfs_database_log_bytes",
-        "Size of the changes in the journal that may not be in the database yet.",
+        "Size of the changes in the redo journal that may not be in config.db yet.",
         storage.journal.size_bytes,
     )
 
@@ -238,19 +248,20 @@ def _fsync(components: Components) -> Families:
     majority, guarantee = fsyncs.majority, fsyncs.guarantee
     yield gauges(
         "pmxcfs_fsync_promise",
-        "Where a successful fsync currently makes data durable. The series for the level in effect "
-        "(majority, this_node or nothing) is 1, and the others are 0.",
+        "Current durability guarantee of fsync: majority (on the disks of a majority of the "
+        "nodes), this_node (on the local disk only) or nothing (fsync blocks). The series for the "
+        "current guarantee is 1, and the others are 0.",
         "disks",
         {each.name.lower(): each is guarantee for each in Guarantee},
     )
     yield histogram(
         "pmxcfs_fsync_wait_duration_seconds",
-        "Time that fsync calls waited for the disks of this node and the others.",
+        "Time that fsync calls waited for data to reach the local disk and other nodes' disks.",
         Durations() if majority is None else majority.waits,
     )
     yield counters(
         "pmxcfs_fsync_waits",
-        "Calls of fsync that waited for the disks of a majority of the nodes, by result.",
+        "Number of fsync calls that waited for a majority of the nodes to store data, by result.",
         "result",
         {} if majority is None else majority.results,
     )
@@ -322,7 +333,7 @@ def _disk() -> Families:
     counts = dict(line.split(": ") for line in lines)
     yield Counter(
         "pmxcfs_storage_written_bytes",
-        "Bytes that this process has written to disks, according to the kernel.",
+        "Bytes that this process has written to disk, according to the kernel.",
         int(counts["write_bytes"]),
     )
 

@@ -48,7 +48,7 @@ DATABASE_WAIT_S_NORMAL = 3
 
 _WAIT_DESCRIPTIONS = {
     WaitKind.OWN_MESSAGE: "corosync has not yet delivered a write from this node",
-    WaitKind.UPDATES: "the synchronisation's source node has not finished sending its updates",
+    WaitKind.UPDATES: "the leader of the synchronisation has not finished sending its updates",
 }
 """Descriptions of waits for the status report, used instead of the waits' log messages."""
 
@@ -382,7 +382,7 @@ def _waits(components: Components, now_s: int) -> Iterable[WaitReport]:
         yield {
             "who": "fsync",
             "kind": "durability",
-            "what": "the written data has to reach enough disks to survive a power failure",
+            "what": "fsync returns only once the data is on enough disks to survive a power failure",
             "callers": fsync.callers,
             "waits_for": list(fsync.waits_for),
             "waited_s": round(fsync.waited_s, 1),

@@ -46,7 +46,7 @@ async def accept_clients(
         await sleep_until_tick(IDLE_PERIOD_S)
         with suppress(OSError):
             listeners = await listen()
-            log.info("listening on the socket after a retry", **log_fields)
+            log.info("now listening on the socket, after an earlier attempt failed", **log_fields)
     await trio.serve_listeners(partial(_serve_ignoring_disconnect, serve), listeners)
 
 
@@ -54,7 +54,7 @@ async def _serve_ignoring_disconnect(serve: ClientHandler, client: trio.SocketSt
     try:
         await serve(client)
     except* (trio.BrokenResourceError, trio.ClosedResourceError):
-        log.debug("a client has disconnected before it was served")
+        log.debug("a client disconnected before it was served")
 
 
 async def serve_socket(

@@ -113,7 +113,7 @@ def dry_run(text: str, in_use: str = "", program: str = "corosync") -> DryRunRes
         return DryRunResult(obstacle=str(error))
     if result.returncode:
         return DryRunResult(
-            obstacle=result.stderr.strip().rpartition("\n")[2] or "it was interrupted"
+            obstacle=result.stderr.strip().rpartition("\n")[2] or "the dry run was interrupted"
         )
     return DryRunResult(**json.loads(result.stdout))
 

@@ -39,7 +39,7 @@ class ConfError(CommandError):
 def template(name: str, uuid: str) -> str:
     """Return the corosync.conf of a new cluster, with an empty node list."""
     if not _WORD.fullmatch(name):
-        raise ConfError(f"{name!r} is not a valid cluster name: use one word")
+        raise ConfError(f"{name!r} is not a valid cluster name: use a single word")
     return _TEMPLATE.format(name=name, uuid=uuid)
 
 
@@ -93,7 +93,7 @@ def with_node(text: str, name: str, addresses: Sequence[str], *, is_invited: boo
     links = hosts[0].links if hosts else (0,)
     if len(addresses) != len(links):
         count = "1 link" if len(links) == 1 else f"{len(links)} links"
-        raise ConfError(f"the cluster has {count}: give {name} one address for each link")
+        raise ConfError(f"the cluster has {count}: specify one address per link for {name}")
     for word in (name, *addresses):
         if not _WORD.fullmatch(word):
             raise ConfError(f"{word!r} is not a valid host name or address")

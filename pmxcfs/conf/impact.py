@@ -115,7 +115,7 @@ def cut_off_hosts(old: Configuration, new: Configuration, view: ClusterView) -> 
     found = {}
     for host in old.hosts:
         if host.node_id in view.ring and (why := _cut_off_reason(host, new, view)):
-            found[host] = f"{host.name} is running, and would be cut off: {why}"
+            found[host] = f"{host.name} is running and would be cut off: {why}"
     return found
 
 
@@ -123,10 +123,11 @@ def _cut_off_reason(host: Host, new: Configuration, view: ClusterView) -> str | 
     later = successor(host, new)
     if later is None:
         return (
-            f"it is no longer listed (remove it safely with pmxcfs-ctl cluster remove {host.name})"
+            "it is no longer listed in corosync.conf "
+            f"(run pmxcfs-ctl cluster remove {host.name} to remove it safely)"
         )
     if later.node_id != host.node_id:
-        return f"its corosync keeps the nodeid {host.node_id} until it is restarted"
+        return f"it keeps its old nodeid {host.node_id} until corosync is restarted there"
     before, after = host.by_link, later.by_link
     working = before.keys() & after.keys() - view.down_links.get(host.node_id, set())
     if not working and host.node_id != view.own_id:
@@ -163,22 +164,28 @@ def quorum_shortfall(
     needed = 1 if is_two_node else expected // 2 + 1
     if votes >= needed:
         return None
-    return f"the running nodes would have {votes} of {expected} votes, and need {needed}"
+    return f"the running nodes would have {votes} of {expected} votes, but need {needed} for quorum"
 
 
 def changes_to_confirm(old: Configuration, new: Configuration) -> Iterator[str]:
     """Yield a warning for each change that is valid, but that an operator should confirm."""
     if old.is_encrypted and not new.is_encrypted:
-        yield "without encryption, anyone on the network can join, and become root on all nodes"
+        yield (
+            "without encryption, anyone on the network can join the cluster and become root "
+            "on all nodes"
+        )
     elif old.encryption[0] != new.encryption[0] == "none":
         yield "without a cipher (crypto_cipher), anyone on the network can read all of /etc/pve"
     for host in old.hosts:
         if (renamed := successor(host, new)) is not None and renamed.name != host.name:
-            yield f"{host.name} would be listed as {renamed.name}, which must match its host name"
+            yield (
+                f"{host.name} would be listed as {renamed.name}; the new name must match "
+                "the node's host name"
+            )
         later = new.host(host.name)
         for other in old.hosts if later is not None else ():
             if other != host and later and not set(later.addresses).isdisjoint(other.addresses):
-                yield f"{host.name} gets an address that belonged to {other.name}"
+                yield f"{host.name} would get an address that currently belongs to {other.name}"
     device = [
         {
             path: each.value
@@ -196,4 +203,7 @@ def changes_to_confirm(old: Configuration, new: Configuration) -> Iterator[str]:
     is_in_file = new.value("totem.keyfile") or not new.value("totem.key")
     if keys[0] != keys[1] and new.is_encrypted and is_in_file and len(new.hosts) > 1:
         key = new.value("totem.keyfile") or "/etc/corosync/authkey"
-        yield f"every host needs the same key in {key}; a host with another key is disconnected"
+        yield (
+            f"every host needs the same key in {key}; a host with a different key will be "
+            "disconnected"
+        )

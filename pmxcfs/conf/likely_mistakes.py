@@ -97,16 +97,16 @@ def _check_sections(configuration: Configuration) -> Iterator[tuple[ConfProblem,
             yield ConfProblem(section.line, sentence, _REMEDY_FOR_UNKNOWN), True
     lists = [each for each in configuration.root.sections if each.path == "nodelist"]
     if len(lists) > 1:
-        sentence = "a second nodelist overwrites nodes of the first nodelist"
-        yield ConfProblem(lists[1].line, sentence, "write all nodes into one nodelist { }"), False
+        sentence = "a second nodelist overwrites entries of the first one"
+        yield ConfProblem(lists[1].line, sentence, "put all nodes in a single nodelist { }"), False
 
 
 def _in_section(section: str) -> str:
-    return f"in {section.rpartition('.')[2]} {{ }}" if section else "outside of all sections"
+    return f"in {section.rpartition('.')[2]} {{ }}" if section else "at the top level"
 
 
 def _into_section(section: str) -> str:
-    return f"into {section.rpartition('.')[2]} {{ }}" if section else "out of all other sections"
+    return f"into {section.rpartition('.')[2]} {{ }}" if section else "to the top level"
 
 
 def _check_hosts(configuration: Configuration) -> Iterator[ConfProblem]:
@@ -121,7 +121,7 @@ def _check_hosts(configuration: Configuration) -> Iterator[ConfProblem]:
         for address in addresses_of(node).values():
             if address.value in names and address.value != host.name:
                 sentence = f"the address of {excerpt(host.name)} is the name of another node"
-                yield ConfProblem(address.line, sentence, "write the host's own address")
+                yield ConfProblem(address.line, sentence, "use the node's own address")
 
 
 def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
@@ -132,8 +132,8 @@ def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
     count = len(configuration.hosts)
     if count > 2 and configuration.number("quorum.two_node"):
         sentence = (
-            f"with two_node and {count} nodes, both sides of a network partition can be writable "
-            "(split brain)"
+            f"two_node is set in a cluster of {count} nodes, so both sides of a network partition "
+            "can be writable (split brain)"
         )
         line = configuration.settings["quorum.two_node"].line
         yield ConfProblem(line, sentence, "delete this line")
@@ -144,16 +144,18 @@ def _check_values(configuration: Configuration) -> Iterator[ConfProblem]:
     settings = configuration.settings
     if (dscp := settings.get("totem.ip_dscp")) and not _DSCP.fullmatch(dscp.value):
         sentence = f"corosync 3.1.10 does not start with ip_dscp: {excerpt(dscp.value)}"
-        yield ConfProblem(dscp.line, sentence, "write 0 to 63, or a name in lower case, like af41")
+        yield ConfProblem(
+            dscp.line, sentence, "use a number from 0 to 63, or a lower-case name such as af41"
+        )
     for link in configuration.links.values():
         count = link.get("knet_pong_count")
         if count and count.value.isdecimal() and int(count.value) > UINT8_MAX:
             sentence = f"corosync 3.1.8 and later may not start with knet_pong_count: {count.value}"
-            yield ConfProblem(count.line, sentence, f"write 1 to {UINT8_MAX}")
+            yield ConfProblem(count.line, sentence, f"use a number from 1 to {UINT8_MAX}")
     for path, (least, most) in _SAFE_RANGES.items():
         if (number := configuration.number(path)) and not least <= number <= most:
             sentence = f"corosync may crash or stall with {settings[path].key}: {number}"
-            yield ConfProblem(settings[path].line, sentence, f"write {least} to {most}")
+            yield ConfProblem(settings[path].line, sentence, f"use a number from {least} to {most}")
     if (secauth := settings.get("totem.secauth")) and secauth.value not in ("on", "off"):
         sentence = f"corosync treats `secauth: {excerpt(secauth.value)}` as off"
         yield ConfProblem(secauth.line, sentence, "write `secauth: on` or `secauth: off`")
@@ -188,10 +190,10 @@ def _why_unused(section: str, key: str, configuration: Configuration) -> str | N
     if key not in _KEYS[section]:
         return None
     if key == "bindnetaddr" and any(host.addresses for host in configuration.hosts):
-        return "if the nodes have addresses"
+        return "when the nodelist specifies node addresses"
     is_for_knet = key.startswith("knet_") or key == "link_mode"
     if (is_for_knet and transport != "knet") or (key == "mcastaddr" and transport != "udp"):
-        return f"with the transport {transport}"
+        return f"with the {transport} transport"
     if key == "two_node" and configuration.number("quorum.auto_tie_breaker"):
         return "together with auto_tie_breaker"
     if key == "votes" and section == "quorum":

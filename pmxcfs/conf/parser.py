@@ -336,7 +336,9 @@ def _parse_sections(text: bytes) -> Section | ConfProblem:
         last = open_sections[-1]
         name = last.path.rpartition(".")[2]
         return ConfProblem(
-            last.line, f"section `{name}` is not closed", "add a line `}` at the end of the section"
+            last.line,
+            f"section `{name}` is not closed",
+            "add `}` on its own line at the end of the section",
         )
     return open_sections[0]
 
@@ -370,8 +372,10 @@ def _parse_line(words: str, within: Section, line: int) -> Setting | Section | C
             return ConfProblem(line, "this `}` has no matching `{`", "delete this `}`")
         return None
     if "}" in words:
-        return ConfProblem(line, "there is text beside `}`", "put `}` on a line of its own")
-    remedy = "write `name {`, `key: value` or `}`, and `#` before a comment"
+        return ConfProblem(
+            line, "there is other text on the same line as `}`", "put `}` on a line of its own"
+        )
+    remedy = "each line must be `name {`, `key: value`, `}` or a comment starting with `#`"
     return ConfProblem(line, f"corosync cannot read `{excerpt(words)}`", remedy)
 
 

@@ -143,7 +143,9 @@ def _misspelling_line(key: str, settings: Sequence[Setting]) -> int | None:
 def _check_nodes(configuration: Configuration) -> Iterator[ConfProblem]:
     nodes = configuration.nodes
     if not nodes:
-        remedy = "write nodelist { } with a node { } for each host: name, nodeid and ring0_addr"
+        remedy = (
+            "add a nodelist { } with one node { } per host, each with name, nodeid and ring0_addr"
+        )
         yield ConfProblem(None, "there is no nodelist", remedy)
         return
     kept = {each for host in configuration.hosts for each in host.addresses}
@@ -156,7 +158,7 @@ def _check_nodes(configuration: Configuration) -> Iterator[ConfProblem]:
             and own[0].value not in kept
         ):
             sentence = f"a second nodelist replaces {_label(node)}"
-            yield ConfProblem(own[0].line, sentence, "write all nodes into one nodelist { }")
+            yield ConfProblem(own[0].line, sentence, "put all nodes in a single nodelist { }")
     for node, host in zip(nodes, configuration.hosts, strict=True):
         yield from _check_node(node, host, configuration)
     yield from _check_duplicates(configuration)
@@ -169,7 +171,7 @@ def _check_node(node: Node, host: Host, configuration: Configuration) -> Iterato
     if not addresses and not (configuration.transport == "udp" and has_network):
         line = _misspelling_line("ring0_addr", [*node.values()]) or line
         yield ConfProblem(
-            line, f"{label} has no address", "write `ring0_addr: ADDRESS` in its node { }"
+            line, f"{label} has no address", "write `ring0_addr: ADDRESS` in that node's section"
         )
     for link, address in addresses.items():
         if link >= LINKS_MAX:
@@ -186,10 +188,10 @@ def _check_node(node: Node, host: Host, configuration: Configuration) -> Iterato
             if "nodeid" in node
             else _misspelling_line("nodeid", [*node.values()])
         )
-        remedy = f"write `nodeid: {_free_id(configuration)}` in its node {{ }}"
+        remedy = f"write `nodeid: {_free_id(configuration)}` in that node's section"
         yield ConfProblem(written or line, f"{label} has no nodeid", remedy)
     elif is_knet and host.node_id >= KNET_NODE_ID_END:
-        sentence = f"nodeid {host.node_id} is higher than {KNET_NODE_ID_END - 1}"
+        sentence = f"nodeid {host.node_id} is higher than the maximum of {KNET_NODE_ID_END - 1}"
         remedy = f"write `nodeid: {_free_id(configuration)}`"
         yield ConfProblem(node["nodeid"].line, sentence, remedy)
 
@@ -227,7 +229,7 @@ def _check_address(setting: Setting, configuration: Configuration) -> Iterator[C
     elif family in ("ipv4", "ipv6") and family != f"ipv{address.version}":
         sentence = f"{value} is an IPv{address.version} address, but ip_version is {family}"
         if not _has_family(configuration.hosts, setting.key, int(family[-1])):
-            remedy = "write `ip_version: ipv4-6` in totem { }, which allows both"
+            remedy = "write `ip_version: ipv4-6` in totem { }, which allows both IPv4 and IPv6"
         yield ConfProblem(setting.line, sentence, remedy)
 
 
@@ -264,11 +266,13 @@ def _check_links(configuration: Configuration) -> Iterator[ConfProblem]:
     for node in nodes:
         line = min(each.line for each in node.values())
         for link in sorted(links - set(addresses_of(node))) if transport != "udp" else ():
-            sentence = f"{_label(node)} has no ring{link}_addr, and other nodes have one"
-            yield ConfProblem(line, sentence, f"write `ring{link}_addr: ADDRESS` in its node {{ }}")
+            sentence = f"{_label(node)} has no ring{link}_addr, but other nodes have one"
+            yield ConfProblem(
+                line, sentence, f"write `ring{link}_addr: ADDRESS` in that node's section"
+            )
         if len(links) > 1 and "name" not in node:
-            sentence = f"{_label(node)} has no name, which it needs with more than one link"
-            yield ConfProblem(line, sentence, "write `name: HOST` in its node { }")
+            sentence = f"{_label(node)} has no name, but names are required with multiple links"
+            yield ConfProblem(line, sentence, "write `name: HOST` in that node's section")
     for link in sorted(links):
         yield from _check_families([addresses_of(node).get(link) for node in nodes])
     if transport != "knet" and len(links) > 1:
@@ -276,7 +280,7 @@ def _check_links(configuration: Configuration) -> Iterator[ConfProblem]:
             addresses_of(node)[link].line for node in nodes for link in addresses_of(node) if link
         )
         yield ConfProblem(
-            line, f"the transport {transport} can only use one link", "write `transport: knet`"
+            line, f"the {transport} transport can only use one link", "write `transport: knet`"
         )
     if transport == "udp" and not (
         configuration.value("totem.cluster_name")
@@ -285,7 +289,7 @@ def _check_links(configuration: Configuration) -> Iterator[ConfProblem]:
         line = configuration.settings["totem.transport"].line
         yield ConfProblem(
             line,
-            "the transport udp needs a cluster_name",
+            "the udp transport needs a cluster_name",
             "write `cluster_name: NAME` in totem { }",
         )
     for link, settings in configuration.links.items():
@@ -304,20 +308,22 @@ def _check_families(addresses: Sequence[Setting | None]) -> Iterator[ConfProblem
     versions = [(each, ip.version) for each, ip in known if ip is not None]
     for setting, version in versions[1:]:
         if version != versions[0][1]:
-            sentence = f"{setting.value} is IPv{version}, and {versions[0][0].value} is not"
-            yield ConfProblem(setting.line, sentence, "use one address family for each link")
+            sentence = f"{setting.value} is IPv{version}, but {versions[0][0].value} is not"
+            yield ConfProblem(
+                setting.line, sentence, "use the same IP version for all addresses of a link"
+            )
 
 
 def _check_link(settings: Mapping[str, Setting], transport: str) -> Iterator[ConfProblem]:
     ttl, priority = settings.get("ttl"), settings.get("knet_link_priority")
     if ttl is not None and transport != "udp" and as_number(ttl.value) != 1:
         yield ConfProblem(
-            ttl.line, f"the transport {transport} does not support ttl", "delete this line"
+            ttl.line, f"the {transport} transport does not support ttl", "delete this line"
         )
     if priority is not None and transport != "knet" and as_number(priority.value) != 1:
         yield ConfProblem(
             priority.line,
-            f"the transport {transport} does not support link priorities",
+            f"the {transport} transport does not support link priorities",
             "delete this line",
         )
 
@@ -336,13 +342,13 @@ def _check_timing(configuration: Configuration) -> Iterator[ConfProblem]:
             remedy = (
                 f"write `{key}: {least_ms}` or more"
                 if own and key != "token"
-                else "write a longer `token`, in milliseconds"
+                else "increase `token`, which is in milliseconds"
             )
             yield ConfProblem(own or configuration.line("totem.token"), sentence, remedy)
             return  # the remaining timeouts may be derived from this one
     if configuration.number("totem.token_warning") > 100:
         line = configuration.line("totem.token_warning")
-        yield ConfProblem(line, "token_warning is a percentage", "write 0 to 100")
+        yield ConfProblem(line, "token_warning is a percentage", "use a number from 0 to 100")
 
 
 # Quorum and votes.
@@ -383,7 +389,8 @@ def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
             yield ConfProblem(line("device.model"), sentence, "write `votes: 1` in device { }")
         elif device is not None and device_votes and expected and expected - device_votes < 2:
             sentence = (
-                "the quorum device has too many votes: expected_votes must exceed them by 2 or more"
+                "the quorum device has too many votes: expected_votes must be at least 2 higher "
+                "than the device's votes"
             )
             yield ConfProblem(device.line, sentence, "delete the line `expected_votes`")
     elif (
@@ -391,7 +398,7 @@ def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
         and all(map(is_on, ("auto_tie_breaker", "last_man_standing")))
         and not any(map(is_on, ("wait_for_all", "two_node")))
     ):
-        sentence = "auto_tie_breaker and last_man_standing conflict if the total of votes is odd"
+        sentence = "auto_tie_breaker and last_man_standing conflict if the total vote count is odd"
         yield ConfProblem(line("last_man_standing"), sentence, "delete this line")
     if votes and not any(votes) and not configuration.device_votes:
         where = configuration.nodes[0]["quorum_votes"].line
@@ -413,5 +420,7 @@ def _check_expected_votes(
     if needs_all or needed > votes:
         sentence = f"all nodes together have {votes} votes, too few for expected_votes: {expected}"
         yield ConfProblem(
-            setting.line, sentence, "delete this line: corosync then adds up the nodes' votes"
+            setting.line,
+            sentence,
+            "delete this line, so that corosync computes expected_votes from the nodes' votes",
         )

@@ -111,7 +111,10 @@ def _find_missing(configuration: Configuration, directory: Path) -> Iterator[Con
         place, shown = path_of(setting.value), excerpt(setting.value)
         if path.startswith("logging.") and setting.key == "logfile" and place.is_absolute():
             if _is_directory(place) or not _is_directory(place.parent):
-                remedy = "write `logfile: /var/log/corosync/corosync.log`, or create its directory"
+                remedy = (
+                    "create the log file's directory, or write "
+                    "`logfile: /var/log/corosync/corosync.log`"
+                )
                 yield ConfProblem(setting.line, f"corosync cannot write its log to {shown}", remedy)
         elif path == "system.state_dir" and place.is_absolute() and not _is_directory(place):
             sentence = f"this host has no directory {shown}"
@@ -127,7 +130,10 @@ def _find_missing(configuration: Configuration, directory: Path) -> Iterator[Con
         key = path_of(configuration.value("system.state_dir") or str(CREATED_BY_SYSTEMD[1]))
         key = key / path_of(keyfile) if keyfile else directory / "authkey"
         if _size_of(key) < KEY_BYTES_MIN:
-            remedy = "copy it from another node; if none has one, run corosync-keygen and copy that"
+            remedy = (
+                "copy the key file from another node; if no node has one, create it with "
+                "corosync-keygen and copy it to all nodes"
+            )
             yield ConfProblem(None, f"this host has no key in {excerpt(str(key))}", remedy)
 
 

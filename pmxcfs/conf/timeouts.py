@@ -87,15 +87,15 @@ def _check_failover(
         keys = [f"totem.{key}" for key in ("token", "consensus", "token_coefficient")]
         yield ConfProblem(
             configuration.line(max(keys, key=configuration.number)),
-            f"when a node fails, writes block for {(token_ms + consensus_ms) // 1000} s (token and "
-            "consensus), and Proxmox's HA fences the healthy nodes after 60 s",
+            f"when a node fails, writes block for {(token_ms + consensus_ms) // 1000} s (token "
+            "plus consensus timeout); after 60 s, Proxmox HA fences even the healthy nodes",
             "lower token, token_coefficient or consensus, so that the token and consensus "
             f"timeouts add up to at most {FAILOVER_MS_MAX // 1000} s",
         )
     if 0 < (written_ms := configuration.number("totem.token")) < TOKEN_MS_MIN:
         yield ConfProblem(
             configuration.line("totem.token"),
-            f"token is {written_ms} milliseconds, so a busy node can be mistaken for a failed one",
+            f"token is only {written_ms} ms, so a busy node can be mistaken for a failed one",
             f"write `token: {TOKEN_MS_MIN}` or more",
         )
     if consensus_ms < token_ms:
@@ -103,7 +103,7 @@ def _check_failover(
             configuration.line("totem.consensus"),
             f"consensus ({consensus_ms} ms) is below the token timeout ({token_ms} ms), which "
             "makes the membership of three or more nodes unstable",
-            "delete this line: corosync then uses 1.2 times the token timeout",
+            "delete this line to use the default, which is 1.2 times the token timeout",
         )
 
 
@@ -115,13 +115,13 @@ def _check_shorter_than_token(configuration: Configuration, token_ms: int) -> It
         interval, timeout = link.get("knet_ping_interval"), link.get("knet_ping_timeout")
         settings += [interval, timeout]
         if interval and timeout and 0 < _ms(timeout.value) <= _ms(interval.value):
-            sentence = "knet_ping_timeout is not longer than knet_ping_interval, so the link flaps"
+            sentence = "knet_ping_timeout must exceed knet_ping_interval, or the link will flap"
             yield ConfProblem(timeout.line, sentence, "delete both lines")
     for setting in filter(None, settings):
         if _ms(setting.value) >= token_ms:
             sentence = (
                 f"{setting.key} ({setting.value} ms) is not shorter than the token timeout "
-                f"({token_ms} ms), so corosync can lose healthy nodes"
+                f"({token_ms} ms), so corosync may declare healthy nodes failed"
             )
             yield ConfProblem(setting.line, sentence, "delete this line")
 
@@ -136,4 +136,6 @@ def _check_unusual(configuration: Configuration) -> Iterator[ConfProblem]:
         if number and not default / UNUSUAL_FACTOR <= number <= default * UNUSUAL_FACTOR:
             setting = configuration.settings[path]
             sentence = f"{setting.key}: {number} is far from corosync's default of {default}"
-            yield ConfProblem(setting.line, sentence, "check its unit in man corosync.conf")
+            yield ConfProblem(
+                setting.line, sentence, "check the setting's unit in the corosync.conf(5) man page"
+            )

@@ -103,10 +103,13 @@ class ConfValidator:
             return
         names = ", ".join(excerpt(host.name) for host in hosts)
         sentence = (
-            "this host is not in a cluster, and joining one through this file could replace "
-            f"the /etc/pve files of {names} with this host's"
+            "this host is not in a cluster, and joining one by writing corosync.conf could "
+            f"overwrite /etc/pve on {names} with this host's files"
         )
-        remedy = "use pmxcfs-ctl cluster join, or pvecm add on Proxmox VE"
+        remedy = (
+            "to join a cluster, run pvecm add on Proxmox VE; on other systems, "
+            "run pmxcfs-ctl cluster join"
+        )
         self._refuse(path, [ConfProblem(None, sentence, remedy)], in_use, is_anothers=True)
 
     def _refuse(
@@ -114,7 +117,7 @@ class ConfValidator:
     ) -> None:
         draft = path.decode(errors="replace")
         self.refusal = Refusal(draft, tuple(found), int(time.time()), in_use, is_anothers)
-        why = "it belongs to another cluster" if is_anothers else "corosync could not work with it"
+        why = "it belongs to another cluster" if is_anothers else "corosync would fail with it"
         log.warning(
             f"refused a new corosync.conf, as {why}",
             draft=draft,

@@ -135,9 +135,7 @@ def value_problems(configuration: Configuration) -> Iterator[ConfProblem]:
         elif path == "system.priority" and setting.value not in ("", "max", "min"):
             number = as_number(setting.value)
             if number is None or abs(number + 0.5) > 2**31:
-                sentence = (
-                    f"priority has to be max, min or a number, not `{excerpt(setting.value)}`"
-                )
+                sentence = f"priority must be max, min or a number, not `{excerpt(setting.value)}`"
                 yield ConfProblem(setting.line, sentence, "write `priority: max`")
     for link in configuration.links.values():
         if "knet_transport" in link:
@@ -148,15 +146,15 @@ def _check_number(setting: Setting, least: int, most: int) -> Iterator[ConfProbl
     number = as_number(setting.value)
     if number is not None and least <= number <= most:
         return
-    sentence = f"{setting.key} has to be a number from {least} to {most}"
+    sentence = f"{setting.key} must be a number from {least} to {most}"
     begin = re.match(r"([0-9]+) *(?:ms|(s|sec|seconds))?\s*(?:[#;]|$)", setting.value)
     is_time = setting.key in _MILLISECOND_KEYS
     if is_time:
-        sentence = f"{setting.key} has to be a number of milliseconds"
+        sentence = f"{setting.key} must be a number of milliseconds"
     remedy = f"write `{setting.key}: NUMBER`, with decimal digits only"
     if begin is not None and number is None:
         meant = int(begin[1]) * (1000 if is_time and begin[2] else 1)
-        remedy = f"write `{setting.key}: {meant}`, and nothing after it"
+        remedy = f"write `{setting.key}: {meant}`, with nothing after the number"
     yield ConfProblem(setting.line, f"{sentence}, not `{excerpt(setting.value)}`", remedy)
 
 
@@ -165,7 +163,7 @@ def _check_choice(setting: Setting, known: Sequence[str]) -> Iterator[ConfProble
     if value not in known:
         near = get_close_matches(value.lower(), known, n=1) or known[:1]
         words = ", ".join(known)
-        sentence = f"{setting.key} has to be one of {words}, not `{excerpt(setting.value)}`"
+        sentence = f"{setting.key} must be one of {words}, not `{excerpt(setting.value)}`"
         yield ConfProblem(setting.line, sentence, f"write `{setting.key}: {near[0]}`")
 
 
@@ -195,7 +193,7 @@ def _check_section(section: Section) -> Iterator[ConfProblem]:
         case "logging.logger_subsys" | "logging.logging_daemon":
             for setting in section.settings:
                 if setting.key in ("subsys", "name") and not KEY.fullmatch(setting.value or "x"):
-                    sentence = f"{setting.key} has to be one word"
+                    sentence = f"{setting.key} must be a single word"
                     yield ConfProblem(setting.line, sentence, f"write `{setting.key}: NAME`")
         case "uidgid" | "totem.interface.member" as path:
             known = ("uid", "gid") if path == "uidgid" else ("memberaddr",)

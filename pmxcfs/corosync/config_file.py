@@ -69,7 +69,7 @@ class PublishResult(Enum):
     BROKEN = "corosync could not work with /etc/pve/corosync.conf: not copying it to /etc/corosync"
     LACKING = (
         "/etc/pve/corosync.conf needs a key file, user or directory that this host lacks: "
-        "not copying it to /etc/corosync until that is added"
+        "not copying it to /etc/corosync until the missing item exists"
     )
     NO_VERSION = (
         "config_version is missing or 0 in /etc/pve/corosync.conf: not copying it to /etc/corosync"
@@ -254,7 +254,7 @@ class Publisher:
 
     def _warn_late(self) -> None:
         log.warning(
-            "writing corosync's configuration is blocked by a slow disk",
+            "writing corosync.conf is taking too long because the disk is slow",
             path=str(self._path),
             waited_s=WRITE_S_MAX,
         )
@@ -328,7 +328,9 @@ def _reload() -> None:
             RELOAD_COMMAND, check=False, capture_output=True, timeout=RELOAD_S_MAX
         )
     except subprocess.TimeoutExpired:
-        log.warning("corosync did not reload in time", waited_s=RELOAD_S_MAX)
+        log.warning(
+            "timed out waiting for corosync to reload its configuration", waited_s=RELOAD_S_MAX
+        )
     except OSError as error:
         log.warning("cannot make corosync reload", command=RELOAD_COMMAND[0], error=str(error))
     else:

@@ -220,7 +220,7 @@ class CpgGroup(ServiceClient):
             if waited_s >= ANSWER_S_MAX and not is_logged:
                 is_logged = True
                 self._log.warning(
-                    "waiting for corosync, which is forming its ring",
+                    "waiting for corosync to form a new membership",
                     request=request.__name__,
                     waited_s=round(waited_s),
                 )

@@ -59,8 +59,8 @@ class Code(IntEnum):
 
 
 _DESCRIPTIONS = {
-    Code.LIBRARY: "corosync is not running or the connection broke",
-    Code.TIMEOUT: "corosync does not answer: it hangs, or its machine is overloaded",
+    Code.LIBRARY: "corosync is not running, or the connection was lost",
+    Code.TIMEOUT: "corosync is not responding: it is hung, or this host is overloaded",
     Code.TRY_AGAIN: "corosync is busy",
     Code.BUSY: "the previous join or leave request is still in progress",
     Code.INTERRUPT: "a membership change or a signal interrupted the request",
@@ -69,7 +69,7 @@ _DESCRIPTIONS = {
     Code.BAD_HANDLE: "the connection is closed",
     Code.ACCESS: "corosync does not allow this user to connect",
     Code.NOT_EXIST: "no such group, key or service",
-    Code.EXIST: "this daemon is already in the group",
+    Code.EXIST: "this daemon is already in the process group",
     Code.TOO_BIG: "the message is too big",
 }
 

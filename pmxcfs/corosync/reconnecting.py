@@ -111,7 +111,7 @@ class ServiceClient:
                 raise others from None
         finally:
             if not await close_with_timeout(handle, CLOSE_S_MAX):
-                self._log.warning("corosync does not answer, aborting the connection")
+                self._log.warning("corosync is not responding, aborting the connection")
 
     def note_left(self) -> None:
         """Record that this node leaves the process group; repeated leaves delay the next join."""
@@ -147,9 +147,9 @@ class ServiceClient:
 
         This may be called from any thread.
         """
-        self._note_trouble("corosync does not answer the connection request")
+        self._note_trouble("corosync is not responding to the connection request")
         self._log.warning(
-            "corosync does not answer the connection request, still waiting",
+            "corosync is not responding to the connection request, still waiting",
             waited_s=ANSWER_S_MAX,
         )
 

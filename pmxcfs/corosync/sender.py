@@ -337,7 +337,7 @@ class Sender:
         """Report all queued messages as failed, because corosync has accepted none for too long."""
         waiting = self._outbox.drain()
         self._log.warning(
-            "corosync accepts no messages: failing all queued messages",
+            "corosync is not accepting messages: reporting all queued messages as failed",
             messages=len(waiting),
             waited_s=STALL_S_MAX,
         )

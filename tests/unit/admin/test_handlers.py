@@ -171,7 +171,7 @@ async def test_slow_history_is_reported_before_the_client_timeout(tmp_path, auto
     node = Node(tmp_path, SimpleNamespace(flush=lambda tell: None, written=0, missed=0))
     with trio.fail_after(CLIENT_WAIT_S_MAX):
         reply = await node.ask("history")
-    assert reply["history"]["doubt"] == "writing history.db takes too long"
+    assert reply["history"]["doubt"] == "writing history.db is taking too long"
 
 
 async def test_status_lists_kept_trees(node, tmp_path):

@@ -113,5 +113,5 @@ async def test_listener_retries_while_the_address_is_in_use(
     assert [line["event"] for line in logs] == [
         "cannot listen on a socket, trying again",
         "serving metrics",
-        "listening on the socket after a retry",
+        "now listening on the socket, after an earlier attempt failed",
     ]

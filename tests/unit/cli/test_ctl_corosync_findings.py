@@ -161,4 +161,4 @@ def test_a_starting_corosync_does_not_promise_quorum():
 def test_missing_authkey_yields_advice_to_copy_it(tmp_path):
     [lack] = map(str, missing_on_host(b"totem {\n  secauth: on\n}\n", tmp_path))
     [cause] = found(DEAD, absent=(1, 2, 3), lack=lack).causes
-    assert "copy it from another node; if none has one, run corosync-keygen" in cause.details[0]
+    assert "copy the key file from another node; if no node has one, create it" in cause.details[0]

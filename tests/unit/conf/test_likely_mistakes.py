@@ -23,7 +23,7 @@ from tests.unit.conf.editing_mistakes import GOOD
         ("secauth: off", "ip_dscp: AF41", "3.1.10 does not start"),
         ("secauth: off", "ip_dscp: 184", "3.1.10 does not start"),
         ("secauth: off", "ip_dscp: af41", None),
-        ("linknumber: 0", "knet_pong_count: 256", "write 1 to 255"),
+        ("linknumber: 0", "knet_pong_count: 256", "use a number from 1 to 255"),
         ("logging {", "loging {", "write `logging {`"),
         ("name: node3", "name: node2", "two nodes have the name node2"),
         ("10.97.0.3", "node1", "the name of another node"),
@@ -45,9 +45,9 @@ def test_valid_but_suspicious_line_is_accepted_and_reported(old, new, words):
     ("old", "new", "words"),
     [
         ("secauth: off", "rrp_mode: passive", "`rrp_mode` since version 3"),
-        ("linknumber: 0", "bindnetaddr: 10.97.0.0", "if the nodes have addresses"),
-        ("linknumber: 0", "mcastaddr: 239.1.1.1", "with the transport knet"),
-        ("transport: knet", "transport: udpu", "`link_mode` with the transport udpu"),
+        ("linknumber: 0", "bindnetaddr: 10.97.0.0", "when the nodelist specifies node addresses"),
+        ("linknumber: 0", "mcastaddr: 239.1.1.1", "with the knet transport"),
+        ("transport: knet", "transport: udpu", "`link_mode` with the udpu transport"),
         ("secauth", "a_key_of_a_newer_version", "unless a newer corosync"),
     ],
 )

@@ -22,7 +22,7 @@ def with_totem(lines):
         ("token_retransmit: 5000", "not shorter than the token"),
         ("hold: 5000", "not shorter than the token"),
         ("merge: 200000", "far from corosync's default of 200"),
-        ("interface {\nknet_ping_interval: 500\nknet_ping_timeout: 200\n}", "the link flaps"),
+        ("interface {\nknet_ping_interval: 500\nknet_ping_timeout: 200\n}", "the link will flap"),
     ],
 )
 def test_risky_timeout_is_accepted_and_reported_with_its_line(lines, words):

@@ -333,7 +333,7 @@ async def test_hung_reload_times_out(publisher, host_path, reload_with, monkeypa
     monkeypatch.setattr(host_config, "RELOAD_S_MAX", 0.1)
     reload_with("/bin/sleep", "1000")
     last = (await publish(publisher, conf(2)))[-1]
-    assert last["event"] == "corosync did not reload in time"
+    assert last["event"] == "timed out waiting for corosync to reload its configuration"
 
 
 async def test_hung_reload_does_not_delay_shutdown(

@@ -224,7 +224,7 @@ async def test_long_wait_for_the_ring_warns_once_and_keeps_retrying(rig, clock):
             clock.jump(1)  # each request is answered in time
         await rig.requested("leave", seconds + 1)
     warnings = [line["event"] for line in lines if line["log_level"] == "warning"]
-    assert warnings == ["waiting for corosync, which is forming its ring"]
+    assert warnings == ["waiting for corosync to form a new membership"]
 
 
 async def test_a_refused_join_is_tried_again_over_a_new_connection(rig):

@@ -135,8 +135,8 @@ def test_connect_timeout_is_logged_with_the_time_waited():
         client.note_slow_connect()
     (line,) = lines
     assert (line["log_level"], line["waited_s"]) == ("warning", ANSWER_S_MAX)
-    assert "corosync does not answer" in line["event"]
-    assert "corosync does not answer" in client.trouble.sentence
+    assert "corosync is not responding" in line["event"]
+    assert "corosync is not responding" in client.trouble.sentence
 
 
 async def _pauses_after_leaving(times, stays_s):
