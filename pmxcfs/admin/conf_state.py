@@ -22,7 +22,7 @@ class HostConf:
     """The content of /etc/corosync/corosync.conf, and the results of checks on this host.
 
     Attributes:
-        text: the content of that file; None if it is missing, or the disk did not answer.
+        text: the content of that file; None if it is missing, or the disk did not respond.
         absent_addresses: the IP addresses that the file lists for this host, but that none
             of its network interfaces has.
         kept: the paths of the backups of earlier versions of the file.
@@ -41,7 +41,7 @@ class HostConf:
 
 
 def read_host_conf(path: Path, tree_text: bytes | None) -> HostConf:
-    """Read the host's corosync.conf, and check that this host has its configured addresses.
+    """Read the host's corosync.conf, and check that this host has the addresses listed for it.
 
     The call blocks if the disk hangs.
     """

@@ -28,7 +28,7 @@ DRAIN_WAIT_S = 0.05
 
 REQUEST_BYTES_MAX = 4096
 CLIENTS_MAX = 16
-"""The limit of concurrent connections for root. All other users share a second such limit."""
+"""The limit of concurrent connections for root. Other users share a separate, equal limit."""
 
 _CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
 
@@ -57,7 +57,7 @@ class Request:
     def text(self, name: str) -> str:
         """Return the request's string argument ``name``, or an empty string if it is missing.
 
-        Raise RefusedError if the argument has another type.
+        Raise RefusedError if the argument is not a string.
         """
         value = self.arguments.get(name, "")
         if not isinstance(value, str):
@@ -77,7 +77,7 @@ class Request:
     def flag(self, name: str) -> bool:
         """Return the request's boolean argument ``name``, or false if it is missing.
 
-        Raise RefusedError if the argument has another type.
+        Raise RefusedError if the argument is not a boolean.
         """
         value = self.arguments.get(name, False)
         if not isinstance(value, bool):
@@ -92,7 +92,7 @@ RequestHandler = Callable[[Request], Awaitable[Reply] | AsyncGenerator[Reply, No
 def parse_request(line: bytes, *, is_root: bool) -> Request:
     """Parse one JSON line that a client has sent to the control socket.
 
-    Raise RefusedError if the line is too long, malformed, or has another protocol version.
+    Raise RefusedError if the line is too long, malformed, or uses an unsupported protocol version.
     """
     if len(line) > REQUEST_BYTES_MAX:
         raise RefusedError("bad-request", f"the request is longer than {REQUEST_BYTES_MAX} bytes")

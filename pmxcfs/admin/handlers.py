@@ -100,7 +100,7 @@ class AdminHandlers:
         return {"status": await self._state(include_private=request.is_root)}
 
     async def _unmerged(self, request: Request) -> Reply:
-        """Handle the ``unmerged`` request: report which nodes have changes that await a merge.
+        """Handle the ``unmerged`` request: report which nodes have unmerged changes.
 
         When a synchronisation replaces a node's files, the node saves its old files as a backup.
         The reply says which nodes have such a backup that has not been merged back yet. It is built
@@ -114,7 +114,7 @@ class AdminHandlers:
     async def _state(self, *, include_private: bool) -> NodeReport:
         """Build this node's status report.
 
-        For that, inspect the database's files and ping the other nodes' daemons, both concurrently.
+        This inspects the database's files and pings the other nodes' daemons, concurrently.
         The paths of held locks are only included with ``include_private``.
         """
         files, answers = DiskSnapshot(), dict[NodeId, bool]()
@@ -150,7 +150,7 @@ class AdminHandlers:
         return moment_s + present_s - began_s - ran_s
 
     async def _disk_snapshot(self) -> DiskSnapshot:
-        """Inspect the database's files and disk in a thread, and return the findings.
+        """Inspect the database's files and file system in a thread, and return the findings.
 
         If the disk hangs or fails, the result has only default values, with ``answers`` false.
         """

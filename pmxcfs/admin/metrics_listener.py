@@ -1,7 +1,7 @@
 """Serves the metrics over HTTP, on a loopback address only.
 
 It supports only as much HTTP as necessary: one request per connection. Clients that are slow or
-send anything else are disconnected.
+send anything other than such a request are disconnected.
 
 Source: docs/monitoring.md.
 """

@@ -44,10 +44,11 @@ class SyncReport(TypedDict):
 
 
 class ClusterReport(TypedDict):
-    """The cluster's name and votes according to corosync, and three versions of corosync.conf.
+    """The cluster's name and votes according to corosync, and its config_version numbers.
 
-    ``config_version`` is the version that corosync is running, ``host_config_version`` that of the
-    file in /etc/corosync, and ``tree_config_version`` that of the file in /etc/pve.
+    ``config_version`` is the version that corosync is running, ``host_config_version`` is the
+    version of the file in /etc/corosync, and ``tree_config_version`` is the version of the file in
+    /etc/pve.
     """
 
     name: str
@@ -67,7 +68,7 @@ class ConfProblemReport(TypedDict):
 
 
 class RefusedConf(TypedDict):
-    """An attempt to save a new /etc/pve/corosync.conf, which the daemon has refused.
+    """A refused attempt to save a new /etc/pve/corosync.conf.
 
     Attributes:
         draft: the path of the temporary file that was to replace corosync.conf.
@@ -85,30 +86,30 @@ class RefusedConf(TypedDict):
 class ConfReport(TypedDict, total=False):
     """The results of checking and comparing the two copies of corosync.conf.
 
-    Below, "the tree's file" is /etc/pve/corosync.conf, and "the host's file" is
-    /etc/corosync/corosync.conf. Older daemons omit some of the keys.
+    The cluster file is /etc/pve/corosync.conf, and the local file is /etc/corosync/corosync.conf.
+    Older daemons omit some of the keys.
 
     Attributes:
-        tree_flaw: why corosync cannot work with the tree's file.
-        doubts: likely mistakes in the tree's file, which corosync accepts.
-        ignored: lines of the tree's file that have no effect, but do not look like mistakes.
-        lack: describes a key file, user account or directory that the tree's file needs, but that
+        tree_flaw: why corosync would fail with the cluster file.
+        doubts: likely mistakes in the cluster file that corosync nevertheless accepts.
+        ignored: lines of the cluster file that have no effect, but do not look like mistakes.
+        lack: describes a key file, user account or directory that the cluster file needs, but that
             is missing on this host.
-        host_flaw: why corosync cannot work with the host's file.
+        host_flaw: why corosync would fail with the local file.
         differences: the settings that differ between the two files.
         absent_addresses: the configured addresses of this node that no interface has.
-        lists_this_host: whether the tree's file lists this node.
-        replaced: the backups of earlier versions of the host's file.
+        lists_this_host: whether the cluster file lists this node.
+        replaced: the backups of earlier versions of the local file.
         has_device: whether there is a quorum device.
-        is_sample: whether the host's file is the sample that Debian installs.
-        tree_cluster: the name of the cluster in the tree's file; None if that file is missing or a
-            sample.
+        is_sample: whether the local file is the sample that Debian installs.
+        tree_cluster: the cluster name in the cluster file; None if that file is missing or is
+            Debian's sample.
         other_cluster: the name of the cluster that the local corosync is running, if the daemon
             refuses to join that cluster; otherwise None.
-        peers: the names of the other hosts in the tree's file.
-        timeouts: warnings about timeouts in the tree's file that would detect a failed node too
+        peers: the names of the other hosts in the cluster file.
+        timeouts: warnings about timeouts in the cluster file that would detect a failed node too
             late, or declare a healthy node failed.
-        refused: the last attempt to replace the tree's file that was refused; None if the file has
+        refused: the last refused attempt to replace the cluster file; None if the file has
             changed since.
     """
 
@@ -139,8 +140,8 @@ class MemberReport(TypedDict):
         ip: the address that its host name resolves to, as in ``.members``.
         addresses: the addresses of its links in corosync.conf.
         is_invited: whether it was invited to join, and has no vote yet.
-        in_ring: whether corosync reaches it.
-        in_group: whether its daemon is in the process group that replicates the file tree.
+        in_ring: whether the local corosync can reach it.
+        in_group: whether its daemon is in the process group that replicates /etc/pve.
         in_status_group: whether its daemon is in the process group for metrics and the cluster log.
         awaited: whether the running synchronisation still waits for this node's state message.
         was_in_sync: whether it has been in sync with the reporting node at any time since the
@@ -182,7 +183,7 @@ class TreeReport(TypedDict):
 
 
 class DatabaseReport(TypedDict):
-    """The state of this node's ``config.db``, and of the disk that it is on.
+    """The state of this node's ``config.db``, and of the file system containing it.
 
     Attributes:
         state: "writable"; "waiting" while a write is delayed or being retried; "refusing" after the
@@ -191,10 +192,10 @@ class DatabaseReport(TypedDict):
         is_final: whether the database has failed permanently, so that it stores nothing until the
             daemon is restarted.
         answers: whether the disk responded within a second.
-        rescued: the path of the file to which the in-memory tree was saved when the database
-            failed; None if there is no such file.
+        rescued: the path of the file to which the in-memory copy of /etc/pve was saved when the
+            database failed; None if there is no such file.
         was_new_beside_kept_trees: whether the daemon had to create a new database at startup,
-            although backups of earlier trees (kept trees) were in the same directory.
+            although backups of /etc/pve (``config.db.lost-DATE``) were in the same directory.
         free_bytes_needed: the free space needed to resume writing after the disk was full.
         behind_because: the error that keeps the changes in the redo journal (``config.db-redo``)
             from being written to the database.
@@ -237,7 +238,7 @@ class LockReport(TypedDict):
 
 
 class LocksReport(TypedDict):
-    """The cluster-wide locks. All users see their number; only root sees the list in ``held``."""
+    """The cluster-wide locks. All users see the count; only root sees the list in ``held``."""
 
     count: int
     lifetime_s: int
@@ -336,7 +337,7 @@ class NodeReport(TypedDict):
 
 
 class NodeView(NodeReport):
-    """The daemon's status report, extended by facts that ``pmxcfs-ctl`` checks itself.
+    """The daemon's status report, extended with facts that ``pmxcfs-ctl`` checks itself.
 
     Those facts are whether the file system is mounted, and how much shared memory is free.
     """

@@ -1,6 +1,6 @@
 """Builds this node's status report, for ``pmxcfs-ctl status``, ``explain`` and the metrics.
 
-Everything comes from memory: nothing here waits for the mount, the group, corosync or the disk.
+Everything comes from memory: nothing here waits for the mount, other nodes, corosync or the disk.
 """
 
 from collections import Counter
@@ -44,7 +44,7 @@ from pmxcfs.tree.locks import LOCK_LIFETIME_S
 from pmxcfs.tree.paths import COROSYNC_CONF
 
 DATABASE_WAIT_S_NORMAL = 3
-"""The longest normal wait for a healthy database, for changes too large for the journal."""
+"""How long a healthy database may take to store changes that are too large for the journal."""
 
 _WAIT_DESCRIPTIONS = {
     WaitKind.OWN_MESSAGE: "corosync has not yet delivered a write from this node",
@@ -60,7 +60,7 @@ class DiskSnapshot:
     ``node_report.DatabaseReport`` describes the fields about the database itself.
 
     Attributes:
-        kept_trees: the paths of all backups of earlier file trees in the database's directory.
+        kept_trees: the paths of all backups of /etc/pve in the database's directory.
         lost_trees: details of each backup that was saved because a synchronisation replaced this
             node's files.
         left_out_journals: the paths of redo journals that a crashed daemon left behind, and that
@@ -91,8 +91,8 @@ def status_report(
 ) -> NodeReport:
     """Return this node's status report.
 
-    ``answers`` tells for each node whether its daemon answered the ping that the caller has just
-    sent. The paths of held locks are only included with ``include_private``.
+    ``answers`` indicates for each node whether its daemon answered the ping that the caller has
+    just sent. The paths of held locks are only included with ``include_private``.
     """
     driver, status, process = components.driver, components.status, components.process
     driver.read_clocks()
@@ -157,8 +157,8 @@ def status_report(
 def _is_writable(components: Components, files: DiskSnapshot, now_s: int) -> bool:
     """Whether a small write would succeed now, rather than fail or block.
 
-    This is the only place that decides it: status, explain, the metrics and the alerts all use this
-    result.
+    Writability is decided only here: ``pmxcfs-ctl status``, ``pmxcfs-ctl explain``, the metrics and
+    the alerts all use this result.
     """
     replica = components.driver.replica
     return (
@@ -382,7 +382,7 @@ def _waits(components: Components, now_s: int) -> Iterable[WaitReport]:
         yield {
             "who": "fsync",
             "kind": "durability",
-            "what": "fsync returns only once the data is on enough disks to survive a power failure",
+            "what": "fsync returns only once data is on enough disks to survive a power failure",
             "callers": fsync.callers,
             "waits_for": list(fsync.waits_for),
             "waited_s": round(fsync.waited_s, 1),

@@ -86,7 +86,7 @@ async def _listen(path: Path, gid: int) -> list[trio.SocketListener]:
 
 
 async def read_until(client: trio.SocketStream, end: bytes, bytes_max: int) -> bytes:
-    """Read from a client until the delimiter ``end``, end of file, or over ``bytes_max`` bytes."""
+    """Read from a client until the delimiter ``end`` or EOF, or until ``bytes_max`` is exceeded."""
     request = b""
     while end not in request and len(request) <= bytes_max:
         piece = await client.receive_some()

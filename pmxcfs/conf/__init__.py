@@ -2,8 +2,8 @@
 
 Operators edit ``/etc/pve/corosync.conf``. On every host, the daemon copies that file to
 ``/etc/corosync/corosync.conf``, which corosync reads when it starts or reloads. So a mistake
-reaches all hosts at once. If it stops corosync, /etc/pve becomes read-only, and the file can no
-longer be corrected there.
+reaches all hosts at once. If the mistake stops corosync, /etc/pve becomes read-only, and the file
+can no longer be corrected there.
 
 There are three levels of validation, each limited by the information that it has:
 
@@ -13,10 +13,11 @@ There are three levels of validation, each limited by the information that it ha
     cluster edit    this host's real corosync,      refuses a file that fails a dry run, asks to
                     the running nodes               confirm risks, and rolls back a failed reload
 
-The C daemon refuses nothing, and Proxmox's tools cannot answer a prompt. So a rule belongs in
-``rules`` only if the file fails with every corosync from 3.1.7 to 3.1.10, which
-``tests/cluster/test_conf_rules.py`` checks with real builds. A problem that the configuration in
-use has too is never a reason to refuse. When in doubt, put the rule into ``likely_mistakes``.
+The C daemon accepts any file, and Proxmox's tools cannot answer a confirmation prompt. So a rule
+belongs in ``rules`` only if every corosync from 3.1.7 to 3.1.10 fails with the file;
+``tests/cluster/test_conf_rules.py`` checks this with real builds. A problem that already exists in
+the current configuration is never a reason to refuse a file. When in doubt, put the rule into
+``likely_mistakes``.
 
     parser              parses a file once, into a ``Configuration`` with its ``Host`` values
     value_rules, rules  fatal problems: of single values, and of the file as a whole

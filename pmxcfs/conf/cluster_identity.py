@@ -51,13 +51,14 @@ class Cluster:
     def is_different_from(self, other: "Cluster") -> bool:
         """Whether ``other`` is a different cluster, rather than another version of this one.
 
-        A cluster can be renamed or get new addresses, but not everything changes at once. So the
-        first of these rules that applies decides:
+        A cluster can be renamed or get new addresses, but not everything changes at once. The first
+        applicable rule decides whether the two are the same cluster:
 
-        - If the UUIDs are equal, the clusters are the same.
+        - If the UUIDs are equal, they are the same cluster.
         - If either is Debian's sample configuration, all hosts must be identical.
-        - If the names or UUIDs differ, one host must have the same name, id and address in both.
-        - Otherwise, one host must have the same id in both, and the same name or address.
+        - If the names or UUIDs differ, at least one host must have the same name, id and address in
+          both.
+        - Otherwise, at least one host must have the same id in both, and the same name or address.
         """
         if self.uuid is not None and self.uuid == other.uuid:
             return False
@@ -76,14 +77,14 @@ def _is_same_host(one: Host, other: Host) -> bool:
 
 
 def cluster_of(text: bytes) -> Cluster | None:
-    """Return which cluster a corosync.conf describes; None if it lists no hosts."""
+    """Return the cluster that a corosync.conf describes; None if it lists no hosts."""
     found = settings_of(text)
     name, uuid = found.value("totem.cluster_name"), found.value("totem.cluster_uuid")
     return Cluster(name, frozenset(found.hosts), uuid) if found.hosts else None
 
 
 class JoinDecision(Enum):
-    """What a node does about joining corosync's process group: join, reset its files, or wait."""
+    """Whether a node joins corosync's process group, resets its files first, or waits."""
 
     JOIN = auto()
     RESET = auto()
@@ -98,9 +99,10 @@ def decide_join(own: Cluster | None, host: Cluster | None, running: Cluster | No
     Args:
         own: the cluster that /etc/pve/corosync.conf describes; None if that file is missing or
             lists no hosts.
-        host: the cluster that /etc/corosync/corosync.conf describes; None in the same cases.
+        host: the cluster that /etc/corosync/corosync.conf describes; None if that file is missing
+            or lists no hosts.
         running: the cluster that the running corosync is configured for; None if corosync does not
-            answer.
+            respond.
     """
     if own is None or running is None:
         return JoinDecision.JOIN

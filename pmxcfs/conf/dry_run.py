@@ -1,9 +1,9 @@
 """Dry-runs a corosync.conf with this host's real corosync, isolated from the network.
 
 No list of rules is complete: whether corosync starts depends on the version of corosync, on the
-modules of knet and of the kernel, and on the host's files. So ``dry_run`` runs this module as a
-program in new namespaces. There it has a copy of the host's addresses on a network without any
-other host, and an empty ``/run``. It starts corosync with the new configuration, and then makes a
+available knet and kernel modules, and on the host's files. So ``dry_run`` runs this module as a
+program in new namespaces. These contain an isolated network with a copy of the host's addresses,
+and an empty ``/run``. The program starts corosync with the new configuration, and then makes a
 second instance reload from the old configuration to the new one.
 """
 
@@ -82,9 +82,10 @@ class DryRunResult:
 
 
 def dry_run(text: str, in_use: str = "", program: str = "corosync") -> DryRunResult:
-    """Test that corosync starts with a configuration, and can reload from ``in_use`` to it.
+    """Test that corosync starts with the configuration ``text``, and accepts it in a reload.
 
-    The configuration must be syntactically valid. If ``in_use`` is empty, no reload is tried.
+    The configuration must be syntactically valid. The reload test starts from the current
+    configuration, ``in_use``, and is skipped if that is empty.
     """
     hosts = [host for each in (text, in_use) for host in parse(each).hosts]
     names = {each for host in hosts for each in host.addresses if ip_of(each) is None}
@@ -202,7 +203,7 @@ def _run_tool(*command: str) -> "subprocess.CompletedProcess[str]":
 
 
 def _logged_errors(corosync: "subprocess.Popen[bytes]") -> str:
-    """Return the errors in corosync's log; without any, describe its exit status or signal."""
+    """Return the errors in corosync's log; if there are none, describe how corosync exited."""
     log = _LOG.read_text(errors="replace").replace(f"{_CONF}:", "line ")
     errors = re.findall(r"\b(?:error|crit|alert|emerg) +\[[\w ]+\] (.*)", log)
     errors += re.findall(r"^(?:parser? error|corosync:).*", log, re.MULTILINE)

@@ -65,7 +65,7 @@ def new_problems(text: str, in_use: str = "") -> list[str]:
 
 
 def raise_version(text: str, above: int = 0) -> str:
-    """Return the corosync.conf ``text`` with a config_version above both its own and ``above``."""
+    """Return the corosync.conf ``text`` with config_version raised, and higher than ``above``."""
     return with_version(text, max(parse(text).version, above) + 1)
 
 
@@ -84,7 +84,7 @@ def with_version(text: str, version: int) -> str:
 def with_node(text: str, name: str, addresses: Sequence[str], *, is_invited: bool = False) -> str:
     """Return the configuration with a node added under an unused node id.
 
-    A node that is invited, and so has yet to join, gets no vote.
+    With ``is_invited``, the node is marked as not yet joined, and gets no vote.
     """
     hosts = parse(text).hosts
     for host in hosts:

@@ -1,6 +1,6 @@
 """Predicts the impact of a change to corosync.conf on the running nodes.
 
-A configuration can be valid in itself, and still stop the cluster that loads it. This module
+A configuration can be valid in itself but still stop the cluster that loads it. This module
 compares it with the previous configuration, and with the caller's view of the running cluster.
 """
 
@@ -139,7 +139,7 @@ def _cut_off_reason(host: Host, new: Configuration, view: ClusterView) -> str | 
 
 
 def unused_addresses(old: Configuration, new: Configuration, view: ClusterView) -> Iterator[str]:
-    """Yield a warning for each address that ``new`` assigns to a running host which lacks it."""
+    """Yield a warning for each newly assigned address that the running host does not have."""
     for host in old.hosts:
         later = successor(host, new) if host.node_id in view.ring else None
         for address in () if later is None else later.addresses:
@@ -150,7 +150,7 @@ def unused_addresses(old: Configuration, new: Configuration, view: ClusterView) 
 def quorum_shortfall(
     old: Configuration, new: Configuration, view: ClusterView, lost: AbstractSet[Host]
 ) -> str | None:
-    """Return a message if the running nodes would lose quorum through a change, else None."""
+    """Return a message if a change would make the running nodes lose quorum, else None."""
     present = [host for host in old.hosts if host.node_id in view.ring]
     staying = [later for host in present if host not in lost and (later := successor(host, new))]
     device = new.device_votes if view.device_votes else 0

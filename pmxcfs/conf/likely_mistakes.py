@@ -14,7 +14,7 @@ from pmxcfs.conf.parser import Configuration, ConfProblem, addresses_of, excerpt
 from pmxcfs.conf.value_rules import CHOICE_KEYS, LINKS_MAX, NUMBER_RANGES, UINT8_MAX
 
 SIMILARITY_MIN = 0.8
-"""The difflib similarity from which an unknown name counts as a misspelling of a known name."""
+"""The difflib similarity at which an unknown name counts as a misspelling of a known name."""
 
 FINDINGS_MAX = 50
 
@@ -69,7 +69,7 @@ def ignored_lines(text: bytes) -> list[ConfProblem]:
 
 @lru_cache(maxsize=4)
 def _findings(text: bytes) -> list[tuple[ConfProblem, bool]]:
-    """Return the suspicious lines of a corosync.conf in order, each with whether it is harmless."""
+    """Return a corosync.conf's suspicious lines in order, as (problem, is_harmless) pairs."""
     found = settings_of(text)
     mistakes = chain(_check_hosts(found), _check_quorum(found), _check_values(found))
     every = chain(((each, False) for each in mistakes), _check_sections(found), _check_keys(found))
@@ -127,7 +127,8 @@ def _check_hosts(configuration: Configuration) -> Iterator[ConfProblem]:
 def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
     """Report the option two_node in a cluster of three or more nodes.
 
-    Corosync claims to ignore the option there, but applies it during a network partition.
+    Corosync claims to ignore the option in such a cluster, but applies it during a network
+    partition.
     """
     count = len(configuration.hosts)
     if count > 2 and configuration.number("quorum.two_node"):

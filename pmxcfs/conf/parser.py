@@ -34,7 +34,7 @@ class ConfProblem:
     """An error or a likely mistake in a corosync.conf, with its remedy.
 
     Attributes:
-        line: the line number, from 1; None if it is about the whole file.
+        line: the line number, from 1; None if the problem concerns the whole file.
         sentence: the description of the problem.
         remedy: what to do instead, as an instruction.
     """
@@ -91,7 +91,7 @@ class Host:
         node_id: its ``nodeid``, or 0 if it has none.
         addresses: IP addresses or names, one for each of its links.
         links: the numbers of its links.
-        is_invited: whether it was invited, and has not joined yet.
+        is_invited: whether it was invited to the cluster but has not joined yet.
     """
 
     name: str
@@ -175,12 +175,12 @@ class Configuration:
     hosts: Sequence[Host]
 
     def value(self, path: str) -> str | None:
-        """Return a setting's value; None if there is none."""
+        """Return a setting's value; None if the setting is absent."""
         found = self.settings.get(path)
         return None if found is None else found.value
 
     def line(self, path: str) -> int | None:
-        """Return the number of a setting's line; None if there is none."""
+        """Return a setting's line number; None if the setting is absent."""
         found = self.settings.get(path)
         return None if found is None else found.line
 
@@ -262,10 +262,11 @@ def settings_of(text: bytes) -> Configuration:
 def without_inherited(
     found: Iterable[ConfProblem], text: bytes, known: Iterable[ConfProblem], in_use: bytes
 ) -> list[ConfProblem]:
-    """Return the problems of a new corosync.conf, minus those that the current one has too.
+    """Return the problems of a new corosync.conf, except those that the current one already has.
 
     ``found`` are the problems of the new content ``text``, and ``known`` those of the current
-    content ``in_use``. Two problems match if their descriptions and the text of their lines do.
+    content ``in_use``. Two problems match if they have the same description and their lines have
+    the same text.
     """
 
     def match_key(problem: ConfProblem, lines: Sequence[bytes]) -> tuple[str, bytes]:
@@ -420,7 +421,7 @@ def _add_link(section: Section, links: dict[int, dict[str, Setting]]) -> None:
 
 
 def _subsystem_settings(section: Section) -> dict[str, Setting]:
-    """Return the logging settings for one corosync subsystem; of a repeated key, the first wins."""
+    """Return one corosync subsystem's logging settings; if a key repeats, the first value wins."""
     found = {each.key: each for each in reversed(section.settings)}
     place = "logging."
     if "subsys" in found:

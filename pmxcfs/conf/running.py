@@ -39,7 +39,7 @@ def run_tool(*command: str) -> str | None:
 
 
 def votes_in(text: str) -> dict[str, int] | None:
-    """Parse the expected, present and needed votes from corosync-quorumtool's output, if any."""
+    """Parse the expected, present and needed votes from corosync-quorumtool's output, if listed."""
     votes = {}
     for key, label in _VOTE_LABELS.items():
         found = re.search(rf"^{label}:\s+(\d+)", text, re.MULTILINE)
@@ -70,14 +70,14 @@ def settings(*prefixes: str) -> dict[str, str]:
 
 
 def version() -> int:
-    """Return the config_version that corosync uses; 0 if it does not answer."""
+    """Return the config_version that corosync uses; 0 if corosync does not respond."""
     with suppress(KeyError, ValueError):
         return int(settings("totem.")["totem.config_version"])
     return 0
 
 
 def versions_of_nodes() -> dict[int, int]:
-    """Return the config_version that the corosync of each present node uses, by node id."""
+    """Return the config_version that corosync uses on each reachable node, by node id."""
     values = settings("runtime.members.")
     return {
         int(key.split(".")[2]): int(value)

@@ -1,7 +1,7 @@
 """Checks a corosync.conf against the local host.
 
-The module finds the local host in the node list as corosync does, and reports the keys, users and
-directories that the configuration needs and the host lacks.
+The module finds the local host in the node list as corosync does, and reports the key files, users
+and directories that the configuration needs but the host lacks.
 """
 
 import array
@@ -91,14 +91,14 @@ def another_node(host_file: Path) -> str | None:
 
 
 def missing_on_host(text: bytes, directory: Path, in_use: bytes = b"") -> list[ConfProblem]:
-    """Return a problem for each key, user or directory that ``text`` needs and this host lacks.
+    """Report each key file, user or directory that ``text`` needs but this host lacks.
 
     Args:
         text: the content of a new corosync.conf.
         directory: corosync's configuration directory, normally /etc/corosync. If it does not exist,
             corosync is not installed, and nothing is reported.
-        in_use: the content of the host's current corosync.conf. Problems that it has too are not
-            reported.
+        in_use: the content of the host's current corosync.conf. Problems that already exist in that
+            file are not reported.
     """
     if not directory.is_dir():
         return []

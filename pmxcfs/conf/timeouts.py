@@ -68,7 +68,7 @@ def timeouts_of(configuration: Configuration) -> dict[str, int]:
 
 
 def risky_timeouts(text: bytes) -> list[ConfProblem]:
-    """Return the timeouts that detect a failed node too late, or declare a healthy node failed."""
+    """Report timeouts that make corosync detect failures too late, or evict healthy nodes."""
     configuration = settings_of(text)
     times_ms = timeouts_of(configuration)
     found = [

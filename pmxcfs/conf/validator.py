@@ -1,8 +1,7 @@
 """Validates a corosync.conf that is written through this node's mount, and records refusals.
 
-Only writes on this node can be refused. An invalid file from another node is applied to the
-replicated tree, because all nodes must apply the same changes, but it is not copied to
-/etc/corosync.
+Only writes on this node can be refused. An invalid file from another node is stored in /etc/pve,
+because all nodes must apply the same changes, but it is not copied to /etc/corosync.
 """
 
 import time
@@ -74,7 +73,7 @@ class ConfValidator:
             present: the content of the current corosync.conf.
 
         Raises:
-            OperationError: EBADMSG if corosync could not work with the new content, or if it
+            OperationError: EBADMSG if corosync would fail with the new content, or if that content
                 describes another cluster.
         """
         self.check_hosts(path, text, in_use, present)

@@ -68,7 +68,7 @@ class CmapHandle(Handle[bool]):
         super().__init__("cmap")
 
     def read(self) -> dict[str, Value]:
-        """Return the cmap values for the cluster and its nodes; blocks, may raise CorosyncError."""
+        """Read the cmap values for the cluster and its nodes. Blocks; may raise CorosyncError."""
         with self._requests:
             handle_id = self._open_id("get")
             keys = [*_SINGLE_KEYS, *self._keys(handle_id, NODE_PREFIX)]
@@ -104,7 +104,7 @@ class CmapHandle(Handle[bool]):
             lib.cmap_iter_finalize(handle_id, iterator[0])
 
     def _get(self, handle_id: int, key: str) -> Value | None:
-        """Return a cmap key's integer or string value; None if missing or of another type."""
+        """Return a cmap key's integer or string value; None if missing or of any other type."""
         size, kind = ffi.new("size_t *"), ffi.new("cmap_value_types_t *")
         code = lib.cmap_get(handle_id, key.encode(), ffi.NULL, size, kind)
         if code == Code.NOT_EXIST:
@@ -122,7 +122,7 @@ class CmapHandle(Handle[bool]):
 
 
 def cluster_info(values: Mapping[str, Value]) -> ClusterInfo | None:
-    """Build the cluster's name, nodes and votes from cmap keys; None without a cluster name.
+    """Build the cluster's name, nodes and votes from cmap keys; None if it has no name.
 
     A node is included if it has a non-zero id and a name (``name``, else ``ring0_addr``). If two
     nodes have the same id, the later one wins. The version defaults to 0, and votes default to 1.
@@ -145,9 +145,9 @@ def cluster_info(values: Mapping[str, Value]) -> ClusterInfo | None:
 def _other_votes(values: Mapping[str, Value], node_votes: Sequence[int]) -> int:
     """Return how many of the cluster's votes belong to no node, such as a quorum device's.
 
-    A quorum device without configured votes has one vote less than there are nodes. If
-    ``expected_votes`` exceeds the sum of all votes, the excess counts too. A lower value is
-    ignored, since it would let both sides of a network partition have quorum.
+    A quorum device without configured votes gets N - 1 votes in a cluster of N nodes. If
+    ``expected_votes`` exceeds the sum of all votes, the excess counts too. A lower
+    ``expected_votes`` is ignored, since it would let both sides of a network partition have quorum.
     """
     device_votes, expected = values.get(DEVICE_VOTES_KEY), values.get(EXPECTED_VOTES_KEY)
     if not values.get(DEVICE_MODEL_KEY):
@@ -179,8 +179,8 @@ def _nodes(values: Mapping[str, Value]) -> Iterator[ClusterNode]:
 class ClusterMapWatch(ServiceClient):
     """Watches corosync's configuration map, and reports the cluster's name, nodes and votes.
 
-    The callback ``sink`` receives them after each connection to corosync and after each change.
-    While corosync is unavailable, the last reported values stay valid.
+    The callback ``sink`` receives these values after each connection to corosync and after each
+    change. While corosync is unavailable, the last reported values stay valid.
     """
 
     def __init__(self, sink: Callable[[ClusterInfo], None]) -> None:

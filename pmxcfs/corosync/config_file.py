@@ -3,11 +3,13 @@
 A configuration that would keep corosync from starting, or leave the cluster without quorum, is not
 written to any host. ``pmxcfs.conf.rules`` decides that from the content alone, so all nodes agree.
 
-Only one write runs at a time. Of the configurations that arrive meanwhile only the newest is
-queued, so a hanging disk does not block the daemon, and the latest one is always written.
+Only one write runs at a time. If several configurations arrive in the meantime, only the newest
+stays queued. So a hung disk does not block the daemon, and the latest configuration is always
+written.
 
 The program that changed the file blocks until the reload. Proxmox's tools rely on that: ``pvecm
-qdevice setup`` starts the device next, which fails unless corosync knows about it.
+qdevice setup`` starts the quorum device right after the change, and that fails unless corosync has
+loaded the new configuration.
 
 Source: docs/protocol/interfaces.md, "The host's corosync.conf".
 """
@@ -106,7 +108,7 @@ def decide_publish(text: bytes, host_text: bytes | None) -> PublishResult:
 
 
 class Publisher:
-    """Keeps the file that corosync reads, at ``path``, in sync with /etc/pve/corosync.conf."""
+    """Keeps the local corosync.conf (``path``) in sync with /etc/pve/corosync.conf."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -133,8 +135,8 @@ class Publisher:
 
         Args:
             text: the content of /etc/pve/corosync.conf, empty if there is none.
-            notify: whether to reload corosync, provided that the host had a file before. Only the
-                node that made the change requests this.
+            notify: whether to reload corosync, provided that the host already had a corosync.conf.
+                Only the node that made the change requests this.
         """
         self._text = text
         self._notify |= notify
@@ -200,7 +202,7 @@ class Publisher:
                 caller.set(None)
 
     async def _publish(self, text: bytes, *, notify: bool) -> None:
-        """Copy ``text`` to the host's corosync.conf, unless it is older than that file or unusable.
+        """Write ``text`` to the host's corosync.conf, unless ``text`` is outdated or unusable.
 
         If ``notify`` is set, make corosync reload on all nodes afterwards. A program may write
         corosync.conf in chunks, so if newer content arrives within ``RELOAD_DELAY_S``, the reload

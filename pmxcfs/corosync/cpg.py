@@ -59,10 +59,10 @@ class CpgHandle(Handle[CpgEvent]):
     def multicast(self, data: bytes) -> None:
         """Send a message to all group members in total order; blocks if corosync hangs.
 
-        Corosync drops the message silently unless we have joined.
+        Corosync drops the message silently unless this process has joined the group.
 
         Raises:
-            CorosyncError: not sent; TRY_AGAIN while corosync has more than it can send.
+            CorosyncError: the message was not sent; TRY_AGAIN if corosync is congested.
         """
         with self._requests:
             handle_id = self._open_id("mcast_joined")
@@ -78,7 +78,7 @@ class CpgHandle(Handle[CpgEvent]):
         for a reply to each fragment.
 
         Raises:
-            CorosyncError: not sent; TRY_AGAIN while corosync has more than it can send.
+            CorosyncError: the message was not sent; TRY_AGAIN if corosync is congested.
         """
         if len(data) > self._unfragmented_bytes_max or not self._requests.acquire(blocking=False):
             return False
@@ -131,7 +131,7 @@ class CpgHandle(Handle[CpgEvent]):
         self._unfragmented_bytes_max = int(size[0])
 
     def _tear_down(self, handle_id: int) -> None:
-        """Leave the group, so that the other members know that we did not crash."""
+        """Leave the group, so that the other members know that this process did not crash."""
         if self._group is not None:
             lib.cpg_leave(handle_id, _cpg_name(self._group))
 

@@ -1,7 +1,8 @@
-"""Declares the parts of corosync's libraries and of libqb that we use; the C compiler checks them.
+"""Declares the corosync and libqb APIs that pmxcfs uses, for cffi and the C compiler to check.
 
-Built on install as ``pmxcfs._corosync``; its types for mypy are in ``_corosync.pyi``. The
-declarations follow the installed headers (corosync/cpg.h, quorum.h, cmap.h; qb/qbipcs.h).
+The extension module ``pmxcfs._corosync`` is built from this file at installation; its type stubs
+are in ``_corosync.pyi``. The declarations follow the installed headers (corosync/cpg.h, quorum.h,
+cmap.h; qb/qbipcs.h).
 """
 
 from cffi import FFI

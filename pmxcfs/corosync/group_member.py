@@ -1,4 +1,4 @@
-"""Keeps this node in a closed process group of corosync as long as the daemon runs.
+"""Keeps this node in a corosync closed process group (CPG) for as long as the daemon runs.
 
 Each group has one task that receives events, and one that sends messages. Events are received in
 small batches, so that the daemon's other work is not delayed.
@@ -47,7 +47,7 @@ class CpgGroup(ServiceClient):
 
     Args:
         sink: receives events in batches. It may call ``multicast`` and ``leave``. It is only called
-            from the tasks of ``run``, so these two methods never call it back.
+            from the tasks started by ``run``, never from within those two methods.
         quorum: the quorum watcher, which is polled before any event is passed to ``sink``.
             Otherwise a loss of quorum, which arrives on a separate connection, could be noticed
             late. An isolated node would then apply messages that no other node receives.
@@ -204,7 +204,7 @@ class CpgGroup(ServiceClient):
     async def _request(
         self, handle: CpgHandle, request: Callable[[bytes], None], within_s: float
     ) -> None:
-        """Make a join or leave request, and retry it while corosync is busy.
+        """Send a join or leave request, and retry it while corosync is busy.
 
         Raises:
             CorosyncError: TIMEOUT if corosync does not respond. The connection is then aborted.

@@ -38,7 +38,7 @@ Arguments = TypeVarTuple("Arguments")
 
 
 class Code(IntEnum):
-    """The error codes of corosync that we handle. Success is 1, not 0."""
+    """The corosync error codes that the daemon handles. Success is 1, not 0."""
 
     OK = 1
     LIBRARY = 2
@@ -78,7 +78,7 @@ _TEMPORARY = {Code.TRY_AGAIN, Code.BUSY, Code.INTERRUPT}
 
 
 class CorosyncError(Exception):
-    """A call of a corosync library failed.
+    """A call to a corosync library failed.
 
     Attributes:
         code: corosync's error number, see ``Code``.
@@ -107,12 +107,12 @@ def check(code: int, call: str) -> None:
 
 
 class Handle(ABC, Generic[Received]):
-    """A connection to a service of corosync. It is opened and closed once.
+    """A connection to a corosync service. Each instance is opened and closed only once.
 
     ``service`` is the prefix of the library's functions: cpg, quorum or cmap.
 
     Attributes:
-        fd: readable when there is something to dispatch.
+        fd: a file descriptor that becomes readable when events are ready for ``dispatch``.
     """
 
     _table_lock: ClassVar[threading.Lock] = threading.Lock()
@@ -248,7 +248,7 @@ async def request_with_timeout(
     *arguments: *Arguments,
     within_s: float = ANSWER_S_MAX,
 ) -> Result:
-    """Run a corosync request in a thread. On timeout, abort the connection; raise CorosyncError."""
+    """Run a corosync request in a thread. On timeout, disconnect and raise CorosyncError."""
     with trio.move_on_after(within_s):
         return await in_worker(request, *arguments)
     handle.abort()

@@ -1,4 +1,4 @@
-"""Tracks whether corosync has quorum, and which nodes are in its ring.
+"""Tracks whether corosync has quorum, and which nodes are in its membership (ring).
 
 Source: docs/protocol/replication.md, "corosync".
 """
@@ -54,7 +54,7 @@ class QuorumWatch(ServiceClient):
     Args:
         sink: called with the new quorum state whenever it changes. The initial state is False (no
             quorum), and is not reported.
-        on_ring: called with the ids of the nodes that corosync reaches (the ring) after each
+        on_ring: called with the ids of the nodes that corosync can reach (the ring) after each
             notification, and with an empty set when the connection is lost. It is called before
             ``sink``.
     """
@@ -103,7 +103,7 @@ class QuorumWatch(ServiceClient):
             self._report(notice.is_quorate)
 
     def note_failure(self, error: CorosyncError) -> None:
-        """Record the loss of the corosync connection; report an empty ring and no quorum."""
+        """Record the loss of the corosync connection; report no reachable nodes and no quorum."""
         super().note_failure(error)
         self._on_ring(frozenset())
         self._report(is_quorate=False)

@@ -52,13 +52,13 @@ AnyHandle = TypeVar("AnyHandle", bound=Handle[Any])
 
 
 class ServiceClient:
-    """The base class of clients that stay connected to a service of corosync.
+    """The base class of clients that stay connected to a corosync service.
 
     A subclass loops over ``wait_for_next_attempt`` and ``attempt``, which opens and uses one
     connection. This class schedules reconnections, and warns once per outage.
 
     Attributes:
-        trouble: why the service does not work; None if it does.
+        trouble: why the service is unavailable; None while it is available.
 
     Source: docs/protocol/replication.md, "corosync".
     """
@@ -114,7 +114,7 @@ class ServiceClient:
                 self._log.warning("corosync is not responding, aborting the connection")
 
     def note_left(self) -> None:
-        """Record that this node leaves the process group; repeated leaves delay the next join."""
+        """Record that this node is leaving the process group; repeated leaves delay rejoining."""
         now_s = trio.current_time()
         is_repeated = self._left_at_s is not None and now_s - self._left_at_s < BACKOFF_RESET_S
         self._leaves = self._leaves + 1 if is_repeated else 1

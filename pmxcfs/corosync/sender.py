@@ -1,4 +1,4 @@
-"""Sends our messages to corosync, in order and without blocking the event loop."""
+"""Sends this daemon's messages to corosync, in order and without blocking the event loop."""
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -20,7 +20,7 @@ BYTES_IN_FLIGHT_MAX = 4 << 20
 """The maximum number of bytes in flight. A single message may be larger."""
 
 BATCH_BYTES_MAX = 256 << 10
-"""The size of a batch of outgoing messages. Batching makes an empty node join an eighth faster."""
+"""The size of a batch of outgoing messages. Batching speeds up an empty node's join by 1/8."""
 
 
 class Outbox:
@@ -63,7 +63,7 @@ class Outbox:
         return data
 
     def pop(self) -> bytes:
-        """Remove and return the first waiting message."""
+        """Remove and return the first queued message."""
         data = self.waiting.popleft()
         assert isinstance(data, bytes), "the queue must start with a message, not an iterator"
         if self.waiting:
@@ -80,7 +80,7 @@ class Outbox:
         return started
 
     def undo_start(self, data: bytes) -> None:
-        """Undo the last ``start``: put a message that was not sent back at the queue's head."""
+        """Undo the last ``start``: return an unsent message to the head of the queue."""
         self._bytes_in_flight -= self.sizes_in_flight.pop()
         self.waiting.appendleft(data)
 
@@ -118,7 +118,7 @@ STALL_S_MAX = 10.0
 
 
 class Obstacle(Enum):
-    """Why the first waiting message cannot be sent now."""
+    """The reason why the next queued message cannot be sent to corosync now."""
 
     QUEUE_EMPTY = auto()
     TOO_MANY_IN_FLIGHT = auto()
@@ -151,7 +151,7 @@ class Sender:
         self._refusals = trio.Event()
 
     def put(self, data: bytes) -> None:
-        """Send a message, or queue it behind others. Never blocks."""
+        """Send a message, or queue it behind earlier messages. Never blocks."""
         if not self._is_open:
             self._refuse([data])
             return
@@ -165,7 +165,7 @@ class Sender:
     def put_all(self, messages: Iterator[bytes]) -> None:
         """Send lazily generated messages. Never blocks.
 
-        If sending is aborted, the rest of the iterator is dropped without a call of ``on_failure``.
+        If sending is aborted, the rest of the iterator is dropped without calling ``on_failure``.
         """
         if self._is_open:
             is_first = not self._outbox.waiting
