@@ -17,7 +17,7 @@ def with_totem(lines):
         ("token: 300000", "writes block for 661 s"),
         ("token_coefficient: 65000", "HA fences"),
         ("consensus: 60000", "HA fences"),
-        ("token: 30", "token is 30 milliseconds"),
+        ("token: 30", "token is only 30 ms"),
         ("token: 5000\nconsensus: 3000", "below the token timeout (5650 ms)"),
         ("token_retransmit: 5000", "not shorter than the token"),
         ("hold: 5000", "not shorter than the token"),
