@@ -82,8 +82,9 @@ class Admission:
                     return
                 case JoinDecision.RESET if self._driver.waiting is None:
                     log.warning(
-                        "this node's files belong to another cluster: saving them as "
-                        "config.db.lost-DATE, and joining the current cluster with an empty tree",
+                        "this node's /etc/pve belongs to a different cluster than the running "
+                        "corosync: saving its contents as config.db.lost-DATE, and joining "
+                        "corosync's cluster with an empty /etc/pve",
                         cluster=None if running is None else running.name,
                     )
                     self._driver.reset_for_join(text)
@@ -92,9 +93,9 @@ class Admission:
                 case JoinDecision.WAIT if not is_logged:
                     is_logged = True
                     log.warning(
-                        "not joining the replication group: corosync is running with the "
-                        "configuration of a different cluster than this node's files belong to. "
-                        "Restart corosync",
+                        "not replicating /etc/pve: the running corosync and this node's /etc/pve "
+                        "belong to different clusters. Restart corosync to load the current "
+                        "corosync.conf",
                         cluster=None if running is None else running.name,
                     )
             await trio.sleep(RETRY_S)
@@ -113,8 +114,8 @@ class Admission:
                 is_due = may_bootstrap(replica, tree_cluster(replica))
                 if is_due and may_bootstrap(replica, await self._query_running_cluster()):
                     log.info(
-                        "no node has been in sync with this cluster before: initialising the "
-                        "cluster with this node's tree"
+                        "all nodes are new to this cluster: initialising the cluster from this "
+                        "node's /etc/pve"
                     )
                     self._driver.bootstrap()
                 await trio.sleep(BOOTSTRAP_PERIOD_S)

@@ -128,7 +128,8 @@ class Committer:
                     return self.stop_waiting()
                 if batch.failures == 1:
                     log.warning(
-                        "cannot write to the database now: changes wait, reads still work",
+                        "cannot write to the database at the moment: pending changes wait, reads "
+                        "still work",
                         error=str(error),
                     )
         except StorageError as error:
@@ -203,7 +204,7 @@ class Committer:
         return batch.effects
 
     def _recovered(self) -> list[Effect]:
-        log.warning("the database works again: accepting changes")
+        log.warning("the database is writable again: accepting changes")
         self.may_join.set()
         self.refusal = None
         return self._replica.on_disk_writable(self._clock())
@@ -211,7 +212,9 @@ class Committer:
     def _failed(self, effects: list[Effect], error: StorageError) -> list[Effect]:
         if self._replica.disk is DiskState.FAILED:
             return self._refused(effects, [])
-        log.critical("the database failed: refusing changes until a restart", error=str(error))
+        log.critical(
+            "the database failed: refusing changes until pmxcfs is restarted", error=str(error)
+        )
         self.may_join.set()
         self.failed.set()
         self._replica.revert_past(self._past_record)

@@ -306,7 +306,8 @@ class Driver:
             self._queued_bytes += sum(map(_size_bytes, events))
             if self._queued_bytes > WAITING_BYTES_MAX:
                 log.warning(
-                    "too many changes are waiting for the database: refusing them",
+                    "too many changes are waiting to be written to the database: refusing changes "
+                    "until the database is writable again",
                     size_bytes=self._queued_bytes,
                 )
                 self.stop_waiting()

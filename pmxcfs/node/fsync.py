@@ -106,7 +106,9 @@ class SharedSync:
         finally:
             del self.waiting[caller]
         if timeout.cancelled_caught:
-            log.warning("the disk did not finish a sync in time", waited_s=SYNC_WAIT_S_MAX)
+            log.warning(
+                "timed out waiting for the database to be flushed to disk", waited_s=SYNC_WAIT_S_MAX
+            )
             raise TemporaryStorageError("the disk sync timed out")
         if call.error is not None:
             raise call.error
@@ -441,7 +443,8 @@ class Fsyncs:
         dropped_at_s, self.dropped_at_s = self.dropped_at_s, None
         if dropped_at_s is not None and trio.current_time() - dropped_at_s < DROPPED_S_MAX:
             log.warning(
-                "failing one fsync with EIO: a synchronisation has dropped acknowledged changes"
+                "failing one fsync call with EIO: already acknowledged changes were discarded when "
+                "this node synchronised with the cluster"
             )
             raise OperationError(EIO)
         if self.majority is None:

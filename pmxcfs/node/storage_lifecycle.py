@@ -68,9 +68,9 @@ def open_storage(options: Options) -> Iterator[OpenStorage]:
             if database.was_new:
                 if had_file and len(memdb.tree) == 1:  # an unused node has no files either
                     log.info(
-                        "the database has no files: this is normal on an unused node. Otherwise "
-                        "the database was probably copied without its -wal file: stop the daemon "
-                        "and restore a complete copy",
+                        "the database has no files in it, so /etc/pve is empty. This is normal on "
+                        "a node that has never been used. Otherwise, the database was probably "
+                        "copied without its -wal file: stop pmxcfs and restore a complete copy",
                         path=str(path),
                     )
                 kept_trees.warn_if_any()

@@ -164,8 +164,8 @@ def _failure(ticket: Ticket, claim: _Claim) -> list[Effect]:
     They also remove the lock, if the operation took one, and invalidate the kernel's cache.
     """
     log.warning(
-        "refused to acquire a lock or a VMID: cannot confirm that the other nodes have received "
-        "the request",
+        "failed to acquire a lock or a VMID: cannot confirm that the other nodes have received the "
+        "request",
         path=claim.path.decode(errors="replace"),
     )
     removal = [RemoveLock(claim.path, claim.entry)] if is_lock_path(claim.path) else []

@@ -85,7 +85,9 @@ class MessageChain:
     @property
     def point(self) -> Point:
         """The current position and digest of the hash chain; only valid while in sync."""
-        assert self.is_open, "the hash chain is only valid while the group is in sync"
+        assert self.is_open, (
+            "the running hash of the applied messages is only valid while the group is in sync"
+        )
         self._hash_pending()
         return Point(self._hashed, self._digests[-1])
 
@@ -217,7 +219,7 @@ class GroupMembers:
             )
         if sender in self.states:
             raise ProtocolError(
-                f"received a second state from {sender} in the same synchronisation"
+                f"received a second STATE message from {sender} in the same synchronisation"
             )
         if state:
             self.states[sender] = state

@@ -201,7 +201,7 @@ class StaleMembers:
         if new:
             self._log.warning(
                 "ignoring stale members of the group (presumably dead processes): corosync still "
-                "lists them, but does not reach their nodes. Restart corosync on these nodes",
+                "lists them, but cannot reach their nodes. Restart corosync on those nodes",
                 members=[f"node {member.node_id}, pid {member.pid}" for member in sorted(new)],
                 ring=sorted(self.ring),
             )
@@ -441,7 +441,7 @@ class Monitor:
         is_late = self._stalls.observe(wait, passed_s)
         if is_late and wait is not None and wait.kind is WaitKind.OWN_MESSAGE:
             self._effects += machine.leave(
-                "corosync has not delivered a message from this node", EIO
+                "timed out waiting for corosync to deliver a message sent by this node", EIO
             )
         if wait is not None and wait.kind in _WAITS_FOR_MEMBERS:
             self._rejoin_once(wait)
@@ -462,7 +462,9 @@ class Monitor:
         if self._has_rejoined or self._stalls.waited_s(wait) < SILENT_MEMBER_S_MAX:
             return
         self._has_rejoined = True
-        reason = "members do not respond, and may not know that this node has joined"
+        reason = (
+            "other members are not responding, and may not know that this node has joined the group"
+        )
         self._effects += self._machine.leave(reason, EIO)
 
     def _without_stale(self, event: GroupEvent) -> GroupEvent:

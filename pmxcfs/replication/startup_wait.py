@@ -94,8 +94,9 @@ class StartupWait:
                 self.awaited = absent
                 return
             log.warning(
-                "accepting changes without having synchronised with all nodes that corosync "
-                "reaches: if those have newer changes, the trees diverge and must be merged",
+                "timed out waiting to synchronise with all reachable nodes: accepting changes "
+                "anyway. If the missing nodes have newer changes, the copies of /etc/pve will "
+                "diverge and will have to be merged",
                 missing=sorted(absent),
                 waited_s=round(self.waited_s),
             )

@@ -32,14 +32,15 @@ from pmxcfs.replication.wire import MessageType
 class WaitKind(Enum):
     """What this member is waiting for; the value is the log message."""
 
-    MEMBERSHIP = "not a member of the group yet: corosync has not confirmed it"
-    DEPARTURE = "leaving the group: corosync has not confirmed it yet"
-    RETURN = "left the group: rejoining it once the database is writable"
-    START = "the coordinator has not started the synchronisation"
-    STATES = "members have not sent their state"
+    MEMBERSHIP = "corosync has not yet confirmed that this node has joined the process group"
+    DEPARTURE = "corosync has not yet confirmed that this node has left the process group"
+    RETURN = "this node has left the process group, and will rejoin once its database is writable"
+    START = "the member with the lowest node id has not yet started the synchronisation"
+    STATES = "some members have not yet sent their state for the synchronisation"
     UPDATES = "the leader has not finished sending its updates"
     OWN_MESSAGE = (
-        "corosync has not delivered a message from this node: leaving the group to rejoin it"
+        "corosync has not delivered a message sent by this node: leaving and rejoining the process "
+        "group"
     )
 
 

@@ -111,7 +111,7 @@ class StatusApplication(Application):
             case StatusSubtype.LOG:
                 self.status.log.receive(payload, now_s)
             case _:
-                raise ProtocolError(f"a status message has the unknown subtype {subtype}")
+                raise ProtocolError(f"a status message has an unknown subtype: {subtype}")
         return ()
 
 
@@ -142,7 +142,7 @@ class StatusNode:
             self._machine,
             self._process_event,
             domain="status",
-            consequence="the status data of other nodes is not updated",
+            consequence="status data from other nodes is not being updated",
         )
         self._unsent_updates: dict[bytes, Update] = {}
         self._unsent_entries: deque[LogEntry] = deque(maxlen=UNSENT_ENTRIES_MAX)

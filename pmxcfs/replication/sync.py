@@ -124,7 +124,9 @@ class DeliveryQueue:
         """
         members = self._core.members
         if message.sender not in members.all:
-            raise ProtocolError(f"received a message from {message.sender}, which is not a member")
+            raise ProtocolError(
+                f"received a message from {message.sender}, which is not a group member"
+            )
         self._size_bytes += _size_bytes(message)
         if self._size_bytes > HELD_BYTES_MAX:
             raise ProtocolError(
@@ -258,7 +260,9 @@ class Synchronisation:
         core = self._core
         if sender.node_id != core.members.coordinator_id:
             core.log.warning(
-                "a synchronisation was not started by the node with the lowest id", sender=sender
+                "a synchronisation was started by an unexpected node: only the member with the "
+                "lowest node id should start one",
+                sender=sender,
             )
         core.epoch = epoch
         core.members.has_begun = True
@@ -389,7 +393,9 @@ class Verification:
         if (request_id, epoch) != (self._last_id, self._epoch):
             self._core.log.info("skipped an outdated checksum verification", request_id=request_id)
         elif checksum != self._checksum:
-            raise ProtocolError(f"the checksum of the local tree differs from that of {sender}")
+            raise ProtocolError(
+                f"the checksum of this node's /etc/pve differs from the one sent by {sender}"
+            )
         else:
             self._core.log.info("verified: the trees are equal", request_id=request_id)
 

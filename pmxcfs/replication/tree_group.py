@@ -294,14 +294,18 @@ class TreeApplication(Application):
             )
         tree, changes = catch_up(self.memdb.tree, self._leader_index, self._updates.entries)
         ours = self.memdb.tree
-        log.info("copied the tree of another node", changed=len(changes), version=tree.root.version)
+        log.info(
+            "copied the contents of /etc/pve from another node",
+            changed=len(changes),
+            version=tree.root.version,
+        )
         try:
             self.memdb.replace(tree, now_s)
         except StorageError as error:
             log.critical(
-                "the tree received from the other nodes is invalid, so the local tree is "
-                "unchanged: remove the invalid entry on another node, then restart pmxcfs on this "
-                "node",
+                "the copy of /etc/pve received from the cluster is invalid, so the local copy was "
+                "left unchanged: remove the invalid entry on another node, then restart pmxcfs on "
+                "this node",
                 leader=self.leader.node_id if self.leader is not None else None,
                 error=str(error),
             )

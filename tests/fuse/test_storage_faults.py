@@ -273,7 +273,7 @@ def test_a_full_disk_is_an_error_and_no_restart_is_needed(small_disk, daemon_on_
         assert (daemon.mountpoint / "new").read_bytes() == b""
     assert refusal((daemon.mountpoint / "late").touch) == errno.EIO
     filler.unlink()
-    eventually(lambda: daemon.said("works again: accepting changes"), "a word of recovery")
+    eventually(lambda: daemon.said("writable again: accepting changes"), "a word of recovery")
     (daemon.mountpoint / "new").write_bytes(b"n" * 900_000)
     eventually(lambda: rows(daemon.database) == {"kept", "new"}, "the database has it")
     daemon.stop()
@@ -304,7 +304,7 @@ def test_write_refused_by_full_disk_does_not_stay_in_the_page_cache(
         assert os.pread(kept, 10, 0) == b"kept"
         assert os.fstat(kept).st_size == 4
     filler.unlink()
-    eventually(lambda: daemon.said("works again: accepting changes"), "a word of recovery")
+    eventually(lambda: daemon.said("writable again: accepting changes"), "a word of recovery")
     assert os.pread(kept, 10, 0) == b"kept"
     os.close(kept)
 
@@ -323,7 +323,7 @@ def test_small_writes_stay_atomic_while_the_disk_fills_up(small_disk, daemon_on_
         data = (daemon.mountpoint / f"f{number}").read_bytes()
         assert data == bytes([number % 256]) * 20_000
     (small_disk / "ballast").unlink()
-    eventually(lambda: daemon.said("works again: accepting changes"), "a word of recovery")
+    eventually(lambda: daemon.said("writable again: accepting changes"), "a word of recovery")
     before = {path.name: path.read_bytes() for path in daemon.mountpoint.glob("f*")}
     daemon.stop()
     daemon.start("-l")

@@ -273,8 +273,8 @@ class Past:
         if lost:
             # Files that a merge would restore or report have diverged: save the local tree.
             log.warning(
-                "this node's tree has diverged from the leader's: the synchronisation drops local "
-                "changes",
+                "this node's /etc/pve has diverged from the cluster's copy: the synchronisation "
+                "will discard local changes",
                 winners=sorted(winners),
                 our_version=version,
                 version=theirs.root.version,

@@ -125,10 +125,13 @@ class GuaranteeTracker:
             "missing": sorted(self.votes.of.keys() - self.present),
         }
         if self._logged is Guarantee.MAJORITY:
-            log.info("fsync waits for a majority of the nodes again", **nodes)
+            log.info(
+                "fsync once again waits until a majority of the nodes has the changes on disk",
+                **nodes,
+            )
         else:
             log.warning(
-                "fsync only waits for this node's disk: the nodes that run this daemon have no "
-                "majority of the votes",
+                "fsync only waits for this node's disk: the online nodes that support cluster-wide "
+                "fsync do not hold a majority of the votes",
                 **nodes,
             )

@@ -61,10 +61,14 @@ def decode(data: bytes) -> Message:
         ProtocolError: these bytes are not a message, or were corrupted in transit.
     """
     if len(data) < _HEAD.size:
-        raise ProtocolError(f"{len(data)} bytes are too short for a message of the fsync group")
+        raise ProtocolError(
+            f"a member of the fsync group sent a message that is too short ({len(data)} bytes)"
+        )
     magic, version, kind = _HEAD.unpack_from(data)
     if magic != MAGIC:
-        raise ProtocolError(f"a message of the fsync group has the wrong magic number {magic!r}")
+        raise ProtocolError(
+            f"a member of the fsync group sent a message with an invalid magic number: {magic!r}"
+        )
     if version > DURABILITY_PROTOCOL_VERSION:
         raise NewerProtocolError(f"unsupported version {version} of the fsync protocol")
     if version != DURABILITY_PROTOCOL_VERSION or len(data) != MESSAGE_BYTES:
@@ -72,8 +76,8 @@ def decode(data: bytes) -> Message:
             f"an fsync message has an invalid size ({len(data)}) or version ({version})"
         )
     if _CHECKSUM.pack(crc32(data[: _MESSAGE.size])) != data[_MESSAGE.size :]:
-        raise ProtocolError("a message of the fsync group has a wrong checksum")
+        raise ProtocolError("a member of the fsync group sent a message with an incorrect checksum")
     if kind not in FsyncMessageType.__members__.values():
-        raise ProtocolError(f"a message of the fsync group has the unknown type {kind}")
+        raise ProtocolError(f"a member of the fsync group sent a message of unknown type {kind}")
     *_, position, digest = _MESSAGE.unpack_from(data)
     return Message(FsyncMessageType(kind), Point(position, digest))

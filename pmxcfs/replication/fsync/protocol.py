@@ -279,8 +279,8 @@ class FsyncProtocol:
                 waiter.era, waiter.position = chain.era, chain.position
         if lost:
             log.warning(
-                "failing fsync with EIO: this node's tree was replaced by another node's during "
-                "the call, so the caller's changes may be lost",
+                "failing fsync with EIO: during the call, this node's /etc/pve was replaced with "
+                "another node's copy, so the caller's changes may be lost",
                 callers=len(lost),
             )
         return self._answer(lost, -EIO)
@@ -319,7 +319,7 @@ class FsyncProtocol:
             self._warned_about.add(sender)
             is_newer = isinstance(error, NewerProtocolError)
             log.warning(
-                "ignoring an fsync message of a newer protocol version"
+                "ignoring an fsync message that uses a newer protocol version"
                 if is_newer
                 else "ignoring an invalid fsync message",
                 sender=f"node {sender.node_id}, pid {sender.pid}",

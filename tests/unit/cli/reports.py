@@ -118,7 +118,7 @@ def awaited(who="tree", waited_s=5.0):
     return {
         "who": who,
         "kind": "states",
-        "what": "members have not sent their state",
+        "what": "some members have not yet sent their state for the synchronisation",
         "waits_for": ["node3 (id 3, pid 42)"],
         "waited_s": waited_s,
     }
