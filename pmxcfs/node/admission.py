@@ -1,4 +1,4 @@
-"""Keeps a node out of the replication group while its tree belongs to another cluster.
+"""Prevents a node from replicating /etc/pve while its copy belongs to a different cluster.
 
 Source: docs/protocol/replication.md, "Newcomers".
 """
@@ -43,10 +43,10 @@ def running_cluster(values: Mapping[str, Value]) -> Cluster | None:
 
 
 class Admission:
-    """Decides whether this node may join the process group that replicates the tree.
+    """Decides whether this node may join the process group that replicates /etc/pve.
 
-    Before each attempt to join, it checks that the local tree belongs to the cluster in which
-    corosync runs.
+    Before each attempt to join, it checks that the local /etc/pve and the running corosync belong
+    to the same cluster.
 
     Attributes:
         other_cluster: the name of the cluster that corosync is running in, if this node is kept
@@ -68,7 +68,7 @@ class Admission:
         )
 
     async def wait(self) -> None:
-        """Wait until this node can safely join the process group that replicates the tree."""
+        """Wait until this node can safely join the process group that replicates /etc/pve."""
         is_logged = False
         while True:
             await self._driver.committer.may_join.wait()
@@ -103,9 +103,10 @@ class Admission:
     async def run(self) -> None:
         """Initialise a newly created cluster when necessary; run until cancelled.
 
-        A node that has never been in sync with its cluster is read-only until it has copied a tree.
-        If that is true of all configured nodes, there is no tree to copy. So once they are all
-        present, one of them makes a first change (``Driver.bootstrap``), which makes them writable.
+        A node that has never been in sync with its cluster is read-only until it has copied
+        /etc/pve from another node. If all configured nodes are new, there is nothing to copy. So
+        once they are all present, one of them makes a first change (``Driver.bootstrap``), which
+        makes them writable.
         """
         replica = self._driver.replica
         while True:
@@ -122,7 +123,7 @@ class Admission:
             self._became_newcomer = trio.Event()
 
     async def _query_running_cluster(self) -> Cluster | None:
-        """Return the cluster in which corosync runs now; None if corosync does not answer."""
+        """Return the cluster that the running corosync belongs to; None if it does not respond."""
         handle = CmapHandle()
         try:
             await request_with_timeout(handle, handle.open)

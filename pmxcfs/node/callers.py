@@ -1,4 +1,4 @@
-"""Limits how many local write requests may wait, and removes locks that failed requests leave.
+"""Limits the number of pending local writes, and removes locks left behind by failed requests.
 
 Each waiting FUSE request uses memory and one of a limited number of request slots. Reads must
 always work, so writes are refused before they occupy all slots.
@@ -63,7 +63,7 @@ class OrphanedLocks:
         return remove
 
     def on_refused(self, operation: Operation) -> None:
-        """Remember a lock whose ``rmdir`` failed while changes were refused, to retry later."""
+        """Remember a lock whose ``rmdir`` failed on a read-only node, to remove the lock later."""
         if isinstance(operation, Delete) and is_lock_path(operation.path):
             entry = self._replica.memdb.tree.find(operation.path)
             if entry is not None and entry.is_directory:

@@ -39,10 +39,10 @@ SERVED_S_MAX = 5.0
 class ClusterConnection:
     """This node's connections to corosync: the process groups, the quorum service and cmap.
 
-    Corosync's events go to the drivers of the tree, of the status data, and of ``fsync``.
+    Corosync's events are passed to the drivers for /etc/pve, the status data and ``fsync``.
 
     Args:
-        corosync_conf: the host's corosync.conf, which is updated from the one in the tree.
+        corosync_conf: the host's corosync.conf, which is updated from the copy in /etc/pve.
         announcer: tells the other nodes who made each change, for the change history; None if no
             history is recorded.
 
@@ -152,7 +152,7 @@ async def _join_after(is_served: trio.Event, join: Callable[[], Awaitable[None]]
 
 
 async def _watch_device(status: StatusDriver, corosync_conf: Path) -> None:
-    """Poll whether the quorum device gives its vote, because corosync has no event for that."""
+    """Poll whether the quorum device is casting its vote, since corosync has no event for it."""
     while True:
         status.device_votes = await in_thread(device_votes, corosync_conf)
         await trio.sleep(DEVICE_PERIOD_S)

@@ -40,7 +40,8 @@ FAILURES_MAX = 60
 class Batch:
     """Tree changes that could not be stored yet, with the last storage error.
 
-    ``effects`` are the commands, such as replies to callers, that must wait until they are stored.
+    ``effects`` are the commands, such as replies to callers, that must wait until the changes are
+    stored.
     """
 
     effects: list[Effect]
@@ -61,7 +62,7 @@ class Committer:
         may_join: an event that is set while this node may try to join the process group. It is
             unset while changes are refused because of a temporary database error.
         failed: an event that is set once the storage has failed permanently.
-        refusal: the storage error because of which changes are refused; None if they are accepted.
+        refusal: the storage error that is causing changes to be refused; None if they are accepted.
         durations: how long it took to store each batch.
     """
 
@@ -78,7 +79,7 @@ class Committer:
         self.may_join.set()
 
     def commit(self, effects: list[Effect]) -> list[Effect]:
-        """Store the tree changes among the replica's commands (``effects``).
+        """Write to the database the changes contained in the replica's commands (``effects``).
 
         Return the commands that can be executed now, such as replies to callers.
 
@@ -149,7 +150,7 @@ class Committer:
         return self._refused(batch.effects, self.refuse(batch.error))
 
     def refuse(self, error: TemporaryStorageError) -> list[Effect]:
-        """Refuse all changes until the database works again. Requires that ``waiting`` is None."""
+        """Refuse all changes until the database is writable again. ``waiting`` must be None."""
         log.critical(
             "cannot write to the database: refusing changes until it works again", error=str(error)
         )
@@ -224,8 +225,8 @@ class Committer:
     def _refused(self, effects: list[Effect], consequences: list[Effect]) -> list[Effect]:
         """Return the commands (effects) to execute after a batch of changes could not be stored.
 
-        Waiting callers get EIO, and requests to leave the group remain. Outgoing messages are
-        dropped, which is harmless: in a cluster, this node is about to leave the group, and a
+        Waiting callers get EIO, and requests to leave the group are preserved. Outgoing messages
+        are dropped, which is harmless: in a cluster, this node is about to leave the group, and a
         standalone node sends no messages together with changes. ``consequences``, the replica's
         reaction to the storage error, are appended.
         """

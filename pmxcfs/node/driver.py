@@ -3,9 +3,9 @@
 The driver passes events to the replica, and executes in order the commands (effects) that it
 returns, such as sending a message or storing a change.
 
-The driver is synchronous: an event of the group, the quorum service or a local caller is processed
-at once, with everything that follows from it. Only local callers wait, for their answers. While the
-database refuses writes, events and callers are queued, and reads still work.
+The driver is synchronous: an event from the group, the quorum service or a local caller is
+processed at once, with everything that follows from it. Only local callers wait, for their answers.
+While the database refuses writes, events and callers are queued, and reads still work.
 
 ``Wiring`` says where the effects go. For storage and its errors, see ``pmxcfs.node.committer``.
 """
@@ -72,7 +72,7 @@ class Group(Protocol):
 
 
 class KernelCache(Protocol):
-    """The kernel's cache of the tree. None of its methods blocks."""
+    """Interface for invalidating the kernel's cache of /etc/pve. No method blocks."""
 
     def invalidate(self, changes: Sequence[Change], ticket: Ticket | None) -> None:
         """Invalidate the kernel's cached data for the entries that one operation has changed.
@@ -193,7 +193,7 @@ class Driver:
 
     @property
     def queued(self) -> int:
-        """The number of events and requests that wait for the database."""
+        """The number of events and requests that are queued until the database is writable."""
         return len(self._inbox)
 
     @property
@@ -242,10 +242,10 @@ class Driver:
         """Replicate an operation; return its result (bytes written) once it has been delivered.
 
         Raises:
-            OperationError: EACCES without quorum. EBUSY if the group could not take the change, or
-                too many are waiting. EIO if its outcome is unknown, or our database has failed.
-                EINTR if the caller was interrupted; a change that was already sent may still be
-                made.
+            OperationError: EACCES without quorum. EBUSY if the group could not accept the change,
+                or too many changes are pending. EIO if its outcome is unknown, or the local
+                database has failed. EINTR if the caller was interrupted; a change that was already
+                sent may still be made.
         """
         size_bytes = len(operation.data) if isinstance(operation, Write) else 0
         if self.caller_count >= CALLERS_MAX or self._callers_bytes + size_bytes > WAITING_BYTES_MAX:
@@ -342,16 +342,17 @@ class Driver:
         )
 
     def publish_corosync_conf(self) -> None:
-        """Queue the tree's corosync.conf for copying to the host, when a cluster node starts."""
+        """Queue /etc/pve/corosync.conf to be copied to /etc/corosync; called at startup."""
         self._perform(self.replica.publication())
 
     def reset_for_join(self, corosync_conf: bytes) -> None:
-        """Reset the tree so that this node can join a different cluster.
+        """Reset the contents of /etc/pve so that this node can join a different cluster.
 
         The old tree is saved to a file and replaced with a minimal tree that holds only
         ``corosync_conf``.
 
-        Do not call this while the node is in a group, or a batch waits for the database.
+        Do not call this while the node is in a group, or while changes are waiting for the
+        database.
         """
         self._pump(
             lambda: self.committer.commit(

@@ -94,7 +94,7 @@ class SharedSync:
         """Wait until a sync that began after this call has succeeded.
 
         Raises:
-            TemporaryStorageError: the disk takes too long.
+            TemporaryStorageError: the sync timed out.
             StorageError: the sync failed.
         """
         call, caller = self._next, object()
@@ -178,7 +178,7 @@ class FsyncDriver:
 
     @property
     def guarantee(self) -> Guarantee:
-        """Which disks ``fsync`` currently waits for: a majority of the nodes', ours, or none."""
+        """What ``fsync`` guarantees now: durability on a majority of nodes, locally, or none."""
         return self._node.guarantee
 
     @property
@@ -242,10 +242,10 @@ class FsyncDriver:
             self._perform(self._node.advance())
 
     async def wait(self) -> None:
-        """Return once a majority of the nodes has all changes of this node on disk.
+        """Wait until a majority of the nodes has written all of this node's changes to disk.
 
         Raises:
-            OperationError: EIO if our disk has failed, or no majority has confirmed in time.
+            OperationError: EIO if the local disk has failed, or no majority has confirmed in time.
         """
         ticket, caller = Ticket(next(self._tickets)), _Caller(trio.current_time())
         self._callers[ticket] = caller
@@ -277,11 +277,11 @@ class FsyncDriver:
             raise OperationError(EIO)
 
     async def ping_members(self) -> Mapping[NodeId, bool]:
-        """Ping all members of the fsync group; return for each node whether it has answered.
+        """Ping the daemons on all nodes; return for each node whether its daemon has replied.
 
-        The result is empty if this node is not a member, or if corosync does not deliver the ping.
-        In the latter case the call waits ``STALL_S`` seconds, so that ``stalled_s`` reports the
-        stall.
+        Only members of the process group used for ``fsync`` are pinged. The result is empty if this
+        node is not a member, or if corosync does not deliver the ping. In the latter case the call
+        waits ``STALL_S`` seconds, so that ``stalled_s`` reports the stall.
         """
         if self._has_ping_expired:
             self._send_ping()
@@ -388,7 +388,7 @@ class Fsyncs:
         sync_disk: syncs this node's disk, usually ``SharedSync.wait``; raises StorageError.
         wait_s_max: how long a caller waits for other nodes; 0 if it never does.
         is_settled: returns whether the database has all changes, and the group is in sync.
-        multicast: sends a message to the fsync group.
+        multicast: sends a message to the process group used for ``fsync``.
         on_wait: called before a caller waits for other nodes.
         on_storage_failed: called if the disk has failed permanently.
 
@@ -428,11 +428,11 @@ class Fsyncs:
 
     @property
     def guarantee(self) -> Guarantee:
-        """Which disks ``fsync`` currently waits for: a majority of the nodes', ours, or none."""
+        """What ``fsync`` guarantees now: durability on a majority of nodes, locally, or none."""
         return Guarantee.THIS_NODE if self.majority is None else self.majority.guarantee
 
     async def wait(self) -> None:
-        """Return once all acknowledged changes survive a power failure.
+        """Wait until all acknowledged changes would survive a power failure.
 
         In a cluster they are then on a majority of the disks, and otherwise on this node's disk.
 
@@ -454,7 +454,7 @@ class Fsyncs:
             await self.majority.wait()
 
     async def _wait_for_local_disk(self) -> None:
-        """Return once this node's disk has all changes; raise OperationError if it has failed."""
+        """Wait until all changes are on the local disk; raise OperationError on a disk failure."""
         try:
             await self._sync_disk()
         except TemporaryStorageError:

@@ -1,6 +1,7 @@
-"""Writes the snapshots needed to merge after a split brain, and announces outstanding merges.
+"""Writes the snapshots needed to merge after a split brain, and reports pending merges.
 
-A *kept tree* is the copy on disk of a local tree that diverged and was replaced by the cluster's.
+If a node's /etc/pve has diverged and is replaced with the cluster's copy, the old contents are
+saved as ``config.db.lost-DATE``. Such a file is called a *kept tree*.
 
 While a node has unmerged kept trees, it publishes a value in the status group: its process id, then
 their checksums. Other nodes ignore the value once another process runs on that node.
@@ -46,7 +47,7 @@ async def run_kept_trees(
     """Run the background task that stores the data needed to merge diverged trees.
 
     Yields a function that queues a ``MergeEffect`` for that task. The task also tells the other
-    nodes which of this node's kept trees (``config.db.lost-DATE``) have not been merged yet.
+    nodes which of this node's ``config.db.lost-DATE`` files have not been merged yet.
     """
     put, take = trio.open_memory_channel[MergeEffect](math.inf)
     replica = driver.replica
@@ -110,7 +111,7 @@ def do_job(job: MergeEffect, kept_trees: KeptTrees) -> None:
 
 
 def merged_checksums(replica: Replica) -> frozenset[str]:
-    """Return the checksums of the kept trees (``config.db.lost-DATE``) that any node has merged."""
+    """Return the checksums of the ``config.db.lost-DATE`` snapshots that any node has merged."""
     entry = replica.memdb.tree.find(MERGED_TREES)
     return frozenset(() if entry is None else entry.data.decode(errors="replace").split())
 

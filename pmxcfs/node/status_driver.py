@@ -28,7 +28,7 @@ class StatusDriver:
 
     Attributes:
         wiring: the status process group (None on a standalone node), and the change callback.
-        device_votes: the votes that corosync's quorum device gives; None without a device.
+        device_votes: the votes cast by corosync's quorum device; None without a device.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class StatusDriver:
     async def send_in_batches(self) -> None:
         """Send new values and log entries in batches (see ``BATCH_DELAY_S``), until cancelled.
 
-        No local caller waits for that. Anything still unsent at cancellation is flushed.
+        Local callers do not wait for the sending. Anything still unsent at cancellation is flushed.
         """
         self._loop = callback_scheduler()  # waking a task costs more than sending the values
         self.send_pending()

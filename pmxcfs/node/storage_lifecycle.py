@@ -126,7 +126,7 @@ def _import(corosync_conf: Path, memdb: Memdb) -> Sequence[Change]:
 def open_journal(
     database: Database, memdb: Memdb, kept_trees: KeptTrees, path: Path
 ) -> Iterator[Writer]:
-    """Add a journal to the database, and recover the changes that an earlier process left in it.
+    """Add a journal to the database, and recover any changes left in the journal by a past run.
 
     When the block ends, all changes are written to the database, or left for the next start.
 
@@ -214,7 +214,7 @@ async def _file_error(stored: OpenStorage) -> StorageError | None:
 
 
 async def _keep_tree_on_failure(stored: OpenStorage, driver: Driver) -> None:
-    """Save the tree as a file once the database has failed, because a restart would lose it."""
+    """If the database fails, save the in-memory tree to a file so that it survives a restart."""
     await driver.committer.failed.wait()
     while stored.kept_trees.rescued is None:
         await _keep(stored, driver)

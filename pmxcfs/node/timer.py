@@ -38,7 +38,7 @@ async def sleep_until_tick(period_s: float) -> None:
 
 
 def next_tick_s(period_s: float) -> float:
-    """Return the time of the next multiple of a period, by trio's clock."""
+    """Return the next time on trio's clock that is a multiple of ``period_s``."""
     return (trio.current_time() // period_s + 1) * period_s
 
 

@@ -46,7 +46,7 @@ class VirtualFile:
     Attributes:
         mode: its permission bits; they do not depend on quorum.
         write: takes the data that was written at offset 0 and returns how many bytes it accepts, or
-            raises OperationError; None makes every write EIO.
+            raises OperationError; if None, every write fails with EIO.
     """
 
     name: bytes
@@ -92,7 +92,7 @@ def version_text(replica: Replica, status: ClusterStatus, process: Process) -> b
 
 
 def members_text(status: ClusterStatus, *, is_quorate: bool) -> bytes:
-    """Return ``.members``: the nodes of the cluster, their addresses, and who is online."""
+    """Return ``.members``: the nodes of the cluster, their addresses, and which are online."""
     name = f'"nodename": {quote(status.node_name)}'
     version, info = status.membership.version, status.membership.info
     if info is None or not info.nodes:

@@ -61,8 +61,8 @@ scripts in ``tests/unit/replication/scripts`` specify how one node reacts to eac
 - ``core.py``: the state that these modules share
 - ``tree_group.py``, ``status_group.py``: the two replicated applications
 - ``monitor.py``: unresponsive members, and quorum notifications that arrive late
-- ``divergence/``: whether a losing tree has diverged, and is kept. The overview of kept trees and
-  merge bases is in ``pmxcfs/storage/kept/__init__.py``
+- ``divergence/``: whether a replaced tree has diverged and must be saved. The overview of saved
+  trees and merge bases is in ``pmxcfs/storage/kept/__init__.py``
 - ``reverted_files.py``: saves that were in progress when a synchronisation rolled them back
 - ``fsync/``: how ``fsync`` learns that a majority has the changes on disk
 - ``events.py``: all events and effects

@@ -70,7 +70,7 @@ def claimed_path(operation: Operation, changes: Sequence[Change]) -> bytes | Non
 
 
 class Claims:
-    """Tracks local lock and VMID acquisitions (claims) whose callers have no answer yet.
+    """Tracks local lock and VMID acquisitions (claims) whose callers are still awaiting a reply.
 
     A claim stays in ``pending`` until the delivery of a later ECHO message proves that the other
     nodes have received it.
@@ -159,7 +159,7 @@ class Claims:
 
 
 def _failure(ticket: Ticket, claim: _Claim) -> list[Effect]:
-    """Return the actions that report a lock or VMID acquisition as failed (EIO).
+    """Return the commands that report a lock or VMID acquisition as failed (EIO).
 
     They also remove the lock, if the operation took one, and invalidate the kernel's cache.
     """

@@ -1,4 +1,7 @@
-"""The shared state of a group's state machine: mode, membership, own messages, hash chain.
+"""The state shared by all parts of a process group's replication state machine.
+
+It comprises the mode, the membership, this node's undelivered messages, and a running hash (*hash
+chain*) of the applied messages.
 
 A version number does not identify a tree's history: partitioned members continue counting from the
 same number. So a ``MessageChain`` starts from the state that a synchronisation agreed on, and
@@ -44,21 +47,21 @@ _MESSAGE: Final = Struct("<IIQ")
 
 @value(frozen=True, slots=True)
 class Point:
-    """A position in the hash chain of applied messages: a message count and the hash so far."""
+    """A position in the sequence of applied messages: their count and their running hash."""
 
     position: int
     digest: bytes
 
 
 class MessageChain:
-    """A hash chain over the messages applied since the last synchronisation.
+    """A running hash (hash chain) of the messages applied since the last synchronisation.
 
     Two members with the same hash have applied the same messages to the same tree.
 
     Attributes:
         era: how often the chain was restarted. Positions from before and after a restart cannot be
             compared.
-        replacements: how many synchronisations have replaced this member's tree with another's.
+        replacements: how many synchronisations have replaced this member's tree with the leader's.
         agreement: the seed of the chain: an id of the last synchronisation and of the leader's
             state, which is equal on all members.
         is_open: whether the chain is valid: true from the end of a synchronisation until the group
@@ -84,7 +87,7 @@ class MessageChain:
 
     @property
     def point(self) -> Point:
-        """The current position and digest of the hash chain; only valid while in sync."""
+        """The count and running hash of the messages applied so far; only valid while in sync."""
         assert self.is_open, (
             "the running hash of the applied messages is only valid while the group is in sync"
         )
@@ -92,11 +95,11 @@ class MessageChain:
         return Point(self._hashed, self._digests[-1])
 
     def begin(self, agreement: bytes, *, is_replaced: bool) -> None:
-        """Restart the hash chain of applied messages after a synchronisation.
+        """Reset the running hash of the applied messages after a synchronisation.
 
         ``is_replaced`` says whether another member's tree has replaced the local one.
 
-        ``agreement`` seeds the chain. It must be equal on all members that start from the same
+        ``agreement`` seeds the hash. It must be equal on all members that start from the same
         state, and differ on all others.
         """
         self.era += 1
@@ -108,11 +111,11 @@ class MessageChain:
         self._hashed = 0
 
     def end(self) -> None:
-        """Mark the hash chain as invalid until the group is in sync again."""
+        """Mark the running hash of applied messages as invalid until the group is back in sync."""
         self.is_open = False
 
     def note(self, sender: Member, count: int) -> None:
-        """Append an applied message to the hash chain; ``count`` is its sequence number.
+        """Add an applied message to the running hash; ``count`` is its sequence number.
 
         This is on the hot path of every change.
         """
@@ -123,7 +126,11 @@ class MessageChain:
             self._hash_pending()
 
     def point_at(self, position: int) -> Point | None:
-        """Return the hash chain's digest at ``position``; None if it is too old or not reached."""
+        """Return the running hash as it was after ``position`` messages had been applied.
+
+        The result is None if that position is too old or has not been reached, or if the group is
+        not in sync.
+        """
         self._hash_pending()
         index = position - self._hashed - 1 + len(self._digests)
         if not self.is_open or not 0 <= index < len(self._digests):
@@ -131,13 +138,17 @@ class MessageChain:
         return Point(position, self._digests[index])
 
     def holds(self, point: Point) -> bool | None:
-        """Whether the local hash chain has this digest at this position; None if not known yet."""
+        """Whether this node has applied the same messages as the member that reported ``point``.
+
+        This compares the running hashes at the position of ``point``. The result is None if this
+        node is not in sync or has not reached that position, and false if the position is too old.
+        """
         if not self.is_open or point.position > self.position:
             return None
         return self.point_at(point.position) == point
 
     def _hash_pending(self) -> None:
-        """Extend the hash chain by the messages that were recorded but not hashed yet."""
+        """Update the running hash with the messages that were recorded but not yet hashed."""
         if not self._digests:
             self._digests.append(blake2b(self.agreement, digest_size=DIGEST_BYTES).digest())
         for sender, count in self._pending:
@@ -200,7 +211,10 @@ class GroupMembers:
 
     @property
     def coordinator_id(self) -> NodeId | None:
-        """The node that starts synchronisations and verifications; None in an empty group."""
+        """The lowest node id in the group; None if the group is empty.
+
+        That node (the coordinator) starts synchronisations and checksum verifications.
+        """
         return min((member.node_id for member in self.all), default=None)
 
     @property
@@ -226,14 +240,15 @@ class GroupMembers:
 
 
 class PendingCallers:
-    """Local callers that wait for corosync to deliver their message to this node.
+    """Local callers that are waiting for corosync to deliver their message back to this node.
 
     Our messages are delivered in the order of their sequence numbers (counts). So when one is
     delivered, all earlier ones that are still missing are lost, except for those that were resent.
     The caller of a lost message gets -EBUSY, although other members may have applied it.
 
     Attributes:
-        ticket_of: the callers' tickets by the counts of their messages, in ascending order.
+        ticket_of: maps each message's sequence number to its caller's request id, in ascending
+            order.
     """
 
     def __init__(self) -> None:
@@ -312,7 +327,7 @@ class Core:
 
     @property
     def is_coordinator(self) -> bool:
-        """Whether this node starts synchronisations and verifications."""
+        """Whether this node has the lowest id, and so starts synchronisations and verifications."""
         return self.me is not None and self.me.node_id == self.members.coordinator_id
 
     def open_epoch(self, me: Member, now_s: int) -> None:
@@ -335,7 +350,7 @@ class Core:
         self.effects.append(LeaveGroup(permanently=mode.is_final))
 
     def become_synced(self, effects: Sequence[Effect], now_s: int) -> None:
-        """Enter the mode SYNCED, and add ``effects`` to the actions that this step returns.
+        """Enter SYNCED mode, and append ``effects`` to the I/O commands for the current event.
 
         If the mode was not SYNCED before, also call the application's ``on_synced``.
         """
@@ -347,7 +362,7 @@ class Core:
             self.perform(self.application.on_synced(now_s), now_s)
 
     def perform(self, effects: Iterable[Effect], now_s: int) -> None:
-        """Add the actions that the application requests to those that this step returns.
+        """Append the application's I/O commands (``effects``) to those for the current event.
 
         Each ``Send`` request becomes a ``Multicast`` with the next sequence number.
         """

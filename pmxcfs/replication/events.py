@@ -34,7 +34,7 @@ class Disconnected:
 
 @value(frozen=True, slots=True)
 class ConfigurationChange:
-    """A membership change: the group has these members from this point in the total order on."""
+    """Event: the group's membership has changed. Later messages are delivered to ``members``."""
 
     members: tuple[Member, ...]
     left: tuple[Member, ...] = ()
@@ -178,7 +178,7 @@ class PublishCorosyncConf(Effect):
 
 @value(frozen=True, slots=True)
 class RemoveLock(Effect):
-    """Remove a lock directory that was created, although its caller got an error.
+    """Remove a lock directory that was created even though its ``mkdir`` returned an error.
 
     The removal waits until this node accepts changes again.
     """
@@ -207,8 +207,8 @@ class Loss:
         eras: the names of the segments in the replaced tree's version history.
         paths: the paths that the replaced tree changed after diverging, and that differ in the
             winning tree.
-        branch: the name of the first such segment after the two trees diverged. It identifies this
-            side of the network partition; empty if unknown.
+        branch: the name of the first history segment after the two trees diverged. It identifies
+            this side of the network partition; empty if unknown.
     """
 
     winners: frozenset[NodeId]
@@ -296,14 +296,14 @@ class Comparison:
 class Application:
     """The interface through which the replication state machine accesses the replicated data.
 
-    If a method raises ProtocolError, we leave the group and rejoin it with a full synchronisation.
-    A StorageError from any of the methods makes us leave it permanently. Effects may contain Send,
-    which the machine turns into a numbered Multicast.
+    If a method raises ProtocolError, this node leaves the group and rejoins with a full
+    synchronisation. After a StorageError, it leaves permanently. The returned effects may include
+    Send, which the state machine turns into a numbered Multicast.
 
     The defaults suit a leaderless group: no updates, checksums or extension messages.
 
     Attributes:
-        is_idempotent: whether it does no harm to apply a message twice.
+        is_idempotent: whether a message can safely be applied twice.
     """
 
     is_idempotent: bool
@@ -379,7 +379,7 @@ class Application:
         return None
 
     def on_members(self, members: frozenset[Member], now_s: int) -> Sequence[Effect]:
-        """Handle a membership change; ``members`` includes this one."""
+        """Handle a membership change; ``members`` includes this process."""
         raise NotImplementedError
 
     def on_agreed(self, now_s: int) -> Sequence[Effect]:

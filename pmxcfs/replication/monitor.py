@@ -1,4 +1,4 @@
-"""Monitors a group: delays events that arrive too early, and detects missing ones.
+"""Monitors a process group: delays events until quorum is reported, and detects stalls.
 
 Quorum notifications and messages come from two corosync services, and can race. A change that is
 delivered before quorum is reported would be rejected, which forces a synchronisation of the whole
@@ -10,8 +10,8 @@ Messages are then rejected at once, since the network could recover before the t
 
 A group can list members that no longer exist. If a node's corosync joins the ring and dies at once,
 its processes can stay in the group forever (corosync pull request 828). They never send their
-state, so no synchronisation would finish. These stale members are recognised by their node, which
-is missing in the ring that the quorum service reports.
+state, so no synchronisation would finish. Such a stale member is detected because its node is
+missing from the ring that the quorum service reports.
 """
 
 from collections import deque
@@ -65,7 +65,7 @@ class StallDetector:
         consequence: the text with which the warning tells users the effect of a stall, such as
             "changes are refused".
         is_stuck: whether the group has exceeded a timeout, and has not been back in sync since.
-        own_message_s_max: the timeout for corosync to deliver a message of this node.
+        own_message_s_max: the timeout for corosync to deliver a message sent by this node.
         names: the configured names of the nodes.
     """
 
@@ -81,7 +81,7 @@ class StallDetector:
     _warn_at_s: float = 0.0
 
     def observe(self, wait: Wait | None, passed_s: float) -> bool:
-        """Add ``passed_s`` to the duration of the group's current wait; true if it timed out.
+        """Add ``passed_s`` to the time the group has been blocked; return true on a timeout.
 
         ``wait`` describes what the group is waiting for, and is None if it is not blocked. The
         duration restarts when ``wait`` changes. The result is true only once per wait.
@@ -226,7 +226,7 @@ Meanwhile, the other members wait for this node's STATE message."""
 
 
 class QuorumDelay:
-    """Queues a group's events while corosync's notification of quorum may still be on its way.
+    """Queues a process group's events while corosync's quorum notification may be in transit.
 
     No event is delayed before the first call of ``pass_time``, since the delay could not time out.
     """
@@ -296,7 +296,7 @@ class TimePassed:
 
 @value(frozen=True, slots=True)
 class RingChanged:
-    """Event: the nodes that corosync reaches have changed; empty if its quorum service is down."""
+    """Event: the set of reachable nodes has changed; it is empty if the quorum service is down."""
 
     node_ids: frozenset[NodeId]
 
@@ -320,11 +320,12 @@ class Monitor:
 
     Events that arrive before corosync has reported quorum are delayed.
 
-    It needs ``TimePassed`` regularly. Without that it delays nothing, and never times out.
+    The monitor needs regular ``TimePassed`` events. Without them it delays nothing, and never times
+    out.
 
     Args:
         handle: processes an event when it is due.
-        consequence: what a long wait means for users, for the log.
+        consequence: the effect of a stall on users, as stated in the logged warning.
     """
 
     def __init__(
@@ -356,7 +357,7 @@ class Monitor:
     def is_stuck(self) -> bool:
         """Whether the group has made no progress for too long, so that changes are refused.
 
-        It stays true until we are in sync again, even if there is some progress before that.
+        It stays true until this node is back in sync, even if there is some progress before then.
         """
         return self._stalls.is_stuck and self._machine.mode is not Mode.SYNCED
 
@@ -373,7 +374,7 @@ class Monitor:
 
     @property
     def delayed(self) -> int:
-        """The number of events that wait for quorum."""
+        """The number of events that are queued until corosync reports quorum."""
         return len(self._delay.events)
 
     @property
@@ -392,12 +393,12 @@ class Monitor:
 
     @property
     def own_message_s_max(self) -> float:
-        """The timeout for corosync to deliver a message of this node."""
+        """The timeout for corosync to deliver a message sent by this node."""
         return self._stalls.own_message_s_max
 
     @property
     def ring(self) -> frozenset[NodeId]:
-        """The nodes that corosync currently reaches, as last reported by the quorum service."""
+        """The nodes that corosync can currently reach, as last reported by the quorum service."""
         return self._stale.ring
 
     def step(

@@ -75,8 +75,8 @@ class Replica:
     New operations are only sent while the group is in sync, since C daemons would let trees diverge
     otherwise, and never ahead of resent messages. Until then they are queued here.
 
-    ``past_record`` and ``unshared_since`` are the tree's ancestry as stored by an earlier process.
-    ``Past`` uses them to detect divergence.
+    ``past_record`` and ``unshared_since`` are the tree's version history as stored by an earlier
+    process. ``Past`` uses them to detect divergence.
 
     Attributes:
         application: applies messages to the tree, and counts them.
@@ -157,7 +157,7 @@ class Replica:
 
     @property
     def chain(self) -> MessageChain:
-        """The hash chain of the messages applied since the last synchronisation."""
+        """The running hash of the messages applied since the last synchronisation."""
         return self._core.chain
 
     @property
@@ -172,7 +172,7 @@ class Replica:
 
     @property
     def held(self) -> int:
-        """The number of local operations that wait until the group is in sync."""
+        """The number of local operations that are queued until the group is in sync."""
         return len(self._held)
 
     @property
@@ -188,7 +188,7 @@ class Replica:
 
     @property
     def refusal(self) -> int | None:
-        """The errno that every change gets at the moment; None if changes are accepted."""
+        """The errno with which all changes currently fail; None if changes are accepted."""
         application, mode = self.application, self._core.mode
         if application.disk is not DiskState.WRITABLE or mode is Mode.ERROR:
             return EIO
@@ -222,7 +222,7 @@ class Replica:
         return node_id == self.node_id or (past is not None and past.has_met(node_id))
 
     def submit(self, ticket: Ticket, operation: Operation, now_s: int) -> list[Effect]:
-        """Request a change for a local caller, who gets exactly one Answer."""
+        """Submit a local caller's operation for replication; exactly one ``Answer`` will result."""
         effects = self._admit(ticket, operation, now_s)
         if effects is None:
             self._held.append((ticket, operation))
@@ -277,8 +277,8 @@ class Replica:
     def on_disk_refusing(self, now_s: int) -> list[Effect]:
         """Refuse all changes until the database is writable again.
 
-        The other members continue without us, so we leave the group, and synchronise on rejoining.
-        Callers with a message in flight get EIO, since its outcome is unknown.
+        The other members continue to apply changes, so this node leaves the group, and synchronises
+        when it rejoins. Callers with a message in flight get EIO, since its outcome is unknown.
         """
         self.application.disk = DiskState.REFUSING
         effects = (
@@ -296,7 +296,7 @@ class Replica:
         self._is_stopping = True
 
     def reset_for_join(self, corosync_conf: bytes, now_s: int) -> list[Effect]:
-        """Empty the tree so that this node can join a different cluster.
+        """Reset the contents of /etc/pve so that this node can join a different cluster.
 
         The old tree is saved to a file. The new one holds ``corosync_conf``, and will be replaced
         by the cluster's tree in the first synchronisation.
@@ -394,7 +394,7 @@ class Replica:
         return self.application.announce_waiting(now_s) if is_in_group else []
 
     def _process_claims(self, effects: list[Effect], now_s: int) -> list[Effect]:
-        """Withhold the answers to lock and VMID acquisitions until other nodes have them.
+        """Delay the replies to lock and VMID requests until the requests have reached all nodes.
 
         Sends the ECHO message whose delivery confirms that, or fails the acquisitions if no
         confirmation is possible.

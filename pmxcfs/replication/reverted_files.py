@@ -44,7 +44,7 @@ class _Rewrite:
 
 
 class RevertedFiles:
-    """Keeps a save in several steps from producing a corrupt file when a step is rolled back.
+    """Prevents a multi-step file save from producing a corrupt file if one step is rolled back.
 
     Example: a program writes ``f.tmp``, and renames it to ``f``. The write is acknowledged, but a
     synchronisation then reverts it, because the leader never received it. The rename would now
@@ -128,7 +128,7 @@ class RevertedFiles:
     def note_own_operation(
         self, operation: Operation, changes: Sequence[Change]
     ) -> tuple[bool, list[Write]]:
-        """Check whether a just applied local operation has corrupted a rolled-back file.
+        """Check whether the local operation that was just applied corrupted a rolled-back file.
 
         That happens if the operation needed content that a synchronisation has discarded. Return
         whether it did, in which case its caller must get an error. Also return the writes to send

@@ -1,11 +1,11 @@
-"""Keeps a daemon read-only after it gains quorum, until it knows that its tree is current.
+"""Keeps a daemon read-only after it gains quorum, until its /etc/pve is known to be current.
 
 corosync's quorum counts hosts, not daemons. While the daemons of all hosts are restarted, each is
 alone in its process group for a moment, although corosync has quorum. If they accepted changes
-then, all but one would lose them when they meet. So a daemon that has just started, or has just
-regained quorum, first waits until it is in sync with the daemons of all hosts that corosync reaches
-(the ring), or with one daemon that is writable. A writable daemon never waits again while it has
-quorum, and no votes are counted.
+then, all but one would lose those changes in the next synchronisation. So a daemon that has just
+started, or has just regained quorum, first waits until it is in sync with the daemons of all hosts
+that corosync can reach (the ring), or with one daemon that is writable. A writable daemon never
+waits again while it has quorum, and no votes are counted.
 
 A waiting daemon announces this with a WAITING message. A member that has not sent one counts as
 writable, as the C daemon is whenever it has quorum.

@@ -71,7 +71,7 @@ class Machine:
     """The replication state machine of one group member.
 
     Every step returns the effects to be performed, in order. After a LeaveGroup effect, the driver
-    must pass Disconnected once we have left, and Connected before rejoining.
+    must pass Disconnected once this node has left, and Connected before rejoining.
 
     A ProtocolError in a step sets the mode to LEAVE, a StorageError to ERROR. Effects from before
     the error are still returned.
@@ -100,7 +100,7 @@ class Machine:
 
     @property
     def may_send(self) -> bool:
-        """Whether new messages may be sent: we are in sync, and no resent message is in flight."""
+        """Whether new messages may be sent: this node is in sync, and no resend is in flight."""
         return self.core.mode is Mode.SYNCED and not self.core.repeated
 
     @property
@@ -140,7 +140,7 @@ class Machine:
                 return False
 
     def step(self, event: GroupEvent, now_s: int) -> list[Effect]:
-        """Process an event of the group."""
+        """Process a corosync event from the process group, and return the I/O commands."""
         if isinstance(event, Delivered):
             return self.on_message(event.sender, event.data, now_s)
         try:
@@ -188,13 +188,13 @@ class Machine:
         return effects
 
     def request_verify(self, now_s: int) -> list[Effect]:
-        """Make all members compare their checksums, if this node is the coordinator."""
+        """Make all members compare their checksums, if this node has the lowest id in the group."""
         if self.mode is Mode.SYNCED and self.core.is_coordinator:
             self._verification.request(now_s)
         return self._take_effects()
 
     def fail(self) -> list[Effect]:
-        """Leave the group permanently, because our database has failed."""
+        """Leave the group permanently, because the local database has failed."""
         self.core.abandon(Mode.ERROR, "the local database failed")
         return self._take_effects()
 

@@ -43,7 +43,7 @@ class RecordMetrics(Effect):
 
 
 class StatusApplication(Application):
-    """Applies the other members' values and log entries, and sends ours to new members."""
+    """Applies the other members' values and log entries, and sends this node's to new members."""
 
     is_idempotent = True
 
@@ -196,7 +196,7 @@ class StatusNode:
     def log(
         self, *, priority: int, ident: bytes, tag: bytes, text: bytes, pid: int, now_s: int
     ) -> list[Effect]:
-        """Add an entry of this node to the cluster log. ``LogEntry`` describes the fields."""
+        """Add an entry from this node to the cluster log. ``LogEntry`` describes the fields."""
         entry = self.status.log.add(
             priority=priority, ident=ident, tag=tag, text=text, pid=pid, now_s=now_s
         )

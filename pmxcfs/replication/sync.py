@@ -120,7 +120,7 @@ class DeliveryQueue:
         """Queue a message until both its sender and this node are in sync.
 
         Raises:
-            ProtocolError: the sender is not a member, or too much is held already.
+            ProtocolError: the sender is not a member, or the queue is full.
         """
         members = self._core.members
         if message.sender not in members.all:
@@ -164,7 +164,7 @@ class DeliveryQueue:
         self._size_bytes = sum(map(_size_bytes, (*kept, *self._after_updates)))
 
     def deliver_after_updates(self, now_s: int) -> None:
-        """Apply the messages that in-sync members sent while this node was copying the leader.
+        """Apply the messages that in-sync members sent during this node's state transfer.
 
         Raises ProtocolError if the application refuses one of them.
         """
@@ -174,7 +174,7 @@ class DeliveryQueue:
     def drop_after_updates(self) -> None:
         """Drop the messages that were to be applied after this node had copied the leader's state.
 
-        This is for when the copy is interrupted.
+        Call this when the copy is interrupted.
         """
         self._size_bytes -= sum(map(_size_bytes, self._after_updates))
         self._after_updates.clear()
@@ -240,7 +240,7 @@ class Synchronisation:
         self._queue = deliveries
 
     def begin(self, change: ConfigurationChange, now_s: int) -> None:
-        """Start a synchronisation with the members of a new configuration."""
+        """Start a synchronisation after the group's membership has changed."""
         core = self._core
         if len(core.members.all) > 1:
             if change.joined:
@@ -310,7 +310,7 @@ class Synchronisation:
         core.application.drop_sync()
 
     def finish(self, now_s: int) -> None:
-        """Handle the end of the leader's updates (UPDATE_COMPLETE) on a member that needed none.
+        """Handle UPDATE_COMPLETE from the leader on a member that was already up to date.
 
         All members are up to date now. So apply the messages that were queued because their senders
         were outdated.
@@ -384,7 +384,7 @@ class Verification:
             self._core.multicast(MessageType.VERIFY, answer, now_s)
 
     def compare_checksum(self, sender: Member, epoch: Epoch, payload: bytes) -> None:
-        """Compare our checksum with that of the requesting member.
+        """Compare the local checksum with the one sent by the member that requested the check.
 
         Raises:
             ProtocolError: the checksums differ, or the message is malformed.

@@ -1,4 +1,4 @@
-"""The configuration tree as a replicated application (in the C daemon: dcdb).
+"""Connects the /etc/pve tree to the replication state machine (in the C daemon: dcdb).
 
 Source: docs/protocol/replication.md, "Configuration tree messages" and "Synchronisation".
 """
@@ -70,7 +70,8 @@ class TreeApplication(Application):
 
     Attributes:
         is_standalone: whether this node runs without a cluster, and so never synchronises.
-        past: the tree's ancestry, for detecting divergence; None on a host that is in no cluster.
+        past: the tree's version history, for detecting divergence; None on a host that is not in a
+            cluster.
         startup_wait: keeps this daemon read-only until it has synchronised with the others, and
             tracks which other members are read-only for the same reason.
         claims: the local lock and VMID acquisitions that other nodes may not have received yet.
@@ -192,10 +193,11 @@ class TreeApplication(Application):
     def is_echo_due(self) -> bool:
         """Whether to send an ECHO message, whose delivery proves that all nodes have our changes.
 
-        One is needed if some changes are unconfirmed, and none was sent for this tree version yet.
+        An ECHO is needed if some changes are unconfirmed, and no ECHO has been sent for this tree
+        version yet.
 
-        One is also needed after this node has copied the leader's tree. The other nodes then delete
-        the snapshots that they stored for merging with this node.
+        An ECHO is also needed after this node has copied the leader's tree. The other nodes then
+        delete the snapshots that they stored for merging with this node.
         """
         version = self.memdb.tree.root.version
         is_unconfirmed = self.past is not None and self.past.absences.is_unconfirmed(version)
@@ -273,7 +275,8 @@ class TreeApplication(Application):
         """Buffer a tree entry received from the leader until ``commit`` applies all of them.
 
         Raises:
-            ProtocolError: the payload is malformed, or there are more than a tree can have.
+            ProtocolError: the payload is malformed, or the received entries exceed the size limit
+                of a tree.
         """
         self._updates.collect(payload)
 
@@ -286,7 +289,8 @@ class TreeApplication(Application):
 
         Raises:
             ProtocolError: the received updates do not produce the leader's tree.
-            StorageError: it is a tree that our next start would refuse; nothing has changed.
+            StorageError: the leader's tree would be rejected at the next startup; nothing has
+                changed.
         """
         if self._leader_index is None:
             raise ProtocolError(
@@ -341,7 +345,7 @@ class TreeApplication(Application):
         return past
 
     def drop_sync(self) -> None:
-        """Delete the states and updates of a finished or interrupted synchronisation."""
+        """Discard the data collected during a finished or interrupted synchronisation."""
         self._leader_index = None
         self._updates = TreeUpdate()
         self.reverted.end()

@@ -108,7 +108,7 @@ def encode_extension(
 
 
 def extension_payload(data: bytes) -> bytes | None:
-    """Return the payload of a message type that the C daemon does not know; otherwise None."""
+    """Return the payload if this is an extension message (unknown to the C daemon), else None."""
     return data[_STATE.size :] if data.startswith(_NO_EPOCH, _BASE_BYTES) else None
 
 

@@ -1,8 +1,8 @@
 """Records the tree version at which each absent node left the group.
 
-The records have two uses. They tell which nodes need a snapshot of the tree, as the base for a
-later three-way merge. They also give an estimate of where two trees diverged, if the other node
-sends no version history (the C daemon never does).
+The records have two uses. They show for which nodes a snapshot of the tree must be stored, as the
+base for a later three-way merge. They also give an estimate of where two trees diverged, if the
+other node sends no version history (the C daemon never does).
 """
 
 from collections.abc import Mapping
@@ -21,7 +21,7 @@ class Absences:
 
     A node that leaves may have missed the latest changes. A change has certainly reached it if
     corosync's token has visited all nodes since. Two events prove that: a later change sent by
-    another node, or the delivery of a later ECHO message of this node.
+    another node, or the delivery of a later ECHO message sent by this node.
 
     Attributes:
         in_sync: the other nodes that are in sync.
@@ -42,7 +42,7 @@ class Absences:
         return bool(self.in_sync) and (self._has_unconfirmed_rejoin or self.confirmed < version)
 
     def confirm(self, version: int) -> None:
-        """Record that the nodes in sync have received everything up to a version."""
+        """Record that all in-sync nodes have received every change up to tree ``version``."""
         if version > self.confirmed:
             self.confirmed = version
         if self._has_unconfirmed_rejoin:
@@ -85,7 +85,7 @@ class Absences:
         return max((fork.certain for fork in forks if fork.certain <= fork.possible), default=0)
 
     def fork_with(self, nodes: AbstractSet[NodeId], version: int) -> Fork:
-        """Estimate the range of versions in which the local tree and that of ``nodes`` diverged.
+        """Estimate the version range in which the local tree diverged from the one on ``nodes``.
 
         All of ``nodes`` have the same tree. ``version`` is the local tree's version.
 

@@ -61,7 +61,7 @@ LOST_PATHS_LOGGED_MAX: Final = 20
 
 @value(frozen=True, slots=True)
 class _ForkEstimate:
-    """Two estimates of the version range in which the local and the leader's tree diverged.
+    """Two estimates of the version range in which the local tree diverged from the leader's.
 
     Building a merge base and finding lost changes need different degrees of certainty.
 
@@ -92,13 +92,13 @@ class Past:
     ``note_caught_up`` is called whenever another node proves that it has our tree.
 
     Args:
-        record: the ancestry that an earlier process has persisted with a ``StorePast`` effect;
-            empty if there is none.
+        record: the version history that an earlier process has persisted with a ``StorePast``
+            effect; empty if there is none.
         unshared_since: the version of the first change that other nodes may lack, if an earlier
             release has recorded one.
 
     Attributes:
-        cluster_size: how many nodes the cluster's configuration names; 0 while unknown.
+        cluster_size: the number of nodes in the cluster's configuration; 0 while unknown.
     """
 
     def __init__(self, tree: Tree, record: bytes, unshared_since: int | None = None) -> None:
@@ -311,7 +311,7 @@ class Past:
     def _estimate(
         self, ours: Tree, theirs: Tree, by_lineage: Fork, winners: frozenset[NodeId], me: NodeId
     ) -> _ForkEstimate:
-        """Estimate where the local and the leader's tree diverged, if a version history has gaps.
+        """Estimate where the local tree diverged from the leader's, if their histories have gaps.
 
         The estimate uses the content of both trees, and the versions at which ``winners`` left the
         group. ``winners`` are the nodes that have the leader's tree.
@@ -349,9 +349,9 @@ class Past:
         return _ForkEstimate(for_base=base, at_risk=likely)
 
     def _received_eras_of(self, lineage: Lineage) -> Iterable[Era]:
-        """Return the version history segments received from members that have a certain tree.
+        """Return the version history sent by the members whose tree matches ``lineage``.
 
-        That tree is identified by the version and checksum in ``lineage``.
+        A tree matches if it has the same version and checksum.
         """
         eras: list[Era] = []
         for data in self._received_lineages.values():
@@ -425,7 +425,7 @@ def _restore(record: bytes, lineage: Lineage) -> tuple[Mapping[NodeId, Fork], bo
 def _is_worth_keeping(path: bytes) -> bool:
     """Whether losing a change to this path justifies saving the diverged tree for a merge.
 
-    Locks and temporary files do not.
+    Changes to locks and temporary files do not justify it.
     """
     return is_merged(path) or path == COROSYNC_CONF
 

@@ -2,8 +2,8 @@
 
 A version only counts changes: partitioned nodes continue from the same number. So the changes of a
 tree are divided into *eras*, much like PostgreSQL's timelines. An era begins with a synchronisation
-and ends at the next membership change. It has the same name on all its members, and they apply the
-same changes in it. So two trees are identical up to the earlier end of their last common era.
+and ends at the next membership change. All members give the era the same name, and apply the same
+changes during it. So two trees are identical up to the earlier end of their last common era.
 
 The last changes of an era are the exception. When the network partitions, each side delivers its
 own in-flight messages, but not the other side's. So an era also stores *fingerprints* (cheap
@@ -47,8 +47,8 @@ class Era:
     It covers the tree versions from ``began_at`` to ``ended_at``.
 
     Attributes:
-        saw_end: whether the node applied everything that corosync delivered in this era. If it
-            stopped or crashed earlier, it has merely missed the rest.
+        saw_end: whether the node applied everything that corosync delivered in this era. If the
+            node stopped or crashed earlier, it has merely missed the remaining changes.
         fingerprints: cheap checksums of the last tree states, ending with the state at
             ``ended_at``.
     """

@@ -16,7 +16,7 @@ sent until a program calls ``fsync``. Like all of ``replication``, this package 
 
 - ``protocol.py``: these steps, and how a synchronisation affects waiting callers
 - ``messages.py``: their encoding
-- ``guarantee.py``: the votes, and when this node's disk has to be enough
+- ``guarantee.py``: the votes, and when ``fsync`` falls back to the local disk only
 - ``ping.py``: CALL and HERE, the ping by which ``pmxcfs-ctl status`` finds hung daemons
 
 Source: docs/protocol/replication.md, "Fsync group".

@@ -3,9 +3,9 @@
 A majority means more than half of the expected votes, so it shares at least one node with every
 later quorum. A quorum device has votes, but no disk.
 
-If too few nodes run this daemon, or are online, no majority can have the changes. ``fsync`` then
-only waits for this node's disk, since an error would help nobody. This fallback takes effect after
-a delay, so that restarting a daemon does not weaken the guarantee.
+If too few nodes are online, or too many run the C daemon, no majority can confirm the changes.
+``fsync`` then only waits for this node's disk, since an error would help nobody. This fallback
+takes effect after a delay, so that restarting a daemon does not weaken the guarantee.
 
 Source: docs/protocol/replication.md, "Fsync group".
 """
@@ -69,7 +69,7 @@ class GuaranteeTracker:
     """Determines whether ``fsync`` waits for a majority of the nodes or only the local disk.
 
     Attributes:
-        present: the nodes that take part in the fsync group, including this one.
+        present: the nodes in the process group used for ``fsync``, including this one.
         is_quorate: whether this partition is quorate, as corosync reports it.
     """
 
@@ -82,7 +82,7 @@ class GuaranteeTracker:
 
     @property
     def now(self) -> Guarantee:
-        """What ``fsync`` can guarantee now: a majority of the disks, the local disk, or nothing."""
+        """What ``fsync`` guarantees now: durability on a majority of nodes, locally, or none."""
         if self.votes.are_majority(self.present):
             return Guarantee.MAJORITY
         return Guarantee.THIS_NODE if self._minority_s >= FALLBACK_DELAY_S else Guarantee.NOTHING
@@ -91,8 +91,9 @@ class GuaranteeTracker:
     def is_changing(self) -> bool:
         """Whether ``fsync`` is about to stop waiting for other nodes.
 
-        That is the case while the cluster has quorum, but the nodes in the fsync group lack a
-        majority of the votes. After ``FALLBACK_DELAY_S``, ``fsync`` only waits for the local disk.
+        That is the case while the cluster has quorum, but the online nodes that support
+        cluster-wide ``fsync`` lack a majority of the votes. After ``FALLBACK_DELAY_S``, ``fsync``
+        only waits for the local disk.
         """
         return self._lacks_majority and self._minority_s < FALLBACK_DELAY_S
 
@@ -107,7 +108,7 @@ class GuaranteeTracker:
     def pass_time(self, passed_s: float) -> None:
         """Advance the timer after which ``fsync`` stops waiting for an unavailable majority.
 
-        Log a message if ``fsync`` switches between waiting for a majority and for the local disk.
+        Log a message when ``fsync`` falls back to the local disk, or waits for a majority again.
         """
         self._minority_s = self._minority_s + passed_s if self._lacks_majority else 0.0
         if self.now is not Guarantee.NOTHING and self.now is not self._logged:

@@ -1,4 +1,4 @@
-"""Encodes and decodes the messages of the fsync group.
+"""Encodes and decodes the messages that nodes exchange for a cluster-wide ``fsync``.
 
 Source: docs/protocol/replication.md, "Fsync group".
 """
@@ -40,7 +40,7 @@ class NewerProtocolError(ProtocolError):
 
 @value(frozen=True, slots=True)
 class Message:
-    """A message of the fsync protocol. It has no sender field, since corosync reports that."""
+    """An fsync protocol message. It has no sender field, since corosync reports the sender."""
 
     type: FsyncMessageType
     point: Point
@@ -54,7 +54,7 @@ class Message:
 
 
 def decode(data: bytes) -> Message:
-    """Decode a message of the fsync group.
+    """Decode an fsync protocol message.
 
     Raises:
         NewerProtocolError: the message has a newer protocol version.

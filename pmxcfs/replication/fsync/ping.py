@@ -1,4 +1,4 @@
-"""Pings all members of the fsync group to detect hung daemons.
+"""Detects hung daemons by pinging all members of the process group used for ``fsync``.
 
 While all members are in sync, a hung daemon looks just like an idle one. So a member can ping all
 others, and those that do not reply are reported. If our own ping is not delivered, the fault is in
@@ -44,7 +44,7 @@ class Ping:
         return {member.node_id: member in self._replied for member in self._pinged}
 
     def call(self, me: Member | None, members: Collection[Member]) -> bytes | None:
-        """Start a ping and return its CALL message; None if we are not a member."""
+        """Start a ping and return the message to send; None if this node is not in the group."""
         self._was_delivered = False
         if me is None or me not in members:
             self._call = None
@@ -65,7 +65,7 @@ class Ping:
             self._replies_due.append(message.point)
 
     def keep(self, members: Collection[Member]) -> None:
-        """Stop expecting ping replies from anyone who is no longer in ``members``."""
+        """Stop expecting ping replies from daemons that are no longer in ``members``."""
         self._pinged = self._pinged.intersection(members)
         if not self._pinged:
             self._call, self._was_delivered = None, False

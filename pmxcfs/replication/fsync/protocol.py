@@ -1,9 +1,10 @@
 """The fsync protocol of one member, as a state machine: events in, effects out.
 
-A member that wants its changes to be durable sends ASK with a *point*: a position in the hash chain
-of applied messages. Every member that has reached this point syncs its disk, and reports up to
-which point it is durable. All members receive all reports, so one request serves all waiting
-callers. Reports are only valid until the next synchronisation, which could roll the changes back.
+A member that wants its changes to be durable sends ASK with a *point*: a position in the sequence
+of applied messages, with the running hash of those messages. Every member that has reached this
+point syncs its disk, and reports up to which point it is durable. All members receive all reports,
+so one request serves all waiting callers. Reports are only valid until the next synchronisation,
+which could roll the changes back.
 
 Source: docs/protocol/replication.md, "Fsync group".
 """
@@ -86,10 +87,11 @@ class FsyncProtocol:
     """Tracks which messages each node has on disk, and answers this node's ``fsync`` calls.
 
     Args:
-        chain: the hash chain of the messages applied to the tree; always the same object.
-        is_settled: returns whether the database has all messages of the chain.
-        tree_nodes: returns the nodes in the tree's group. A node whose disk fails leaves that
-            group, but stays in the fsync group. ``fsync`` does not wait for it.
+        chain: the running hash of the messages applied to the tree; always the same object.
+        is_settled: returns whether all of those messages have been stored.
+        tree_nodes: returns the nodes in the process group that replicates /etc/pve. A node whose
+            disk fails leaves that group, but stays in the group used for ``fsync``. ``fsync`` does
+            not wait for it.
 
     Attributes:
         ping: which members answered the last ping.
@@ -124,7 +126,7 @@ class FsyncProtocol:
 
     @property
     def guarantee(self) -> Guarantee:
-        """What ``fsync`` can guarantee now: a majority of the disks, the local disk, or nothing."""
+        """What ``fsync`` guarantees now: durability on a majority of nodes, locally, or none."""
         return self._guarantees.now
 
     @property
@@ -171,9 +173,9 @@ class FsyncProtocol:
         self._waiters.pop(ticket, None)
 
     def sync_point(self) -> SyncPoint | None:
-        """Return up to which message a disk sync started now makes changes durable, or None.
+        """Return the position of the last message that a disk sync started now would persist.
 
-        None means that this position is not known at the moment.
+        The result is None if that position is currently unknown.
         """
         if not self._has_all_messages():
             return None
@@ -184,7 +186,7 @@ class FsyncProtocol:
     ) -> list[Effect]:
         """Record the success of a local disk sync that began at ``sync_point``.
 
-        ``ticket`` names the caller who asked for it, if one did.
+        ``ticket`` identifies the local ``fsync`` call that requested the sync, if any.
         """
         waiter = None if ticket is None else self._waiters.get(ticket)
         if waiter is not None:
@@ -206,8 +208,8 @@ class FsyncProtocol:
     def pass_time(self, passed_s: float) -> list[Effect]:
         """Advance the timers of ``fsync``.
 
-        One repeats the request that the other nodes sync their disks. The other ends the wait for a
-        majority that is unavailable, after which the local disk is enough.
+        One timer resends the request for the other nodes to sync their disks. The other makes
+        ``fsync`` fall back to the local disk when no majority is available.
         """
         self._note_present()
         self._guarantees.pass_time(passed_s)
@@ -216,7 +218,7 @@ class FsyncProtocol:
         return self.advance()
 
     def step(self, event: GroupEvent) -> list[Effect]:
-        """Process an event of the fsync group."""
+        """Process a corosync event from the process group used for ``fsync``."""
         match event:
             case Connected(me):
                 self._me = me
@@ -255,7 +257,7 @@ class FsyncProtocol:
         return self._chain.is_open and self._is_settled()
 
     def _begin_era(self) -> None:
-        """After a synchronisation, forget up to which message each node had synced its disk.
+        """After a synchronisation, discard the record of which messages each node has on disk.
 
         Message positions restart at each synchronisation. The received DURABLE messages are kept,
         since they may already use the new positions.
@@ -329,8 +331,8 @@ class FsyncProtocol:
     def _accept_reports(self) -> None:
         """Record how far each node has synced to disk, according to its last DURABLE message.
 
-        A message only counts if its digest matches the local hash chain, which proves that the
-        sender has applied the same changes.
+        A message only counts if its digest matches this node's running hash of the applied
+        messages, which proves that the sender has applied the same changes.
         """
         for node_id, point in self._reports.items():
             if self._chain.holds(point):
