@@ -33,22 +33,22 @@ LOGS = "journalctl -u pve-cluster -n 50"
 
 
 _PROCESS_STATES = {
-    "D": "the process is blocked on a disk or in the kernel",
-    "T": "it is stopped (SIGSTOP); kill -CONT resumes it",
+    "D": "it is blocked on disk I/O or in the kernel",
+    "T": "it is stopped (SIGSTOP); resume it with kill -CONT",
     "t": "a debugger has stopped it",
     "Z": "it is a zombie: it has exited, but its parent has not reaped it",
 }
 
 _EXIT_STATUSES = {
-    ExitStatus.CLEAN: "it was stopped, and exited cleanly",
+    ExitStatus.CLEAN: "pmxcfs was stopped, and exited cleanly",
     ExitStatus.USAGE: "pmxcfs rejected its options: see DAEMON_OPTS in /etc/default/pmxcfs",
     ExitStatus.DAMAGED_DATABASE: "pmxcfs found that its database is damaged",
     ExitStatus.FAILURE: "pmxcfs failed; the reason is in its log",
 }
 _SYSTEMD_RESULTS = {
-    "oom-kill": "the kernel killed pmxcfs, for lack of memory",
-    "watchdog": "systemd killed pmxcfs, since it no longer responded",
-    "timeout": "systemd killed pmxcfs, since it took too long to start or stop",
+    "oom-kill": "the kernel killed pmxcfs because memory ran out",
+    "watchdog": "systemd killed pmxcfs because it stopped responding",
+    "timeout": "systemd killed pmxcfs because it took too long to start or stop",
     "start-limit-hit": "pmxcfs failed so often that systemd has stopped restarting it",
 }
 
@@ -156,11 +156,13 @@ def _unreachable_advice(run_dir: Path, error: OSError) -> Advice:
     pid = _read_pid_file(run_dir)
     state = _daemon_state(pid)
     if state is not None and isinstance(error, BlockingIOError | ConnectionRefusedError):
-        return _hanging_advice(run_dir, f"connecting to its socket failed: {error.strerror}")
+        return _hanging_advice(
+            run_dir, f"connecting to the control socket failed: {error.strerror}"
+        )
     if state is not None:
         return Advice(
             "no-socket",
-            f"pmxcfs (process {pid}) has no {run_dir}/control.sock",
+            f"pmxcfs (process {pid}) is running, but {run_dir}/control.sock is missing",
             (
                 "either pmxcfs is starting or stopping, or it is the C daemon (which has no "
                 "control socket), or the socket was removed" + _state_description(state),
@@ -220,10 +222,10 @@ def last_exit() -> str | None:
         return None
     how = _SYSTEMD_RESULTS.get(shown.get("Result", ""))
     if how is None and shown.get("Result") in ("signal", "core-dump"):
-        how = f"it was killed by signal {status}"
+        how = f"pmxcfs was killed by signal {status}"
     if how is None:
         known = {str(int(end)): words for end, words in _EXIT_STATUSES.items()}
-        how = known.get(status, f"it exited with status {status}")
+        how = known.get(status, f"pmxcfs exited with status {status}")
     status_text = shown.get("StatusText")
     return f"last exit, {ended}: {how}" + (
         f" ({status_text})" if status_text and status != "0" else ""
@@ -239,8 +241,8 @@ def _last_exit_from_files(run_dir: Path, pid: int | None) -> str:
         return f"process {pid} in the PID file is gone: it was killed or crashed"
     flag = run_dir / "cfs-restart-flag"
     if flag.exists() and not flag.stat().st_size:  # a running daemon's flag file is not empty
-        return "the last daemon was stopped, and exited cleanly"
-    return f"there is no {_pid_file(run_dir)}: the last daemon failed, or none has run since boot"
+        return "the previous pmxcfs process was stopped, and exited cleanly"
+    return f"there is no {_pid_file(run_dir)}: pmxcfs either failed, or has not run since boot"
 
 
 @dataclass(frozen=True, slots=True)

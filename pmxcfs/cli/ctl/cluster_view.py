@@ -18,7 +18,7 @@ def format_since(moment_s: int | None, status: NodeReport) -> str:
     current time comes from ``status``.
     """
     if moment_s is None:
-        return f"since the start {format_duration(status['now_s'] - status['started_s'])} ago"
+        return f"since pmxcfs started {format_duration(status['now_s'] - status['started_s'])} ago"
     return f"for {format_duration(status['now_s'] - moment_s)}"
 
 
@@ -81,7 +81,10 @@ def problem_of(member: MemberReport, status: NodeReport) -> str:
             "process group"
         )
     if member["awaited"]:
-        return "its pmxcfs has not sent its state for the sync: it hangs, or its host is overloaded"
+        return (
+            "its pmxcfs has not sent its state for the synchronisation: it is hanging, or its "
+            "host is overloaded"
+        )
     if member["answers"] is False:
         return "its pmxcfs does not answer: it hangs, or its host is overloaded"
     if not member["in_status_group"]:

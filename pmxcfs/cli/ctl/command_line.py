@@ -293,7 +293,7 @@ def _explain_start(advice: Advice, options: Options, *, as_json: bool) -> None:
     elif found:
         for each in (replace(advice, commands=advice.commands[:1]), *found):
             rendering.show_advice(each, rendering.BAD)
-        start = Advice("start", "then start it:", (), advice.commands[1:])
+        start = Advice("start", "then start pmxcfs:", (), advice.commands[1:])
         rendering.show_advice(start, rendering.WARNING)
     else:
         sentence = "the startup checks found nothing that would prevent a start"

@@ -61,7 +61,12 @@ def show_status(status: NodeReport, corosync: CorosyncState, found: Findings) ->
         out.print()
         show_members(status)
         if corosync.state == "hangs":
-            out.print(Text("Quorum and members are as corosync last reported them.", WARNING))
+            out.print(
+                Text(
+                    "Quorum and members may be out of date: this is corosync's last report.",
+                    WARNING,
+                )
+            )
     if found.concerns or found.notices:
         out.print()
         for advice in (*found.concerns, *found.notices):

@@ -36,7 +36,7 @@ def watch(
     context: typer.Context,
     paths: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[PATH]...", help="Files or directories below the mount."),
+        typer.Argument(metavar="[PATH]...", help="Files or directories under /etc/pve."),
     ] = None,
     runs: Annotated[
         bool,
@@ -129,11 +129,16 @@ def _print_changes(events: Iterator[JsonObject], scopes: Sequence[bytes], *, as_
         elif change is not None:
             out.print(revisions.format_watched_change(change))
         elif "missed" in event:
-            notes.print(f"missed {event['missed']} changes: they came faster than they were read")
+            notes.print(
+                f"missed {event['missed']} changes: they arrived faster than this command could "
+                "read them"
+            )
         elif event is DISCONNECTED:
-            notes.print("waiting for pmxcfs; pmxcfs-ctl history lists any changes missed meanwhile")
+            notes.print(
+                "waiting for pmxcfs; to list changes missed in the meantime, run pmxcfs-ctl history"
+            )
         else:
-            names = ", ".join(printable(scope) or "the whole tree" for scope in scopes)
+            names = ", ".join(printable(scope) or "all files" for scope in scopes)
             notes.print(f"watching {names}; stop with Ctrl-C")
 
 

@@ -245,7 +245,7 @@ def _run(command: Sequence[str], paths: Iterable[bytes]) -> bool:
             raise CommandError(f"cannot run {command[0]}: {error.strerror}") from None
     if status:
         notes.print(
-            f"{command[0]} failed with status {status}; it runs again at the next change, "
-            "and then also gets the paths of this run"
+            f"{command[0]} failed with status {status}; it will run again at the next change, and "
+            "will then also get the paths from this failed run"
         )
     return not status

@@ -193,7 +193,7 @@ def test_missing_daemon_is_reported_and_exits_with_2(run, tmp_path):
     result = run("status")
     assert result.status == 2
     assert "pmxcfs is not running on this node" in result.out
-    assert "the last daemon failed, or none has run since boot" in result.out
+    assert "pmxcfs either failed, or has not run since boot" in result.out
     assert "systemctl start pve-cluster" in result.out
     value = json.loads(run("explain", "--json").out)
     assert value["error"]["code"] == "not-running"

@@ -51,7 +51,7 @@ def test_a_corosync_that_has_just_started_is_waited_for():
 def test_changed_host_address_is_reported():
     [cause] = found(LONELY, absent=(2, 3), absent_addresses=["10.97.0.3"]).causes
     assert cause.code == "other-address"
-    assert "corosync.conf has 10.97.0.3 for this node" in cause.sentence
+    assert "corosync.conf lists 10.97.0.3 for this node" in cause.sentence
 
 
 def test_qdevice_without_a_vote_is_reported_with_its_consequence():

@@ -84,7 +84,7 @@ def test_no_quorum_finding_lists_missing_nodes_and_votes():
     text = "\n".join(cause.details)
     assert "node2 (id 2, 1 vote): corosync cannot reach it" in text
     assert "node3 (id 3, 2 votes)" in text
-    assert "becomes writable with 1 more vote from node2 or node3" in text
+    assert "becomes writable once it gets 1 more vote from node2 or node3" in text
     assert "ping -c 3 10.0.0.3" in cause.commands
 
 
@@ -130,14 +130,14 @@ def test_startup_wait_reports_the_awaited_daemon():
     state = status(writable=False, quorum__quorate=False, waits=[awaited("arrival")])
     (cause,) = findings(state, WORKS).causes
     assert cause.code == "looking-around"
-    assert "waits for the pmxcfs of node3" in cause.sentence
+    assert "is waiting for pmxcfs on node3" in cause.sentence
     assert "ssh node3 pmxcfs-ctl status" in cause.commands
 
 
 def test_node_with_new_database_reports_nodes_that_may_have_more_changes():
     members = [member(1), member(2), member(3, was_in_sync=False)]
     (notice,) = findings(status(members=members), WORKS).notices
-    assert notice.sentence.startswith("node3 may have changes that are missing here")
+    assert notice.sentence.startswith("node3 may have changes that this node lacks")
 
 
 def test_hung_peer_is_reported_with_a_command_to_inspect_it():
@@ -299,7 +299,7 @@ def test_guests_of_a_renamed_or_removed_host_are_reported(changes):
     found = findings(status(**changes, guests={"node1": 2, "old name": 1}), WORKS)
     assert found.is_healthy
     [notice] = found.notices
-    assert "1 guest of old name" in notice.sentence
+    assert "1 guest assigned to old name" in notice.sentence
     assert notice.commands[0] == "ls '/etc/pve/nodes/old name'/*/*.conf"
 
 
@@ -348,7 +348,7 @@ def test_stale_metrics_are_ignored_for_responsive_or_absent_members(changes):
 def test_slow_pending_fsync_is_a_concern():
     wait = {**awaited("fsync", 3.0), "callers": 2}
     [concern] = findings(status(waits=[wait]), WORKS).concerns
-    assert concern.sentence.startswith("2 callers of fsync waiting")
+    assert concern.sentence.startswith("2 callers blocked in fsync")
     assert "node3 (id 3, pid 42)" in concern.details[0]
     assert findings(status(waits=[{**wait, "waited_s": 0.2}]), WORKS).concerns == ()
 
@@ -359,8 +359,8 @@ def test_unmerged_changes_are_a_concern_until_merged():
     found = findings(status(kept_trees=["/db.lost-1"], lost_trees=[tree]), WORKS)
     (concern,) = found.concerns
     assert concern.sentence == (
-        "node1 has changes made from 2026-01-02 12:04 to 2026-01-02 12:31 that the cluster does "
-        "not have: run pmxcfs-ctl merge"
+        "node1 has changes that the cluster does not have (made from 2026-01-02 12:04 to "
+        "2026-01-02 12:31): run pmxcfs-ctl merge"
     )
     assert found.notices == ()
     tree["is_merged"] = True
@@ -377,7 +377,7 @@ def test_a_failed_database_gets_one_set_of_commands(tmp_path):
 
 def test_changes_that_wait_for_the_disk_come_with_a_remedy():
     [cause] = findings(status(writable=False, database__state="waiting"), WORKS).causes
-    assert "stop the program that locks the database" in cause.details[-1]
+    assert "stop the program that is locking the database" in cause.details[-1]
 
 
 def test_a_daemon_outside_the_group_may_be_running():

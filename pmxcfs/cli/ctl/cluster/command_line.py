@@ -37,7 +37,7 @@ def create(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The cluster's name.")] = "",
     address: Annotated[
         str | None,
-        typer.Option(metavar="ADDRESS", help="This host's address, if it has several."),
+        typer.Option(metavar="ADDRESS", help="The IP address to use, if this host has several."),
     ] = None,
     is_anew: Annotated[
         bool,
@@ -63,7 +63,9 @@ def create(
     if is_anew:
         was_new = ask(RUN_DIR, "found")["found"]
         out.print(
-            "The cluster starts with the files of this node." if was_new else _NOT_NEW_MESSAGE
+            "The cluster starts with the files in this node's /etc/pve."
+            if was_new
+            else _NOT_NEW_MESSAGE
         )
         return
     if not name:
@@ -74,7 +76,7 @@ def create(
 
 _NOT_NEW_MESSAGE = (
     "Nothing was changed: --anew only works on a newly joined node that has quorum and is still "
-    "waiting for the cluster's files. See pmxcfs-ctl explain"
+    "waiting for the cluster's files. For this node's state, run pmxcfs-ctl explain"
 )
 
 
@@ -147,7 +149,8 @@ def edit(
         ),
     ] = None,
     is_dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only validate; exit with 1 on errors or warnings.")
+        bool,
+        typer.Option("--dry-run", help="Only validate; exit with status 1 on errors or warnings."),
     ] = False,
     is_forced: Annotated[
         bool,
@@ -159,7 +162,7 @@ def edit(
         bool,
         typer.Option(
             "--local",
-            help="Edit only this host's own corosync.conf, for when no node is writable.",
+            help="Edit only this host's corosync.conf. Use this if no node is writable.",
         ),
     ] = False,
 ) -> None:

@@ -55,7 +55,7 @@ def current_conf() -> str:
         )
     if not TREE_CONF.exists():
         raise CommandError(
-            f"{host_name()} is not in a cluster: pmxcfs-ctl cluster create NAME creates one"
+            f"{host_name()} is not in a cluster: to create one, run pmxcfs-ctl cluster create NAME"
         )
     return tree_text()
 
@@ -115,7 +115,7 @@ def write_to_tree(text: str) -> None:
     if found := editing.new_problems(text, used.decode(errors="surrogateescape")) or [
         *map(str, missing)
     ]:
-        raise CommandError(f"corosync could not work with this corosync.conf: {'; '.join(found)}")
+        raise CommandError(f"corosync would fail with this corosync.conf: {'; '.join(found)}")
     try:
         save_in_mount(TREE_CONF, encode(text), "corosync.conf.new")
     except OSError as error:
@@ -139,7 +139,7 @@ def wait_until_on_host(text: str) -> None:
     host.wait_until(
         lambda: version_of(encode(host.conf_text())) >= version,
         f"pmxcfs to write {CONF}",
-        "journalctl -u pve-cluster -n 50 says why",
+        "to find out why, run journalctl -u pve-cluster -n 50",
         within_s=LOAD_TIMEOUT_S,
     )
 
@@ -163,8 +163,8 @@ def wait_until_loaded(text: str) -> None:
         if is_refused or time.monotonic() - began_s > LOAD_TIMEOUT_S:
             raise CommandError(
                 f"corosync has not loaded version {version} of corosync.conf on "
-                f"{join_words(outdated or [host_name()])}: pmxcfs-ctl explain and journalctl -u "
-                "corosync on those hosts say why"
+                f"{join_words(outdated or [host_name()])}. To find out why, check each affected "
+                "host with pmxcfs-ctl explain and journalctl -u corosync"
             )
         if time.monotonic() - reloaded_s > RELOAD_PERIOD_S:  # a host may have got the file late
             is_refused, reloaded_s = not running.reload(), time.monotonic()
@@ -186,12 +186,12 @@ def load_or_roll_back(text: str, before: str, staying: AbstractSet[int]) -> None
         wait_until_loaded(text)
         _check_ring(text, staying)
     except CommandError as failure:
-        notes.print(f"{failure}. Rolling back ...")
+        notes.print(f"{failure}\nRolling back ...")
         try:
             _revert(editing.raise_version(before, above=parse(text).version))
         except CommandError as error:
             raise CommandError(
-                f"the old configuration could not be restored on all nodes: {error}. This host "
+                f"the old configuration could not be restored on all nodes: {error}\nThis host "
                 f"has the old configuration in {CONF}: copy that file to the other hosts, and "
                 "restart corosync on all of them"
             ) from None
@@ -247,7 +247,7 @@ def remove_vote(name: str) -> None:
         if shortfall := quorum_shortfall(parse(text), parse(new), view, set()):
             raise CommandError(
                 f"without {name} the cluster would become read-only: {shortfall}. First start the "
-                "hosts that are down, or take them out with pmxcfs-ctl cluster remove NAME"
+                "hosts that are down, or remove them with pmxcfs-ctl cluster remove NAME"
             )
         return new
 
@@ -274,7 +274,7 @@ def wait_until_removed() -> None:
     host.wait_until(
         is_removed,
         "the other nodes to drop this host",
-        "check pmxcfs-ctl status on the other nodes, then run the command again",
+        "before you try again, check the other nodes with pmxcfs-ctl status",
     )
 
 
@@ -346,5 +346,9 @@ def _has_holder_left(status: NodeReport) -> bool:
 def _write_error(error: OSError) -> CommandError:
     if error.errno in (errno.EACCES, errno.EPERM):
         return CommandError(f"{host_name()} is read-only: run pmxcfs-ctl explain on that host")
-    reason = "pmxcfs-ctl explain says why" if error.errno == errno.EBADMSG else error.strerror
+    reason = (
+        "to find out why, run pmxcfs-ctl explain"
+        if error.errno == errno.EBADMSG
+        else error.strerror
+    )
     return CommandError(f"cannot change corosync.conf on {host_name()}: {reason}")

@@ -39,14 +39,15 @@ def create(cluster: str, address: str | None) -> None:
         address = address or host.own_address()
         if not this_host.has_address(address):
             raise CommandError(
-                f"no interface of this host has the address {address}: see ip address"
+                f"no interface of this host has the address {address}. To list this host's "
+                "addresses, run: ip address"
             )
         text = editing.with_node(
             editing.template(cluster, uuid.uuid4().hex), host_name(), [address]
         )
         if parse(text).is_sample:
             raise CommandError(
-                f"other hosts cannot reach {address}. Choose another from ip address: "
+                f"other hosts cannot reach {address}. Specify another of this host's addresses: "
                 f"pmxcfs-ctl cluster create {shlex.quote(cluster)} --address ADDRESS"
             )
         if found := editing.new_problems(text):
@@ -55,13 +56,15 @@ def create(cluster: str, address: str | None) -> None:
         conf_update.write_to_tree(text)
     elif (known := parse(text).value("totem.cluster_name")) != cluster:
         raise CommandError(
-            f"this host is in the cluster {known}: leave it first with pmxcfs-ctl cluster leave"
+            f"this host is already in the cluster {known}: leave it first with pmxcfs-ctl cluster "
+            "leave"
         )
     if len(parse(text).hosts) == 1:
         _restart_with(text)
     host.wait_until_writable()
     out.print(
-        f"{host_name()} is the first node of the cluster {cluster}. To add a host, run on it:"
+        f"{host_name()} is the first node of the cluster {cluster}. To add a host, run this on "
+        "the new host:"
     )
     out.print(
         f"    ssh {host_name()} pmxcfs-ctl cluster invite NAME ADDRESS | pmxcfs-ctl cluster join"
@@ -84,9 +87,9 @@ def join(invitation: Invitation, *, assume_yes: bool, is_forced: bool) -> None:
         if taken := sorted(int(path.stem) for path in own if int(path.stem) in invitation.guests):
             numbers = ", ".join(map(str, taken))
             raise CommandError(
-                f"the cluster has other guests with the VMIDs {numbers}. Give this host's guests "
-                f"unused VMIDs (mv OLD.conf NEW.conf below {MOUNTPOINT}/nodes/{me}), then: "
-                f"{ping_check.invite_command(cluster, node)}"
+                f"the cluster already has guests with the VMIDs {numbers}. Give this host's "
+                f"guests unused VMIDs (mv OLD.conf NEW.conf below {MOUNTPOINT}/nodes/{me}), then "
+                f"run: {ping_check.invite_command(cluster, node)}"
             )
         question = f"Add this host, {me}, to the cluster {name}?"
         question += f" The cluster's files will replace those in {MOUNTPOINT}."
@@ -108,14 +111,14 @@ def join(invitation: Invitation, *, assume_yes: bool, is_forced: bool) -> None:
         write_atomically(CONF, encode(text), 0o644)
     host.systemctl("start", COROSYNC, PMXCFS)
     again = (
-        ". If the cluster has changed since the invitation: "
+        "\nIf the cluster has changed since the invitation was created, join with a new one: "
         f"{ping_check.invite_command(cluster, node)}"
     )
     host.wait_until_writable(again, within_s=JOIN_TIMEOUT_S)
     conf_update.change(lambda now: _with_vote(now, me))
     _copy_guests_to_cluster()
     if kept is not None:
-        out.print(f"To get this host's other files back: pmxcfs-db extract {kept} {EXTRACT_DIR}")
+        out.print(f"To get this host's previous files back: pmxcfs-db extract {kept} {EXTRACT_DIR}")
     out.print(f"{me} is a node of the cluster {name}.")
 
 
@@ -141,7 +144,9 @@ def leave(*, assume_yes: bool) -> None:
     if found is not None and found["forced_local"]:  # left running by an interrupted leave
         with suppress(ProcessLookupError):
             os.kill(found["pid"], signal.SIGTERM)
-        host.wait_until(lambda: not host.is_mounted(), "pmxcfs to exit", "see ps -C pmxcfs")
+        host.wait_until(
+            lambda: not host.is_mounted(), "pmxcfs to exit", "to see its process, run ps -C pmxcfs"
+        )
     host.start_if_stopped()
     text = conf_update.current_conf() if TREE_CONF.exists() else ""
     if not text:
@@ -163,14 +168,17 @@ def _remove_from_node_list(text: str, me: str, *, assume_yes: bool) -> None:
     is_listed = parse(text).host(me) is not None and len(parse(text).hosts) > 1
     found = host.status()
     if is_listed and found is not None and found["quorum"]["quorate"]:
-        question = f"Take {me} out of its cluster? It keeps a copy of all files."
+        question = f"Remove {me} from its cluster? It will keep a copy of /etc/pve."
         host.require_confirmation(question, assume_yes=assume_yes)
         conf_update.remove_vote(me)
         conf_update.change(lambda now: editing.without_node(now, me), waits_for_reload=False)
     elif is_listed:
         question = f"{me} has no quorum, so it cannot tell the other nodes it is leaving. Continue?"
         host.require_confirmation(question, assume_yes=assume_yes)
-        notes.print(f"run this on one of the other nodes: pmxcfs-ctl cluster remove {me}")
+        notes.print(
+            "to finish leaving the cluster, run this on one of the other nodes: pmxcfs-ctl "
+            f"cluster remove {me}"
+        )
         return
     conf_update.wait_until_removed()
 
@@ -179,15 +187,15 @@ def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> N
     """Check that this host matches the invitation and can join, before anything is changed."""
     if invitation.node != host_name():
         raise CommandError(
-            f"the invitation is for {invitation.node}, and this is {host_name()}. Get one for this "
-            f"host: {ping_check.invite_command(cluster, Host(host_name(), 0, ('ADDRESS',)))}"
+            f"the invitation is for {invitation.node}, but this is {host_name()}. Get one for "
+            f"this host: {ping_check.invite_command(cluster, Host(host_name(), 0, ('ADDRESS',)))}"
         )
     for address in node.addresses:
         if not this_host.has_address(address):
             raise CommandError(
-                f"no interface of this host has the address {address}, which corosync.conf has "
-                f"for {node.name}: run pmxcfs-ctl cluster remove {node.name} on a node of the "
-                "cluster, and invite this host again"
+                f"no interface of this host has the address {address}, which corosync.conf lists "
+                f"for {node.name}. Invite this host again with the correct address, after running "
+                f"this on a cluster node: pmxcfs-ctl cluster remove {node.name}"
             )
     others = [each for each in cluster.hosts if each != node]
     for address in (address for each in others for address in each.addresses):
@@ -201,13 +209,14 @@ def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> N
     ):
         names = ", ".join(f"{each.name} ({' '.join(each.addresses)})" for each in others)
         raise CommandError(
-            f"this host's network does not reach {names}: see ip address and ip route"
+            f"traffic from this host does not reach {names}: check this host's IP addresses and "
+            "routes"
         )
     behind_s = invitation.made_s - time.time()
     if behind_s > CLOCK_SKEW_S_MAX:
         raise CommandError(
-            f"this host's clock is {behind_s:.0f} s behind the cluster's. Set it first: "
-            "timedatectl set-ntp true"
+            f"this host's clock is {behind_s:.0f} s behind the cluster's. Correct the clock "
+            "first: timedatectl set-ntp true"
         )
 
 
@@ -266,7 +275,7 @@ def _set_database_aside() -> Path | None:
     place.mkdir(mode=0o700)
     for path in files:
         path.rename(place / path.name)
-    notes.print(f"the files that this host had are kept in {place / DATABASE_NAME}")
+    notes.print(f"this host's previous /etc/pve is kept in {place / DATABASE_NAME}")
     return place / DATABASE_NAME
 
 
@@ -297,8 +306,8 @@ def _copy_guests_to_cluster() -> None:
         target, content = home / path.relative_to(SAVED_GUESTS_DIR), path.read_bytes()
         if target.exists() and target.read_bytes() != content:
             notes.print(
-                f"the cluster already has a different {target}: this host's version is kept in "
-                f"{path}"
+                f"the cluster already has {target}, with different content: this host's version "
+                f"is kept in {path}"
             )
             continue
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -319,7 +328,7 @@ def _remove_conf_from_tree() -> None:
         host.wait_until(
             host.is_writable,
             "pmxcfs to start in local mode",
-            "pmxcfs-ctl explain says why",
+            "to find out why, run pmxcfs-ctl explain",
         )
         TREE_CONF.unlink(missing_ok=True)
     finally:

@@ -100,7 +100,9 @@ def edit(options: EditOptions) -> None:
         is_kept = is_kept and options.is_dry_run and options.file is None
     finally:
         if is_kept:
-            notes.print(f"Your configuration is kept in {temporary}, which --file can read.")
+            notes.print(
+                f"Your configuration is kept in {temporary}, and can be reused with --file."
+            )
         else:
             shutil.rmtree(temporary.parent)
 
@@ -119,8 +121,9 @@ def _current_conf(options: EditOptions) -> str:
     text = conf_update.current_conf()
     if not options.is_dry_run and (found := host.status()) and host.refuses_writes(found):
         raise CommandError(
-            f"{host_name()} is read-only, and pmxcfs-ctl explain says why. If the reason is in "
-            "corosync.conf and no node is writable, use pmxcfs-ctl cluster edit --local"
+            f"{host_name()} is read-only. To find out why, run pmxcfs-ctl explain\nIf "
+            "corosync.conf is the cause and no node is writable, use pmxcfs-ctl cluster edit "
+            "--local"
         )
     return text
 
@@ -135,7 +138,7 @@ def _read_conf(path: Path) -> str:
     except OSError as error:
         raise CommandError(f"cannot read {path}: {error.strerror}") from None
     if len(text) > FILE_SIZE_BYTES_MAX:
-        raise CommandError(f"{path} is larger than 1 MiB, the limit of a file in /etc/pve")
+        raise CommandError(f"{path} is larger than 1 MiB, the maximum size of a file in /etc/pve")
     return without_bom(text).decode(errors="surrogateescape")
 
 
@@ -232,7 +235,7 @@ def _add_dry_run(review: ValidationResult, after: str, in_use: str) -> None:
         )
     if trial.danger:
         review.dangers.append(
-            f"this host's corosync was tested with the new configuration, and {trial.danger}"
+            f"this host's corosync failed a test with the new configuration: {trial.danger}"
         )
     if trial.reload_refusal:
         review.restarts.append(f'corosync refuses the reload with "{trial.reload_refusal}"')
@@ -292,7 +295,9 @@ def _apply(
     command = shlex.join(["pmxcfs-ctl", "cluster", "edit", *local, "--file", str(file)])
     assume_yes = options.assume_yes or options.is_forced
     if review.errors:
-        raise CommandError(f"nothing was changed. Correct the errors in {file}, then: {command}")
+        raise CommandError(
+            f"nothing was changed. Correct the errors in {file}, then run: {command}"
+        )
     if options.is_dry_run:
         if review.dangers and not options.is_forced:
             raise CommandError(
@@ -326,7 +331,9 @@ def _publish(before: str, after: str, review: ValidationResult) -> None:
     """Write the edited corosync.conf to /etc/pve, and roll it back if corosync's reload fails."""
     with conf_update.hold_lock():
         if conf_update.current_conf() != before:
-            raise CommandError("somebody else has changed corosync.conf meanwhile: edit it again")
+            raise CommandError(
+                "somebody else has changed corosync.conf in the meantime: edit it again"
+            )
         used, ring = host.conf_text(), host.ring()
         text = conf_update.with_next_version(after)
         conf_update.write_to_tree(text)
@@ -336,7 +343,7 @@ def _publish(before: str, after: str, review: ValidationResult) -> None:
             if review.restarts:
                 _print_restarts(text, ring - conf_update.nodes_without_daemon().keys())
             else:
-                out.print("If the cluster is read-only now, pmxcfs-ctl explain says what to do.")
+                out.print("If the cluster is now read-only, get advice with pmxcfs-ctl explain")
             return
         staying = ring - {each.node_id for each in review.lost}
         conf_update.load_or_roll_back(text, used, staying)
@@ -346,7 +353,7 @@ def _publish(before: str, after: str, review: ValidationResult) -> None:
             f"corosync still has to be restarted on all nodes, to apply {join_words(pending)}."
         )
     if absent := _offline_hosts(text, staying):
-        out.print("Each offline host needs the new file before its corosync can join again:")
+        out.print("Each offline host needs the new corosync.conf before it can rejoin the cluster:")
         for each in absent:
             out.print(f"    scp {CONF} {quote_argument(each.name)}:{CONF.parent}/")
 

@@ -54,7 +54,7 @@ def refuse_on_proxmox(command: str) -> None:
 def require_corosync() -> None:
     """Raise an error if corosync is not installed."""
     if shutil.which("corosync", path=f"{os.environ.get('PATH', '')}:/usr/sbin") is None:
-        raise CommandError("corosync is not installed: apt-get install corosync")
+        raise CommandError("corosync is not installed. Install it with: apt-get install corosync")
 
 
 def conf_text(path: Path = CONF) -> str:
@@ -176,7 +176,9 @@ def start_if_stopped() -> None:
     if not is_mounted():
         systemctl("start", PMXCFS)
     if not is_mounted():
-        raise CommandError("pmxcfs is not running here: pmxcfs-ctl explain says why")
+        raise CommandError(
+            "pmxcfs is not running on this host: to find out why, run pmxcfs-ctl explain"
+        )
 
 
 def wait_until(
@@ -226,8 +228,8 @@ def wait_until_writable(advice: str = "", *, within_s: float = DEFAULT_TIMEOUT_S
             return True
         if run_tool("systemctl", "is-active", COROSYNC) in ("failed\n", "inactive\n"):
             raise CommandError(
-                f"{host_name()} cannot become writable, because corosync has exited: "
-                f"journalctl -u corosync -n 20 says why{advice}"
+                f"{host_name()} cannot become writable, because corosync has exited: to find out "
+                f"why, run journalctl -u corosync -n 20{advice}"
             )
         time.sleep(POLL_S)
         return False
@@ -235,7 +237,7 @@ def wait_until_writable(advice: str = "", *, within_s: float = DEFAULT_TIMEOUT_S
     wait_until(
         is_member,
         "/etc/pve to become writable",
-        f"pmxcfs-ctl explain says why{advice}",
+        f"to find out why, run pmxcfs-ctl explain{advice}",
         within_s=within_s,
     )
 
@@ -260,6 +262,8 @@ def require_confirmation(question: str, *, assume_yes: bool, override: str | Non
     answer = assume_yes or ask_yes_no(question)
     if answer is None:
         command = override or command_with("--yes")
-        raise CommandError(f"{question} There is no terminal to ask on. To confirm: {command}")
+        raise CommandError(
+            f"{question} There is no terminal for this prompt. To confirm: {command}"
+        )
     if not answer:
         raise CommandError("nothing was changed")

@@ -42,13 +42,14 @@ class Invitation:
         """Parse an invitation, even if its white space was changed; fail if it is damaged."""
         if not text.strip():
             raise CommandError(
-                "the input is empty: if pmxcfs-ctl cluster invite has failed, its error is above"
+                "the input is empty: expected an invitation. If the invite command failed, see "
+                "its error above"
             )
         _, first, rest = _without_whitespace(text).partition(_without_whitespace(_HEADER))
         if not first:
             raise CommandError(
                 f'this is not an invitation: it should begin with "{_HEADER.partition(":")[0]}". '
-                "pmxcfs-ctl cluster invite prints one on a node of the cluster"
+                "To get one, run this on a node of the cluster: pmxcfs-ctl cluster invite"
             )
         squeezed, _, end = rest.partition(_without_whitespace(_TRAILER))
         # Earlier releases wrote blanks into the line with the content.

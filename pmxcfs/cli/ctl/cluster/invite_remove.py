@@ -35,8 +35,9 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
         if node.addresses != tuple(addresses):
             known = " ".join(node.addresses)
             raise CommandError(
-                f"{name} is in the cluster with the address {known}. If its address has changed, "
-                f"run pmxcfs-ctl cluster remove {name}, then invite it again"
+                f"{name} is already in the cluster with the address {known}. If its address has "
+                "changed, remove the host before you invite it again: pmxcfs-ctl cluster remove "
+                f"{name}"
             )
         return text
 
@@ -81,9 +82,14 @@ def remove(name: str, *, assume_yes: bool) -> None:
     conf_update.change(
         lambda text: editing.without_node(text, name) if parse(text).host(name) else text
     )
-    out.print(f"{name} is out of the cluster. If it is up, run pmxcfs-ctl cluster leave on it.")
+    out.print(
+        f"{name} has been removed from the cluster. If that host is still up, run this on it: "
+        "pmxcfs-ctl cluster leave"
+    )
     if (MOUNTPOINT / "nodes" / name).exists():
-        out.print(f"Its files stay in {MOUNTPOINT}/nodes/{name} until you remove them.")
+        out.print(
+            f"The removed host's files stay in {MOUNTPOINT}/nodes/{name} until you remove them."
+        )
     _offer_new_key(name)
 
 
@@ -114,12 +120,15 @@ def _force_quorum(name: str, *, assume_yes: bool) -> None:
     """
     votes = query_corosync().votes
     if votes is None:
-        raise CommandError(f"corosync is not running on {host_name()}: pmxcfs-ctl explain says why")
+        raise CommandError(
+            f"corosync is not running on {host_name()}: to find out why, run pmxcfs-ctl explain"
+        )
     command = ("corosync-quorumtool", "-e", str(votes["present"]))
     host.require_confirmation(
         f"{host_name()} has no quorum: it has {votes['present']} of {votes['expected']} votes. "
-        f"`{' '.join(command)}` forces quorum. If {name} still runs, changes on one of the two "
-        f"sides will be lost. Is {name} switched off?",
+        f"`{' '.join(command)}` will be run to force quorum if you confirm. If {name} is still "
+        f"running, this causes a split brain, and one side's changes will be lost. Is {name} "
+        "switched off?",
         assume_yes=assume_yes,
     )
     running.run_tool(*command)

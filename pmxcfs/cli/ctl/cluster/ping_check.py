@@ -46,21 +46,21 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
             ports = join_words([str(_port_of(cluster, link)) for link in own.links])
             raise CommandError(
                 f"no packet from the cluster's corosync reaches {own.name}. Open UDP port {ports} "
-                f"between all hosts, and check that corosync runs on {others[0].name}. If the "
-                f"invitation was revoked, get a new one: {invite_command(cluster, own)}\n"
-                f"To skip this check: {invite_command(cluster, own)} --force"
+                f"between all hosts, and check that corosync is running on {others[0].name}. If "
+                f"the invitation was revoked, get a new one: {invite_command(cluster, own)}\nTo "
+                f"skip this check: {invite_command(cluster, own)} --force"
             )
         if unlisted := sorted(senders - known.keys()):
             raise CommandError(
                 f"the invitation is out of date: it does not list {join_words(unlisted)}, whose "
                 f"corosync pings {own.name}. Get a new one: {invite_command(cluster, own)}\nIf "
-                "the pings come from another cluster that still lists this host: "
+                "the pings come from another cluster that still lists this host, skip this check: "
                 f"{invite_command(cluster, own)} --force"
             )
         absent = earlier - {known[each] for each in senders}
         if absent and absent != awaited:
             names = join_words(sorted(each.name for each in absent))
-            notes.print(f"letting {names} join first, for up to {TURN_S_MAX:.0f} s ...")
+            notes.print(f"waiting up to {TURN_S_MAX:.0f} s for {names} to join first ...")
             deadline_s, awaited = time.monotonic() + TURN_S_MAX, absent
         if not absent or time.monotonic() > deadline_s:
             return

@@ -61,13 +61,13 @@ def corosync_causes(status: NodeReport, corosync: CorosyncState) -> Iterator[Adv
                 "this takes a few seconds; the node becomes writable if corosync finds enough "
                 "nodes for quorum",
             ),
-            ("pmxcfs-ctl status   # again in a few seconds", LOGS),
+            ("pmxcfs-ctl status   # check again in a few seconds", LOGS),
         )
     elif is_cut_off:
         if troubles:
             yield Advice(
                 "corosync-connection",
-                "pmxcfs has no connection to corosync, and keeps trying",
+                "pmxcfs has no connection to corosync, and keeps trying to connect",
                 tuple(troubles),
                 ("systemctl status corosync", LOGS),
             )
@@ -88,8 +88,8 @@ def _check_newcomer(status: NodeReport) -> Advice | None:
         return Advice("newcomer", "this node is about to receive the cluster's files", (), ())
     is_outdated = not listed_names.issuperset([*names, str(status["node"])])
     running = [
-        "corosync is running with a different configuration, whose node list has only "
-        f"{join_words(sorted(listed_names))}"
+        "corosync is running with a configuration that differs from the cluster's: its node list "
+        f"has only {join_words(sorted(listed_names))}"
     ]
     return Advice(
         "newcomer",
@@ -101,7 +101,7 @@ def _check_newcomer(status: NodeReport) -> Advice | None:
         (
             *(["systemctl restart corosync"] if is_outdated else []),
             *(f"ssh {shlex.quote(name)} pmxcfs-ctl status" for name in names),
-            "pmxcfs-ctl cluster create --anew   # only if no node has the files any more",
+            "pmxcfs-ctl cluster create --anew   # only if no node has the cluster's files any more",
         ),
     )
 
@@ -115,13 +115,13 @@ def _other_cluster_advice(status: NodeReport) -> Advice:
     details = ["the node stays read-only, because the other nodes would not get its changes"]
     commands = [*_authkey_commands(status), "systemctl restart corosync"]
     if not conf.get("lists_this_host", True):
-        details.append(f"{TREE_CONF} has neither the name nor an address of this host")
+        details.append(f"{TREE_CONF} does not list this host, either by name or by address")
         commands = [
             f"grep -E 'name:|_addr:' {TREE_CONF}",
             "hostnamectl set-hostname NAME   # use a node name from corosync.conf, and give this "
             "host that node's address",
             "systemctl restart pve-cluster corosync",
-            "pmxcfs-ctl cluster leave   # or to use these files without a cluster",
+            "pmxcfs-ctl cluster leave   # or to keep /etc/pve and run without a cluster",
         ]
     name = conf.get("tree_cluster")
     owner = f'the cluster "{name}"' if name else "another cluster"
@@ -161,7 +161,7 @@ def _other_members(status: NodeReport) -> list[MemberReport]:
 def _corosync_down_advice(status: NodeReport, troubles: list[str]) -> Advice:
     conf = _conf(status)
     flaw = conf.get("host_flaw") or conf.get("lack")
-    broken = [f"corosync cannot work with {HOST_CONF}: {flaw}"] if flaw else []
+    broken = [f"corosync cannot use {HOST_CONF}: {flaw}"] if flaw else []
     tree, host, _ = _versions(status)
     is_tree_conf_valid = tree and not conf.get("tree_flaw") and not conf.get("lack")
     edit_command = f"{EDIT} --local   # tests the file with corosync, and lets you correct it"
@@ -170,9 +170,9 @@ def _corosync_down_advice(status: NodeReport, troubles: list[str]) -> Advice:
             LOGS,
             "systemctl start corosync",
             *(
-                f"scp {quote_argument(other['name'])}:{HOST_CONF} {HOST_CONF} "
-                "&& systemctl restart corosync   "
-                "# only if corosync runs there, and the log here mentions another config version"
+                f"scp {quote_argument(other['name'])}:{HOST_CONF} {HOST_CONF} && systemctl "
+                "restart corosync   # only if corosync is running on that node, and this node's "
+                "log mentions another config version"
                 for other in _other_members(status)[:1]
             ),
             edit_command,
@@ -197,7 +197,7 @@ def _corosync_hanging_advice(corosync: CorosyncState, troubles: list[str]) -> Ad
     commands = [f"kill -CONT {corosync.pid}"] if corosync.is_stopped else []
     return Advice(
         "corosync-hangs",
-        "corosync hangs on this node",
+        "corosync is hanging on this node",
         (*details, *troubles),
         (*commands, LOGS, "systemctl restart corosync"),
     )
@@ -211,13 +211,13 @@ def _missing_address_advice(addresses: Sequence[str], status: NodeReport) -> Adv
     old = addresses[0]
     return Advice(
         "other-address",
-        f"corosync.conf has {join_words(addresses)} for this node, and no interface here has that "
-        "address",
+        f"corosync.conf lists {join_words(addresses)} for this node, but no interface here has "
+        "that address",
         (
             "without its address, corosync cannot reach the other nodes, which may be working "
             "without this node",
             "to keep this host's new address, put it into corosync.conf on a writable node; if no "
-            "node is writable, run pmxcfs-ctl cluster edit --local here",
+            "node is writable, run this on this host: pmxcfs-ctl cluster edit --local",
         ),
         (
             "ip -brief address",
@@ -228,7 +228,7 @@ def _missing_address_advice(addresses: Sequence[str], status: NodeReport) -> Adv
                 f"ssh -t {quote_argument(other['name'])} {EDIT}   # or configure the new address"
                 for other in _other_members(status)[:1]
             ),
-            f"{EDIT} --local   # or configure the new address here, if no node is writable",
+            f"{EDIT} --local   # or configure the new address locally, if no node is writable",
         ),
     )
 
@@ -244,7 +244,7 @@ def _removed_node_advice(status: NodeReport) -> Advice:
     return Advice(
         "not-in-the-cluster",
         "this host has been removed from the cluster's corosync.conf",
-        (f"the cluster has {join_words(others)}",) if others else (),
+        (f"the cluster now consists of {join_words(others)}",) if others else (),
         (
             f"cat {TREE_CONF}",
             *(ssh_command(each, "pmxcfs-ctl status") for each in _other_members(status)[:1]),
@@ -271,14 +271,15 @@ def _no_quorum_advice(status: NodeReport, corosync: CorosyncState) -> Advice:
     ]
     if absent and sum(member["votes"] for member in absent) >= needed:
         details.append(
-            "the others may be working without this node: do not force quorum here, unless all of "
-            f"them are switched off or lost (corosync-quorumtool -e {max(1, present)})"
+            "the other nodes may be working without this node: do not force quorum here "
+            f"(corosync-quorumtool -e {max(1, present)}) unless all of them are switched off or "
+            "permanently lost"
         )
     elif absent:
         commands.append(
             f"corosync-quorumtool -e {max(1, present)}   # only if "
-            f"{join_words([str(member['name']) for member in absent])} cannot come back: if both "
-            "sides are writable, changes are lost"
+            f"{join_words([str(member['name']) for member in absent])} cannot come back: "
+            "otherwise you risk a split brain and lost changes"
         )
     return Advice(
         "no-quorum",
@@ -302,7 +303,7 @@ def _quorum_remedy(present: int, needed: int, absent: list[MemberReport]) -> str
     if sum(member["votes"] for member in absent) == lacking:
         return f"the node becomes writable when it reaches {join_words(names)} again"
     votes_wanted = plural(lacking, "more vote")
-    return f"the node becomes writable with {votes_wanted} from {join_words(names, 'or')}"
+    return f"the node becomes writable once it gets {votes_wanted} from {join_words(names, 'or')}"
 
 
 # Concerns: problems of a node that is still writable.
@@ -339,7 +340,10 @@ def corosync_concerns(status: NodeReport, corosync: CorosyncState) -> Iterator[A
         yield Advice(
             "corosync-conf-lack",
             f"this host cannot use the cluster's corosync.conf: {conf['lack']}",
-            ("pmxcfs installs the file within seconds once the problem on this host is fixed",),
+            (
+                "once the problem on this host is fixed, pmxcfs copies corosync.conf to "
+                "/etc/corosync within seconds",
+            ),
             (*_authkey_commands(status), f"{EDIT}   # or to change the configuration"),
         )
     elif host and host > tree:
@@ -381,7 +385,7 @@ def _check_qdevice(status: NodeReport, corosync: CorosyncState) -> Iterator[Advi
         return
     present, needed, _ = vote_counts(status, corosync)
     others = [member["name"] for member in _other_members(status) if member["in_ring"]]
-    details = ["corosync-qdevice is not running here, or cannot reach its server"]
+    details = ["corosync-qdevice is not running on this node, or cannot reach its server"]
     if status["quorum"]["quorate"] and others and present - 1 < needed:
         details.insert(0, f"if {' or '.join(others)} fails, this node becomes read-only")
     yield Advice(
@@ -409,7 +413,7 @@ def _invalid_conf_advice(status: NodeReport) -> Advice:
     return Advice(
         "corosync-conf-refused",
         f"corosync.conf in /etc/pve is not used: {flaw}",
-        (f"the hosts keep their own {HOST_CONF} until it is corrected",),
+        (f"the hosts keep their own {HOST_CONF} until the file in /etc/pve is corrected",),
         (*restoring, EDIT),
     )
 
@@ -418,12 +422,12 @@ def _newer_host_conf_advice(status: NodeReport) -> Advice:
     tree, host, used = _versions(status)
     return Advice(
         "corosync-conf",
-        f"this host has a newer corosync.conf than the cluster: version {host}, and {tree} in "
-        "/etc/pve",
+        f"this host has a newer corosync.conf than the cluster: version {host} in /etc/corosync, "
+        f"but version {tree} in /etc/pve",
         (
             *([] if used is None else [f"corosync uses version {used}"]),
             *_conf(status).get("differences", ()),
-            "copy the newer file to /etc/pve, which distributes it to all hosts",
+            "copy the newer corosync.conf to /etc/pve; pmxcfs then distributes it to all hosts",
         ),
         (f"cp {HOST_CONF} {TREE_CONF}",),
     )
@@ -442,7 +446,8 @@ def _refused_reload_advice(tree: int, host: int, used: int) -> Advice:
         (
             "corosync-cfgtool -R",
             f"{LOGS}   # shows why, if the reload fails",
-            "systemctl restart corosync   # only if the log asks for it. Do one node at a time",
+            "systemctl restart corosync   # only if the log asks for it. Restart one node at a "
+            "time",
         ),
     )
 
@@ -458,7 +463,7 @@ def _edited_host_conf_advice(status: NodeReport) -> Advice:
         ),
         (
             f"{EDIT}   # to make the change for all nodes",
-            f"cp {TREE_CONF} {HOST_CONF}   # or to undo it",
+            f"cp {TREE_CONF} {HOST_CONF}   # or to undo the local edit",
         ),
     )
 
@@ -467,7 +472,10 @@ def _sample_conf_advice() -> Advice:
     return Advice(
         "sample",
         "corosync has Debian's sample configuration: this host is not in a cluster",
-        ("the sample gives this host the address 127.0.0.1, so no other host can join",),
+        (
+            "the sample configuration gives this host the address 127.0.0.1, so no other host can "
+            "join",
+        ),
         (
             "pmxcfs-ctl cluster create NAME",
             "pmxcfs-ctl cluster join --help   # or to join a cluster",
@@ -492,8 +500,7 @@ def _missing_conf_advice(status: NodeReport) -> Advice:
         "corosync-conf-missing",
         "this node runs standalone, although its host has a corosync.conf",
         (
-            "/etc/pve has no corosync.conf, so other nodes do not get the changes that are made "
-            "here",
+            "/etc/pve has no corosync.conf, so other nodes do not get this node's changes",
             "when this node rejoins the cluster, the version of /etc/pve with more changes wins; "
             "the other version is saved in the database's directory",
         ),
@@ -547,8 +554,8 @@ def corosync_conf_notices(status: NodeReport) -> Iterator[Advice]:
         yield Advice(
             "corosync-conf-not-taken",
             "a new corosync.conf was refused "
-            f"{format_duration(status['now_s'] - refused['time_s'])} ago, as corosync could not "
-            "work with it",
+            f"{format_duration(status['now_s'] - refused['time_s'])} ago, because corosync would "
+            "fail with it",
             tuple(found),
             (f"editor {temporary}", f"{EDIT} --file {temporary}") if is_there else (EDIT,),
         )
@@ -561,7 +568,7 @@ def corosync_conf_notices(status: NodeReport) -> Iterator[Advice]:
     for member in filter(is_only_invited, status["members"]):
         yield Advice(
             "invited",
-            f"{member['name']} was invited, and has not joined yet",
+            f"{member['name']} was invited, but has not joined yet",
             ("an invited host has no vote until it joins, so it does not affect quorum",),
             (
                 f"pmxcfs-ctl cluster remove {quote_argument(member['name'])}   # to revoke the "

@@ -60,8 +60,10 @@ def _advice(process: Path, paths: list[str]) -> Advice:
         commands[-1] += "   # and then mount it again"
     else:
         holder, commands = _holder_of(process)
-    sentence = f"{holder} still has a dead mount from before a pmxcfs restart at {', '.join(paths)}"
-    details = ('each access there fails with "Transport endpoint is not connected"',)
+    sentence = (
+        f"{holder} still has a dead mount at {', '.join(paths)}, left from before a pmxcfs restart"
+    )
+    details = ('every access to that mount fails with "Transport endpoint is not connected"',)
     return Advice("dead-mount", sentence, details, tuple(commands))
 
 

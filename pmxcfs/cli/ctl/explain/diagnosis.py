@@ -51,7 +51,7 @@ CLOCK_SKEW_S_MAX = 60
 
 _STRAY_FILES = (
     "files written to the unmounted directory are not replicated: pmxcfs moves them aside at its "
-    "next start, and pmxcfs-db files lists them"
+    "next start. To list them afterwards, run pmxcfs-db files"
 )
 
 
@@ -161,11 +161,12 @@ def _check_startup_wait(status: NodeReport, corosync: CorosyncState) -> Iterator
     whom = join_words([str(each) for each in wait["waits_for"]])
     yield Advice(
         "looking-around",
-        f"this daemon has just started or regained quorum, and waits for the pmxcfs of {whom}",
+        "this node has just started pmxcfs or regained quorum, and is waiting for pmxcfs on "
+        f"{whom}",
         (
             _wait_sentence(wait),
-            "this node becomes writable as soon as it is in sync with those nodes, or after 10 s "
-            "without them",
+            "this node becomes writable as soon as it is in sync with the other nodes; it stops "
+            "waiting for them after 10 s",
         ),
         _commands_for(wait, status),
     )
@@ -240,13 +241,18 @@ def _check_database(status: NodeReport) -> Iterator[Advice]:
     if database["state"] == "failed":
         yield _failed_database_advice(status, began, details)
     elif database["state"] == "waiting":
-        sentence = f"writes are blocked on the disk, {began}; after a minute they fail with EIO"
+        sentence = (
+            f"writes have been blocked on the disk {began}; after a minute they fail with EIO"
+        )
         yield Advice("database-waits", sentence, (*details, _remedy_sentence(database)), space)
     else:
-        retries = f"pmxcfs retries every second; after a full disk it needs {least} of free space"
+        retries = (
+            f"pmxcfs retries every second; if the disk was full, it needs {least} of free space "
+            "to resume"
+        )
         yield Advice(
             "database-refuses",
-            f"the database cannot be written, {began}: writes fail with EIO until it recovers",
+            f"the database has not been writable {began}: writes fail with EIO until it recovers",
             (*details, f"{retries}; no restart needed"),
             space,
         )
@@ -267,16 +273,16 @@ def _failed_database_advice(status: NodeReport, began: str, details: tuple[str, 
         kept = "when started without a database, this node copies all files from the other nodes"
         if absent:
             kept += (
-                f"; start {join_words(absent)} first, which may have changes that the running "
-                "nodes lack"
+                f"; start {join_words(absent)} first, because an offline node may have changes "
+                "that the running nodes lack"
             )
         writable = ssh_command(others[0], "pmxcfs-ctl status | grep 'state  *writable'")
         aside = f"mkdir -p /root/damaged && mv --backup=numbered {path}* /root/damaged/"
         replacing = [f"{writable} && {aside}"]
     elif rescued is None:
         kept = (
-            "the files are in memory only: copy /etc/pve before you restart pmxcfs, or they "
-            "may be lost"
+            "the contents of /etc/pve are in memory only: copy them before you restart pmxcfs, or "
+            "they may be lost"
         )
         saving = ["cp -r /etc/pve /root/pve-before-restart"]
         replacing = [
@@ -292,7 +298,7 @@ def _failed_database_advice(status: NodeReport, began: str, details: tuple[str, 
         ]
     return Advice(
         "database-failed",
-        f"the database has been unusable {began}: read-only until pmxcfs is restarted",
+        f"the database has been unusable {began}: this node is read-only until pmxcfs is restarted",
         (*details, kept),
         (
             *("dmesg | tail -n 30", *saving, "systemctl stop pve-cluster"),
@@ -304,13 +310,13 @@ def _failed_database_advice(status: NodeReport, began: str, details: tuple[str, 
 def _free_sentence(database: DatabaseReport) -> str:
     free = database["free_bytes"]
     if not database["answers"]:
-        return "the disk does not respond"
+        return "the database's disk does not respond"
     return "" if free is None else f"{format_bytes(free)} free on that disk"
 
 
 def _remedy_sentence(database: DatabaseReport) -> str:
     least = format_bytes(database["free_bytes_needed"])
-    return f"free {least} if the disk is full, or stop the program that locks the database"
+    return f"free {least} if the disk is full, or stop the program that is locking the database"
 
 
 def _check_queue(status: NodeReport) -> Iterator[Advice]:
@@ -404,7 +410,8 @@ def _check_capacity(status: NodeReport) -> Iterator[Advice]:
     if behind := database.get("behind_because"):
         yield Advice(
             "database-behind",
-            "the database cannot be written: small writes still succeed, until its journal is full",
+            "the database cannot be written: small writes to /etc/pve still succeed until the "
+            "journal is full",
             (
                 *filter(None, (behind, _free_sentence(database))),
                 "nothing is lost. pmxcfs retries every second, and needs no restart",
@@ -433,7 +440,8 @@ def _check_fsync(status: NodeReport) -> Iterator[Advice]:
     wait = next((each for each in status["waits"] if each["who"] == "fsync"), None)
     if wait is not None and wait["waited_s"] >= WAIT_S_NORMAL:
         sentence = (
-            f"{plural(wait['callers'], 'caller')} of fsync waiting for the nodes to write to disk"
+            f"{plural(wait['callers'], 'caller')} blocked in fsync, waiting for the nodes to "
+            "write to disk"
         )
         yield Advice("fsync-waits", sentence, (_wait_sentence(wait),), _commands_for(wait, status))
 
@@ -448,8 +456,8 @@ def _check_name(status: NodeReport) -> Iterator[Advice]:
     if this is not None and this["name"] != status["node"] and not _lists_other_cluster(status):
         yield Advice(
             "other-name",
-            f"this host is called {status['node']}, but {this['name']} in corosync.conf: the two "
-            "names must match",
+            f"this host is called {status['node']}, but corosync.conf calls it {this['name']}: "
+            "the two names must match",
             ("tools look for a node's files and address under its host name",),
             ("hostname", "grep -A 5 'node {' /etc/pve/corosync.conf"),
         )
@@ -468,8 +476,8 @@ def _check_new_database(status: NodeReport) -> Iterator[Advice]:
             "pmxcfs started with a new database, but a saved copy of the earlier /etc/pve exists "
             "in the database's directory",
             (
-                "pmxcfs-db restore brings back the earlier files, and keeps the new database and "
-                "its changes as a backup",
+                "restoring the saved copy brings back the earlier files; the new database and its "
+                "changes are kept as a backup",
             ),
             (
                 "systemctl stop pve-cluster",
@@ -491,7 +499,7 @@ def _check_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
             f"{name} has changes that the cluster does not have: run pmxcfs-ctl merge there",
             (
                 "a synchronisation replaced that node's files with the cluster's; the node has "
-                "saved a copy of its own",
+                "saved a copy of its previous files",
             ),
             (f"ssh -t {quote_argument(name)} pmxcfs-ctl merge",),
         )
@@ -502,7 +510,7 @@ def _check_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
         when = format_period(first_s, max(tree["ended_s"] for tree in trees))
         yield Advice(
             "unmerged",
-            f"{status['node']} has changes made {when} that the cluster does not have: run "
+            f"{status['node']} has changes that the cluster does not have (made {when}): run "
             "pmxcfs-ctl merge",
             (
                 "other nodes made more changes in the same period, so their version of /etc/pve "
@@ -581,9 +589,12 @@ def _check_never_synced(status: NodeReport) -> Iterator[Advice]:
     if names and status["mode"] == "cluster" and status["writable"]:
         yield Advice(
             "not-met",
-            f"{join_words(names)} may have changes that are missing here, as this node has not "
-            "been in sync with all nodes yet",
-            ("this node's database is new or restored, or was last used by a different daemon",),
+            f"{join_words(names)} may have changes that this node lacks, because this node has "
+            "not yet synchronised with every node",
+            (
+                "this node's database is new or restored, or was last used by a different daemon, "
+                "such as the C pmxcfs",
+            ),
         )
 
 
@@ -607,7 +618,7 @@ def _check_set_aside(status: NodeReport) -> Iterator[Advice]:
             "files were written while nothing was mounted on /etc/pve, and were moved aside: copy "
             "back those that you need",
             tuple(directories),
-            ("pmxcfs-db files   # lists the files that /etc/pve lacks",),
+            ("pmxcfs-db files   # lists which of these files are missing from /etc/pve",),
         )
 
 
@@ -621,8 +632,8 @@ def _check_stray_guests(status: NodeReport) -> Iterator[Advice]:
             place, ours = (shlex.quote(f"/etc/pve/nodes/{node}") for node in (name, status["node"]))
             yield Advice(
                 "stray-guests",
-                f"/etc/pve has {plural(count, 'guest')} of {name}, which is not a node of this "
-                "cluster",
+                f"/etc/pve has {plural(count, 'guest')} assigned to {name}, which is not a node "
+                "of this cluster",
                 (
                     "when a host is renamed or removed, its guest configurations stay under its "
                     "old name",
@@ -630,7 +641,7 @@ def _check_stray_guests(status: NodeReport) -> Iterator[Advice]:
                 (
                     f"ls {place}/*/*.conf",
                     f"mkdir -p {ours}/qemu-server && mv {place}/qemu-server/*.conf "
-                    f"{ours}/qemu-server   # if that was this host's name; the same for lxc",
+                    f"{ours}/qemu-server   # if that was this host's name; do the same for lxc",
                 ),
             )
 
@@ -648,7 +659,7 @@ def _check_stale_metrics(status: NodeReport) -> Iterator[Advice]:
         yield Advice(
             "silent",
             f"{member['name']} has sent no metrics for {format_duration(age_s)}: its pvestatd is "
-            "not running, or its pmxcfs hangs",
+            "not running, or its pmxcfs is hanging",
             ("that node runs the C daemon or another pmxcfs version, which cannot be queried",),
             (ssh_command(member, "systemctl status pvestatd pve-cluster"),),
         )

@@ -80,10 +80,10 @@ def _old_lock_advice(lock: LockReport, status: NodeReport) -> Advice:
         f"the lock {lock['path']} is held by {holder_of(lock)}, and was last refreshed "
         f"{format_duration(lock['age_s'])} ago",
         (
-            "pmxcfs cannot tell whether the program that holds the lock still runs",
+            "pmxcfs cannot tell whether the program that holds the lock is still running",
             _expiry_sentence(lock, status),
         ),
-        (*remote_check, f"{_removal_command(lock, status)}   # only if the program has ended"),
+        (*remote_check, f"{_removal_command(lock, status)}   # only if the program has exited"),
     )
 
 
