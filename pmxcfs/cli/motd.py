@@ -1,7 +1,7 @@
 """Prints a warning at login if any node has unmerged changes from a network partition.
 
-pam_motd runs it for every login, also for those of scripts. So it imports little, and waits only
-briefly: ``python -m pmxcfs.cli.motd [RUN_DIR]``.
+pam_motd runs this module at every login, including logins by scripts, so it keeps its imports few
+and its timeout short. Usage: ``python -m pmxcfs.cli.motd [RUN_DIR]``.
 """
 
 import json

@@ -119,7 +119,7 @@ def new_program(name: str, about: str) -> typer.Typer:
 
 
 def printable(name: bytes) -> str:
-    """Return a name with escaped control characters, which is safe to print on a terminal."""
+    """Escape the control characters in a name, so that it is safe to print on a terminal."""
     text = name.decode(errors="backslashreplace")
     return "".join(
         letter if letter.isprintable() else ascii(letter)[1:-1].replace("'", "") for letter in text
@@ -186,7 +186,7 @@ def format_bytes(count: int) -> str:
 
 
 def percent(used: int, limit: int) -> int:
-    """Return the used percentage of a limit, rounded down."""
+    """Return ``used`` as a percentage of ``limit``, rounded down."""
     return 100 * used // limit if limit else 0
 
 

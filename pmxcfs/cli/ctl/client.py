@@ -56,7 +56,7 @@ JsonObject = dict[str, Any]
 
 
 class UnreachableError(Exception):
-    """The daemon does not answer. ``advice`` has the likely cause and the commands to run."""
+    """The daemon does not answer. ``advice`` gives the likely cause and the commands to run."""
 
     def __init__(self, advice: Advice) -> None:
         super().__init__(advice.sentence)
@@ -211,7 +211,7 @@ def startup_problems(options: Options) -> Iterator[Advice]:
 
 
 def last_exit() -> str | None:
-    """Return how the last daemon exited according to systemd; None if that is unknown."""
+    """Return how the previous pmxcfs process exited, according to systemd; None if unknown."""
     if not SYSTEMD.is_dir():
         return None
     names = "Result,ExecMainStatus,ExecMainExitTimestamp,StatusText"

@@ -12,10 +12,10 @@ UNREACHABLE = (
 
 
 def format_since(moment_s: int | None, status: NodeReport) -> str:
-    """Format how long a state has lasted that began at UNIX time ``moment_s``: "for DURATION".
+    """Format the time elapsed since the UNIX time ``moment_s`` as "for DURATION".
 
-    If ``moment_s`` is None, return "since the start DURATION ago", with the daemon's uptime. The
-    current time comes from ``status``.
+    If ``moment_s`` is None, return "since pmxcfs started DURATION ago". The current time
+    comes from ``status``.
     """
     if moment_s is None:
         return f"since pmxcfs started {format_duration(status['now_s'] - status['started_s'])} ago"

@@ -45,7 +45,7 @@ ABOUT = """Inspect pmxcfs, undo and merge changes, and manage the cluster.
 The daemon is queried over a socket in its run directory, never through the mount. It answers from
 memory, even without quorum, with a full disk, or when corosync or the mount hangs. Corosync is
 queried too, for three seconds at most. If pmxcfs is not running, explain runs the startup checks
-and reports what prevents a start.
+and reports what prevents pmxcfs from starting.
 
 Root may query everything. Members of the group www-data do not see the names of locks and private
 paths.
@@ -87,7 +87,7 @@ class DebugSetting(Enum):
 def status(as_json: AsJson = False, run_dir: RunDir = RUN_DIR) -> None:
     """Show a summary of this node's state.
 
-    The summary covers whether the node is writable, quorum, synchronisation, the sizes of the tree
+    The summary covers whether the node is writable, quorum, synchronisation, the sizes of /etc/pve
     and the database, locks and their holders, pending operations, and all nodes of the cluster.
 
     \b
@@ -175,7 +175,7 @@ def log(
     """Print the cluster log, which all nodes share.
 
     The oldest entry comes first. With --json each entry is printed on one line, in the format of
-    .clusterlog.
+    /etc/pve/.clusterlog.
 
     \b
     Examples:
@@ -239,7 +239,7 @@ def debug(
 ) -> None:
     """Turn the daemon's debug logging on or off.
 
-    This is the same as writing to .debug. Only root may do it.
+    This is the same as writing to /etc/pve/.debug. Only root may do it.
 
     \b
     Example:
@@ -284,7 +284,7 @@ def _has_own_mount(state: NodeReport) -> bool:
 
 
 def _explain_start(advice: Advice, options: Options, *, as_json: bool) -> None:
-    """Print that the daemon is not running, how it last exited, and what prevents its start."""
+    """Print that the daemon is not running, how it last exited, and why it cannot start."""
     if (ended := last_exit()) is not None:
         advice = replace(advice, details=(*advice.details[:1], ended))
     found = list(startup_problems(options))

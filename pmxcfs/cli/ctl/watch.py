@@ -52,19 +52,19 @@ def watch(
     run_dir: RunDir = RUN_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
 ) -> None:
-    """Print changes from all nodes as they happen, or run a command on each.
+    """Print changes from all nodes as they happen, or run a command after each change.
 
-    Each line has the time at which this node applied the change, the tree's version after it, the
-    node that made it, the operation, the path and the file's size. [sync] marks changes that came
-    with a synchronisation. For changes of this node the line ends with the user and the program. A
-    slow reader does not block writes: changes that do not fit into the queue are counted as missed.
-    Only root sees private paths (priv, nodes/NAME/priv).
+    Each line shows when this node applied the change, the resulting version of /etc/pve, the node
+    that made the change, the operation, the path and the file's size. [sync] marks changes received
+    in a synchronisation. For changes made on this node, the line ends with the user and the
+    program. A slow reader does not block writes: changes that do not fit into the queue are counted
+    as missed. Only root sees private paths (priv, nodes/NAME/priv).
 
     With --run COMMAND [ARGUMENT]..., the command runs once at the start, and again whenever the
-    content of the files has changed, also while pmxcfs was restarting. It runs without a shell,
-    after a second without changes, and gets the changed paths as lines on standard input. Runs
-    never overlap. Temporary files, locks and the status files of HA are only watched if they are
-    given as a PATH.
+    content of the files has changed, even if it changed while pmxcfs was restarting. The command
+    runs without a shell, once nothing has changed for a second, and gets the changed paths as lines
+    on standard input. Runs never overlap. Temporary files, locks and HA status files are only
+    watched if they are given as a PATH.
 
     \b
     Examples:
@@ -92,7 +92,8 @@ def _events(run_dir: Path, scopes: Sequence[bytes], *, reconnects: bool) -> Iter
     """Yield the daemon's change events for these paths, and ``DISCONNECTED`` if it disconnects.
 
     Raises:
-        UnreachableError: permission is denied; without ``reconnects``, any other reason too.
+        UnreachableError: permission is denied, or the daemon is unreachable and ``reconnects`` is
+            false.
         CommandError: the daemon refuses the request.
     """
     path = os.fsdecode(os.path.commonpath(scopes))

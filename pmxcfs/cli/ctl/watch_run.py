@@ -1,8 +1,8 @@
 """``watch --run``: runs a command when the content of files has changed on any node.
 
-The daemon's events only say which files to read again. A change is a checksum that differs from
-the one at the last run. After a restart of the daemon, a synchronisation or missed events, all
-watched files are read again, so no final state is missed.
+The daemon's events only say which files to read again. A file counts as changed if its checksum
+differs from that at the last run. After a restart of the daemon, a synchronisation or missed
+events, all watched files are read again, so the command always sees their latest content.
 """
 
 import hashlib
@@ -205,7 +205,7 @@ def run_on_changes(
 def _next_changes(
     files: WatchedFiles, pending: PendingChanges, known: Mapping[bytes, bytes]
 ) -> Checksums:
-    """Wait until watched files may have changed and events pause; then return what has changed.
+    """Wait for change events and for a pause after them; then return the files that changed.
 
     ``known`` maps paths to their last seen checksums. The result maps each path whose content now
     differs to its new checksum, or to None if the file is gone. It may be empty.

@@ -16,11 +16,11 @@ from pmxcfs.options import RUN_DIR, host_name
 
 ABOUT = """Create a cluster, and add, change and remove hosts.
 
-Every command can be interrupted and run again: it continues where it stopped. On Proxmox VE
-use pvecm; only edit works there.
+Every command can be interrupted and run again: it continues where it stopped. On Proxmox VE,
+use pvecm instead: only the edit subcommand works there.
 
 \b
-Two hosts become a cluster:
+To form a cluster of two hosts:
   node1# pmxcfs-ctl cluster create demo
   node2# ssh node1 pmxcfs-ctl cluster invite node2 10.97.0.2 | pmxcfs-ctl cluster join
 """
@@ -94,7 +94,7 @@ def invite(
     """Print an invitation with which a new host can join.
 
     The host is added to the node list without a vote, so an unused invitation does not affect
-    quorum. For a host that is listed already, such as one to replace, nothing is changed. The
+    quorum. If the host is already listed, as when you replace it, the list is not changed. The
     invitation contains the cluster's key: anyone who has it can become root on all nodes.
 
     \b
@@ -118,8 +118,8 @@ def join(
 ) -> None:
     """Make this host join a cluster, with an invitation from standard input.
 
-    The cluster's files replace those of this host, which are kept beside the database. The host's
-    own guests are copied into the cluster. Several hosts can join at the same time.
+    The cluster's /etc/pve replaces this host's, which is backed up in the database's directory. The
+    host's own guests are copied into the cluster. Several hosts can join at the same time.
 
     \b
     Example:
@@ -189,7 +189,8 @@ def remove(
 ) -> None:
     """Remove a host from the cluster, or revoke its invitation.
 
-    Run it on a node that stays. If the host still runs, use pmxcfs-ctl cluster leave there.
+    Run this on a node that stays in the cluster. If the host to remove is still running, run
+    "pmxcfs-ctl cluster leave" on that host.
 
     \b
     Example:
@@ -204,7 +205,7 @@ def remove(
 def leave(assume_yes: AssumeYes = False) -> None:
     """Remove this host from its cluster.
 
-    The host runs standalone afterwards, with a copy of all files.
+    The host runs standalone afterwards, with a copy of /etc/pve.
 
     \b
     Example:

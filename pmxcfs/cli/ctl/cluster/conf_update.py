@@ -39,7 +39,7 @@ LOCK_TIMEOUT_S = 130.0
 
 LOAD_TIMEOUT_S = 20.0
 RELOAD_PERIOD_S = 2.0
-"""The interval between reload requests, in which nodes can copy corosync.conf to /etc/corosync."""
+"""The interval between reload requests, so that nodes have time to install corosync.conf."""
 
 
 def tree_text() -> str:
@@ -201,7 +201,7 @@ def load_or_roll_back(text: str, before: str, staying: AbstractSet[int]) -> None
 
 
 def _check_ring(text: str, staying: AbstractSet[int]) -> None:
-    """Fail if a node has dropped out of corosync's membership after a configuration reload.
+    """Fail if a node has left corosync's membership after a configuration reload.
 
     ``text`` is the new corosync.conf. ``staying`` has the ids of the nodes that must still be
     members. The check also fails if this node has become read-only.

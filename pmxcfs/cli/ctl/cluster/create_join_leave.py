@@ -72,7 +72,7 @@ def create(cluster: str, address: str | None) -> None:
 
 
 def join(invitation: Invitation, *, assume_yes: bool, is_forced: bool) -> None:
-    """Join the cluster of an invitation. The cluster's files replace those of this host."""
+    """Join the cluster that issued an invitation. The cluster's /etc/pve replaces this host's."""
     cluster, me = parse(invitation.conf), host_name()
     node = cluster.host(invitation.node)
     assert node is not None, "the invitation's corosync.conf must list the invited host"
@@ -80,7 +80,7 @@ def join(invitation: Invitation, *, assume_yes: bool, is_forced: bool) -> None:
     _check_host(invitation, cluster, node)
     name, kept = cluster.value("totem.cluster_name"), None
     # corosync exits if its config_version is lower than the other nodes', unless it is 0. The host
-    # then receives the cluster's current corosync.conf together with the tree.
+    # then receives the cluster's current corosync.conf together with the rest of /etc/pve.
     text = editing.with_version(invitation.conf, 0)
     if not _is_already_configured(invitation.conf, text):
         own = {} if _is_same_cluster(host.conf_text(), text) else _own_guests()
@@ -139,7 +139,7 @@ def _refuse_member_of_another(invited_to: str) -> None:
 
 
 def leave(*, assume_yes: bool) -> None:
-    """Leave the cluster. This host then runs standalone, with a copy of all files."""
+    """Leave the cluster. This host then runs standalone, with a copy of /etc/pve."""
     me, found = host_name(), host.status()
     if found is not None and found["forced_local"]:  # left running by an interrupted leave
         with suppress(ProcessLookupError):

@@ -147,12 +147,12 @@ def status() -> NodeReport | None:
 
 
 def ring() -> set[int]:
-    """Return the ids of the nodes that this host's corosync reaches, including its own."""
+    """Return the ids of the nodes that this host's corosync can reach, including its own."""
     return {member["node_id"] for member in status_of(RUN_DIR)["members"] if member["in_ring"]}
 
 
 def present_members() -> list[MemberReport]:
-    """Return the nodes that this host's corosync reaches; empty if the daemon does not answer."""
+    """Return the nodes that this host's corosync can reach; empty if pmxcfs does not answer."""
     found = status()
     return [] if found is None else [each for each in found["members"] if each["in_ring"]]
 

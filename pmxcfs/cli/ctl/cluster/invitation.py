@@ -32,7 +32,7 @@ class Invitation:
     guests: tuple[int, ...] = ()
 
     def encode(self) -> str:
-        """Encode the invitation as text with a checksum that survives re-wrapping of the lines."""
+        """Encode the invitation as checksummed text, which stays valid if lines are re-wrapped."""
         fields = {**asdict(self), "key": base64.b64encode(self.key).decode(), "version": 1}
         body = json.dumps(fields, separators=(",", ":")).replace(" ", "\\u0020")
         return f"{_HEADER}\n{body}\n{_TRAILER}{_digest(body)}\n"

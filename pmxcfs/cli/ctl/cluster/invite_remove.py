@@ -61,7 +61,7 @@ def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
 
 
 def _check_addresses(addresses: list[str]) -> None:
-    """Reject an address that is an unresolvable host name, as corosync would not start with it."""
+    """Reject host names that do not resolve, because corosync would not start with them."""
     for address in addresses:
         if not resolve(address):
             raise ConfError(f"`{address}` is neither an IP address nor a resolvable host name")

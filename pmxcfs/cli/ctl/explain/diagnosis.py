@@ -76,7 +76,7 @@ class Findings:
 
 
 def findings(status: NodeView, corosync: CorosyncState) -> Findings:
-    """Diagnose a node. ``causes`` in the result is non-empty exactly if the node is read-only."""
+    """Diagnose a node. ``causes`` in the result is empty if and only if the node is writable."""
     of_quorum = [*_check_startup_wait(status, corosync)] or corosync_causes(status, corosync)
     causes = [*_check_mount(status), *of_quorum]
     causes += [*_check_sync(status, is_cut_off=bool(causes)), *_check_database(status)]
@@ -623,7 +623,7 @@ def _check_set_aside(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_stray_guests(status: NodeReport) -> Iterator[Advice]:
-    """Report guests that belong to hosts which were renamed or removed."""
+    """Report guests that are still assigned to a host that was renamed or removed."""
     nodes = [status["node"], *(member["name"] for member in status["members"])]
     if status["mode"] == "cluster" and (len(nodes) == 1 or _lists_other_cluster(status)):
         return  # the cluster's node list is unknown

@@ -44,7 +44,7 @@ def lock_notices(status: NodeReport) -> Iterator[Advice]:
 def _removable_locks(status: NodeReport) -> list[LockReport]:
     """Return the locks that an operator may remove: all except those of the HA manager.
 
-    HA locks must expire by themselves, since HA takes the expiry as proof that a node was fenced.
+    HA locks must expire by themselves, since HA treats the expiry as proof that a node was fenced.
     """
     return [
         each for each in status["locks"]["held"] if not each["path"].startswith("priv/lock/ha_")
