@@ -130,7 +130,7 @@ def set_aside_foreign_logs(database: Path, now_s: int) -> None:
     if not _read_wal(database) and read_log(database, "-wal"):
         Path(f"{database}-wal").unlink()
     if database.stat().st_size == 0:
-        reason = "found a journal or write-ahead log without its database, and renamed them"
+        reason = "found a journal or write-ahead log without its database, and moved it aside"
     elif has_foreign_log(database):
         reason = (
             "the database was replaced after a crash: renamed the journal and write-ahead log "
@@ -218,8 +218,8 @@ def replay(memdb: Memdb, database: Path, mark: int, now_s: int) -> list[Change]:
     replayed = apply_journal(content, memdb, mark, now_s)
     if replayed.left_out:
         log.warning(
-            "another program has changed the database since the daemon crashed: "
-            "the last changes before the crash can no longer be applied, and are left out",
+            "another program has changed the database since the daemon crashed: the last changes "
+            "made before the crash can no longer be applied, and are left out of /etc/pve",
             kept=_keep_copy(Path(f"{database}{SUFFIX}.{now_s}"), content),
             **_log_fields(replayed.left_out),
         )

@@ -402,7 +402,7 @@ def prepare(connection: apsw.Connection) -> None:
     mode = connection.pragma("journal_mode", "wal")
     if mode != "wal":
         raise StorageError(
-            f"the database cannot use a write-ahead log: it has the journal mode {mode!r}"
+            f"the database cannot use a write-ahead log: its SQLite journal mode is {mode!r}"
         )
     connection.pragma("synchronous", "full")  # the journal drops changes once they are committed
     connection.pragma("wal_autocheckpoint", 0)

@@ -189,7 +189,7 @@ def schema_faults(connection: apsw.Connection) -> list[str]:
         for kind, name, root, sql in connection.execute(_SCHEMA)
     ]
     faults = [
-        f"the database contains the {kind} {name!r}, which does not belong there"
+        f"the database contains an unexpected {kind} {name!r}"
         for kind, name, _, _ in objects
         if kind != "table" or not (name == TABLE or name.startswith(_STATISTICS))
     ]
@@ -228,14 +228,18 @@ def _declaration_faults(connection: apsw.Connection, root: object, sql: str) -> 
     if not isinstance(root, int) or root <= 1:
         return [f"{TABLE!r} is not an ordinary table"]
     if odd := sorted(set(re.findall(r"\w+", sql.lower())) - _DECLARATION_WORDS):
-        return [f"the definition of the table {TABLE!r} has unexpected words: {', '.join(odd)}"]
+        return [
+            f"the definition of the table {TABLE!r} contains unexpected SQL words: {', '.join(odd)}"
+        ]
     rows = connection.execute(f"PRAGMA table_xinfo({TABLE})").fetchall()
     declared = {str(row[1]): str(row[2]).upper() for row in rows}
     faults = [f"the table {TABLE!r} lacks the column {name}" for name in COLUMNS.keys() - declared]
     if not faults and list(declared.items()) != list(COLUMNS.items()):
-        faults.append(f"the columns of the table {TABLE!r} have another type or order")
+        faults.append(
+            f"the columns of the table {TABLE!r} have the wrong types or are in the wrong order"
+        )
     if not faults and [row[5] for row in rows] != [1, 0, 0, 0, 0, 0, 0, 0]:
-        faults.append(f"the inode is not the primary key of the table {TABLE!r}")
+        faults.append(f"the inode column is not the primary key of the table {TABLE!r}")
     return sorted(faults)
 
 
@@ -280,7 +284,7 @@ def examine(connection: apsw.Connection, connect: Callable[[], apsw.Connection])
     is_small = connection.pragma("page_count") <= empty_pages
     if not (is_small or connection.execute("SELECT 1 FROM tree LIMIT 1").get):
         raise DamagedDatabaseError(
-            "its table is empty, although the file's size shows that it had rows"
+            "the database's table is empty, although the file size shows that it once had rows"
         )
     with ThreadPoolExecutor(1) as thread:
         checking = thread.submit(_check_pages, connect)  # takes as long as reading the rows
@@ -322,5 +326,7 @@ def _each_row(connection: apsw.Connection) -> Generator[Row, None, None]:
         for row in cursor.execute(SELECT):
             left_bytes -= len(row[-2] or b"") + len(row[-1] or b"")
             if left_bytes < 0:
-                raise StorageError("the rows contain more data than the file can hold")
+                raise StorageError(
+                    "the total size of the rows exceeds the size of the database file"
+                )
             yield row

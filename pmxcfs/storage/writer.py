@@ -224,7 +224,8 @@ class Writer:
         except StorageError as error:
             is_needed = True
             log.warning(
-                "cannot write the last changes to the database: the next start will do it",
+                "cannot write the last changes to the database: they will be recovered from the "
+                "journal at the next start",
                 error=str(error),
             )
         self.journal.close(is_needed=is_needed)
@@ -326,6 +327,7 @@ class Writer:
         self._failures += 1
         if self._failures == FAILURES_UNLOGGED_MAX + 1:
             log.warning(
-                "cannot write to the database: changes stay in the journal until that works again",
+                "cannot write to the database: changes stay in the journal until the database is "
+                "writable again",
                 error=str(error),
             )

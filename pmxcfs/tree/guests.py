@@ -144,7 +144,7 @@ class GuestList:
                 self._enter(path)
         if twice:
             raise StorageError(
-                f"these VMIDs have more than one configuration: {sorted(set(twice))}"
+                f"these VMIDs have more than one configuration file: {sorted(set(twice))}"
             )
 
     def _enter(self, path: GuestPath) -> None:

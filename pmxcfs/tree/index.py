@@ -89,7 +89,7 @@ class Index:
             )
         digests, last = data[_HEADER.size :], -1
         if not digests or _INODE.unpack_from(digests) != (ROOT_INODE,):
-            raise ProtocolError("a tree index does not begin with the root")
+            raise ProtocolError("a tree index does not begin with the root directory")
         for inode, _ in _ENTRY.iter_unpack(digests):
             if inode <= last:
                 raise ProtocolError("a tree index is not sorted by inode")
@@ -197,7 +197,9 @@ def catch_up(
     result.digests = tree.digests
     result.stale_digests = tree.stale_digests.union([entry.inode for entry in updates])
     if index_of(result) != leader:
-        raise ProtocolError("the updated tree does not match the leader's index")
+        raise ProtocolError(
+            "after the synchronisation, this node's files do not match the leader's index"
+        )
     return result, _differences(tree, result)
 
 

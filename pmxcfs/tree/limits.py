@@ -95,8 +95,8 @@ class LimitWarnings:
         self._reported[of] = max(reached, still_reported)
         if reached > still_reported:
             log.warning(
-                "the tree is close to its size limit, at which this node refuses writes with "
-                "ENOSPC",
+                "/etc/pve is close to its size limit; at the limit, this node refuses to add "
+                "data (ENOSPC)",
                 of=of,
                 percent=reached,
                 used=used,

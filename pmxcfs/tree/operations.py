@@ -193,7 +193,7 @@ def decode_operation(subtype: int, payload: bytes) -> Operation:
         return Delete(path)
     if subtype == TreeSubtype.RENAME:
         return Rename(path, _text(payload[path_end:target_end]))
-    raise ProtocolError(f"a message of the tree group has the unknown subtype {subtype}")
+    raise ProtocolError(f"a file operation message has the unknown subtype {subtype}")
 
 
 def encode_update(entry: Entry) -> bytes:
@@ -218,7 +218,7 @@ def encode_update(entry: Entry) -> bytes:
         )
     except struct.error as error:
         raise ValueError(
-            f"cannot encode {entry}: a number does not fit its field: {error}"
+            f"cannot encode {entry}: a number does not fit in its field: {error}"
         ) from error
     return fields + name + entry.data.ljust(entry.size, b"\0")
 
@@ -270,7 +270,7 @@ def _pack_file_operation(
         fields: bytes = _FILE_OPERATION.pack(len(data), offset, len(path) + 1, len(target), flags)
     except struct.error as error:
         raise ValueError(
-            f"cannot encode a file operation: a number does not fit 32 bits: {error}"
+            f"cannot encode a file operation: a number does not fit in 32 bits: {error}"
         ) from error
     return fields + path + b"\0" + target + data
 

@@ -194,10 +194,12 @@ class Tree:
 def _check_root(root: Entry) -> None:
     if not root.is_directory or root.parent != ROOT_INODE or root.name:
         raise StorageError(
-            f"the root (inode 0) must be a directory without name and parent, but is: {root}"
+            f"the root (inode 0) must be a directory with no name and no parent, but is: {root}"
         )
     if not 0 < root.version <= _VERSION_MAX:
-        raise StorageError(f"the version of the tree is out of range: {root.version}")
+        raise StorageError(
+            f"the database version (stored in inode 0) is out of range: {root.version}"
+        )
 
 
 def _check_entry(entry: Entry, root: Entry) -> None:
@@ -206,10 +208,11 @@ def _check_entry(entry: Entry, root: Entry) -> None:
     if b"/" in entry.name or b"\0" in entry.name:
         raise StorageError(f"{_label(entry)} has a slash or a NUL in its name")
     if entry.is_directory and (entry.data or entry.size):
-        raise StorageError(f"{_label(entry)} is a directory and has content")
+        raise StorageError(f"{_label(entry)} is a directory but has file content")
     if entry.inode > root.version:
         raise StorageError(
-            f"{_label(entry)} has an inode number above the tree's version, {root.version}"
+            f"{_label(entry)} has an inode number higher than the database version "
+            f"({root.version}), which is the maximum"
         )
 
 

@@ -193,7 +193,7 @@ def test_locked_database_does_not_block_shutdown(daemon):
     with locked(daemon.database):
         (daemon.mountpoint / "new").write_text("new")
         assert daemon.stop() == 0
-        assert daemon.said("the next start will do it")
+        assert daemon.said("recovered from the journal at the next start")
     daemon.start("-l")
     look_around(daemon, {"kept", "new"})
 

@@ -250,10 +250,12 @@ FILE_DAMAGES = [
         "another program's database",
         _another_database,
         ProblemKind.SCHEMA,
-        said="'cookies', which does not belong",
+        said="unexpected table 'cookies'",
         is_readable=False,
     ),
-    rows("all rows deleted", ProblemKind.NO_ROWS, "shows that it had rows", "DELETE FROM tree"),
+    rows(
+        "all rows deleted", ProblemKind.NO_ROWS, "shows that it once had rows", "DELETE FROM tree"
+    ),
 ]
 
 SCHEMA_DAMAGES = damages_in("damaged_schemas.txt")

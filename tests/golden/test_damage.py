@@ -242,5 +242,5 @@ def test_repair_writes_nothing_without_confirmation(run, damaged):
 def test_damaged_database_is_extracted_with_a_warning(run, damaged):
     result = run("extract", damaged, damaged.with_name("out"), "storage.cfg")
     assert result.status == 0, result.err
-    assert "see pmxcfs-db check" in result.err
+    assert "run pmxcfs-db check" in result.err
     assert damaged.with_name("out").joinpath("storage.cfg").read_bytes() == FILES[b"storage.cfg"]

@@ -54,9 +54,10 @@ def examine(database: Path, *, is_complete: bool = False) -> Examination:
             _load_like_the_daemon(found, copy)
     if origin and len(found.tree) > 1 and found.is_sound:
         sentence = (
-            f"{origin} may lack the changes of the last minute before the copy was made, even "
-            "those confirmed by fsync. Its last change is from "
-            f"{format_time(found.tree.root.mtime)}. pmxcfs-db snapshot makes complete copies"
+            f"{origin} may lack changes from the last minute before it was copied, even changes "
+            "that fsync had confirmed. Its last change was made at "
+            f"{format_time(found.tree.root.mtime)}. To make a complete copy, use pmxcfs-db "
+            "snapshot"
         )
         found.add_problem(ProblemKind.NO_JOURNAL, sentence, Severity.WARNING)
     _check_log(found, database, is_complete=is_complete)
@@ -67,7 +68,7 @@ def load_undamaged_tree(database: Path) -> Tree:
     """Load the file tree from a daemon's database; raise StorageError if it is damaged."""
     examination = examine(database, is_complete=True)
     if not examination.is_sound:
-        raise StorageError(f"{database} is damaged: see pmxcfs-db check {database}")
+        raise StorageError(f"{database} is damaged; for details, run pmxcfs-db check {database}")
     return examination.tree
 
 
@@ -122,10 +123,14 @@ def _read_rows(found: Examination, copy: Path) -> None:
                 if not found.rows and page_count > schema.pages_without_rows(image.page_size):
                     found.add_problem(
                         ProblemKind.NO_ROWS,
-                        "its table is empty, although the file's size shows that it had rows",
+                        "the database's table is empty, although the file size shows that it "
+                        "once had rows",
                     )
                 elif not found.rows:
-                    sentence = "its table is empty; the daemon treats it as a new database"
+                    sentence = (
+                        "the database's table is empty; the daemon treats such a file as a new "
+                        "database"
+                    )
                     found.add_problem(ProblemKind.NO_ROWS, sentence, Severity.WRONG)
     except StorageError as error:
         if not found.is_refused:
@@ -137,23 +142,28 @@ def _read_rows(found: Examination, copy: Path) -> None:
 def _check_header(found: Examination, image: DatabaseImage, size: int) -> None:
     first = image.page(1)
     if size == 0:
-        sentence = "it is empty; the daemon would initialise it as a new database"
+        sentence = "the file is empty; the daemon would initialise it as a new database"
         found.add_problem(ProblemKind.NO_ROWS, sentence, Severity.WRONG)
     elif not first.startswith(MAGIC):
-        found.add_problem(ProblemKind.NOT_A_DATABASE, "it does not begin like an SQLite database")
+        found.add_problem(
+            ProblemKind.NOT_A_DATABASE, "the file does not start with an SQLite header"
+        )
     elif len(first) < image.page_size:
-        found.add_problem(ProblemKind.TRUNCATED, f"it is truncated: it has only {size} bytes")
+        found.add_problem(ProblemKind.TRUNCATED, f"the file is truncated: it has only {size} bytes")
     elif image.number(first, AT_ENCODING) & 3 not in UTF8:
-        found.add_problem(ProblemKind.SCHEMA, "it stores text in another encoding than UTF-8")
+        found.add_problem(ProblemKind.SCHEMA, "the database's text encoding is not UTF-8")
     if first.startswith(MAGIC) and (missing := image.missing_pages):
-        sentence = f"it is truncated: {missing} pages of {image.page_count + missing} are missing"
+        sentence = (
+            f"the file is truncated: {missing} of its {image.page_count + missing} pages are "
+            "missing"
+        )
         found.add_problem(ProblemKind.TRUNCATED, sentence)
     if image.log.fault:
         found.add_problem(ProblemKind.LOG, image.log.fault, Severity.WARNING)
     if image.log.ignored_frames:
         sentence = (
-            f"{image.log.ignored_frames} pages at the end of the write-ahead log are not used: "
-            "they belong to a change that was interrupted, or the log is damaged"
+            f"{image.log.ignored_frames} pages at the end of the write-ahead log are ignored: "
+            "either they belong to an interrupted transaction, or the log is damaged"
         )
         found.add_problem(ProblemKind.LOG, sentence, Severity.WARNING)
 
@@ -201,11 +211,15 @@ def _incomplete_copy_warning(copy: Path) -> str | None:
     uses.
     """
     if mark_in(copy):
-        return "it was copied from a running or crashed daemon without its journal, so it"
+        return (
+            "the database was copied from a running or crashed daemon without its journal "
+            "(config.db-redo), so it"
+        )
     with copy.open("rb") as file:
         is_dump = file.read(_AT_LOG_MODE + 1)[_AT_LOG_MODE:] == _WITHOUT_LOG
     return (
-        "it was made from a dump; if the daemon was running during the dump, the database"
+        "the database was restored from an SQL dump; if the daemon was running during the dump, "
+        "the database"
         if is_dump
         else None
     )
@@ -234,13 +248,13 @@ def _check_log(found: Examination, database: Path, *, is_complete: bool) -> None
     with suppress(OSError):  # the daemon may just have removed a file
         if has_foreign_log(database):
             sentence = (
-                f"{log.name} belongs to an earlier database that was replaced: pmxcfs renames the "
-                "log at its next start"
+                f"{log.name} belongs to an earlier database that was replaced; pmxcfs will move "
+                "this write-ahead log aside at its next start"
             )
             found.add_problem(ProblemKind.FOREIGN_LOG, sentence, Severity.WARNING)
     if len(found.tree) <= 1 and not (is_complete or found.problems or log.exists()):
         sentence = (
-            "the tree is empty: was config.db copied without its config.db-wal? "
+            "the database contains no files: was config.db copied without its config.db-wal? "
             "Copy both, or use pmxcfs-db snapshot"
         )
         found.add_problem(ProblemKind.NO_LOG, sentence, Severity.WRONG)

@@ -40,11 +40,12 @@ EXIT_SIGNAL = 128  # the signal number is added to this
 
 ABOUT = """Check, compare, copy and repair pmxcfs databases (config.db) without mounting them.
 
-DB is any config.db: of a running daemon, of a crashed one, or copied from another host together
-with its config.db-wal. Only restore and settle change a database. All other commands read a private
-copy below $TMPDIR; not even SQLite's -wal and -shm files are touched.
+DB can be any config.db: that of a running or crashed daemon, or one copied from another host
+together with its config.db-wal. Only the commands restore and settle change a database. All other
+commands read a private copy below $TMPDIR; not even SQLite's -wal and -shm files are touched.
 
-dump, diff and extract also read damaged databases: they show the tree that repair would write.
+The commands dump, diff and extract also read damaged databases: they use the files that a repair
+would recover.
 
 \b
 Exit status:
@@ -72,7 +73,7 @@ DatabaseArgument = Annotated[
 
 @app.command()
 def check(database: DatabaseArgument, as_json: AsJson = False) -> None:
-    """List every problem of a database.
+    """Check a database, and list all problems.
 
     Each line has a severity, a class and an explanation. "refused": the daemon does not start.
     "wrong": it starts, but the database is inconsistent. "warning": allowed, but worth a look. The
@@ -102,7 +103,10 @@ def check(database: DatabaseArgument, as_json: AsJson = False) -> None:
         report.show_findings(database, examination)
         if examination.is_refused and examination.is_readable:
             name = shell_quote(bytes(database))
-            notes.print(f"The daemon refuses to start with it. Repair: pmxcfs-db repair {name} NEW")
+            notes.print(
+                "The daemon refuses to start with this database. To write a repaired copy, run "
+                f"pmxcfs-db repair {name} NEW"
+            )
     if not examination.is_readable:
         raise StorageError(f"nothing in {database} is readable")
     if not examination.is_sound:
@@ -114,10 +118,10 @@ def dump(
     database: DatabaseArgument,
     as_json: AsJson = False,
     content: Annotated[
-        bool, typer.Option("--content", help="With --json: the files' content, as base64.")
+        bool, typer.Option("--content", help="With --json, include file contents as base64.")
     ] = False,
 ) -> None:
-    """List all entries.
+    """List all files and directories in a database.
 
     They are sorted by path, and shown with inode, version, writer, local time, type and size.
 
@@ -139,18 +143,19 @@ def dump(
 def extract(
     database: DatabaseArgument,
     directory: Annotated[
-        Path, typer.Argument(metavar="DIR", help="The target; created if missing.")
+        Path, typer.Argument(metavar="DIR", help="The target directory; created if missing.")
     ],
     path: Annotated[
         str, typer.Argument(metavar="PATH", help="A file or directory in the database.")
     ] = "",
 ) -> None:
-    """Write the tree, or a part of it, to files.
+    """Extract files from a database to a directory.
 
-    PATH is a file, or a directory whose contents are written to DIR. The default is the whole tree.
+    PATH is a file, or a directory whose contents are written to DIR. By default, all files are
+    extracted.
 
-    The files belong to you, with mode 0600, and directories with 0700. They keep the times of the
-    entries. For a directory, DIR has to be empty; existing files are never replaced.
+    You own the extracted files (mode 0600) and directories (mode 0700). Modification times are
+    preserved. DIR must be empty unless PATH is a single file; existing files are never replaced.
 
     \b
     Examples:
@@ -170,9 +175,7 @@ def diff(
     first: Annotated[Path, typer.Argument(metavar="A", help="A config.db.", callback=resolve_link)],
     second: Annotated[
         Path,
-        typer.Argument(
-            metavar="B", help="The config.db to compare it with.", callback=resolve_link
-        ),
+        typer.Argument(metavar="B", help="The config.db to compare with A.", callback=resolve_link),
     ],
     as_json: AsJson = False,
     only_content: Annotated[
@@ -213,13 +216,16 @@ def diff(
 def snapshot(
     database: DatabaseArgument,
     target: Annotated[
-        str, typer.Argument(metavar="OUT", help="A new file, or a directory to put it into.")
+        str,
+        typer.Argument(
+            metavar="OUT", help="The file to create, or a directory in which to create it."
+        ),
     ],
 ) -> None:
     """Copy a database, even while it is in use.
 
-    The copy is a single, consistent file with everything that is committed. In a directory it is
-    named config.db.TIME (UTC).
+    The copy is a single, consistent file with all committed changes. If OUT is a directory, the
+    copy is named config.db.TIME (UTC).
 
     \b
     Examples:
@@ -229,7 +235,9 @@ def snapshot(
     from pmxcfs.cli.db.snapshots import take_snapshot
 
     if target.endswith("/") and not Path(target).is_dir():
-        raise StorageError(f"there is no directory {target}: mkdir -p {shlex.quote(target)}")
+        raise StorageError(
+            f"there is no directory {target}; to create it, run mkdir -p {shlex.quote(target)}"
+        )
     written = take_snapshot(database, Path(target))
     out.print(f"{written} is a copy of {database}")
     _check_written(written)
@@ -243,14 +251,14 @@ def restore(
     ],
     database: Annotated[Path, typer.Argument(metavar="DB", help="The database to replace.")],
 ) -> None:
-    """Replace a database by a snapshot.
+    """Replace a database with a snapshot.
 
     Stop pmxcfs first. The old database is kept as DB.TIME (UTC), with its log. A damaged SNAPSHOT
     is refused.
 
-    In a cluster the highest version wins: a node with an older database takes over the tree of the
-    others. To roll back the whole cluster, stop pmxcfs on all nodes, restore one of them, and move
-    the databases of the others away.
+    In a cluster, the database with the highest version wins: a node with an older database copies
+    /etc/pve from the other nodes. To roll back the whole cluster, stop pmxcfs on all nodes, restore
+    the snapshot on one node, and move the databases of the other nodes aside.
 
     \b
     Example:
@@ -273,7 +281,7 @@ def restore(
             + (f"Repair it first: {way}" if examination.is_readable else "Use another copy")
         )
     kept = restore_snapshot(source, database)
-    out.print(f"{database} is a copy of {source} now")
+    out.print(f"{database} is now a copy of {source}")
     if kept is not None:
         out.print(f"the old database is kept as {kept}")
 
@@ -283,8 +291,8 @@ def settle(database: Annotated[Path, typer.Argument(metavar="DB", help="A config
     """Replay a crashed daemon's journal into its database.
 
     Changes that are only in DB-redo are written to DB. pmxcfs does this itself when it starts. Run
-    it before the C daemon takes over the database, which does not read DB-redo; removing the
-    package runs it, too. Stop pmxcfs first.
+    this command before switching to the C daemon, which does not read DB-redo. It also runs
+    automatically when the package is removed. Stop pmxcfs first.
 
     \b
     Example:
@@ -312,18 +320,19 @@ def repair(
 ) -> None:
     """Write a repaired copy of a damaged database.
 
-    In a cluster, do not repair while another node has an undamaged database: move the damaged one
-    away and start pmxcfs, which copies the tree of the others.
+    In a cluster, do not repair while another node has an undamaged database: instead, move the
+    damaged one aside and start pmxcfs, which then copies /etc/pve from the other nodes.
 
-    DB is not changed. The plan is shown for confirmation, and then NEW is written. Entries that
-    do not fit into the new tree are saved in the directory NEW.lost+found: as files whose names
-    begin with the inode number, and with the reasons in report.json.
+    DB is not changed. The plan is shown for confirmation, and then NEW is written. Files and
+    directories that cannot be included in NEW are saved in the directory NEW.lost+found, under
+    names that begin with the inode number. The file report.json there gives the reasons.
 
-    Of two entries with the same name, inode number or VMID, the one with the higher version stays.
-    Entries without a directory, with an invalid name or over 1 MiB are set aside. Damaged pages
-    are recovered as far as they can be read.
+    If two entries have the same name, inode number or VMID, the one with the higher version is
+    kept. Entries that have no parent directory, have an invalid name or exceed 1 MiB are set aside.
+    Damaged pages are recovered as far as they can be read.
 
-    If data was lost, the new tree gets mtime 0, so another node's tree of the same version wins.
+    If data was lost, NEW gets modification time 0 in its version row, so that the cluster prefers
+    another node's database with the same version.
 
     \b
     Examples:
@@ -349,7 +358,7 @@ def repair(
         raise typer.Exit(EXIT_DIFFERENT)
     lost_and_found = perform_repair(examination, target)
     out.print(
-        f"{target} is written"
+        f"{target} was written"
         + (
             f"; entries that could not be repaired are in {lost_and_found}"
             if lost_and_found
@@ -373,8 +382,8 @@ def import_directory(
 
     All files and directories are imported, with the current time and writer 0. The files and links
     that the daemon provides itself are left out: .members, .version, .vmlist, .clusterlog, .rrd,
-    .debug, local, qemu-server, lxc and openvz. If anything else cannot be in a tree (links, files
-    over 1 MiB, duplicate VMIDs), it is listed, and nothing is written.
+    .debug, local, qemu-server, lxc and openvz. If anything else cannot be stored in /etc/pve
+    (links, files over 1 MiB, duplicate VMIDs), it is listed, and nothing is written.
 
     \b
     Examples:
@@ -406,19 +415,22 @@ def files(
     names: Annotated[
         list[str] | None,
         typer.Option(
-            "--remove", metavar="NAME", help="Remove a file that you have reviewed. Repeatable."
+            "--remove",
+            metavar="NAME",
+            help="Remove a file listed as review, after you have checked it. Can be repeated.",
         ),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
     """List and clean up the files beside a database.
 
-    Each is listed with its purpose, and with one of these words. The daemon may be running.
+    This is safe while the daemon is running. Each file is listed with its purpose and one of these
+    labels:
 
     \b
       needed   in use; it is never removed
       review   may have the only copy of something; --remove NAME removes it
-      spare    was merged, or has nothing that the tree lacks; --clean removes it
+      spare    was merged, or has nothing that /etc/pve lacks; --clean removes it
       foreign  belongs to another program; it is never removed
 
     \b
@@ -472,7 +484,9 @@ def _examine_readable(database: Path) -> "Examination":
     examination = examine(database)
     if not examination.is_readable:
         name = shell_quote(bytes(database))
-        raise StorageError(f"nothing in {database} is readable; see pmxcfs-db check {name}")
+        raise StorageError(
+            f"nothing in {database} is readable; for details, run pmxcfs-db check {name}"
+        )
     return examination
 
 
@@ -484,8 +498,8 @@ def _load_tree(database: Path) -> "Tree":
     if examination.is_sound:
         return examination.tree
     notes.print(
-        f"{database} has {plural(len(examination.problems), 'problem')}, see pmxcfs-db check; "
-        "using the tree that a repair would produce"
+        f"{database} has {plural(len(examination.problems), 'problem')}; using the files that a "
+        "repair would recover. For details, run pmxcfs-db check on that database"
     )
     return repaired_tree(examination)
 

@@ -91,7 +91,8 @@ def removable_item(name: str, items: list[StateFile]) -> StateFile:
                 way = f"If you are sure: rm -r {shlex.quote(str(item.paths[0]))}"
                 if item.need is Retention.NEEDED:
                     way = (
-                        "pmxcfs-db files --clean removes only the files that are no longer needed."
+                        "To remove only the files that are no longer needed, run pmxcfs-db files "
+                        "--clean"
                     )
                 raise StorageError(
                     f"{name} is {item.need}, so nothing was removed. {item.purpose} {way}"
@@ -103,7 +104,10 @@ def removable_item(name: str, items: list[StateFile]) -> StateFile:
                 f"{name} belongs to {owner}, so nothing was removed. To remove both: pmxcfs-db "
                 f"files --remove {shlex.quote(owner)}"
             )
-    raise StorageError(f"pmxcfs-db files does not list {name}, so nothing was removed")
+    raise StorageError(
+        f"{name} is not one of the files beside the database, so nothing was removed. To list "
+        "those files, run pmxcfs-db files"
+    )
 
 
 def remove(item: StateFile) -> None:
@@ -146,16 +150,23 @@ class _Classifier:
         """
         name, history = re.escape(self._database.name), re.escape(HISTORY_NAME)
         needed = {
-            "database": (f"{name}|{re.escape(self._link.name)}", "The tree of /etc/pve."),
+            "database": (
+                f"{name}|{re.escape(self._link.name)}",
+                "The database that stores /etc/pve.",
+            ),
             "log": (
                 f"{name}-(wal|shm|journal|redo|base)",
                 "A write-ahead log or journal whose database file is missing.",
             ),
             "lock": (
                 re.escape(LOCK_NAME),
-                "The lock file that prevents the start of a second daemon.",
+                "The lock file that prevents a second daemon from starting.",
             ),
-            "history": (history, "The history for pmxcfs-ctl undo. It limits its own size."),
+            "history": (
+                history,
+                "The history of changes to /etc/pve, used to undo them. Its size is limited "
+                "automatically.",
+            ),
             "unshared": (
                 rf"{name}\.unshared",
                 "A marker file: this node has changes that may not have reached any other node.",
@@ -166,8 +177,9 @@ class _Classifier:
             ),
             "common-tree": (
                 rf"{name}\.common-\d+[-.].+",
-                "A snapshot from when other nodes went offline, used as the merge base for their "
-                "changes. It is removed automatically when those nodes return.",
+                "A snapshot of /etc/pve from when other nodes went offline, used to merge any "
+                "changes that they make meanwhile. It is removed automatically when those nodes "
+                "return.",
             ),
         }
         for kind, (pattern, purpose) in needed.items():
@@ -181,32 +193,36 @@ class _Classifier:
         to_review = {
             "guests-to-join": (
                 GUESTS_TO_JOIN,
-                "Guest configurations of this host that pmxcfs-ctl cluster join has not copied "
-                "into the cluster: the join was interrupted, or the cluster has different files "
+                "Guest configurations that were not copied into the cluster when this host "
+                "joined it: either the join was interrupted, or the cluster has different files "
                 "with the same names.",
             ),
             "lost-and-found": (
                 f".+{re.escape(LOST_AND_FOUND_SUFFIX)}",
-                "Entries that pmxcfs-db repair could not put into the repaired database.",
+                "Files and directories that could not be included in a repaired database.",
             ),
             "conflicts": (
                 rf"{name}\.merge-.+",
-                "This node's and the cluster's versions of the files that pmxcfs-ctl merge could "
-                "not merge.",
+                "Files that could not be merged after a network partition: this node's version "
+                "and the cluster's version of each.",
             ),
             "replaced-database": (
                 rf"{name}\.\d+T\d+Z",
-                "A database that pmxcfs-db restore has replaced, or a snapshot.",
+                "A snapshot of the database, or the previous database from before a restore.",
             ),
             "left-out-log": (
                 rf"{name}-wal\.\d+",
-                "SQLite's log of a database that was replaced or removed after a crash.",
+                "The SQLite write-ahead log of a database that was replaced or removed after a "
+                "crash.",
             ),
             "unusable-history": (
                 rf"{history}\..+",
                 "An unusable change history that was moved aside.",
             ),
-            "workshop": (r"\.pmxcfs-db-.+", "Temporary files of a running or killed pmxcfs-db."),
+            "workshop": (
+                r"\.pmxcfs-db-.+",
+                "Temporary files of a pmxcfs-db process that is still running or was killed.",
+            ),
         }
         for kind, (pattern, purpose) in to_review.items():
             yield kind, pattern, (Retention.REVIEW, purpose)
@@ -215,18 +231,22 @@ class _Classifier:
             "backup",
             (
                 Retention.FOREIGN,
-                "Database backups that pvecm makes before this host joins a cluster.",
+                "Database backups that pvecm creates before joining a cluster.",
             ),
         )
 
     def _classify_temporary_file(self, path: Path) -> _Classification:
         if daemon_of(self._database) is not None:
             return Retention.NEEDED, "A temporary file that the daemon may be writing."
-        return Retention.SPARE, "A temporary file that an earlier daemon did not finish."
+        return (
+            Retention.SPARE,
+            "A temporary file that an earlier daemon process did not finish writing.",
+        )
 
     def _classify_kept_tree(self, path: Path) -> _Classification:
         what, note, kept = (
-            "A backup of this node's /etc/pve from before it was replaced or lost (kept tree).",
+            "A backup of this node's /etc/pve from before its contents were replaced or lost (a "
+            "kept tree).",
             read_metadata(path),
             _load_tree_or_none(path),
         )
@@ -234,10 +254,10 @@ class _Classifier:
             return (
                 Retention.REVIEW,
                 f"{what} It cannot be compared with the current database, because one of the two "
-                "is damaged or unreadable; see pmxcfs-db check.",
+                "is damaged or unreadable. For details, check both with pmxcfs-db check",
             )
         if note is not None and note.is_merged:
-            return Retention.SPARE, f"{what} It was merged."
+            return Retention.SPARE, f"{what} Its changes have been merged."
         lacking = [
             difference.path
             for difference in compare(kept, self._tree)
@@ -250,11 +270,12 @@ class _Classifier:
             command = "pmxcfs-ctl merge"
         return (
             Retention.REVIEW,
-            f"{what} It differs in {_abbreviate_paths(lacking)}. See: {command}",
+            f"{what} It differs from the current database in {_abbreviate_paths(lacking)}. For "
+            f"details, run: {command}",
         )
 
     def _classify_found_below_mount(self, directory: Path) -> _Classification:
-        what = "Files that were written to /etc/pve while nothing was mounted."
+        what = "Files that were written to /etc/pve while pmxcfs was not mounted there."
         files = [
             path for path in sorted(directory.rglob("*")) if path.is_symlink() or not path.is_dir()
         ]
@@ -267,7 +288,7 @@ class _Classifier:
             )
         return (
             Retention.REVIEW,
-            f"{what} The current /etc/pve lacks this version of {_abbreviate_paths(lacking)}.",
+            f"{what} The current /etc/pve has no identical copy of {_abbreviate_paths(lacking)}.",
         )
 
     def _tree_has_copy(self, name: bytes, file: Path) -> bool:
@@ -285,20 +306,23 @@ def _classify_before_join(directory: Path) -> _Classification:
     command = shlex.join(
         ["pmxcfs-db", "extract", str(directory / DATABASE_NAME), "/root/before-join"]
     )
-    what = "The files that this host had before pmxcfs-ctl cluster join. It may be their only copy."
-    return Retention.REVIEW, f"{what} See: {command}"
+    what = (
+        "The contents of /etc/pve from before this host joined the cluster. This may be the only "
+        "copy."
+    )
+    return Retention.REVIEW, f"{what} To extract the files, run: {command}"
 
 
 def _classify_journal(path: Path) -> _Classification:
-    what = "The journal of a crashed daemon, whose database was then changed or replaced."
+    what = "The journal of a crashed daemon. The database was changed or replaced after the crash."
     messages = messages_of(path.read_bytes())
     if not messages:
-        return Retention.REVIEW, f"{what} No change can be read from it."
+        return Retention.REVIEW, f"{what} The journal contains no readable changes."
     changes = plural(len(messages), "change")
     return (
         Retention.REVIEW,
-        f"{what} It has {changes} of {_abbreviate_paths(paths_of(messages))}, "
-        "which the current database may lack.",
+        f"{what} The journal has {changes} to {_abbreviate_paths(paths_of(messages))}, which the "
+        "current database may lack.",
     )
 
 

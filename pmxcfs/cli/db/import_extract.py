@@ -48,7 +48,7 @@ def read_directory(source: Path, now_s: int) -> tuple[Tree, list[bytes]]:
         except OSError as error:
             faults.append(f"'{printable(path)}': {error.strerror}")
     if memdb.tree.content_size_bytes > CONTENT_BYTES_MAX:
-        faults.append(f"all files together have more than {CONTENT_BYTES_MAX} bytes")
+        faults.append(f"the files total more than the limit of {CONTENT_BYTES_MAX} bytes")
     if faults:
         raise StorageError(f"cannot import {source}:\n  " + "\n  ".join(faults))
     return memdb.tree, left_out
@@ -74,7 +74,7 @@ def _import(memdb: Memdb, place: Path, path: bytes, now_s: int) -> None:
     if stat.S_ISDIR(status.st_mode):
         operations = [Mkdir(path)]
     elif not stat.S_ISREG(status.st_mode):
-        raise OSError(errno.EINVAL, "is neither a file nor a directory")
+        raise OSError(errno.EINVAL, "is neither a regular file nor a directory")
     elif status.st_size > FILE_SIZE_BYTES_MAX:
         raise OSError(errno.EFBIG, f"has more than {FILE_SIZE_BYTES_MAX} bytes")
     else:
@@ -107,13 +107,14 @@ def extract(tree: Tree, path: bytes, target: Path) -> Iterator[Path]:
     try:
         target.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
         if not _is_private(target):
-            raise StorageError(f"other users can write to {target}; name a new directory")
+            raise StorageError(f"other users can write to {target}; specify a new directory")
         if not top.is_directory:
             yield write_file(top, target / os.fsdecode(top.name))
             return
         if any(target.iterdir()):
             raise StorageError(
-                f"{target} is not empty; nothing is overwritten. Name a new directory"
+                f"{target} is not empty, and existing files are never overwritten. Specify a new "
+                "directory"
             )
         yield from _write_below(tree, top, target)
     except OSError as error:

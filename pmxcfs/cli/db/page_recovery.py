@@ -45,7 +45,9 @@ def read_log(content: bytes) -> WriteAheadLog:
     if not content:
         return WriteAheadLog()
     if len(content) < _HEADER.size:
-        return WriteAheadLog(fault=f"the write-ahead log has only {len(content)} bytes")
+        return WriteAheadLog(
+            fault=f"the write-ahead log is truncated: it has only {len(content)} bytes"
+        )
     magic, _, page_size, _, salt1, salt2, *expected = _HEADER.unpack_from(content)
     if magic not in _MAGIC or not is_page_size(page_size):
         return WriteAheadLog(fault="the write-ahead log has no header, so the whole log is ignored")

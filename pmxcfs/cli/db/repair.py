@@ -84,7 +84,7 @@ def save(
             path.chmod(FILE_MODE)
     except FileExistsError as error:
         raise StorageError(
-            f"{error.filename} exists; nothing is overwritten. Use another name"
+            f"{error.filename} exists and will not be overwritten. Use another name"
         ) from error
     except OSError as error:
         raise StorageError(f"cannot write {error.filename}: {error.strerror}") from error

@@ -188,7 +188,7 @@ def show_plan(examination: Examination, lost_and_found: Path) -> None:
         if content:
             out.print(f"aside    page {number}, which is not fully readable")
         else:
-            out.print(f"lost     page {number}, which is not in the file")
+            out.print(f"lost     page {number}, which is missing from the database file")
     tree = examination.tree
     out.print(f"keep     {len(tree)} entries, {tree.content_size_bytes} bytes")
     if examination.has_losses:
@@ -216,10 +216,10 @@ def _verdict(examination: Examination) -> str:
     tree = examination.tree
     held = f"version {tree.root.version}, {len(tree)} entries, {tree.content_size_bytes} bytes"
     if not examination.is_readable:
-        return "nothing in it is readable"
+        return "nothing in the database is readable"
     if examination.is_sound:
         return f"sound ({held})"
-    return f"damaged; the readable tree has {held}"
+    return f"damaged (recoverable: {held})"
 
 
 def _entry_value(path: bytes, entry: Entry, *, with_content: bool) -> dict[str, object]:

@@ -93,7 +93,7 @@ class _TreeBuilder:
             reason = f"is a directory, but has {entry.size} bytes of file content"
             self._add_problem(ProblemKind.DIRECTORY_WITH_CONTENT, entry, reason)
             self._add_correction(
-                entry, "is a directory, so the repair moves its content to lost+found"
+                entry, "is a directory, so the repair moves its file content to lost+found"
             )
             self._set_content_aside(entry)
             return replace(entry, size=0, data=b"")
@@ -115,8 +115,8 @@ class _TreeBuilder:
                     )
             elif limit is not None and not 0 <= value <= limit:
                 reason = (
-                    f"has {value} as its {column}, which is out of range: only the bits "
-                    f"{limit:#x} are used"
+                    f"has {value} as its {column}, which is out of range: only the bits in the "
+                    f"mask {limit:#x} are used"
                 )
                 self._add_problem(ProblemKind.OUT_OF_RANGE, entry, reason, Severity.WARNING)
 
@@ -172,7 +172,8 @@ class _TreeBuilder:
         for inode, (first, *others) in orphans.items():
             more = f" and {len(others)} more" if others else ""
             sentence = (
-                f"inode {inode} is missing, the parent directory of {entry_label(first)}{more}"
+                f"inode {inode} is missing; it is the parent directory of "
+                f"{entry_label(first)}{more}"
             )
             self._found.add_problem(ProblemKind.MISSING_PARENT, sentence, inode=inode)
             top = Entry(inode, NO_PARENT, 0, 0, 0, EntryType.DIRECTORY, b"missing-directory")
@@ -215,7 +216,7 @@ class _TreeBuilder:
             tree.put(entry)
             if entry.version > root.version:
                 self._add_correction(
-                    entry, f"gets the version {root.version} instead of {entry.version}"
+                    entry, f"has its version lowered from {entry.version} to {root.version}"
                 )
                 tree.put(replace(entry, version=root.version))
 
@@ -237,13 +238,11 @@ class _TreeBuilder:
         if row is None:
             sentence = "the version row (inode 0) is missing"
             found.add_problem(ProblemKind.NO_VERSION_ROW, sentence, inode=ROOT_INODE)
-            found.corrections.append(f"{sentence}, and recreated with version {version}")
+            found.corrections.append(f"{sentence}, and is recreated with version {version}")
             return root
         self._check_version_row(row)
         if version != stored:
-            found.corrections.append(
-                f"the version of the tree is changed from {stored} to {version}"
-            )
+            found.corrections.append(f"the database version is changed from {stored} to {version}")
         return root.stamped(version, row.writer, row.mtime)
 
     def _check_version_row(self, row: Entry) -> None:
@@ -253,26 +252,29 @@ class _TreeBuilder:
         """
         if row.name != ROOT_NAME:
             self._add_problem(
-                ProblemKind.VERSION_ROW, row, "stores the tree's version, but has the wrong name"
+                ProblemKind.VERSION_ROW, row, "stores the database version, but has the wrong name"
             )
             self._add_correction(row, f"gets the name {ROOT_NAME.decode()} again")
         if row.data:
-            reason = f"should only store the tree's version, but has {row.size} bytes of content"
+            reason = f"should only store the database version, but has {row.size} bytes of content"
             self._add_problem(ProblemKind.VERSION_ROW, row, reason)
             self._set_content_aside(row)
         if not 0 < row.version <= VERSION_MAX:
             self._add_problem(
-                ProblemKind.VERSION_ROW, row, f"gives the tree an invalid version: {row.version}"
+                ProblemKind.VERSION_ROW, row, f"stores an invalid database version: {row.version}"
             )
             return
         for entry in self._entries.values():
             if entry.inode > row.version:
-                reason = f"has an inode number above the version of the tree, {row.version}"
+                reason = (
+                    f"has an inode number higher than the database version ({row.version}), which "
+                    "is the maximum"
+                )
                 self._add_problem(ProblemKind.INODE_ABOVE_VERSION, entry, reason)
             if entry.version > row.version:
                 reason = (
-                    f"has version {entry.version}, which is higher than the tree's version "
-                    f"{row.version}"
+                    f"has version {entry.version}, which is higher than the database version "
+                    f"({row.version})"
                 )
                 self._add_problem(ProblemKind.VERSION_ABOVE_VERSION, entry, reason, Severity.WRONG)
 
@@ -292,7 +294,9 @@ class _TreeBuilder:
     def _set_content_aside(self, directory: Entry) -> None:
         content = replace(directory, type=EntryType.FILE)
         self._found.rejected_entries.append(
-            RejectedEntry(content, "is a directory but had file content, which is saved here")
+            RejectedEntry(
+                content, "is a directory but had file content, which is saved in lost+found"
+            )
         )
 
     def _add_correction(self, entry: Entry, correction: str) -> None:
@@ -345,8 +349,8 @@ def _check_guests(found: Examination) -> None:
             winner = first.setdefault(guest.vmid, entry)
             if winner is not entry:
                 other = printable(tree.path_of(winner.inode))
-                versions = f"version {winner.version} against {entry.version}"
-                reason = f"has the same VMID as '{other}', which is newer ({versions})"
+                versions = f"version {winner.version} versus {entry.version}"
+                reason = f"has the same VMID as '{other}', which takes precedence ({versions})"
                 set_aside(ProblemKind.DUPLICATE_VMID, entry, reason)
 
 

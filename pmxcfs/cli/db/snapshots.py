@@ -161,10 +161,10 @@ def settle(database: Path) -> int:
             replayed = apply_journal(journal, opened.load_memdb(now_s=0), opened.mark, now_s=0)
             if replayed.left_out:
                 raise StorageError(
-                    f"{database} was changed after the crash, by another program: {left} has "
-                    f"{len(replayed.left_out)} changes that the database may lack. At its next "
-                    "start pmxcfs moves that journal aside, and pmxcfs-db files then lists the "
-                    "affected paths"
+                    f"{database} was changed by another program after the daemon crashed. The "
+                    f"journal {left} has {len(replayed.left_out)} changes that the database may "
+                    "lack. pmxcfs will move the journal aside at its next start. To list the "
+                    "affected paths after that, run pmxcfs-db files"
                 )
             opened.commit(replayed.changes, mark=0)
             opened.checkpoint()
@@ -191,7 +191,9 @@ def publish(finished: Path, target: Path) -> None:
         _rename_no_replace(finished, target)
         sync(target.parent)
     except FileExistsError as error:
-        raise StorageError(f"{target} exists; nothing is overwritten. Use another name") from error
+        raise StorageError(
+            f"{target} exists and will not be overwritten. Use another name"
+        ) from error
     except OSError as error:
         raise StorageError(f"cannot write {target}: {error.strerror}") from error
 
@@ -216,7 +218,7 @@ def refuse_existing(target: Path) -> None:
     """
     for path in (target, *(_sidecar(target, end) for end in LOGS_AND_INDEX)):
         if path.exists() or path.is_symlink():
-            raise StorageError(f"{path} exists; nothing is overwritten. Use another name")
+            raise StorageError(f"{path} exists and will not be overwritten. Use another name")
 
 
 @contextmanager
@@ -300,7 +302,9 @@ def _copy_as_one_file(original: Path, copy: Path) -> None:
                 connection.pragma("application_id", 0)
                 _merge_log(connection)
     except StorageError as error:
-        raise StorageError(f"{original} is damaged: {error}; see pmxcfs-db check") from error
+        raise StorageError(
+            f"{original} is damaged: {error}; for details, run pmxcfs-db check on it"
+        ) from error
     if any(path != copy and path.stat().st_size for path in files_of(copy)):
         raise StorageError(f"the write-ahead log cannot be merged into the copy of {original}")
     copy.chmod(_MODE)

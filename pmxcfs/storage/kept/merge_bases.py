@@ -183,8 +183,8 @@ class CommonTreeFiles:
                 self._delete({name}, versions[1 : 1 - PER_NODE_MAX])
         except (OSError, StorageError) as error:
             log.warning(
-                "cannot store a merge base for the absent nodes: after a network partition, "
-                "changes may have to be merged by hand",
+                "cannot store a merge base (a snapshot of /etc/pve) for the nodes that have "
+                "left: if both sides make changes, these may have to be merged by hand",
                 error=str(error),
             )
 
@@ -228,8 +228,8 @@ class CommonTreeFiles:
             )
         except (OSError, StorageError) as error:
             log.warning(
-                "cannot store the merge base for the saved copy of this node's tree: its changes "
-                "may have to be merged by hand",
+                "cannot store the merge base for the saved copy of this node's /etc/pve: the "
+                "changes in that copy may have to be merged by hand",
                 path=str(kept),
                 error=str(error),
             )

@@ -137,8 +137,9 @@ class PastFile:
             self._path.unlink()
         if not self._has_failed:
             log.warning(
-                "cannot record which changes other nodes have: after a restart, a synchronisation "
-                "may replace this node's tree without saving a copy of it",
+                "cannot record which changes the other nodes have received: after a restart, "
+                "this node's /etc/pve may be replaced with the cluster's without a copy being "
+                "saved",
                 path=str(self._path),
                 error=str(error),
             )

@@ -73,7 +73,7 @@ class KeptTrees:
         path = self._keep(to_keep.entries, to_keep.now_s, to_keep.loss)
         self._last = to_keep
         log.warning(
-            "saved a copy of this node's tree before replacing it with the cluster's",
+            "saved a copy of this node's /etc/pve before replacing it with the cluster's",
             path=str(path),
         )
 
@@ -92,8 +92,8 @@ class KeptTrees:
             self.rescued = path = self._keep(entries, now_s)
         except StorageError as error:
             log.critical(
-                "a restart may lose the tree, which is only in memory: copy the files in the mount "
-                "to another disk first",
+                "a restart may lose the tree (the contents of /etc/pve), which exists only in "
+                "memory: copy /etc/pve to another disk before restarting",
                 error=str(error),
             )
             return
@@ -101,8 +101,8 @@ class KeptTrees:
             mark_rescued(path, now_s)
         restore = shlex.join(["pmxcfs-db", "restore", str(path), str(self._database)])
         log.critical(
-            "kept the tree that is in memory by saving it to a file: if the database is missing or "
-            "damaged, stop the daemon and restore this copy",
+            "kept the tree that is in memory (the contents of /etc/pve) by saving it to a file: "
+            "if the database is missing or damaged, stop the daemon and restore this copy",
             path=str(path),
             command=restore,
         )
@@ -133,7 +133,9 @@ class KeptTrees:
         except (OSError, StorageError) as error:
             with suppress(OSError):
                 remove_tree(temporary)
-            raise storage_error_class(error)(f"cannot save the tree as {path}: {error}") from error
+            raise storage_error_class(error)(
+                f"cannot save a copy of /etc/pve as {path}: {error}"
+            ) from error
         return path
 
     def kept(self) -> list[Path]:

@@ -157,7 +157,7 @@ def test_faults_below_a_displaced_directory_are_reported_without_data_loss():
     reasons = {
         rejected.entry.data: rejected.reason for rejected in placed([ROOT, *rows]).rejected_entries
     }
-    assert reasons[b"odd"] == "is a directory but had file content, which is saved here"
+    assert reasons[b"odd"] == "is a directory but had file content, which is saved in lost+found"
     assert reasons[b"half"] == "lacks the last 5 bytes of its content"
 
 

@@ -87,7 +87,7 @@ def test_unapplied_journal_is_listed_with_its_changes(run, database, tree):
     crash_after(database, Create(b"a"), Create(b"b"), brought=[Create(b"stored")])
     database.unlink()
     Database.open(database, 5).close()
-    assert "has 2 changes of a, b, which" in listed(run, database)["config.db-redo.5"]["purpose"]
+    assert "has 2 changes to a, b, which" in listed(run, database)["config.db-redo.5"]["purpose"]
 
 
 @pytest.mark.parametrize("how", ["backup", "dump"])
@@ -108,7 +108,7 @@ def test_check_warns_that_a_copy_by_sqlite_lacks_the_journal(run, database, how)
     result = run("check", copy)
     assert result.status == 0
     assert "no-journal: " in result.out
-    assert "Its last change is from 2023-11-1" in result.out
+    assert "Its last change was made at 2023-11-1" in result.out
 
 
 @pytest.mark.parametrize(

@@ -74,7 +74,7 @@ def test_a_file_of_1_mib_fits(tmp_path):
 
 def test_content_above_the_tree_limit_is_refused(source, monkeypatch):
     monkeypatch.setattr(import_extract, "CONTENT_BYTES_MAX", 100)
-    with pytest.raises(StorageError, match="more than 100 bytes"):
+    with pytest.raises(StorageError, match="more than the limit of 100 bytes"):
         read_directory(source, NOW_S)
 
 
@@ -90,7 +90,7 @@ def test_a_refused_import_leaves_nothing_behind(run, source, tmp_path):
     (source / "link").symlink_to("storage.cfg")
     result = run("import", source, tmp_path / "new.db")
     assert result.status == 2
-    assert "'link': is neither a file nor a directory" in result.err
+    assert "'link': is neither a regular file nor a directory" in result.err
     assert [path.name for path in tmp_path.iterdir()] == ["source"]
 
 
@@ -98,5 +98,5 @@ def test_an_existing_database_is_refused(run, source, database):
     before = database.read_bytes()
     result = run("import", source, database)
     assert result.status == 2
-    assert "exists; nothing is overwritten" in result.err
+    assert "exists and will not be overwritten" in result.err
     assert database.read_bytes() == before

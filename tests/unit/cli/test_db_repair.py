@@ -76,5 +76,5 @@ def test_report_lists_metadata_and_lost_pages(tmp_path):
 
 def test_existing_salvage_directory_is_refused(tmp_path):
     (tmp_path / "side").mkdir()
-    with pytest.raises(StorageError, match="side exists; nothing is overwritten"):
+    with pytest.raises(StorageError, match="side exists and will not be overwritten"):
         save([], [], tmp_path / "side")

@@ -28,7 +28,7 @@ def test_publish_does_not_overwrite_a_target_created_meanwhile(tmp_path, monkeyp
         monkeypatch.setattr(os, "link", no_links)
     (tmp_path / "draft").write_text("new")
     (tmp_path / "target").write_text("mine")
-    with pytest.raises(StorageError, match="target exists; nothing is overwritten"):
+    with pytest.raises(StorageError, match="target exists and will not be overwritten"):
         publish(tmp_path / "draft", tmp_path / "target")
     assert (tmp_path / "target").read_text() == "mine"
 

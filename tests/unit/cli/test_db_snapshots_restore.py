@@ -68,7 +68,7 @@ def test_a_snapshot_in_a_directory_is_named_after_the_time(state, tmp_path):
 @pytest.mark.parametrize("taken", ["copy.db", "copy.db-wal", "copy.db-journal"])
 def test_a_snapshot_overwrites_nothing(state, tmp_path, taken):
     (tmp_path / taken).write_text("mine")
-    with pytest.raises(StorageError, match=f"{taken} exists; nothing is overwritten"):
+    with pytest.raises(StorageError, match=f"{taken} exists and will not be overwritten"):
         take_snapshot(state, tmp_path / "copy.db")
     assert (tmp_path / taken).read_text() == "mine"
 

@@ -168,7 +168,7 @@ def test_rows_that_share_their_pages_cannot_fill_the_memory(path):
     for inode in (2, 3, 4):
         sql(path, f"{ROW} ({inode}, 0, {inode}, 0, 0, 8, 'f{inode}', zeroblob(61200))")
     path.write_bytes(with_one_content(path.read_bytes()))
-    with pytest.raises(StorageError, match="rows contain more data than the file"):
+    with pytest.raises(StorageError, match="size of the rows exceeds the size"):
         Database(apsw.Connection(str(path)), NOW_S).load()
 
 
@@ -454,6 +454,6 @@ def test_closing_and_refusing_leave_nothing_open(path):
 
 def test_database_that_cannot_use_wal_mode_is_refused():
     connection = apsw.Connection(":memory:")
-    with pytest.raises(StorageError, match="it has the journal mode 'memory'"):
+    with pytest.raises(StorageError, match="its SQLite journal mode is 'memory'"):
         prepare(connection)
     connection.close()

@@ -101,7 +101,7 @@ def test_tree_with_a_duplicate_vmid_is_refused_and_the_guest_list_is_intact():
     put(memdb, "nodes/a/lxc/100.conf", b"x")
     tree.remove(twin.inode)
     tree.put(type(twin)(twin.inode, twin.parent, 1, 1, 1, twin.type, b"100.conf"))
-    with pytest.raises(StorageError, match=r"more than one configuration: \[100\]"):
+    with pytest.raises(StorageError, match=r"more than one configuration file: \[100\]"):
         GuestList().rebuild(tree)
     with pytest.raises(StorageError, match="100"):
         memdb.replace(tree, now_s=0)

@@ -102,12 +102,12 @@ def test_rename_over_a_newer_entry_can_be_reverted():
 
 
 UNSOUND = [
-    ("a root with a name", [replace(ROOT, name=b"x")], "directory without name"),
-    ("a root that is a file", [replace(ROOT, type=EntryType.FILE)], "directory without name"),
-    ("a root with a parent", [replace(ROOT, parent=A.inode), A], "directory without name"),
+    ("a root with a name", [replace(ROOT, name=b"x")], "directory with no name"),
+    ("a root that is a file", [replace(ROOT, type=EntryType.FILE)], "directory with no name"),
+    ("a root with a parent", [replace(ROOT, parent=A.inode), A], "directory with no name"),
     ("one inode twice", [ROOT, A, replace(A, name=b"c")], "inode 2 appears twice"),
-    ("a directory with a size", [ROOT, replace(A, size=1)], "directory and has content"),
-    ("a directory with data", [ROOT, replace(A, data=b"x")], "directory and has content"),
+    ("a directory with a size", [ROOT, replace(A, size=1)], "directory but has file content"),
+    ("a directory with data", [ROOT, replace(A, data=b"x")], "directory but has file content"),
 ]
 """Invalid trees that another member can send, but no database can contain.
 

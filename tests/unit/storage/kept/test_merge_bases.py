@@ -125,4 +125,4 @@ def test_only_root_can_read_the_files(common, tmp_path):
 def test_a_disk_that_fails_is_reported_in_the_log(tmp_path, caplog):
     missing = CommonTreeFiles(tmp_path / "missing" / "config.db")
     store(missing, {TWO}, 5)
-    assert "cannot store a merge base for the absent nodes" in caplog.text
+    assert "cannot store a merge base (a snapshot of" in caplog.text

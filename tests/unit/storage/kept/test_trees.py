@@ -105,7 +105,7 @@ def test_failed_rescue_advises_copying_files_from_the_mount(trees, monkeypatch):
     with capture_logs() as lines:
         trees.rescue(tuple(a_tree().entries()), NOW_S)
     assert trees.rescued is None
-    assert "copy the files in the mount" in lines[-1]["event"]
+    assert "copy /etc/pve to another disk" in lines[-1]["event"]
 
 
 def test_reminder_is_logged_only_if_kept_trees_exist(trees, tmp_path):
