@@ -1,1 +1,1 @@
-"""Stores the tree in ``config.db``, and manages the journal and the other files beside it."""
+"""Stores /etc/pve in ``config.db``, and manages the journal and the other files beside it."""

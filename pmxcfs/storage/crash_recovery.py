@@ -4,10 +4,10 @@ A crash can leave two logs beside ``config.db``: SQLite's write-ahead log (``-wa
 daemon's journal (``-redo``). SQLite applies any write-ahead log that it finds. If a backup was
 copied over the crashed ``config.db``, the result would be a mixture of both. So both logs are first
 compared with the database's *mark*, the journal position that it has reached (see ``journal.py``).
-Logs of another database are renamed.
+Logs that belong to another database are moved aside.
 
-Only the content of the files decides, never their times or inodes. A copy with the same mark has
-the same tree as the database that it has replaced, so the logs belong to it as well.
+Only the content of the files is compared, never their timestamps or inodes. A copy with the same
+mark has the same tree as the database that it has replaced, so the logs belong to it as well.
 
 Source: docs/protocol/filesystem.md, "Journal".
 """

@@ -1,4 +1,4 @@
-"""The database: one table with a row for each entry, in the C daemon's format.
+"""The SQLite database: one table with a row per file or directory, in the C daemon's format.
 
 The daemon writes to it only from a worker thread, some time after the changes (see ``writer``).
 Only modules of this package may open the file. If any other code in the process opens and closes
@@ -95,12 +95,12 @@ class Database:
         """Open the database, and create it if it is missing.
 
         Args:
-            now_s: the time since 1970, for the root of a new database.
+            now_s: the current UNIX time, used as the root directory's mtime in a new database.
             has_cluster: whether this node is in a cluster. It only affects the repair advice in the
                 error for a damaged database.
 
         Raises:
-            StorageError: it cannot be used; the message has the commands to check and repair it.
+            StorageError: the database is unusable; the message says how to check and repair it.
         """
         try:
             _make_private(path)
@@ -222,7 +222,7 @@ class Database:
 
         Raises:
             TemporaryStorageError: the file cannot be read now.
-            ReplacedDatabaseError: there is another database in its place.
+            ReplacedDatabaseError: another database has replaced the file.
             StorageError: the file was removed.
         """
         if (before := self._last_stat) is None:
@@ -315,7 +315,7 @@ class Database:
 
 
 def _make_private(path: Path) -> None:
-    """Create the file if it is missing, and make it readable for its owner only."""
+    """Create the file if it is missing, and make it readable only by its owner."""
     try:
         os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
     except FileExistsError:
@@ -390,8 +390,8 @@ def prepare(connection: apsw.Connection) -> None:
     """Configure the database for writing, and create its table if it is new.
 
     Raises:
-        StorageError: it cannot use a write-ahead log.
-        apsw.Error: it cannot be written.
+        StorageError: the database cannot use a write-ahead log.
+        apsw.Error: the database cannot be written.
     """
     if connection.pragma("page_count") == 0:
         connection.pragma("page_size", PAGE_BYTES)

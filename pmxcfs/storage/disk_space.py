@@ -1,9 +1,9 @@
 """Checks for free disk space in the cases where SQLite cannot safely detect a full disk.
 
 SQLite maps the index of a write-ahead log (``-shm``) into memory, and even a reader writes to it.
-SQLite allocates one block for each page of it. That is not enough where blocks are smaller, nor on
-btrfs, where each write needs a new one. If there is none, the kernel has no way to return an error,
-and kills the process with SIGBUS.
+SQLite allocates one disk block for each memory page of the index. That is not enough if blocks are
+smaller than pages, or on btrfs, where each write needs a new block. If no block is free, the kernel
+cannot return an error, so it kills the process with SIGBUS.
 """
 
 import ctypes

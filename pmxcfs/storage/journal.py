@@ -214,7 +214,7 @@ class Journal:
 
     @property
     def is_filling(self) -> bool:
-        """Whether the journal is so full that its changes should go to the database soon."""
+        """Whether the journal is so full that its changes should soon be written to config.db."""
         return self._end - self._start > HALF_BYTES // 2
 
     def turn(self) -> int:
@@ -231,7 +231,7 @@ class Journal:
         return self._number
 
     def release(self) -> None:
-        """Allow the inactive one of the journal's two buffers to be overwritten.
+        """Allow the journal's inactive buffer (it has two) to be overwritten.
 
         Call this once the database has synced all changes from before the last buffer switch.
         """

@@ -1,4 +1,4 @@
-"""Reads the log files left by a crash of an earlier release, which had another journal format.
+"""Reads the log files left by a crash of an earlier release, which used an older journal format.
 
 That release had a simpler redo log, ``config.db-redo``, which begins with the machine's boot id or
 directly with the first record. It also wrote ``config.db-base``, with checksums of the database
@@ -53,7 +53,7 @@ def messages_in(content: bytes) -> list[AppliedMessage]:
 
 
 def has_foreign_log(path: Path) -> bool:
-    """Whether the write-ahead log beside a database was written for another file.
+    """Whether the write-ahead log beside a database was written for a different database.
 
     An earlier release stored checksums of the database's sectors in ``config.db-base`` when it
     began the log. The log belongs to the database if each sector matches either its checksum or its

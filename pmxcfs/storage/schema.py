@@ -96,7 +96,7 @@ def columns_of(entry: Entry) -> tuple[int | bytes, ...]:
 
 
 def signed(number: int) -> int:
-    """Return an unsigned 64-bit number as SQLite stores it."""
+    """Convert an unsigned 64-bit number to the signed integer that SQLite stores."""
     return number if number < 2**63 else number - 2**64
 
 
@@ -174,7 +174,7 @@ def harden(connection: apsw.Connection) -> None:
 
 
 def schema_faults(connection: apsw.Connection) -> list[str]:
-    """Return the problems of the schema, which must have one table; a zero-byte file is valid.
+    """Return the problems in the schema, which must have one table; a zero-byte file is valid.
 
     No row is read.
     """
@@ -255,7 +255,8 @@ def connect_without_writing(path: Path) -> apsw.Connection:
     """Return a read-only connection that sees the write-ahead log and needs no free disk space.
 
     It takes no locks, and keeps the WAL index in memory. This process must have no ordinary
-    connection to the file, because closing this one would release that one's POSIX locks.
+    connection to the file, because closing the read-only connection would release the other
+    connection's POSIX locks.
     """
     # SQLite creates a missing log, unless it is told that the file cannot change.
     how = "vfs=unix-none" if Path(f"{path}-wal").exists() else "immutable=1"
@@ -274,7 +275,7 @@ def examine(connection: apsw.Connection, connect: Callable[[], apsw.Connection])
 
     Raises:
         StorageError: the file is damaged, or is another kind of database.
-        apsw.Error: it cannot be read.
+        apsw.Error: the file cannot be read.
     """
     connection.set_busy_timeout(BUSY_TIMEOUT_MS)
     harden(connection)
@@ -305,7 +306,7 @@ def _check_pages(connect: Callable[[], apsw.Connection]) -> None:
 
 
 def tree_of(connection: apsw.Connection) -> Tree:
-    """Load the tree; raise StorageError if the rows do not form a valid one."""
+    """Load the file tree from a database; raise StorageError if its rows form no valid tree."""
     try:
         with closing(_each_row(connection)) as each_row:
             tree = Tree.from_entries(map(entry_of, each_row))

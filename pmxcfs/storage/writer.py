@@ -59,7 +59,7 @@ class Writer:
 
     Attributes:
         durations: how long each attempt to write to the database took.
-        trouble: the error of the last database write; None if that write succeeded.
+        trouble: the error from the last database write; None if that write succeeded.
     """
 
     def __init__(self, database: Database, journal: Journal, kept_trees: KeptTrees) -> None:
@@ -125,7 +125,7 @@ class Writer:
         self._waiting = self._stored = self._to_keep = None
 
     def probe(self) -> None:
-        """Raise an error if the last attempt to write to the database has failed."""
+        """Raise an error if the last attempt to write to the database failed."""
         if self.trouble is not None:
             raise self.trouble
 
@@ -146,7 +146,7 @@ class Writer:
         self.journal.sync()
 
     def schedule_check(self) -> None:
-        """Schedule a check of the database and journal files, which another program has touched."""
+        """Schedule a check that the database and journal files were not removed or replaced."""
         self._wanted.set()
         self._urgent.set()
 
@@ -288,7 +288,7 @@ class Writer:
         self.journal.prepare()
 
     def _finish_waiting(self, transaction: _Transaction) -> None:
-        """After a transaction, record that its changes which bypassed the journal are now stored.
+        """After a transaction, mark the changes that bypassed the journal as stored.
 
         Their requests may have been cancelled while the transaction ran. In that case, queue
         changes that undo them in the database, and raise TemporaryStorageError.

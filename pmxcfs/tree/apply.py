@@ -88,7 +88,7 @@ OBSERVED_PATHS = (
 
 
 class ChangeCounters:
-    """Counts the changes of each well-known file in ``OBSERVED_PATHS``, within this process.
+    """Counts the changes to each well-known file in ``OBSERVED_PATHS``, within this process.
 
     The counters are unsigned 32-bit numbers.
 
@@ -102,7 +102,7 @@ class ChangeCounters:
         self.count_of = dict.fromkeys(OBSERVED_PATHS, 0)
 
     def bump(self, path: bytes) -> None:
-        """Increment the counter of exactly this path, if it is observed."""
+        """Increment the change counter of a path, if that exact path is in ``OBSERVED_PATHS``."""
         if path in self.count_of:
             self.count_of[path] = (self.count_of[path] + 1) % 2**32
 
@@ -116,7 +116,7 @@ class Workspace:
     """The context of one operation: the tree, its derived state, and the changes made so far.
 
     ``version``, ``writer`` and ``time`` are stored in every changed entry and in the root.
-    ``now_s`` is our own clock, for locks.
+    ``now_s`` is this node's clock, used to measure the age of locks.
 
     Source: docs/protocol/filesystem.md, "Operations".
     """
@@ -142,8 +142,7 @@ class Workspace:
         """Split a path into its parent directory's path and inode, and its last component.
 
         Raises:
-            OperationError: ENOENT or ENOTDIR for the directory, EACCES for a name that no entry
-                could have.
+            OperationError: ENOENT or ENOTDIR for the directory, EACCES for an invalid name.
         """
         directory, _, name = path.rpartition(b"/")
         if not name or directory.endswith(b"/"):
@@ -211,7 +210,7 @@ def write(work: Workspace, operation: Write) -> int:
 
 
 def mkdir(work: Workspace, operation: Mkdir) -> int:
-    """Make an empty directory; in ``priv/lock`` this takes a lock."""
+    """Make an empty directory; in ``priv/lock``, this acquires a cluster lock."""
     directory, parent, name = work.resolve_parent(operation.path)
     if work.tree.child(parent, name) is not None:
         raise OperationError(EEXIST)
@@ -284,11 +283,12 @@ def rename(work: Workspace, operation: Rename) -> int:
 
     Renaming a non-empty directory fails, but only after an existing destination has been removed,
     without a new tree version. All replicas must share this defect of the C daemon. Unlike the C
-    daemon, this one also deletes the destination's database row. Callers should refuse such a
+    daemon, this function also deletes the destination's database row. Callers should refuse such a
     rename before they send it.
 
-    The kernel never requests two further cases, which crash the C daemon or break its tree. Here,
-    an entry renamed to itself is left unchanged, and a directory renamed into itself gives EINVAL.
+    Two other cases, which the kernel never requests, crash the C daemon or corrupt its tree. In
+    this function, an entry renamed to itself is left unchanged, and a directory renamed into itself
+    gives EINVAL.
     """
     source = work.require_entry(operation.path)
     _check_source(work, source, operation)

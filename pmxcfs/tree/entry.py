@@ -1,4 +1,4 @@
-"""Entries of the tree, changes of entries, and paths.
+"""Entries (files and directories) of the tree, changes to entries, and path helpers.
 
 Paths are bytes relative to the root. Lookups ignore leading, trailing and doubled slashes. Rules
 for particular paths compare the exact bytes.
@@ -17,7 +17,7 @@ ROOT_INODE: Final = Inode(0)
 
 
 class EntryType(IntEnum):
-    """The type of an entry, with the numbers used in database and messages (Linux ``d_type``)."""
+    """The type of an entry, with the numbers stored and sent for it (Linux ``d_type``)."""
 
     DIRECTORY = 4
     FILE = 8
@@ -69,11 +69,11 @@ class Entry:
 
     @property
     def is_directory(self) -> bool:
-        """Whether the entry can have children."""
+        """Whether the entry is a directory."""
         return self.type is EntryType.DIRECTORY
 
     def stamped(self, version: int, writer: int, mtime: int) -> "Entry":
-        """Return this entry with the version, writer and mtime of a change.
+        """Return a copy of this entry with the given version, writer and mtime.
 
         This is faster than ``dataclasses.replace``, which mypyc does not compile.
         """
@@ -90,13 +90,13 @@ class Entry:
         )
 
     def touched(self, mtime: int) -> "Entry":
-        """Return this entry with another modification time."""
+        """Return a copy of this entry with the given modification time."""
         return self.stamped(self.version, self.writer, mtime)
 
 
 @value(slots=True, unsafe_hash=True)
 class Change:
-    """The change of one inode: ``before`` is None for a new entry, ``after`` for a removed one.
+    """A change to one inode: ``before`` is None for a new entry, ``after`` for a removed one.
 
     The root is included like any other entry, because every change updates it.
     """
@@ -156,7 +156,7 @@ def split(path: bytes) -> tuple[bytes, bytes]:
 
 
 def is_private(path: bytes) -> bool:
-    """Whether only root may access this path, even if it has surplus slashes.
+    """Whether only root may access this path, ignoring redundant slashes.
 
     The private paths are ``priv`` and ``nodes/NAME/priv``, and everything below them.
 

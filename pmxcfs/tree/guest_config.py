@@ -12,7 +12,7 @@ _LOCK: Final = re.compile(rb"^lock: *(?!suspended\b)(\S+)", re.MULTILINE)
 
 
 def settings_of(text: bytes) -> bytes:
-    """Return the current settings: the lines before the first snapshot or other section."""
+    """Return a guest's current settings: the lines before the first snapshot or other section."""
     return text.partition(b"\n[")[0]
 
 

@@ -123,8 +123,8 @@ class GuestList:
     def rebuild(self, tree: Tree) -> None:
         """Rebuild the list from the tree.
 
-        Without a directory ``nodes`` it becomes empty and keeps its version. If a VMID is found
-        twice, the list is complete except for the duplicate.
+        If the directory ``nodes`` is missing, the list becomes empty and keeps its version. If a
+        VMID is found twice, the list is complete except for the duplicate.
 
         Raises:
             StorageError: two configurations have the same VMID, or there is a file where a guest

@@ -1,4 +1,4 @@
-"""The index of a tree: a digest for each entry, by which members compare and copy their trees.
+"""The index of a tree: a digest for each entry, used to compare and synchronise nodes.
 
 Source: docs/protocol/replication.md, "Synchronisation".
 """
@@ -59,7 +59,7 @@ def tree_checksum(tree: Tree) -> bytes:
 class Index:
     """A summary of a tree. Two trees are equal if their indexes are.
 
-    ``digests`` has inode and digest of every entry, sorted by inode, in 40 bytes each.
+    ``digests`` holds the inode and digest of every entry (40 bytes each), sorted by inode.
 
     Source: docs/protocol/filesystem.md, "Index and checksums".
     """
@@ -183,7 +183,7 @@ def catch_up(
 
     Return the new tree, and the changes that turn the local tree into it.
 
-    Our own tree is not modified. The changes are sorted by inode, with the root's at the end.
+    The local tree is not modified. The changes are sorted by inode, with the root's at the end.
 
     Raises:
         ProtocolError: the result does not match the leader's index.

@@ -1,7 +1,7 @@
-"""The limits of the tree, and warnings before it reaches them.
+"""The size limits of /etc/pve, and warnings when they are nearly reached.
 
-They are only enforced for new changes of this node, not when a message is applied. The C daemon
-does not enforce them, and all members have to apply the same messages.
+The limits are only enforced for new changes made on this node, not when a message is applied. The C
+daemon does not enforce them, and all members have to apply the same messages.
 """
 
 from errno import ENOSPC
@@ -40,7 +40,7 @@ _HYSTERESIS_PERCENT = 5
 def check_limits(tree: Tree, operation: Operation) -> None:
     """Refuse an operation with ENOSPC if it would exceed a limit of the tree.
 
-    Concurrent changes of other nodes are not considered.
+    Concurrent changes made on other nodes are not considered.
     """
     if isinstance(operation, Write):
         end = operation.offset + len(operation.data)

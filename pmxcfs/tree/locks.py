@@ -92,7 +92,7 @@ class LockTable:
         return self.steady_s(now_s) - seen[1] > LOCK_LIFETIME_S
 
     def rebuild(self, locks: Iterable[tuple[bytes, Entry]], now_s: int) -> None:
-        """Replace all locks by those of another tree, given as (path, entry).
+        """Replace all locks with those of another tree, given as (path, entry).
 
         Unchanged locks keep their age, and the timers of all others start now. (The C daemon is
         meant to do the same, but restarts all timers.)

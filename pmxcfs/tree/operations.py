@@ -78,7 +78,7 @@ class Delete:
 
 @value(slots=True, unsafe_hash=True)
 class Rename:
-    """Move a file or an empty directory, and replace the target."""
+    """Move a file or an empty directory, replacing any existing target."""
 
     path: Final[bytes]
     target: Final[bytes]
@@ -133,7 +133,7 @@ def encode_operation(operation: Operation) -> tuple[int, bytes]:
     """Encode an operation; return subtype and payload.
 
     Raises:
-        ValueError: a number does not fit its 32 bits, or a path has a NUL.
+        ValueError: a number does not fit in 32 bits, or a path contains a NUL.
     """
     if isinstance(operation, Write):
         flags = _TRUNCATE if operation.truncate else 0
@@ -202,7 +202,7 @@ def encode_update(entry: Entry) -> bytes:
     A file with a size but no content is sent as zeros.
 
     Raises:
-        ValueError: a number does not fit, or the name has a NUL.
+        ValueError: a number does not fit in its field, or the name contains a NUL.
     """
     name = _c_string(entry.name)
     try:

@@ -40,7 +40,7 @@ def is_secret(path: bytes, content: bytes = b"") -> bool:
 
 
 def is_temporary_file(path: bytes) -> bool:
-    """Whether this is a temporary file, by the names that editors and tools use while saving."""
+    """Whether this is a temporary file, judging by the names that editors and tools use."""
     return _TEMPORARY_FILE.fullmatch(path.rpartition(b"/")[2]) is not None
 
 

@@ -63,7 +63,7 @@ class Memdb:
         self.replace(tree, now_s)
 
     def apply(self, operation: Operation, writer: int, time: int, now_s: int) -> Outcome:
-        """Apply an operation, or refuse it.
+        """Apply a file operation to the tree; if it is refused, the result is a negative errno.
 
         Args:
             operation: its values must fit into a message: offset and mtime are unsigned 32-bit.
@@ -82,7 +82,7 @@ class Memdb:
         return Outcome(result, tuple(work.changes))
 
     def replace(self, tree: Tree, now_s: int) -> None:
-        """Replace the tree by one that was loaded, or received in a synchronisation.
+        """Replace the tree with one that was loaded, or received in a synchronisation.
 
         Raises:
             StorageError: a VMID is duplicated, or a guest directory is a file. Nothing changes.
@@ -120,7 +120,7 @@ class Memdb:
 
 
 def _locks_of(tree: Tree) -> Iterator[tuple[bytes, Entry]]:
-    """Yield path and entry of every lock: the directories in ``priv/lock``."""
+    """Yield the path and entry of every lock: the directories in ``priv/lock``."""
     directory = tree.find(LOCK_DIRECTORY)
     if directory is None:
         return
@@ -131,7 +131,7 @@ def _locks_of(tree: Tree) -> Iterator[tuple[bytes, Entry]]:
 
 @value(slots=True, unsafe_hash=True)
 class AppliedMessage:
-    """A message that has changed the tree.
+    """A file operation message that was applied to the tree, recorded so that it can be replayed.
 
     ``version``, ``root_writer`` and ``root_mtime`` are those of the root before the change, and
     identify that state of the tree. ``writer`` and ``time`` are the sender and its UNIX time.

@@ -89,7 +89,7 @@ class Tree:
         return inode in self._children
 
     def find(self, path: bytes) -> Entry | None:
-        """Return the entry at a path; None if there is none. Surplus slashes are ignored."""
+        """Return the entry at a path; None if there is none. Redundant slashes are ignored."""
         entry = self.root
         for name in filter(None, path.split(b"/")) if path != b"." else ():
             names = self._children.get(entry.inode)
@@ -109,7 +109,7 @@ class Tree:
         return path
 
     def entries(self) -> Iterator[Entry]:
-        """Yield every entry by ascending inode, the root first. Walks the tree."""
+        """Yield every entry in inode order, the root first. Walks the tree."""
         for inode in sorted(self._entries):
             yield self._entries[inode]
 
@@ -153,7 +153,7 @@ class Tree:
         self.redo([Change(change.after, change.before) for change in combine_changes(changes)])
 
     def redo(self, changes: Sequence[Change]) -> None:
-        """Repeat changes that were undone, given in the order in which they were made.
+        """Reapply changes that were undone, given in the order in which they were made.
 
         All old names are removed before the first new one is added, since a synchronisation may
         have exchanged the names of entries.

@@ -37,7 +37,7 @@ def examine(database: Path, *, is_complete: bool = False) -> Examination:
     """Check a database without changing it, even while its daemon runs, and return all problems.
 
     An empty database without a write-ahead log is reported as a probably incomplete copy, unless
-    ``is_complete`` says that the caller knows that no log is missing.
+    ``is_complete`` is true, which means that no log is missing.
 
     Raises:
         StorageError: the file can't be read at all.

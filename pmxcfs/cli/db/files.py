@@ -33,7 +33,7 @@ _SIDECAR = re.compile(
 
 
 class Retention(StrEnum):
-    """Whether a file in the database's directory is still needed, and so may not be removed.
+    """Whether a file in the database's directory is still needed, or can be removed.
 
     ``NEEDED`` files are in use, and ``FOREIGN`` files belong to another program; neither is ever
     removed. ``REVIEW`` files may hold the only copy of some data, and are removed only by name.

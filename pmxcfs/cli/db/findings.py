@@ -131,9 +131,10 @@ class Examination:
         severity: Severity = Severity.REFUSED,
         inode: int | None = None,
     ) -> None:
-        """Record a problem that the database check has found.
+        """Record a problem found by the database check.
 
-        By default it concerns the whole file rather than one row, and prevents the daemon's start.
+        By default it concerns the whole file rather than one row, and stops the daemon from
+        starting.
         """
         self.problems.append(DatabaseProblem(kind, severity, sentence, inode))
 

@@ -68,7 +68,7 @@ def _walk(directory: Path, faults: list[str]) -> Iterator[Path]:
 
 
 def _import(memdb: Memdb, place: Path, path: bytes, now_s: int) -> None:
-    """Import a file or directory; raise OSError if that is impossible."""
+    """Copy the local file or directory ``place`` to ``path`` in ``memdb``, or raise OSError."""
     status = place.lstat()
     operations: list[Operation]
     if stat.S_ISDIR(status.st_mode):
@@ -129,7 +129,7 @@ def _is_private(directory: Path) -> bool:
 
 
 def write_file(entry: Entry, path: Path) -> Path:
-    """Write an entry to a new file, with its modification time, and return the path."""
+    """Write an entry's content to a new local file, preserving its mtime; return the path."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     with os.fdopen(os.open(path, flags, FILE_MODE), "wb") as file:
         file.write(entry.data)

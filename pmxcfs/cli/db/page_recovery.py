@@ -1,8 +1,8 @@
 """Recovers rows from the pages of a damaged database, without SQLite.
 
-SQLite stops at the first damaged page. Here every page is read on its own: first those that are
-reachable in the B-tree, then unreferenced leaves. The write-ahead log is read up to where SQLite
-would stop. No SQL from the file's schema is executed.
+SQLite stops at the first damaged page. This module reads every page on its own: first those that
+are reachable in the B-tree, then unreferenced leaves. The write-ahead log is read up to where
+SQLite would stop. No SQL from the file's schema is executed.
 
 Source: https://www.sqlite.org/fileformat2.html.
 """
@@ -269,7 +269,7 @@ def _local_bytes(size: int, usable: int) -> int:
 def _overflow(
     image: DatabaseImage, number: int, size: int, used: set[int]
 ) -> Iterator[tuple[int, bytes]]:
-    """Yield the number and content of each overflow page of a payload, while they are readable."""
+    """Yield the number and content of each overflow page of a payload, as far as readable."""
     chain: set[int] = set()
     while size > 0 and number > 1 and number not in chain | used:
         page = image.page(number)

@@ -1,7 +1,7 @@
 """Writes the tree recovered from a damaged database to a new file.
 
-Entries that have no place in the tree go to a directory beside the new database, and so do pages
-that could not be read. Nothing is deleted.
+Files and directories that cannot be included are saved in a lost+found directory beside the new
+database, as are SQLite pages that could not be parsed. Nothing is deleted.
 """
 
 import json

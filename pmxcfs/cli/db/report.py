@@ -136,7 +136,7 @@ def show_entries(tree: Tree) -> None:
 
 
 def entries_json(tree: Tree, *, with_content: bool) -> str:
-    """Return the output of ``dump --json``: an array with an object for each entry, by path."""
+    """Return the output of ``dump --json``: an array of all entries, sorted by path."""
     return json.dumps(
         [_entry_value(path, entry, with_content=with_content) for path, entry in _by_path(tree)]
     )

@@ -281,13 +281,13 @@ class _TreeBuilder:
     def _add_problem(
         self, kind: ProblemKind, entry: Entry, reason: str, severity: Severity = Severity.REFUSED
     ) -> None:
-        """Record a problem of an entry. ``reason`` is printed after the entry's label."""
+        """Record a problem with an entry. ``reason`` is printed after the entry's label."""
         self._found.add_problem(kind, f"{entry_label(entry)} {reason}", severity, entry.inode)
 
     def _set_aside(
         self, kind: ProblemKind, entry: Entry, reason: str, severity: Severity = Severity.REFUSED
     ) -> None:
-        """Record a problem of an entry, and exclude the entry from the recovered tree."""
+        """Record a problem with an entry, and exclude the entry from the recovered tree."""
         self._add_problem(kind, entry, reason, severity)
         self._reasons.setdefault(entry.inode, reason)
 
@@ -326,7 +326,7 @@ def _descendants(top: Inode, children: Mapping[Inode, list[Entry]]) -> Iterator[
 def _check_guests(found: Examination) -> None:
     """Remove the files that break the rules for guests, such as duplicate VMIDs.
 
-    Of several configurations with one VMID, the one with the highest version stays.
+    If several configurations have the same VMID, the one with the highest version is kept.
 
     Source: docs/protocol/filesystem.md, "Guest list".
     """

@@ -7,7 +7,7 @@ only used if nothing was written meanwhile. SQLite's backup API is used only if 
 holds SQLite's locks.
 
 A new file only gets its final name when it is complete. A database is only replaced or changed
-while its daemon does not run.
+while its daemon is not running.
 """
 
 import errno
@@ -107,7 +107,7 @@ def copy_database(original: Path, copy: Path) -> None:
 def take_snapshot(database: Path, target: Path) -> Path:
     """Copy a database, even while its daemon runs, to a new file, and return that file's path.
 
-    If the target is a directory, the file in it is named after the time (UTC).
+    If the target is a directory, the new file's name includes the current time (UTC).
     """
     if target.is_dir():
         target = target / f"{database.name}.{_timestamp()}"

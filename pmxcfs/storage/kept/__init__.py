@@ -1,6 +1,6 @@
 """Kept trees and merge bases: how changes survive a network partition (split brain).
 
-This page is the index to all code on this topic. Paths are relative to ``pmxcfs/``.
+This docstring is the index to all code on this topic. Paths are relative to ``pmxcfs/``.
 
 When diverged nodes reconnect, the tree with the highest version replaces the others as a whole. A
 node that would lose changes first saves a copy of its tree, so that an operator can recover them
@@ -13,7 +13,8 @@ with a three-way merge (``pmxcfs-ctl merge``).
 - *Fork*: the version at which two trees diverged. Sometimes only a range is known.
 - *Merge base*: the tree at the fork, stored as ``config.db.lost-DATE-base``.
 - *Common tree*: a snapshot taken when nodes have left, from which a merge base can be built later.
-- *Era*: the changes between two membership changes. A tree's *lineage* is its sequence of eras.
+- *Era*: the changes from a synchronisation until the next membership change. A tree's *lineage* is
+  its sequence of eras.
 
 **From a partition to the merge.**
 

@@ -8,12 +8,12 @@ the last tree (version 812) that this node had before nodes 2 and 3 were separat
 missed the last changes, so ``config.db.common-812.undo`` holds undo records for those. A file is
 deleted once its nodes have proved that they have a later tree.
 
-When this node's tree loses a synchronisation, the tree at the fork (the version at which the two
+When a synchronisation replaces this node's tree, the tree at the fork (the version at which the two
 diverged) is stored as the merge base, ``config.db.lost-DATE-base``. If only a range of versions is
 known, ``-certain`` is the tree at its lower bound. If no stored tree can be rewound to that
-version, there is no base, and nothing is merged automatically. ``-fork`` holds both versions and
-the branch, and ``-note`` names the winners. Do not add keys to the note: earlier releases ignore a
-note that has an unknown key.
+version, there is no base, and nothing is merged automatically. ``-fork`` holds both bounds and an
+id for this side of the partition, and ``-note`` names the nodes whose tree won. Do not add keys to
+the note: earlier releases ignore a note that has an unknown key.
 
 See ``__init__.py`` for the overview.
 """
@@ -71,7 +71,7 @@ class KeptTreeMetadata:
         winner_ids: the nodes that had the winning tree.
         winner_version: the version of the winning tree.
         is_merged: whether somebody has merged it.
-        is_rescued: whether it was kept because the database failed, so that it is to be restored.
+        is_rescued: whether it was saved because the database failed, and so should be restored.
     """
 
     checksum: str
@@ -84,14 +84,15 @@ class KeptTreeMetadata:
 
     @property
     def is_unmerged(self) -> bool:
-        """Whether the tree may have changes that the cluster lacks."""
+        """Whether the saved tree may have changes that the cluster lacks."""
         return not (self.is_merged or self.is_rescued)
 
 
 def read_metadata(kept: Path) -> KeptTreeMetadata | None:
     """Return the metadata of a kept tree (``config.db.lost-DATE``) from its ``-note`` file.
 
-    The result is None if the metadata is unreadable, or if an earlier release has written none.
+    The result is None if the metadata is unreadable, or if the tree was saved by an earlier release
+    that wrote no metadata.
     """
     try:
         found = json.loads(_beside(kept, NOTE).read_bytes())
@@ -157,7 +158,7 @@ def remove_tree(path: Path) -> None:
 class CommonTreeFiles:
     """Manages *common trees*: snapshots taken when nodes left, used to build merge bases.
 
-    The files are in the database's directory. All methods block on disk I/O, and raise nothing.
+    The files are in the database's directory. All methods block on disk I/O, and never raise.
     """
 
     def __init__(self, database: Path) -> None:
@@ -253,7 +254,7 @@ class CommonTreeFiles:
         return None
 
     def _legacy_bases(self, fork: Fork, loss: Loss) -> list[tuple[Entry, ...]]:
-        """Return merge base candidates from the snapshots that an earlier release has stored.
+        """Return merge base candidates from the snapshots stored by an earlier release.
 
         These snapshots have no undo records, so they cannot be rewound. Take the oldest and the
         newest snapshot stored for the nodes whose tree replaced ours. Return them if the trees

@@ -131,7 +131,8 @@ class PastFile:
     def _give_up(self, error: OSError) -> None:
         """Remove ``config.db.past`` after a write error, and log a warning.
 
-        The outdated record would attribute later changes to the wrong period of the tree's history.
+        If it stayed, the outdated record would attribute later changes to the wrong period of the
+        tree's history.
         """
         with suppress(OSError):
             self._path.unlink()

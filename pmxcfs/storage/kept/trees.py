@@ -1,4 +1,4 @@
-"""Keeps trees that would otherwise be lost, as files beside the database.
+"""Saves copies of /etc/pve that would otherwise be lost, as files beside the database.
 
 A kept tree is a complete database with a date (UTC) in its name, such as
 ``config.db.lost-20261122T203000``. Its tree was replaced by a synchronisation, or only existed in
@@ -37,7 +37,7 @@ _ANY_DATE = "[0-9]" * 8 + "T" + "[0-9]" * 6
 
 
 class KeptTrees:
-    """Manages the kept trees: copies on disk of trees that would otherwise have been lost.
+    """Manages the kept trees: saved copies of /etc/pve from before it was replaced or lost.
 
     They are the files ``config.db.lost-DATE`` in the database's directory.
 
@@ -66,7 +66,7 @@ class KeptTrees:
 
         Raises:
             TemporaryStorageError: the disk is full.
-            StorageError: it cannot be written.
+            StorageError: the copy cannot be written.
         """
         if to_keep is self._last:
             return
