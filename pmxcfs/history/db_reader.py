@@ -25,8 +25,8 @@ UNKNOWN_DIGEST = bytes(32)
 """The placeholder digest for file content that was never recorded, or has been pruned."""
 
 NOT_KEPT = (
-    "that content is not kept on this node: it was never recorded, was dropped to save space (see "
-    "pmxcfs --history), or was private and has expired"
+    "the file's content is not kept in this node's history: it was never recorded, was deleted "
+    "to stay within the daemon's --history size limit, or was private and has expired"
 )
 
 READ_ERRORS = (apsw.Error, zlib.error)

@@ -349,7 +349,10 @@ class HistoryStore:
 
     def _check_free_space(self) -> None:
         if not self._has_free_space():
-            raise OSError(f"the disk has less than {FREE_BYTES_MIN // 2**20} MiB left")
+            raise OSError(
+                f"the file system containing history.db has less than {FREE_BYTES_MIN // 2**20} "
+                "MiB left"
+            )
 
     @contextmanager
     def _transaction(self, **state: "apsw.SQLiteValue") -> Iterator[None]:
@@ -457,7 +460,7 @@ def set_aside(path: Path, reason: Exception) -> None:
         with suppress(OSError):
             Path(f"{path}{suffix}").rename(aside + suffix)
     log.warning(
-        "history.db is damaged: renamed it, and starting a new history",
+        "history.db is damaged and was moved aside; starting a new history",
         kept=aside,
         reason=str(reason),
     )

@@ -67,22 +67,37 @@ def differences(old: Storage, latest: Storage) -> Iterator[str]:
     for volume, disk in old.disks.items():
         now = latest.disks.get(volume)
         if now is None:
-            yield f"{disk} is no longer in the configuration; if it was deleted, it stays deleted"
+            yield (
+                f"{disk} is not in the latest configuration; if the volume was deleted, undo does "
+                "not bring it back"
+            )
         elif disk.is_attached and not now.is_attached:
-            yield f"{disk} is attached again, but lacks whatever was written since it was detached"
+            yield (
+                f"{disk} will be attached again, but lacks any data that the guest wrote after it "
+                "was detached"
+            )
         elif disk.size and now.size and disk.size != now.size:
-            yield f"{disk} is listed with {disk.size} again, but the volume stays at {now.size}"
+            yield (
+                f"{disk} will be listed with size {disk.size} again, but the volume's actual size "
+                f"stays {now.size}"
+            )
     for volume, disk in latest.disks.items():
         if volume not in old.disks:
-            yield f"{disk} drops out of the configuration; its data stays on the storage"
+            yield f"{disk} will be removed from the configuration; its data stays on the storage"
         elif disk.is_attached and not old.disks[volume].is_attached:
-            yield f"{disk} is detached again"
+            yield f"{disk} will be detached again"
     for name in old.snapshots:
         if name not in latest.snapshots:
-            yield f"snapshot {name} was deleted: it is listed again, but its data is gone"
+            yield (
+                f"snapshot {name} was deleted: the configuration will list it again, but its data "
+                "is gone"
+            )
     for name in latest.snapshots:
         if name not in old.snapshots:
-            yield f"snapshot {name} drops out of the configuration; its data stays on the storage"
+            yield (
+                f"snapshot {name} will be removed from the configuration; its data stays on the "
+                "storage"
+            )
 
 
 def destroyed(old: Storage) -> Iterator[str]:
@@ -90,7 +105,10 @@ def destroyed(old: Storage) -> Iterator[str]:
     for disk in old.disks.values():
         yield f"{disk} is not restored if it was deleted with the guest"
     for name in old.snapshots:
-        yield f"snapshot {name} is listed again, but its data is not restored"
+        yield (
+            f"snapshot {name} will be listed in the configuration again, but its data is not "
+            "restored"
+        )
 
 
 def rolled_back(old: Storage) -> Iterator[str]:

@@ -29,12 +29,15 @@ class Ambiguity(Enum):
     """The reasons why ``undo PATH`` cannot tell what to revert, as shown to the operator."""
 
     NOT_RECORDED = "the last action is unknown"
-    IN_GAP = "the last changes were made while this node was not recording"
-    AFTER_GAP = "the last action may have begun while this node was not recording"
+    IN_GAP = "the last changes were made while this node was not recording its history"
+    AFTER_GAP = "the last action may have begun while this node was not recording its history"
     IS_UNDO = "the last action was itself an undo"
-    OVERLAPS = "somebody else made changes during the last action"
-    RESUMED = "the last action continued writing a file after a pause, so it may have begun earlier"
-    NO_EFFECT = "the last action left the content as it was"
+    OVERLAPS = "another command made changes while the last action was in progress"
+    RESUMED = (
+        "the last action wrote to a file again after a pause, so it is unclear when the action "
+        "began"
+    )
+    NO_EFFECT = "the last action did not change the content of any file"
     CREATED_AND_CHANGED = "the last action created a file and then changed or removed it"
 
 

@@ -280,8 +280,8 @@ def record_history(
     finally:
         if not recorder.stop(SHUTDOWN_WAIT_S_MAX):
             log.warning(
-                "the history was not flushed in time at shutdown: the last changes may be missing "
-                "from it"
+                "the history was not flushed in time at shutdown, so the latest changes may not "
+                "have been recorded"
             )
 
 

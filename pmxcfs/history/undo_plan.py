@@ -202,7 +202,7 @@ class Planner:
         if is_swap_file(step.goal.path) and not (is_named or request.is_exact):
             return Refusal(Cause.SWAP_FILE, "it is an editor's swap file")
         if step.goal.gap is not None:
-            return Refusal(Cause.STATE_UNKNOWN, "its state at that time is unknown")
+            return Refusal(Cause.STATE_UNKNOWN, "its state at the requested time is unknown")
         is_recorded = step.goal.undone[-1].after in (step.present, UNKNOWN)
         if refusal := self._follow_guest(step, request.target) or self._load_content(step):
             return refusal
@@ -210,7 +210,9 @@ class Planner:
         needs_force = self._check_storage(step, risks)
         may_overwrite = is_recorded or request.is_forced or isinstance(request.target, ToRevision)
         if not may_overwrite:
-            return Refusal(Cause.NEEDS_CONSENT, "it has a later change that is not in the history")
+            return Refusal(
+                Cause.NEEDS_CONSENT, "its most recent change was not recorded in the history"
+            )
         if step.changes_type and not request.is_exact:
             return Refusal(
                 Cause.NEEDS_CONSENT, "a file was replaced by a directory, or a directory by a file"
@@ -243,7 +245,7 @@ class Planner:
         if is_credential(path) and step.present is not ABSENT:
             yield "it is a key or a certificate that is in use"
         if path == COROSYNC_CONF and step.content != (latest := self._latest_text(step)):
-            yield "restoring it reconfigures the cluster, and raises config_version"
+            yield "restoring corosync.conf reconfigures the cluster, and increases config_version"
             step.content = _with_higher_version(step.content, latest)
         guest = parse_guest_path(path)
         if guest and DIRECTORY not in (wanted, step.present):
@@ -280,9 +282,9 @@ class Planner:
                 continue
             step.goal = TargetState(goal.path, former.state, changes, former.gap)
             if former.gap is not None:
-                return Refusal(Cause.STATE_UNKNOWN, "its state at that time is unknown")
+                return Refusal(Cause.STATE_UNKNOWN, "its state at the requested time is unknown")
             if former.state == step.present:
-                reason = f"guest {guest.vmid} was moved here from {_name(former.path)}"
+                reason = f"guest {guest.vmid} was moved to this path from {_name(former.path)}"
                 return Refusal(Cause.GUEST_MOVED, reason, (former.path,))
         return None
 
@@ -303,8 +305,8 @@ class Planner:
         if not (guest and stays and disks):
             return None
         reason = (
-            f"it is now guest {guest.vmid}, and restoring the old VMID would make both guests "
-            f"share these disks: {', '.join(sorted(disks))}"
+            f"this guest was renumbered to {guest.vmid}, and restoring the old VMID would make "
+            f"two guests share these disks: {', '.join(sorted(disks))}"
         )
         return Refusal(Cause.NEEDS_CONSENT, reason, (other,))
 
@@ -325,14 +327,17 @@ class Planner:
             yield "is new, and may be running"
             return
         if lock := lock_of(step.content):
-            yield f"would be restored with the lock that a task held at that time ({lock})"
+            yield (
+                "would be restored in a locked state, because a task had locked it at the "
+                f"requested time ({lock})"
+            )
         changes = self._guest_changes(step.goal)
         if undone[0].path != path:
-            yield f"was moved here from {_name(undone[0].path)}, and stays on this node"
+            yield f"was moved from {_name(undone[0].path)}, and stays on its current node"
         elif step.present is ABSENT and changes[-1].path != path:
             yield "was last on another node, and may be running there"
         if _is_other_guest(step.content, self._latest_text(step), changes):
-            yield "had its VMID reused: the configuration to restore belongs to another guest"
+            yield ("has a reused VMID: the configuration to restore belongs to another guest")
 
     def _check_storage(self, step: UndoStep, risks: list[str]) -> bool:
         """Check whether restoring a guest's configuration affects its disks or snapshots.
@@ -358,7 +363,7 @@ class Planner:
         if not any(self._may_have_changed_storage(change) for change in changes):
             # An editor does not change the storage, so the old configuration still matches it.
             for volume in sorted(old.attached - latest.attached):
-                step.warnings.append(f"{name} uses {old.disks[volume]} again")
+                step.warnings.append(f"{name} will use {old.disks[volume]} again")
             return False
         step.warnings += differences
         if guest_storage.switches_volume(old, latest):
@@ -368,7 +373,7 @@ class Planner:
             return True
         if differences:
             risks.append(
-                f"{name} has other disks or snapshots now, and undo only restores the "
+                f"{name} now has different disks or snapshots, but undo only restores the "
                 "configuration file, not the storage"
             )
         return False
@@ -415,7 +420,7 @@ class Planner:
             back = steps.get(origin)
             origin_stays_empty = back.refusal if back else self._read_state(origin)[0] is ABSENT
             if origin_stays_empty:
-                reason = f"it was moved here from {_name(origin)}"
+                reason = f"it was moved from {_name(origin)}, which this undo does not restore"
                 return Refusal(Cause.NEEDS_CONSENT, reason, (origin,))
         only_moves_back = there is not None and there.state == step.present
         return None if request.is_exact or only_moves_back else Refusal(Cause.NEW, "it is new")

@@ -212,7 +212,7 @@ def test_history_of_a_directory_includes_its_descendants(ctl):
 @pytest.mark.parametrize(
     ("subcommand", "arguments", "sentence"),
     [
-        ("show", ["nothing.cfg"], "no changes of nothing.cfg are recorded"),
+        ("show", ["nothing.cfg"], "no changes to nothing.cfg are recorded"),
         ("show", ["known.cfg", "999999"], "known.cfg has no revision 999999"),
         ("undo", ["--yes", "known.cfg"], "to remove it: pmxcfs-ctl undo --since"),
         ("undo", ["--before", "999999"], "has no revision 999999"),

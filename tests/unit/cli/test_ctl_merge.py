@@ -139,7 +139,7 @@ def test_a_vmid_used_by_both_sides_comes_with_a_command_that_works(scene):
     scene.split([write(GUEST, "name: x\n")], [write("nodes/two/lxc/105.conf", "arch: y\n")])
     (scene.mount / "priv/merged-trees").write_text("of-a-third-side 102\n")
     _, output = scene.merge("--yes")
-    assert "guest 105: both sides have given this VMID to a new guest" in output
+    assert "guest 105: each side has given this VMID to a new guest" in output
     (copy,) = (line for line in output.splitlines() if line.startswith("    cp "))
     assert os.system(copy) == 0
     assert scene.text("nodes/one/qemu-server/103.conf") == "name: x\n"
@@ -224,7 +224,7 @@ def test_second_tree_from_the_same_side_is_not_merged(scene):
     scene.split([write("new", "1")], [])
     (scene.mount / "priv/merged-trees").write_text(f"of-a-later-tree branch={ERA.hex()}\n")
     status, output = scene.merge("--yes")
-    assert (status, "was merged already" in output) == (1, True)
+    assert (status, "has already been merged" in output) == (1, True)
     assert not (scene.mount / "new").exists()
 
 
@@ -272,7 +272,7 @@ def test_a_dry_run_shows_every_line_that_would_change_but_no_secret(scene):
     assert "".join(f"      +{line}\n" for line in rules.splitlines()) in output
     assert "private content is not shown" in output
     assert not any(hidden in output for hidden in ("hunter2", "\x1b"))
-    assert scene.follow(output, "To merge this:") == 0
+    assert scene.follow(output, "To run this merge:") == 0
     assert scene.text("firewall/cluster.fw") == rules
 
 
@@ -322,8 +322,8 @@ def test_unmerged_change_is_listed_with_a_command_to_apply_it(scene, there, here
 @pytest.mark.parametrize(
     ("path", "content", "heading"),
     [
-        ("datacenter.cfg", "keyboard: {}\n", "To copy single lines"),
-        ("nodes/one/qemu-server/101.conf", "smbios1: uuid={}\n", "To copy single lines"),
+        ("datacenter.cfg", "keyboard: {}\n", "To copy individual lines"),
+        ("nodes/one/qemu-server/101.conf", "smbios1: uuid={}\n", "To copy individual lines"),
         ("nodes/one/pve-ssl.pem", "{}", "only works with its own certificate"),
         ("corosync.conf", "{}", "pmxcfs-ctl cluster edit"),
     ],

@@ -79,7 +79,7 @@ def test_time_is_interpreted_in_the_local_time_zone(zone, now, text, meant):
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("02:30", "set back: write '2026-10-25 02:30:00 CEST' or '2026-10-25 02:30:00 CET'"),
+        ("02:30", "set back: specify '2026-10-25 02:30:00 CEST' or '2026-10-25 02:30:00 CET'"),
         ("2026-03-29 02:30", "does not exist"),
         ("Mon 2026-10-25", "is a Sunday"),
         ("11:00 Mars/Olympus", "not a time zone"),

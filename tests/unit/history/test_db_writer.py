@@ -52,7 +52,7 @@ def test_a_busy_file_loses_its_old_revisions_and_others_keep_theirs(small):
     assert len(small.revisions()) < 3600
     assert small.undone(b"", since=moments[0]) == {GUEST: b"text", b"busy": b"first"}
     assert small.undone(b"busy", since=moments[100]) == {
-        b"busy": "its state at that time is unknown"
+        b"busy": "its state at the requested time is unknown"
     }
     assert small.undone(b"busy", since=moments[3000]) == {b"busy": b"2999"}
 

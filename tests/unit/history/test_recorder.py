@@ -14,7 +14,7 @@ from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.unit.history.node import ANN, BOB, MIB, printed_commands
 
-UNKNOWN = "its state at that time is unknown"
+UNKNOWN = "its state at the requested time is unknown"
 
 
 def listed(node):
@@ -96,7 +96,7 @@ def on_a_full_disk(node, change, monkeypatch):
         patch.setattr("pmxcfs.history.db_writer.FREE_BYTES_MIN", 2**62)
         node.do(*change)
         node.flush()
-        assert "the disk has less than" in node.recorder.trouble
+        assert "history.db has less than" in node.recorder.trouble
 
 
 @pytest.mark.parametrize(

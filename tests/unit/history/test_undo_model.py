@@ -168,7 +168,7 @@ class Model:
         last = next(each for each in reversed(self.commands) if any(map(is_named, each.touched)))
         before = self.node.files()
         status, said = self.run(f"undo --yes {' '.join(f'/etc/pve/{p.decode()}' for p in scopes)}")
-        if "choose a command above" in said:
+        if "run one of the commands listed above" in said:
             self.tally["choices"] += 1
             self.require((status, self.node.files()) == (1, before), "it asked, and changed files")
             has_effect = any(map(is_named, differing(last.before, before)))

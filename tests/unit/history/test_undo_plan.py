@@ -89,14 +89,14 @@ def changed_unrecorded(node, path):
         (b"user.cfg", by_two_people, "several people"),
         (b"priv/authkey.key", b"renewed", "a key or a certificate"),
         (b"f", replaced_by_a_directory, "was replaced by a directory"),
-        (b"f", changed_unrecorded, "a later change that is not in the history"),
+        (b"f", changed_unrecorded, "change was not recorded in the history"),
         (HERE, moved_and_removed, "on another node"),
         (HERE, created_again, "another guest"),
         (HERE, OLD + b"lock: migrate\n", "locked by a task"),
-        (HERE, OLD + b"scsi1: ceph:vm-100-disk-1\n", "scsi1 (ceph:vm-100-disk-1) drops out"),
-        (HERE, OLD + SNAPSHOT, "snapshot monday drops out"),
-        (HERE, OLD.replace(b"1G", b"2G"), "the volume stays at 2G"),
-        (HERE, b"memory: 1\n", "scsi0 (local:vm-100-disk-0) is no longer in the configuration"),
+        (HERE, OLD + b"scsi1: ceph:vm-100-disk-1\n", "scsi1 (ceph:vm-100-disk-1) will be removed"),
+        (HERE, OLD + SNAPSHOT, "snapshot monday will be removed"),
+        (HERE, OLD.replace(b"1G", b"2G"), "actual size stays 2G"),
+        (HERE, b"memory: 1\n", "scsi0 (local:vm-100-disk-0) is not in the latest configuration"),
     ],
 )
 def test_a_refusal_prints_the_command_that_overrides_it(node, path, change, reason):
@@ -220,7 +220,9 @@ def test_a_file_is_followed_through_the_renames_of_one_action(node):
     node.do(Rename(b"a", b"b"), Rename(b"b", b"c"), Create(b"f.new"), Rename(b"f.new", b"f"))
     assert node.undone(b"f", is_exact=True) == {b"f": "remove"}
     assert node.undone(b"a", b"c") == {b"a": b"old", b"c": "remove"}
-    assert node.undone(b"c", is_exact=True) == {b"c": "it was moved here from a"}
+    assert node.undone(b"c", is_exact=True) == {
+        b"c": "it was moved from a, which this undo does not restore"
+    }
 
 
 def test_an_exact_undo_restores_nothing_that_the_action_has_created(node):

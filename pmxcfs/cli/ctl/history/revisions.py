@@ -46,10 +46,13 @@ from pmxcfs.options import HISTORY_NAME, MOUNTPOINT, STATE_DIR, host_name
 from pmxcfs.tree.paths import is_secret
 
 FileArgument = Annotated[
-    str, typer.Argument(metavar="PATH", help="A file: absolute, or relative to the mount.")
+    str,
+    typer.Argument(
+        metavar="PATH", help="A file path, either absolute or relative to the mount point."
+    ),
 ]
 
-TIME_HELP = "10min, 14:30, yesterday, '2026-12-24 14:30 UTC', or any time that journalctl takes."
+TIME_HELP = "10min, 14:30, yesterday, '2026-12-24 14:30 UTC', or any time that journalctl accepts."
 
 _LINKS = ("local", "qemu-server", "lxc", "openvz")
 
@@ -70,7 +73,9 @@ def history(
     ] = None,
     since: Annotated[
         str | None,
-        typer.Option("--since", metavar="TIME", help=f"Only changes since then: {TIME_HELP}"),
+        typer.Option(
+            "--since", metavar="TIME", help=f"Only list changes since this time: {TIME_HELP}"
+        ),
     ] = None,
     as_json: AsJson = False,
     state_dir: StateDir = STATE_DIR,
@@ -107,12 +112,13 @@ def history(
     notes.print(
         f"These revision numbers are only valid on {host_name()}."
         if rows
-        else "No changes are recorded here."
+        else "No changes are recorded on this node."
     )
     unnamed = {row.node for row in rows if row.node and row.author.program is None}
     if others := sorted(printable(node.encode()) for node in unnamed - {host_name()}):
         notes.print(
-            f"To see the missing authors, run this command on {join_words(others)}. A node does "
+            "Some changes are listed without an author. To see who made them, run this command "
+            f"on {join_words(others)}. A node does "
             "not learn the authors of changes made while it was offline, or by the C daemon."
         )
 
@@ -120,12 +126,14 @@ def history(
 def show(
     path: FileArgument,
     revision: Annotated[
-        int | None, typer.Argument(metavar="[REVISION]", help="Default: the last one.")
+        int | None, typer.Argument(metavar="[REVISION]", help="Default: the latest revision.")
     ] = None,
     before: Annotated[
         int | None,
         typer.Option(
-            "--before", metavar="REVISION", help="Print the content before this revision."
+            "--before",
+            metavar="REVISION",
+            help="Print the file as it was just before this revision.",
         ),
     ] = None,
     state_dir: StateDir = STATE_DIR,
@@ -157,17 +165,21 @@ def diff(
     path: FileArgument,
     old: Annotated[
         int | None,
-        typer.Argument(metavar="[FROM]", help="A revision. Default: before the last action."),
+        typer.Argument(
+            metavar="[FROM]",
+            help=("The old revision. Default: the state before the most recent change."),
+        ),
     ] = None,
     new: Annotated[
-        int | None, typer.Argument(metavar="[TO]", help="A revision. Default: the last one.")
+        int | None, typer.Argument(metavar="[TO]", help="The new revision. Default: the latest.")
     ] = None,
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
 ) -> None:
-    """Show what the last action changed in a file, or compare two revisions.
+    """Show the most recent change to a file, or compare two revisions.
 
-    Private files, such as keys, are never printed.
+    By default, the diff covers the last command or task that changed the file. Private files, such
+    as keys, are never printed.
 
     \b
     Examples:
@@ -233,17 +245,22 @@ def open_history(state_dir: Path) -> Iterator[tuple[History, bool]]:
     try:
         path.open("rb").close()
         with closing(History(path)) as found:
-            doubt = "the daemon does not answer"
+            doubt = "the daemon is not responding"
             with suppress(UnreachableError, CommandError):
                 answer = ask(Path(found.state("run_dir") or state_dir), "history")["history"]
-                doubt = answer.get("doubt", "") if answer else "pmxcfs runs with --history 0"
+                doubt = (
+                    answer.get("doubt", "")
+                    if answer
+                    else "pmxcfs is running with recording disabled (--history 0)"
+                )
             if doubt:
                 notes.print(f"The latest changes may be missing from the history: {doubt}.")
             yield found, not doubt
     except FileNotFoundError:
         raise CommandError(
-            f"no history is kept in {state_dir}: to enable it, start pmxcfs with --history 64 "
-            "(the size limit in MiB), which is set in DAEMON_OPTS in /etc/default/pmxcfs"
+            f"no history is kept in {state_dir}: to record changes, start pmxcfs with "
+            "--history 64 (the size limit in MiB). For the systemd service, add the option to "
+            "DAEMON_OPTS in /etc/default/pmxcfs"
         ) from None
     except PermissionError:
         raise CommandError(f"only root may read {path}") from None
@@ -259,13 +276,13 @@ def change_of(timeline: Timeline, path: bytes, number: int | None) -> Transition
     """
     changes = timeline.paths.get(path)
     if not changes:
-        raise CommandError(f"no changes of {printable(path) or '/'} are recorded")
+        raise CommandError(f"no changes to {printable(path) or '/'} are recorded")
     for change in reversed(changes):
         if number in (None, change.revision.number):
             return change
     raise CommandError(
-        f"{printable(path)} has no revision {number} on {host_name()}; the first is "
-        f"{changes[0].revision.number}, the last {changes[-1].revision.number}"
+        f"{printable(path)} has no revision {number} on {host_name()}; the file's first revision "
+        f"is {changes[0].revision.number}, and its last is {changes[-1].revision.number}"
     )
 
 
@@ -332,14 +349,17 @@ def _public_content(found: History, path: bytes, state: State) -> bytes:
     Raises CommandError if the file is private, or if the history has not stored that content.
     """
     if state is DIRECTORY:
-        raise CommandError(f"{printable(path)} is a directory: name a file")
+        raise CommandError(f"{printable(path)} is a directory: specify a file")
     content = b"" if state is ABSENT or is_secret(path) else None
     if content is None and isinstance(state, bytes):
         content = found.content(state)
     if content is None:
-        raise CommandError(f"{NOT_KEPT}; another node may have it")
+        raise CommandError(f"{NOT_KEPT}. Another node's history may have it")
     if is_secret(path, content):
-        raise CommandError(f"{printable(path)} is private: only undo can restore its content")
+        raise CommandError(
+            f"{printable(path)} is private, so its content is never printed; to restore it, use "
+            "pmxcfs-ctl undo"
+        )
     return content
 
 
@@ -366,7 +386,10 @@ def _revision_line(row: Revision) -> str:
         return _change_line(_to_json(row), row.number)
     count = f"up to {plural(row.size, 'change')}" if row.size else "some changes"
     since = f" since {format_time(row.since_ms / 1000)}" if row.since_ms else ""
-    return f"{format_time(row.time_ms / 1000)} {row.number:>8} missing here: {count}{since}"
+    return (
+        f"{format_time(row.time_ms / 1000)} {row.number:>8} not recorded on this node: "
+        f"{count}{since}"
+    )
 
 
 def _to_json(row: Revision) -> dict[str, object]:

@@ -45,12 +45,13 @@ def parse_time_ms(text: str, now_s: float) -> int:
         raise ValueError(f"cannot use {words!r}: {error}") from None
     if found_s is None:
         raise ValueError(
-            f"{text[:100]!r} is not a time: write 10min, '2 hours ago', 14:30, yesterday or "
-            "'2026-12-24 14:30'"
+            f"{text[:100]!r} is not a time: use a value such as 10min, '2 hours ago', 14:30, "
+            "yesterday or '2026-12-24 14:30'"
         )
     if found_s > now_s:
         raise ValueError(
-            f"{words} is in the future: it is {format_time_with_zone(int(now_s) * 1000)} now"
+            f"{words} is in the future: the current time is "
+            f"{format_time_with_zone(int(now_s) * 1000)}"
         )
     return round(max(0, found_s) * 1000)
 
@@ -106,7 +107,7 @@ def _timestamp_seconds(found: re.Match[str], now_s: float) -> float:
             repr(format_time_with_zone(int(each) * 1000)) for each in sorted(past)
         )
         raise ValueError(
-            f"that local time occurred twice, because the clocks were set back: write {choices}"
+            f"that local time occurred twice, because the clocks were set back: specify {choices}"
         )
     return min(times) + second % 1
 
@@ -120,4 +121,6 @@ def _zone(name: str | None) -> tzinfo | None:
     try:
         return None if name.upper() in time.tzname else ZoneInfo(name)
     except (KeyError, ValueError):
-        raise ValueError(f"{name} is not a time zone, such as UTC or Europe/Paris") from None
+        raise ValueError(
+            f"{name} is not a time zone; use a name such as UTC or Europe/Paris"
+        ) from None

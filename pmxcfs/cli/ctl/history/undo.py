@@ -50,7 +50,10 @@ def undo(
         typer.Option(
             "--before",
             metavar="REVISION",
-            help="Roll back to just before this revision, as listed by history on this node.",
+            help=(
+                "Roll back to just before this revision. To list this node's revision numbers, "
+                "run pmxcfs-ctl history"
+            ),
         ),
     ] = None,
     to: Annotated[
@@ -62,8 +65,8 @@ def undo(
         typer.Option(
             "--exact",
             help=(
-                "Restore the earlier state exactly: also remove files that were created since. "
-                "Use this to revert a previous undo, too."
+                "Restore the earlier state exactly, which includes removing files that were "
+                "created later. Also use this option to revert a previous undo."
             ),
         ),
     ] = False,
@@ -72,9 +75,9 @@ def undo(
         typer.Option(
             "--force",
             help=(
-                "Restore a guest configuration that is given as a PATH even if that changes a "
-                "disk volume assigned by Proxmox VE. Also overwrite changes that are not in the "
-                "history."
+                "Restore a guest configuration even if the guest would switch to a different "
+                "disk volume; the file itself must be given as a PATH. Also overwrite changes "
+                "that were not recorded in the history."
             ),
         ),
     ] = False,
@@ -87,19 +90,20 @@ def undo(
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
 ) -> None:
-    """Undo the last action, or roll back to an earlier time.
+    """Undo the most recent changes to files, or roll back to an earlier time.
 
     Without --since, --before or --to, all given paths are rolled back to just before the latest
-    action on any of them. An action is one Proxmox VE task, or the changes of one login session
-    without a pause of 2 seconds. If the last action is ambiguous, for example after another undo,
-    nothing is changed: the last actions are listed, each with the command that rolls back to before
-    it.
+    action on any of them. An action is one Proxmox VE task, or a series of changes from one login
+    session; a pause of 2 seconds ends the series. If the last action is ambiguous, for example
+    after another undo, nothing is changed: the last actions are listed, each with the command that
+    rolls back to just before it.
 
     The plan is shown for confirmation first. Each skipped path is listed with the reason, and with
-    the command that overrides it. Disks and snapshots of guests are never restored.
+    the command that undoes it anyway. Disks and snapshots of guests are never restored.
 
-    The exit status is 1 if you have to choose an action, if anything is skipped other than new
-    files in a directory, or if the history does not cover the target state. An undo needs quorum.
+    The exit status is 1 if you have to choose an action, if a path is skipped (except for new files
+    in a directory), or if the history does not cover the requested time or revision. An undo needs
+    quorum.
 
     \b
     Examples:
@@ -138,7 +142,7 @@ def undo(
     if is_dry_run:
         echo(f"dry run: {plural(len(doable), 'change')} would be made")
         if not is_complete:
-            raise CommandError("the undo would not be complete: the reasons are above")
+            raise CommandError("the undo would not be complete, for the reasons shown above")
         return
     if doable and not assume_yes:
         try:
@@ -151,14 +155,16 @@ def undo(
         echo(f"To try again: {report.command(request)}")
     if failures or not is_complete:
         made = plural(len(doable) - failures, "change")
-        raise CommandError(f"the undo is not complete ({made} made): the reasons are above")
+        raise CommandError(f"the undo is not complete ({made} made), for the reasons shown above")
     if [step.goal.path if step.verb != "remove" else None for step in doable] == scopes:
         echo(f"{' '.join(map(report.full_path, scopes))} {'are' if scopes[1:] else 'is'} restored")
     elif doable:
         echo(f"{plural(len(doable), 'change')} made")
     else:
         echo(
-            "nothing was changed" if steps else "nothing to undo: the files already have that state"
+            "nothing was changed"
+            if steps
+            else "nothing to undo: the files are already in the requested state"
         )
 
 
@@ -169,13 +175,13 @@ def _given_target(
     if sum(option is not None for option in (since, before, to)) > 1:
         raise typer.BadParameter("use only one of --since, --before and --to")
     if to is not None and len(paths) != 1:
-        raise typer.BadParameter("name exactly one file", param_hint="--to")
+        raise typer.BadParameter("specify exactly one file", param_hint="--to")
     if since is not None:
         return SinceTime(parse_since(since))
     if before is not None:
         return BeforeRevision(before)
     if not any(paths):
-        raise typer.BadParameter("name a file or a directory, or use --since", param_hint="PATH")
+        raise typer.BadParameter("specify a file or a directory, or use --since", param_hint="PATH")
     return None if to is None else ToRevision(to)
 
 
@@ -219,9 +225,9 @@ def _check_recorded(
             continue
         if not (has_target and is_recorded(scope) and mount.read_state(scope)[0] is not ABSENT):
             raise CommandError(
-                f"no changes of {printable(scope) or '/'} are recorded since "
-                f"{format_time_with_zone(timeline.begins_ms)}; another node's history may reach "
-                "further back"
+                f"no changes to {printable(scope) or '/'} have been recorded since this node's "
+                f"history began at {format_time_with_zone(timeline.begins_ms)}; another node's "
+                "history may go back further"
             )
     if isinstance(target, ToRevision):
         change_of(timeline, scopes[0], target.number)
@@ -229,7 +235,8 @@ def _check_recorded(
         each.number != target.number for each in revisions
     ):
         raise CommandError(
-            f"{host_name()} has no revision {target.number}; pmxcfs-ctl history lists them"
+            f"{host_name()} has no revision {target.number}; to list the revisions, run "
+            "pmxcfs-ctl history"
         )
 
 
@@ -259,7 +266,9 @@ def _last_action(
 
 
 def _ambiguity_error(reason: Ambiguity) -> CommandError:
-    return CommandError(f"nothing was changed, because {reason.value}: choose a command above")
+    return CommandError(
+        f"nothing was changed, because {reason.value}: run one of the commands listed above"
+    )
 
 
 def _makes_incomplete(step: UndoStep, scopes: Sequence[bytes]) -> bool:

@@ -25,8 +25,8 @@ class Mount:
     def __init__(self, mountpoint: Path) -> None:
         if mount_on(mountpoint) is None:
             raise CommandError(
-                f"nothing is mounted on {mountpoint}, where the files would be written; "
-                "pmxcfs-ctl status says whether pmxcfs runs"
+                f"nothing is mounted on {mountpoint}, so no files can be restored; to check "
+                "whether pmxcfs is running, run pmxcfs-ctl status"
             )
         self._mountpoint = mountpoint
 
@@ -57,13 +57,16 @@ class Mount:
             try:
                 if failures and step.goal.state is ABSENT and step.present is not DIRECTORY:
                     raise CommandError(  # noqa: TRY301
-                        "files are not removed once an earlier step of the undo has failed"
+                        "the removal was skipped because an earlier step of the undo failed"
                     )
                 self._apply_step(step)
             except (OSError, CommandError) as error:
                 reason = error.strerror if isinstance(error, OSError) else str(error)
                 if isinstance(error, PermissionError):
-                    reason = f"{reason}; if this node is read-only, pmxcfs-ctl explain says why"
+                    reason = (
+                        f"{reason}; to check whether this node is read-only and why, run "
+                        "pmxcfs-ctl explain"
+                    )
                 notes.print(f"left {printable(step.goal.path)} as it is: {reason}")
                 failures += 1
             if not count % 1000 and sys.stderr.isatty():

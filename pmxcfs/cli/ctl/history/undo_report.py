@@ -82,22 +82,26 @@ class Report:
             echo(f"Going back to {format_time_with_zone(target.moment_ms)}.")
         else:
             where = "just before revision" if isinstance(target, BeforeRevision) else "revision"
-            echo(f"Going back to {where} {target.number} of this node.")
+            echo(f"Going back to {where} {target.number} in this node's history.")
         gaps = timeline.gaps_hiding_changes(target)
         for gap in gaps:
             if gap.since_ms is None:
                 echo(
                     "This node's history has a gap that ended at "
-                    f"{format_time_with_zone(gap.time_ms)}. Changes made during it are unknown."
+                    f"{format_time_with_zone(gap.time_ms)}. Changes made during the gap are "
+                    "unknown."
                 )
             else:
                 echo(
-                    f"That time lies in a gap of this node's history ({_period(gap)}). Files that "
-                    "were created and removed during it cannot be listed."
+                    f"The requested time falls in a gap in this node's history ({_period(gap)}). "
+                    "Files that were created and removed during the gap cannot be listed."
                 )
         is_too_early = isinstance(target, SinceTime) and target.moment_ms < timeline.begins_ms
         if is_too_early:
-            echo("This node's history begins after that time, so only removed files are restored.")
+            echo(
+                "This node's history begins after the requested time, so only removed files are "
+                "restored."
+            )
             earliest = replace(request, target=SinceTime(timeline.begins_ms))
             self._offer("to go back to the start of the history", self.command(earliest))
         is_known = not (gaps or is_too_early)
@@ -106,21 +110,22 @@ class Report:
         if corrected and corrected.time_ms < target_ms <= corrected.recorded_ms:
             echo(
                 f"This node's clock was set back after revision {corrected.number}, so all "
-                "revisions up to that one count as older than the given time."
+                "revisions up to that one are treated as older than the requested time."
             )
             if target_ms < steady_ms:
                 is_known = False
                 echo(
-                    "That may be wrong: if the clock was later set forward again, some of those "
-                    "revisions may be newer than the given time."
+                    "However, if the clock was later set forward again, some of those revisions "
+                    "may actually be newer than the requested time."
                 )
                 self._offer(
-                    "to find a revision number to use with undo --before",
+                    "to find a revision number for the --before option",
                     self._command_line("history", [], []),
                 )
         if not is_known and isinstance(target, SinceTime):
             self._offer(
-                "another node's history may cover that time; run there", self.command(request)
+                "another node's history may cover the requested time; on that node, run",
+                self.command(request),
             )
         return is_known
 
@@ -136,8 +141,8 @@ class Report:
         echo(f"The last action: {_describe_action(action)}")
         if any(change.revision.author.session is None for change in action.changes):
             echo(
-                "The action's author is unknown, so all changes that the same node made without "
-                "a pause count as one action."
+                "The author of these changes is unknown, so all changes that the same node made "
+                "in quick succession are treated as one action."
             )
         untouched = [path for path in request.paths if not timeline.goals([path], request.target)]
         if untouched:
@@ -165,25 +170,26 @@ class Report:
                 self._offer("to undo the whole action", whole)
             else:  # going back that far would revert other actions too
                 self._offer(
-                    "to see what else has changed since", self._command_line("history", [], [])
+                    "to see what else has changed in the meantime",
+                    self._command_line("history", [], []),
                 )
 
     def choices(self, request: Request) -> None:
         """List the most recent actions, each with the command that rolls back to just before it."""
         timeline, paths = self._timeline, request.paths
         actions = actions_on(timeline, self._with_moved_guests(request))
-        echo("The last actions, latest first, with the commands that go back to before them:")
+        echo("The last actions, newest first. Each command rolls back to just before its action:")
         for action in reversed(actions[-ACTIONS_MAX:]):
             echo(f"\n{_describe_action(action)}")
             echo(f"    {self._rollback_command(action.first, request)}")
             if action is actions[-1] and (step := last_step(timeline, action, paths)):
                 echo(
-                    f"  or only its last step ({step.action} at "
+                    f"  or, to undo only its last step ({step.action} at "
                     f"{format_time(step.time_ms / 1000)}):"
                 )
                 echo(f"    {self._rollback_command(step, request)}")
         if len(actions) > ACTIONS_MAX:
-            echo(f"\nFor earlier ones: {self._command_line('history', [], paths[:1])}")
+            echo(f"\nFor earlier changes: {self._command_line('history', [], paths[:1])}")
 
     def _with_moved_guests(self, request: Request) -> list[bytes]:
         """Return the paths of an undo request, plus its guests' configuration paths on other nodes.
@@ -247,7 +253,10 @@ class Report:
             if change.after not in (wanted, step.present)
         ]
         if between and is_alone and not step.warnings:
-            echo(f"This skips {plural(len(between), 'revision')} in between.")
+            echo(
+                f"This skips {plural(len(between), 'revision')} between the current content and "
+                "the restored content."
+            )
             latest = Request(ToRevision(between[-1]), [path])
             self._offer("to restore the latest skipped revision instead", self.command(latest))
         if not isinstance(wanted, bytes):
@@ -256,7 +265,7 @@ class Report:
         if is_secret(path, both):
             echo(f"{printable(path)} is private: its content is not shown")
         elif b"\0" in both or len(both) > 2**19:
-            echo(f"{printable(path)} is binary or large: its content is not shown")
+            echo(f"{printable(path)} is binary or too large: its content is not shown")
         else:
             print_diff(path, step.text, step.content)
 
@@ -266,14 +275,16 @@ class Report:
         cause, (path, _, undone, gap) = step.refusal.cause, step.goal
         if gap is not None:
             echo(
-                f"{_INDENT}The file changed at some time {_period(gap)}; the history on "
-                f"{_other_node(gap)} may have recorded that change."
+                f"{_INDENT}The file changed at some point in the period {_period(gap)}; the "
+                f"history on {_other_node(gap)} may have recorded that change."
             )
         if override := self._planner.override(step, request):
             purposes = {
                 Cause.NEW: "to remove it",
                 Cause.SWAP_FILE: "to include it",
-                Cause.STATE_UNKNOWN: "to restore the nearest known state (may be half written)",
+                Cause.STATE_UNKNOWN: (
+                    "to restore the nearest known state (which may be only partly written)"
+                ),
                 Cause.GUEST_MOVED: "to restore the guest's configuration on its current node",
             }
             self._offer(purposes.get(cause, "to undo it anyway"), self.command(override))
@@ -286,7 +297,7 @@ class Report:
                 show,
             )
         else:
-            where = ", here or on another node" if cause is Cause.CONTENT_NOT_KEPT else ""
+            where = ", on this node or another" if cause is Cause.CONTENT_NOT_KEPT else ""
             self._offer(
                 f"to find another revision{where}", self._command_line("history", [], [path])
             )
@@ -318,7 +329,8 @@ class Report:
         ]
         for goal in goals[:SHOWN_MAX]:
             echo(
-                f"skip     {printable(goal.path)}: it was created and removed after the undo target"
+                f"skip     {printable(goal.path)}: it was created and removed within the period "
+                "being undone"
             )
             restore = self._rollback_command(
                 goal.undone[-1].revision, Request(request.target, [goal.path])
@@ -327,7 +339,7 @@ class Report:
         if len(goals) > SHOWN_MAX:
             echo(
                 f"skip     {len(goals) - SHOWN_MAX} more files that were created and removed "
-                "after the undo target"
+                "within the period being undone"
             )
 
     def _offer(self, purpose: str, command: str) -> None:
@@ -347,8 +359,8 @@ def _describe_action(action: Action) -> str:
     if action.last.is_sync:
         period, other = _period(action.first), _other_node(action.last)
         return (
-            f"{period}, while this node was not recording ({other} may have recorded these "
-            f"changes): {names}"
+            f"{period}, while this node was not recording its history ({other} may have recorded "
+            f"these changes): {names}"
         )
     return (
         f"{format_time(action.first.time_ms / 1000)} {_by_author(action.last)}".rstrip()

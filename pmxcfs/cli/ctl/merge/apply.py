@@ -32,7 +32,11 @@ def apply_plan(plan: MergePlan, mountpoint: Path) -> list[tuple[MergeChange, str
     for change in sorted(plan.changes, key=lambda change: change.file.guest is None):
         if change.file.guest is None and failed and failed[0][0].file.guest is not None:
             failed.append(
-                (change, "this file may refer to a guest configuration that could not be merged")
+                (
+                    change,
+                    "a guest configuration could not be merged, and this file may refer to that "
+                    "guest",
+                )
             )
             continue
         try:
@@ -66,7 +70,9 @@ def _lock_of(change: MergeChange, mountpoint: Path) -> Iterator[None]:
         with suppress(OSError):
             os.utime(lock, (0, 0))  # this removes a lock that has expired
         if time.monotonic() > deadline_s:
-            raise OSError(f"another program holds {lock}, which expires within two minutes")
+            raise OSError(
+                f"another program holds the lock {lock}, which expires within two minutes"
+            )
         time.sleep(0.1)
     try:
         yield

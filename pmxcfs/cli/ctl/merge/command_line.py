@@ -24,13 +24,13 @@ def merge(
         bool,
         typer.Option(
             "--removals",
-            help="Also remove from the cluster the files that this node had removed.",
+            help="Also apply this node's file removals to the cluster.",
         ),
     ] = False,
     is_dismissal: Annotated[
         bool,
         typer.Option(
-            "--dismiss", help="Do not merge this node's lost changes, and stop warning about them."
+            "--dismiss", help="Stop warning about this node's lost changes, without merging them."
         ),
     ] = False,
     state_dir: StateDir = STATE_DIR,
@@ -38,17 +38,17 @@ def merge(
 ) -> None:
     """Recover the changes that this node lost after a network partition.
 
-    If both sides of a partition (split brain) were changed, one side's tree replaces the other's,
-    and the losing nodes keep a copy of theirs. This command shows the changes that it would apply
-    from that copy as a diff, and asks for confirmation.
+    If /etc/pve was changed on both sides of a partition (split brain), one side's data replaces the
+    other's, and the losing nodes save a copy of their database. This command shows a diff of the
+    changes that it would apply from that copy, and asks for confirmation.
 
     Changes that only this node made are applied. Files such as storage.cfg, user.cfg and
-    datacenter.cfg are merged by section, user and setting. Anything uncertain is a conflict, such
-    as a guest that both sides changed: the cluster's version stays, all versions are saved beside
-    the database, and the commands that resolve it are printed.
+    datacenter.cfg are merged by section, user and setting. Anything uncertain, such as a guest that
+    both sides changed, is a conflict. The cluster's version is then kept, all versions are saved
+    next to the database, and commands to resolve the conflict are printed.
 
-    Files that this node removed stay, unless you add --removals, now or later. corosync.conf, locks
-    and the state of HA are never merged.
+    Files that this node removed are kept in the cluster unless you use --removals, in this run or a
+    later one. corosync.conf, locks and HA status files are never merged.
 
     The exit status is 1 if a conflict or a removal remains, or if --dry-run finds a change.
 
@@ -80,13 +80,16 @@ def merge(
         )
     if mount_on(mountpoint) is None:
         raise CommandError(
-            f"nothing is mounted on {mountpoint}, where the files would be written; "
-            f"pmxcfs-ctl explain says why. Then run: {again}"
+            f"nothing is mounted on {mountpoint}, so nothing can be merged. Use "
+            f"'pmxcfs-ctl explain' to find the cause, and fix it. Then run: {again}"
         )
     try:
         is_done = merger.dismiss() if is_dismissal else merger.merge(with_removals=with_removals)
     except (OSError, StorageError) as error:
-        sentence = f"{error}; if the node is read-only, pmxcfs-ctl explain says why"
+        sentence = (
+            f"{error}. If this node is read-only, use 'pmxcfs-ctl explain' to find the cause, and "
+            "fix it"
+        )
         raise CommandError(f"{sentence}. Then run: {again}") from error
     if not is_done:
         raise typer.Exit(EXIT_UNFINISHED)

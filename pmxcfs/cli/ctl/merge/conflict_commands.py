@@ -15,15 +15,18 @@ from pmxcfs.merge.plan import Conflict, Reason
 
 _REPLACE: Final = "To take this node's version of a file, and discard the cluster's changes to it:"
 _LOCKED: Final = (
-    "To use this node's version of a locked guest's configuration once the guest's task has "
-    "ended (then run qm unlock or pct unlock):"
+    "This node's version of a guest's configuration is locked by a task. To use it, wait for the "
+    "task to finish, run the command below, and then run 'qm unlock' or 'pct unlock' on the "
+    "guest:"
 )
-_EDIT: Final = "To copy single lines from this node's version into the cluster's:"
-_REMOVE: Final = "To remove a file although the cluster has changed it or refers to it:"
-_COROSYNC: Final = "To repeat this node's changes to corosync.conf:"
+_EDIT: Final = (
+    "To copy individual lines from this node's version of a file into the cluster's version:"
+)
+_REMOVE: Final = "To remove a file even though the cluster has changed it or refers to it:"
+_COROSYNC: Final = "To reapply this node's changes to corosync.conf by hand:"
 _KEYS: Final = (
     "A key only works with its own certificate, so keep the cluster's pair or issue a new one. "
-    "This node's files are:"
+    "This node's versions are saved as:"
 )
 
 
@@ -41,12 +44,14 @@ def instructions(
     """
     base, ours, theirs = (directory / side for side in SIDES)
     commands: defaultdict[str, list[str]] = defaultdict(list)
-    commands["All versions were saved. To see this node's changes, and then the cluster's:"] = [
+    commands["All file versions were saved. To see this node's changes, then the cluster's:"] = [
         f"diff -ruN {quote_path(base)} {quote_path(side)}" for side in (ours, theirs)
     ]
     handled = set()
     for versions, vmid in vmids.items():
-        assert versions.kept is not None, "a guest to renumber must be in the saved database"
+        assert versions.kept is not None, (
+            "a guest that needs a new VMID must be in the saved database"
+        )
         heading = f"To keep this node's guest {versions.kept.key!r} under the free VMID {vmid}:"
         for old, new in _renumbered(versions, vmid, ours):
             commands[heading].append(

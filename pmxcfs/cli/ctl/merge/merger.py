@@ -93,14 +93,14 @@ class Merger:
         if self.is_dry_run:
             report.show_command("To dismiss these changes:", self.command("--dismiss"))
             return False
-        question = "Dismiss these changes? They will not be offered again."
+        question = "Dismiss these changes? They will not be offered for merging again."
         if not self.assume_yes and not self._ask(question, "--dismiss"):
             return False
         for path in paths:
             mark_merged(path, read_metadata(path))
         out.print(
-            f"{plural(len(paths), 'tree')} dismissed. The saved databases stay on disk: pmxcfs-db "
-            "files lists them."
+            f"Dismissed the changes in {plural(len(paths), 'saved database')}. Saved databases "
+            "stay on disk; to list them, run pmxcfs-db files"
         )
         return True
 
@@ -120,7 +120,7 @@ class Merger:
         try:
             kept = load_undamaged_tree(path)
         except StorageError as error:
-            notes.print(f"{error}. To dismiss this tree, run {self.command('--dismiss')}")
+            notes.print(f"{error}. To dismiss this saved database, run {self.command('--dismiss')}")
             self._totals.left += 1
             return False
         bases = self._bases(path, removals)
@@ -133,26 +133,33 @@ class Merger:
         has_removals = any(each.is_removal for each in plan.conflicts)
         if self.is_dry_run:
             self._totals.add(count, len(plan.conflicts))
-            purpose = "To merge this:" if count or plan.conflicts else "To clear the warning:"
+            purpose = "To run this merge:" if count or plan.conflicts else "To clear the warning:"
             report.show_command(purpose, self.command(*options))
             self._offer_removals(plan)
             return not (count or plan.conflicts)
         if not self.assume_yes and (count or has_removals):
             question = f"Merge {plural(count, 'change')} into the cluster?"
-            if not self._ask(question if count else "Leave these files in the cluster?", *options):
+            if not self._ask(
+                question
+                if count
+                else "Finish the merge without applying this node's file removals?",
+                *options,
+            ):
                 self._offer_removals(plan)
                 report.show_command("To discard this node's changes:", self.command("--dismiss"))
                 self._totals.add(0, count + len(plan.conflicts))
                 return False
             current = load_undamaged_tree(self.database)
             if plan_merge(bases, kept, current, removals) != plan:
-                out.print("\nThe cluster has changed these files in the meantime.")
+                out.print(
+                    "\nThe cluster's files changed in the meantime. This is the updated merge plan."
+                )
                 return self._merge(path, removals)
         failed = apply.apply_plan(plan, self.mountpoint)
         if failed:
             for change, reason in failed:
                 notes.print(f"not merged: {printable(change.file.path)}: {reason}")
-            notes.print("If this node is read-only, pmxcfs-ctl explain says why.")
+            notes.print("To check whether this node is read-only and why, run pmxcfs-ctl explain")
             report.show_command("To merge the rest:", self.command(*options))
             self._totals.add(count - len(failed), len(failed) + len(plan.conflicts))
             return False
@@ -170,14 +177,17 @@ class Merger:
         if removals is not Removals.ONLY and any(branch_of(path) in words for words in merged):
             # The cluster now has changes of this side, so the stored base is no longer valid.
             out.print(
-                "Another saved database from this node's side of the partition was merged "
-                "already, so the merge base is out of date."
+                "Another saved database from this node's side of the partition has already been "
+                "merged, so the merge base (the last state that both sides shared) is out of "
+                "date."
             )
             return []
         try:
             return [load_undamaged_tree(base) for base in bases_of(path)]
         except StorageError as error:
-            notes.print(f"The merge base cannot be read: {error}")
+            notes.print(
+                f"The merge base (the last state that both sides shared) cannot be read: {error}"
+            )
             return []
 
     def _finish(self, path: Path, plan: MergePlan, guests: set[int], *, is_first: bool) -> None:
@@ -214,12 +224,16 @@ class Merger:
             report.show_command("To save all versions of these files:", self.command("--yes"))
         else:
             self._save_conflicts(plan, directory, {})
-            question = "Have you copied all that you need? These changes will not be offered again."
+            question = (
+                "Have you copied everything you need from the saved files? If so, these changes "
+                "will not be offered for merging again."
+            )
             if not self.assume_yes and self._ask(question, "--dismiss"):  # --yes must not dismiss
                 mark_merged(path, read_metadata(path))
                 return True
             report.show_command(
-                "When you have copied all that you need:", self.command("--dismiss")
+                "Once you have copied everything you need, dismiss these changes:",
+                self.command("--dismiss"),
             )
         self._totals.add(0, len(plan.conflicts) + len(plan.directories), directory)
         return False

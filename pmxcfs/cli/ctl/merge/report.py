@@ -54,24 +54,26 @@ def show_totals(totals: Totals, *, is_dry_run: bool) -> None:
 
 def show_tree(path: Path, metadata: KeptTreeMetadata | None) -> None:
     """Print the path of a saved database copy (kept tree), and when its changes were made."""
-    out.print(f"{quote_path(path)} has changes that this node made{_period_text(metadata)}.")
+    out.print(f"{quote_path(path)} contains changes that this node made{_period_text(metadata)}.")
 
 
 def show_plan(plan: MergePlan, path: Path, metadata: KeptTreeMetadata | None) -> None:
     """Print what merging a saved database copy (kept tree) would do, with a diff of each change."""
     if not (plan.changes or plan.directories or plan.conflicts):
         which = "all relevant changes" if plan.superseded else "all changes"
-        out.print(f"The cluster has {which} that this node made{_period_text(metadata)}.")
+        out.print(f"The cluster already has {which} that this node made{_period_text(metadata)}.")
     elif not plan.has_base:
-        out.print(f"The merge base of {path} is not known, so nothing is merged automatically.")
-    else:
         out.print(
-            f"The cluster does not have all changes that this node made{_period_text(metadata)}."
+            f"The merge base of {path} (the last state that it shared with the cluster) is not "
+            "known, so nothing is merged automatically."
         )
+    else:
+        out.print(f"The cluster is missing changes that this node made{_period_text(metadata)}.")
     if plan.changes and has_older_base(path):
         out.print(
-            "This database copy was saved by an earlier pmxcfs release, so its merge base may be "
-            "too old. Check that the changes below were made during the partition."
+            "This database copy was saved by an earlier pmxcfs release, so the merge may include "
+            "changes from before the network partition. Check that the changes below were made "
+            "during the partition."
         )
     changes = [line for each in plan.changes if each.after for line in _change_lines(each)]
     directories = [f"{printable(each)}/: new directory" for each in plan.directories]
@@ -83,13 +85,14 @@ def show_plan(plan: MergePlan, path: Path, metadata: KeptTreeMetadata | None) ->
         "These files stay in the cluster, unless you add --removals:", _conflict_lines(removals, 0)
     )
     conflicts = _conflict_lines((each for each in plan.conflicts if not each.is_removal), SHOWN_MAX)
-    _show_list("Conflicts, where the cluster's version stays until you resolve them:", conflicts)
+    _show_list("Conflicts (the cluster's version is kept until you resolve them):", conflicts)
     _show_list(
-        "Skipped, because temporary files and the state of HA are never merged:",
+        "Skipped, because temporary files and HA status files are never merged:",
         map(printable, plan.ignored),
     )
     _show_list(
-        "Skipped, because the cluster has rotated its ticket key too. This is harmless, but users "
+        "Skipped, because both sides have rotated the authentication ticket key. This is "
+        "harmless, but users "
         "may have to log in again:",
         map(printable, plan.superseded),
     )
@@ -123,7 +126,7 @@ def _change_lines(change: MergeChange) -> Iterator[str]:
     if any(map(_is_private, files)):
         yield "    (private content is not shown)"
     elif not (is_text(old) and is_text(new)):
-        yield "    (a key, certificate or binary content is not shown)"
+        yield "    (keys, certificates and binary content are not shown)"
     else:
         yield from (
             f"    {printable(line.expandtabs(4))}".rstrip() for line in unified_diff(old, new)
