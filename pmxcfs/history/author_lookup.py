@@ -64,7 +64,7 @@ class Author(NamedTuple):
 
     @property
     def is_web(self) -> bool:
-        """Whether this is a worker process of the web interface, which all users share."""
+        """Whether the change came from a web interface worker process, which serves all users."""
         return self.user is None and (self.program or "").endswith(" worker")
 
     @property
@@ -118,7 +118,7 @@ def account_of(login: int) -> str:
 
 
 def _login_of(processes: str, number: int) -> int | None:
-    """Return the uid with which the user of a process logged in; None if there is no login.
+    """Return the login uid of the user who started a process; None if there is no login.
 
     If the kernel's audit login uid is not set, the uid is taken from the process or its ancestors.
     """
@@ -172,8 +172,8 @@ def program_of(line: bytes, name: str) -> tuple[str, str | None]:
     """Return a process's program name, and the Proxmox VE user if the process title names one.
 
     Command line arguments are left out, since they may contain passwords. For an interpreter, the
-    script's name is returned. Only the commands of Proxmox VE keep up to three leading arguments
-    that are known to be harmless, as in ``qm set 100``.
+    script's name is returned. For Proxmox VE commands only, up to three leading arguments are kept
+    if they are known to be harmless, as in ``qm set 100``.
 
     Args:
         line: the process's command line, with a NUL after each word.

@@ -1,4 +1,4 @@
-"""Exchanges messages between nodes that say which program and user made each change.
+"""Sends and receives the corosync messages that say which program and user made each change.
 
 Source: docs/protocol/history.md, "Authors".
 """

@@ -101,7 +101,7 @@ class AuthorTracker:
         self._by_process: dict[int, Caller] = {}
 
     def note(self, ticket: Ticket, process: int) -> None:
-        """Record that a process requests a change, and start looking up its author."""
+        """Record which process requested a change, and start looking up its program and user."""
         if len(self._by_ticket) >= TICKETS_MAX:  # these requests never led to a commit
             self._by_ticket.clear()
         self._by_ticket[ticket] = self._caller_of(process)

@@ -1,7 +1,7 @@
 """Combines related commits into *steps*, each of which becomes one revision in the history.
 
 All writes that belong to one save of a file form one step. Writing a temporary file and renaming it
-over its target is one step too. Changes of locks and of HA status files are left out, since they
+over its target is one step too. Changes to locks and to HA status files are left out, since they
 are so frequent that they would push people's changes out of the history.
 """
 
@@ -33,9 +33,9 @@ class AppliedCommit:
     Attributes:
         time_s: when this node applied it, in UNIX seconds.
         version: the tree's version after the commit; 0 if the version is unchanged.
-        changes: the changes of all entries except the root.
-        fork_version: if this is a synchronisation that drops changes of this node, a version that
-            both trees are known to have had; else None.
+        changes: the changes to all entries except the root.
+        fork_version: if this is a synchronisation that discards local changes, a version that the
+            old and the new tree are known to have shared; otherwise None.
     """
 
     def __init__(self, commit: Commit, time_s: float) -> None:
@@ -55,7 +55,7 @@ class AppliedCommit:
 
 
 class Step:
-    """A change of one path that is to be stored as one revision, such as one save of a file.
+    """A change to one path that is to be stored as one revision, such as one save of a file.
 
     The change took place at some time between ``since_s`` and ``time_s``.
 
@@ -130,7 +130,7 @@ class StepCoalescer:
                 self.entries[change.inode] = change.after
 
     def compare(self, manifest: Mapping[bytes, bytes], former: Iterable[Entry]) -> list[Step]:
-        """Return a step (future revision) for each path that changed while nothing was recorded.
+        """Return a pending revision for each path that changed while recording was interrupted.
 
         The changes are found by comparing the current tree with the last state stored in
         history.db.

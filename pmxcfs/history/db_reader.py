@@ -114,7 +114,7 @@ def connect(path: Path) -> apsw.Connection:
 
 
 class History:
-    """The history, open for reading, whether or not a daemon is writing to it."""
+    """Read access to history.db, which works whether or not a daemon is writing to it."""
 
     def __init__(self, path: Path) -> None:
         connection = connect(path)

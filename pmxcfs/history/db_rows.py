@@ -48,7 +48,7 @@ class Rows:
             self.in_place.append((number,))
 
     def _add_content(self, entry: Entry | None, path: bytes, *, is_lost: bool) -> bytes | None:
-        """Add a file's content to those to be stored, and return its digest; None if it is no file.
+        """Queue a file's content for storing, and return its digest; None if it is not a file.
 
         The content of a secret file is only stored if the change removed or overwrote it
         (``is_lost``).

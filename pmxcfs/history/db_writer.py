@@ -240,9 +240,10 @@ class HistoryStore:
         Args:
             steps: the differences between the last recorded state and the current tree.
             version: the version of the current tree.
-            time_s: when the gap has ended.
+            time_s: when the gap ended.
             fork: returns a tree version that the current tree and the last recorded one had in
-                common. It dates the start of the gap if no better time is known.
+                common. That version is used to estimate when the gap began, if no better time is
+                known.
             has_diverged: whether recorded changes were dropped, as after a network partition.
         """
         time_ms, known = int(time_s * 1000), self._state("version")
@@ -421,8 +422,8 @@ class HistoryStore:
     def _prune_revisions(self, surplus: int) -> None:
         """Delete ``surplus`` revisions to save space.
 
-        If one file has enough revisions, old revisions of the most frequently changed file are
-        combined into one. Otherwise the oldest revisions of all files are deleted.
+        If the most frequently changed file has enough revisions, its oldest ones are combined into
+        one. Otherwise the oldest revisions of all files are deleted.
         """
         path, count, first = self._execute(_BUSIEST).get or (b"", 0, 0)
         nth = "SELECT id FROM changes {} ORDER BY id LIMIT 1 OFFSET ?"

@@ -1,4 +1,4 @@
-"""The change feed: reports every change of the tree, once it is on disk.
+"""The change feed: reports every change to /etc/pve, once it is on disk.
 
 The receivers are watching clients and the history. Each has a bounded queue, and never delays the
 daemon: changes that do not fit are counted as missed.
@@ -30,7 +30,7 @@ BATCH_MAX: Final = 64
 
 
 class PathChange(NamedTuple):
-    """A change of one file or directory, as it is reported to watching clients.
+    """A change to one file or directory, as it is reported to watching clients.
 
     Source: docs/protocol/interfaces.md, "The control socket".
     """
@@ -47,7 +47,7 @@ class PathChange(NamedTuple):
 
 
 class Watcher:
-    """A client that watches a part of the tree.
+    """A client that watches a file or directory in /etc/pve for changes.
 
     Args:
         path: the file or directory to watch, recursively; empty for the whole tree.
@@ -73,7 +73,7 @@ class Watcher:
         self._has_changes.set()
 
     async def take(self) -> tuple[list[PathChange], int]:
-        """Wait for changes; return them in order, and the number dropped as the queue was full."""
+        """Wait for changes; return them in order, with the number lost to queue overflow."""
         await self._has_changes.wait()
         taken = self._queue, self._missed
         self._queue, self._missed, self._has_changes = [], 0, trio.Event()
@@ -96,7 +96,7 @@ class Watcher:
 
 
 class ChangeFeed:
-    """Passes each change of the tree to watching clients and the history, if there are any.
+    """Passes each file change to any watching clients, and to the history if it is enabled.
 
     Args:
         tree: returns the current tree, to which the reported changes have already been applied.

@@ -22,7 +22,7 @@ class Disk(NamedTuple):
     size: str | None
 
     def __str__(self) -> str:
-        """Return the disk as messages name it: its key and volume."""
+        """Format the disk for messages, as its configuration key and volume id."""
         return f"{self.key} ({self.volume})"
 
     @property

@@ -71,7 +71,7 @@ def actions_on(timeline: Timeline, scopes: Collection[bytes]) -> list[Action]:
 
 
 def in_order(changes: Iterable[Transition]) -> list[Transition]:
-    """Sort changes of several paths. In a rename, the old path comes before the new one."""
+    """Sort changes by revision. In a rename, the old path comes before the new one."""
     return sorted(changes, key=lambda each: (each.revision.number, each.after is not ABSENT))
 
 

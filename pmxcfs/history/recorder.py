@@ -41,7 +41,7 @@ Attribution = tuple[Author, list[Key]]
 
 
 class HistoryRecorder:
-    """Writes the history in a thread, until it is stopped.
+    """Writes file changes to history.db in a background thread, until ``stop`` is called.
 
     Args:
         path: the path of history.db. A damaged file is renamed, and a new one is created.

@@ -1,8 +1,8 @@
 """Finds the state of each path at a past moment, and groups revisions into actions.
 
-An *action* is what one command did: a Proxmox task, an undo, or what a login session did until it
-paused. This grouping is a heuristic. It is only used to propose a point to go back to; the states
-at that point do not depend on it.
+An *action* is what one command did: a Proxmox VE task, an undo, or a series of changes from one
+login session without a pause. This grouping is a heuristic. It is only used to propose a point to
+go back to; the states at that point do not depend on it.
 
 Source: docs/protocol/history.md, "Actions" and "The state at a moment".
 """
@@ -82,7 +82,7 @@ class _Session(NamedTuple):
 
 
 class Transition(NamedTuple):
-    """The change of one path in a revision. A rename has two: one for each path.
+    """The change to one path in a revision. A rename has two transitions, one for each path.
 
     Attributes:
         action: the id that all changes made by the same command or task share.
@@ -111,7 +111,7 @@ class TargetState(NamedTuple):
 
     @property
     def is_unchanged(self) -> bool:
-        """Whether the path's latest recorded state equals its state at the undo target."""
+        """Whether the path's latest recorded state equals the state that undo would restore."""
         return is_same(self.state, self.undone[-1].after)
 
 
@@ -160,7 +160,7 @@ class Timeline:
                 self._add(revision)
 
     def text_of(self, state: State) -> bytes:
-        """Return the file content for a path's state; empty if it is no file or is not stored."""
+        """Return the file content for a path's state; empty if not a file, or not stored."""
         return (self.content_of(state) or b"") if isinstance(state, bytes) else b""
 
     def below(self, scopes: Iterable[bytes]) -> list[bytes]:
@@ -186,7 +186,7 @@ class Timeline:
         return [each for each in self._paths_by_vmid[guest.vmid] if each != path] if guest else []
 
     def goals(self, scopes: Iterable[bytes], target: Target) -> list[TargetState]:
-        """Return the state to restore for each path that has changed since the undo target.
+        """Return the state to restore for each path that has changed since ``target``.
 
         ``target`` is the time or revision to roll back to. Only paths at or below those in
         ``scopes`` are included.
@@ -212,7 +212,7 @@ class Timeline:
     def just_before(
         self, revision: Revision, scopes: Collection[bytes]
     ) -> SinceTime | BeforeRevision:
-        """Return the undo target that selects the state just before a revision.
+        """Return the time or revision number that rolls back to just before a revision.
 
         A time (``--since``) is preferred, since people can read it and use it on any node. The
         revision number (``--before``) is returned if the time would give a different result: two
@@ -270,12 +270,12 @@ class Timeline:
     def _uncertain_revision(
         self, changes: list[Transition], start: int, target: SinceTime | BeforeRevision
     ) -> Revision | None:
-        """Return the revision that makes a path's state at the undo target uncertain, if any.
+        """Return the revision that makes a path's state at the rollback point uncertain, if any.
 
-        ``changes[start:]`` are the path's changes that were recorded after the target. The state is
-        uncertain if one of them may really have been made before the target. It is also uncertain
-        if the recording was interrupted before the first of them, and the missed changes are
-        unknown.
+        ``changes[start:]`` are the path's changes that were recorded after that point, ``target``.
+        The state is uncertain if one of them may really have been made before the target. It is
+        also uncertain if the recording was interrupted before the first of them, and the missed
+        changes are unknown.
         """
         first = changes[start].revision
         unlisted = (gap for gap in self.gaps_hiding_changes(target) if gap.since_ms is None)

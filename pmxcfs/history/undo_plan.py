@@ -156,7 +156,7 @@ class Planner:
         return list(steps.values())
 
     def override(self, step: UndoStep, request: Request) -> Request | None:
-        """Return the undo request with the fewest options that would perform a refused step.
+        """Return the undo request that would perform a refused step, using the fewest options.
 
         Return None if no request can. Each candidate request is checked by planning it, so the
         suggested request will not be refused for another reason.
@@ -311,7 +311,7 @@ class Planner:
         return Refusal(Cause.NEEDS_CONSENT, reason, (other,))
 
     def _guest_changes(self, goal: TargetState) -> list[Transition]:
-        """Return the changes to a guest's configuration since the undo target, oldest first.
+        """Return a guest's configuration changes within the period being undone, oldest first.
 
         Changes made while the guest was on another node are included.
         """
@@ -379,7 +379,7 @@ class Planner:
         return False
 
     def _may_have_changed_storage(self, change: Transition) -> bool:
-        """Whether a change of a guest's configuration may have changed its real disks or snapshots.
+        """Whether a change to a guest's configuration may have changed its real disks or snapshots.
 
         That is assumed if Proxmox VE or an unknown program made the change, and the disks or
         snapshots listed in the configuration differ afterwards, or cannot be compared.

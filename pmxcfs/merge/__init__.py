@@ -1,9 +1,9 @@
-"""Computes a three-way merge of a tree that lost after a network partition (split brain).
+"""Computes a three-way merge that recovers changes lost in a network partition (split brain).
 
-When diverged nodes reconnect, one tree wins as a whole. The other side stores its own as a *kept
-tree*, together with the *merge base*: the last tree that both sides had. ``pmxcfs-ctl merge``
-passes the base, the kept tree and the *current* one to ``plan_merge``, and applies the plan through
-the mount. This package is pure: trees go in, a plan comes out.
+When diverged nodes reconnect, one side's file tree replaces the other's completely. The losing side
+stores its own tree as a *kept tree*, together with the *merge base*: the last tree that both sides
+had. ``pmxcfs-ctl merge`` passes the base, the kept tree and the *current* one to ``plan_merge``,
+and applies the plan through the mount. This package is pure: trees go in, a plan comes out.
 
 A conflict costs an operator five minutes, but a wrong merge is found weeks later. So a change is
 merged only if it is certain, and everything else is reported as a conflict:

@@ -1,4 +1,4 @@
-"""Compares two diverged trees, and rewinds a tree to an earlier version with undo records.
+"""Compares two diverged file trees, and uses undo records to rewind a tree to an earlier version.
 
 The tree with the highest version wins a synchronisation. A node that only missed changes loses
 nothing, but one that made its own changes does. ``replication/divergence/`` finds the version at
@@ -95,7 +95,7 @@ def _contradicts(mine: Entry | None, theirs: Entry, reached: int) -> bool:
 
 @value(frozen=True, slots=True)
 class Undo:
-    """An undo record, which reverses the change of one inode that led to tree version ``version``.
+    """An undo record: it reverses the change to one inode that produced tree version ``version``.
 
     ``before`` is the inode's entry before that change; None if the change created it.
     """

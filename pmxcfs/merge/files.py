@@ -1,7 +1,7 @@
 """Matches up the files of a three-way merge: merge base, kept (losing) tree and current tree.
 
-A guest is the same file in two trees if it has the same VMID, and any other file if it has the
-same path. A file that the kept tree has renamed is recognised by its inode number.
+Guest configurations are matched by VMID, and all other files by path. A file that the kept tree has
+renamed is recognised by its inode number.
 """
 
 from collections.abc import Iterator, Sequence
@@ -51,7 +51,7 @@ class Versions:
 
     @property
     def path(self) -> bytes:
-        """The path of the file in the cluster; if it is not there, its path in another tree."""
+        """The file's path in the cluster or, failing that, in another input of the merge."""
         file = self.current or self.kept or self.base
         assert file is not None, "a file must be in one of the three trees"
         return file.path
@@ -85,7 +85,7 @@ class ThreeTrees:
     Args:
         bases: the merge base candidates: the latest, then the earliest. There is only one if the
             base is known exactly, and none if it is unknown.
-        kept: the tree that has lost.
+        kept: the saved tree of the side that lost the synchronisation.
         current: the cluster's tree.
 
     Attributes:

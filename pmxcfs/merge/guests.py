@@ -27,7 +27,7 @@ def is_locked(file: File | None) -> bool:
 
 
 def is_same_guest(one: File | None, other: File | None) -> bool:
-    """Whether two configurations belong to one guest, and not to two that had the same VMID."""
+    """Whether two configurations belong to the same guest, rather than merely sharing a VMID."""
     if one is None or other is None or one.guest is None or other.guest is None:
         return False
     if (one.guest.vmid, one.guest.kind) != (other.guest.vmid, other.guest.kind):
@@ -42,7 +42,7 @@ def is_same_guest(one: File | None, other: File | None) -> bool:
 def is_node_independent(old: File, new: File) -> bool:
     """Whether a configuration change touches none of the guest's disks, devices or snapshots.
 
-    Only such a change can be merged with the other side's move of the guest to another node.
+    Only such a change can be merged if the other side of the partition has migrated the guest.
     """
     lines = changed_lines(old.content, new.content)
     return not any(_HOST_SPECIFIC.match(line, 1) for line in lines)

@@ -37,7 +37,7 @@ def _option_label(line: bytes) -> bytes:
 
 
 def _authorized_key_label(line: bytes) -> bytes:
-    """Identify a key by its fingerprint, so that its options and comment belong to it."""
+    """Identify an authorized_keys line by its key's fingerprint, ignoring options and comment."""
     if line.startswith(b"#"):
         return line
     digest = sha256(b64decode(_ssh_key(line)[1])).digest()

@@ -43,8 +43,8 @@ class Format:
     Attributes:
         split: yields the parts of a file, given its path and content; raises ValueError.
         join: returns the content of a file with these parts.
-        combine: merges two changes of one part, given the path and the base, kept and current
-            part. It returns None if they conflict.
+        combine: merges both sides' changes to one part, given the path and the part's base, kept
+            and current versions. It returns None if the changes conflict.
     """
 
     split: Callable[[bytes, bytes], Iterable[Part]]

@@ -1,4 +1,4 @@
-"""Defines which paths are never merged, and which are only merged together."""
+"""Defines which paths are never merged, and which are merged only as key and certificate pairs."""
 
 import re
 from typing import Final
@@ -16,7 +16,7 @@ _KEY: Final = re.compile(rb"(.*?)\.(key|pem|crt|pub|csr)(\.old)?", re.DOTALL)
 
 
 def is_merged(path: bytes) -> bool:
-    """Whether a merge handles this path. It skips locks, temporary files and the state of HA."""
+    """Whether a merge handles this path. It skips locks, temporary files and HA status files."""
     return not (_NEVER.fullmatch(path) or is_ha_state(path) or is_temporary_file(path))
 
 

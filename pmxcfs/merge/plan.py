@@ -1,4 +1,4 @@
-"""Plans the three-way merge of a kept (losing) tree into the cluster's tree, with conflicts."""
+"""Plans the three-way merge of a node's lost changes into the cluster, and finds the conflicts."""
 
 import re
 from collections import Counter
@@ -108,7 +108,7 @@ class Conflict:
 
     @property
     def is_removal(self) -> bool:
-        """Whether this change is only held back because ``--removals`` was not given."""
+        """Whether this change is left unmerged only because ``--removals`` was not given."""
         return self.reason in (Reason.REMOVAL, Reason.WITH_REMOVAL)
 
 
@@ -209,7 +209,7 @@ def plan_merge(
     Args:
         bases: the merge base candidates: the latest, then the earliest. There is only one if the
             base is known exactly, and none if it is unknown.
-        kept: the tree that has lost.
+        kept: the saved tree of the side that lost the synchronisation.
         current: the cluster's tree.
         removals: what to do about files that the kept tree has removed.
     """
@@ -255,7 +255,7 @@ def plan_merge(
 
 
 def is_equivalent(path: bytes, content: bytes, base: bytes) -> bool:
-    """Whether two contents of a file are the same configuration.
+    """Whether two versions of a file's content describe the same configuration.
 
     Formatting and the order within unordered values, such as ``nodes a,b``, are ignored if the
     file's format is known.
@@ -489,11 +489,11 @@ def _propagate_conflicts(
 
 
 def _is_disputed(each: _Difference) -> bool:
-    """Whether an unmerged difference makes it unsafe to merge references to its object.
+    """Whether a difference between the two sides makes references to an object unsafe to merge.
 
     The object is, for example, the user or storage that the differing section defines. References
     are unsafe if it may be missing on one side, or if its name may mean another object there. For a
-    guest, any unmerged change of its configuration makes them unsafe.
+    guest, any unmerged change to its configuration makes them unsafe.
     """
     if any(file and file.guest for file in (each.versions.kept, each.versions.current)):
         return each.is_step or _is_replaced(each)

@@ -1,9 +1,10 @@
 """Finds the dependencies between entries of Proxmox VE's files, to detect merge conflicts.
 
-An entry *names* what must exist for it: a permission names its user. It *claims* what no entry of
-the other side may use: a VLAN can only belong to one vnet. A guest *holds* its disks, and claims
-those that it gains or loses. Regular expressions find these, so they also work in a file that
-cannot be parsed. Such a file is a single part, which holds all that it defines.
+An entry *names* the objects that it depends on: a permission names its user. It *claims* the
+resources that no entry on the other side of the merge may use: a VLAN can only belong to one vnet.
+A guest *holds* its disks, and claims those that it gains or loses. These relations are found with
+regular expressions, which also work on a file that cannot be parsed. Such a file is a single part,
+which holds every object that the file defines.
 
 No list of the settings that refer to a storage, a mapping or a zone would stay complete. So every
 *word* in a value counts as the name of such a section. That may cause a needless conflict, but
@@ -117,7 +118,7 @@ def spellings(thing: ObjectRef | None) -> set[ObjectRef]:
 
 
 def claims_in(path: bytes, text: bytes) -> frozenset[ObjectRef]:
-    """Return the resources in these lines that only one side may use, such as VLAN tags."""
+    """Return the resources in these lines that need exclusive use, such as VLAN tags."""
     return _find_objects(_CLAIMED_IN.get(path, {}), text)
 
 

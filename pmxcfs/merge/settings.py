@@ -13,7 +13,7 @@ Value = TypeVar("Value")
 
 
 def _groups(*, single: bytes, coupled: tuple[bytes, ...] = ()) -> dict[bytes, bytes]:
-    """Map each setting to its group of interdependent settings, which only one side may change."""
+    """Map each setting to its group of related settings, which are merged as one unit."""
     return {key: group for group in (*single.split(), *coupled) for key in group.split()}
 
 
@@ -57,7 +57,7 @@ def settings_to_take(
     kept: Mapping[bytes, Value],
     current: Mapping[bytes, Value],
 ) -> list[bytes] | None:
-    """Merge one section's settings three ways; return the keys to copy from ``kept``.
+    """Do a three-way merge of one section's settings; return the keys to copy from ``kept``.
 
     ``kept`` has the losing side's settings, and ``current`` the cluster's. A returned key that
     ``kept`` lacks is to be removed. Return None if the two sides conflict.

@@ -21,7 +21,7 @@ _Line = tuple[bytes, bytes]
 
 
 def merged_text(base: bytes, kept: bytes, current: bytes) -> bytes | None:
-    """Return content with the changes of both sides; None if they overlap, or it is not text."""
+    """Do a line-based three-way merge; return None for overlapping changes or non-text content."""
     if not all(map(is_text, (base, kept, current))):
         return None
     old, ours, theirs = map(_lines, (base, kept, current))

@@ -1,4 +1,4 @@
-"""Splits ``user.cfg`` into single users, memberships and permissions, and joins them again.
+"""Splits ``user.cfg`` into individual users, memberships and permissions, and joins them again.
 
 Proxmox VE combines several of them in one line, so a line is too coarse a unit for a merge. Each
 becomes a ``Part``, whose ``meaning`` is a tuple of its kind (such as ``user`` or ``acl``) and its

@@ -1,6 +1,6 @@
-"""``pmxcfs-ctl history``, ``show`` and ``diff``: earlier versions of files, and who made them.
+"""``pmxcfs-ctl history``, ``show`` and ``diff``: display past changes and their authors.
 
-They read history.db directly, so they need root, but work without a running daemon.
+These commands read history.db directly, so they need root, but work without a running daemon.
 """
 
 import difflib
@@ -208,9 +208,9 @@ def parse_since(text: str) -> int:
 def tree_path(path: str, mountpoint: Path, found: History | None = None) -> bytes:
     """Convert a path from the command line into a path relative to the root of /etc/pve.
 
-    A relative path starts at the working directory if it then lies inside the mount. Otherwise it
-    starts at the mount's root. It also starts at the root if only that gives a path with revisions
-    in the history ``found``, and no such file exists below the working directory.
+    A relative path is resolved against the working directory if the result lies inside the mount,
+    and otherwise against the mount's root. The root is also used if the first result neither exists
+    nor has revisions in the history ``found``, but the second has revisions.
 
     Symbolic links such as ``local`` are resolved without accessing the mount, which may be absent
     or hang.
@@ -269,7 +269,7 @@ def open_history(state_dir: Path) -> Iterator[tuple[History, bool]]:
 
 
 def change_of(timeline: Timeline, path: bytes, number: int | None) -> Transition:
-    """Return the recorded change of a file with this revision number; by default its last change.
+    """Return a file's change in revision ``number``, or its last change if that is None.
 
     Raises:
         CommandError: the file has no such revision.
@@ -287,7 +287,7 @@ def change_of(timeline: Timeline, path: bytes, number: int | None) -> Transition
 
 
 def print_diff(path: bytes, old: bytes, new: bytes) -> None:
-    """Print the difference between two contents of a file."""
+    """Print the difference between two versions of a file's content."""
     name = printable(path)
     before, after = (text.decode(errors="replace").splitlines(True) for text in (old, new))
     is_terminal = sys.stdout.isatty()

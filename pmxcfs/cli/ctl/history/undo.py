@@ -243,7 +243,7 @@ def _check_recorded(
 def _last_action(
     timeline: Timeline, request: Request, report: Report, *, is_current: bool
 ) -> Request:
-    """Return ``request`` with its target set to just before the last action on its paths.
+    """Return a copy of ``request`` that rolls back the last action on the requested paths.
 
     An action is a group of related changes, such as one Proxmox VE task. ``is_current`` says
     whether the history includes the latest changes; if not, the last action cannot be determined.
@@ -274,7 +274,7 @@ def _ambiguity_error(reason: Ambiguity) -> CommandError:
 def _makes_incomplete(step: UndoStep, scopes: Sequence[bytes]) -> bool:
     """Whether the undo skips this step's path, and must therefore exit with an error.
 
-    Two skips are expected, so they are no error: an editor's swap file, and a newly created file
+    Two skips are expected, so they are not errors: an editor's swap file, and a newly created file
     that the operator did not name.
     """
     if step.refusal is None or step.refusal.cause is Cause.SWAP_FILE:

@@ -175,7 +175,7 @@ class Report:
                 )
 
     def choices(self, request: Request) -> None:
-        """List the most recent actions, each with the command that rolls back to just before it."""
+        """List the latest groups of changes (actions), each with a command that rolls it back."""
         timeline, paths = self._timeline, request.paths
         actions = actions_on(timeline, self._with_moved_guests(request))
         echo("The last actions, newest first. Each command rolls back to just before its action:")
@@ -192,7 +192,7 @@ class Report:
             echo(f"\nFor earlier changes: {self._command_line('history', [], paths[:1])}")
 
     def _with_moved_guests(self, request: Request) -> list[bytes]:
-        """Return the paths of an undo request, plus its guests' configuration paths on other nodes.
+        """Return the paths to undo, plus the paths of the same guests' files on other nodes.
 
         A guest's configuration file changes its path whenever the guest moves to another node.
         """
@@ -220,7 +220,7 @@ class Report:
     def plan(self, steps: Sequence[UndoStep], request: Request) -> None:
         """Print what an undo will do with each path, or why it skips the path.
 
-        Files that were created after the undo's target and removed again are listed too.
+        Files that were created and removed again within the period being undone are listed too.
         """
         for step in steps:
             path, wanted, undone, _ = step.goal
@@ -320,7 +320,7 @@ class Report:
             self._offer("to move the guest back, if it is not running", move)
 
     def _list_short_lived_files(self, request: Request) -> None:
-        """List the files that were created and removed again after the undo's target time."""
+        """List the files that were created and removed again within the period being undone."""
         goals = [
             goal
             for goal in self._timeline.goals(request.paths, request.target)
@@ -351,7 +351,7 @@ class Report:
 
 
 def _describe_action(action: Action) -> str:
-    """Return when an action was made, by whom, and which paths it changed."""
+    """Describe a group of related changes (an action): its time, author and paths."""
     paths = list(dict.fromkeys(change.path for change in action.changes))
     names = _abbreviate_paths(
         [path for path in paths if not is_temporary_file(path)] or paths, at_most=3

@@ -151,11 +151,11 @@ def free_vmids(guests: set[int], mountpoint: Path) -> Iterator[int]:
 def record_merged(
     checksum: str, branch: str | None, numbers: Iterable[int], mountpoint: Path
 ) -> None:
-    """Record in /etc/pve, for all nodes to see, that a kept tree (saved database) was merged.
+    """Record in /etc/pve, for all nodes to see, that a saved database copy was merged.
 
     Args:
-        checksum: the checksum that identifies the kept tree.
-        branch: an id shared by all trees from the same side of a network partition; None if
+        checksum: the checksum that identifies the copy.
+        branch: an id shared by all copies from the same side of a network partition; None if
             unknown.
         numbers: the free VMIDs that the merge suggested for guests whose VMID was taken.
         mountpoint: where pmxcfs is mounted.

@@ -1,6 +1,6 @@
-"""Finds this node's kept trees, and merges them into the cluster or dismisses them.
+"""Finds this node's saved database copies, and merges them into the cluster or dismisses them.
 
-A kept tree is a copy of the node's database, saved before a synchronisation replaced it.
+Such a copy (a *kept tree*) is saved before a synchronisation replaces the node's database.
 """
 
 from collections.abc import Iterator
@@ -56,7 +56,7 @@ class Merger:
         Returns whether everything was merged.
 
         Raises:
-            StorageError: the cluster's tree cannot be read.
+            StorageError: the node's current database cannot be read.
             OSError: the node is read-only, or the disk failed.
         """
         offers = sorted(
