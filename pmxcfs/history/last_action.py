@@ -37,7 +37,7 @@ class Ambiguity(Enum):
         "the last action wrote to a file again after a pause, so it is unclear when the action "
         "began"
     )
-    NO_EFFECT = "the last action did not change the content of any file"
+    NO_EFFECT = "the last action had no net effect on the content of the given paths"
     CREATED_AND_CHANGED = "the last action created a file and then changed or removed it"
 
 

@@ -337,7 +337,7 @@ class Planner:
         elif step.present is ABSENT and changes[-1].path != path:
             yield "was last on another node, and may be running there"
         if _is_other_guest(step.content, self._latest_text(step), changes):
-            yield ("has a reused VMID: the configuration to restore belongs to another guest")
+            yield "has a reused VMID: the configuration to restore belongs to another guest"
 
     def _check_storage(self, step: UndoStep, risks: list[str]) -> bool:
         """Check whether restoring a guest's configuration affects its disks or snapshots.

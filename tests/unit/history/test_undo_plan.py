@@ -140,7 +140,7 @@ def test_an_edit_of_a_disk_line_is_undone_like_any_other(node):
     node.save(HERE, OLD.replace(b"local", b"typo"))
     status, said = node.run("undo --yes /etc/pve")
     assert (status, node.files()[HERE]) == (0, OLD)
-    assert "uses scsi0 (local:vm-100-disk-0) again" in said
+    assert "will use scsi0 (local:vm-100-disk-0) again" in said
 
 
 def test_undo_of_a_snapshot_rollback_warns_that_disks_stay_rolled_back(node):

@@ -112,7 +112,7 @@ def history(
     notes.print(
         f"These revision numbers are only valid on {host_name()}."
         if rows
-        else "No changes are recorded on this node."
+        else "No matching changes are recorded on this node."
     )
     unnamed = {row.node for row in rows if row.node and row.author.program is None}
     if others := sorted(printable(node.encode()) for node in unnamed - {host_name()}):

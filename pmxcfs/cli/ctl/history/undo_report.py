@@ -141,8 +141,8 @@ class Report:
         echo(f"The last action: {_describe_action(action)}")
         if any(change.revision.author.session is None for change in action.changes):
             echo(
-                "The author of these changes is unknown, so all changes that the same node made "
-                "in quick succession are treated as one action."
+                "The author of some of these changes is unknown, so all changes that the same "
+                "node made in quick succession are treated as one action."
             )
         untouched = [path for path in request.paths if not timeline.goals([path], request.target)]
         if untouched:

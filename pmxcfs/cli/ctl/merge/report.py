@@ -92,8 +92,7 @@ def show_plan(plan: MergePlan, path: Path, metadata: KeptTreeMetadata | None) ->
     )
     _show_list(
         "Skipped, because both sides have rotated the authentication ticket key. This is "
-        "harmless, but users "
-        "may have to log in again:",
+        "harmless, but users may have to log in again:",
         map(printable, plan.superseded),
     )
 
