@@ -68,7 +68,7 @@ class PublishResult(Enum):
 
     EMPTY = "/etc/pve/corosync.conf is missing or empty"
     SAME = "the host's corosync.conf is up to date"
-    BROKEN = "corosync could not work with /etc/pve/corosync.conf: not copying it to /etc/corosync"
+    BROKEN = "corosync would fail with /etc/pve/corosync.conf: not copying it to /etc/corosync"
     LACKING = (
         "/etc/pve/corosync.conf needs a key file, user or directory that this host lacks: "
         "not copying it to /etc/corosync until the missing item exists"

@@ -346,7 +346,7 @@ class Timeline:
 
 
 def is_same(one: State, other: State) -> bool:
-    """Whether two states of a path (content digest, directory or absent) are known and equal."""
+    """Whether two states of a path are equal. ``UNKNOWN`` equals nothing, not even itself."""
     return one == other and one is not UNKNOWN
 
 

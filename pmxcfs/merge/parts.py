@@ -22,9 +22,10 @@ class Part:
         meaning: the normalised content, which is the same for all equivalent spellings.
         defines: the object that the part defines, such as a storage or a user.
         names: the objects that the part refers to.
-        claims: the resources that only one side of the merge may use or change, such as a VLAN tag.
-        holds: the resources that the part owns, such as disks. Adding or removing one counts as a
-            claim.
+        claims: exclusive resources, such as a VLAN tag. It is a conflict if both sides of the merge
+            change parts that claim the same resource.
+        holds: the resources that the part owns, such as disks. They only cause a conflict when they
+            are added or removed.
     """
 
     label: bytes

@@ -21,6 +21,6 @@ def is_merged(path: bytes) -> bool:
 
 
 def pair_of(path: bytes) -> bytes | None:
-    """Return an id that is the same for a key file and its certificate; None for other files."""
+    """Return the part of ``path`` that a key and its certificate share; None for other files."""
     found = _KEY.fullmatch(path.removeprefix(b"priv/"))
     return found[1] if found is not None else None

@@ -434,7 +434,7 @@ class Driver:
                 if on_result is not None:
                     on_result(effect.result)
             elif isinstance(effect, Multicast):
-                assert group is not None, "a standalone node must not send anything"
+                assert group is not None, "a standalone node has no process group"
                 group.multicast(effect.data)
             else:
                 self._perform_rare(effect)
@@ -448,7 +448,7 @@ class Driver:
                 if wiring.cache is not None:
                     wiring.cache.invalidate_all()
             case MulticastAll(messages):
-                assert wiring.group is not None, "a standalone node must not send anything"
+                assert wiring.group is not None, "a standalone node has no process group"
                 wiring.group.multicast_all(messages)
             case LeaveGroup(permanently):
                 if wiring.group is not None:

@@ -128,10 +128,10 @@ class StatusDriver:
                         key = update.key.removeprefix(METRICS_PREFIX)
                         self._recorder.put(key, update.value.partition(b"\0")[0])
                 case Multicast(data):
-                    assert self.wiring.group is not None, "a standalone node must not send anything"
+                    assert self.wiring.group is not None, "a standalone node has no process group"
                     self.send_pending()  # earlier messages first
                     self.wiring.group.multicast(data)
                 case LeaveGroup(permanently):
-                    assert self.wiring.group is not None, "a standalone node must not send anything"
+                    assert self.wiring.group is not None, "a standalone node has no process group"
                     self.send_pending()
                     self.wiring.group.leave(permanently=permanently)

@@ -186,8 +186,8 @@ def replay_messages(
 
     Replay stops at the first message that was originally applied to a different state of the tree,
     judging by the root entry. Later messages are not tried, even if they seem to fit: programs can
-    set mtimes (``cp -p``), so a different tree may have an identical root entry. The tree must
-    already contain either none of the messages or all of them.
+    set mtimes (``cp -p``), so a different tree may have an identical root entry. The tree must be
+    in the state before the first message, or after the last one, where nothing is replayed.
 
     Raises:
         ProtocolError: a message is malformed.

@@ -26,7 +26,7 @@ def verdict(last_logged, notify):
     """Derive the verdict from the last log line. A reload is only logged if it fails."""
     if last_logged == "wrote corosync's configuration":
         return "RELOADED" if notify else "WRITTEN"
-    return "BROKEN" if last_logged.startswith("corosync could not work") else last_logged
+    return "BROKEN" if last_logged.startswith("corosync would fail") else last_logged
 
 
 if __name__ == "__main__":

@@ -110,7 +110,7 @@ def test_invalid_configuration_does_not_replace_the_host_file(lab, nodes, mixtur
     for name in mixture.ours:
 
         def is_said(name=name):
-            assert "corosync could not work with" in lab.logs(name)["pmxcfs"].read_text()
+            assert "corosync would fail with" in lab.logs(name)["pmxcfs"].read_text()
 
         eventually(is_said, within_s=SETTLES_WITHIN_S)
         assert host_text(lab, name) == good

@@ -76,7 +76,7 @@ def ssh(
 ) -> None:
     """Log in to a node as root.
 
-    Nodes without an image have no ssh server, so the command opens a shell on them directly.
+    Only nodes created with `up --image` have an ssh server. Other nodes are entered without ssh.
     """
     words = list(dropwhile(lambda word: word == "--", command or ()))
     argv = remote_access.shell_argv(open_selected_lab(context), node, words)

@@ -124,8 +124,8 @@ class Bridge(LinkFault):
     def rules(self, plan: Plan) -> tuple[Rule, ...]:
         if self.node in self.one:
             raise LabError(
-                "The field `one` lists one side of the partition. It cannot include the bridge "
-                "node, which stays connected to both sides."
+                "A side of the partition cannot include the bridge node, which stays connected to "
+                "both sides. Remove that node from the field `one`."
             )
         return cuts_between((self.one, _others(plan, self.node, *self.one)))
 

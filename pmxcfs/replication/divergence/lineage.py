@@ -116,7 +116,10 @@ class Lineage:
         self._fingerprints.append(self.fingerprint)
 
     def end(self, *, saw_end: bool) -> None:
-        """Close the open segment of the version history, if any, and add it to ``eras``."""
+        """End the current era (the changes since the last synchronisation), and add it to ``eras``.
+
+        ``saw_end`` says whether this node applied every change that corosync delivered in the era.
+        """
         if self.current is not None:
             self.merge_eras(self.all_eras(saw_end=saw_end))
             self.current = None

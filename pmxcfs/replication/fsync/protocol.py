@@ -87,14 +87,14 @@ class FsyncProtocol:
     """Tracks which messages each node has on disk, and answers this node's ``fsync`` calls.
 
     Args:
-        chain: the running hash of the messages applied to the tree; always the same object.
-        is_settled: returns whether all of those messages have been stored.
+        chain: the running hash of the messages applied to the tree. It is updated in place.
+        is_settled: returns whether the database has all changes, and the group is in sync.
         tree_nodes: returns the nodes in the process group that replicates /etc/pve. A node whose
             disk fails leaves that group, but stays in the group used for ``fsync``. ``fsync`` does
             not wait for it.
 
     Attributes:
-        ping: which members answered the last ping.
+        ping: pings the other daemons, and records which of them answered.
     """
 
     def __init__(

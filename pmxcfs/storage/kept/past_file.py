@@ -138,9 +138,8 @@ class PastFile:
             self._path.unlink()
         if not self._has_failed:
             log.warning(
-                "cannot record which changes the other nodes have received: after a restart, "
-                "this node's /etc/pve may be replaced with the cluster's without a copy being "
-                "saved",
+                "cannot write the version history of /etc/pve. If pmxcfs restarts without it, a "
+                "synchronisation may discard this node's changes without saving a backup",
                 path=str(self._path),
                 error=str(error),
             )

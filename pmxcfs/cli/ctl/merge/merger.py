@@ -193,9 +193,12 @@ class Merger:
     def _finish(self, path: Path, plan: MergePlan, guests: set[int], *, is_first: bool) -> None:
         """Finish the merge of the saved database ``path``: save its conflicts, and mark it merged.
 
-        The mark clears the warning about unmerged changes on all nodes. ``guests`` are the VMIDs in
-        use. ``is_first`` is false if the database was merged earlier, and this run only applies the
-        file removals that were skipped then.
+        The mark clears the warning about unmerged changes on all nodes.
+
+        Args:
+            guests: the VMIDs in use, so that free ones can be suggested for conflicting guests.
+            is_first: whether this database is merged for the first time. A later run only applies
+                the file removals that the first one skipped.
         """
         directory, metadata = _conflict_directory(path), read_metadata(path)
         vmids = apply.free_vmids(guests, self.mountpoint)
