@@ -53,6 +53,17 @@ def test_cluster_subcommands_can_be_interrupted_and_repeated(make_lab):
     assert cook.run("node2", "cat /etc/pve/greeting") == b"kept\n"
 
 
+def test_leave_can_be_repeated_after_its_local_mode_daemon_was_killed(make_lab):
+    cook = Cook(make_lab(1, options=Options(sample=True)))
+    cook.run("node1", "echo kept >/etc/pve/greeting && pmxcfs-ctl cluster create demo")
+    cook.run("node1", "systemctl stop pve-cluster corosync && pmxcfs -l >/dev/null 2>&1")
+    cook.run("node1", "kill -KILL $(cat /run/pve-cluster.pid)")
+    cook.run("node1", "while stat -f /etc/pve; do sleep 0.1; done; grep /etc/pve /proc/mounts")
+    cook.run("node1", "pmxcfs-ctl cluster leave --yes")
+    assert "no cluster" in state_of(cook, "node1")
+    assert cook.run("node1", "cat /etc/pve/greeting") == b"kept\n"
+
+
 def test_unused_invitation_does_not_affect_quorum_and_can_be_revoked(
     make_lab,
 ):

@@ -337,7 +337,8 @@ def main() -> None:
         sys.exit(EXIT_DEGRADED)
     except OSError as error:
         sys.stdout = None
-        notes.print(f"pmxcfs-ctl: cannot write the output: {error.strerror}")
+        failed = "write the output" if error.filename is None else f"access {error.filename}"
+        notes.print(f"pmxcfs-ctl: cannot {failed}: {error.strerror}")
         sys.exit(EXIT_UNREACHABLE)
 
 

@@ -18,6 +18,7 @@ from pmxcfs.conf.this_host import interface_addresses, read_conf, resolve
 from pmxcfs.errors import CommandError
 from pmxcfs.options import COROSYNC_CONF, MOUNTPOINT, RUN_DIR, host_name
 from pmxcfs.process.files import mount_on
+from pmxcfs.process.mountpoint import is_dead
 
 CONF = COROSYNC_CONF
 KEY = Path("/etc/corosync/authkey")
@@ -158,8 +159,8 @@ def present_members() -> list[MemberReport]:
 
 
 def is_mounted() -> bool:
-    """Whether /etc/pve is mounted."""
-    return mount_on(MOUNTPOINT) is not None
+    """Whether /etc/pve is mounted. The dead mount of a killed daemon does not count."""
+    return mount_on(MOUNTPOINT) is not None and not is_dead(MOUNTPOINT)
 
 
 def guest_files(node: str = "*") -> list[Path]:
@@ -171,7 +172,7 @@ def guest_files(node: str = "*") -> list[Path]:
 def start_if_stopped() -> None:
     """Start the daemon unless /etc/pve is mounted; fail if the mount is still missing then.
 
-    An interrupted cluster subcommand may have left the daemon stopped.
+    An interrupted cluster subcommand may have left the daemon stopped, or killed.
     """
     if not is_mounted():
         systemctl("start", PMXCFS)
