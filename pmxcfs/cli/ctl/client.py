@@ -89,7 +89,8 @@ def follow(
 ) -> Iterator[JsonObject]:
     """Send a request to the daemon's control socket, and yield each response.
 
-    If ``is_endless`` is true, there is no timeout for the responses.
+    ``word`` is the name of the request, such as "log" or "watch". If ``is_endless`` is true, there
+    is no timeout for the responses.
 
     Raises:
         UnreachableError: the daemon does not answer.
@@ -233,9 +234,9 @@ def last_exit() -> str | None:
 
 
 def _last_exit_from_files(run_dir: Path, pid: int | None) -> str:
-    """Return a sentence on how the previous daemon exited, judging by the files in ``run_dir``.
+    """Describe how the last pmxcfs process exited, judging by the files it left in ``run_dir``.
 
-    ``pid`` is the content of its PID file; None if there is no such file.
+    ``pid`` is the number in the leftover PID file, or None if there is no PID file.
     """
     if pid is not None:
         return f"process {pid} in the PID file is gone: it was killed or crashed"

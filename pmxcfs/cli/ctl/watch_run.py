@@ -115,7 +115,10 @@ class PendingChanges:
 
     @property
     def is_empty(self) -> bool:
-        """Whether the daemon is connected, and no file is waiting to be checked for changes."""
+        """Whether it is certain that no watched file has to be read again.
+
+        This is False while the connection to pmxcfs is down, because changes may go unnoticed.
+        """
         return self._is_connected and self._paths == set()
 
     def wait(self, timeout_s: float | None = None) -> None:

@@ -221,9 +221,9 @@ def _check_ring(text: str, staying: AbstractSet[int]) -> None:
 def _revert(text: str) -> None:
     """Restore the previous corosync.conf in the cluster after a failed change.
 
-    This host's own copy is restored first, because the failed change may have made /etc/pve
-    read-only.
+    ``text`` is the previous configuration, with a config_version above that of the failed one.
     """
+    # This host's own copy comes first: the failed change may have made /etc/pve read-only.
     write_atomically(CONF, encode(text), 0o644)
     if not host.is_writable():
         running.reload()
@@ -233,9 +233,12 @@ def _revert(text: str) -> None:
 
 
 def remove_vote(name: str) -> None:
-    """Set the votes of a leaving node to 0; fail if the cluster would lose quorum.
+    """Set a node's votes to 0 in corosync.conf. Call this before deleting the node from that file.
 
-    Without this step, the remaining nodes would still expect the vote of the removed node.
+    Deleting the node alone would not lower corosync's expected votes.
+
+    Raises:
+        CommandError: the cluster would lose quorum without the node's votes.
     """
 
     def edit(text: str) -> str:

@@ -164,7 +164,11 @@ def leave(*, assume_yes: bool) -> None:
 
 
 def _remove_from_node_list(text: str, me: str, *, assume_yes: bool) -> None:
-    """Remove this host from the node list, and wait until the other nodes have reloaded it."""
+    """Remove this host (``me``) from corosync.conf, and wait until the other nodes disconnect it.
+
+    ``text`` is the current corosync.conf. The operator is asked before the removal, unless
+    ``assume_yes`` is set. Without quorum, this only prints the command to run on another node.
+    """
     is_listed = parse(text).host(me) is not None and len(parse(text).hosts) > 1
     found = host.status()
     if is_listed and found is not None and found["quorum"]["quorate"]:
@@ -239,9 +243,7 @@ def _with_vote(text: str, name: str) -> str:
 def _is_already_configured(invited_to: str, first_text: str) -> bool:
     """Whether an earlier, interrupted ``cluster join`` has already set this host up.
 
-    The host must have a config.db, and a corosync.conf for the cluster that it is joining. That
-    file must equal ``first_text``, or be at least as new as ``invited_to``. An older file is left
-    over from an earlier membership in the cluster, and would make corosync exit.
+    If so, the host has a config.db, and a corosync.conf that came from this join.
 
     Args:
         invited_to: the corosync.conf in the invitation.
@@ -250,6 +252,8 @@ def _is_already_configured(invited_to: str, first_text: str) -> bool:
     text = host.conf_text()
     if not (STATE_DIR / DATABASE_NAME).exists() or not _is_same_cluster(text, invited_to):
         return False
+    # Apart from first_text, a file older than the invitation is left over from an earlier
+    # membership in the cluster, and would make corosync exit.
     return text == first_text or parse(text).version >= parse(invited_to).version
 
 

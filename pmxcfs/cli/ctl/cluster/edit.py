@@ -218,7 +218,8 @@ def _validate(before: str, after: str, *, is_local: bool) -> ValidationResult:
 def _add_dry_run(review: ValidationResult, after: str, in_use: str) -> None:
     """Dry-run this host's corosync with a new corosync.conf, and add any problems to ``review``.
 
-    ``after`` is the new content. ``in_use`` is the current one, from which a reload is tested.
+    ``after`` is the new configuration, and ``in_use`` the current one. The dry run also tests
+    whether corosync can switch from the current to the new one by a reload.
     """
     trial = dry_run(after, in_use)
     if trial.obstacle:
@@ -328,7 +329,14 @@ def _apply(
 
 
 def _publish(before: str, after: str, review: ValidationResult) -> None:
-    """Write the edited corosync.conf to /etc/pve, and roll it back if corosync's reload fails."""
+    """Write the edited corosync.conf to /etc/pve, and roll it back if corosync's reload fails.
+
+    Args:
+        before: the content before editing. If the file has changed since, nothing is written.
+        after: the edited content.
+        review: the result of validating ``after``. If it says that corosync needs a restart or that
+            the cluster may stop, there is no rollback.
+    """
     with conf_update.hold_lock():
         if conf_update.current_conf() != before:
             raise CommandError(

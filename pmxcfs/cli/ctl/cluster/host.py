@@ -170,10 +170,8 @@ def guest_files(node: str = "*") -> list[Path]:
 
 
 def start_if_stopped() -> None:
-    """Start the daemon unless /etc/pve is mounted; fail if the mount is still missing then.
-
-    An interrupted cluster subcommand may have left the daemon stopped, or killed.
-    """
+    """Start pmxcfs if /etc/pve is not mounted. Raise CommandError if that does not mount it."""
+    # An interrupted cluster subcommand may have stopped or killed the daemon.
     if not is_mounted():
         systemctl("start", PMXCFS)
     if not is_mounted():

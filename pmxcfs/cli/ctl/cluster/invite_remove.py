@@ -19,7 +19,11 @@ NEW_KEY = "/root/authkey"
 
 
 def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
-    """Add a host to corosync's node list with zero votes, and print its invitation to join."""
+    """Add a host to corosync's node list with zero votes, and print its invitation to join.
+
+    The invitation contains the cluster's key. So if stdout is a terminal, the command fails unless
+    ``is_shown`` (the ``--show`` option) is set.
+    """
     if sys.stdout.isatty() and not is_shown:
         raise CommandError(
             "the invitation contains the cluster's key, so it is not shown on a terminal. Pipe "

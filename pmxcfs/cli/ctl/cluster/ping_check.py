@@ -26,13 +26,14 @@ TURN_S_MAX = 25.0
 
 
 def wait_for_turn(cluster: Configuration, own: Host) -> None:
-    """Wait until this host can safely start corosync with the node list of its invitation.
+    """Wait until this joining host can safely start corosync.
 
-    Hosts that join at the same time must start in the order in which they were invited, because an
-    earlier invitation does not list the hosts that were invited later.
+    Hosts must start in the order in which they were invited, because an invitation does not list
+    hosts that were invited later. To see which nodes have started, this function listens for the
+    UDP pings that their corosync (knet) sends to this host.
 
     Raises:
-        CommandError: no node pings this host, or a node that the invitation does not list pings it.
+        CommandError: no pings arrive, or some come from an address that is not in ``cluster``.
     """
     others = [each for each in cluster.hosts if each != own]
     earlier = {each for each in others if each.is_invited and each.node_id < own.node_id}

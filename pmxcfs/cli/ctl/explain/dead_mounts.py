@@ -68,7 +68,11 @@ def _advice(process: Path, paths: list[str]) -> Advice:
 
 
 def _holder_of(process: Path) -> tuple[str, list[str]]:
-    """Return the service or container that a process runs in, and the commands to restart it."""
+    """Name the service or container whose process holds a dead mount open.
+
+    ``process`` is the /proc/PID directory. Return the name, and the commands that restart the
+    service or container. If the process belongs to neither, name the process itself.
+    """
     with suppress(OSError):
         groups = (process / "cgroup").read_text(errors="replace").splitlines()
         for pattern, name, command in _CGROUP_PATTERNS:
@@ -92,7 +96,10 @@ def _process_of_each_namespace() -> Iterator[Path]:
 
 
 def _fuse_mounts(process: Path) -> Iterator[tuple[bytes, bytes]]:
-    """Yield (device, mount point) of each pmxcfs-like FUSE mount in a process's mount table."""
+    """Yield (device, mount point) of each FUSE mount in a process's mount table that may be pmxcfs.
+
+    These are the mounts with the type ``fuse`` and the source ``/dev/fuse``.
+    """
     with suppress(OSError):
         for line in (process / "mountinfo").read_bytes().splitlines():
             place, _, kind = line.partition(b" - ")

@@ -211,7 +211,10 @@ def _check_sync(status: NodeReport, *, is_cut_off: bool) -> Iterator[Advice]:
 
 
 def _check_delivery(status: NodeReport, write: WaitReport | None) -> Iterator[Advice]:
-    """Report that corosync delivers messages late, or not at all."""
+    """Report that corosync delivers messages late, or not at all.
+
+    ``write`` says what writes to /etc/pve are waiting for, and how long; None if none is waiting.
+    """
     commands = ("corosync-cfgtool -s", "journalctl -u corosync -n 50")
     if query := next((each for each in status["waits"] if each["who"] == "query"), None):
         yield Advice(
@@ -464,9 +467,10 @@ def _check_name(status: NodeReport) -> Iterator[Advice]:
 
 
 def _check_new_database(status: NodeReport) -> Iterator[Advice]:
-    """Report that a standalone node started with a new config.db, although a backup exists.
+    """Report that a standalone node has lost its database, and started with an empty config.db.
 
-    The backup is a ``config.db.lost-DATE`` file, from which the earlier /etc/pve can be restored.
+    This is only reported if the earlier /etc/pve can be restored from a backup in the same
+    directory (``config.db.lost-DATE``).
     """
     kept, path = status["kept_trees"], status["database"]["path"]
     is_new = status["database"]["was_new_beside_kept_trees"]

@@ -208,9 +208,9 @@ def parse_since(text: str) -> int:
 def tree_path(path: str, mountpoint: Path, found: History | None = None) -> bytes:
     """Convert a path from the command line into a path relative to the root of /etc/pve.
 
-    A relative path is resolved against the working directory if the result lies inside the mount,
-    and otherwise against the mount's root. The root is also used if the first result neither exists
-    nor has revisions in the history ``found``, but the second has revisions.
+    Inside the mount, a relative path starts at the working directory; elsewhere, at /etc/pve. If
+    the history database ``found`` is given, it serves as a fallback: in /etc/pve/nodes,
+    ``storage.cfg`` means /etc/pve/storage.cfg if only that file is known.
 
     Symbolic links such as ``local`` are resolved without accessing the mount, which may be absent
     or hang.
@@ -225,6 +225,8 @@ def tree_path(path: str, mountpoint: Path, found: History | None = None) -> byte
         inner = _resolve_links(place.relative_to(top).parts)
         if found is None or path[0] in "./" or _has_revisions(found, inner):
             return inner
+        # Start at the root instead if the path from the working directory neither exists nor has
+        # revisions, while the path from the root has revisions.
         is_meant = _has_revisions(found, from_root) and not os.path.lexists(place)
         return from_root if is_meant else inner
     if path.strip("/") and (not from_root or ".." in Path(path).parts):
@@ -320,11 +322,10 @@ def format_author(person: str | None, program: str | None) -> str:
 
 
 def _before_last_change(timeline: Timeline, path: bytes) -> State:
-    """Return the earlier state of a file that ``diff`` compares with by default.
+    """Return the version of a file that ``diff`` uses as the old side by default.
 
-    This is the state before the last command or task that changed the file. If that command created
-    the file and then edited it, the state before the last edit is used. If no command changed the
-    file, its latest state is returned.
+    This is the version before the last command or task that changed the file. If the history has no
+    differing version to compare with, the latest one is returned, so that the diff is empty.
     """
     present = timeline.paths[path][-1].after
     for action in reversed(actions_on(timeline, [path])):
@@ -344,9 +345,13 @@ def _before_last_change(timeline: Timeline, path: bytes) -> State:
 
 
 def _public_content(found: History, path: bytes, state: State) -> bytes:
-    """Return the content of a file in a recorded state, for printing.
+    """Return the content of one version of a file, for printing.
 
-    Raises CommandError if the file is private, or if the history has not stored that content.
+    ``state`` identifies the version, and ``found`` is the history database that stores it.
+
+    Raises:
+        CommandError: the file is secret (root-only, or a private key), the path is a directory, or
+            the content is not stored.
     """
     if state is DIRECTORY:
         raise CommandError(f"{printable(path)} is a directory: specify a file")

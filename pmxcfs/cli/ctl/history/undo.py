@@ -186,9 +186,10 @@ def _given_target(
 
 
 def _expand_glob(scope: bytes, timeline: Timeline, mount: Mount) -> list[bytes]:
-    """Expand a glob pattern against the recorded paths; return other paths unchanged.
+    """Return the paths in the history that match the glob pattern ``scope``.
 
-    After ``rm *.conf`` the shell finds no match, and passes the pattern on.
+    After ``rm *.conf`` the shell finds no match, so the pattern arrives here unexpanded. The result
+    is ``[scope]`` if nothing matches, or if a path with exactly that name exists or once existed.
     """
     if timeline.below([scope]) or mount.read_state(scope)[0] is not ABSENT:
         return [scope]
@@ -212,10 +213,14 @@ def _check_recorded(
     mount: Mount,
     revisions: Sequence[Revision],
 ) -> None:
-    """Raise CommandError unless the history has the records that an undo needs.
+    """Raise CommandError if the history does not know a requested path or revision number.
 
-    It is an error if nothing can be undone for one of the paths in ``scopes``, or if ``target``
-    names a revision that does not exist.
+    Args:
+        timeline: the recorded changes, indexed by path.
+        scopes: the paths to undo. A single unknown path is an error.
+        target: the time or revision to roll back to; None to undo the latest changes.
+        mount: the mounted /etc/pve.
+        revisions: all records of the history, in which a ``--before`` number is looked up.
     """
     has_target = isinstance(target, SinceTime | BeforeRevision) or bool(
         actions_on(timeline, scopes)
@@ -223,6 +228,7 @@ def _check_recorded(
     for scope in scopes:
         if has_target and timeline.below([scope]):
             continue
+        # Given a point to roll back to, an existing path without records is simply unchanged.
         if not (has_target and is_recorded(scope) and mount.read_state(scope)[0] is not ABSENT):
             raise CommandError(
                 f"no changes to {printable(scope) or '/'} have been recorded since this node's "
@@ -243,14 +249,14 @@ def _check_recorded(
 def _last_action(
     timeline: Timeline, request: Request, report: Report, *, is_current: bool
 ) -> Request:
-    """Return a copy of ``request`` that rolls back the last action on the requested paths.
+    """Find the last action on the requested paths; return ``request`` set up to undo that action.
 
     An action is a group of related changes, such as one Proxmox VE task. ``is_current`` says
-    whether the history includes the latest changes; if not, the last action cannot be determined.
+    whether the history includes the latest changes.
 
     Raises:
-        CommandError: the last action cannot be determined. The most recent actions have then been
-            printed for the operator to choose from.
+        CommandError: the history is not current, or the last action is ambiguous. A list of recent
+            actions is printed first, for the operator to choose from.
     """
     scopes = request.paths
     actions = actions_on(timeline, scopes)
@@ -272,10 +278,10 @@ def _ambiguity_error(reason: Ambiguity) -> CommandError:
 
 
 def _makes_incomplete(step: UndoStep, scopes: Sequence[bytes]) -> bool:
-    """Whether the undo skips this step's path, and must therefore exit with an error.
+    """Whether this step is skipped in a way that leaves the undo incomplete (exit status 1).
 
-    Two skips are expected, so they are not errors: an editor's swap file, and a newly created file
-    that the operator did not name.
+    Skipping an editor's swap file does not count. Neither does keeping a newly created file, unless
+    it is in ``scopes``, the paths given on the command line.
     """
     if step.refusal is None or step.refusal.cause is Cause.SWAP_FILE:
         return False

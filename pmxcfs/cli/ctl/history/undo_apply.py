@@ -18,8 +18,7 @@ from pmxcfs.process.files import mount_on, save_in_mount
 class Mount:
     """Reads and changes files through the mounted file system.
 
-    Raises:
-        CommandError: nothing is mounted on the mount point.
+    The constructor raises CommandError if nothing is mounted on the mount point.
     """
 
     def __init__(self, mountpoint: Path) -> None:
@@ -31,10 +30,10 @@ class Mount:
         self._mountpoint = mountpoint
 
     def read_state(self, path: bytes) -> tuple[State, bytes]:
-        """Read a path through the mount, and return its state and its content.
+        """Read a path through the mount, and return (state, content).
 
-        The state is the SHA-256 digest of a file, or ``DIRECTORY`` or ``ABSENT`` with empty
-        content.
+        A file gives ``(SHA-256 digest, content)``, a directory ``(DIRECTORY, b"")``, and a missing
+        path ``(ABSENT, b"")``.
         """
         try:
             text = (self._mountpoint / os.fsdecode(path)).read_bytes()

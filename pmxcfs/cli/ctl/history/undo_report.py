@@ -74,8 +74,8 @@ class Report:
 
         Return whether the history reliably covers that time or revision.
 
-        ``steady_ms`` is the UNIX time since which the running daemon has seen no forward jump of
-        the clock. Before that time, timestamps from a clock that was set back are not trusted.
+        ``steady_ms`` is the UNIX time of the daemon's start or of the system clock's last forward
+        jump, whichever is later. It is used to judge whether recorded timestamps are reliable.
         """
         timeline, target = self._timeline, request.target
         if isinstance(target, SinceTime):
@@ -112,6 +112,7 @@ class Report:
                 f"This node's clock was set back after revision {corrected.number}, so all "
                 "revisions up to that one are treated as older than the requested time."
             )
+            # The clock may have been set forward again since the requested time.
             if target_ms < steady_ms:
                 is_known = False
                 echo(
@@ -303,11 +304,12 @@ class Report:
             )
 
     def _offer_guest_move(self, step: UndoStep, other: bytes) -> None:
-        """Print the command that moves a migrated guest back to its previous node.
+        """Print the command with which the operator can move a migrated guest back to its old node.
 
-        An undo never moves a guest itself. The guest's configuration has an old and a new path:
-        ``step`` has one of them, and ``other`` is the second.
+        The migration has moved the guest's configuration file. If ``step`` is for the file's old
+        path, ``other`` is the new path, and vice versa.
         """
+        # The undo only prints the command; it never moves a guest.
         old, new = (step.goal.path, other) if step.present is ABSENT else (other, step.goal.path)
         _, node, kind, name = old.split(b"/")
         if self._timeline.paths[old][-1].revision.author.is_proxmox:

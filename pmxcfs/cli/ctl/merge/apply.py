@@ -129,11 +129,11 @@ def save_conflicts(conflicts: Iterable[Conflict], directory: Path) -> None:
 
 
 def merged_trees(mountpoint: Path) -> dict[str, list[str]]:
-    """Read the file in /etc/pve that lists which saved database copies were already merged.
+    """Read /etc/pve/priv/merged-trees, the list of merged ``config.db.lost-DATE`` files.
 
-    A node saves such a copy before the cluster's data overwrites its own changes. The result maps
-    each copy's checksum to a list of words. The first is the id of the copy's side of the network
-    partition, if known. The rest are VMIDs that the merge suggested for renumbering guests.
+    The result maps each file's checksum to the other words on its line, such as
+    ``["branch=ID", "105"]``. The optional ``branch=ID`` says on which side of a network partition
+    the file was changed. The numbers are VMIDs that the merge suggested for renumbering guests.
     """
     lines = (_content_at(_path_in(MERGED_TREES, mountpoint)) or b"").decode(errors="replace")
     return {words[0]: words[1:] for line in lines.splitlines() if (words := line.split())}

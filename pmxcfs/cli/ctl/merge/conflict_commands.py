@@ -90,7 +90,12 @@ def _renumbered(versions: Versions, vmid: int, saved: Path) -> Iterator[tuple[Pa
 
 
 def _resolution(conflict: Conflict, saved: Path, mountpoint: Path) -> tuple[str, str] | None:
-    """Return a heading, and the command that resolves a conflict in favour of this node."""
+    """Tell the operator how to resolve a merge conflict in favour of this node.
+
+    Return a caption such as "To remove a file ...:", and the shell command or path to print below
+    it. Return None if there is nothing to suggest. ``saved`` is the directory that holds this
+    node's versions of the conflicting files.
+    """
     kept, current = conflict.versions.kept, conflict.versions.current
     place = mountpoint / os.fsdecode(conflict.versions.path)
     if conflict.versions.path == b"corosync.conf":

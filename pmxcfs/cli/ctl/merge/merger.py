@@ -115,7 +115,11 @@ class Merger:
                 mark_merged(path, metadata)  # another node with the same tree has merged it
 
     def _merge(self, path: Path, removals: Removals) -> bool:
-        """Plan, confirm and apply the merge of one saved database; return true if complete."""
+        """Merge the database backup at ``path`` into /etc/pve, after showing the plan for approval.
+
+        ``removals`` says whether files that were deleted in the backup are also deleted in the
+        cluster. Return True if no conflicts or unapplied changes remain.
+        """
         options = () if removals is Removals.LEAVE else ("--removals",)
         try:
             kept = load_undamaged_tree(path)
@@ -169,9 +173,12 @@ class Merger:
         return not plan.conflicts
 
     def _bases(self, path: Path, removals: Removals) -> list[Tree]:
-        """Return the candidate merge bases (common ancestors) of a saved database and the cluster.
+        """Load the possible common ancestors for a three-way merge of the database backup ``path``.
 
-        If the stored bases are outdated or unreadable, print the reason and return an empty list.
+        The daemon has saved them as files next to the backup. If they are unreadable, or an earlier
+        merge has made them invalid, print the reason and return an empty list.
+
+        ``removals`` is the merge mode. With ``Removals.ONLY``, earlier merges are disregarded.
         """
         merged = apply.merged_trees(self.mountpoint).values()
         if removals is not Removals.ONLY and any(branch_of(path) in words for words in merged):
@@ -217,16 +224,17 @@ class Merger:
         self._totals.has_finished_any = True
 
     def _save_without_base(self, path: Path, plan: MergePlan) -> bool:
-        """Save all differing files for a manual merge, when the merge base is not known.
+        """Save the files that differ between a database backup and the cluster, to merge by hand.
 
-        The saved database stays marked as unmerged unless the operator dismisses it, because
-        another node may have the merge base.
+        This is the fallback when there is no common ancestor for a three-way merge. ``path`` is the
+        backup. Return True if the operator confirms that it is no longer needed.
         """
         directory = _conflict_directory(path)
         if self.is_dry_run:
             report.show_command("To save all versions of these files:", self.command("--yes"))
         else:
             self._save_conflicts(plan, directory, {})
+            # By default the backup stays marked as unmerged: another node may have the merge base.
             question = (
                 "Have you copied everything you need from the saved files? If so, these changes "
                 "will not be offered for merging again."

@@ -36,7 +36,10 @@ class Totals:
     has_finished_any: bool = False
 
     def add(self, merged: int, left: int, directory: Path | None = None) -> None:
-        """Add the numbers of merged and remaining changes of one saved database to the totals."""
+        """Add the result of merging one database backup: ``merged`` changes applied, ``left`` not.
+
+        ``directory`` is where the conflicting files were saved, for the operator to merge by hand.
+        """
         self.merged += merged
         self.left += left
         if left and directory is not None:
@@ -150,7 +153,10 @@ def _summary(change: MergeChange) -> str:
 
 
 def _conflict_lines(conflicts: Iterable[Conflict], shown_max: int | None) -> Iterator[str]:
-    """Yield each conflict with its reason, followed by what this node had changed."""
+    """Yield the report's lines for each conflict: its reason, then a diff of this node's changes.
+
+    Each diff is cut off after ``shown_max`` lines; None means no limit.
+    """
     for conflict in conflicts:
         versions, (kind, thing) = conflict.versions, conflict.thing or ("", b"")
         name = printable(b", ".join(filter(None, (versions.path, conflict.label))))
