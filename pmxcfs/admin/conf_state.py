@@ -41,9 +41,11 @@ class HostConf:
 
 
 def read_host_conf(path: Path, tree_text: bytes | None) -> HostConf:
-    """Read the host's corosync.conf, and check that this host has the addresses listed for it.
+    """Read the host's corosync.conf at ``path``, and check the host against the configuration.
 
-    The call blocks if the disk hangs.
+    For example, find IP addresses that the file assigns to this host, but that the host lacks.
+    ``tree_text`` is the content of /etc/pve/corosync.conf, or None if there is none. The call
+    blocks if the disk hangs.
     """
     try:
         text = path.read_bytes()

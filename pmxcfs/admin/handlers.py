@@ -278,6 +278,11 @@ def _inspect_disk(
     """Collect the facts for a status report that need disk access, such as the free space.
 
     The database is not opened. The call blocks if the disk hangs.
+
+    Args:
+        components: the parts of the running daemon.
+        tree_conf: the content of /etc/pve/corosync.conf; None if there is none.
+        merged: the checksums of the database backups that were already merged into /etc/pve.
     """
     options, database = components.options, components.options.database
     space = os.statvfs(database.parent)

@@ -139,7 +139,8 @@ class MemberReport(TypedDict):
     Attributes:
         ip: the address that its host name resolves to, as in ``.members``.
         addresses: the addresses of its links in corosync.conf.
-        is_invited: whether it was invited to join, and has no vote yet.
+        is_invited: whether ``pmxcfs-ctl cluster invite`` has added it to corosync.conf, but it has
+            not joined yet. It has no vote until it joins.
         in_ring: whether the local corosync can reach it.
         in_group: whether its daemon is in the process group that replicates /etc/pve.
         in_status_group: whether its daemon is in the process group for metrics and the cluster log.

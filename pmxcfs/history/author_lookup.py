@@ -43,7 +43,7 @@ class Author(NamedTuple):
     def is_task(self) -> bool:
         """Whether the change was made by a Proxmox VE task or by ``pmxcfs-ctl undo``.
 
-        All changes of one such process are undone together.
+        The history groups the changes of such a process as one command, even across long pauses.
         """
         return (self.session or "").startswith("task ")
 
@@ -118,9 +118,10 @@ def account_of(login: int) -> str:
 
 
 def _login_of(processes: str, number: int) -> int | None:
-    """Return the login uid of the user who started a process; None if there is no login.
+    """Return the login uid of the process with PID ``number``; None if there is no login.
 
-    If the kernel's audit login uid is not set, the uid is taken from the process or its ancestors.
+    ``processes`` is the path of /proc. If the kernel's audit login uid is not set, the uid is taken
+    from the process or its ancestors.
     """
     login = _read_audit_id(f"{processes}/{number}/loginuid")
     for _ in range(ANCESTORS_MAX if login is None else 0):

@@ -28,14 +28,14 @@ _STAMP: Final = Struct("<QIII")
 
 
 class AppliedCommit:
-    """The data of a commit that the history needs; kept small, as thousands may be queued.
+    """One batch of changes to /etc/pve, queued for the history; kept small, as thousands may wait.
 
     Attributes:
-        time_s: when this node applied it, in UNIX seconds.
-        version: the tree's version after the commit; 0 if the version is unchanged.
+        time_s: when this node applied the batch, in UNIX seconds.
+        version: the tree's new version number; 0 if the batch does not set one.
         changes: the changes to all entries except the root.
-        fork_version: if this is a synchronisation that discards local changes, a version that the
-            old and the new tree are known to have shared; otherwise None.
+        fork_version: None, unless the batch comes from a synchronisation that discards local
+            changes. Then it is a version that this node and the cluster had before they diverged.
     """
 
     def __init__(self, commit: Commit, time_s: float) -> None:
@@ -63,10 +63,10 @@ class Step:
         path: the entry's path; for a rename the old path, with the new one in ``target``.
         before: the entry before the step, or None if it did not exist or is unknown.
         after: the entry after the step, or None if it was removed.
-        keys: the ids of the combined changes; empty if the step was found by comparing the tree
-            with the last recorded state.
-        is_in_place: whether the step wrote to an existing file without truncating it first, so that
-            it may continue an earlier save.
+        keys: the ids of the operations that make up the step, such as the writes of one save. It is
+            empty if the step was found by comparing the tree with the last recorded state.
+        is_in_place: whether the step wrote to an existing file without truncating it first, as
+            ``>>`` does.
     """
 
     def __init__(self, action: str, path: bytes, before: Entry | None, after: Entry | None) -> None:
@@ -216,6 +216,7 @@ class StepCoalescer:
             # Created or written: extend the unfinished step, unless a truncation begins a new save.
             if earlier is None or before is None or after.size < before.size:
                 earlier = Step(action_of(change), new, before, after)
+                # A write without a truncation might be the rest of an earlier, slow save.
                 earlier.is_in_place = (
                     earlier.action == "write" and after.size > 0 and not was_renamed
                 )

@@ -64,14 +64,14 @@ class Revision(NamedTuple):
     """One recorded change, which took place between ``since_ms`` and ``time_ms``.
 
     Attributes:
-        since_ms: the earliest time at which the change may have been made; None if an earlier
-            release recorded the revision.
+        since_ms: the earliest time at which the change may have been made; None in records from
+            older pmxcfs versions, which did not store it.
         is_sync: whether the change was not seen when it was made, but found by comparing trees
             after a synchronisation or another gap in the recording.
         digest: SHA-256 of the file's content after the change; None for a directory or a removal.
         replaced: SHA-256 of the content before; None if there was none.
-        is_in_place: whether the change wrote to an existing file without truncating it first, so
-            that it may continue an earlier save.
+        is_in_place: whether the change wrote to an existing file without truncating it first, as
+            ``>>`` does.
         recorded_ms: the timestamp as it is stored. ``time_ms`` is the same, unless it was corrected
             to an earlier time because the clock has since been set back.
     """
@@ -149,10 +149,8 @@ class History:
         return self._execute("SELECT value FROM state WHERE key = ?", (key,)).get
 
     def content(self, digest: bytes | None) -> bytes | None:
-        """Return the recorded file content with this digest; None if it is not stored.
-
-        The contents of private files are searched too.
-        """
+        """Return the recorded file content with this digest; None if it is not stored."""
+        # The contents of secret files have their own table, because they expire.
         for table in ("contents", "private_contents"):
             packed = self._execute(f"SELECT packed FROM {table} WHERE digest = ?", (digest,)).get
             if packed is not None:
@@ -166,8 +164,10 @@ def _with_corrected_times(
     """Return the revisions oldest first, with timestamps corrected where the clock was ahead.
 
     A revision cannot be newer than the next revision, or than the present. A timestamp that is too
-    late is lowered to that limit. ``clock_steps`` adds a limit for each time the clock was set
-    back: a revision number, and the latest possible time of all revisions up to that number.
+    late is lowered to that limit.
+
+    ``clock_steps`` has a pair ``(number, limit_ms)`` for each backward jump of the clock. The
+    revisions up to ``number`` cannot be newer than ``limit_ms``.
     """
     latest_ms, revisions = int(time.time() * 1000), []
     for revision in newest_first:

@@ -167,10 +167,11 @@ class HistoryStore:
         version: int,
         time_s: float,
     ) -> int:
-        """Store steps as new revisions with their authors; return the first revision's number.
+        """Store file changes as new revisions; return the first revision's number.
 
-        ``late_authors`` has the authors of revisions that are already stored, by revision number.
-        The history is marked as complete up to the tree version ``version`` and the time
+        Each of ``steps`` is one change, such as a save or a rename, and ``authors`` says who made
+        it. ``late_authors`` has the authors of revisions that are already stored, by revision
+        number. The history is marked as complete up to the tree version ``version`` and the time
         ``time_s``.
         """
         with self._transaction(version=version):
@@ -244,7 +245,8 @@ class HistoryStore:
             fork: returns a tree version that the current tree and the last recorded one had in
                 common. That version is used to estimate when the gap began, if no better time is
                 known.
-            has_diverged: whether recorded changes were dropped, as after a network partition.
+            has_diverged: whether a synchronisation discarded this node's own changes to /etc/pve
+                during the gap, as after a split brain.
         """
         time_ms, known = int(time_s * 1000), self._state("version")
         with self._transaction(version=version, run_dir=self._run_dir):
@@ -307,11 +309,12 @@ class HistoryStore:
         return max((each for each in times if each and each <= oldest_ms), default=None)
 
     def _time_after(self, column: str, at_most: int) -> int:
-        """Return the time just after the last revision whose ``column`` is at most ``at_most``.
+        """Return the time (UNIX ms) just after the last revision up to a tree version or timestamp.
 
-        Only revisions that were recorded as they happened count, not those reconstructed after a
-        gap in the recording. If there is none, return the time at which the history begins.
+        ``column`` is "version" or "time_ms", and ``at_most`` is the inclusive limit. If there is no
+        such revision, return the time at which the history begins.
         """
+        # Only revisions recorded as they happened count, not those reconstructed after a gap.
         found: int | None = self._execute(_LAST_TIME.format(column), (at_most,)).get
         return found or self._state("begins_ms") or 0
 
@@ -422,12 +425,13 @@ class HistoryStore:
     def _prune_revisions(self, surplus: int) -> None:
         """Delete ``surplus`` revisions to save space.
 
-        If the most frequently changed file has enough revisions, its oldest ones are combined into
-        one. Otherwise the oldest revisions of all files are deleted.
+        If one file has well over twice that many, delete only old revisions of the most frequently
+        changed file. Otherwise delete the oldest revisions of the whole history.
         """
         path, count, first = self._execute(_BUSIEST).get or (b"", 0, 0)
         nth = "SELECT id FROM changes {} ORDER BY id LIMIT 1 OFFSET ?"
         if count > 2 * surplus + 2:
+            # Keep the file's first revision. The next one that remains stands for the deleted ones.
             of_path = nth.format("WHERE path = ? AND action IN ('write', 'touch')")
             to = self._execute(of_path, (path, surplus + 1)).get
             self._execute(

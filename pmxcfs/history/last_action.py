@@ -42,7 +42,10 @@ class Ambiguity(Enum):
 
 
 class Action(NamedTuple):
-    """The changes that one command, task or session made to the paths to undo, oldest first."""
+    """The changes that one command, task or session made, oldest first.
+
+    Only changes at or below the paths that the operator asked about are included.
+    """
 
     changes: Sequence[Transition]
 
@@ -117,13 +120,15 @@ def start_of_last_action(
 
 
 def last_step(timeline: Timeline, action: Action, scopes: Collection[bytes]) -> Revision | None:
-    """Return the revision at which the final phase of one command's changes begins.
+    """Return the revision from which to undo only the end of one command's changes.
 
-    This lets the operator undo only that phase. The final phase is the changes after the command's
-    last long pause. If there was no pause, it is the removals at the end, or else the last save.
+    For example, if a command wrote a file and then removed it, return the removal. Undoing from
+    there brings the file back. Return None if no content that the command wrote would come back.
 
-    Return None if undoing that phase would restore nothing that the same command wrote earlier.
+    ``action`` has the command's changes, and ``scopes`` the files and directories to undo.
     """
+    # The final phase begins where the command last resumed writing a file after a long pause.
+    # Without such a pause, it is the trailing run of removals, or else just the last change.
     if resumptions := _resumptions(timeline, action):
         start = resumptions[-1]
     else:

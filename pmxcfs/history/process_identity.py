@@ -19,7 +19,10 @@ def identity_of(processes: str, number: int) -> Identity:
 
 
 def is_running(processes: str, number: int, identity: Identity) -> bool:
-    """Whether the process with PID ``number`` and the start time in ``identity`` is still alive."""
+    """Whether the process with PID ``number`` and the start time in ``identity`` is still alive.
+
+    ``processes`` is the path of /proc.
+    """
     fields = (
         read_proc(f"{processes}/{number}/stat").decode(errors="replace").rpartition(")")[2].split()
     )
@@ -29,7 +32,7 @@ def is_running(processes: str, number: int, identity: Identity) -> bool:
 def process_of(processes: str, thread: int) -> tuple[str, int, int]:
     """Return a thread's name, its process's PID and the parent's PID.
 
-    If the thread is gone, the name is empty and both PIDs are 0.
+    ``processes`` is the path of /proc. If the thread is gone, the result is ``("", 0, 0)``.
     """
     lines = read_proc(f"{processes}/{thread}/status").decode(errors="replace").split("\n")[:8]
     values = {line.partition(":\t")[0]: line.partition(":\t")[2] for line in lines}

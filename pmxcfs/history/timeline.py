@@ -100,8 +100,8 @@ class TargetState(NamedTuple):
 
     Attributes:
         undone: the path's changes after the target, oldest first; there is at least one.
-        gap: if ``state`` is unknown, the revision at which it became uncertain, typically one that
-            was made during a gap in the recording, either before or after the target.
+        gap: a change that cannot be dated as before or after the target, which makes ``state``
+            unknown; otherwise None. Typically it was made while the history was not recording.
     """
 
     path: bytes
@@ -212,12 +212,13 @@ class Timeline:
     def just_before(
         self, revision: Revision, scopes: Collection[bytes]
     ) -> SinceTime | BeforeRevision:
-        """Return the time or revision number that rolls back to just before a revision.
+        """Return the ``undo`` argument that selects the state just before ``revision``.
 
-        A time (``--since``) is preferred, since people can read it and use it on any node. The
-        revision number (``--before``) is returned if the time would give a different result: two
-        revisions may share a millisecond, and a clock may have been wrong.
+        This is a time (``--since``) if that gives the right result for ``scopes``, the files and
+        directories to undo. Otherwise it is the revision's number (``--before``).
         """
+        # A time is preferred, since people can read it and use it on any node. But it can be
+        # inexact: two revisions may share a millisecond, and a clock may have been wrong.
         exact = BeforeRevision(revision.number)
         moment = SinceTime(revision.time_ms if revision.since_ms is None else revision.since_ms)
         is_equivalent = (
@@ -244,9 +245,8 @@ class Timeline:
     def _goal(self, changes: list[Transition], target: Target) -> TargetState | None:
         """Return the state that an undo to ``target`` must restore for one path.
 
-        ``changes`` are all changes of the path, oldest first. Return None if the path has not
-        changed since the target. Also return None for an existing path if the target is older than
-        the history: its state is then unknown, so only removed files are safe to restore.
+        ``changes`` are all changes of the path, oldest first. Return None if there is nothing to
+        restore, for example because the path has not changed since the target.
         """
         path = changes[0].path
         if isinstance(target, ToRevision):
@@ -258,8 +258,10 @@ class Timeline:
         if start == len(changes):
             return None
         is_before_history = isinstance(target, SinceTime) and target.moment_ms < self.begins_ms
+        # States from before the history began are unknown. Bringing back a removed file is still
+        # safe, as it overwrites nothing.
         if is_before_history and changes[-1].after is not ABSENT:
-            return None  # without knowing the state, only restoring removed files is safe
+            return None
         if gap := self._uncertain_revision(changes, start, target):
             return TargetState(path, UNKNOWN, changes[start:], gap)
         # Skip back over guest configurations with a task's lock, as nothing would release it.
@@ -270,12 +272,11 @@ class Timeline:
     def _uncertain_revision(
         self, changes: list[Transition], start: int, target: SinceTime | BeforeRevision
     ) -> Revision | None:
-        """Return the revision that makes a path's state at the rollback point uncertain, if any.
+        """Return the revision that makes a path's state at ``target`` uncertain; None if none does.
 
-        ``changes[start:]`` are the path's changes that were recorded after that point, ``target``.
-        The state is uncertain if one of them may really have been made before the target. It is
-        also uncertain if the recording was interrupted before the first of them, and the missed
-        changes are unknown.
+        ``changes[start:]`` are the path's changes that were recorded after ``target``. If the
+        recording was interrupted, a change is only noticed later. So it may in fact have been made
+        before ``target``.
         """
         first = changes[start].revision
         unlisted = (gap for gap in self.gaps_hiding_changes(target) if gap.since_ms is None)
@@ -381,7 +382,10 @@ def _count_before(changes: Sequence[Transition], target: SinceTime | BeforeRevis
 
 
 def _earliest_ms(changes: Sequence[Transition], place: int) -> int:
-    """Return the earliest time at which a change may have been made."""
+    """Return the earliest time at which ``changes[place]`` may have been made.
+
+    ``changes`` are all changes of one path, oldest first.
+    """
     revision = changes[place].revision
     if revision.since_ms is not None:
         return revision.since_ms

@@ -197,7 +197,8 @@ class Planner:
     def _check(self, step: UndoStep, request: Request, *, is_named: bool) -> Refusal | None:
         """Check whether an undo may change a path; return the reason if it may not.
 
-        This also loads the content to restore into ``step``, and adds warnings to it.
+        ``is_named`` says whether the operator gave this exact path, not just a directory above it.
+        The check also loads the content to restore into ``step``, and adds warnings to it.
         """
         if is_swap_file(step.goal.path) and not (is_named or request.is_exact):
             return Refusal(Cause.SWAP_FILE, "it is an editor's swap file")
@@ -235,7 +236,8 @@ class Planner:
     def _risks(self, step: UndoStep) -> Iterator[str]:
         """Yield the reasons why undoing a path's changes may do harm, worded for the operator.
 
-        For corosync.conf, this also raises ``config_version`` in the content to restore.
+        Side effect: for corosync.conf, ``step.content`` gets a higher ``config_version``. Corosync
+        would not accept the restored file with its old number.
         """
         path, wanted, undone, _ = step.goal
         people = {_person(each.revision) for each in undone if each.revision.action != "touch"}
@@ -426,9 +428,13 @@ class Planner:
         return None if request.is_exact or only_moves_back else Refusal(Cause.NEW, "it is new")
 
     def _origin(self, goal: TargetState, goals: Mapping[bytes, TargetState]) -> bytes | None:
-        """Return the path that the file at ``goal.path`` had before it was renamed.
+        """Return the path that a file had before it was renamed; None if it is a new file.
 
-        Return None if the file was not renamed, or was created by the same command that renamed it.
+        A temporary file that one command creates and renames into place counts as new.
+
+        Args:
+            goal: the file's present path, and the changes to undo there.
+            goals: the state to restore for each path that the undo covers.
         """
         path = goal.path
         arrival = next((each for each in reversed(goal.undone) if each.before is ABSENT), None)

@@ -10,12 +10,14 @@ merged only if it is certain, and everything else is reported as a conflict:
 
 1. The trees are split into *parts* that are meaningful by themselves: a guest, a section of
    ``storage.cfg``, a permission in ``user.cfg``, an option, or else a whole file.
-2. A part that the kept tree has changed is a *step*. It is certain if its base is known, and the
-   cluster has not changed the same part, or only independent settings or lines of it.
-3. Parts refer to each other: a permission *names* a user and a guest. A step is a conflict if
-   something that it names would differ between the result and the kept tree. A removal is a
-   conflict if the cluster still names what is removed. So is a step that *claims* what a change of
-   the cluster claims too, such as a VLAN tag or a disk.
+2. A part that the kept tree has changed is a *step*. A step conflicts if its base is unknown, or if
+   the cluster has changed the same part. Changes to independent settings or lines are combined.
+3. Parts depend on each other, so a step also conflicts in these cases:
+
+   - It refers to something that would differ between the result and the kept tree. For example, it
+     grants a permission to a user whom the cluster has removed.
+   - It removes something that the cluster still refers to.
+   - It takes a resource, such as a VLAN tag or a disk, that a change in the cluster takes too.
 
 Modules:
 
@@ -24,7 +26,7 @@ Modules:
 - ``files.py``: the files of the three trees side by side, also if the base is not known exactly
 - ``parts.py``: parts, and files with sections
 - ``settings.py``: which settings of one section or user are independent
-- ``references.py``: what the parts of each file define, name, claim and hold
+- ``references.py``: the objects and resources that each part defines, refers to or uses
 - ``user_cfg.py``, ``line_formats.py``, ``guests.py``: ``user.cfg``, files with one entry per line,
   and guests
 - ``text.py``: line-based merges and diffs

@@ -83,10 +83,12 @@ def contradicts(ours: Tree, theirs: Tree) -> bool:
 
 
 def _contradicts(mine: Entry | None, theirs: Entry, reached: int) -> bool:
-    """Whether the other tree's entry proves that the other tree does not descend from ours.
+    """Whether one inode proves that their tree is not a later version of our tree.
 
-    ``theirs`` was created at or before ``reached``, our tree's version. ``mine`` is our entry with
-    the same inode.
+    Args:
+        mine: the inode's entry in our tree; None if we have none.
+        theirs: its entry in their tree, created no later than version ``reached``.
+        reached: the version of our tree.
     """
     if mine is None or mine.type is not theirs.type:
         return True

@@ -78,26 +78,23 @@ class IndexedTree:
 class ThreeTrees:
     """The inputs of a three-way merge: the kept (losing) tree, the current tree and their base.
 
-    The merge base may only be known to lie between an earliest and a latest candidate tree. After
-    an ordinary network partition, both candidates are the same. A file's base is known if the file
-    is the same in every tree version between the candidates.
+    The merge base is usually known exactly. Sometimes it is only known to lie between an earlier
+    and a later snapshot. Then files that changed between those snapshots may have no known base.
 
     Args:
-        bases: the merge base candidates: the latest, then the earliest. There is only one if the
-            base is known exactly, and none if it is unknown.
+        bases: the exact merge base alone, or the later and the earlier snapshot, or nothing.
         kept: the saved tree of the side that lost the synchronisation.
         current: the cluster's tree.
 
     Attributes:
-        has_base: whether ``kept`` and ``current`` descend from the earliest candidate. If not, the
-            base is empty.
-        base_directories: the directories that both sides had.
-        possible_base_directories: ``base_directories``, plus the directories that the cluster may
-            have received before it diverged.
+        has_base: whether ``bases`` has a usable ancestor of both ``kept`` and ``current``.
+        base_directories: the directories that certainly existed when the two sides diverged.
+        possible_base_directories: ``base_directories``, plus those that may have existed then.
     """
 
     def __init__(self, bases: Sequence[Tree], kept: Tree, current: Tree) -> None:
         self.kept, self.current = IndexedTree(kept), IndexedTree(current)
+        # Without a usable ancestor, an empty tree stands in for the earlier snapshot.
         self.has_base = bool(bases) and all(_is_ancestor(bases[-1], to) for to in (kept, current))
         earliest, latest = (bases[-1], bases[0]) if self.has_base else (Tree.new(), kept)
         self._shared = max(earliest.root.version, last_proven(latest, current, latest.root.version))
@@ -129,10 +126,10 @@ class ThreeTrees:
                 yield Versions(self._latest.files[old], kept[new], None)
 
     def _tree_with_base(self, key: int | bytes) -> IndexedTree | None:
-        """Return the tree that holds the merge base (common ancestor) of the file ``key``.
+        """Return the snapshot that has a file's merge base; None if that cannot be decided.
 
-        The two sides diverged somewhere between two stored trees. Return the stored tree that has
-        the file as it was at that moment, or None if that cannot be decided.
+        There are two candidates: an earlier and a later snapshot of /etc/pve. The cluster split at
+        some time between them. ``key`` is the file's path, or the VMID for a guest.
         """
         earliest, latest = self._earliest, self._latest
         early, late, now = (side.entries.get(key) for side in (earliest, latest, self.current))
@@ -143,12 +140,13 @@ class ThreeTrees:
         return None if late or not self.has_base or self._may_predate(key) else latest
 
     def _may_predate(self, key: int | bytes) -> bool:
-        """Whether a file that is in no stored merge base may still be older than the partition.
+        """Whether a file that looks new may already have existed when the cluster split.
 
-        The two sides may only be known to have diverged between two stored trees. A file can be
-        missing from both if it was created after the first, and renamed or removed before the
-        second.
+        The split happened between the times of two snapshots, and neither has the file. It may
+        still have existed in between. ``key`` is the file's path, or the VMID for a guest.
         """
+        # The file may have been created after the first snapshot, and renamed or removed before
+        # the second.
         first, last = self._earliest.tree.root.version, self._latest.tree.root.version
         if first == last:
             return False

@@ -22,10 +22,10 @@ class Part:
         meaning: the normalised content, which is the same for all equivalent spellings.
         defines: the object that the part defines, such as a storage or a user.
         names: the objects that the part refers to.
-        claims: exclusive resources, such as a VLAN tag. It is a conflict if both sides of the merge
-            change parts that claim the same resource.
-        holds: the resources that the part owns, such as disks. They only cause a conflict when they
-            are added or removed.
+        claims: resources, such as a VLAN tag, that any change to the part reserves. If changes on
+            both sides of the merge reserve the same resource, they conflict.
+        holds: resources, such as a guest's disks, that a change only reserves if it adds or removes
+            them. Changing a guest's memory reserves none of its disks.
     """
 
     label: bytes
@@ -39,13 +39,13 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class Format:
-    """A file format that can be split into parts.
+    """A file format that can be split into parts, such as sections, for a three-way merge.
 
     Attributes:
         split: yields the parts of a file, given its path and content; raises ValueError.
         join: returns the content of a file with these parts.
-        combine: merges both sides' changes to one part, given the path and the part's base, kept
-            and current versions. It returns None if the changes conflict.
+        combine: merges two edits of one part; returns None if they conflict. It takes the path and
+            three versions of the part: the merge base's, this node's and the cluster's.
     """
 
     split: Callable[[bytes, bytes], Iterable[Part]]

@@ -21,6 +21,9 @@ def is_merged(path: bytes) -> bool:
 
 
 def pair_of(path: bytes) -> bytes | None:
-    """Return the part of ``path`` that a key and its certificate share; None for other files."""
+    """Return the stem that identifies a key pair; None if ``path`` is no key or certificate.
+
+    For example, both ``priv/authkey.key`` and ``authkey.pub`` give ``authkey``.
+    """
     found = _KEY.fullmatch(path.removeprefix(b"priv/"))
     return found[1] if found is not None else None

@@ -35,8 +35,11 @@ _NO_PART: Final = Part(b"", b"", ())
 class Removals(Enum):
     """How a merge treats files that the losing side has removed and the cluster still has.
 
-    LEAVE keeps these files, and merges all other changes. TOO deletes these files, and merges all
-    other changes. ONLY deletes these files, and merges only the changes that depend on that.
+    Attributes:
+        LEAVE: keep these files, and merge the other changes.
+        TOO: delete these files, and merge the other changes as well.
+        ONLY: delete these files, and merge only changes that had to wait for their deletion. An
+            example is removing a storage that a deleted guest used.
     """
 
     LEAVE = auto()
@@ -95,8 +98,8 @@ class Conflict:
     Attributes:
         versions: the file's three versions; ``current`` is the cluster's file after the merge.
         label: the name of the conflicting part; empty if the whole file conflicts.
-        texts: the part's content in the merge base (in the cluster if the base is unknown), and its
-            content in the kept tree.
+        texts: the part's old text, and the text that the losing side gave it. The old text comes
+            from the merge base, or from the cluster if the base is unknown.
         thing: the object that ``reason`` mentions, such as a user or a storage.
     """
 
@@ -165,10 +168,11 @@ class _Difference:
         return next(part.label for part in (self.kept, self.current, self.base) if part)
 
     def claims_of(self, side: Part | None) -> frozenset[ObjectRef]:
-        """Return the resources that one side's change needs exclusively, such as VLAN tags.
+        """Return the resources that conflict if changes on both sides of the merge touch them.
 
-        ``side`` is that side's version of the section or entry, or None if it was removed. Disks
-        and other owned resources count if the change adds or removes them.
+        Examples are a vnet's VLAN tag, which no second vnet may have, and a disk that was added to
+        or removed from a guest. ``side`` is one side's version of the section or entry, or None if
+        that side removed it.
         """
         before, after = self.base or _NO_PART, side or _NO_PART
         return after.claims | (before.holds ^ after.holds)
@@ -179,8 +183,8 @@ class _FilePlan:
     """The merge plan for one file: its three versions, and the parts in which they differ.
 
     Attributes:
-        whole: the complete file to use if none of the changes conflicts. It is the cluster's
-            current file if the result has to be assembled from parts instead.
+        whole: a ready-made result, used if none of the changes conflicts. A value equal to
+            ``versions.current`` means that there is no ready-made result.
     """
 
     versions: Versions
@@ -194,6 +198,7 @@ class _FilePlan:
         versions, steps = self.versions, [each for each in self.differences if each.is_step]
         if self.whole != versions.current and all(step.is_taken for step in steps):
             return self.whole
+        # Assemble the result from the cluster's parts and the changes that can be merged.
         taken = {step.label: step.combined or step.kept for step in steps if step.is_taken}
         if self.format is None or not taken:
             return versions.current
@@ -458,11 +463,14 @@ def _mark_conflicts(differences: Sequence[_Difference], removals: Removals) -> N
 def _propagate_conflicts(
     differences: Sequence[_Difference], naming: Reason, removing: Reason
 ) -> None:
-    """Mark changes as conflicts if they depend on a conflict; repeat until nothing changes.
+    """Block the changes that depend on an unmerged change; repeat until no more are found.
 
-    A change that refers to a conflicting object, such as a user, gets the reason ``naming``. A
-    change that removes or replaces an object that the cluster still uses gets the reason
-    ``removing``.
+    Args:
+        differences: the sections and entries that differ. A blocked one gets its ``reason`` set.
+        naming: the reason to set if a change refers to an object that is in conflict, such as a
+            permission for a user who cannot be merged.
+        removing: the reason to set if a change removes or replaces an object that would still be in
+            use, such as the storage of a guest whose removal is not merged.
     """
     while True:
         disputed: dict[ObjectRef, ObjectRef | None] = {}
@@ -489,21 +497,23 @@ def _propagate_conflicts(
 
 
 def _is_disputed(each: _Difference) -> bool:
-    """Whether a difference between the two sides makes references to an object unsafe to merge.
+    """Whether an unmerged difference must block changes that refer to the object it defines.
 
-    The object is, for example, the user or storage that the differing section defines. References
-    are unsafe if it may be missing on one side, or if its name may mean another object there. For a
-    guest, any unmerged change to its configuration makes them unsafe.
+    For example, if the cluster has removed a user, a new permission for that user must not be
+    merged.
     """
+    # A reference is unsafe if the object may be missing on one side, or if its name may mean
+    # another object there. For a guest, any unmerged change to its configuration is enough.
     if any(file and file.guest for file in (each.versions.kept, each.versions.current)):
         return each.is_step or _is_replaced(each)
     return None in (each.base, each.kept, each.current) if each.is_step else each.current is None
 
 
 def _is_replaced(each: _Difference) -> bool:
-    """Whether a section or entry of a file exists on only one side of the merge.
+    """Whether an object was added, removed or replaced, rather than just edited.
 
-    For a guest, this is also true if the two sides have different guests with the same VMID.
+    The object is a guest, or a section or entry of a file. Only a guest can count as replaced: the
+    two sides of the merge then have different guests with the same VMID.
     """
     kept, current = each.versions.kept, each.versions.current
     if current is not None and current.guest is not None:

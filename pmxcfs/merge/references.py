@@ -1,14 +1,15 @@
 """Finds the dependencies between entries of Proxmox VE's files, to detect merge conflicts.
 
-An entry *names* the objects that it depends on: a permission names its user. It *claims* the
-resources that no entry on the other side of the merge may use: a VLAN can only belong to one vnet.
-A guest *holds* its disks, and claims those that it gains or loses. These relations are found with
-regular expressions, which also work on a file that cannot be parsed. Such a file is a single part,
-which holds every object that the file defines.
+An entry *names* the objects that it refers to. For example, a permission names its user. It cannot
+be merged if the other side has removed that user.
 
-No list of the settings that refer to a storage, a mapping or a zone would stay complete. So every
-*word* in a value counts as the name of such a section. That may cause a needless conflict, but
-only while a section of that name is removed or in conflict itself.
+An entry *claims* the resources that only one side of the merge may touch. For example, a vnet
+claims its VLAN tag, because two vnets must not end up with the same tag.
+
+An entry *holds* what belongs to it. For example, a guest holds its disks. It is a conflict if one
+side removes a disk, and the other side attaches that disk to another guest.
+
+All of these are found with regular expressions, which also work on files that cannot be parsed.
 """
 
 import re
@@ -27,6 +28,9 @@ _RESOURCE: Final = "HA resource"
 _RULES: Final = "the HA rules of guest"
 _PLACEMENT: Final = "the location or replication of guest"
 _FIREWALL: Final = "the firewall's"
+# No list of the settings that refer to a storage, a mapping or a zone would stay complete. So every
+# word in a value counts as a reference to any such object with that name. That may cause a needless
+# conflict, but only while that object is removed or in conflict itself.
 _WORD: Final = "the name"
 _KINDS_WITH_VMID: Final = (GUEST, _RESOURCE, _RULES, _PLACEMENT)
 
@@ -125,9 +129,10 @@ def claims_in(path: bytes, text: bytes) -> frozenset[ObjectRef]:
 def names_and_claims(
     file: File, base: File | None
 ) -> tuple[frozenset[ObjectRef], frozenset[ObjectRef]]:
-    """Return the objects that a file refers to, and the resources that it needs exclusively.
+    """Return the objects that a file refers to, and the resources that it reserves.
 
-    For guest and firewall configurations, only lines that are new since ``base`` are considered.
+    For example, sdn/vnets.cfg refers to zones, and reserves VLAN tags. ``base`` is the file in the
+    merge base. For guest and firewall configurations, only lines that are new since then count.
     """
     names, old = names_in(file.path, file.content), b"" if base is None else base.content
     if file.guest is not None:
@@ -152,6 +157,7 @@ def held_by(file: File) -> frozenset[ObjectRef]:
     """
     if file.guest is not None:
         return _find_objects(_HELD_BY_GUESTS, file.content)
+    # A file that cannot be parsed is merged as a whole, so it holds all objects that it defines.
     if kind := DEFINED_IN.get(file.path):
         sections = _SECTION_NAME.findall(file.content)
         return frozenset(each for name in sections for each in spellings((kind, name)))

@@ -13,7 +13,12 @@ Value = TypeVar("Value")
 
 
 def _groups(*, single: bytes, coupled: tuple[bytes, ...] = ()) -> dict[bytes, bytes]:
-    """Map each setting to its group of related settings, which are merged as one unit."""
+    """Map each setting to its group of related settings, which are merged as one unit.
+
+    Args:
+        single: space-separated settings that each form their own group, as in ``b"mtu nodes"``.
+        coupled: one space-separated string per larger group, as in ``(b"dns dnszone",)``.
+    """
     return {key: group for group in (*single.split(), *coupled) for key in group.split()}
 
 

@@ -21,7 +21,11 @@ _Line = tuple[bytes, bytes]
 
 
 def merged_text(base: bytes, kept: bytes, current: bytes) -> bytes | None:
-    """Do a line-based three-way merge; return None for overlapping changes or non-text content."""
+    """Do a line-based three-way merge; return None for overlapping changes or non-text content.
+
+    ``kept`` is this node's version of the file, ``current`` is the cluster's, and ``base`` is their
+    common ancestor.
+    """
     if not all(map(is_text, (base, kept, current))):
         return None
     old, ours, theirs = map(_lines, (base, kept, current))
