@@ -96,11 +96,12 @@ def _read_wal(database: Path) -> bytes:
 
 
 def _marks_in(log: bytes) -> set[int]:
-    """Return the ``user_version`` values that the database belonging to this SQLite WAL can have.
+    """Return the journal positions (marks) that a database can have if this SQLite WAL is its own.
 
-    The daemon stores its journal position in ``user_version``. The result has each value that the
-    WAL writes, and the value before its first write. It is empty if the WAL stores no position.
+    These are all positions that the WAL writes to the database header, and the position from before
+    the WAL began. The set is empty if the WAL contains no position.
     """
+    # Page 1 has the current position in ``user_version``, the previous one in ``application_id``.
     pages = [frame[_FRAME_HEADER_BYTES:] for frame in _frames_in(log) if _number_at(0, frame) == 1]
     marked = [page for page in pages if _number_at(_MARK_AT, page)]
     before = {_number_at(_MARK_BEFORE_AT, page) for page in marked[:1]}
@@ -148,7 +149,7 @@ def set_aside_foreign_logs(database: Path, now_s: int) -> None:
 
 
 def left_out_journals(database: Path) -> list[Path]:
-    """Return the paths of the journal files that crash recovery could not replay and set aside."""
+    """Return the journal files that crash recovery set aside because it could not replay them."""
     return sorted(database.parent.glob(f"{database.name}{SUFFIX}.*[0-9]"))
 
 
@@ -213,7 +214,10 @@ def apply_journal(content: bytes, memdb: Memdb, mark: int, now_s: int) -> Replay
 
 
 def replay(memdb: Memdb, database: Path, mark: int, now_s: int) -> list[Change]:
-    """Apply the changes that a crashed daemon left in its journal, and return them."""
+    """Apply the changes that a crashed daemon left in its journal, and return them.
+
+    ``mark`` is the journal position that the database has reached. Replay starts there.
+    """
     content, version = read_log(database), memdb.tree.root.version
     replayed = apply_journal(content, memdb, mark, now_s)
     if replayed.left_out:

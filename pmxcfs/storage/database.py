@@ -239,9 +239,13 @@ class Database:
             self._last_stat = now
 
     def _check_content(self) -> None:
-        """Re-read the file on a new connection: SQLite does not notice that it was overwritten."""
+        """Raise ReplacedDatabaseError if another program has overwritten the database file.
+
+        The file must still hold a valid tree, and the journal position that this process expects.
+        """
         connect = _connect if self._is_writable else schema.connect_without_writing
         try:
+            # Use a new connection: the open one does not notice that its file was overwritten.
             with closing(connect(self._path)) as other:
                 found = examine(other, partial(connect, self._path))
                 if found is None or other.pragma("user_version") != self.mark:
@@ -332,7 +336,11 @@ def _connect(path: Path) -> apsw.Connection:
 def _connection_to(
     path: Path, connect: Callable[[Path], apsw.Connection]
 ) -> Iterator[apsw.Connection]:
-    """Yield a new connection. If the block fails, close it, and raise the right StorageError."""
+    """Yield a new connection, which stays open unless the ``with`` block fails.
+
+    Errors are converted to a StorageError. Its subclass tells whether the database is damaged, the
+    disk is full, or a retry can help.
+    """
     connection = None
     try:
         connection = connect(path)

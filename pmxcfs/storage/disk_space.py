@@ -41,7 +41,12 @@ def check_free_space(directory: Path, size_bytes: int = 0) -> None:
 
 
 def guard_against_sigbus(directory: Path, size_bytes: int = 0) -> None:
-    """Raise FullDiskError if a full disk could cause SIGBUS (on btrfs, or with small blocks)."""
+    """Raise FullDiskError if the disk is so full that SQLite could crash with SIGBUS.
+
+    SQLite writes to a memory-mapped file, which causes SIGBUS if no disk block is free. That can
+    only happen on btrfs, or with blocks under 4 KiB, so other file systems are not checked.
+    ``size_bytes`` is how much the caller is about to write.
+    """
     found = (ctypes.c_ulong * _STATFS_WORDS_MAX)()
     _libc.statfs(os.fsencode(directory), found)
     if found[0] == _BTRFS or found[1] < _PAGE_BYTES:

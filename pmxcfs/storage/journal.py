@@ -56,8 +56,8 @@ class Half:
     """One of the journal's two alternating buffers (halves), as read from the file.
 
     Attributes:
-        is_first: whether this is the first half that crash recovery needs, because the database had
-            already synced all changes of earlier halves.
+        is_first: whether crash recovery can start with this buffer, because all older changes are
+            already synced to the database.
     """
 
     number: int
@@ -153,7 +153,8 @@ def _bytes_of(checksum: int) -> bytes:
 class Journal:
     """Appends changes to the journal, a redo log with two alternating buffers (halves).
 
-    Before the first ``append``, call ``prepare``, which creates the file, and then ``release``.
+    A new journal accepts no changes. ``prepare`` creates its file, and ``release`` then makes a
+    buffer available for ``append``.
 
     Attributes:
         size_bytes: the size of all records that the database may lack.
@@ -220,9 +221,8 @@ class Journal:
     def turn(self) -> int:
         """Switch to the other of the journal's two buffers, and return its sequence number.
 
-        Store that number in the database together with all changes so far. If the other buffer
-        still has changes that the database lacks, the journal accepts no changes until the database
-        has caught up.
+        The caller must write that number to the database, together with all changes so far. If
+        neither buffer is free, ``append`` refuses changes until the database has caught up.
         """
         self._number += 1
         can_go_on = self.is_open and self._is_other_free
@@ -245,10 +245,11 @@ class Journal:
         self._is_other_free = True
 
     def prepare(self) -> None:
-        """Create the journal file and reserve disk space for it, unless it is already in place.
+        """Create the journal file and reserve disk space for it; may run in a thread.
 
-        This may run in a thread. A new file is only created while ``is_open`` is false. If creating
-        it fails, the journal continues to refuse changes.
+        Do nothing if the journal is already accepting changes (``is_open``), or if the file from an
+        earlier call still exists. A failure is only logged, and leaves the journal unusable until a
+        later call succeeds.
         """
         self.was_in_place = self._is_in_place()
         if self.was_in_place or self.is_open:
@@ -300,7 +301,10 @@ class Journal:
                 self._path.unlink()
 
     def _begin(self, *, is_first: bool) -> bool:
-        """Start writing to the journal's other buffer (half); return false if the disk is full."""
+        """Start writing to the journal's other buffer (half); return false if the disk is full.
+
+        ``is_first`` means that the database has all older changes, so recovery can start here.
+        """
         start = HALF_BYTES - self._start
         self._follows, self._checksum = self._checksum, self._number
         self._start, self._end = start, start + _HALF_HEADER_BYTES

@@ -1,8 +1,7 @@
 """Reads the log files left by a crash of an earlier release, which used an older journal format.
 
-That release had a simpler redo log, ``config.db-redo``, which begins with the machine's boot id or
-directly with the first record. It also wrote ``config.db-base``, with checksums of the database
-from when SQLite's write-ahead log was started, to detect a database that was replaced by a copy.
+``config.db-redo`` is that release's redo log. ``config.db-base`` holds checksums of ``config.db``,
+which reveal whether the database was replaced after the crash.
 """
 
 import struct
@@ -35,8 +34,8 @@ _FRAME = struct.Struct(">II8s8x")
 def is_of_this_boot(content: bytes) -> bool:
     """Whether an earlier release's redo log was written since the machine last booted.
 
-    Such a log was never synced. So one from an earlier boot may contain outdated records that a
-    power failure has brought back.
+    A log from before the boot is unreliable: that release never synced it, so after a power failure
+    the file may have outdated content.
     """
     boot_id = bytes.fromhex(BOOT_ID.read_text().strip().replace("-", ""))
     return content[:_BOOT_ID_BYTES] == boot_id
@@ -45,6 +44,7 @@ def is_of_this_boot(content: bytes) -> bool:
 def messages_in(content: bytes) -> list[AppliedMessage]:
     """Return the messages in a redo log, without stale records left over from its earlier use."""
     log = memoryview(content)
+    # The log begins either with the machine's boot id, or directly with the first record.
     found = list(records_in(log[_BOOT_ID_BYTES:])) or list(records_in(log))
     messages = [message for message, _ in found]
     versions = [message.version for message in messages]

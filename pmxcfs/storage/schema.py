@@ -174,9 +174,9 @@ def harden(connection: apsw.Connection) -> None:
 
 
 def schema_faults(connection: apsw.Connection) -> list[str]:
-    """Return the problems in the schema, which must have one table; a zero-byte file is valid.
+    """Return the problems in a database's schema, without reading any row.
 
-    No row is read.
+    A zero-byte file is a new database, and has no problems. Any other must have the table ``tree``.
     """
     if not connection.pragma("page_count"):
         # SQLite treats a file of one byte as empty.
@@ -270,8 +270,7 @@ def connect_without_writing(path: Path) -> apsw.Connection:
 def examine(connection: apsw.Connection, connect: Callable[[], apsw.Connection]) -> Tree | None:
     """Check a database file's integrity, and return its tree; None if its rows form no valid tree.
 
-    ``connect`` opens a second connection, which checks the pages while the rows are read. If the
-    rows are invalid, ``tree_of`` raises an error with the reason.
+    ``connect`` opens a second connection, which checks the pages while the rows are read.
 
     Raises:
         StorageError: the file is damaged, or is another kind of database.
@@ -292,7 +291,7 @@ def examine(connection: apsw.Connection, connect: Callable[[], apsw.Connection])
         try:
             tree = tree_of(connection)
         except StorageError:
-            tree = None
+            tree = None  # a caller that needs the reason can call ``tree_of`` itself
         checking.result()
     return tree
 

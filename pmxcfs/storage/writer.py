@@ -92,7 +92,8 @@ class Writer:
 
         Raises:
             TemporaryStorageError: the changes could not be journalled, and are queued for the
-                database. Retry after the next attempt to write the database.
+                database. After the next database write, call again with the same list object to
+                learn whether they were stored. They are not queued twice.
             StorageError: the changes were not stored, and never will be.
         """
         if changes is self._stored:
@@ -118,9 +119,9 @@ class Writer:
         )
 
     def withdraw(self) -> None:
-        """Cancel the queued changes that bypassed the journal and are not in the database yet.
+        """Cancel changes that ``commit`` queued for the database because journalling failed.
 
-        This is called when the requests that made them have failed.
+        Call this when giving up on waiting for that database write.
         """
         self._waiting = self._stored = self._to_keep = None
 
@@ -166,9 +167,11 @@ class Writer:
     async def run(
         self, on_attempt: Callable[[], None], on_failure: Callable[[StorageError], None]
     ) -> None:
-        """Update the database from time to time, until cancelled.
+        """Write the queued changes to the database in batches, until cancelled.
 
-        ``on_failure`` is called if the database has failed permanently.
+        ``on_attempt`` is called after a write has succeeded or failed temporarily, so that a
+        waiting ``commit`` can be retried. ``on_failure`` is called if the database has failed
+        permanently.
         """
         while True:
             await self._wait_until_due()
@@ -231,10 +234,10 @@ class Writer:
         self.journal.close(is_needed=is_needed)
 
     def _write_last(self) -> None:
-        """At shutdown, write all changes to the database, and reset its journal position to 0.
+        """At shutdown, write all changes to the database, and try to mark it as cleanly closed.
 
-        The position is not reset if rows remain in SQLite's write-ahead log. The next start needs
-        it to check that the log belongs to this database, and every cleanly closed database has 0.
+        A journal position of 0 means "cleanly closed". It is only set if no rows remain in SQLite's
+        write-ahead log.
         """
         can_clear = True
         try:
@@ -245,6 +248,8 @@ class Writer:
                 raise
             can_clear = False  # another process is reading, which only delays the checkpoint
         self.journal.sync()  # or a power failure could bring back records that the database has
+        # If rows remain in the WAL, the next start matches the WAL to the database by the journal
+        # position. Position 0 would prove nothing, because every cleanly closed database has it.
         if can_clear:
             self._database.commit((), mark=0)
 
@@ -288,10 +293,10 @@ class Writer:
         self.journal.prepare()
 
     def _finish_waiting(self, transaction: _Transaction) -> None:
-        """After a transaction, mark the changes that bypassed the journal as stored.
+        """After a transaction, record that the changes for which ``commit`` is waiting are stored.
 
-        Their requests may have been cancelled while the transaction ran. In that case, queue
-        changes that undo them in the database, and raise TemporaryStorageError.
+        These are changes that could not be journalled. If ``withdraw`` cancelled them during the
+        transaction, schedule a rollback in the database instead, and raise TemporaryStorageError.
         """
         stored = transaction.waiting
         if stored is None or not transaction.is_done:

@@ -161,7 +161,10 @@ class Workspace:
         self.changes.append(Change(self.tree.remove(entry.inode), None))
 
     def finish(self, mtime: int, stored: Entry | None = None) -> None:
-        """Complete an operation: store its new or changed entry, if any, and update the root."""
+        """Complete an operation: store its new or changed entry, if any, and update the root.
+
+        ``mtime`` becomes the root's mtime. ``stored`` is put into the tree as it is.
+        """
         if stored is not None:
             self.changes.append(Change(self.tree.put(stored), stored))
         directory = EntryType.DIRECTORY
@@ -281,19 +284,17 @@ def content_after_write(old: bytes, operation: Write) -> tuple[int, bytes]:
 def rename(work: Workspace, operation: Rename) -> int:
     """Move a file or an empty directory, replacing any entry at the destination.
 
-    Renaming a non-empty directory fails, but only after an existing destination has been removed,
-    without a new tree version. All replicas must share this defect of the C daemon. Unlike the C
-    daemon, this function also deletes the destination's database row. Callers should refuse such a
-    rename before they send it.
+    Callers should refuse to rename a non-empty directory. Such a rename fails with ENOTEMPTY, but
+    still removes an existing destination. This copies a bug of the C daemon, because all nodes must
+    end up with the same tree.
 
-    Two other cases, which the kernel never requests, crash the C daemon or corrupt its tree. In
-    this function, an entry renamed to itself is left unchanged, and a directory renamed into itself
-    gives EINVAL.
+    Renaming an entry to itself does nothing. Moving a directory into itself gives EINVAL.
     """
     source = work.require_entry(operation.path)
     _check_source(work, source, operation)
     target = work.tree.find(operation.target)
     parent = _check_target(work, target, operation.target)
+    # The kernel never requests the next two cases. They crash the C daemon or corrupt its tree.
     if target is not None and target.inode == source.inode:
         return 0
     if parent == source.inode:
@@ -303,6 +304,8 @@ def rename(work: Workspace, operation: Rename) -> int:
     work.counters.bump(operation.path)
     work.counters.bump(operation.target)
     if work.tree.has_children(source.inode):
+        # As in the C daemon, the destination stays removed, and the tree gets no new version.
+        # Unlike there, the destination's database row is deleted too.
         raise OperationError(ENOTEMPTY)
     name = split(operation.target)[1]
     version, size, data = work.version, source.size, source.data
@@ -367,12 +370,13 @@ def _move_guest(work: Workspace, operation: Rename) -> None:
 
 
 def expired_lock(work: Workspace, request: UnlockRequest) -> Unlock | None:
-    """Handle a request to release a lock: return an Unlock operation if the lock has expired.
+    """Handle a request to release a lock: return an Unlock operation if it has expired, else None.
 
-    This function changes only the lock timers, not the tree. Only the member with the lowest node
-    id may send the returned operation.
+    The tree is not changed. Only the member with the lowest node id may send the returned
+    operation.
     """
     lock = _matching_lock(work, request)
+    # ``has_expired`` also starts the timer of a lock that is new or has changed.
     if lock is None or not work.locks.has_expired(request.path, lock, work.now_s):
         return None
     return Unlock(request.path, request.checksum)

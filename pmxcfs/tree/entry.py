@@ -1,7 +1,7 @@
 """Entries (files and directories) of the tree, changes to entries, and path helpers.
 
-Paths are bytes relative to the root. Lookups ignore leading, trailing and doubled slashes. Rules
-for particular paths compare the exact bytes.
+Paths are bytes relative to the root. Lookups ignore leading, trailing and doubled slashes. Tests
+for special paths, such as ``is_lock_path``, do not: ``priv//lock/a`` is not a lock.
 """
 
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""Parses the lock and the disks in a guest's configuration file, for undo and merge commands."""
+"""Helpers to parse a guest's configuration file: its ``lock:`` line, disks and SMBIOS UUID."""
 
 import re
 from typing import Final

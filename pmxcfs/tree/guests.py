@@ -121,14 +121,14 @@ class GuestList:
         self._guests.pop(vmid, None)
 
     def rebuild(self, tree: Tree) -> None:
-        """Rebuild the list from the tree.
+        """Rebuild the guest list from the configuration files in the tree.
 
-        If the directory ``nodes`` is missing, the list becomes empty and keeps its version. If a
-        VMID is found twice, the list is complete except for the duplicate.
+        If the directory ``nodes`` is missing, the list becomes empty and keeps its version.
 
         Raises:
-            StorageError: two configurations have the same VMID, or there is a file where a guest
-                configuration directory should be.
+            StorageError: there is a file where a guest configuration directory should be, or two
+                configurations have the same VMID. After the latter error, the list still has every
+                VMID, with the first configuration found.
         """
         self._guests = {}
         self.text = None

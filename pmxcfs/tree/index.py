@@ -121,10 +121,11 @@ def _digests_of(tree: Tree) -> bytes:
 
 
 def _record(entry: Entry) -> bytes:
-    """Return the bytes of an entry to be hashed. A file with a size but no data adds no content."""
+    """Return the bytes to hash for an entry's digest: its metadata, name and data."""
     fields = _RECORD.pack(
         entry.version, entry.writer, entry.mtime, entry.size, entry.type, entry.parent
     )
+    # An empty file that was extended by truncation has no ``data``. Its zeros are not hashed.
     return fields + entry.name + entry.data
 
 
@@ -212,10 +213,11 @@ def _entries_of(tree: Tree, leader: Index, updates: Sequence[Entry]) -> Iterable
 
 
 def _without_padding(entry: Entry, digest: Digest | None) -> Entry:
-    """Remove the zero padding that the sender added to a file's content in a synchronisation.
+    """Restore a sparse file that arrived filled with zeros in a synchronisation.
 
-    A file that has a size but no data is sent as zeros. These zeros are removed again if
-    ``digest``, the entry's digest in the leader's index, shows that the original has none.
+    An empty file that was extended by truncation has a size, but its ``data`` is empty. It is sent
+    as zeros. Return the entry with empty ``data`` if that matches ``digest``, the digest of the
+    sender's entry. Otherwise return it unchanged.
     """
     if entry.size and digest is not None and not any(entry.data):
         hollow = replace(entry, data=b"")

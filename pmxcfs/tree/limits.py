@@ -1,7 +1,8 @@
 """The size limits of /etc/pve, and warnings when they are nearly reached.
 
-The limits are only enforced for new changes made on this node, not when a message is applied. The C
-daemon does not enforce them, and all members have to apply the same messages.
+The limits on the total size and the number of entries only apply to requests from local programs.
+Changes from other nodes may exceed them: the C daemon does not enforce these two limits, and
+rejecting its changes would leave the nodes with different trees.
 """
 
 from errno import ENOSPC

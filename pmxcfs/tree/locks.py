@@ -20,8 +20,7 @@ _LockTimer = tuple[Entry, int]
 class LockTable:
     """The expiry timers of the cluster locks. A timer restarts when its lock's entry changes.
 
-    ``now_s`` is the local time in seconds. If that clock can be set, call ``follow`` with a
-    monotonic clock, so that setting the time does not change the ages of locks.
+    The methods take the current wall-clock time in seconds as ``now_s``.
 
     Source: docs/protocol/filesystem.md, "Locks".
     """
@@ -32,11 +31,10 @@ class LockTable:
         self._has_steady_clock = False
 
     def follow(self, steady_s: float, now_s: float) -> None:
-        """Record the offset between the wall clock and the monotonic clock that measures lock ages.
+        """Track jumps of the wall clock, so that setting the time does not change lock ages.
 
-        ``steady_s`` (monotonic) and ``now_s`` (wall clock) are simultaneous readings, with
-        fractions of a second. The offset is only updated if it has moved by a second or more,
-        because repeated rounding could let locks expire early.
+        Call this regularly with simultaneous readings of the monotonic clock (``steady_s``) and the
+        wall clock (``now_s``), including fractions of a second.
         """
         shift_s = steady_s - now_s
         if not self._has_steady_clock:
@@ -47,6 +45,7 @@ class LockTable:
             }
             self._has_steady_clock = True
         elif abs(shift_s - self._shift_s) >= 1:
+            # Ignore smaller drifts: rounding the offset on every call could let locks expire early.
             self._shift_s = round(shift_s)
 
     def __len__(self) -> int:
@@ -67,10 +66,13 @@ class LockTable:
         self._timers[path] = lock, now_s + self._shift_s
 
     def refresh(self, path: bytes, held: Entry, refreshed: Entry, now_s: int) -> None:
-        """Restart the timer of a lock. Only the node that holds it may do so.
+        """Restart the timer of a lock whose mtime is being set.
+
+        ``held`` is the lock's current directory entry, and ``refreshed`` is its new one.
 
         Raises:
-            OperationError: EACCES for any other node, or if the lock would get an earlier time.
+            OperationError: EACCES if different nodes wrote the two entries, or if the new mtime is
+                earlier than the current one.
         """
         if refreshed.writer != held.writer or refreshed.mtime < held.mtime:
             raise OperationError(EACCES)
@@ -94,9 +96,9 @@ class LockTable:
     def rebuild(self, locks: Iterable[tuple[bytes, Entry]], now_s: int) -> None:
         """Replace all locks with those of another tree, given as (path, entry).
 
-        Unchanged locks keep their age, and the timers of all others start now. (The C daemon is
-        meant to do the same, but restarts all timers.)
+        Unchanged locks keep their age, and the timers of all others start now.
         """
+        # The C daemon also tries to keep the age of unchanged locks, but restarts all timers.
         sightings = {}
         for path, lock in locks:
             seen = self._timers.get(path)

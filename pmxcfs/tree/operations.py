@@ -199,8 +199,6 @@ def decode_operation(subtype: int, payload: bytes) -> Operation:
 def encode_update(entry: Entry) -> bytes:
     """Encode a tree entry for a synchronisation, to send it to the nodes that lack it.
 
-    A file with a size but no content is sent as zeros.
-
     Raises:
         ValueError: a number does not fit in its field, or the name contains a NUL.
     """
@@ -220,6 +218,7 @@ def encode_update(entry: Entry) -> bytes:
         raise ValueError(
             f"cannot encode {entry}: a number does not fit in its field: {error}"
         ) from error
+    # An empty file that was extended by truncation has a size but no ``data``: send zeros.
     return fields + name + entry.data.ljust(entry.size, b"\0")
 
 

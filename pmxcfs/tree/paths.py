@@ -55,10 +55,14 @@ def is_ha_state(path: bytes) -> bool:
 
 
 def is_recorded(path: bytes) -> bool:
-    """Whether changes to this path are recorded in the history."""
+    """Whether changes to this path are recorded for ``pmxcfs-ctl undo``: not locks or HA state."""
     return not is_lock_path(path) and not is_ha_state(path)
 
 
 def is_credential(path: bytes) -> bool:
-    """Whether a file is a ticket key or a certificate, which Proxmox VE renews by itself."""
+    """Whether a path is one of Proxmox VE's own keys or certificates.
+
+    These are ``authkey.*``, ``pve-www.*``, ``pve-root-ca.*``, and each node's ``pve-ssl`` and
+    ``pveproxy-ssl`` key and certificate.
+    """
     return _CREDENTIAL.fullmatch(path) is not None

@@ -172,9 +172,10 @@ class AppliedMessage:
         )
 
     def has_led_to(self, root: Entry) -> bool:
-        """Whether ``root`` is the tree's root entry from just after this message was applied.
+        """Whether the root entry ``root`` shows that this was the last message applied to a tree.
 
-        The result is false for a message that set an explicit mtime.
+        The root's mtime is compared with the time of the message. So a message that set a different
+        mtime (utimens) is not recognised.
         """
         return (self.version + 1, self.writer, self.time) == (root.version, root.writer, root.mtime)
 
@@ -184,16 +185,17 @@ def replay_messages(
 ) -> Iterator[Sequence[Change]]:
     """Apply recorded messages again, as after a crash; yield the changes that each one makes.
 
-    Replay stops at the first message that was originally applied to a different state of the tree,
-    judging by the root entry. Later messages are not tried, even if they seem to fit: programs can
-    set mtimes (``cp -p``), so a different tree may have an identical root entry. The tree must be
-    in the state before the first message, or after the last one, where nothing is replayed.
+    Each message records the root entry that the tree had before it. Replay stops at the first
+    message for which the current root entry differs. The tree must contain either none of the
+    messages, or all of them (then nothing is replayed).
 
     Raises:
         ProtocolError: a message is malformed.
     """
     for message in messages:
         if not message.follows(memdb.tree.root):
+            # A later message could match by coincidence: programs can set mtimes (``cp -p``), so
+            # a different tree may have an identical root entry.
             break
         operation = decode_operation(message.subtype, message.payload)
         yield memdb.apply(operation, message.writer, message.time, now_s).changes

@@ -203,18 +203,19 @@ def _check_limits(found: Examination) -> None:
 
 
 def _incomplete_copy_warning(copy: Path) -> str | None:
-    """Detect a copy of a running daemon's database that may lack the latest changes.
+    """Return why a copy of the database may lack the latest changes; None if nothing suggests it.
 
-    Return the first words of a warning, which the caller completes, or None. Two kinds of copy are
-    detected. One was made without the daemon's redo journal (config.db-redo), but still refers to
-    it. The other was restored from an SQL dump: it is not in WAL mode, which the daemon always
-    uses.
+    Either it was copied from a running or crashed daemon without the journal (config.db-redo), or
+    it was restored from an SQL dump. The text is the start of a sentence, to be followed by "may
+    lack changes".
     """
+    # A clean shutdown resets the journal position in the database header to 0.
     if mark_in(copy):
         return (
             "the database was copied from a running or crashed daemon without its journal "
             "(config.db-redo), so it"
         )
+    # The daemon always uses WAL mode. A database that was restored from a dump does not.
     with copy.open("rb") as file:
         is_dump = file.read(_AT_LOG_MODE + 1)[_AT_LOG_MODE:] == _WITHOUT_LOG
     return (
@@ -240,9 +241,10 @@ def _load_like_the_daemon(found: Examination, copy: Path) -> None:
 
 
 def _check_log(found: Examination, database: Path, *, is_complete: bool) -> None:
-    """Report a write-ahead log that belongs to another database, or that seems to be missing.
+    """Add a problem to ``found`` if the SQLite WAL belongs to another database, or seems missing.
 
-    A new node has all its data in that log, so a copy without the log looks empty.
+    The WAL seems missing if there is none and the database is empty. Set ``is_complete`` to skip
+    that test, if the database is known not to be a partial copy.
     """
     log = database.with_name(f"{database.name}-wal")
     with suppress(OSError):  # the daemon may just have removed a file
@@ -252,6 +254,7 @@ def _check_log(found: Examination, database: Path, *, is_complete: bool) -> None
                 "this write-ahead log aside at its next start"
             )
             found.add_problem(ProblemKind.FOREIGN_LOG, sentence, Severity.WARNING)
+    # Until its first checkpoint, a new node's data is all in the WAL. A copy without it is empty.
     if len(found.tree) <= 1 and not (is_complete or found.problems or log.exists()):
         sentence = (
             "the database contains no files: was config.db copied without its config.db-wal? "

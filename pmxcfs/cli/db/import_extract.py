@@ -55,7 +55,10 @@ def read_directory(source: Path, now_s: int) -> tuple[Tree, list[bytes]]:
 
 
 def _walk(directory: Path, faults: list[str]) -> Iterator[Path]:
-    """Yield everything in a directory, each directory before its content."""
+    """Yield everything in a directory, each directory before its content.
+
+    For each directory that cannot be read, an error message is appended to ``faults``.
+    """
     try:
         places = sorted(directory.iterdir(), key=os.fsencode)
     except OSError as error:

@@ -68,7 +68,10 @@ class _TreeBuilder:
         self._root = self._entries.pop(ROOT_INODE, None)
 
     def _entry_of(self, row: Row, *, is_parent: bool) -> Entry:
-        """Convert a row to an entry, replacing invalid values with the most likely ones."""
+        """Convert a row to an entry, replacing invalid values with the most likely ones.
+
+        ``is_parent`` says that the row has children. If so, an invalid type becomes "directory".
+        """
         type_number, data = _number(row.type, 0) & _U8, row.data or b""
         is_known = type_number in tuple(EntryType)
         likely_type = EntryType.DIRECTORY if is_parent else EntryType.FILE
@@ -223,10 +226,9 @@ class _TreeBuilder:
     def _new_root(self, placed: list[Entry]) -> Entry:
         """Return the root entry of the recovered tree. It stores the version of the whole tree.
 
-        The stored version is kept if it is valid, and no entry in ``placed`` (the recovered
-        entries) has a higher inode number. Inode numbers are taken from the version counter, so a
-        lower version would reuse them. Otherwise the version is raised to the highest version or
-        inode number of any entry.
+        A new file takes the next tree version as its inode number. So the version must be at least
+        as high as every inode number in ``placed``, the recovered entries. If the stored version is
+        too low or invalid, it is replaced by the highest version or inode number of any entry.
         """
         found, row = self._found, self._root
         stored = row.version if row else 0

@@ -1,19 +1,14 @@
 """Stores the files needed for a three-way merge after a split brain, beside the database.
 
-A *kept tree* (``config.db.lost-DATE``) is a copy of this node's tree from before it was replaced.
+When nodes leave, this node stores a snapshot of its tree (the contents of /etc/pve). For example,
+``config.db.common-812-2+3`` is version 812, stored when nodes 2 and 3 left. They may have missed
+the last changes, so ``config.db.common-812.undo`` holds the records to roll those changes back.
+Both files are deleted once these nodes are known to have caught up.
 
-A *common tree* is a snapshot from which a merge base can be built. ``config.db.common-812-2+3`` is
-the last tree (version 812) that this node had before nodes 2 and 3 were separated from it.
-``others`` in the name means nodes that it has never been in sync with. The absent nodes may have
-missed the last changes, so ``config.db.common-812.undo`` holds undo records for those. A file is
-deleted once its nodes have proved that they have a later tree.
-
-When a synchronisation replaces this node's tree, the tree at the fork (the version at which the two
-diverged) is stored as the merge base, ``config.db.lost-DATE-base``. If only a range of versions is
-known, ``-certain`` is the tree at its lower bound. If no stored tree can be rewound to that
-version, there is no base, and nothing is merged automatically. ``-fork`` holds both bounds and an
-id for this side of the partition, and ``-note`` names the nodes whose tree won. Do not add keys to
-the note: earlier releases ignore a note that has an unknown key.
+If both sides have made changes and the other side's tree wins, this node's tree is saved as
+``config.db.lost-DATE``. The *merge base* is the last tree that both sides had in common. It is
+built by rolling back the saved tree or a snapshot, and stored as ``config.db.lost-DATE-base``.
+Without a merge base, nothing is merged automatically.
 
 See ``__init__.py`` for the overview.
 """
@@ -43,11 +38,17 @@ from pmxcfs.tree.tree import Tree
 
 log = get_logger("database")
 
+# Suffixes for ``config.db.lost-DATE``. The version at which the trees diverged may only be known as
+# a range. Then BASE is the tree at the upper bound, and CERTAIN the tree at the lower bound.
 BASE: Final = "-base"
 CERTAIN: Final = "-certain"
+# Metadata, such as the nodes whose tree won. Do not add keys: earlier releases ignore a note that
+# has an unknown key.
 NOTE: Final = "-note"
+# Holds both bounds of the range, and an id for this side of the partition.
 FORK: Final = "-fork"
 _COMMON_TEMPORARY: Final = ".common-new"
+# In a snapshot's file name, this stands for the nodes that this node has never been in sync with.
 _OTHERS: Final = "others"
 _STORED: Final = re.compile(r"([0-9]+)-([0-9a-z+]+)")
 _UNDO: Final = Struct("<QQI")
@@ -67,7 +68,7 @@ class KeptTreeMetadata:
         checksum: the tree's checksum, which is the same on all nodes that kept that tree.
         began_s: the time of its first change after it diverged from the winning tree; None if that
             is unknown.
-        ended_s: the time of its last change.
+        ended_s: the time of its last change; if ``is_rescued``, the time when it was saved.
         winner_ids: the nodes that had the winning tree.
         winner_version: the version of the winning tree.
         is_merged: whether somebody has merged it.
@@ -102,7 +103,11 @@ def read_metadata(kept: Path) -> KeptTreeMetadata | None:
 
 
 def mark_lost(kept: Path, entries: Iterable[Entry], loss: Loss) -> None:
-    """Record that a ``config.db.lost-DATE`` file holds a diverged tree that needs a merge."""
+    """Write the metadata that marks a saved tree (``config.db.lost-DATE``) as needing a merge.
+
+    ``entries`` is the content of that tree. ``loss`` describes the tree that replaced it: its
+    version, and the nodes that had it.
+    """
     tree, winners = Tree.from_entries(entries), tuple(sorted(loss.winners))
     checksum = tree_checksum(tree).hex()
     _write_metadata(
@@ -111,18 +116,22 @@ def mark_lost(kept: Path, entries: Iterable[Entry], loss: Loss) -> None:
 
 
 def mark_rescued(kept: Path, ended_s: int) -> None:
-    """Record that a ``config.db.lost-DATE`` file was saved because the database had failed."""
+    """Record that a ``config.db.lost-DATE`` file was saved because the database had failed.
+
+    ``ended_s`` is the Unix time at which it was saved.
+    """
     _write_metadata(kept, KeptTreeMetadata("", None, ended_s, (), 0, is_rescued=True))
 
 
 def bases_of(kept: Path) -> list[Path]:
     """Return the merge base files of a saved tree (``config.db.lost-DATE``), the newer first.
 
-    Usually there is one, ``-base``. If the version at which the trees diverged is only known as a
-    range, ``-base`` is the tree at its end and ``-certain`` the tree at its start. ``-base`` is
-    written last, so the result is empty if that file is missing.
+    Usually there is one, ``config.db.lost-DATE-base``. There are two if it is not known exactly
+    when the trees diverged: the latest and the earliest possible base. The list is empty if no base
+    was stored.
     """
     paths = (_beside(kept, suffix) for suffix in (BASE, CERTAIN))
+    # BASE is written last, so CERTAIN does not count without it.
     return list(takewhile(Path.exists, paths))
 
 
@@ -145,7 +154,10 @@ def has_older_base(kept: Path) -> bool:
 
 
 def mark_merged(kept: Path, note: KeptTreeMetadata | None) -> None:
-    """Record that a saved tree (``config.db.lost-DATE``) was merged, or is no longer needed."""
+    """Record that a saved tree (``config.db.lost-DATE``) was merged, or is no longer needed.
+
+    ``note`` is the tree's current metadata, whose other fields are kept; None if it has none.
+    """
     _write_metadata(kept, replace(note or KeptTreeMetadata("", None, 0, (), 0), is_merged=True))
 
 
@@ -156,9 +168,11 @@ def remove_tree(path: Path) -> None:
 
 
 class CommonTreeFiles:
-    """Manages *common trees*: snapshots taken when nodes left, used to build merge bases.
+    """Manages the snapshots of /etc/pve that are taken when other nodes become unreachable.
 
-    The files are in the database's directory. All methods block on disk I/O, and never raise.
+    After a split brain, a snapshot provides the common ancestor for a three-way merge of both
+    sides' changes. The files are in the database's directory. All methods block on disk I/O, and
+    never raise.
     """
 
     def __init__(self, database: Path) -> None:
@@ -190,9 +204,10 @@ class CommonTreeFiles:
             )
 
     def drop(self, nodes: Iterable[NodeId], *, are_all: bool) -> None:
-        """Delete the snapshots that were only stored for ``nodes``, which are in sync again.
+        """Delete the /etc/pve snapshots taken when ``nodes`` left, now that they are in sync again.
 
-        If ``are_all`` is true, delete the snapshots for all nodes.
+        A snapshot stays if it is still needed for another absent node. With ``are_all``, ``nodes``
+        is ignored and every snapshot is deleted.
         """
         with suppress(OSError):
             stored = self._stored()
@@ -202,9 +217,14 @@ class CommonTreeFiles:
             self._temporary_path(_COMMON_TEMPORARY)
 
     def complete(self, kept: Path, entries: Sequence[Entry], loss: Loss) -> None:
-        """Store the merge base (common ancestor) for a saved tree, ``config.db.lost-DATE``.
+        """Add the merge base (common ancestor) to the files of a saved tree, if it can be built.
 
-        If the saved tree equals that base, there is nothing to merge, so it is marked as merged.
+        If the saved tree has nothing to merge compared with that base, it is marked as merged.
+
+        Args:
+            kept: the path of the saved tree, ``config.db.lost-DATE``.
+            entries: the content of that tree.
+            loss: where it diverged from the tree that replaced it, and how to roll it back.
         """
         fork, note = loss.fork, read_metadata(kept)
         if fork is None or note is None:
@@ -238,10 +258,11 @@ class CommonTreeFiles:
     def _source(
         self, fork: Fork, entries: Sequence[Entry], loss: Loss
     ) -> tuple[Iterable[Entry], Sequence[Undo]] | None:
-        """Return a tree and the undo records that rewind it to where the two sides diverged.
+        """Return a tree from which to build the merge base, and the undo records to roll it back.
 
-        The tree is either ``entries``, this node's diverged tree, or a stored snapshot. Return None
-        if neither can be rewound that far.
+        ``fork`` is the version to reach, where the two sides of a split brain diverged. This node's
+        own tree (``entries``, with ``loss.undos``) is tried first, then the stored snapshots.
+        Return None if none can be rolled back that far.
         """
         if _can_rewind_to(fork, _root_of(entries).version, loss.undos):
             return entries, loss.undos
@@ -256,10 +277,11 @@ class CommonTreeFiles:
     def _legacy_bases(self, fork: Fork, loss: Loss) -> list[tuple[Entry, ...]]:
         """Return merge base candidates from the snapshots stored by an earlier release.
 
-        These snapshots have no undo records, so they cannot be rewound. Take the oldest and the
-        newest snapshot stored for the nodes whose tree replaced ours. Return them if the trees
-        diverged between those two versions, and nothing otherwise.
+        The candidates are the oldest and the newest snapshot taken when ``loss.winners`` left, the
+        nodes whose tree has replaced ours. ``fork`` is the version at which their tree and ours
+        diverged. The result is empty unless it lies between the two snapshots.
         """
+        # These snapshots have no undo records, so they cannot be rolled back to the fork itself.
         names = {_OTHERS, *map(str, loss.winners)}
         paths = {
             version: self._path(version, owners)
@@ -317,7 +339,10 @@ def _can_rewind_to(fork: Fork, version: int, undos: Sequence[Undo]) -> bool:
 
 
 def _are_unchanged(paths: Sequence[bytes], base: Iterable[Entry], kept: Iterable[Entry]) -> bool:
-    """Whether each path has equivalent content in both trees; false if ``paths`` is empty."""
+    """Whether ``paths`` is not empty, and each path has the same configuration in both trees.
+
+    Differences in formatting are ignored if the file's format is known.
+    """
     before, after = Tree.from_entries(base), Tree.from_entries(kept)
     for path in paths:
         old, new = before.find(path), after.find(path)
@@ -325,6 +350,7 @@ def _are_unchanged(paths: Sequence[bytes], base: Iterable[Entry], kept: Iterable
             return False
         if not is_equivalent(path, new.data, old.data):
             return False
+    # Without any paths, nothing was compared, so the trees may still differ.
     return bool(paths)
 
 
@@ -333,10 +359,10 @@ def _root_of(entries: Iterable[Entry]) -> Entry:
 
 
 def _encode_undos(era: bytes, undos: Iterable[Undo]) -> bytes:
-    """Encode the content of an ``.undo`` file.
+    """Encode the records that roll back a snapshot's last changes, for its ``.undo`` file.
 
-    The file begins with ``era``, an 8-byte id of the period between two synchronisations. Each undo
-    record follows, as version, inode, length and entry.
+    ``era`` comes first: an 8-byte id of the period between two synchronisations. Each record then
+    has the version and inode of a change, the size of the encoded old entry, and that entry.
     """
     parts = [era]
     for undo in undos:

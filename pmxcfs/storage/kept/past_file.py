@@ -67,8 +67,8 @@ class PastFile:
     def unshared_since(self) -> int | None:
         """Return the first tree version that other nodes may lack, from ``config.db.unshared``.
 
-        Only earlier releases wrote that file. Return None if it is missing, and 1 if it is
-        unreadable.
+        Only earlier releases wrote that file. Return None if it is missing. If it is unreadable,
+        assume that other nodes may lack every change, and return 1.
         """
         try:
             text = self._unshared.read_bytes()
@@ -111,7 +111,11 @@ class PastFile:
                     self._synced_number, self._free_slot = number, 1 - self._free_slot
 
     def remove(self) -> None:
-        """Remove the ``.past`` and ``.unshared`` files, which describe a previous database."""
+        """Delete ``config.db.past``, and ``config.db.unshared``, its predecessor in older releases.
+
+        Call this if the database is new or the node has left its cluster. The version history in
+        these files then no longer applies.
+        """
         for path in (self._path, self._unshared):
             with suppress(OSError):
                 path.unlink()
@@ -131,8 +135,7 @@ class PastFile:
     def _give_up(self, error: OSError) -> None:
         """Remove ``config.db.past`` after a write error, and log a warning.
 
-        If it stayed, the outdated record would attribute later changes to the wrong period of the
-        tree's history.
+        After a restart, an outdated file would give a wrong answer to where two trees diverged.
         """
         with suppress(OSError):
             self._path.unlink()

@@ -108,7 +108,11 @@ class KeptTrees:
         )
 
     def warn_if_any(self) -> None:
-        """Warn if ``config.db.lost-DATE`` files exist; called when the database is new."""
+        """Warn if saved copies of an earlier /etc/pve (``config.db.lost-DATE``) exist.
+
+        Call this when the database is new and empty. The copies then suggest that the node had a
+        database before, and has lost it.
+        """
         if kept := self.kept():
             self.was_new_beside_kept = True
             log.warning(
