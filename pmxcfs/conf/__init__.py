@@ -5,13 +5,12 @@ Operators edit ``/etc/pve/corosync.conf``. On every host, the daemon copies that
 reaches all hosts at once. If the mistake stops corosync, /etc/pve becomes read-only, and the file
 can no longer be corrected there.
 
-There are three levels of validation, each limited by the information that it has:
+A new file is checked at three levels:
 
-    validator       information                     action
-    the daemon      the content, this host's files  refuses a file that is certain to fail
-    explain         the same                        warns of likely mistakes
-    cluster edit    this host's real corosync,      refuses a file that fails a dry run, asks to
-                    the running nodes               confirm risks, and rolls back a failed reload
+- The daemon refuses a file that is certain to fail, judging by its content and this host's files.
+- ``pmxcfs-ctl explain`` uses the same information to warn of likely mistakes.
+- ``pmxcfs-ctl cluster edit`` also uses the real corosync and the running nodes. It refuses a file
+  that fails a dry run, asks to confirm risks, and rolls back a failed reload.
 
 The C daemon accepts any file, and Proxmox's tools cannot answer a confirmation prompt. So a rule
 belongs in ``rules`` only if every corosync from 3.1.7 to 3.1.10 fails with the file;
@@ -19,9 +18,11 @@ belongs in ``rules`` only if every corosync from 3.1.7 to 3.1.10 fails with the 
 the current configuration is never a reason to refuse a file. When in doubt, put the rule into
 ``likely_mistakes``.
 
+The modules are:
+
     parser              parses a file once, into a ``Configuration`` with its ``Host`` values
     value_rules, rules  fatal problems: of single values, and of the file as a whole
-    this_host           finds this host in a node list, and the files and users that it lacks
+    this_host           finds this host in a node list; checks that needed keys and users exist
     validator           refuses an invalid file that is written to the mount, and records why
     likely_mistakes     lines that corosync accepts, but that look unintended or are ignored
     timeouts            the effective timeouts, and those that are risky

@@ -3,13 +3,13 @@
 When nodes synchronise, all adopt the copy of /etc/pve with the highest version, whichever node has
 it. Two rules keep a joining node's copy from being chosen:
 
-- A node that starts with a new database and an existing /etc/corosync/corosync.conf is marked as
-  new. Its copy has the lowest priority. The node is read-only until it has synchronised with an
-  established node, or with all listed hosts. See ``pmxcfs.tree.join_placeholder``.
+- A node that starts with a new database and an existing /etc/corosync/corosync.conf counts as new.
+  Its copy gets the lowest version. It is read-only until it has received the cluster's files, or
+  all hosts in corosync.conf turn out to be new too. See ``pmxcfs.tree.join_placeholder``.
 - Before a node joins the process group, its /etc/pve/corosync.conf is compared with the
   configuration of the running corosync. If they describe different clusters, the node saves its
-  files as ``config.db.lost-DATE`` and starts over as a new node. This rule does not apply if
-  corosync lists only one host.
+  files as ``config.db.lost-DATE`` and starts over as a new node. This is skipped if corosync lists
+  only one host, since there is no other copy to overwrite.
 
 The rules hold in whatever order corosync and the daemon are configured and started.
 
@@ -52,13 +52,14 @@ class Cluster:
         """Whether ``other`` is a different cluster, rather than another version of this one.
 
         A cluster can be renamed or get new addresses, but not everything changes at once. The first
-        applicable rule decides whether the two are the same cluster:
+        case that applies decides:
 
-        - If the UUIDs are equal, they are the same cluster.
-        - If either is Debian's sample configuration, all hosts must be identical.
-        - If the names or UUIDs differ, at least one host must have the same name, id and address in
-          both.
-        - Otherwise, at least one host must have the same id in both, and the same name or address.
+        - Equal UUIDs: not different.
+        - Either is Debian's sample configuration: different, unless all hosts are identical.
+        - Unequal UUIDs or cluster names: different, unless some host has the same host name, id and
+          address in both.
+        - Otherwise: different, unless some host has the same id in both, and also the same host
+          name or address.
         """
         if self.uuid is not None and self.uuid == other.uuid:
             return False
@@ -84,7 +85,7 @@ def cluster_of(text: bytes) -> Cluster | None:
 
 
 class JoinDecision(Enum):
-    """Whether a node joins corosync's process group, resets its files first, or waits."""
+    """Whether a node joins the process group now, empties its /etc/pve first, or stays out."""
 
     JOIN = auto()
     RESET = auto()
@@ -94,7 +95,9 @@ class JoinDecision(Enum):
 
 
 def decide_join(own: Cluster | None, host: Cluster | None, running: Cluster | None) -> JoinDecision:
-    """Decide whether a node may join the process group, or has the files of another cluster.
+    """Decide whether to join the process group now, to empty /etc/pve first, or to wait.
+
+    This keeps a node from bringing the /etc/pve of one cluster into another.
 
     Args:
         own: the cluster that /etc/pve/corosync.conf describes; None if that file is missing or
@@ -171,12 +174,12 @@ def awaited_names(replica: Replica) -> list[str]:
 
 
 def may_bootstrap(replica: Replica, running: Cluster | None) -> bool:
-    """Whether this node should initialise a new cluster with its own files.
+    """Whether this node should make the first change in a new cluster, which makes it writable.
 
     All of these conditions must hold:
 
     - All nodes in /etc/pve/corosync.conf are connected and in sync.
-    - All of them have new databases, so none has existing cluster files.
+    - All of them have new databases, so there is no older /etc/pve to wait for.
     - This node has the lowest id.
     - The configuration of the running corosync, ``running``, lists the same hosts as
       /etc/pve/corosync.conf.

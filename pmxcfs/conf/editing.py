@@ -65,7 +65,10 @@ def new_problems(text: str, in_use: str = "") -> list[str]:
 
 
 def raise_version(text: str, above: int = 0) -> str:
-    """Return the corosync.conf ``text`` with config_version raised, and higher than ``above``."""
+    """Return the corosync.conf ``text`` with config_version set to ``max(old, above) + 1``.
+
+    Pass as ``above`` the config_version of another copy that the result must supersede.
+    """
     return with_version(text, max(parse(text).version, above) + 1)
 
 
@@ -121,10 +124,9 @@ def without_node(text: str, name: str) -> str:
 
 
 def with_votes(text: str, name: str, votes: int) -> str:
-    """Return the corosync.conf ``text`` with the votes of the node ``name`` set to ``votes``.
-
-    If the node is marked as invited but not yet joined, that mark is removed.
-    """
+    """Return the corosync.conf ``text`` with the votes of the node ``name`` set to ``votes``."""
+    # ``pmxcfs-ctl cluster invite`` adds a node with ``invited: yes`` and no vote. The line means
+    # that the node's vote is still to be set, so remove it.
     marks = {each.line for each in _section_of(text, name).settings if each.key == "invited"}
     text = "\n".join(line for at, line in enumerate(text.split("\n"), start=1) if at not in marks)
     section = _section_of(text, name)

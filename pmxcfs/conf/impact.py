@@ -139,7 +139,10 @@ def _cut_off_reason(host: Host, new: Configuration, view: ClusterView) -> str | 
 
 
 def unused_addresses(old: Configuration, new: Configuration, view: ClusterView) -> Iterator[str]:
-    """Yield a warning for each newly assigned address that the running host does not have."""
+    """Yield a warning if ``new`` gives a node a new address that its machine does not have.
+
+    ``view`` describes the running cluster. Only the nodes that are online in it are checked.
+    """
     for host in old.hosts:
         later = successor(host, new) if host.node_id in view.ring else None
         for address in () if later is None else later.addresses:

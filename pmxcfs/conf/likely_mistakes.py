@@ -63,7 +63,10 @@ def likely_mistakes(text: bytes) -> list[ConfProblem]:
 
 
 def ignored_lines(text: bytes) -> list[ConfProblem]:
-    """Return the lines that corosync ignores, but that do not look like mistakes."""
+    """Return the harmless settings and sections that corosync ignores, such as obsolete options.
+
+    Ignored lines that look misspelt or misplaced are reported by ``likely_mistakes`` instead.
+    """
     return [problem for problem, is_harmless in _findings(text) if is_harmless]
 
 

@@ -91,7 +91,8 @@ class Host:
         node_id: its ``nodeid``, or 0 if it has none.
         addresses: IP addresses or names, one for each of its links.
         links: the numbers of its links.
-        is_invited: whether it was invited to the cluster but has not joined yet.
+        is_invited: whether it has ``invited: yes`` and no vote. ``pmxcfs-ctl cluster invite`` lists
+            a host like that until it joins.
     """
 
     name: str

@@ -410,7 +410,11 @@ def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
 def _check_expected_votes(
     configuration: Configuration, votes: int, expected: int
 ) -> Iterator[ConfProblem]:
-    """Report an expected_votes so high that even all nodes together have no quorum."""
+    """Report an expected_votes so high that even all nodes together have no quorum.
+
+    The caller has already read two numbers from ``configuration``: ``votes``, the sum of the nodes'
+    votes, and ``expected``, the value of expected_votes.
+    """
     setting = configuration.settings.get("quorum.expected_votes")
     votes += configuration.number("quorum.device.votes")
     needs_all = configuration.number("quorum.wait_for_all", configuration.number("quorum.two_node"))

@@ -84,7 +84,7 @@ def own_host(hosts: Sequence[Host], *, may_resolve: bool = True) -> Host | None:
 
 
 def another_node(host_file: Path) -> str | None:
-    """Return the name of another node in the host's corosync.conf; None if there is no other."""
+    """Return the name of the first node in a corosync.conf that is not this host, or None."""
     hosts = settings_of(text_in_use(host_file)).hosts
     own = own_host(hosts, may_resolve=False)
     return next((host.name for host in hosts if host != own), None)

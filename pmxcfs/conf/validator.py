@@ -68,9 +68,9 @@ class ConfValidator:
             path: the path of the temporary file, relative to /etc/pve.
             text: the new content. An empty file is accepted, as it is never copied to
                 /etc/corosync.
-            in_use: the pmxcfs file version (not the config_version) of the current corosync.conf; 0
-                if there is none.
-            present: the content of the current corosync.conf.
+            in_use: the version counter that pmxcfs keeps for the current corosync.conf (not its
+                config_version), or 0 if there is no such file. It is recorded with a refusal.
+            present: the content that is being replaced.
 
         Raises:
             OperationError: EBADMSG if corosync would fail with the new content, or if that content
@@ -81,7 +81,11 @@ class ConfValidator:
             self._refuse(path, found, in_use)
 
     def problems_of(self, text: bytes, present: bytes = b"") -> list[ConfProblem]:
-        """Return the fatal problems of a new corosync.conf that the current one does not have."""
+        """Return the fatal problems of the new corosync.conf ``text`` that the current one lacks.
+
+        The current one is /etc/corosync/corosync.conf. If that is missing or only Debian's sample,
+        ``present``, the content of /etc/pve/corosync.conf, is used instead.
+        """
         text, used = without_bom(text), text_in_use(self.host_file) or without_bom(present)
         return problems(text, used) or missing_on_host(text, self.host_file.parent, used)
 

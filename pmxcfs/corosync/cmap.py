@@ -61,7 +61,8 @@ _INTEGER_TYPES = {
 class CmapHandle(Handle[bool]):
     """A connection to corosync's configuration map (cmap).
 
-    ``dispatch`` returns a list with one True for each key that has changed.
+    ``dispatch`` only shows that keys have changed, not which: two changes give ``[True, True]``.
+    Call ``read`` for the new values.
     """
 
     def __init__(self) -> None:

@@ -3,13 +3,12 @@
 A configuration that would keep corosync from starting, or leave the cluster without quorum, is not
 written to any host. ``pmxcfs.conf.rules`` decides that from the content alone, so all nodes agree.
 
-Only one write runs at a time. If several configurations arrive in the meantime, only the newest
-stays queued. So a hung disk does not block the daemon, and the latest configuration is always
-written.
+The copy is written in a worker thread, so a hung disk does not block the daemon. If several
+configurations arrive during a write, only the newest is written next.
 
-The program that changed the file blocks until the reload. Proxmox's tools rely on that: ``pvecm
-qdevice setup`` starts the quorum device right after the change, and that fails unless corosync has
-loaded the new configuration.
+A program's ``write`` or ``rename`` of /etc/pve/corosync.conf waits for corosync's reload.
+Proxmox's tools rely on that: ``pvecm qdevice setup`` starts the quorum device right after the
+change, and that fails unless corosync has loaded the new configuration.
 
 Source: docs/protocol/interfaces.md, "The host's corosync.conf".
 """

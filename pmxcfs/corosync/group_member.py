@@ -123,13 +123,14 @@ class CpgGroup(ServiceClient):
     async def _run_membership(self, handle: CpgHandle) -> None:
         """Join the process group, and stay a member until we leave or lose the connection.
 
-        Each attempt needs a new connection. After leaving a group, corosync (3.1.7 to 3.1.10,
-        notify_lib_joinlist) answers every other join on the same connection with EXIST.
+        ``handle`` must be a new connection: once a client has left a group, corosync rejects any
+        further join on that connection.
         """
         self._leave_requested = trio.Event()
         self._sink([Connected(handle.me)])
         self._on_change()
         try:
+            # On a reused connection, corosync 3.1.7 to 3.1.10 answers EXIST (notify_lib_joinlist).
             await self._request(handle, handle.join, ANSWER_S_MAX)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._sender.run, handle)

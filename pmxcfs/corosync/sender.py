@@ -191,7 +191,11 @@ class Sender:
             self._wakeup.set()
 
     def traffic(self, delivered: int) -> MessageCounts:
-        """Return this sender's message statistics, together with the given ``delivered`` count."""
+        """Return the message statistics of the process group.
+
+        The sender only counts outgoing messages. So the caller supplies ``delivered``, the number
+        of messages received from all members, including this one.
+        """
         return MessageCounts(
             sent=self._sent,
             sent_bytes=self._sent_bytes,
@@ -203,7 +207,10 @@ class Sender:
         )
 
     def take_refused(self) -> list[bytes]:
-        """Close the sender at the end of a connection; return the messages that were not sent."""
+        """Remove and return the unsent messages that were not yet passed to ``on_failure``.
+
+        Call this when the connection has ended. It also closes the sender.
+        """
         self.close()
         self._outbox.clear_in_flight()
         refused, self._refused = self._refused, []
@@ -279,15 +286,14 @@ class Sender:
     async def _send_fragmented(self, handle: CpgHandle) -> Obstacle:
         """Send the first queued message, which is so large that libcpg has to fragment it.
 
-        That blocks, so it is done in a worker thread. Afterwards, send further queued messages, and
-        return the reason for stopping.
-
-        If corosync hangs, the messages queued behind it fail after ``STALL_S_MAX`` seconds. The
-        partly sent message cannot be withdrawn, so it only fails once the connection is aborted.
+        That blocks, so it is done in a worker thread. Then continue with the rest of the queue.
+        Return why nothing more can be sent now, for example ``Obstacle.QUEUE_EMPTY``.
         """
         data = self._outbox.start()
         failure: CorosyncError | None = None
         async with trio.open_nursery() as nursery:
+            # If corosync hangs, the messages queued behind this one fail after ``STALL_S_MAX``.
+            # This one is partly sent and cannot be withdrawn: it waits until the connection ends.
             nursery.start_soon(self._fail_queued_on_stall)
             try:
                 await in_worker(handle.multicast, data)

@@ -29,14 +29,16 @@ SubmitOperation = Callable[[Operation, Callable[[int], None]], object]
 
 
 class OrphanedLocks:
-    """Removes locks that were left behind because their owners got an error instead of a result.
+    """Removes lock directories in ``priv/lock`` that a failed ``mkdir`` or ``rmdir`` left behind.
+
+    For example, a ``mkdir`` times out but takes effect later, so nobody knows they hold the lock.
 
     Args:
         begin: submits an operation for replication, as ``Driver.begin`` does.
 
     Attributes:
-        kept: the lock directories that are still to be removed, by path. Their owners tried to
-            remove them while the group did not accept changes.
+        kept: the locks awaiting removal, by path. Their ``rmdir`` was refused, because the cluster
+            was not accepting changes.
     """
 
     def __init__(self, replica: Replica, begin: SubmitOperation) -> None:
@@ -45,10 +47,10 @@ class OrphanedLocks:
         self.kept: dict[bytes, Entry] = {}
 
     def on_abandoned_result(self, operation: Operation) -> Callable[[int], None] | None:
-        """Return a callback that cleans up after an operation whose caller has stopped waiting.
+        """Return a cleanup callback if ``operation`` is the ``mkdir`` of a lock; otherwise None.
 
-        If the operation is the ``mkdir`` of a lock, it may still succeed later. The callback then
-        receives that result, and releases the lock. For any other operation, return None.
+        The caller of ``mkdir`` has stopped waiting, but the operation may still succeed. Pass its
+        result to the callback, which then releases the unwanted lock.
         """
         if not (isinstance(operation, Mkdir) and is_lock_path(operation.path)):
             return None
@@ -70,9 +72,9 @@ class OrphanedLocks:
                 self.kept[operation.path] = entry
 
     def remove(self) -> None:
-        """Send ``Unlock`` for each orphaned lock; locks taken again since are not affected.
+        """Ask the cluster to remove the lock directories whose ``rmdir`` was refused earlier.
 
-        Call this only while the group accepts changes.
+        If a lock has a new owner by now, it stays. Call this only while changes are accepted.
         """
         kept, self.kept = self.kept, {}
         for path, entry in kept.items():

@@ -85,14 +85,14 @@ class ClusterConnection:
 
     @property
     def other_cluster(self) -> str | None:
-        """The cluster name that corosync reports, if this node's files are from another cluster.
+        """The name of corosync's cluster if /etc/pve belongs to a different one; otherwise None.
 
-        The node does not join the replication group in that case. Otherwise the value is None.
+        While the two clusters differ, this node stays out of the group that replicates /etc/pve.
         """
         return self._admission.other_cluster
 
     def troubles(self) -> dict[str, Outage | None]:
-        """Return the current outage of each corosync connection, by name; None if it works.
+        """Map the name of each corosync connection to its outage, or to None if it is working.
 
         The names are ``quorum``, ``cmap``, and the process groups ``tree`` and ``status``.
         """
@@ -103,8 +103,8 @@ class ClusterConnection:
     async def stay_connected(self, is_served: trio.Event) -> AsyncIterator[None]:
         """Stay connected to the cluster for the duration of the block.
 
-        The groups are joined only once ``is_served`` signals that the mount and all services are
-        up, because each join costs CPU time on all members, at corosync's scheduling priority.
+        The process groups are joined once ``is_served`` signals that the mount and all services are
+        up, or after ``SERVED_S_MAX`` seconds.
         """
         async with trio.open_nursery() as nursery:
             if not self._admission.is_changing_cluster():
@@ -116,6 +116,7 @@ class ClusterConnection:
             for part in (self._quorum, self._nodes, self._admission, self._fsyncs, self.timer):
                 if part is not None:
                     nursery.start_soon(part.run)
+            # Join last: each join costs CPU time on all members, at corosync's scheduling priority.
             for group in self._all_groups:
                 nursery.start_soon(_join_after, is_served, group.run)
             nursery.start_soon(verify_periodically, self._driver.feed)

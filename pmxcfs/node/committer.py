@@ -1,9 +1,11 @@
 """Stores the tree changes that the replication code produces, and handles storage errors.
 
-Changes that do not fit into the journal wait until the database has stored them. Meanwhile they are
-rolled back in memory, so that they are not visible, and no other event is processed. If the
-database cannot be written for a minute, changes are refused until it works again. After any other
-failure they are refused until a restart.
+Changes normally go to the daemon's redo log, ``config.db-redo``. If they do not fit there, they
+must first be written to the database. Until then, readers see the old contents, and no other event
+is processed.
+
+If the database cannot be written for a minute, changes are refused until it works again. After any
+other failure they are refused until a restart.
 """
 
 from collections.abc import Callable
@@ -79,13 +81,13 @@ class Committer:
         self.may_join.set()
 
     def commit(self, effects: list[Effect]) -> list[Effect]:
-        """Write to the database the changes contained in the replica's commands (``effects``).
+        """Store the changes to /etc/pve, and return the commands that can be executed now.
 
-        Return the commands that can be executed now, such as replies to callers.
+        ``effects`` are the replica's commands, such as "store this change" or "answer this caller".
 
-        If the storage is temporarily unavailable, the changes are rolled back in memory, the whole
-        batch becomes ``waiting``, and the result is empty. Do not call this while another batch is
-        waiting.
+        If the storage is temporarily unavailable, the changes are undone in memory, and the result
+        is empty. The commands are kept in ``self.waiting`` for ``retry``. Do not call this method
+        while ``self.waiting`` is set.
         """
         changes: list[Change] = []
         record = b""
@@ -109,11 +111,12 @@ class Committer:
         return effects
 
     def retry(self) -> list[Effect]:
-        """Try again to store the batch of changes that is waiting for the database.
+        """Try again to store the changes that are waiting; return the commands to execute now.
 
-        If changes are being refused after a temporary error, test instead whether the database is
-        writable again. This is called after the background writer has tried to write the database.
+        If changes are being refused after a temporary error, accept them again if the database has
+        become writable.
         """
+        # ``Writer.run`` writes the database in the background, and triggers this after an attempt.
         try:
             if self.waiting is not None:
                 self._write(self.waiting.effects, self.waiting.changes)
@@ -150,7 +153,10 @@ class Committer:
         return self._refused(batch.effects, self.refuse(batch.error))
 
     def refuse(self, error: TemporaryStorageError) -> list[Effect]:
-        """Refuse all changes until the database is writable again. ``waiting`` must be None."""
+        """Refuse all changes until the database is writable again.
+
+        If changes are still waiting to be stored, call ``stop_waiting`` instead.
+        """
         log.critical(
             "cannot write to the database: refusing changes until it works again", error=str(error)
         )
@@ -164,11 +170,9 @@ class Committer:
         return self._failed(batch.effects if batch is not None else [], error)
 
     def _write(self, effects: list[Effect], changes: list[Change]) -> None:
-        """Store the changes; if they replace a diverged tree, first save a copy of that tree.
+        """Store the changes, and any update of the tree's version history (``config.db.past``).
 
-        The tree's version history (``config.db.past``) is written before ordinary changes, but
-        after a tree that was copied from another node. With this order, a crash between the two
-        writes cannot leave a history that lists changes which the tree never had.
+        If the changes replace a diverged tree, first save a copy of that tree.
         """
         messages: list[AppliedMessage | None] = []
         before = after = b""
@@ -181,6 +185,9 @@ class Committer:
                 self._storage.keep(effect)
             elif isinstance(effect, StorePast):
                 before, after = (before, effect.record) if is_copied else (effect.record, after)
+        # The history is normally stored first. That of a tree copied from another node is stored
+        # last: otherwise, a crash in between would leave a history with changes that the stored
+        # tree never had.
         self._store_past(before)
         began_ns = perf_counter_ns()
         self._storage.commit(changes, messages)
@@ -225,11 +232,13 @@ class Committer:
     def _refused(self, effects: list[Effect], consequences: list[Effect]) -> list[Effect]:
         """Return the commands (effects) to execute after a batch of changes could not be stored.
 
-        Waiting callers get EIO, and requests to leave the group are preserved. Outgoing messages
-        are dropped, which is harmless: in a cluster, this node is about to leave the group, and a
-        standalone node sends no messages together with changes. ``consequences``, the replica's
-        reaction to the storage error, are appended.
+        Args:
+            effects: the commands of the failed batch. Replies to callers are changed to EIO.
+                Commands to leave the process group are kept. All others are dropped.
+            consequences: the replica's commands in reaction to the error; they are appended.
         """
+        # Dropping outgoing messages is harmless: in a cluster, this node is about to leave the
+        # group, and a standalone node sends no messages together with changes.
         answers = [Answer(effect.ticket, -EIO) for effect in effects if isinstance(effect, Answer)]
         leaving = [effect for effect in effects if isinstance(effect, LeaveGroup)]
         return [*answers, *leaving, *consequences]

@@ -88,10 +88,10 @@ class ConfPublisher(Protocol):
     """Copies corosync.conf from the replicated tree to the host's file that corosync reads."""
 
     def put(self, text: bytes, *, notify: bool) -> None:
-        """Queue this content for writing; with ``notify``, make corosync reload it."""
+        """Queue ``text`` as the host's corosync.conf; with ``notify``, make corosync reload it."""
 
     def in_effect(self) -> Future[None]:
-        """Return a future that is done when corosync has reloaded the latest content."""
+        """Return a future that is done once the last queued corosync.conf is in use or rejected."""
 
 
 @value(frozen=True, slots=True)
@@ -105,11 +105,12 @@ class Wiring:
             ``feed``. A standalone node has none: it applies its changes at once.
         on_change: called when any state may have changed, before any caller is answered.
         cache: the kernel's cache, which is invalidated after each change.
-        on_commit: receives the effects of each batch that has changed the tree.
+        on_commit: called after changes to /etc/pve were stored. It receives the replica's commands
+            (``Effect`` objects), which include those changes.
         publisher: writes each new corosync.conf to the host.
         store_for_merge: stores the snapshots and records needed to merge diverged trees later.
-        fsync_group: the process group for the ``fsync`` protocol.
-        on_fsync_wait: called before an ``fsync`` waits for other nodes, to start the timer.
+        fsync_group: the process group in which nodes confirm that changes are on their disks.
+        on_fsync_wait: called before an ``fsync`` call waits for those confirmations.
     """
 
     group: Group | None = None
@@ -298,8 +299,8 @@ class Driver:
     def feed(self, events: Sequence[Event]) -> None:
         """Pass events to the replica in order, and execute the commands (effects) that result.
 
-        The events are only queued if this is called while an effect is being executed, or while
-        earlier changes are waiting for the database.
+        If the driver is busy executing a command, or is waiting for the database, the events are
+        queued and processed later.
         """
         self._inbox.extend(events)
         if self.committer.waiting is not None:
@@ -361,17 +362,19 @@ class Driver:
         )
 
     def bootstrap(self) -> None:
-        """Initialise a new cluster by making a first change to this node's tree.
+        """Make a new cluster writable, by setting the mtime of /etc/pve/corosync.conf.
 
-        Nodes that have never been in sync with their cluster are read-only. If all nodes are
-        new, this change makes them writable.
+        A node with a new database refuses writes until it has received the cluster's files. In a
+        new cluster, no node has those yet. The new mtime marks the current files as the
+        cluster's.
         """
         self._pump(lambda: self.replica.bootstrap(int(self._clock())))
 
     def _pump(self, begin: Callable[[], list[Effect]] | None = None) -> None:
         """Process the queued events and local requests, and execute the resulting I/O commands.
 
-        If ``begin`` is given, it is called first, and the commands that it returns are executed.
+        ``begin`` is an optional step to run before the queue, such as retrying a failed database
+        write. It returns I/O commands too.
 
         Processing stops early if a batch of changes has to wait for the database.
         """
@@ -471,6 +474,7 @@ class Driver:
 
     def _on_fsync_wait(self) -> None:
         if self.wiring.on_fsync_wait is not None:
+            # This speeds up the timer, whose ticks the fsync protocol needs for its timeouts.
             self.wiring.on_fsync_wait()
 
     def _withdraw(self, ticket: Ticket) -> bool:

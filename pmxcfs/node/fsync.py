@@ -1,10 +1,10 @@
-"""Lets ``fsync`` wait for a majority of the nodes, and syncs the disk when other nodes ask.
+"""Implements ``fsync`` on /etc/pve: waits until a majority of the nodes has the changes on disk.
 
-A call begins at ``Fsyncs.wait``. It goes on to ``FsyncDriver``, which drives the protocol of
-``replication/fsync``, and to ``SharedSync`` for this node's disk.
+``Fsyncs.wait`` is the entry point. ``SharedSync`` flushes this node's disk. ``FsyncDriver`` asks
+the other nodes to flush theirs, and answers their requests; the protocol is in
+``pmxcfs.replication.fsync``.
 
-This costs nothing for changes without ``fsync``: until a program calls it, nothing is sent or
-synced.
+Writes do not trigger any of this. Only an ``fsync`` call, on any node, does.
 """
 
 import itertools
@@ -147,10 +147,11 @@ class FsyncDriver:
         wait_s_max: how long an ``fsync`` call waits for other nodes before it fails with EIO.
 
     Attributes:
-        waits: how long the ``fsync`` calls took, including the sync of the local disk.
+        waits: a histogram of the durations of ``fsync`` calls, including the local disk sync.
         results: the number of ``fsync`` calls by outcome: ``done``, ``gave_up`` (timed out) or
             ``failed``.
-        on_ping: called when a ping arrives, before it is answered.
+        on_ping: called before this daemon answers a ping. Daemons ping the group to find out which
+            members still respond.
     """
 
     def __init__(
@@ -277,16 +278,16 @@ class FsyncDriver:
             raise OperationError(EIO)
 
     async def ping_members(self) -> Mapping[NodeId, bool]:
-        """Ping the daemons on all nodes; return for each node whether its daemon has replied.
+        """Ping the daemons in the fsync process group; return for each node whether it replied.
 
-        Only members of the process group used for ``fsync`` are pinged. The result is empty if this
-        node is not a member, or if corosync does not deliver the ping. In the latter case the call
-        waits ``STALL_S`` seconds, so that ``stalled_s`` reports the stall.
+        The result is empty if this node is not in the group, or if corosync does not deliver the
+        ping within ``STALL_S`` seconds.
         """
         if self._has_ping_expired:
             self._send_ping()
         await self._wait_for_answers()
         if (since_s := self._undelivered_since_s) is not None:
+            # Wait long enough that ``stalled_s`` reports the stall when this call returns.
             with trio.move_on_at(since_s + STALL_S + _ROUNDING_S):
                 while self._undelivered_since_s is not None:
                     await self._ping_changed.wait()
@@ -301,9 +302,10 @@ class FsyncDriver:
                 await self._ping_changed.wait()
 
     def count_silent(self) -> int:
-        """Return how many group members missed the last ping, and ping again if due; never waits.
+        """Return how many daemons in the group did not answer the last ping; never waits.
 
-        This is for metrics, which are polled. The first result is always zero.
+        This also sends a new ping, at most once a second, whose replies a later call counts. So the
+        first call returns 0. It is meant for metrics, which are polled.
         """
         if self._has_ping_expired or self._node.ping.is_complete:
             self._silent = sum(
@@ -393,11 +395,11 @@ class Fsyncs:
         on_storage_failed: called if the disk has failed permanently.
 
     Attributes:
-        majority: the driver that waits until a majority of the nodes has the changes on disk; None
-            if ``fsync`` only waits for the local disk.
-        dropped_at_s: the time (trio's clock) at which a synchronisation discarded changes that had
-            been acknowledged, which makes the next ``fsync`` fail if it comes within
-            ``DROPPED_S_MAX``. None if no such loss remains to be reported.
+        majority: waits until a majority of the nodes has the changes on disk; None if ``fsync``
+            only waits for the local disk.
+        dropped_at_s: when (by trio's clock) this node lost acknowledged changes by adopting another
+            node's copy of /etc/pve, or None. The next ``fsync`` reports the loss with EIO, unless
+            the loss is older than ``DROPPED_S_MAX`` seconds.
     """
 
     def __init__(
@@ -466,7 +468,12 @@ class Fsyncs:
 
 
 def fsync_wait_of(durable: FsyncDriver | None, syncs: SharedSync) -> FsyncWait | None:
-    """Return the status of the pending ``fsync`` calls; None if there are none."""
+    """Return the status of the pending ``fsync`` calls; None if there are none.
+
+    Args:
+        durable: tracks the calls if ``fsync`` waits for other nodes; None if it never does.
+        syncs: tracks the calls that wait for the local disk; only used if ``durable`` is None.
+    """
     if durable is not None:
         return durable.waiting
     if not syncs.waiting:

@@ -3,8 +3,8 @@
 If a node's /etc/pve has diverged and is replaced with the cluster's copy, the old contents are
 saved as ``config.db.lost-DATE``. Such a file is called a *kept tree*.
 
-While a node has unmerged kept trees, it publishes a value in the status group: its process id, then
-their checksums. Other nodes ignore the value once another process runs on that node.
+Each daemon tells the other nodes the checksums of its kept trees that are not merged yet. It adds
+its process id, so that they can ignore a report from before its last restart.
 
 For the overview, see ``pmxcfs/storage/kept/__init__.py``.
 """

@@ -80,11 +80,10 @@ class StatusDriver:
         )
 
     def send_time(self) -> None:
-        """Resend this node's IP address, so that other nodes can measure the clock offset.
+        """Send a timestamped message, so that other nodes can compare their clocks with ours.
 
-        They compare the timestamp of the message with their own clocks.
-
-        This message is needed because an idle node sends no others unless pvestatd is running.
+        Every status message has a timestamp, so this one just repeats the node's IP address. An
+        idle node sends no other messages unless pvestatd is running.
         """
         address = self.node.status.own_address()
         if address is not None and self.node.mode is Mode.SYNCED:

@@ -126,9 +126,14 @@ def _import(corosync_conf: Path, memdb: Memdb) -> Sequence[Change]:
 def open_journal(
     database: Database, memdb: Memdb, kept_trees: KeptTrees, path: Path
 ) -> Iterator[Writer]:
-    """Add a journal to the database, and recover any changes left in the journal by a past run.
+    """Open the redo log (``config.db-redo``), and replay any changes left in it by the last run.
 
-    When the block ends, all changes are written to the database, or left for the next start.
+    Yields a ``Writer``, which stores changes in that log first, and in the database later. When the
+    block ends, the remaining changes are written to the database. If that fails, they stay in the
+    log for the next start.
+
+    Args:
+        kept_trees: where the writer saves a diverged /etc/pve before replacing it.
 
     Raises:
         StorageError: the database cannot be written, and retrying would not help.
@@ -180,9 +185,10 @@ async def run_storage(
 async def _watch(
     stored: OpenStorage, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Watch the database and journal files, and request a storage check whenever they change.
+    """Watch ``config.db`` and its redo log, to notice quickly if another program touches them.
 
-    This quickly detects another program that removes, replaces or writes to them.
+    After each change, the database writer checks whether the files were removed, replaced or
+    written by another program.
     """
     path = stored.path
     try:

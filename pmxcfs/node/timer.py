@@ -92,7 +92,10 @@ class Ticker:
 
 
 async def verify_periodically(tell: Callable[[Sequence[VerifyDue]], None]) -> None:
-    """Make the cluster's nodes compare their tree checksums once an hour, until cancelled."""
+    """Make the cluster's nodes compare their tree checksums once an hour, until cancelled.
+
+    ``tell`` passes the hourly ``VerifyDue`` event to this node's replication state machine.
+    """
     while True:
         await trio.sleep(VERIFY_PERIOD_S)
         tell([VerifyDue()])

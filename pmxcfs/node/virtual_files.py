@@ -147,7 +147,10 @@ def status_line(
     process: Process,
     guarantee: Guarantee = Guarantee.THIS_NODE,
 ) -> bytes:
-    """Return the state of this node as one line of JSON; ``guarantee`` is what ``fsync`` waits for.
+    """Return the state of this node as one line of JSON.
+
+    ``guarantee`` becomes the field ``fsync``. It says whose disks an ``fsync`` call waits for, such
+    as "majority" or "this node".
 
     Source: docs/protocol/interfaces.md, "The control socket".
     """
@@ -209,7 +212,10 @@ def quote(text: bytes | str) -> str:
 
 
 def quote_message(entry: LogEntry) -> str:
-    """Return a log entry's text as a JSON string, preserving escapes added when it was logged."""
+    """Return the text of a cluster log entry as a JSON string.
+
+    The log stores quotes and non-ASCII characters as JSON escapes. These are not escaped again.
+    """
     return f'"{_UNSAFE_IN_MESSAGE.sub(_escape, _decode(entry.message))}"'
 
 
@@ -244,14 +250,15 @@ def read_only(name: bytes, read: Callable[[], bytes]) -> VirtualFile:
 def debug_switch(is_on: Callable[[], bool], turn: Callable[[bool], None]) -> VirtualFile:
     """Return the virtual file ``.debug``, which shows and switches debug logging.
 
-    It contains ``0`` (off) or ``1`` (on), followed by a newline. A write that starts with one of
-    these two lines changes the setting; any other write fails with EIO.
+    Reading it gives ``0`` or ``1``, according to ``is_on()``. ``echo 1 > .debug`` calls
+    ``turn(True)``, and ``echo 0 > .debug`` calls ``turn(False)``. Other values fail with EIO.
     """
 
     def read() -> bytes:
         return b"1\n" if is_on() else b"0\n"
 
     def write(text: bytes) -> int:
+        # The newline is required; whatever follows it is ignored.
         if text[:2] not in (b"0\n", b"1\n"):
             raise OperationError(EIO)
         turn(text.startswith(b"1"))
