@@ -188,10 +188,10 @@ async def _build_and_serve(
 
 
 def _connect(components: Components, store_for_merge: Callable[[MergeEffect], None]) -> None:
-    """Connect the file tree driver and the status driver to the daemon's other components.
+    """Connect the replication of files and of the cluster status to the rest of the daemon.
 
-    A driver performs the I/O for one replicated state machine. It needs the other components to
-    send messages, invalidate caches and report changes.
+    Both can then send corosync messages and invalidate caches. ``store_for_merge`` is the callback
+    that saves the snapshots needed for a merge after a split brain.
     """
     driver, cluster = components.driver, components.cluster
     driver.wiring = Wiring(
@@ -260,9 +260,10 @@ def _replica(options: Options, stored: OpenStorage) -> Replica:
 
 
 async def _status_node(options: Options, replica: Replica) -> StatusNode:
-    """Create this node's copy of the cluster status: node list, metrics and cluster log.
+    """Create the ``StatusNode``, which holds the node list, metrics and cluster log on this host.
 
-    The cluster log starts with an entry about the daemon's start.
+    ``replica``, this host's copy of the file tree, tells whether the host is in a cluster, and its
+    address in corosync.conf. The cluster log starts with an entry about the daemon's start.
     """
     ip = None
     if not replica.is_standalone:
@@ -278,7 +279,7 @@ async def _status_node(options: Options, replica: Replica) -> StatusNode:
 async def _serve(
     components: Components, gid: int, supervisor: ServiceManager, on_ready: Callable[[], None]
 ) -> None:
-    """Serve the mount and the management tools, then stop all components in reverse order."""
+    """Mount the file system, and answer FUSE, IPC and socket requests until the daemon stops."""
     options, replica = components.options, components.driver.replica
     answers, run_dir = AdminHandlers(components), options.run_dir
     control = ControlServer(answers.all())
@@ -325,13 +326,13 @@ async def _serve(
 
 
 def _note_in_sync(components: Components) -> None:
-    """At shutdown, record in ``history.db`` that this node was up to date until now.
+    """At shutdown, record the current time as the last at which this node had all changes.
 
-    Later changes may be missing from the history. The timestamp is only written if
-    the node is standalone, or in sync with a majority of the nodes. Otherwise another network
-    partition may already have accepted changes.
+    The undo history (``history.db``) uses that time to date the changes that it misses while the
+    daemon is down. Nothing is recorded unless the node is standalone or in sync with a majority.
     """
     driver = components.driver
+    # Without a majority, another network partition may already have accepted changes.
     has_majority = driver.replica.is_standalone or driver.fsyncs.guarantee is Guarantee.MAJORITY
     if components.history is not None and driver.is_settled and has_majority:
         components.history.note_in_sync(time.time())

@@ -1,11 +1,11 @@
 """The exception classes that all packages share, and the daemon's exit statuses.
 
-Two other modules decide whether a change to a file is refused. ``replication.replica`` refuses all
-changes while the node is read-only, for example without quorum. ``tree.apply`` refuses invalid
-changes, such as removing a file that does not exist.
-
 Source: docs/protocol/interfaces.md, "Options and exit status".
 """
+
+# Where the errors for refused changes come from: ``replication.replica`` refuses all changes while
+# the node is read-only, for example without quorum. ``tree.apply`` refuses invalid changes, such as
+# removing a file that does not exist.
 
 import enum
 from errno import EACCES, errorcode

@@ -231,7 +231,10 @@ def _parse_leniently(
 
 
 def _has_unknown_letter(word: str) -> bool:
-    """Whether an argument combines a known short flag with an unknown one, as in ``-lx``."""
+    """Whether a command-line word starts with a known short flag, but also has an unknown one.
+
+    For example, ``-lx`` does: ``-l`` is a flag, and ``-x`` is not.
+    """
     flags = {short for short, _, _ in _FLAGS}
     return word[:2] in flags and any(f"-{letter}" not in flags for letter in word[2:])
 

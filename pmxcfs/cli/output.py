@@ -203,7 +203,11 @@ def join_words(items: Sequence[str], conjunction: str = "and") -> str:
 
 
 def format_period(began_s: int | None, ended_s: int) -> str:
-    """Format the period in which changes were made, in local time. Today's date is left out."""
+    """Format a time span in local time, such as "from 09:15 to 10:40".
+
+    If ``began_s`` is None (unknown), the result is like "until 10:40". Dates are included unless
+    all times are today.
+    """
     moments = [time.localtime(each_s) for each_s in (began_s, ended_s) if each_s is not None]
     is_today = all(each[:3] == time.localtime()[:3] for each in moments)
     texts = [time.strftime("%H:%M" if is_today else "%Y-%m-%d %H:%M", each) for each in moments]

@@ -2,8 +2,7 @@
 
 A program that takes a lock must see what the previous holder wrote, on any node. The kernel caches
 names, attributes and content, and a notification that invalidates a name or content can block. So
-the daemon never sends such a notification, and only lets the kernel cache data that cannot become
-stale:
+the daemon never sends such a notification, and keeps reads up to date with this rule instead:
 
 **Every access to a file by path causes one LOOKUP. A file's id identifies one version of its
 content, and a directory's id identifies its path.**
@@ -25,8 +24,8 @@ never reused, and it is not the ``st_ino`` that programs see.
 - **Directories.** Their names are cached for a second. That is harmless, since each request goes to
   whatever directory has the path now. Listings are cached in the daemon only.
 - **Attributes.** They are cached for a second, and invalidated on each change before any later
-  reply. That notification never blocks, but it only reaches inodes that the kernel already has. So
-  attributes may be cached only after the kernel has created the file, or requested them by its id.
+  reply. That notification never blocks, but it is lost if the kernel has not set up the inode yet.
+  So caching only starts with an id's first GETATTR or CREATE reply, not with its LOOKUP reply.
 - **Open descriptors.** They keep their id and see changes to the file: the kernel requests the
   attributes, sees a different mtime, and drops its cached pages. A deleted file remains accessible
   to them as an *orphan*.

@@ -83,7 +83,10 @@ class _OpenFile(NamedTuple):
 
 
 class _Handlers(pyfuse3.Operations):
-    """Adapts ``PmxcfsOperations`` to pyfuse3, which answers all other requests with ENOSYS."""
+    """The pyfuse3 request handlers, which forward FUSE requests to ``PmxcfsOperations``.
+
+    pyfuse3 answers requests that have no handler here with ENOSYS.
+    """
 
     supports_dot_lookup = False
     enable_writeback_cache = False
@@ -307,11 +310,12 @@ class _Handlers(pyfuse3.Operations):
 def _mtime_s(wanted: EntryAttributes, shown: Stat) -> int:
     """Return the mtime that a SETATTR request should set, in seconds.
 
-    If the requested time is slightly before a directory's current mtime, return the current mtime.
-    The reason: for ``touch``, pyfuse3 reports the kernel's coarse clock, which lags behind the
-    daemon's clock. Renewing a lock directory could then move its mtime backwards, and would fail.
+    ``wanted`` has the requested time, and ``shown`` the current attributes. For a directory, a time
+    less than half a second before its current mtime is rounded up to that mtime.
     """
     mtime_s, nanoseconds = divmod(int(wanted.st_mtime_ns), NANOSECONDS)
+    # For ``touch``, pyfuse3 reports the kernel's coarse clock, which lags behind the daemon's.
+    # Renewing a lock directory would then fail, since a lock's mtime must not decrease.
     lags = nanoseconds > NANOSECONDS // 2 and mtime_s + 1 == shown.mtime_s
     return shown.mtime_s if lags and stat.S_ISDIR(shown.st_mode) else mtime_s
 

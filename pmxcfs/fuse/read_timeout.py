@@ -45,7 +45,10 @@ class ReadTimeout(trio.abc.Instrument):
 
     @contextmanager
     def applied(self) -> Iterator[None]:
-        """Enable the read timeout for the child tasks of the current task; main thread only."""
+        """Return a context manager in which pyfuse3's blocking reads of ``/dev/fuse`` time out.
+
+        Enter it in the main thread, in the task that runs ``pyfuse3.main``.
+        """
         # The handler stays installed, since a last signal may still be pending at the end.
         signal.signal(signal.SIGRTMIN, lambda number, frame: None)
         event = struct.pack("Piii", 0, signal.SIGRTMIN, _SIGEV_THREAD_ID, threading.get_native_id())
@@ -53,6 +56,7 @@ class ReadTimeout(trio.abc.Instrument):
         if _librt.timer_create(time.CLOCK_MONOTONIC, event, ctypes.byref(self._timer)):
             errno = ctypes.get_errno()
             raise OSError(errno, f"cannot create a timer: {os.strerror(errno)}")
+        # pyfuse3 reads in its workers, which are child tasks of this one.
         self._main = trio.lowlevel.current_task()
         trio.lowlevel.add_instrument(self)
         try:

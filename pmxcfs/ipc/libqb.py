@@ -1,14 +1,15 @@
 """Runs libqb's IPC server, driven by the poll loop of the IPC proxy process.
 
-It adds limits that libqb lacks: on the number of connections, the time to authenticate, the size
-of buffers, and the time that a response waits for buffer space. Each connection has at most one
-request in progress; further requests stay in its buffer until that one is answered. If the process
-runs out of file descriptors, new clients have to wait.
+Unlike plain libqb, it limits the number of connections and the size of their buffers. It also
+disconnects clients that take too long to authenticate, or to make room for a response.
 
-For each request libqb reads one byte from the client's socket, which can block forever. So libqb is
-only called when the socket is readable, and is set to process one request per call
-(``QB_IPCS_RATE_SLOW``).
+Each connection has at most one request in progress; further requests stay in its buffer until that
+one is answered. If the process runs out of file descriptors, new clients have to wait.
 """
+
+# A client puts each request into shared memory, and announces it with one byte on its socket.
+# libqb's read of that byte can block forever. So libqb is only called when the socket is readable,
+# and is set to process one request per call (QB_IPCS_RATE_SLOW).
 
 import os
 import select
@@ -218,7 +219,9 @@ class LibqbServer:
     ) -> int:
         """Add a descriptor to the poll set, or update its events; a callback for libqb.
 
-        Return 0, or -EMFILE if too many new connections are already waiting for authentication.
+        When ``fd`` is ready, the loop calls libqb's ``function`` with ``context``. ``priority`` is
+        ignored. Return 0, or -EMFILE to reject a new client's socket because too many clients have
+        not authenticated yet.
         """
         connection = self._by_pointer.get(context)
         watch = _Watch(events & ~select.POLLNVAL, context, function, connection)

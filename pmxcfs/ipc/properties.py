@@ -29,7 +29,10 @@ Properties = list[tuple[bytes, bytes]]
 
 
 class UnfinishedError(Exception):
-    """The response is not complete yet. Call again to resume where the work stopped."""
+    """Parsing the guest configurations for an IPC request has used up its time slice.
+
+    Let other tasks run, then repeat the call that raised this. It resumes where it stopped.
+    """
 
 
 class _CacheEntry:
@@ -103,8 +106,7 @@ def properties_of(config: bytes, names: Sequence[bytes]) -> Properties:
     """Return the requested properties that a configuration sets, in the order of ``names``.
 
     Sections that begin with ``[`` contain snapshots and pending changes, and are ignored. If a
-    property is set more than once, the last line found wins. The search stops early after
-    ``len(names)`` such duplicate lines.
+    property is set more than once, the same line is chosen as in the C daemon.
     """
     if config.startswith(b"["):
         return []
@@ -114,6 +116,8 @@ def properties_of(config: bytes, names: Sequence[bytes]) -> Properties:
     for match in _line_pattern(tuple(names)).finditer(config, 0, end if end >= 0 else len(config)):
         name, rest = match.groups()
         if value := _value(rest):
+            # As in the C daemon, a later line overrides an earlier one, but the search ends after
+            # len(names) such repeats.
             repeats += names.count(name) if name in values else 0
             values[name] = value
             if repeats >= len(names):
@@ -128,10 +132,8 @@ def _line_pattern(names: tuple[bytes, ...]) -> re.Pattern[bytes]:
 
 
 def _value(rest: bytes) -> bytes:
-    """Return a property's value, stripped of white space and cut at the first NUL.
-
-    A value that is all white space is reduced to its last character.
-    """
+    """Return the value of a ``name: value`` line, given the ``rest`` after the colon."""
+    # As in the C daemon, a value ends at a NUL, and an all-blank value keeps its last character.
     return (rest.strip() or rest[-1:]).partition(b"\0")[0]
 
 

@@ -122,7 +122,7 @@ class IpcProxy:
 
 
 def confine() -> None:
-    """Sandbox this process: drop most capabilities, and access to all files but shared memory.
+    """Sandbox this process: hide all files except shared memory, and drop most capabilities.
 
     Python modules can no longer be read or imported after this. If the process is not root, nothing
     is done.

@@ -90,7 +90,11 @@ class ResponseCache:
         self._pending: dict[int, tuple[CacheKey, int]] = {}
 
     def find(self, number: int, client: Client, request: bytes) -> bytes | None:
-        """Return the cached response to a request; None if the daemon has to answer it."""
+        """Return the cached response to a request; None if the daemon has to answer it.
+
+        ``number`` is the id of the client's connection. After a miss, pass it to ``keep`` with the
+        daemon's response.
+        """
         if request[:1] not in _FIRST_BYTES:
             return None
         key = request, client.gid, client.buffer_bytes
@@ -105,7 +109,11 @@ class ResponseCache:
         return None
 
     def keep(self, number: int, answer: bytes) -> None:
-        """Cache the daemon's response, unless the cache was invalidated since the request."""
+        """Cache the daemon's response to the request that ``find`` last missed on a connection.
+
+        ``number`` is the connection's id. Nothing is cached if the daemon's data has changed since
+        that request.
+        """
         key, generation = self._pending.pop(number, (None, 0))
         if key is None or generation != self._numbers[_GENERATION]:
             return

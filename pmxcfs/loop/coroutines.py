@@ -90,7 +90,10 @@ class CoroutineRunner:
             self._wait_for(awaited)
 
     def interrupt(self) -> None:
-        """Raise EINTR in the waiting coroutine; a later result is ignored."""
+        """Raise ``OperationError(EINTR)`` in the waiting coroutine, at its ``await``.
+
+        If the awaited future completes later, its result is ignored.
+        """
         assert self.awaited is not None, "only a waiting coroutine can be interrupted"
         self.awaited.then(_ignore)
         self._raise(OperationError(EINTR))

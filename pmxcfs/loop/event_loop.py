@@ -157,12 +157,13 @@ class _Loop(CallbackScheduler):
         self._outcome: _Outcome | None = None
 
     def call_from_thread(self, call: Callable[[], object]) -> None:
-        """Queue a trio callback on the loop; trio calls this from its I/O thread.
+        """Run ``call`` in the event loop's thread; trio uses this from its I/O thread.
 
-        The call blocks until the loop has run all queued callbacks. This keeps the I/O thread alive
-        while the loop is stalled, for example by a slow disk. Otherwise trio would stop the thread
-        after ten idle seconds, and would fail if the system refused to start a new one.
+        This method blocks until the loop has run all queued callbacks.
         """
+        # Blocking keeps the I/O thread from counting as idle while the loop is stalled, for example
+        # by a slow disk. trio stops a thread after ten idle seconds, and would fail if the system
+        # refused to start a new one.
         is_over = threading.Lock()
         is_over.acquire()
 
@@ -198,7 +199,7 @@ class _Loop(CallbackScheduler):
             self._first.add(descriptor)
 
     def remove(self, descriptor: int, server: _ReadHandler) -> None:
-        """Unregister a descriptor's read callback, unless another callback has replaced it."""
+        """Stop polling a descriptor, if ``server`` is still its registered read handler."""
         if self._servers.get(descriptor) is server:
             del self._servers[descriptor]
             self._first.discard(descriptor)

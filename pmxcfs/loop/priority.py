@@ -1,8 +1,8 @@
-"""Gives the event loop corosync's scheduling priority while a program's write is replicated.
+"""Gives the event loop corosync's scheduling priority while it replicates a write to /etc/pve.
 
-corosync runs at real-time priority, unless corosync.conf disables that. If the loop has a lower
-priority, corosync constantly preempts the loop. Our other threads and child processes keep their
-normal priority.
+corosync normally runs at real-time priority. On a shared CPU it would preempt the loop after each
+token rotation, which slows down writes. Our other threads and child processes keep their normal
+priority.
 """
 
 import os
@@ -83,8 +83,9 @@ class Priority:
         self._read_corosync_priority()  # refresh the cache for the next raise
 
     def _read_corosync_priority(self) -> None:
-        """Cache corosync's scheduling priority, and whether this thread is limited to one CPU."""
+        """Read and cache corosync's scheduling policy and priority."""
         self._corosync = None
+        # Also refresh this for ``share``: with only one CPU, the loop has to yield to corosync.
         self._shares_processor = len(os.sched_getaffinity(0)) == 1
         try:
             pid = int(COROSYNC_PID_FILE.read_text())

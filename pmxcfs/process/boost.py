@@ -39,7 +39,10 @@ def end_start() -> None:
 
 
 def begin_stop() -> None:
-    """Give all threads real-time priority for the shutdown, if the startup also had it."""
+    """Speed up the daemon's shutdown by giving all threads real-time priority.
+
+    Nothing is done unless ``begin_start`` was able to raise the priority at startup.
+    """
     if _is_permitted:
         for thread in _threads():
             _schedule(thread, *_BOOSTED)

@@ -64,9 +64,9 @@ class MessageCounts:
         sent: our messages that corosync has accepted.
         delivered: delivered messages, including ours.
         retries: how often corosync returned TRY_AGAIN.
-        given_back: messages that could not be sent, and were handed back to the sending component.
-        waiting: entries in the send queue, which corosync has not accepted yet. All unsent messages
-            of one synchronisation count as a single entry.
+        given_back: messages that could not be sent, and were reported as failed.
+        waiting: messages in the send queue, which corosync has not accepted yet. A state transfer
+            to other nodes counts as one, however many messages it has.
         under_way: messages in flight: accepted, but not yet delivered.
     """
 

@@ -75,7 +75,10 @@ def daemon_of(database: Path) -> Daemon | None:
 
 
 def daemon_in(pid_file: Path) -> Daemon:
-    """Return the daemon recorded in a PID file; its ``pid`` is None if that process is gone."""
+    """Identify a daemon that is known to be running by its PID file, for an error message.
+
+    The result's ``pid`` is None (unknown) if the file does not name a process that we can see.
+    """
     with suppress(OSError, ValueError):
         pid = int(pid_file.read_text())
         if Path(f"/proc/{pid}").exists():
@@ -133,9 +136,13 @@ def _claim(directories: Iterable[Path], wait_s: float, holder_activity: str) -> 
 
 
 def _wait_for_lock(path: Path, wait_s: float, holder_activity: str) -> ExitStack:
-    """Lock a lock file or a directory; raise StartError if another daemon keeps it locked.
+    """Lock a lock file or a directory, waiting up to ``wait_s`` for another daemon to release it.
 
-    A lock that another user holds on a directory is ignored.
+    A directory lock held by an unprivileged user is ignored, so that users cannot block the start.
+
+    Raises:
+        StartError: the wait timed out. The message says what the other daemon does, in the words of
+            ``holder_activity``, such as "serves /etc/pve".
     """
     give_up_s = time.monotonic() + wait_s
     is_logged = False
@@ -192,10 +199,13 @@ def _open(path: Path, opened: ExitStack, *, is_file: bool) -> int:
 def _replace(path: Path, old: int, opened: ExitStack) -> Daemon | None:
     """Replace a lock file that other users can open with a new, locked file of mode 0600.
 
-    A chmod would not be enough: a user who already has the old file open could still lock it. The
-    lock on the old file is not released. Return None on success, or the competing daemon if another
-    one got the lock first.
+    Return None on success, or the competing daemon if another one got the lock first.
+
+    Args:
+        old: our descriptor of the existing file. It stays open, and keeps any lock that it has.
+        opened: the stack that will close the new file, and so release its lock.
     """
+    # A chmod would not be enough: a user who already has the old file open could still lock it.
     temporary = path.with_name(f"{path.name}.new")
     new = _open(temporary, opened, is_file=True)
     try:
@@ -227,13 +237,10 @@ def _is_open_to_others(descriptor: int, directory: Path) -> bool:
 
 
 def _daemon_holding(descriptor: int, path: Path) -> Daemon | None:
-    """Return the daemon that holds the flock on a file or directory; None if no daemon holds it.
+    """Return the daemon that holds the flock on ``path``; None if no daemon holds it.
 
-    A process counts as a daemon if it runs as root, or as the directory's owner.
-
-    Sometimes the holder cannot be identified: it runs in a container, or has inherited the lock
-    from a parent that has exited. A daemon is then assumed only if ``path`` is a lock file that
-    ordinary users cannot open.
+    ``path`` is the daemon's state or run directory, or the lock file in it, open as ``descriptor``.
+    Any process of root or of that directory's owner counts as a daemon.
     """
     is_file = path.name == LOCK_NAME
     directory = path.parent if is_file else path
@@ -241,17 +248,19 @@ def _daemon_holding(descriptor: int, path: Path) -> Daemon | None:
     for pid in _holders_of(os.fstat(descriptor)):
         if _uids_of(pid) <= trusted:
             return Daemon(pid)
+    # The holder may be unidentifiable: it runs in a container, or has inherited the lock from a
+    # parent that has exited. Assume a daemon if ordinary users cannot open the lock file.
     return Daemon(None) if is_file and not _is_open_to_others(descriptor, directory) else None
 
 
 def _holders_of(wanted: os.stat_result) -> list[int]:
-    """Return the visible processes that have locked a file or directory.
+    """Return the pids that hold a flock on the file or directory with this ``stat`` result.
 
-    This reads /proc/locks, because the open files of a process with more capabilities than ours are
-    hidden from us.
+    Processes outside our PID namespace are not found.
     """
     device = f"{os.major(wanted.st_dev):02x}:{os.minor(wanted.st_dev):02x}"
     found: dict[bool, list[int]] = {True: [], False: []}
+    # /proc/PID/fd would not do: it is unreadable for a process with more capabilities than ours.
     for line in Path("/proc/locks").read_text().splitlines():
         words = line.split()
         place, _, inode = words[5].rpartition(":")
@@ -362,11 +371,11 @@ def pid_file(path: Path) -> Iterator[Callable[[], None]]:
 
 @contextmanager
 def restart_flag(path: Path, gid: int) -> Iterator[None]:
-    """Create the restart flag file when the daemon is ready, and empty it at a clean stop.
+    """A context manager that writes the restart flag file on entry, and empties it on a clean exit.
 
-    While the flag file exists, Proxmox's IPC client retries for 10 s instead of failing. The file
-    exists for as long as the daemon runs, so that clients also retry after a crash. It contains
-    "running" until a clean stop empties it.
+    While this file exists, Proxmox's IPC clients retry for 10 s instead of failing. It is created
+    in advance, so that clients also retry after a crash. ``pmxcfs-ctl`` recognises a clean stop by
+    the empty file.
     """
     _set_flag(path, gid, b"running\n")
     yield
@@ -376,10 +385,11 @@ def restart_flag(path: Path, gid: int) -> Iterator[None]:
 def _set_flag(path: Path, gid: int, content: bytes) -> None:
     """Write the flag file that makes Proxmox's IPC clients retry while the daemon restarts.
 
-    The file is replaced, not rewritten in place, because a client that gives up retrying removes
-    the flag file that it had opened. A failure is only logged.
+    A failure is only logged.
     """
     try:
+        # Always create a new file. A client that gives up retrying removes the flag, unless the
+        # file was replaced since the client opened it.
         write_atomically(path, content, mode=0o440, gid=gid, is_synced=False)
     except OSError as error:
         log.warning(

@@ -70,11 +70,12 @@ def move_hidden_files(below: Path, mountpoint: Path, into: Path) -> None:
 def _make_mutable(directory: Path) -> None:
     """Remove the immutable attribute (``chattr +i``) from the mount point directory.
 
-    Earlier releases set this attribute, and so does a package downgrade.
+    Earlier releases set this attribute to prevent writes to the unmounted directory.
     """
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         (flags,) = struct.unpack("i", fcntl.ioctl(descriptor, _GET_FLAGS, bytes(4)))
+        # The package's prerm script sets it too, before a downgrade to the earliest builds.
         if flags & _IMMUTABLE:
             fcntl.ioctl(descriptor, _SET_FLAGS, struct.pack("i", flags & ~_IMMUTABLE))
     except OSError as error:
@@ -153,11 +154,12 @@ def _move_by_copying(source: Path, target: Path) -> None:
 
 
 def _is_open_for_writing(path: Path) -> bool:
-    """Whether any process has a file open for writing. The kernel then refuses a read lease."""
+    """Whether any process has the file at ``path`` open for writing."""
     with path.open("rb") as file:
         # Another open would break the lease with SIGIO, which ends a process. SIGURG is ignored.
         fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)
         try:
+            # The kernel refuses a read lease with EAGAIN while the file is open for writing.
             fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
         except OSError as error:
             return error.errno == EAGAIN

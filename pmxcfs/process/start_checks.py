@@ -89,7 +89,8 @@ def check_other_daemon(options: Options) -> Iterator[Advice]:
 def check_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
     """Yield any problems with the mount point that would prevent the daemon from starting.
 
-    The check does not block, even if a FUSE mount on that directory hangs.
+    The check does not block, even if a FUSE mount on that directory hangs. If another daemon serves
+    the mount point, the advice names its process id, which is read from ``pid_file``.
     """
     mount = mount_on(mountpoint)
     if mount is None:
@@ -116,9 +117,11 @@ def repair_advice(
 ) -> Advice:
     """Return instructions and commands for recovering from a damaged database.
 
-    In a cluster, the node can get the contents of ``/etc/pve`` back from the other nodes. The
-    commands first check that another node is writable, so that they never move the only remaining
-    copy aside.
+    A cluster node can move its database aside and get all files back from the other nodes.
+
+    Args:
+        is_readable: whether any rows can still be read, so that a repair is worth suggesting.
+        other: the name of another cluster node, for use in a suggested ``ssh`` command.
     """
     name = shlex.quote(str(database))
     aside = f"mkdir -p /root/damaged && mv --backup=numbered {name}* /root/damaged/"
@@ -131,6 +134,7 @@ def repair_advice(
             "start corosync and the other nodes first. Move this database aside only if /etc/pve "
             "is writable on another node, which shows that the cluster still has all files"
         )
+        # Check first that /etc/pve is writable elsewhere: never move the only copy aside.
         commands: tuple[str, ...] = (
             f"ssh {other} pmxcfs-ctl status | grep 'state  *writable' && {aside}",
             f"{' && '.join(restoring)}   # instead, if no node is writable",
@@ -151,15 +155,16 @@ def group_id() -> int:
 async def own_address(
     options: Options, listed: str | None = None, *, is_removed: bool = False
 ) -> str | None:
-    """Return the IP address that this node announces to the other nodes.
+    """Return the IP address that this node announces to the other nodes; None if it has none.
 
-    This is the first non-loopback address that the node's name resolves to. If there is none, the
-    result is ``listed``, the node's address in corosync.conf, unless the node ``is_removed`` from
-    its cluster.
+    This is the first non-loopback address that the node's name resolves to.
 
-    Without any address, other nodes cannot reach this one, so StartError is raised. In two cases
-    the daemon may still start, and None is returned: if the node was removed, or if its name was
-    set with ``--nodename``.
+    Args:
+        listed: the node's address in corosync.conf, used if the name has no such address.
+        is_removed: whether the node was removed from its cluster. ``listed`` is then ignored.
+
+    Raises:
+        StartError: a cluster member that is named after its host has no address.
     """
     import trio  # imported here, so that the tools can run all other checks without it
 
@@ -177,6 +182,8 @@ async def own_address(
             address=listed,
         )
         return listed
+    # Other nodes cannot reach a node without an address. But a removed node needs none, and a name
+    # set with --nodename need not be a host name.
     if not options.has_given_name and not is_removed:
         raise StartError(str(_no_address(options.node_name)))
     log.warning("cannot announce an IP address to the cluster: the node's name does not resolve")
@@ -225,9 +232,9 @@ def _check_directory(directory: Path) -> Iterator[Advice]:
 
 
 def _check_disk(directory: Path) -> Iterator[Advice]:
-    """Yield a problem if the directory's file system is read-only, or too full for a new config.db.
+    """Yield a problem if the file system of the database's directory prevents a start.
 
-    A full file system is not reported if the database already exists.
+    It must be writable. Free space is only needed at the first start, to create config.db.
     """
     try:
         disk = os.statvfs(directory)

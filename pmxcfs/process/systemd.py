@@ -36,7 +36,10 @@ class ServiceManager:
         return bool(self._address)
 
     def notify_ready(self, mode: str, mountpoint: object) -> None:
-        """Report that the daemon is ready, so that dependent services can start."""
+        """Tell systemd that the daemon is ready, so that dependent services can start.
+
+        ``systemctl status`` shows ``mode`` ("cluster" or "standalone") and ``mountpoint``.
+        """
         self._state = f"READY=1\nSTATUS={mode}, mounted on {mountpoint}\n"
         self._send(self._state)
 

@@ -75,16 +75,15 @@ class ClusterLog:
     ) -> LogEntry:
         """Add a log entry from this node, and return the entry for sending to other nodes.
 
-        Other nodes ignore an entry that does not sort after this node's earlier entries. So the
-        timestamp never decreases, even if the clock is set back a little.
-
-        If an earlier entry is dated far in the future, the current time is used anyway, or all new
-        entries would be dated in the future too. C daemons then ignore this node's new entries
-        until that future time is reached.
+        ``ident`` is the user's name, and ``tag`` the program's. The entry is dated ``now_s``, or
+        slightly later if the clock was just set back.
         """
         self._now_s = now_s
+        # Other nodes ignore an entry that does not sort after this node's earlier entries.
         newest_s, newest_uid = self._newest.get(self._node_digest, (0, 0))
         if newest_s > self._latest_plausible_s(self._node_digest):
+            # An earlier entry is dated far in the future. Return to the current time, although C
+            # daemons will ignore our new entries until that future time is reached.
             newest_s = newest_uid = 0
         time_s = max(now_s % _U32, newest_s)
         if time_s == newest_s:
@@ -234,7 +233,10 @@ def _compare(one: LogEntry, other: LogEntry) -> int:
 
 
 class Ring:
-    """The log's entries in the layout of the C daemon's ring buffer."""
+    """A fixed-size ring buffer of cluster log entries.
+
+    ``bytes(ring)`` returns the buffer in the C daemon's binary format.
+    """
 
     def __init__(self, entries: Iterable[LogEntry] = ()) -> None:
         self._data = bytearray(RING_BYTES)
@@ -259,8 +261,8 @@ class Ring:
     def walk(self, *, stops_early: bool = False) -> Iterator[LogEntry]:
         """Yield the entries of the ring buffer, newest first.
 
-        With ``stops_early``, skip the oldest entry if its predecessor has been overwritten. This
-        matches the output of the C daemon.
+        ``stops_early`` imitates a quirk of the C daemon's output: once the buffer has wrapped
+        around, the oldest entry may be left out.
         """
         return _walk(bytes(self._data), stops_early=stops_early)
 
@@ -297,6 +299,7 @@ def _walk(data: bytes, *, stops_early: bool) -> Iterator[LogEntry]:
         if offset % _ALIGNMENT or room < 0:
             raise ProtocolError(f"a link in the cluster log points to the invalid offset {offset}")
         older = _LINKS.unpack_from(data, offset)[0]
+        # Whether the link to the next older entry points into space that has been overwritten.
         is_last = offset < older <= newest
         if not (is_last and stops_early):
             with suppress(ProtocolError):  # skip an entry with an unterminated string

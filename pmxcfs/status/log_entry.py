@@ -102,7 +102,10 @@ def new_entry(
     tag: bytes,
     text: bytes,
 ) -> LogEntry:
-    """Create a cluster log entry for a message logged on this node; long strings are truncated."""
+    """Create a cluster log entry for a message logged on this node; long strings are truncated.
+
+    ``uid`` is the entry's sequence number, ``ident`` the user's name, and ``tag`` the program's.
+    """
     names = [name.partition(b"\0")[0][: _NAME_BYTES_MAX - 1] for name in (node, ident, tag)]
     message_offset = _HEADER.size + sum(len(name) + 1 for name in names)
     return LogEntry(
@@ -145,7 +148,10 @@ def size_at(data: bytes, offset: int) -> int:
 
 
 def digest(name: bytes) -> int:
-    """Return the 64-bit FNV-1a hash of the first 255 bytes of a name, including its final NUL."""
+    """Return the 64-bit FNV-1a hash of a node or user name.
+
+    A NUL is appended to the name, and the first 255 bytes of the result are hashed.
+    """
     value = _FNV_BASIS
     for byte in (name.partition(b"\0")[0] + b"\0")[:_NAME_BYTES_MAX]:
         value = ((value ^ byte) * _FNV_PRIME) & _U64
@@ -173,10 +179,8 @@ def escape_message(text: bytes, limit: int) -> bytes:
 
     Args:
         text: the client's message; it ends at its first NUL.
-        limit: the length at which the result is truncated. The last escape sequence may extend up
-            to ``OVERHANG_MAX`` bytes beyond it. A sequence that would extend further is omitted,
-            because other nodes would reject the entry as too long (which happens with the C
-            daemon).
+        limit: where to truncate. Escape sequences are never split, so the result can be up to
+            ``OVERHANG_MAX`` bytes longer than this.
     """
     text = text.partition(b"\0")[0]
     try:
@@ -185,6 +189,8 @@ def escape_message(text: bytes, limit: int) -> bytes:
         characters = "".join(chr(code) if code < _DELETE else "?" for code in text)
     message = ""
     for piece in map(_escape, characters):
+        # Other nodes would reject an entry with a longer overhang. The C daemon lacks this check,
+        # and can produce such entries.
         if len(message) >= limit or len(message) + len(piece) > limit + OVERHANG_MAX:
             break
         message += piece

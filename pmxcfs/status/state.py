@@ -179,10 +179,9 @@ class ClusterStatus:
         return [Update(key, value.data) for key, value in self.own_values.values.items()]
 
     def is_sent_at_sync(self, update: Update) -> bool:
-        """Whether this update's key is among those that the node resends at each synchronisation.
+        """Whether this node sends the update's key to all nodes anyway after a membership change.
 
-        That is true for the node's IP address and its stored key-value pairs, but not for metrics
-        or for removed keys.
+        It resends its IP address and its stored key-value pairs, but not metrics or removed keys.
         """
         return update.key == IP_KEY or update.key in self.own_values.values
 
