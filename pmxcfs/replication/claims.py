@@ -56,14 +56,15 @@ class _Claim:
 def claimed_path(operation: Operation, changes: Sequence[Change]) -> bytes | None:
     """Return the path of the lock or guest configuration (VMID) that an operation has acquired.
 
-    The result is None if the operation acquires neither.
-
-    Proxmox VE creates and moves guests by renaming. A rename over an existing file is just a save.
+    ``mkdir`` acquires a lock. A VMID is acquired by creating its configuration file, or by renaming
+    a file to that path if it does not exist yet. For any other operation, the result is None.
     """
     if isinstance(operation, Mkdir):
         return operation.path if is_lock_path(operation.path) else None
     if isinstance(operation, Create):
         return operation.path if parse_guest_path(operation.path) is not None else None
+    # Proxmox VE creates and moves guests by renaming. A rename over an existing file only updates a
+    # guest's configuration; its first change is the removal of that file.
     if isinstance(operation, Rename) and changes[0].after is not None:
         return operation.target if parse_guest_path(operation.target) is not None else None
     return None
@@ -103,13 +104,13 @@ class Claims:
         ]
 
     def begin_waiting(self, now: LogicalTime) -> bool:
-        """Return whether a lock or VMID acquisition needs an ECHO message to confirm it.
+        """Mark lock and VMID acquisitions as waiting for a new ECHO; return whether any were.
 
-        The delivery of an ECHO proves that the other nodes have received all earlier messages. An
-        acquisition needs one if none was sent for it since the last synchronisation.
+        An ECHO is a message whose delivery proves that the other nodes have all earlier messages.
+        Acquisitions are skipped if one was already sent for them since the last synchronisation.
 
-        If the result is true, the caller must send an ECHO that carries ``now`` (synchronisation
-        count and tree version). The acquisitions are marked as waiting for that ECHO.
+        ``now`` is the pair (number of synchronisations, tree version). If the result is true, the
+        caller must send an ECHO that carries this pair.
         """
         is_due = False
         for claim in self.pending.values():
@@ -121,9 +122,11 @@ class Claims:
     def answer(self, echoed: LogicalTime, tree: Tree) -> list[Effect]:
         """Reply to the callers whose lock or VMID acquisition has now reached the other nodes.
 
-        These are the acquisitions sent before the ECHO message that corosync has just delivered.
+        Call this when corosync delivers this node's ECHO, a marker message that confirms everything
+        sent before it. ``echoed`` is the logical time at which the marker was sent.
 
-        An acquisition fails if the membership has changed and its entry is no longer in ``tree``.
+        A caller gets EIO if a synchronisation has since removed or replaced its lock directory or
+        guest configuration in ``tree``.
         """
         effects: list[Effect] = []
         for ticket, claim in list(self.pending.items()):
@@ -147,8 +150,9 @@ class Claims:
     def fail(self, *, is_cut_off: bool) -> list[Effect]:
         """Return EIO to callers whose lock or VMID acquisition can no longer be confirmed.
 
-        Normally these are the callers whose confirming ECHO message may not have been sent. With
-        ``is_cut_off`` (this node has left the group or refuses changes), all waiting callers fail.
+        Normally these are the callers that were awaiting confirmation when a send to the group
+        failed. With ``is_cut_off`` (this node has left the group or refuses changes), all waiting
+        callers fail.
         """
         effects: list[Effect] = []
         for ticket, claim in list(self.pending.items()):

@@ -140,8 +140,9 @@ class MessageChain:
     def holds(self, point: Point) -> bool | None:
         """Whether this node has applied the same messages as the member that reported ``point``.
 
-        This compares the running hashes at the position of ``point``. The result is None if this
-        node is not in sync or has not reached that position, and false if the position is too old.
+        True if the running hashes at the position of ``point`` match. False if they differ, or if
+        this node no longer stores its hash for that position. None if a later call may still find a
+        match: this node is not in sync, or has not reached that position.
         """
         if not self.is_open or point.position > self.position:
             return None
@@ -197,8 +198,7 @@ class GroupMembers:
     """The current members of the group, and their progress in the synchronisation.
 
     Attributes:
-        states: the payload of each member's STATE message. An empty payload is not stored, so its
-            sender is still awaited.
+        states: the payload of the STATE message of each member that has sent one.
         synced: the members that have the leader's state.
         has_begun: whether SYNC_START was delivered, so that states are expected.
     """
@@ -235,6 +235,7 @@ class GroupMembers:
             raise ProtocolError(
                 f"received a second STATE message from {sender} in the same synchronisation"
             )
+        # An empty payload counts as no state at all, so its sender is still awaited.
         if state:
             self.states[sender] = state
 

@@ -96,7 +96,10 @@ class MulticastAll(Effect):
 
 @value(slots=True, unsafe_hash=True)
 class Answer(Effect):
-    """Return a result to the local request ``ticket``: zero, a byte count, or a negative errno."""
+    """Effect: reply to a local program that is waiting for its file system operation.
+
+    ``ticket`` is the id of its request. ``result`` is zero, a byte count, or a negative errno.
+    """
 
     ticket: Final[Ticket]
     result: Final[int]
@@ -178,9 +181,10 @@ class PublishCorosyncConf(Effect):
 
 @value(frozen=True, slots=True)
 class RemoveLock(Effect):
-    """Remove a lock directory that was created even though its ``mkdir`` returned an error.
+    """Effect: remove a lock directory that nobody owns.
 
-    The removal waits until this node accepts changes again.
+    Its ``mkdir`` was applied locally, but the program got EIO because delivery to the other nodes
+    could not be confirmed. If this node is read-only, the removal waits until it is writable.
     """
 
     path: bytes
@@ -199,16 +203,18 @@ class ChangesDropped(Effect):
 class Loss:
     """Metadata for merging a diverged local tree that was replaced by the leader's tree.
 
+    A tree's history consists of *eras*: periods between membership changes, each with a unique id.
+
     Attributes:
-        winners: the nodes that already had the leader's tree (the winning tree).
+        winners: the nodes that already had the leader's tree.
         winner_version: the version of that tree.
         fork: where the two trees diverged; None if that is unknown.
-        undos: the undo records for the last changes of the replaced tree.
-        eras: the names of the segments in the replaced tree's version history.
-        paths: the paths that the replaced tree changed after diverging, and that differ in the
-            winning tree.
-        branch: the name of the first history segment after the two trees diverged. It identifies
-            this side of the network partition; empty if unknown.
+        undos: the previous state of each entry that the last local operations changed.
+        eras: the ids of the local tree's eras.
+        paths: the paths that were changed locally after the trees diverged, and that differ in the
+            leader's tree.
+        branch: the id of the local tree's first era after they diverged. It identifies this side of
+            the network partition; empty if unknown.
     """
 
     winners: frozenset[NodeId]
@@ -234,13 +240,14 @@ class KeepTree(Effect):
 
 @value(frozen=True, slots=True)
 class StoreCommonTree(Effect):
-    """Store a snapshot of the tree as absent nodes last saw it, for a later three-way merge.
+    """Store a snapshot of the tree from when some nodes left, for a later three-way merge.
 
     Attributes:
         nodes: the ids of the absent nodes. The id 0 stands for all nodes that have never been in
             sync with this one.
         entries: all files and directories of the snapshot.
-        undos: the undo records for its last changes, which these nodes may not have received.
+        undos: the previous state of each recently changed entry. With these, the snapshot can be
+            rewound if the nodes missed its last changes.
         era: the name of the version history segment that starts at this snapshot.
     """
 
@@ -263,12 +270,10 @@ class DropCommonTrees(Effect):
 
 @value(frozen=True, slots=True)
 class StorePast(Effect):
-    """Store the tree's version history on disk, to detect diverged trees after a restart.
+    """Store ``record``, the tree's version history, to detect diverged trees after a restart."""
 
-    The record must be stored before the next commit. If a tree was just copied from the leader,
-    that copy must be committed first.
-    """
-
+    # Stored before the changes in the same batch of effects are committed. The exception is a
+    # record that follows the ``Commit`` of a copied tree: it is stored after that commit.
     record: bytes
 
 

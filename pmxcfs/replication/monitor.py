@@ -112,9 +112,10 @@ class StallDetector:
         return self._waited_s if wait == self._wait else 0.0
 
     def culprits(self, wait: Wait) -> list[str]:
-        """Return the names of the members whose messages ``wait`` is blocked on.
+        """Return the names of whoever is blocking the group, for logs and status output.
 
-        If there are none, return "corosync", or "this node" while this node has yet to rejoin.
+        These are normally the members that have yet to send a message. The name is "corosync" if no
+        member is awaited. It is "this node" if this node has left the group and not yet rejoined.
         """
         if wait.kind is WaitKind.RETURN:
             return ["this node"]
@@ -288,7 +289,8 @@ _GROUP_EVENTS = (Connected, Disconnected, ConfigurationChange, Delivered, SendFa
 class TimePassed:
     """Event: another ``passed_s`` seconds have passed in which this process was running.
 
-    Time in which it was suspended does not count: others may have replied in the meantime.
+    Time in which the process was suspended does not count. Otherwise a timeout could expire on
+    resuming, before the process has read the messages that arrived meanwhile.
     """
 
     passed_s: float
@@ -455,8 +457,8 @@ class Monitor:
     def _rejoin_once(self, wait: Wait) -> None:
         """Leave and rejoin the group if other members have not responded for too long.
 
-        They may have missed this node's join, and corosync reports the new join to them. This is
-        not repeated until the group has been in sync again.
+        They may have missed this node's join. Joining again makes corosync announce this node once
+        more. This is only tried once, until the group has been in sync again.
 
         Source: docs/protocol/replication.md, "What corosync does not report".
         """

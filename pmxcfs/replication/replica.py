@@ -72,11 +72,12 @@ Event = HandledEvent | MonitorEvent
 class Replica:
     """One node's replica: its tree, its replication state, and its pending local operations.
 
-    New operations are only sent while the group is in sync, since C daemons would let trees diverge
-    otherwise, and never ahead of resent messages. Until then they are queued here.
+    Local operations are queued here while the group is not in sync, and are sent afterwards.
 
-    ``past_record`` and ``unshared_since`` are the tree's version history as stored by an earlier
-    process. ``Past`` uses them to detect divergence.
+    Args:
+        past_record: the tree's version history, as stored before the last restart.
+        unshared_since: the tree version of the oldest change that other nodes may lack, if an
+            earlier release has stored one.
 
     Attributes:
         application: applies messages to the tree, and counts them.
@@ -134,10 +135,12 @@ class Replica:
         """Whether corosync has quorum, and this daemon is ready to accept changes.
 
         The daemon is not ready if it has never been in sync with its cluster, or is still waiting
-        for the other daemons (see ``StartupWait``). File modes and the ``quorate`` of status files
-        follow this; corosync's own quorum is ``application.is_quorate``. Always true on a
-        standalone node.
+        for the other daemons (see ``StartupWait``). Always true on a standalone node.
+
+        While this is false, the files in /etc/pve have no write permission, and ``.members`` shows
+        ``"quorate": 0``.
         """
+        # For corosync's quorum alone, see ``application.is_quorate``.
         return self.startup_wait.is_complete and not self.is_newcomer
 
     @property
@@ -265,7 +268,7 @@ class Replica:
         return self._finish(effects, now_s)
 
     def revert_past(self, record: bytes) -> None:
-        """Reset the tree's version history to the stored ``record``, after a rollback."""
+        """Reset the tree's version history to the stored ``record``: a database write failed."""
         if self.application.past is not None:
             self.application.restore_past(record)
 
@@ -309,18 +312,21 @@ class Replica:
 
     @property
     def may_bootstrap(self) -> bool:
-        """Whether this node could make the first change of a new cluster (see ``bootstrap``).
+        """Whether this node may call ``bootstrap`` to make a new cluster writable.
 
-        The node must have quorum and be in sync. It must also still have the initial tree that a
-        node gets before it joins a cluster.
+        The node must have quorum and be in sync. Its /etc/pve must still be a placeholder: a
+        read-only tree with just corosync.conf, which waits to be replaced by the cluster's data.
         """
         return self.is_newcomer and self.application.is_quorate and self._core.mode is Mode.SYNCED
 
     def bootstrap(self, now_s: int) -> list[Effect]:
-        """Make the first change in a new cluster, whose nodes all still have their initial tree.
+        """Make a new cluster writable, although none of its nodes has any data yet.
 
-        The change only sets the mtime of corosync.conf. Call this on one node only. First make sure
-        that no absent node has existing cluster data, which the members should copy instead.
+        A new node is read-only until its tree changes, normally by copying the cluster's data. If
+        all nodes are new, there is nothing to copy. So this sends a dummy change: it sets the mtime
+        of corosync.conf.
+
+        Call this on one node only, and only if no absent node has existing cluster data.
         """
         if not self.may_bootstrap:
             return []
@@ -429,6 +435,8 @@ class Replica:
         refusal = self.refusal
         if refusal is not None:
             return [Answer(ticket, -refusal)]
+        # Sending while the group is not in sync would let the trees of C daemons diverge. A new
+        # operation must also not overtake the messages that were resent to new members.
         if not self._machine.may_send:
             return None
         reverted = self.application.reverted
@@ -473,8 +481,9 @@ class Replica:
     def _send_mtime_reset(self, ticket: Ticket, operation: SetMtime, now_s: int) -> list[Effect]:
         """Send an operation that sets an mtime to 0, and return the effects.
 
-        On a lock directory, this is how programs ask to break the lock if it has expired. So an
-        ``UnlockRequest`` is sent first; a standalone node deletes an expired lock directly.
+        On a lock directory, mtime 0 means "remove this lock if it has expired". For such a path
+        only, that request is first sent to the group as an ``UnlockRequest``. A standalone node
+        removes an expired lock itself.
         """
         lock = self.memdb.tree.find(operation.path) if is_lock_path(operation.path) else None
         if lock is None or not lock.is_directory:

@@ -75,11 +75,10 @@ class RevertedFiles:
         self._may_have_messages_in_flight = False
 
     def begin(self, tree: Tree, changes: Iterable[Change], now_s: int) -> None:
-        """Record the files whose local writes a synchronisation has just rolled back.
+        """Start tracking the files whose local writes a synchronisation has just rolled back.
 
-        Messages that were in flight during the synchronisation are delivered after this call.
-
-        ``changes`` lead from the old tree to the new one. ``now_s`` is a monotonic clock.
+        ``tree`` is the new tree, and ``changes`` lead to it from the old one. ``now_s`` is a
+        monotonic clock.
         """
         locally_replaced = set(self._locally_replaced)
         self.files = {
@@ -96,10 +95,15 @@ class RevertedFiles:
             if is_rolled_back and theirs.data != ours.data:
                 self.files[theirs.inode] = _Reverted(theirs, ours)
         self._synchronised_s = now_s
+        # Messages that were in flight are delivered next, and may corrupt these files.
         self._may_have_messages_in_flight = bool(self.files)
 
     def end(self) -> None:
-        """Record that all messages sent before the synchronisation have been delivered."""
+        """Stop checking delivered operations for whether they corrupt a rolled-back file.
+
+        Only an operation that was sent before the rollback can do that. Call this once all such
+        operations have been delivered.
+        """
         self._may_have_messages_in_flight = False
 
     def refuses(self, tree: Tree, operation: Operation, now_s: int) -> bool:
@@ -108,10 +112,10 @@ class RevertedFiles:
         An example is renaming a temporary file whose content was lost. A rename is refused only
         once, so that a program can still do it deliberately.
 
-        As a side effect, this node gives up restoring the lost content of the files involved, so
-        that it does not overwrite the new change.
+        Whatever the result, a write or rename cancels any pending repair of the files it names.
         """
         if self.rewrites and isinstance(operation, Rename | Write):
+            # A repair would overwrite what this operation is about to write.
             self._cancel_rewrites(tree, operation)
         if self.files and now_s - self._synchronised_s > SAVE_PAUSE_S_MAX:
             self.files = {}
@@ -128,11 +132,13 @@ class RevertedFiles:
     def note_own_operation(
         self, operation: Operation, changes: Sequence[Change]
     ) -> tuple[bool, list[Write]]:
-        """Check whether the local operation that was just applied corrupted a rolled-back file.
+        """Check whether the local operation that was just applied has corrupted a file.
 
-        That happens if the operation needed content that a synchronisation has discarded. Return
-        whether it did, in which case its caller must get an error. Also return the writes to send
-        in order to restore such content.
+        Example: it renamed ``f.tmp`` to ``f``, but a synchronisation had discarded the content of
+        ``f.tmp``.
+
+        Return ``(has_damaged, writes)``. If ``has_damaged`` is true, the program must get an error.
+        ``writes`` must be sent to the group: they are the next steps in repairing corrupted files.
         """
         has_damaged = False
         writes: list[Write] = []
@@ -152,9 +158,10 @@ class RevertedFiles:
         return has_damaged, writes
 
     def unfinished(self, tree: Tree) -> list[Write]:
-        """Return the writes that resume restoring corrupted files after another synchronisation.
+        """Return the writes that restart the file repairs which a membership change interrupted.
 
-        Each write is empty. Its delivery shows whether another node has changed the file meanwhile.
+        A repair has two steps: an empty write checks that no other node has changed the file, and a
+        second write restores its content. This returns the first step for each file.
         """
         self.rewrites = {
             inode: item for inode, item in self.rewrites.items() if tree.get(inode) is not None
@@ -169,8 +176,11 @@ class RevertedFiles:
     def _begin_repair(self, operation: Operation, before: Entry, after: Entry) -> bool:
         """If ``operation`` has corrupted a file, remember the correct content and return true.
 
-        That happens if the operation was in flight while a synchronisation discarded an earlier
-        write to the same file.
+        Example: a program writes "ab", then appends "cd". A synchronisation discards the first
+        write while the second is in flight, so the file lacks "ab". This node has kept the
+        discarded data, and computes "abcd" from it.
+
+        ``before`` and ``after`` are the file before and after ``operation``.
         """
         file = self._still_reverted(before)
         if file is None:
@@ -188,8 +198,11 @@ class RevertedFiles:
     def _continue_repair(self, operation: Operation, before: Entry, after: Entry) -> bytes | None:
         """Return the correct content of a corrupted file if it is safe to write now, else None.
 
-        Before restoring a file, this node sends an empty write, to see all earlier writes of other
-        nodes. Restoring is safe if ``operation`` is that empty write, and the file is unchanged.
+        A repair must not overwrite another node's write that is still in flight. So it starts with
+        an empty write, which corosync delivers after all earlier writes. It is safe to continue if
+        ``operation`` is that empty write, and the file's content has not changed.
+
+        ``before`` and ``after`` are the file before and after ``operation``.
         """
         item = self.rewrites.get(before.inode)
         if item is None or not isinstance(operation, Write):

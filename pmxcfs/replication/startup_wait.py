@@ -5,10 +5,10 @@ alone in its process group for a moment, although corosync has quorum. If they a
 then, all but one would lose those changes in the next synchronisation. So a daemon that has just
 started, or has just regained quorum, first waits until it is in sync with the daemons of all hosts
 that corosync can reach (the ring), or with one daemon that is writable. A writable daemon never
-waits again while it has quorum, and no votes are counted.
+waits again while it has quorum.
 
 A waiting daemon announces this with a WAITING message. A member that has not sent one counts as
-writable, as the C daemon is whenever it has quorum.
+writable. That also fits the C daemon, which never waits and never sends WAITING.
 
 Source: docs/protocol/replication.md, "Startup wait".
 """
@@ -46,17 +46,18 @@ class StartupWait:
     def note_joining(self) -> None:
         """Restart the read-only period in which a starting daemon waits for its peers.
 
-        Call this when the daemon joins the group. Time outside the group must not count towards the
-        timeout, since no synchronisation was possible. A daemon that has already been writable and
-        in sync since it gained quorum does not wait again.
+        Call this when the daemon joins the group. It does nothing if the daemon has already
+        completed that wait while in sync, and has not lost quorum since.
         """
         if not self._has_been_writable:
+            # Time outside the group must not count as waiting: no synchronisation was possible.
             self.is_complete, self.waited_s = False, 0.0
 
     def note_in_sync(self) -> None:
         """Record that this daemon is in sync with the group, even if it is the only member.
 
-        If the daemon already accepts changes, it will not wait for its peers again after a rejoin.
+        A starting daemon is read-only while it waits for its peers. If that wait is over, this call
+        keeps it from restarting when the daemon later rejoins the group.
         """
         self._has_been_writable = self.is_complete
 
@@ -88,6 +89,7 @@ class StartupWait:
             return
         if self.is_complete:
             return
+        # No votes are counted: one writable peer is enough.
         has_writable_peer = not self.waiting_members.issuperset(peers)
         if absent and not has_writable_peer:
             if self.waited_s < STARTUP_WAIT_S_MAX:

@@ -46,13 +46,15 @@ class WaitKind(Enum):
 
 @value(frozen=True, slots=True)
 class Wait:
-    """Describes what blocks this member. Two equal values mean that no progress was made.
+    """Describes what this member is blocked on.
+
+    If a later ``Wait`` equals an earlier one, the member has made no progress in between.
 
     Attributes:
         members: the members from which a message is awaited; empty if this member is waiting for
             corosync instead.
-        steps: a progress counter: protocol events processed, or the sequence number of this node's
-            undelivered message.
+        steps: a number that changes with any progress. For the kind ``OWN_MESSAGE``, it is the
+            awaited message's sequence number. For all others, it counts protocol events.
     """
 
     kind: WaitKind
@@ -309,7 +311,11 @@ class Machine:
                 )
 
     def _send_failed(self, data: bytes) -> None:
-        """Handle a message that could not be sent: fail its caller, or leave the group."""
+        """Handle a message that could not be sent.
+
+        For an application message, the local caller gets EBUSY. If the failed send was a
+        retransmission, or a synchronisation depends on it, this node leaves the group instead.
+        """
         core = self.core
         if core.me is None or core.mode.is_error:
             return

@@ -163,7 +163,7 @@ class StatusNode:
         return self._monitor.waiting
 
     def start_log(self, pid: Pid, now_s: int) -> None:
-        """Add a startup entry to the cluster log, since an empty log cannot be synchronised."""
+        """Add the entry "starting cluster log" to the cluster log, as the C daemon does."""
         self.status.log.add(
             priority=START_PRIORITY,
             ident=START_IDENT,
@@ -181,8 +181,8 @@ class StatusNode:
         """Set one of this node's status values; an empty value removes the key.
 
         Raises:
-            OperationError: EFBIG if the value is too long, ENOMEM if the value is invalid for this
-                key or exceeds a storage limit.
+            OperationError: EFBIG if the value is too long. ENOMEM if a storage limit is exceeded.
+                An invalid value also gives ENOMEM, for compatibility with the C daemon.
         """
         update = self.status.publish(key, value, now_s)
         self._unsent_updates.pop(update.key, None)
@@ -211,7 +211,11 @@ class StatusNode:
         return self._machine.step(event, now_s)
 
     def _finish(self, effects: list[Effect], now_s: int) -> list[Effect]:
-        """Append the queued values and log entries to the effects, if sending is possible now."""
+        """Finish handling an event: return its I/O requests (``effects``), plus overdue messages.
+
+        These carry the status values and log entries that could not be sent earlier. They are only
+        added if sending is possible now.
+        """
         finished = list(effects)
         if self._machine.may_send:
             messages = [*map(encode_update, self._unsent_updates.values())]

@@ -138,10 +138,10 @@ class DeliveryQueue:
             insort_right(self._held, message, key=_BY_COUNT)
 
     def deliver_held(self, now_s: int) -> None:
-        """Apply the queued messages whose senders are now in sync.
+        """Apply the messages that were held back because their senders were not yet in sync.
 
-        If this node is still receiving the leader's updates, the messages are instead queued to be
-        applied right after those updates.
+        Those whose senders are still out of date stay held. If this node is itself still copying
+        the leader's state, the messages move to a second queue, which is applied after the copy.
 
         Raises:
             ProtocolError: the application refuses a message.
@@ -369,7 +369,10 @@ class Verification:
         self._epoch = None
 
     def compute_checksum(self, sender: Member, epoch: Epoch, payload: bytes, now_s: int) -> None:
-        """Handle VERIFY_REQUEST: compute the local checksum, and send it if this node asked.
+        """Handle VERIFY_REQUEST: compute the checksum of the local tree, and remember it.
+
+        The node that sent the request also multicasts its checksum. Each member then compares that
+        with its own.
 
         Raises:
             ProtocolError: the request is malformed.

@@ -166,11 +166,10 @@ class TreeApplication(Application):
         return result, effects
 
     def _truncate_message(self, operation: Write) -> list[Effect]:
-        """Return an empty write that resets a file to size 0 if it has a size but no content.
+        """Return a message that resets a file's size to 0, if a C daemon bug has left it invalid.
 
-        Such a file results from calling truncate() on a C daemon to extend an empty file. The C
-        daemon crashes when the file is read, and cannot copy it from this daemon. The write is
-        harmless if the file has received content in the meantime.
+        When truncate() extends an empty file, the C daemon sets the size but stores no bytes.
+        Reading that file then crashes the C daemon. For a valid file, the list is empty.
         """
         entry = self.memdb.tree.find(operation.path)
         if entry is None or not entry.size or entry.data:
@@ -181,6 +180,8 @@ class TreeApplication(Application):
             path=operation.path.decode(errors="replace"),
             size_bytes=entry.size,
         )
+        # A C daemon could not copy the invalid file from this daemon in a synchronisation either.
+        # The empty write is harmless if the file has received content in the meantime.
         return [Send(*encode_operation(Write(operation.path, 0, b"")))]
 
     def echo(self, now_s: int) -> Multicast:
@@ -196,11 +197,12 @@ class TreeApplication(Application):
         An ECHO is needed if some changes are unconfirmed, and no ECHO has been sent for this tree
         version yet.
 
-        An ECHO is also needed after this node has copied the leader's tree. The other nodes then
-        delete the snapshots that they stored for merging with this node.
+        An ECHO is also needed after this node has copied the leader's tree. It tells the other
+        nodes that this one has caught up.
         """
         version = self.memdb.tree.root.version
         is_unconfirmed = self.past is not None and self.past.absences.is_unconfirmed(version)
+        # Once the others know of the copy, they delete the snapshots stored for merging with us.
         is_due = is_unconfirmed or self._has_unannounced_copy
         return is_due and self._echoed != (self._chain.era, version)
 
@@ -284,8 +286,7 @@ class TreeApplication(Application):
         """Replace the local tree with the leader's, by applying the collected updates.
 
         A tree in which a VMID has two configurations is rejected, since no node could start with
-        it; the C daemon adopts it and then refuses all changes. Either way this node is out of the
-        cluster until somebody repairs the leader's tree.
+        it. This node then stays out of the cluster until somebody repairs the leader's tree.
 
         Raises:
             ProtocolError: the received updates do not produce the leader's tree.
@@ -306,6 +307,7 @@ class TreeApplication(Application):
         try:
             self.memdb.replace(tree, now_s)
         except StorageError as error:
+            # The C daemon adopts such a tree instead, and then refuses all changes.
             log.critical(
                 "the copy of /etc/pve received from the cluster is invalid, so the local copy was "
                 "left unchanged: remove the invalid entry on another node, then restart pmxcfs on "
@@ -378,14 +380,18 @@ class TreeApplication(Application):
         return self.past.note_agreement(others, self._winners & others)
 
     def on_synced(self, now_s: int) -> Sequence[Effect]:
-        """Resume repairing the files whose content an earlier synchronisation rolled back."""
+        """Called when this node is in sync again: return messages that resume file repairs.
+
+        A file is corrupt if a synchronisation discarded one of several writes to it. This node then
+        writes the correct content back, but a membership change can interrupt that.
+        """
         writes = self.reverted.unfinished(self.memdb.tree) if self.is_quorate else []
         return [Send(*encode_operation(write)) for write in writes]
 
     def publication(self, *, notify: bool) -> list[Effect]:
-        """Return a request to copy the replicated corosync.conf to /etc/corosync.
+        """Return a list with one request: to copy the replicated corosync.conf to /etc/corosync.
 
-        The list is empty if the replicated file is missing or empty. ``notify`` makes corosync
+        If the replicated file is missing or empty, return an empty list. ``notify`` makes corosync
         reload its configuration.
         """
         entry = self.memdb.tree.find(COROSYNC_CONF)

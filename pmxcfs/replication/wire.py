@@ -113,10 +113,12 @@ def extension_payload(data: bytes) -> bytes | None:
 
 
 def encode_echo(era: int, version: int) -> bytes:
-    """Encode an ECHO payload (16 bytes): the sender's synchronisation count and tree version.
+    """Encode the payload of an ECHO message (16 bytes).
 
-    Only the sender interprets the payload, when its own message is delivered back to it.
+    A node sends ECHO to confirm its changes: once corosync delivers it back, the other nodes have
+    them too. ``era`` counts the sender's synchronisations, and ``version`` is its tree version.
     """
+    # Only the sender interprets the payload.
     return _ECHO.pack(era, version)
 
 
@@ -140,7 +142,11 @@ def header_of(data: bytes) -> tuple[int, int, int, int, int]:
 
 
 def decode_state(data: bytes) -> tuple[StateHeader, bytes]:
-    """Decode a message that is not NORMAL; return its header (32 bytes) and its payload."""
+    """Decode a control message; return its header (32 bytes) and its payload.
+
+    Control messages, also called state messages, are all types but NORMAL: SYNC_START, STATE,
+    UPDATE and so on.
+    """
     _require(len(data) >= _STATE.size, data, "header of a state message")
     kind, _, version, time_s, counter, epoch_time_s, node_id, pid = _STATE.unpack_from(data)
     epoch = Epoch(counter, epoch_time_s, Member(node_id, pid))

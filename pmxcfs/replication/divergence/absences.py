@@ -76,24 +76,24 @@ class Absences:
         self.left = {node: Fork(version, fork.possible) for node, fork in self.left.items()}
 
     def seen_with(self, nodes: AbstractSet[NodeId]) -> int:
-        """Return the highest tree version that any of these absent nodes is known to have had.
+        """Return the highest version of the local tree that was seen on one of these absent nodes.
 
-        A node is skipped if it left before this node copied a newer tree, since it may never have
-        had that tree. The result is 0 if all nodes are skipped.
+        The result is 0 if no such version is known.
         """
         forks = [self.left.get(node, self.left[OTHERS]) for node in nodes]
+        # Skip a node if we copied a tree with a higher version during its absence. ``note_copy``
+        # then raised ``certain`` to a version that the absent node may never have had.
         return max((fork.certain for fork in forks if fork.certain <= fork.possible), default=0)
 
     def fork_with(self, nodes: AbstractSet[NodeId], version: int) -> Fork:
         """Estimate the version range in which the local tree diverged from the one on ``nodes``.
 
-        All of ``nodes`` have the same tree. ``version`` is the local tree's version.
-
-        The range starts at the highest version that one of ``nodes`` had certainly received before
-        it left the group. It ends at the highest version at which any node left, because ``nodes``
-        may have copied the tree from that node.
+        All of ``nodes`` have the same tree. ``version`` is the local tree's version. The estimate
+        is based on the versions that the local tree had when other nodes left the group.
         """
         if nodes & self.in_sync:
             return Fork(version, version)
+        # Lower bound: the highest version that one of ``nodes`` had certainly received.
         certain = max(self.left.get(node, self.left[OTHERS]).certain for node in nodes)
+        # Upper bound: consider every absent node, since ``nodes`` may have copied its tree.
         return Fork(certain, max(certain, *(fork.possible for fork in self.left.values())))

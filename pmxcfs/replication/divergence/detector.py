@@ -63,12 +63,11 @@ LOST_PATHS_LOGGED_MAX: Final = 20
 class _ForkEstimate:
     """Two estimates of the version range in which the local tree diverged from the leader's.
 
-    Building a merge base and finding lost changes need different degrees of certainty.
-
     Attributes:
-        for_base: the range from which the merge base is built; None if there is no reliable one.
-        at_risk: the range used to find lost changes. Any change after ``at_risk.certain`` may be
-            missing from the winning tree.
+        for_base: the most likely range, from which the merge base is built; None if it is too
+            unreliable for that.
+        at_risk: a cautious range, which may start earlier. Any local change after its start may be
+            missing from the leader's tree.
     """
 
     for_base: Fork | None
@@ -128,7 +127,7 @@ class Past:
 
     @property
     def _knows_all_nodes(self) -> bool:
-        """Whether every configured node has been in sync with this one at some time."""
+        """Whether each configured node has been in sync with this one, together or separately."""
         # The counted set lacks this node but includes the id ``OTHERS``, so the sizes compare.
         return len(self.absences.in_sync | self.absences.left.keys()) >= self.cluster_size > 0
 
@@ -150,11 +149,11 @@ class Past:
     def begin_era(self, agreement: bytes, tree: Tree, changes: Sequence[Change]) -> list[Effect]:
         """Start a new segment of the version history, at the first change after a synchronisation.
 
-        ``tree`` already contains ``changes``. Call ``note_change`` next.
+        ``agreement`` is the id of that synchronisation. ``tree`` already contains ``changes``. Call
+        ``note_change`` next.
 
-        Nodes that have left since the previous change will miss ``changes``. So the result includes
-        a request to store a snapshot of the tree without them. It can serve as the base of a
-        three-way merge when those nodes return.
+        Return a request to store the history. If nodes have just left, also return one to store the
+        tree as it was before ``changes``: the base for a three-way merge when they come back.
         """
         version, absences = self.lineage.version, self.absences
         name = self.lineage.begin(agreement)
@@ -202,14 +201,16 @@ class Past:
         Call this when the membership has changed, or this node has left the group.
 
         Args:
-            others: the other nodes in the group now. None if this process is stopping: corosync
-                then keeps running, and delivers to the others everything that it delivered to us.
+            others: the other nodes in the group now; all the rest are recorded as having left. Pass
+                None at shutdown, to record no node as having left.
             saw_end: whether this node has applied all messages delivered so far.
         """
         if self.lineage.current is None and not self.absences.in_sync:
             # No change in this era and no node in sync: the stored record is still current.
             return []
         self.lineage.end(saw_end=saw_end)
+        # At shutdown the others miss nothing: corosync keeps running, and delivers to them
+        # everything that it delivered to us.
         if others is not None:
             self.absences.note_members(others, self.lineage.version)
             self._caught_up &= others
@@ -222,10 +223,11 @@ class Past:
     def note_agreement(
         self, others: AbstractSet[NodeId], equal: AbstractSet[NodeId]
     ) -> list[Effect]:
-        """Record a completed synchronisation, and return the effects that persist the result.
+        """Record a completed synchronisation, and return requests to store the version history.
 
-        The nodes in ``others`` have this node's tree or are copying it. Those in ``equal`` already
-        had it before the synchronisation.
+        Args:
+            others: all other nodes in the group. Some may still be copying the tree.
+            equal: the subset of ``others`` that had this tree already, and needed no copy.
         """
         self.lineage.merge_eras(self._received_eras_of(self.lineage))
         self._received_lineages.clear()
@@ -300,7 +302,14 @@ class Past:
         winner_version: int,
         paths: tuple[bytes, ...],
     ) -> Loss:
-        """Collect the facts needed to merge the local tree's changes after it is replaced."""
+        """Describe the local changes that copying the leader's tree discards, for a later merge.
+
+        Args:
+            estimate: where the two trees diverged.
+            winners: the nodes that already have the leader's tree.
+            winner_version: the version of that tree.
+            paths: the paths whose local changes are discarded.
+        """
         eras, undos = self.lineage.eras, undos_of(self._undo_log)
         diverged_at = (estimate.for_base or estimate.at_risk).certain
         # Our first era after the fork identifies this side of the partition.
@@ -313,8 +322,9 @@ class Past:
     ) -> _ForkEstimate:
         """Estimate where the local tree diverged from the leader's, if their histories have gaps.
 
-        The estimate uses the content of both trees, and the versions at which ``winners`` left the
-        group. ``winners`` are the nodes that have the leader's tree.
+        ``by_lineage`` is the version range that the histories alone give. ``winners`` are the nodes
+        that have the leader's tree. The range is refined with the content of both trees, and with
+        the version at which this node last lost contact with each of ``winners``.
         """
         version = ours.root.version
         # The lower bound from hard evidence: the lineages, or an entry identical in both trees.

@@ -125,7 +125,11 @@ class Lineage:
             self.current = None
 
     def all_eras(self, *, saw_end: bool = False) -> list[Era]:
-        """Return all segments of the version history, including the one that is still open."""
+        """Return the tree's eras (periods between membership changes), including the current one.
+
+        ``saw_end`` is stored in the current era's record. Pass true if that era is over, and this
+        node has applied all of its changes.
+        """
         if self.current is None:
             return self.eras
         fingerprints = tuple(self._fingerprints)
@@ -152,12 +156,13 @@ def until(eras: Iterable[Era], version: int) -> list[Era]:
 
 
 def fork_of(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> tuple[Fork, bool]:
-    """Return the range of versions in which two trees diverged, given their version histories.
+    """Find where two trees diverged, given their version histories.
 
     ``version`` is the current version of the local tree.
 
-    The second result is false if one history has a gap where the range starts. The trees may then
-    have been identical for longer.
+    Return ``(fork, is_complete)``. The trees diverged within the version range ``fork``.
+    ``is_complete`` is true if both histories cover the start of that range. If one has a gap there,
+    the trees may have been identical for longer.
     """
     fork, is_complete = _fork_by_eras(ours, theirs, version)
     if fork.certain < fork.possible:
@@ -181,10 +186,13 @@ def _recent_fingerprint(eras: Sequence[Era], version: int) -> int | None:
 
 
 def _fork_by_eras(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> tuple[Fork, bool]:
-    """Return the range of versions in which two trees diverged, and whether it is exact.
+    """Find where two trees diverged, by looking for the last era that both histories contain.
 
-    This is the first step of ``fork_of``. It assumes that differently named segments of the version
-    histories contain different changes. ``fork_of`` then verifies that with checksums.
+    An era is the period between two membership changes, and has the same name on all its members.
+    ``version`` is the current version of the local tree.
+
+    Return the range of versions in which the trees diverged, and whether both histories cover the
+    start of that range.
     """
     certain, possible = 0, version
     by_name = {era.name: era for era in theirs}
@@ -201,6 +209,7 @@ def _fork_by_eras(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> t
     for mine in later[0][:RECENT_ERAS]:
         for other in later[1]:
             began_at = max(mine.began_at, other.began_at, certain)
+            # Different eras can still hold the same changes; ``fork_of`` checks for that.
             if mine.name != other.name and began_at < min(mine.ended_at, other.ended_at):
                 possible = min(possible, began_at)
     return Fork(certain, possible), certain == possible

@@ -82,7 +82,10 @@ class GuaranteeTracker:
 
     @property
     def now(self) -> Guarantee:
-        """What ``fsync`` guarantees now: durability on a majority of nodes, locally, or none."""
+        """What ``fsync`` now waits for: the disks of a majority, or only this node's disk.
+
+        The value is ``NOTHING`` while ``fsync`` can guarantee neither, and so blocks.
+        """
         if self.votes.are_majority(self.present):
             return Guarantee.MAJORITY
         return Guarantee.THIS_NODE if self._minority_s >= FALLBACK_DELAY_S else Guarantee.NOTHING

@@ -126,7 +126,10 @@ class FsyncProtocol:
 
     @property
     def guarantee(self) -> Guarantee:
-        """What ``fsync`` guarantees now: durability on a majority of nodes, locally, or none."""
+        """What ``fsync`` now waits for: the disks of a majority, or only this node's disk.
+
+        The value is ``NOTHING`` while ``fsync`` can guarantee neither, and so blocks.
+        """
         return self._guarantees.now
 
     @property
@@ -257,21 +260,24 @@ class FsyncProtocol:
         return self._chain.is_open and self._is_settled()
 
     def _begin_era(self) -> None:
-        """After a synchronisation, discard the record of which messages each node has on disk.
+        """Reset the count of messages that each node has on disk, if a new era has begun.
 
-        Message positions restart at each synchronisation. The received DURABLE messages are kept,
-        since they may already use the new positions.
+        An era begins with each synchronisation, and its messages are counted from 0 again.
         """
         if self._era != self._chain.era:
             self._era = self._chain.era
+            # ``_reports`` is kept: a DURABLE message in it may already refer to the new era.
             self._position_of.clear()
             self._durable_position = self._asked_position = -1
 
     def _assign_positions(self) -> list[Effect]:
-        """Assign each pending ``fsync`` the message position that must become durable for it.
+        """Record for each new ``fsync`` call how many messages must be on disk before it returns.
 
-        A synchronisation preserves this node's changes, unless another member's tree replaces the
-        local one. In that case the calls fail, since their changes may have been lost.
+        That number, its position, is the count of messages applied so far. The count restarts at
+        each synchronisation, so calls that are still pending get a new position.
+
+        If the synchronisation has replaced the local tree, they get EIO instead, since their
+        changes may be lost.
         """
         chain, lost = self._chain, []
         for ticket, waiter in self._waiters.items():
@@ -366,11 +372,12 @@ class FsyncProtocol:
     def _send_durable(self) -> list[Effect]:
         """Confirm to members waiting in ``fsync`` that their changes are on this node's disk.
 
-        If the changes are not on disk yet, request a disk sync first. After a synchronisation,
-        pending local ``fsync`` calls also need another disk sync.
+        If the changes are not on disk yet, request a disk sync first.
         """
         due = {member: point for member, point in self._asks.items() if self._chain.holds(point)}
         wanted = [point.position for point in due.values()]
+        # A synchronisation resets the durable position. So a local call whose disk sync is already
+        # done can need another one, before this node counts towards its majority.
         for waiter in self._waiters.values():
             if waiter.is_on_disk and waiter.position is not None:
                 wanted.append(waiter.position)
